@@ -24,6 +24,7 @@ mod keys;
 mod load;
 mod nearest;
 mod read;
+mod reload;
 mod schema;
 mod section;
 mod size;

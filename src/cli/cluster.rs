@@ -99,7 +99,7 @@ fn token_table(list: &JoinTokenList) -> String {
         let nodes = output::or_dash(token.nodes.join(","));
         [token.id.clone(), kind.to_owned(), output::time_until(token.expires_at_ms), nodes]
     });
-    output::table(["ID", "KIND", "EXPIRES", "NODES"], &[], rows.collect())
+    output::table(["ID", "KIND", "EXPIRES IN", "NODES"], &[], rows.collect())
 }
 
 /// Durably creates a file that only its owner can read. Removes it if it cannot be written in full.

@@ -155,7 +155,7 @@ enum Command {
 
 #[derive(Args, Debug)]
 struct Serve {
-    /// Configuration file (see `ashlar config defaults`)
+    /// Configuration file (see `ashlar config defaults`); SIGHUP reloads it
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Control state directory; overrides the configuration file and the default ./ashlar-data
@@ -191,10 +191,14 @@ fn run(cli: Cli) -> Result<ExitCode, CliError> {
     }
     match cli.command {
         Command::Serve(serve) => {
-            let (embedded, drop_newer) = (serve.config.is_none(), serve.drop_newer);
             let config = serve.config()?;
             let startup = serve.startup.resolve(&config, global.yes)?;
-            return Ok(crate::serve::run(&config, startup, embedded, drop_newer));
+            let options = crate::serve::Options {
+                config_file: serve.config,
+                data: serve.data,
+                drop_newer: serve.drop_newer,
+            };
+            return Ok(crate::serve::run(&config, startup, &options));
         }
         Command::Status { watch } => return status::run(watch, &global),
         Command::Top(top) => top::run(&top, &global),

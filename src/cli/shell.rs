@@ -1,5 +1,7 @@
 //! `ashlar completions` and `ashlar man`: shell completion scripts and manual pages.
 
+use std::path::PathBuf;
+
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 
@@ -17,6 +19,9 @@ pub(crate) struct Completions {
 pub(crate) struct Man {
     /// The subcommand, such as `volume create`; by default the top-level page
     command: Vec<String>,
+    /// Write the pages of all commands into this existing directory
+    #[arg(long, value_name = "DIR", conflicts_with = "command")]
+    directory: Option<PathBuf>,
 }
 
 pub(crate) fn completions(arguments: &Completions) -> Result<(), CliError> {
@@ -32,6 +37,12 @@ pub(crate) fn completions(arguments: &Completions) -> Result<(), CliError> {
 
 pub(crate) fn man(arguments: &Man) -> Result<(), CliError> {
     let mut root = Cli::command();
+    if let Some(directory) = &arguments.directory {
+        return clap_mangen::generate_to(root, directory).map_err(|error| {
+            let summary = format!("cannot write the manual pages to {}: {error}", directory.display());
+            CliError::new(Exit::Failed, summary, "")
+        });
+    }
     // Gives every subcommand its full name and the options that all commands have.
     root.build();
     let mut command = &root;

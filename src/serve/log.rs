@@ -9,12 +9,14 @@ use std::io::{self, ErrorKind, IsTerminal, Write, stderr};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use ashlar_config::{Log, LogFormat};
+use ashlar_config::{Log, LogFormat, LogLevel};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
-use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, reload};
 
 /// Maximum number of bytes queued for the reader.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
@@ -43,19 +45,34 @@ struct State {
     is_writing: bool,
 }
 
+/// Changes the level of the running log.
+pub(super) struct LevelHandle(reload::Handle<EnvFilter, tracing_subscriber::Registry>);
+
+impl LevelHandle {
+    /// Sets the level, unless `ASHLAR_LOG` overrides it.
+    pub fn set(&self, level: LogLevel) {
+        self.0.reload(filter(level)).expect("the global subscriber is never dropped");
+    }
+}
+
+fn filter(level: LogLevel) -> EnvFilter {
+    EnvFilter::try_from_env("ASHLAR_LOG").unwrap_or_else(|_| EnvFilter::new(level.as_str()))
+}
+
 /// Starts the log. The environment variable `ASHLAR_LOG` overrides the level, by module if need be.
 ///
 /// # Errors
 /// The log thread cannot be started.
-pub(super) fn start(log: &Log) -> io::Result<Arc<Queue>> {
+pub(super) fn start(log: &Log) -> io::Result<(Arc<Queue>, LevelHandle)> {
     let queue = Queue::start(stderr(), log.format)?;
-    let filter = EnvFilter::try_from_env("ASHLAR_LOG").unwrap_or_else(|_| EnvFilter::new(log.level.as_str()));
-    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(Arc::clone(&queue));
+    let (filter, level) = reload::Layer::new(filter(log.level));
+    let subscriber = tracing_subscriber::registry().with(filter);
+    let lines = tracing_subscriber::fmt::layer().with_writer(Arc::clone(&queue));
     // Internal errors would go straight to standard error.
     let lines = lines.log_internal_errors(false);
     match log.format {
-        LogFormat::Text => lines.with_ansi(stderr().is_terminal()).init(),
-        LogFormat::Json => lines.json().init(),
+        LogFormat::Text => subscriber.with(lines.with_ansi(stderr().is_terminal())).init(),
+        LogFormat::Json => subscriber.with(lines.json()).init(),
     }
     // The default hook would block on a stalled reader, and a failed reactor would never end the process.
     let for_panics = Arc::clone(&queue);
@@ -68,7 +85,7 @@ pub(super) fn start(log: &Log) -> io::Result<Arc<Queue>> {
         for_panics.push(text.into());
         for_panics.flush();
     }));
-    Ok(queue)
+    Ok((queue, LevelHandle(level)))
 }
 
 impl Queue {

@@ -7,15 +7,18 @@
 //! | `control` | the control task and the node's control logic |
 //! | `store` | writes to the control state's file |
 //! | `api` | the HTTP server |
+//! | `watchdog` | liveness reports to systemd, if that started the node |
 
 mod api;
 mod log;
 mod node;
+mod reload;
 mod signals;
+mod systemd;
 
 use std::io::{ErrorKind, Write};
 use std::net::{SocketAddr, TcpListener};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -34,7 +37,9 @@ use crate::metrics::NodeMetrics;
 use crate::platform::{Machine, pending_mount};
 use api::{ApiServer, Diagnostics};
 use node::{ControlSetup, NodeHandle};
-use signals::StopSignals;
+use reload::Reloader;
+use signals::NodeSignals;
+use systemd::ServiceManager;
 
 /// The control state's file in the data directory.
 const CONTROL_FILE: &str = "control.redb";
@@ -42,10 +47,20 @@ const CONTROL_FILE: &str = "control.redb";
 /// The environment variable with which tests set the number of bytes logged between checkpoints.
 const CHECKPOINT_BYTES_VARIABLE: &str = "ASHLAR_TEST_CHECKPOINT_BYTES";
 
-/// Runs a node until it receives a stop signal. See [`Settings`] for `embedded` and `drop_newer`.
-pub(crate) fn run(config: &Config, startup: Startup, embedded: bool, drop_newer: bool) -> ExitCode {
+/// The command-line options of a node.
+pub(crate) struct Options {
+    /// The configuration file; `None` for an embedded node.
+    pub config_file: Option<PathBuf>,
+    /// The data directory, if it overrides that of the file.
+    pub data: Option<PathBuf>,
+    /// See [`Settings::drop_newer`].
+    pub drop_newer: bool,
+}
+
+/// Runs a node until it receives a stop signal.
+pub(crate) fn run(config: &Config, startup: Startup, options: &Options) -> ExitCode {
     let resources = Resources::acquire();
-    let log = match log::start(&config.log) {
+    let (log, level) = match log::start(&config.log) {
         Ok(log) => log,
         Err(error) => {
             let _ = writeln!(
@@ -58,7 +73,7 @@ pub(crate) fn run(config: &Config, startup: Startup, embedded: bool, drop_newer:
     for warning in config.warnings() {
         tracing::warn!("{warning}");
     }
-    let code = match serve(config, startup, &resources, &log, embedded, drop_newer) {
+    let code = match serve(config, startup, &resources, &log, level, options) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let mut text = format!("error: cannot {}: {}\n", error.request, error.cause);
@@ -80,11 +95,11 @@ fn serve(
     startup: Startup,
     resources: &Resources,
     log: &log::Queue,
-    embedded: bool,
-    drop_newer: bool,
+    level: log::LevelHandle,
+    options: &Options,
 ) -> Result<(), ApiError> {
     // First of all, so that a signal during startup does not kill the node.
-    let mut signals = StopSignals::install().map_err(|error| failed("install signal handlers", &error))?;
+    let mut signals = NodeSignals::install().map_err(|error| failed("install signal handlers", &error))?;
     let data = &config.node.data;
     create_data_directory(data)?;
     let name = node_name(config)?;
@@ -94,10 +109,13 @@ fn serve(
 
     let machine = Machine::start(config, resources, &state);
     let machine = machine.map_err(|reason| reason.into_error("start the node"))?;
+    let manager = ServiceManager::start(machine.watchdog())
+        .map_err(|error| failed("start the watchdog thread", &error))?;
+    manager.status("waiting for a quorum of the cluster");
     let mut registry = Registry::default();
     log.register(&mut registry);
     let control_metrics = ControlMetrics::register(&mut registry);
-    let settings = settings(config, &machine, embedded, drop_newer);
+    let settings = settings(config, &machine, options.config_file.is_none(), options.drop_newer);
     let control_config = control_config(config, &name, api_address)?;
     let setup = ControlSetup { store, config: control_config, startup, metrics: control_metrics };
     let Some(node) = NodeHandle::spawn(&machine, settings, setup, &mut signals)? else { return Ok(()) };
@@ -112,8 +130,10 @@ fn serve(
         machine.budget().api_connections,
     )?;
 
-    let started =
-        node.wait_until_current(&mut signals).then(|| node.call(|node| async move { node.start().await }));
+    let started = node.wait_until_current(&mut signals).then(|| {
+        manager.status("opening devices and recovering volumes");
+        node.call(|node| async move { node.start().await })
+    });
     if let Some(Ok(addresses)) = &started {
         // A failure is logged and retried. It must not keep the node from serving hosts.
         keyring.update();
@@ -122,12 +142,19 @@ fn serve(
         }
         let (nvme, iscsi) = (&addresses.nvme, &addresses.iscsi);
         tracing::info!(node = %name, data = %data.display(), api = %api_address, ?nvme, ?iscsi, "ready");
-        let signal = signals.wait();
+        manager.ready("serving");
+        let mut reloader = Reloader::new(config, options, &node, level);
+        let signal = signals.wait(|| {
+            manager.reloading();
+            manager.ready(&reloader.reload());
+        });
+        manager.stopping();
         tracing::info!(signal, "stopping: rejecting new connections and completing in-flight I/O");
         node.call(|node| async move { node.stop().await });
     }
     api.stop();
     let closed = node.close();
+    drop(manager);
     drop(machine);
     started.transpose().map_err(listen_error)?;
     closed?;

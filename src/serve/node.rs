@@ -13,7 +13,7 @@ use ashlar_state::ApiError;
 use futures_lite::future::zip;
 
 use super::failed;
-use super::signals::StopSignals;
+use super::signals::NodeSignals;
 use crate::platform::{Linux, Machine};
 
 /// A request from the main thread, run on the control reactor.
@@ -45,7 +45,7 @@ impl NodeHandle {
         machine: &Machine,
         settings: Settings,
         ControlSetup { store, config, startup, metrics }: ControlSetup,
-        signals: &mut StopSignals,
+        signals: &mut NodeSignals,
     ) -> Result<Option<Self>, ApiError> {
         let (calls, pending_calls) = async_channel::bounded::<Call>(1);
         let ((created, on_created), (has_ended, ended)) = (sync_channel(1), sync_channel(1));
@@ -80,7 +80,7 @@ impl NodeHandle {
 
     /// Waits until the control state has caught up with the cluster. Returns false if a signal arrives or the
     /// control task ends first.
-    pub fn wait_until_current(&self, signals: &mut StopSignals) -> bool {
+    pub fn wait_until_current(&self, signals: &mut NodeSignals) -> bool {
         let control = self.control.clone();
         let is_current = self.send(|_| async move { control.wait_until_current().await.is_ok() });
         signals.wait_for(&is_current) == Ok(Some(true))

@@ -1,4 +1,4 @@
-//! The signals that stop a node.
+//! The signals that stop a node or reload its configuration.
 
 use std::io;
 use std::sync::mpsc::{Receiver, RecvError, RecvTimeoutError};
@@ -10,23 +10,37 @@ use signal_hook::iterator::Signals;
 /// The interval at which a wait during startup checks for signals.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Receives SIGTERM and SIGINT, and keeps SIGHUP and SIGXFSZ from killing the process.
-pub(super) struct StopSignals(Signals);
+/// Receives SIGTERM, SIGINT and SIGHUP, and keeps SIGXFSZ from killing the process.
+pub(super) struct NodeSignals {
+    signals: Signals,
+    /// Whether SIGHUP arrived during startup.
+    is_reload_pending: bool,
+}
 
-impl StopSignals {
+impl NodeSignals {
     pub fn install() -> io::Result<Self> {
-        Signals::new([SIGTERM, SIGINT, SIGHUP, SIGXFSZ]).map(Self)
+        Signals::new([SIGTERM, SIGINT, SIGHUP, SIGXFSZ])
+            .map(|signals| Self { signals, is_reload_pending: false })
     }
 
     /// Returns a function that ends [`Self::wait`] without a signal.
     pub fn interrupter(&self) -> impl FnOnce() + Send + use<> {
-        let handle = self.0.handle();
+        let handle = self.signals.handle();
         move || handle.close()
     }
 
-    /// Waits for a stop signal, and returns its name.
-    pub fn wait(&mut self) -> &'static str {
-        self.0.forever().find_map(stop_signal_name).unwrap_or("none")
+    /// Waits for a stop signal, and returns its name. Calls `reload` for SIGHUP, also if it arrived during
+    /// startup.
+    pub fn wait(&mut self, mut reload: impl FnMut()) -> &'static str {
+        let deferred = std::mem::take(&mut self.is_reload_pending).then_some(SIGHUP);
+        for signal in deferred.into_iter().chain(self.signals.forever()) {
+            if signal == SIGHUP {
+                reload();
+            } else if let Some(name) = stop_signal_name(signal) {
+                return name;
+            }
+        }
+        "none"
     }
 
     /// Waits for a value from `receiver`. Returns `None` if a stop signal arrives first.
@@ -37,7 +51,9 @@ impl StopSignals {
                 Err(RecvTimeoutError::Disconnected) => return Err(RecvError),
                 Err(RecvTimeoutError::Timeout) => {}
             }
-            if let Some(signal) = self.0.pending().find_map(stop_signal_name) {
+            let mut pending =
+                self.signals.pending().inspect(|signal| self.is_reload_pending |= *signal == SIGHUP);
+            if let Some(signal) = pending.find_map(stop_signal_name) {
                 tracing::info!(signal, "stopping before startup has completed");
                 return Ok(None);
             }
@@ -50,13 +66,6 @@ fn stop_signal_name(signal: i32) -> Option<&'static str> {
     match signal {
         SIGTERM => Some("SIGTERM"),
         SIGINT => Some("SIGINT"),
-        SIGHUP => {
-            tracing::warn!(
-                "SIGHUP ignored: restart the node to reload the configuration file; change targets, volumes \
-                 and hosts with `ashlar`"
-            );
-            None
-        }
         // SIGXFSZ: a write exceeded the file size limit. The write itself fails.
         _ => None,
     }

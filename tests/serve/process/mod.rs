@@ -6,5 +6,6 @@ mod graceful_shutdown;
 mod idle;
 mod lifecycle;
 mod resource_limits;
+mod service;
 mod signals;
 mod startup_errors;

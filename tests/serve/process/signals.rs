@@ -1,4 +1,4 @@
-//! Signals that must not terminate a node, and a log pipe whose reader has gone.
+//! SIGPIPE from a log pipe whose reader has gone.
 
 use std::io::Read;
 use std::process::Stdio;
@@ -8,20 +8,6 @@ use ashlar_api::client::Client;
 use ashlar_api::credentials::Credentials;
 
 use crate::harness::node::{NodeDir, TIMEOUT};
-
-#[test]
-fn sighup_is_logged_and_reloads_nothing() {
-    let dir = NodeDir::new();
-    let mut node = dir.start();
-    node.signal("HUP");
-    let deadline = Instant::now() + TIMEOUT;
-    while !node.log().contains("restart") {
-        assert!(Instant::now() < deadline, "{}", node.log());
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    node.assert_running();
-    node.stop();
-}
 
 /// If the log's reader exits, every later write to the log fails.
 #[test]
