@@ -118,6 +118,7 @@ const TABLE: &[Row] = &[
         &["ashlar-sim"],
         true,
     ),
+    row("ashlar-initiator", &["ashlar-codec", "ashlar-nvmeof"], &[], false),
     row(
         "ashlar-perf",
         &[
@@ -125,6 +126,7 @@ const TABLE: &[Row] = &[
             "ashlar-config",
             "ashlar-consensus",
             "ashlar-env",
+            "ashlar-initiator",
             "ashlar-nvmeof",
             "ashlar-iscsi",
             "ashlar-state",

@@ -12,7 +12,7 @@ use super::rx::{CARRY_BYTES_MAX, Rx};
 use super::state::{Completion, Data, State};
 use super::wire::lun_field;
 use super::{InitiatorOptions, Outcome, Residual, SessionOptions};
-use crate::client::{ClientError, Result, dial, wait_readable};
+use crate::{ClientError, Result, dial, wait_readable};
 
 /// Maximum number of consecutive unit attentions to clear at the start of a session.
 const ATTENTIONS_MAX: u32 = 32;
@@ -148,7 +148,7 @@ impl Session {
     }
 
     /// Receives once into the scratch space `buffer` and appends completions to `done`. `buffer` needs at
-    /// least 16 KiB; [`RX_BYTES`](crate::client::RX_BYTES) is fastest. Returns the number of bytes received,
+    /// least 16 KiB; [`RX_BYTES`](crate::nvme::RX_BYTES) is fastest. Returns the number of bytes received,
     /// or 0 if none are available.
     ///
     /// # Errors

@@ -10,8 +10,8 @@ use zerocopy::{FromZeros, IntoBytes};
 use super::InitiatorOptions;
 use super::text::Text;
 use super::wire::{Request, Response, answer, flags, padding, request};
-use crate::client::error::protocol;
-use crate::client::{ClientError, Digests, Result};
+use crate::error::protocol;
+use crate::{ClientError, Digests, Result};
 
 /// CSG = 1 (operational), NSG = 3 (full feature phase).
 const STAGES: u8 = 1 << 2 | 3;

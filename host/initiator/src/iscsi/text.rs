@@ -2,8 +2,8 @@
 
 use std::fmt::Display;
 
-use crate::client::Result;
-use crate::client::error::protocol;
+use crate::Result;
+use crate::error::protocol;
 
 /// Text to send.
 #[derive(Debug, Default)]

@@ -1,7 +1,7 @@
 //! READ CAPACITY(16) parameter data (SBC-4, section 5.21).
 
-use crate::client::Result;
-use crate::client::error::protocol;
+use crate::Result;
+use crate::error::protocol;
 
 /// The size of a logical unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,25 +1,13 @@
-//! An NVMe/TCP host on plain non-blocking sockets.
+//! User-space initiators for [NVMe/TCP](nvme) and [iSCSI](iscsi), which need neither root nor kernel modules.
 //!
-//! The host also serves to test the target, so it is strict: any protocol violation by the controller ends
-//! the connection with a descriptive error. It uses a minimal feature set: one outstanding R2T per command,
-//! in-order data, and digests only on request.
-//!
-//! Polling a [`Queue`] never spawns a thread or sleeps. The blocking helpers ([`Queue::call`] and all of
-//! [`Controller`]) wait on the socket between polls and time out at a deadline.
+//! Image transfers, the load generator and the tests of the targets use them.
 
-mod controller;
-pub(crate) mod error;
-pub mod fabrics;
-pub mod io;
-mod queue;
-pub mod raw;
-mod rx;
-pub(crate) mod tx;
+mod error;
+pub mod iscsi;
+pub mod nvme;
+mod tx;
 
-pub use controller::{Controller, HostOptions, KeepAliveThread, Namespace};
 pub use error::{ClientError, Result};
-pub use queue::{Completion, Data, Queue, QueueOptions, Reply, Shape};
-pub use rx::RX_BYTES;
 
 use std::net::{TcpStream, ToSocketAddrs};
 use std::os::fd::BorrowedFd;
@@ -60,7 +48,7 @@ impl Digests {
 }
 
 /// Sleeps until one of `sockets` is readable or closed, for at most `timeout`.
-pub(crate) fn wait_readable<const N: usize>(sockets: [BorrowedFd<'_>; N], timeout: Duration) {
+pub fn wait_readable<const N: usize>(sockets: [BorrowedFd<'_>; N], timeout: Duration) {
     let mut sockets = sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN));
     let timeout = Timespec { tv_sec: timeout.as_secs() as _, tv_nsec: timeout.subsec_nanos().into() };
     // An early return is harmless, because callers poll their sockets in a loop.

@@ -8,8 +8,8 @@ use ashlar_codec::{crc32c, crc32c_append};
 use zerocopy::FromBytes;
 
 use super::wire::{BHS_BYTES, Response, answer, padding};
-use crate::client::error::protocol;
-use crate::client::{Digests, Result};
+use crate::error::protocol;
+use crate::{Digests, Result};
 
 /// Maximum data length in bytes of any PDU other than Data-In. Linux drops the connection above this.
 const SMALL_DATA_BYTES_MAX: u32 = 8192;

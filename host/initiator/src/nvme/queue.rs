@@ -11,11 +11,11 @@ use ashlar_nvmeof::wire::{Cqe, Sqe, Status};
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromZeros, IntoBytes};
 
-use super::error::protocol;
 use super::fabrics::{sgl_in_capsule, sgl_transport};
 use super::rx::{CARRY_BYTES_MAX, Rx, Sink};
-use super::tx::Tx;
 use super::{ClientError, Digests, Result, wait_readable};
+use crate::error::protocol;
+use crate::tx::Tx;
 
 /// Number of CID bits for the slot index. The remaining bits are a generation counter that exposes duplicate
 /// and stale completions.
@@ -155,7 +155,7 @@ impl Queue {
         Ok(queue)
     }
 
-    /// Creates a queue over `stream` without a handshake, for a peer such as [`echo`](crate::echo).
+    /// Creates a queue over `stream` without a handshake, for a peer such as `ashlar-echo`.
     ///
     /// # Errors
     /// If the options are invalid or the socket cannot be made non-blocking.

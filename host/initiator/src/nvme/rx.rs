@@ -9,8 +9,8 @@ use ashlar_nvmeof::wire::pdu::{CapsuleResp, DataPdu, Header, IcResp, R2t, TermRe
 use ashlar_nvmeof::wire::{Cqe, Status};
 use zerocopy::FromBytes;
 
-use super::error::protocol;
 use super::{ClientError, Digests, Result};
+use crate::error::protocol;
 
 /// Recommended receive buffer size in bytes for [`Queue::poll`](super::Queue::poll).
 pub const RX_BYTES: usize = 512 << 10;

@@ -25,7 +25,7 @@ pub use state::{Completion, Data};
 
 use std::time::Duration;
 
-use crate::client::Digests;
+use crate::Digests;
 
 /// The initiator's identity, its target, and the parameters it offers.
 #[derive(Clone, Debug)]

@@ -11,9 +11,9 @@ use super::login::{Negotiated, Numbers};
 use super::rx::Sink;
 use super::wire::{NO_TAG, Request, Response, answer, flags, padding, request};
 use super::{Outcome, Residual, Sense, SessionOptions};
-use crate::client::error::protocol;
-use crate::client::tx::Tx;
-use crate::client::{ClientError, Result};
+use crate::error::protocol;
+use crate::tx::Tx;
+use crate::{ClientError, Result};
 
 /// Number of ITT bits for the slot index. The remaining bits are a generation counter that exposes duplicate
 /// and stale responses.
