@@ -100,6 +100,15 @@ fn progress(view: &OperationView) -> String {
     }
 }
 
+/// Returns a progress bar that is drawn on standard error if that is a terminal, and cleared when dropped.
+pub(crate) fn progress_bar(total_bytes: u64) -> ProgressBar {
+    let bar = ProgressBar::new(total_bytes);
+    let style =
+        ProgressStyle::with_template("{msg} [{bar:40}] {binary_bytes} of {binary_total_bytes}, {eta} left");
+    bar.set_style(style.expect("the template is valid").progress_chars("=> "));
+    bar
+}
+
 /// The progress display of a running operation, on standard error.
 enum ProgressDisplay {
     Bar(ProgressBar),
@@ -111,11 +120,7 @@ impl ProgressDisplay {
         if !stderr().is_terminal() {
             return Self::Lines { last: None, printed: false };
         }
-        let bar = ProgressBar::new(view.total_bytes.unwrap_or(0));
-        let style = ProgressStyle::with_template(
-            "{msg} [{bar:40}] {binary_bytes} of {binary_total_bytes}, {eta} left",
-        );
-        bar.set_style(style.expect("the template is valid").progress_chars("=> "));
+        let bar = progress_bar(view.total_bytes.unwrap_or(0));
         bar.set_message(view.description.clone());
         Self::Bar(bar)
     }

@@ -118,6 +118,12 @@ const TABLE: &[Row] = &[
         &["ashlar-sim"],
         true,
     ),
+    row(
+        "ashlar-image",
+        &["ashlar-api", "ashlar-control", "ashlar-initiator", "ashlar-nvmeof", "ashlar-state"],
+        &[],
+        false,
+    ),
     row("ashlar-initiator", &["ashlar-codec", "ashlar-nvmeof"], &[], false),
     row(
         "ashlar-perf",
@@ -145,6 +151,7 @@ const TABLE: &[Row] = &[
             "ashlar-control",
             "ashlar-engine",
             "ashlar-env",
+            "ashlar-image",
             "ashlar-iscsi",
             "ashlar-node",
             "ashlar-nvmeof",

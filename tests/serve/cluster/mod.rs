@@ -7,6 +7,7 @@ mod failover;
 mod faults;
 mod gateways;
 mod healing;
+mod images;
 mod joining;
 mod network;
 mod operation;

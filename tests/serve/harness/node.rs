@@ -254,11 +254,17 @@ impl Node {
         }
     }
 
-    /// Runs a CLI command against this node. Returns the exit code, and stdout followed by stderr.
-    pub fn cli(&self, arguments: &[&str]) -> (i32, String) {
+    /// Returns the CLI with the address and the credentials of this node.
+    pub fn cli_command(&self) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
         command.env("ASHLAR_API", &self.api).env("ASHLAR_TOKEN_FILE", self.data.join(TOKEN_FILE));
-        let output = command.env_remove("ASHLAR_CA_FILE").args(arguments).output().unwrap();
+        command.env_remove("ASHLAR_CA_FILE");
+        command
+    }
+
+    /// Runs a CLI command against this node. Returns the exit code, and stdout followed by stderr.
+    pub fn cli(&self, arguments: &[&str]) -> (i32, String) {
+        let output = self.cli_command().args(arguments).output().unwrap();
         let text = [output.stdout, output.stderr].concat();
         (output.status.code().unwrap(), String::from_utf8(text).unwrap())
     }

@@ -1,6 +1,7 @@
 //! Volume features: snapshots, thin provisioning, striping and QoS.
 
 mod clones;
+mod images;
 mod log_structured;
 mod orchestrators;
 mod qos;

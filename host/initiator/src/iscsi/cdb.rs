@@ -1,4 +1,4 @@
-//! Initiator-side builders for the SCSI commands that the load generator needs (SBC-4, SPC-5).
+//! Initiator-side builders for SCSI commands (SBC-4, SPC-5).
 
 /// A command descriptor block, padded with zeros to 16 bytes.
 pub type Cdb = [u8; 16];
@@ -18,6 +18,8 @@ const WRITE_SAME_16: u8 = 0x93;
 const SERVICE_ACTION_IN_16: u8 = 0x9E;
 /// The service action READ CAPACITY(16).
 const READ_CAPACITY_16: u8 = 0x10;
+/// The service action GET LBA STATUS.
+const GET_LBA_STATUS: u8 = 0x12;
 
 /// Builds a CDB with `lba` in bytes 2 to 9 and `blocks` in bytes 10 to 13.
 #[inline]
@@ -61,6 +63,14 @@ pub fn synchronize_cache() -> Cdb {
 pub fn read_capacity(allocation: u32) -> Cdb {
     let mut cdb = ranged(SERVICE_ACTION_IN_16, 0, allocation);
     cdb[1] = READ_CAPACITY_16;
+    cdb
+}
+
+/// Builds a GET LBA STATUS from `lba` on, with an allocation length of `allocation` bytes.
+#[must_use]
+pub fn get_lba_status(lba: u64, allocation: u32) -> Cdb {
+    let mut cdb = ranged(SERVICE_ACTION_IN_16, lba, allocation);
+    cdb[1] = GET_LBA_STATUS;
     cdb
 }
 

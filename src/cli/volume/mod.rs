@@ -1,5 +1,7 @@
 //! `ashlar volume`: virtual disks.
 
+mod image;
+
 use std::path::{Path, PathBuf};
 
 use ashlar_config::Bytes;
@@ -36,6 +38,16 @@ pub(crate) enum VolumeCommand {
         #[arg(long)]
         watch: bool,
     },
+    /// Create a volume from a raw, qcow2, VMDK or VHDX image on this machine
+    ///
+    /// Holes and zeros take no space. The volume gets its name only once it is complete. Formats other than raw
+    /// need qemu-img.
+    Import(image::Import),
+    /// Copy a volume or a snapshot to a sparse raw, qcow2, VMDK or VHDX image on this machine
+    ///
+    /// A volume is read from a temporary snapshot, so hosts can keep using it. The file gets its name only once it
+    /// is complete. Formats other than raw need qemu-img.
+    Export(image::Export),
     /// List all volumes
     #[command(visible_alias = "ls")]
     List,
@@ -74,13 +86,10 @@ pub(crate) enum VolumeCommand {
 }
 
 #[derive(Args, Debug)]
-#[command(group(ArgGroup::new("backing").args(["image", "memory", "null"])))]
+#[command(group(ArgGroup::new("backing").args(["image", "memory", "null"]).conflicts_with_all(LOG_OPTIONS)))]
 pub(crate) struct Create {
     /// NAME or GROUP/NAME; without a group, the volume is put into a group of the same name
     name: String,
-    /// Put the volume into this group; equivalent to GROUP/NAME
-    #[arg(long)]
-    group: Option<String>,
     /// Pass through an existing file or disk of the node at its full size: a path, or pci:ADDRESS for an NVMe
     /// controller that uses Ashlar's user-space driver (see `ashlar device bind`). /dev/ng0n1 selects
     /// io_uring passthrough for /dev/nvme0n1
@@ -99,50 +108,73 @@ pub(crate) struct Create {
     /// Size, such as 10GiB or 10G (binary units) or 1.5TB (decimal units); rounded up to a whole block
     #[arg(long, conflicts_with = "image", required_unless_present = "image")]
     size: Option<Bytes>,
+    /// Make the volume read-only for hosts
+    #[arg(long)]
+    read_only: bool,
+    #[command(flatten)]
+    settings: Settings,
+}
+
+/// The options that apply only to log-structured volumes.
+const LOG_OPTIONS: [&str; 9] = [
+    "thick",
+    "compress",
+    "replicas",
+    "ec",
+    "min_replicas",
+    "failure_domain",
+    "lanes",
+    "dedup",
+    "prefer_node",
+];
+
+/// The options of a new volume that `create` and `import` share.
+#[derive(Args, Debug)]
+struct Settings {
+    /// Put the volume into this group; equivalent to GROUP/NAME
+    #[arg(long)]
+    group: Option<String>,
     /// Reserve the full size on the devices at creation
-    #[arg(long, conflicts_with = "backing")]
+    #[arg(long)]
     thick: bool,
     /// Compress writes to the volume's group: zstd compresses better than lz4, but uses more CPU for writes
     /// and reads. By default the existing group's setting, otherwise none
-    #[arg(long, value_name = "ALGORITHM", conflicts_with = "backing", value_parser = group::compression_parser())]
+    #[arg(long, value_name = "ALGORITHM", value_parser = group::compression_parser())]
     compress: Option<Compression>,
     /// Number of replicas of the volume's group, each in a different failure domain. By default that of the
     /// existing group; otherwise one per storage node, up to 3
-    #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=4))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=4))]
     replicas: Option<u8>,
     /// Erasure-code the volume's group with K data and M parity shards, such as 4+2, each in a different failure
     /// domain. It survives M failures
-    #[arg(long, value_name = "K+M", conflicts_with_all = ["backing", "replicas", "thick"])]
+    #[arg(long, value_name = "K+M", conflicts_with_all = ["replicas", "thick"])]
     ec: Option<String>,
     /// Writes wait while fewer replicas than this accept them. By default that of the existing group; otherwise
     /// 2 for 3 replicas on different nodes, else 1
-    #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=4))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=4))]
     min_replicas: Option<u8>,
     /// The unit of failure that no two replicas have in common: device, node, or a node label such as rack. By
     /// default that of the existing group; otherwise node if several nodes have devices, else device
-    #[arg(long, value_name = "DOMAIN", conflicts_with = "backing")]
+    #[arg(long, value_name = "DOMAIN")]
     failure_domain: Option<String>,
     /// Stripe the volume's group over this many reactors, for volumes that need more than one CPU core; by
     /// default that of the existing group, otherwise 1. Fixed by the group's first volume
-    #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=16))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=16))]
     lanes: Option<u8>,
     /// Store blocks only once among all groups of this dedup domain, which is created with its first group; by
     /// default the domain of the existing group, otherwise none
-    #[arg(long, value_name = "DOMAIN", conflicts_with = "backing")]
+    #[arg(long, value_name = "DOMAIN")]
     dedup: Option<String>,
     /// The node that serves the volume at first; by default the owner of its group. A new group goes to the
     /// node that --api names, or to another one if that node lacks the storage role or enough devices
     #[arg(long)]
     node: Option<String>,
     /// Like --node for a new group, but another node is chosen if this one is unknown, down, full or draining
-    #[arg(long, value_name = "NODE", conflicts_with = "node", conflicts_with = "backing")]
+    #[arg(long, value_name = "NODE", conflicts_with = "node")]
     prefer_node: Option<String>,
-    /// Logical block size in bytes: 512 or 4096; by default the image's own, or 512
+    /// Logical block size in bytes: 512 or 4096; by default 512, or that of a pass-through disk
     #[arg(long, value_name = "BYTES", value_parser = parse_block_size)]
     block_size: Option<u32>,
-    /// Make the volume read-only for hosts
-    #[arg(long)]
-    read_only: bool,
     #[command(flatten)]
     limits: QosArgs,
 }
@@ -220,6 +252,8 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), CliErro
             output::show(global.output, &clone, |clone| format!("cloned {from} to {}", describe(clone)))
         }
         VolumeCommand::Flatten { volume, watch } => flatten(&volume, watch, global),
+        VolumeCommand::Import(import) => import.run(global),
+        VolumeCommand::Export(export) => export.run(global),
         VolumeCommand::List => output::show(global.output, &client.volumes()?, list_table),
         VolumeCommand::Show { volume } => output::show(global.output, &client.volume(&volume)?, show_table),
         VolumeCommand::Resize(resize) => resize.run(global),
@@ -242,27 +276,34 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), CliErro
 
 impl Create {
     fn request(self) -> Result<CreateVolumeRequest, CliError> {
+        let request = self.settings.request(self.name, self.size)?;
         let backing = match &self.image {
             Some(path) => Backing::Image { path: absolute_path(path, "image")? },
             None if self.memory => Backing::Memory,
             None if self.null => Backing::Null,
-            None => Backing::Log { thick: self.thick },
+            None => request.backing,
         };
+        Ok(CreateVolumeRequest { backing, read_only: self.read_only, force: self.force, ..request })
+    }
+}
+
+impl Settings {
+    /// Returns the request for a writable log-structured volume.
+    fn request(self, name: String, size: Option<Bytes>) -> Result<CreateVolumeRequest, CliError> {
         let name = match self.group {
-            Some(group) if self.name.contains('/') => {
-                let summary =
-                    format!("the name {} includes a group, so --group {group} cannot be used", self.name);
+            Some(group) if name.contains('/') => {
+                let summary = format!("the name {name} includes a group, so --group {group} cannot be used");
                 return Err(CliError::new(Exit::Usage, summary, "omit one of them"));
             }
-            Some(group) => format!("{group}/{}", self.name),
-            None => self.name,
+            Some(group) => format!("{group}/{}", name),
+            None => name,
         };
         Ok(CreateVolumeRequest {
             name,
-            backing,
-            size_bytes: self.size.map(Bytes::get),
+            backing: Backing::Log { thick: self.thick },
+            size_bytes: size.map(Bytes::get),
             block_size_bytes: self.block_size,
-            read_only: self.read_only,
+            read_only: false,
             compression: self.compress,
             replicas: self.replicas,
             erasure_code: self.ec,
@@ -271,7 +312,7 @@ impl Create {
             lanes: self.lanes,
             dedup: self.dedup,
             limits: self.limits.limits(),
-            force: self.force,
+            force: false,
             node: self.node,
             preferred_node: self.prefer_node,
         })

@@ -1,0 +1,89 @@
+//! A temporary target that exports one volume to one temporary host.
+
+use std::net::SocketAddr;
+
+use ashlar_api::client::{Client, Reply};
+use ashlar_control::api::{AttachVolumeRequest, CreateHostRequest, CreateTargetRequest, VolumeView};
+use ashlar_initiator::Digests;
+use ashlar_initiator::iscsi::InitiatorOptions;
+use ashlar_initiator::nvme::HostOptions;
+use ashlar_state::ApiErrorKind;
+use uuid::Uuid;
+
+use crate::Monitor;
+use crate::error::error;
+use crate::temporary::{Kind, Temporaries};
+
+/// The namespace ID and LUN of the volume.
+pub(crate) const NSID: u32 = 1;
+
+/// The paths to a volume, those through its owner first. Dropping it revokes the access.
+pub(crate) struct Access<'a> {
+    /// The NVMe/TCP paths: at least one.
+    pub(crate) nvme: Vec<HostOptions>,
+    pub(crate) iscsi: Vec<InitiatorOptions>,
+    _objects: Temporaries<'a>,
+}
+
+impl<'a> Access<'a> {
+    /// Creates a target and a host, both called `name`.
+    pub(crate) fn grant(
+        client: &'a Client,
+        name: &str,
+        volume: &VolumeView,
+        monitor: &'a dyn Monitor,
+    ) -> Reply<Self> {
+        let mut objects = Temporaries::new(client, monitor);
+        // The identity is the only credential, so it must not be derived from the target's name.
+        let id = Uuid::new_v4();
+        let (nqn, iqn) =
+            (format!("nqn.2014-08.org.nvmexpress:uuid:{id}"), format!("iqn.2026-11.io.ashlar:{id}"));
+        let host = CreateHostRequest {
+            name: name.into(),
+            nqn: Some(nqn.clone()),
+            iqn: Some(iqn.clone()),
+            ..Default::default()
+        };
+        objects.create(Kind::Host, name, || client.create_host(&host))?;
+        let target = CreateTargetRequest { name: name.into(), ..Default::default() };
+        objects.create(Kind::Target, name, || client.create_target(&target))?;
+        client.allow_host(name, name)?;
+        let attachment = AttachVolumeRequest { volume: volume.name.clone(), nsid: Some(NSID) };
+        let mut target = client.attach_volume(name, &attachment)?;
+        if target.nvme_addresses.is_empty() {
+            let hint = "set nvmeof.listen on a node with the gateway role";
+            return Err(error(ApiErrorKind::Failed, "no node listens for NVMe/TCP", hint));
+        }
+        if let Ok(owner) = client.node(&volume.node) {
+            let is_indirect = |address: &SocketAddr| {
+                !owner.nvme_addresses.contains(address) && !owner.iscsi_addresses.contains(address)
+            };
+            target.nvme_addresses.sort_by_key(is_indirect);
+            target.iscsi_addresses.sort_by_key(is_indirect);
+        }
+        let nvme = target.nvme_addresses.iter().map(|address| HostOptions {
+            hostnqn: nqn.clone(),
+            host_id: id.into_bytes(),
+            digests: Digests::BOTH,
+            ..HostOptions::new(&resolve(address, client), &target.nqn)
+        });
+        let iscsi = target.iscsi_addresses.iter().map(|address| InitiatorOptions {
+            initiator: iqn.clone(),
+            lun: NSID as u16,
+            digests: Digests::BOTH,
+            ..InitiatorOptions::new(&resolve(address, client), &target.iqn)
+        });
+        Ok(Self { nvme: nvme.collect(), iscsi: iscsi.collect(), _objects: objects })
+    }
+}
+
+/// Replaces a wildcard address, which only the responding node reports, with the host of that node's API.
+fn resolve(address: &SocketAddr, client: &Client) -> String {
+    if !address.ip().is_unspecified() {
+        return address.to_string();
+    }
+    let authority = client.base().rsplit("://").next().unwrap_or_default();
+    let host =
+        authority.rsplit_once(':').filter(|_| !authority.ends_with(']')).map_or(authority, |(host, _)| host);
+    format!("{host}:{}", address.port())
+}

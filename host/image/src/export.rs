@@ -1,0 +1,207 @@
+//! Copies a volume or a snapshot to an image.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use ashlar_api::client::{Client, Reply};
+use ashlar_control::api::{CloneVolumeRequest, VolumeView};
+use ashlar_state::ApiErrorKind;
+use tempfile::{NamedTempFile, TempDir};
+
+use crate::access::Access;
+use crate::copy::{Copier, Direction};
+use crate::error::{check_cancelled, error, in_request, io_error};
+use crate::extents::Extents;
+use crate::temporary::{Kind, Temporaries, unique_name};
+use crate::{Format, Monitor, qemu};
+
+/// The parameters of [`export()`].
+#[derive(Clone, Debug)]
+pub struct ExportOptions {
+    /// A volume, `GROUP@SNAPSHOT/VOLUME`, or `GROUP@SNAPSHOT` if the snapshot has only one volume.
+    pub source: String,
+    /// The image to create.
+    pub file: PathBuf,
+    /// The format; by default the file's extension, otherwise raw.
+    pub format: Option<Format>,
+    /// Replaces an existing regular file.
+    pub overwrite: bool,
+    /// Reads a detached volume directly instead of from a temporary snapshot.
+    pub no_snapshot: bool,
+}
+
+/// The result of [`export()`].
+#[derive(Clone, Copy, Debug, serde::Serialize)]
+pub struct ExportedImage {
+    /// The format of the image.
+    pub format: Format,
+    /// The size of the virtual disk.
+    pub size_bytes: u64,
+    /// The total size of its non-zero 4 KiB blocks.
+    pub data_bytes: u64,
+}
+
+/// Creates a sparse image with the contents that a volume has at one instant.
+///
+/// # Errors
+/// If the file exists, the source does not, or the copy fails or is cancelled. An incomplete image never has
+/// the requested name.
+pub fn export(client: &Client, options: &ExportOptions, monitor: &dyn Monitor) -> Reply<ExportedImage> {
+    let request = format!("export {} to {}", options.source, options.file.display());
+    run(client, options, monitor).map_err(|error| in_request(error, request))
+}
+
+fn run(client: &Client, options: &ExportOptions, monitor: &dyn Monitor) -> Reply<ExportedImage> {
+    let format = options.format.unwrap_or_else(|| Format::of_path(&options.file));
+    let tag = unique_name("export");
+    let output = PartialFile::create(&options.file, options.overwrite, &tag)?;
+    let image = if format == Format::Raw {
+        download(client, options, &tag, output.file.as_file(), monitor)?
+    } else {
+        qemu::check_installed(monitor)?;
+        let raw = tempfile::tempfile_in(&output.directory)
+            .map_err(|cause| io_error("create a scratch file", cause))?;
+        let image = download(client, options, &tag, &raw, monitor)?;
+        qemu::convert((&raw, Format::Raw), (output.file.path(), format), image.size_bytes, monitor)?;
+        ExportedImage { format, ..image }
+    };
+    check_cancelled(monitor)?;
+    output.commit(monitor).map_err(|cause| io_error("save the image", cause))?;
+    Ok(image)
+}
+
+/// Copies the source to the empty file `raw`. `tag` names the temporary objects.
+fn download(
+    client: &Client,
+    options: &ExportOptions,
+    tag: &str,
+    raw: &File,
+    monitor: &dyn Monitor,
+) -> Reply<ExportedImage> {
+    let mut objects = Temporaries::new(client, monitor);
+    let volume = match (options.source.contains('@'), options.no_snapshot) {
+        (true, true) => return Err(error(ApiErrorKind::Invalid, "it is a snapshot", "omit --no-snapshot")),
+        (true, false) => clone_snapshot(client, &options.source, tag, &mut objects)?,
+        (false, true) => detached_volume(client, &options.source, tag)?,
+        (false, false) => clone_volume(client, &client.volume(&options.source)?, tag, &mut objects)?,
+    };
+    raw.set_len(volume.size_bytes).map_err(|cause| io_error("set the size of the image", cause))?;
+    let access = Access::grant(client, tag, &volume, monitor)?;
+    let extents = Extents::of_volume(&access.iscsi, &volume, monitor)?;
+    let data_bytes = Copier::new(Direction::ToFile, raw, &volume, extents, monitor).run(&access.nvme)?;
+    if options.no_snapshot {
+        let version =
+            |volume: &VolumeView| (volume.size_bytes, volume.io.map_or(0, |io| io.writes + io.deallocates));
+        if version(&detached_volume(client, &volume.name, tag)?) != version(&volume) {
+            return Err(error(ApiErrorKind::InUse, "the volume may have changed during the export", "retry"));
+        }
+    }
+    Ok(ExportedImage { format: Format::Raw, size_bytes: volume.size_bytes, data_bytes })
+}
+
+/// Returns the volume `name`, unless it is attached to another target than `tag`.
+fn detached_volume(client: &Client, name: &str, tag: &str) -> Reply<VolumeView> {
+    let volume = client.volume(name)?;
+    if let Some(other) = volume.attached.iter().find(|attachment| attachment.target != tag) {
+        let cause = format!("it is attached to target {}, so hosts could change it", other.target);
+        return Err(error(ApiErrorKind::InUse, cause, "detach it, or omit --no-snapshot"));
+    }
+    Ok(volume)
+}
+
+/// Clones the present contents of `volume` through a temporary snapshot.
+fn clone_volume(
+    client: &Client,
+    volume: &VolumeView,
+    tag: &str,
+    objects: &mut Temporaries<'_>,
+) -> Reply<VolumeView> {
+    let snapshot = format!("{}@{tag}", volume.group);
+    let member = volume.name.rsplit('/').next().unwrap_or_default();
+    let created =
+        objects.create(Kind::Snapshot, &snapshot, || client.create_snapshot(&snapshot)).and_then(|view| {
+            // In a snapshot, the name `db` selects the volume `db/db` rather than the volume `db`.
+            let selected = format!("{}/{member}", volume.group);
+            if view.volumes.iter().any(|other| other.volume == selected && other.volume_id != volume.id) {
+                let cause = format!("in a snapshot, its name refers to volume {selected}");
+                return Err(error(ApiErrorKind::Exists, cause, "rename one of them"));
+            }
+            Ok(())
+        });
+    created.and_then(|()| clone_snapshot(client, &format!("{snapshot}/{member}"), tag, objects)).map_err(
+        |mut error| {
+            use ApiErrorKind::{Conflict, Invalid, Limit, NoSpace};
+            if matches!(error.detail.kind, Conflict | Invalid | Limit | NoSpace) {
+                error.detail.hint = "detach the volume from its targets, and specify --no-snapshot".into();
+            }
+            error
+        },
+    )
+}
+
+/// Clones into a new group, because a snapshot of the source's group would prevent the clone's deletion.
+fn clone_snapshot(
+    client: &Client,
+    from: &str,
+    tag: &str,
+    objects: &mut Temporaries<'_>,
+) -> Reply<VolumeView> {
+    let request =
+        CloneVolumeRequest { from: from.into(), name: format!("{tag}/clone"), ..Default::default() };
+    objects.create(Kind::Volume, &request.name, || client.create_clone(&request))
+}
+
+/// An image in a temporary directory next to its destination. It already has its final file name, because a
+/// VMDK image records that.
+struct PartialFile {
+    file: NamedTempFile,
+    directory: TempDir,
+    destination: PathBuf,
+    overwrite: bool,
+}
+
+impl PartialFile {
+    fn create(path: &Path, overwrite: bool, tag: &str) -> Reply<Self> {
+        let failed = |cause| io_error("create the image", cause);
+        let not_a_file =
+            || error(ApiErrorKind::Invalid, "the destination is not a regular file", "name a new file");
+        if path == Path::new("-") || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
+            return Err(not_a_file());
+        }
+        let destination = std::path::absolute(path).map_err(failed)?;
+        match destination.symlink_metadata() {
+            Ok(existing) if !existing.is_file() => return Err(not_a_file()),
+            Ok(_) if !overwrite => {
+                return Err(error(ApiErrorKind::Exists, "the file already exists", "--force replaces it"));
+            }
+            Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(failed(cause)),
+            _ => {}
+        }
+        let (parent, name) = destination.parent().zip(destination.file_name()).ok_or_else(not_a_file)?;
+        let directory = tempfile::Builder::new()
+            .prefix(tag)
+            .suffix(".partial")
+            .rand_bytes(0)
+            .tempdir_in(parent)
+            .map_err(failed)?;
+        let file =
+            tempfile::Builder::new().prefix(name).rand_bytes(0).tempfile_in(&directory).map_err(failed)?;
+        Ok(Self { file, directory, destination, overwrite })
+    }
+
+    /// Makes the image durable, and moves it to its destination atomically.
+    fn commit(self, monitor: &dyn Monitor) -> io::Result<()> {
+        self.file.as_file().sync_all()?;
+        if self.overwrite {
+            self.file.persist(&self.destination)?;
+        } else {
+            self.file.persist_noclobber(&self.destination)?;
+        }
+        let parent = self.destination.parent().expect("checked at creation");
+        if let Err(cause) = File::open(parent).and_then(|directory| directory.sync_all()) {
+            monitor.warn(format!("failed to flush {} ({cause}); run `sync`", parent.display()));
+        }
+        Ok(())
+    }
+}
