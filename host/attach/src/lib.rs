@@ -1,1 +1,27 @@
 //! Provisions volumes and attaches them to a Linux host.
+//!
+//! [`Cluster`] creates volumes and *publishes* them, which grants one host access and fences off the previous
+//! one. A [`Host`] connects to a published volume, formats it and mounts it. All calls block and are idempotent:
+//! their state is in the cluster and in the kernel, so a caller recovers from an interruption by repeating the call.
+
+mod cluster;
+mod connection;
+mod error;
+mod fake;
+mod host;
+mod linux;
+mod locks;
+mod names;
+mod options;
+
+pub use cluster::Cluster;
+pub use cluster::publish::{Publication, Takeover};
+pub use connection::Connection;
+pub use error::{Error, ErrorKind, Result};
+pub use fake::FakeHost;
+pub use host::{Host, Mount, Usage};
+pub use linux::LinuxHost;
+pub use locks::{VolumeGuard, VolumeLocks};
+pub use names::{Access, HostId, object_name};
+pub use options::{FileSystem, Transport, VolumeOptions};
+pub use uuid::Uuid;

@@ -1,0 +1,201 @@
+//! A host for tests on machines without kernel initiators.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use uuid::Uuid;
+
+use crate::host::{accept_contents, not_mounted, prepare_mount, remove_mount_point, still_mounted};
+use crate::{Connection, Error, ErrorKind, FileSystem, Host, HostId, Mount, Result, Transport, Usage};
+
+/// The size of a device that has not been grown.
+const DEVICE_BYTES: u64 = 1 << 30;
+
+/// A [`Host`] whose devices and mounts exist only in memory. Its mount points are real.
+#[derive(Debug)]
+pub struct FakeHost {
+    id: HostId,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    connections: BTreeMap<Uuid, Connection>,
+    without_paths: BTreeSet<Uuid>,
+    /// The file system of each volume that is not blank; `None` for other data.
+    contents: BTreeMap<Uuid, Option<FileSystem>>,
+    sizes: BTreeMap<Uuid, u64>,
+    mounts: BTreeMap<PathBuf, Mount>,
+    format_count: usize,
+    failing: BTreeSet<String>,
+}
+
+fn device_of(volume_id: Uuid) -> PathBuf {
+    format!("/dev/fake/{volume_id}").into()
+}
+
+impl State {
+    fn volume_of(&self, device: &Path) -> Option<Uuid> {
+        self.connections.keys().copied().find(|id| device_of(*id) == device)
+    }
+
+    fn mounted(&self, target: &Path) -> Result<Uuid> {
+        self.mounts.get(target).and_then(|mount| mount.volume_id).ok_or_else(|| not_mounted(target))
+    }
+
+    fn add_mount(&mut self, target: &Path, mount: Mount) -> Result<()> {
+        prepare_mount(target, self.mounts.get(target).copied(), mount)?;
+        self.mounts.insert(target.to_owned(), mount);
+        Ok(())
+    }
+
+    fn remove_device(&mut self, volume_id: Uuid) {
+        self.connections.remove(&volume_id);
+        self.without_paths.remove(&volume_id);
+        for mount in self.mounts.values_mut() {
+            mount.volume_id.take_if(|id| *id == volume_id);
+        }
+    }
+}
+
+impl FakeHost {
+    /// Creates a host on which all volumes appear blank.
+    pub fn new(id: HostId) -> Self {
+        Self { id, state: Mutex::default() }
+    }
+
+    /// Returns the current connections.
+    pub fn connections(&self) -> Vec<Connection> {
+        self.state().connections.values().cloned().collect()
+    }
+
+    /// Returns the current mount points.
+    pub fn mounts(&self) -> Vec<PathBuf> {
+        self.state().mounts.keys().cloned().collect()
+    }
+
+    /// Returns the number of file systems that it has created.
+    pub fn format_count(&self) -> usize {
+        self.state().format_count
+    }
+
+    /// Makes the next call of the [`Host`] method of this name fail.
+    pub fn fail_next(&self, method: &str) {
+        self.state().failing.insert(method.to_owned());
+    }
+
+    /// Makes a volume appear to contain data without a file system.
+    pub fn set_foreign_data(&self, volume_id: Uuid) {
+        self.state().contents.insert(volume_id, None);
+    }
+
+    /// Takes all paths of a volume down until it is disconnected. An unmount, which would hang, fails meanwhile.
+    pub fn lose_paths(&self, volume_id: Uuid) {
+        self.state().without_paths.insert(volume_id);
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn enter(&self, method: &str) -> Result<MutexGuard<'_, State>> {
+        let mut state = self.state();
+        if state.failing.remove(method) {
+            return Err(Error::new(ErrorKind::Failed, method, "injected failure"));
+        }
+        Ok(state)
+    }
+}
+
+impl Host for FakeHost {
+    fn id(&self) -> &HostId {
+        &self.id
+    }
+
+    fn connect(&self, connection: &Connection, _: Transport) -> Result<PathBuf> {
+        let (mut state, id) = (self.enter("connect")?, connection.volume_id);
+        if state.connections.get(&id).is_some_and(|earlier| earlier.nqn != connection.nqn) {
+            state.remove_device(id);
+        }
+        state.connections.insert(id, connection.clone());
+        Ok(device_of(id))
+    }
+
+    fn device(&self, volume_id: Uuid) -> Result<Option<PathBuf>> {
+        Ok(self.enter("device")?.connections.get(&volume_id).map(|_| device_of(volume_id)))
+    }
+
+    fn is_live(&self, volume_id: Uuid) -> Result<bool> {
+        let state = self.enter("is_live")?;
+        Ok(state.connections.contains_key(&volume_id) && !state.without_paths.contains(&volume_id))
+    }
+
+    fn disconnect(&self, volume_id: Uuid, force: bool) -> Result<()> {
+        let mut state = self.enter("disconnect")?;
+        if !force && state.mounts.values().any(|mount| mount.volume_id == Some(volume_id)) {
+            return Err(still_mounted(&device_of(volume_id)));
+        }
+        state.remove_device(volume_id);
+        Ok(())
+    }
+
+    fn ensure_file_system(
+        &self,
+        device: &Path,
+        wanted: Option<FileSystem>,
+        is_unwritten: &dyn Fn() -> Result<bool>,
+    ) -> Result<FileSystem> {
+        let mut state = self.enter("ensure_file_system")?;
+        let id = state.volume_of(device).ok_or_else(|| Error::io("open", device, "no such device"))?;
+        if let Some(found) = state.contents.get(&id) {
+            return accept_contents(device, *found, wanted);
+        }
+        is_unwritten()?;
+        state.format_count += 1;
+        state.contents.insert(id, Some(wanted.unwrap_or_default()));
+        Ok(wanted.unwrap_or_default())
+    }
+
+    fn mount(&self, device: &Path, target: &Path, _: FileSystem, options: &[String]) -> Result<()> {
+        let mut state = self.enter("mount")?;
+        let (volume_id, read_only) = (state.volume_of(device), options.iter().any(|option| option == "ro"));
+        state.add_mount(target, Mount { volume_id, is_block: false, read_only })
+    }
+
+    fn bind(&self, source: &Path, target: &Path, read_only: bool) -> Result<()> {
+        let mut state = self.enter("bind")?;
+        let device = Mount { volume_id: state.volume_of(source), is_block: true, read_only };
+        let source = state.mounts.get(source).copied().unwrap_or(device);
+        state.add_mount(target, Mount { read_only: read_only || source.read_only, ..source })
+    }
+
+    fn unmount(&self, target: &Path) -> Result<()> {
+        let mut state = self.enter("unmount")?;
+        if state.mounted(target).is_ok_and(|id| state.without_paths.contains(&id)) {
+            return Err(Error::io("unmount", target, "it would wait for a path"));
+        }
+        state.mounts.remove(target);
+        remove_mount_point(target)
+    }
+
+    fn mount_at(&self, target: &Path) -> Result<Option<Mount>> {
+        Ok(self.enter("mount_at")?.mounts.get(target).copied())
+    }
+
+    fn grow(&self, target: &Path, min_bytes: u64) -> Result<u64> {
+        let mut state = self.enter("grow")?;
+        let id = state.mounted(target)?;
+        let size = state.sizes.entry(id).or_insert(DEVICE_BYTES);
+        *size = min_bytes.max(*size);
+        Ok(*size)
+    }
+
+    fn usage(&self, target: &Path) -> Result<Usage> {
+        let state = self.enter("usage")?;
+        let total_bytes = state.sizes.get(&state.mounted(target)?).copied().unwrap_or(DEVICE_BYTES);
+        let raw = Usage { total_bytes, ..Usage::default() };
+        let empty = Usage { available_bytes: total_bytes, total_inodes: 1024, available_inodes: 1024, ..raw };
+        Ok(if state.mounts[target].is_block { raw } else { empty })
+    }
+}
