@@ -118,6 +118,8 @@ const TABLE: &[Row] = &[
         &["ashlar-sim"],
         true,
     ),
+    row("ashlar-attach", &["ashlar-api", "ashlar-config", "ashlar-control", "ashlar-state"], &[], false),
+    row("ashlar-docker", &["ashlar-attach"], &[], false),
     row(
         "ashlar-image",
         &["ashlar-api", "ashlar-control", "ashlar-initiator", "ashlar-nvmeof", "ashlar-state"],
@@ -146,9 +148,11 @@ const TABLE: &[Row] = &[
         "ashlar",
         &[
             "ashlar-api",
+            "ashlar-attach",
             "ashlar-codec",
             "ashlar-config",
             "ashlar-control",
+            "ashlar-docker",
             "ashlar-engine",
             "ashlar-env",
             "ashlar-image",
