@@ -68,6 +68,12 @@ impl From<ClientError> for CliError {
     }
 }
 
+impl From<ashlar_attach::Error> for CliError {
+    fn from(error: ashlar_attach::Error) -> Self {
+        ClientError::from(error).into()
+    }
+}
+
 fn push_help(text: &mut String, help: &str) {
     if !help.is_empty() {
         text.push_str(&format!("\n  help: {help}"));

@@ -1,5 +1,6 @@
 //! The command line. `ashlar serve` runs a node; every other command calls a node's API or works locally.
 
+mod attach;
 mod bind;
 mod chap;
 mod cluster;
@@ -61,7 +62,7 @@ struct Global {
     /// Skip confirmation prompts
     #[arg(long, short = 'y', global = true)]
     yes: bool,
-    /// API address of the node
+    /// API address of the node; the drivers and `volume connect` fail over within a comma-separated list
     #[arg(
         long,
         global = true,
@@ -80,11 +81,27 @@ struct Global {
 }
 
 impl Global {
-    /// Returns a client for the node that `--api` names.
+    /// Returns a client for the first node that `--api` names.
     fn client(&self) -> Client {
+        self.client_of(self.first_api())
+    }
+
+    fn first_api(&self) -> &str {
+        self.api.split(',').next().unwrap_or_default()
+    }
+
+    /// Returns a client for all nodes that `--api` names. It reads the credentials for each operation.
+    fn cluster(&self) -> ashlar_attach::Cluster {
+        let global = self.clone();
+        ashlar_attach::Cluster::reloading(move || {
+            global.api.split(',').map(|api| global.client_of(api)).collect()
+        })
+    }
+
+    fn client_of(&self, api: &str) -> Client {
         let data_directories = [Path::new(DEFAULT_DATA_DIR), &Config::default().node.data];
         let (token_file, ca_file) = (self.token_file.as_deref(), self.ca_file.as_deref());
-        Client::new(&self.api, Credentials::load(token_file, ca_file, &data_directories))
+        Client::new(api.trim(), Credentials::load(token_file, ca_file, &data_directories))
     }
 }
 
@@ -141,6 +158,10 @@ enum Command {
     /// Manage API tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
+    /// Run the Docker volume plugin
+    ///
+    /// Needs root privileges and a token with the operator role. Volumes stay mounted while it restarts.
+    DockerPlugin(attach::DockerPlugin),
     /// Validate a configuration file, or print the defaults
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -215,6 +236,7 @@ fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Target(command) => target::run(command, &global),
         Command::Host(command) => host::run(command, &global),
         Command::Token(command) => token::run(command, &global),
+        Command::DockerPlugin(plugin) => plugin.run(&global),
         Command::Config(command) => config::run(command, &global),
         Command::Completions(command) => shell::completions(&command),
         Command::Man(command) => shell::man(&command),

@@ -65,7 +65,7 @@ pub(crate) fn run(target: &TargetView, global: &Global) -> Result<(), CliError> 
         hosts.retain(|host| target.hosts.contains(&host.name));
     }
     let all = target.nvme_addresses.iter().chain(&target.iscsi_addresses);
-    let node = all.into_iter().any(is_wildcard).then(|| node_address(&global.api)).flatten();
+    let node = all.into_iter().any(is_wildcard).then(|| node_address(global.first_api())).flatten();
     let access = TargetAccess {
         target,
         nvme: reachable(&target.nvme_addresses, node),

@@ -48,6 +48,12 @@ pub(crate) enum VolumeCommand {
     /// A volume is read from a temporary snapshot, so hosts can keep using it. The file gets its name only once it
     /// is complete. Formats other than raw need qemu-img.
     Export(image::Export),
+    /// Connect a volume to this Linux machine over all paths, and print its block device
+    ///
+    /// Needs root privileges. The volume's previous user is fenced off first. The volume is not formatted.
+    Connect(super::attach::Connect),
+    /// Remove a volume's block device from this machine, and release the volume for other hosts
+    Disconnect(super::attach::Disconnect),
     /// List all volumes
     #[command(visible_alias = "ls")]
     List,
@@ -254,6 +260,8 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), CliErro
         VolumeCommand::Flatten { volume, watch } => flatten(&volume, watch, global),
         VolumeCommand::Import(import) => import.run(global),
         VolumeCommand::Export(export) => export.run(global),
+        VolumeCommand::Connect(connect) => connect.run(global),
+        VolumeCommand::Disconnect(disconnect) => disconnect.run(global),
         VolumeCommand::List => output::show(global.output, &client.volumes()?, list_table),
         VolumeCommand::Show { volume } => output::show(global.output, &client.volume(&volume)?, show_table),
         VolumeCommand::Resize(resize) => resize.run(global),

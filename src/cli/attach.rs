@@ -1,0 +1,198 @@
+//! Commands that use volumes on this machine: `volume connect`, `volume disconnect` and `docker-plugin`.
+
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ashlar_attach::{Access, Error, Host, HostId, LinuxHost, Takeover, Transport, Uuid};
+use ashlar_config::duration;
+use ashlar_docker::{Plugin, Settings};
+use clap::Args;
+use serde_json::json;
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+use tracing_subscriber::EnvFilter;
+
+use super::error::CliError;
+use super::{Global, output};
+
+#[derive(Args, Debug)]
+struct Identity {
+    /// Name of this machine, which no other may use; by default generated and stored in the state directory
+    #[arg(long, env = "ASHLAR_HOST_ID", hide_env_values = true, value_name = "ID")]
+    host_id: Option<String>,
+}
+
+impl Identity {
+    fn host(&self, state_dir: &Path) -> Result<LinuxHost, CliError> {
+        // A managed Docker plugin receives its unset variables as empty ones.
+        let specified = self.host_id.as_deref().filter(|id| !id.is_empty());
+        Ok(LinuxHost::new(specified.map_or_else(|| HostId::load(state_dir), str::parse)?))
+    }
+}
+
+/// The options of all commands that connect volumes.
+#[derive(Args, Debug)]
+pub(super) struct HostArgs {
+    #[command(flatten)]
+    identity: Identity,
+    /// Protocol: nvme (NVMe/TCP) or iscsi
+    #[arg(long, env = "ASHLAR_TRANSPORT", hide_env_values = true, default_value_t, value_name = "PROTOCOL")]
+    pub transport: Transport,
+}
+
+impl HostArgs {
+    /// Returns this machine, with the identity in `state_dir` unless another was specified.
+    pub fn host(&self, state_dir: &Path) -> Result<LinuxHost, CliError> {
+        self.identity.host(state_dir)
+    }
+}
+
+#[derive(Args, Debug)]
+struct TakeoverArgs {
+    /// Take a volume over from a host that has no connection to the cluster for this long
+    #[arg(long, default_value = "15s", value_name = "DURATION", value_parser = duration::parse)]
+    takeover_delay: Duration,
+}
+
+#[derive(Args, Debug)]
+struct LocalVolume {
+    /// The volume
+    volume: String,
+    /// Directory with the identity of this machine
+    #[arg(long, default_value = "/var/lib/ashlar-host", value_name = "DIR")]
+    state_dir: PathBuf,
+}
+
+impl LocalVolume {
+    /// Returns the volume's UUID, and a lock that serialises the commands on this machine.
+    fn lock(&self, global: &Global) -> Result<(Uuid, File), CliError> {
+        let id = global.cluster().call(|client| client.volume(&self.volume))?.id;
+        let opened = fs::create_dir_all(&self.state_dir).and_then(|()| File::open(&self.state_dir));
+        let locked = opened.and_then(|directory| directory.lock().map(|()| directory));
+        Ok((id, locked.map_err(|error| Error::io("lock", &self.state_dir, error).hint("run as root"))?))
+    }
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Connect {
+    /// Let other hosts connect with --shared too; they must coordinate their writes
+    #[arg(long)]
+    shared: bool,
+    /// Fence off a user that is still connected, and detach the volume from other targets
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    takeover: TakeoverArgs,
+    #[command(flatten)]
+    host: HostArgs,
+    #[command(flatten)]
+    local: LocalVolume,
+}
+
+impl Connect {
+    pub(super) fn run(self, global: &Global) -> Result<(), CliError> {
+        start_log("warn");
+        let (name, _lock) = (&self.local.volume, self.local.lock(global)?);
+        let host = self.host.host(&self.local.state_dir)?;
+        let access = if self.shared { Access::Shared } else { Access::Exclusive };
+        let takeover =
+            if self.force { Takeover::Force } else { Takeover::After(self.takeover.takeover_delay) };
+        let (_, device) = global.cluster().attach(name, &host, access, takeover, self.host.transport)?;
+        let result = json!({ "volume": name, "device": device, "host": host.id().name() });
+        output::show(global.output, &result, |_| device.display().to_string())
+    }
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Disconnect {
+    /// Remove the device even if it is mounted; writes that are still cached on this machine are lost
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    identity: Identity,
+    #[command(flatten)]
+    local: LocalVolume,
+}
+
+impl Disconnect {
+    pub(super) fn run(self, global: &Global) -> Result<(), CliError> {
+        let (name, (id, _lock)) = (&self.local.volume, self.local.lock(global)?);
+        let host = self.identity.host(&self.local.state_dir)?;
+        host.disconnect(id, self.force)?;
+        global.cluster().unpublish_by_id(id, Some(host.id()))?;
+        output::show(global.output, &json!({ "volume": name }), |_| format!("disconnected {name}"))
+    }
+}
+
+#[derive(Args, Debug)]
+pub(super) struct DockerPlugin {
+    /// Socket to listen on; Docker names the driver after the file
+    #[arg(long, default_value = "/run/docker/plugins/ashlar.sock", value_name = "PATH")]
+    socket: PathBuf,
+    /// Directory for the mount points, their users and the identity of this machine
+    #[arg(long, default_value = "/var/lib/ashlar-docker", value_name = "DIR")]
+    state_dir: PathBuf,
+    /// The node that should serve this machine's volumes; by default the one that has an address of this machine
+    #[arg(long)]
+    node: Option<String>,
+    /// Prepend this to Docker's volume names, and hide all other volumes from Docker
+    #[arg(long, env = "ASHLAR_PREFIX", hide_env_values = true)]
+    prefix: Option<String>,
+    #[command(flatten)]
+    takeover: TakeoverArgs,
+    #[command(flatten)]
+    host: HostArgs,
+}
+
+impl DockerPlugin {
+    pub fn run(self, global: &Global) -> Result<(), CliError> {
+        let host = std::sync::Arc::new(self.host.host(&self.state_dir)?);
+        let settings = Settings {
+            state_dir: self.state_dir,
+            prefix: self.prefix.unwrap_or_default(),
+            node: self.node,
+            transport: self.host.transport,
+            takeover_delay: self.takeover.takeover_delay,
+        };
+        let plugin = Plugin::open(global.cluster(), host, settings)?;
+        run_driver(&self.socket, |listener, stop| {
+            ashlar_docker::serve(plugin.into(), listener, async move { _ = stop.recv().await })
+        })
+    }
+}
+
+fn start_log(default_level: &str) {
+    let filter = EnvFilter::try_from_env("ASHLAR_LOG").unwrap_or_else(|_| EnvFilter::new(default_level));
+    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).log_internal_errors(false);
+    lines.with_writer(io::stderr).init();
+}
+
+/// Starts the log, and runs `serve` with a listener on `socket` and a channel that SIGTERM or SIGINT closes.
+///
+/// The socket file stays afterwards: Docker then retries during a restart, instead of forgetting the driver.
+pub(super) fn run_driver(
+    socket: &Path,
+    serve: impl FnOnce(UnixListener, async_channel::Receiver<()>) -> io::Result<()>,
+) -> Result<(), CliError> {
+    start_log("info");
+    let run = || {
+        let (mut signals, (running, stop)) = (Signals::new([SIGTERM, SIGINT])?, async_channel::bounded(1));
+        std::thread::spawn(move || signals.forever().next().map(|_| running.close()));
+        socket.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let is_socket = fs::symlink_metadata(socket).is_ok_and(|it| it.file_type().is_socket());
+        if is_socket
+            && UnixStream::connect(socket).is_err_and(|it| it.kind() == io::ErrorKind::ConnectionRefused)
+        {
+            fs::remove_file(socket)?;
+        }
+        let listener = UnixListener::bind(socket)?;
+        fs::set_permissions(socket, Permissions::from_mode(0o600))?;
+        tracing::info!(socket = %socket.display(), "listening");
+        serve(listener, stop)
+    };
+    Ok(run().map_err(|error| Error::io("serve on", socket, error))?)
+}
