@@ -1,6 +1,7 @@
 //! End-to-end tests of a node: the built binary on kernel-assigned ports, driven through its API, its command
 //! line, signals and test hosts.
 
+mod attach;
 mod cluster;
 mod crash;
 mod devices;

@@ -5,6 +5,7 @@ mod dedup;
 mod erasure;
 mod failover;
 mod faults;
+mod fencing;
 mod gateways;
 mod healing;
 mod images;

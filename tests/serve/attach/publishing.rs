@@ -1,0 +1,92 @@
+//! Mutual exclusion and fencing.
+
+use std::sync::Barrier;
+use std::time::{Duration, Instant};
+
+use ashlar_attach::Access::{Exclusive, Shared};
+use ashlar_attach::Takeover::{After, Force, Never};
+
+use super::*;
+
+#[test]
+fn the_previous_user_is_fenced_off_for_good() {
+    let (_dir, node, cluster) = start();
+    let publish = |host, takeover| cluster.publish("db", &id(host), Exclusive, takeover);
+    let first = publish("a", Never).unwrap();
+    assert_eq!(publish("a", Never).unwrap(), first);
+    assert!(connect(&node, &first, "b").is_none());
+    assert_eq!(kind(publish("b", Never)), ErrorKind::InUse);
+    let mut a = connect(&node, &first, "a").unwrap();
+    assert_eq!(kind(publish("b", After(Duration::ZERO))), ErrorKind::InUse);
+    assert_eq!(kind(cluster.delete("db", After(Duration::ZERO))), ErrorKind::InUse);
+    assert!(writes(&mut a, 1));
+
+    let second = publish("b", Force).unwrap();
+    assert!(!writes(&mut a, 2));
+    let mut b = connect(&node, &second, "b").unwrap();
+    cluster.unpublish("db", Some(&id("a"))).unwrap();
+    assert_eq!(b.read(1, 0, 512), [1; 512]);
+
+    drop(b);
+    node.wait_until("b has no connection", || !cluster.publications("db").unwrap()[0].is_connected);
+    let (began, delay) = (Instant::now(), Duration::from_millis(500));
+    let third = publish("a", After(delay)).unwrap();
+    assert!(began.elapsed() >= delay);
+    assert!(connect(&node, &first, "a").is_none(), "an outdated mount could reconnect");
+    assert!(connect(&node, &second, "b").is_none() && connect(&node, &third, "a").is_some());
+}
+
+#[test]
+fn racing_hosts_never_both_get_the_volume() {
+    let (_dir, node, cluster) = start();
+    for _ in 0..4 {
+        let barrier = Barrier::new(3);
+        let publish = |host| {
+            cluster.register(&id(host)).unwrap();
+            barrier.wait();
+            cluster.publish("db", &id(host), Exclusive, Never).err().map(|error| error.kind())
+        };
+        let errors = std::thread::scope(|scope| {
+            ["a", "b", "c"]
+                .map(|host| scope.spawn(move || publish(host)))
+                .map(|thread| thread.join().unwrap())
+        });
+        assert_eq!(errors.into_iter().flatten().collect::<Vec<_>>(), [ErrorKind::InUse; 2]);
+        assert_eq!(target_count(&node), 1);
+        cluster.unpublish("db", None).unwrap();
+    }
+}
+
+#[test]
+fn shared_access_and_other_targets_exclude_a_single_writer() {
+    let (_dir, node, cluster) = start();
+    let publish = |host, access, takeover| cluster.publish("db", &id(host), access, takeover);
+    node.target("vm", &["db"]);
+    assert_eq!(kind(publish("a", Shared, After(Duration::ZERO))), ErrorKind::InUse);
+    cluster.unpublish("db", None).unwrap();
+    let mut vm = node.connect("vm");
+    assert!(writes(&mut vm, 1));
+
+    let [mut a, mut b] =
+        ["a", "b"].map(|host| connect(&node, &publish(host, Shared, Force).unwrap(), host).unwrap());
+    assert!(!writes(&mut vm, 2) && writes(&mut a, 3) && writes(&mut b, 4));
+    assert_eq!(kind(publish("c", Exclusive, Never)), ErrorKind::InUse);
+    cluster.unpublish("db", Some(&id("a"))).unwrap();
+    assert!(!writes(&mut a, 5) && writes(&mut b, 6));
+    assert_eq!(kind(publish("b", Exclusive, Never)), ErrorKind::Exists);
+}
+
+#[test]
+fn an_interrupted_publication_is_replaced() {
+    let (_dir, node, cluster) = start();
+    let publish = || cluster.publish("db", &id("a"), Exclusive, Never).unwrap();
+    for was_attached in [true, false] {
+        let target = publish().nqn.rsplit(':').next().unwrap().to_owned();
+        node.client.deny_host(&target, "a").unwrap();
+        if !was_attached {
+            node.client.detach_volume(&target, "db").unwrap();
+        }
+        assert!(writes(&mut connect(&node, &publish(), "a").unwrap(), 1));
+        assert_eq!(target_count(&node), 1);
+    }
+}
