@@ -63,6 +63,17 @@ impl Cluster {
             Ok(())
         })
     }
+
+    /// Deletes the remains of an interrupted creation, but never a complete volume.
+    pub fn discard_incomplete(&self, name: &str) -> Result<()> {
+        unless(ErrorKind::NotFound, self.call(|client| client.delete_volume(&incomplete_name(name))))
+            .map(drop)
+    }
+
+    /// Removes all publications of a volume. Fails with [`ErrorKind::InUse`] if `takeover` does not displace one.
+    pub fn vacate(&self, volume: &VolumeView, takeover: Takeover) -> Result<()> {
+        self.on_one_node(|client| publish::vacate(client, volume, takeover))
+    }
 }
 
 fn incomplete_name(name: &str) -> String {
