@@ -6,6 +6,7 @@ mod chap;
 mod cluster;
 mod config;
 mod connect_help;
+mod csi;
 mod debug;
 mod device;
 mod error;
@@ -162,6 +163,10 @@ enum Command {
     ///
     /// Needs root privileges and a token with the operator role. Volumes stay mounted while it restarts.
     DockerPlugin(attach::DockerPlugin),
+    /// Run the CSI driver for Kubernetes or Docker Swarm
+    ///
+    /// Needs a token with the operator role. Volumes stay mounted while it restarts.
+    Csi(csi::Csi),
     /// Validate a configuration file, or print the defaults
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -237,6 +242,7 @@ fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Host(command) => host::run(command, &global),
         Command::Token(command) => token::run(command, &global),
         Command::DockerPlugin(plugin) => plugin.run(&global),
+        Command::Csi(driver) => driver.run(&global),
         Command::Config(command) => config::run(command, &global),
         Command::Completions(command) => shell::completions(&command),
         Command::Man(command) => shell::man(&command),

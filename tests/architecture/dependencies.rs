@@ -119,6 +119,7 @@ const TABLE: &[Row] = &[
         true,
     ),
     row("ashlar-attach", &["ashlar-api", "ashlar-config", "ashlar-control", "ashlar-state"], &[], false),
+    row("ashlar-csi", &["ashlar-attach", "ashlar-control", "ashlar-state"], &[], false),
     row("ashlar-docker", &["ashlar-attach"], &[], false),
     row(
         "ashlar-image",
@@ -152,6 +153,7 @@ const TABLE: &[Row] = &[
             "ashlar-codec",
             "ashlar-config",
             "ashlar-control",
+            "ashlar-csi",
             "ashlar-docker",
             "ashlar-engine",
             "ashlar-env",

@@ -4,6 +4,7 @@
 mod attach;
 mod cluster;
 mod crash;
+mod csi;
 mod devices;
 mod diagnostics;
 mod harness;

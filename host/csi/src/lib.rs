@@ -1,1 +1,18 @@
-//! The Container Storage Interface driver.
+//! The Container Storage Interface (CSI) driver.
+//!
+//! The driver persists nothing. The [`Controller`] derives each answer from the cluster, and the [`Node`] from the
+//! cluster and the kernel, so a repeated call completes an interrupted one. Both are blocking; [`serve`] exposes them
+//! over gRPC.
+
+mod controller;
+mod error;
+mod ids;
+mod node;
+pub mod proto;
+mod request;
+mod server;
+mod topology;
+
+pub use controller::Controller;
+pub use node::{Node, NodeSettings};
+pub use server::{DRIVER_NAME, serve};

@@ -1,0 +1,174 @@
+//! Creation, cloning and deletion of volumes.
+
+use ashlar_attach::{Takeover, VolumeOptions};
+use ashlar_control::api::{UpdateVolumeRequest, VolumeView};
+use tonic::Code;
+
+use super::{Controller, snapshots};
+use crate::error::{Error, Result, lock};
+use crate::ids::{self, SnapshotId, existing_volume_id, find_volume, live_volume};
+use crate::proto::*;
+use crate::request::{Capability, Sizes, volume_options};
+use crate::topology;
+
+const DEFAULT_SIZE_BYTES: u64 = 1 << 30;
+const BLOCK_BYTES: u32 = 512;
+/// The parameters that the node service needs, and that the cluster does not store.
+const CONTEXT_KEYS: [&str; 2] = ["fs", "transport"];
+
+/// A validated `CreateVolume` request.
+struct NewVolume<'a> {
+    name: String,
+    options: VolumeOptions,
+    sizes: Sizes,
+    /// The minimum size of its file system.
+    needed_bytes: u64,
+    /// A [temporary](SnapshotId::temporary) snapshot if the source is a volume.
+    source: Option<SnapshotId>,
+    preferred_node: Option<&'a str>,
+}
+
+impl<'a> NewVolume<'a> {
+    fn parse(request: &'a CreateVolumeRequest, segments: &Map) -> Result<Self> {
+        let name = ids::volume_name(&request.name)?;
+        let options = volume_options(&request.parameters)?;
+        if !request.mutable_parameters.is_empty() {
+            return Err(Error::invalid("mutable parameters are not supported"));
+        }
+        let capabilities = Capability::parse_all(&request.volume_capabilities, &options)?;
+        let needed_bytes = capabilities.iter().map(Capability::min_bytes).max();
+        let needed_bytes = needed_bytes.ok_or_else(|| Error::missing("volume_capabilities"))?;
+        let sizes = Sizes::parse(request.capacity_range.as_ref())?;
+        let source = request.volume_content_source.as_ref().map(|it| parse_source(it, &name)).transpose()?;
+        let preferred_node = topology::place(segments, request.accessibility_requirements.as_ref())?;
+        // A content source overrides the template of a storage class.
+        let options = VolumeOptions { snapshot: options.snapshot.filter(|_| source.is_none()), ..options };
+        Ok(Self { name, options, sizes, needed_bytes, source, preferred_node })
+    }
+
+    /// Returns the size of a volume without a content source; `None` for that of its template.
+    fn size_bytes(&self) -> Result<Option<u64>> {
+        let Sizes { min_bytes, max_bytes } = self.sizes;
+        let limit_bytes = max_bytes - max_bytes % u64::from(BLOCK_BYTES);
+        let default_bytes = match (min_bytes, &self.options.snapshot) {
+            (0, Some(_)) if max_bytes == ashlar_state::VOLUME_BYTES_MAX => return Ok(None),
+            (0, Some(_)) => limit_bytes,
+            (0, None) => limit_bytes.min(DEFAULT_SIZE_BYTES),
+            _ => 0,
+        };
+        self.sizes.smallest(self.needed_bytes.max(default_bytes), BLOCK_BYTES).map(Some)
+    }
+}
+
+fn parse_source(source: &VolumeContentSource, name: &str) -> Result<SnapshotId> {
+    match (&source.snapshot, &source.volume) {
+        (Some(SourceId { id }), None) => SnapshotId::parse(id)?
+            .filter(|it| !it.is_temporary())
+            .ok_or_else(|| Error::not_found("snapshot", id)),
+        (None, Some(SourceId { id })) => Ok(SnapshotId::temporary(existing_volume_id(id)?, name)),
+        _ => Err(Error::invalid("the content source must be either a snapshot or a volume")),
+    }
+}
+
+impl Controller {
+    pub(crate) fn create_volume(&self, request: CreateVolumeRequest) -> Result<CreateVolumeResponse> {
+        let new = NewVolume::parse(&request, &self.segments)?;
+        let _guard = lock(&self.locks, format!("volume {}", new.name))?;
+        let volume = match new.source.as_ref().filter(|source| source.is_temporary()) {
+            Some(temporary) => {
+                // Waits, so that concurrent clones of one volume do not abort each other.
+                let _source_guard = self.locks.lock(&temporary.volume.to_string());
+                let created = self.provision(&new);
+                snapshots::delete(&self.cluster, temporary).and(created)?
+            }
+            None => self.provision(&new)?,
+        };
+        tracing::info!(volume = %volume.id, name = volume.name, "volume created");
+        let (mut volume_context, content_source) = (request.parameters, request.volume_content_source);
+        volume_context.retain(|key, _| CONTEXT_KEYS.contains(&key.as_str()));
+        Ok(CreateVolumeResponse {
+            volume: Some(Volume { volume_context, content_source, ..self.describe(&volume) }),
+        })
+    }
+
+    fn provision(&self, new: &NewVolume<'_>) -> Result<VolumeView> {
+        let mut options = new.options.clone();
+        match (self.cluster.volume(&new.name)?, &new.source) {
+            (Some(existing), _) => self.check_compatible(new, &existing)?,
+            (None, None) => options.size_bytes = new.size_bytes()?,
+            (None, Some(source)) => match self.prepare_source(source, new.sizes) {
+                Ok((path, size_bytes)) => {
+                    (options.snapshot, options.size_bytes) = (Some(path), Some(size_bytes))
+                }
+                Err(error) => {
+                    // The orchestrator may not retry, and knows no ID by which to delete an interrupted clone.
+                    self.cluster.discard_incomplete(&new.name)?;
+                    return Err(error);
+                }
+            },
+        }
+        Ok(self.cluster.create(&new.name, &options, new.preferred_node)?)
+    }
+
+    /// Returns the cluster's name for `source`, and the size of its clone. Creates a temporary snapshot.
+    fn prepare_source(&self, source: &SnapshotId, sizes: Sizes) -> Result<(String, u64)> {
+        let not_found = || Error::not_found("snapshot", &source.to_string());
+        if source.is_temporary() {
+            snapshots::create(&self.cluster, &live_volume(&self.cluster, source.volume)?, source)?;
+        }
+        let volume = find_volume(&self.cluster, source.volume)?.ok_or_else(not_found)?;
+        let snapshot = snapshots::find(&self.cluster, &volume, source)?.ok_or_else(not_found)?;
+        let member = volume.name.rsplit('/').next().unwrap_or_default();
+        let size_bytes = sizes.smallest(snapshot.size_bytes, volume.block_size_bytes)?;
+        Ok((format!("{}/{member}", snapshot.cluster_name), size_bytes))
+    }
+
+    /// Compares size and content source. The source may have been deleted since the first call.
+    fn check_compatible(&self, new: &NewVolume<'_>, existing: &VolumeView) -> Result<()> {
+        let origin =
+            existing.origin.as_deref().and_then(|it| it.trim_end_matches(" (deleted)").split_once('@'));
+        let has_source = match (&new.source, origin) {
+            (Some(source), Some((group, name))) => {
+                name == source.name
+                    && find_volume(&self.cluster, source.volume)?.is_none_or(|it| it.group == group)
+            }
+            (Some(_), None) => false,
+            (None, origin) => origin.is_some() == new.options.snapshot.is_some(),
+        };
+        if has_source && new.sizes.contains(existing.size_bytes) {
+            return Ok(());
+        }
+        let property = if has_source { "size" } else { "content source" };
+        Err(Error::new(Code::AlreadyExists, format!("volume {} exists with another {property}", new.name)))
+    }
+
+    pub(crate) fn delete_volume(&self, request: DeleteVolumeRequest) -> Result<DeleteVolumeResponse> {
+        if let Some(id) = ids::volume_id(&request.volume_id)? {
+            let _guard = lock(&self.locks, id)?;
+            find_volume(&self.cluster, id)?.map_or(Ok(()), |volume| self.delete_or_retain(&volume))?;
+        }
+        Ok(DeleteVolumeResponse {})
+    }
+
+    /// Deletes a volume. One that has snapshots is renamed instead, and deleted with the last of them.
+    pub(super) fn delete_or_retain(&self, volume: &VolumeView) -> Result<()> {
+        let snapshots = snapshots::of_volume(&self.cluster, volume)?;
+        let (temporary, permanent): (Vec<_>, Vec<_>) = snapshots.iter().partition(|it| it.id.is_temporary());
+        temporary.iter().try_for_each(|snapshot| snapshot.delete(&self.cluster))?;
+        let mut name = volume.name.clone();
+        if !permanent.is_empty() {
+            self.cluster.vacate(volume, Takeover::Never)?;
+            name = ids::retained_name(volume.id);
+            let rename = UpdateVolumeRequest { name: Some(name.clone()), ..Default::default() };
+            let retained = self.cluster.call(|client| client.update_volume(&volume.name, &rename))?;
+            // Another controller may have deleted the last snapshot before it could see the new name.
+            if retained.snapshots > 0 {
+                tracing::info!(volume = %volume.id, "deleted volume retained for its snapshots");
+                return Ok(());
+            }
+        }
+        self.cluster.delete(&name, Takeover::Never)?;
+        tracing::info!(volume = %volume.id, name, "volume deleted");
+        Ok(())
+    }
+}

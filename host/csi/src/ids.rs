@@ -1,0 +1,108 @@
+//! IDs and names. Orchestrators and clusters persist them, so their derivation must not change.
+//!
+//! A volume's ID is its UUID. A delayed call therefore cannot reach a later volume of the same name.
+
+use std::fmt;
+
+use ashlar_attach::{Cluster, object_name};
+use ashlar_control::api::{SnapshotView, VolumeView};
+use uuid::Uuid;
+
+use crate::error::{Error, Result};
+use crate::request::required;
+
+/// Prefix of a deleted volume that is retained for its snapshots.
+const RETAINED_PREFIX: &str = "csi-deleted-";
+/// Prefix of a snapshot that exists only while its volume is being cloned.
+const TEMPORARY_PREFIX: &str = "csi-clone-";
+/// The longest name with which a [`SnapshotId`] fits into the specification's 128 bytes.
+const SNAPSHOT_NAME_BYTES_MAX: usize = 91;
+
+/// Parses a volume ID. A malformed one yields `None`, because it names no volume.
+pub fn volume_id(text: &str) -> Result<Option<Uuid>> {
+    Ok(required("volume_id", text)?.parse().ok())
+}
+
+/// Parses the ID of a volume that must exist.
+pub fn existing_volume_id(text: &str) -> Result<Uuid> {
+    volume_id(text)?.ok_or_else(|| Error::not_found("volume", text))
+}
+
+/// Looks up a volume, which may be [retained](is_retained).
+pub fn find_volume(cluster: &Cluster, id: Uuid) -> Result<Option<VolumeView>> {
+    Ok(cluster.call(|client| client.volumes())?.volumes.into_iter().find(|volume| volume.id == id))
+}
+
+/// Looks up a volume that must not have been deleted.
+pub fn live_volume(cluster: &Cluster, id: Uuid) -> Result<VolumeView> {
+    let volume = find_volume(cluster, id)?.filter(|volume| !is_retained(volume));
+    volume.ok_or_else(|| Error::not_found("volume", &id.to_string()))
+}
+
+/// Returns the cluster's name for a new volume.
+pub fn volume_name(requested: &str) -> Result<String> {
+    unreserved_name(requested, RETAINED_PREFIX)
+}
+
+/// Returns the name under which a deleted volume is retained.
+pub fn retained_name(id: Uuid) -> String {
+    format!("{RETAINED_PREFIX}{id}")
+}
+
+/// Returns true if the orchestrator has deleted the volume, but not all its snapshots.
+pub fn is_retained(volume: &VolumeView) -> bool {
+    volume.name == retained_name(volume.id)
+}
+
+fn unreserved_name(requested: &str, reserved: &str) -> Result<String> {
+    let name = object_name(required("name", requested)?)?;
+    if name.starts_with(reserved) {
+        return Err(Error::invalid(format!("names that start with `{reserved}` are reserved")));
+    }
+    Ok(name)
+}
+
+/// A snapshot's ID: `VOLUME-UUID@NAME`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotId {
+    pub volume: Uuid,
+    pub name: String,
+}
+
+impl SnapshotId {
+    /// Returns the ID of a new snapshot.
+    pub fn new(volume: Uuid, requested_name: &str) -> Result<Self> {
+        let mut name = unreserved_name(requested_name, TEMPORARY_PREFIX)?;
+        if name.len() > SNAPSHOT_NAME_BYTES_MAX {
+            name = format!("{name:.48}--{}", Uuid::new_v5(&Uuid::nil(), name.as_bytes()).simple());
+        }
+        Ok(Self { volume, name })
+    }
+
+    /// Returns the ID of the snapshot through which `volume` is cloned to the volume named `clone`.
+    pub fn temporary(volume: Uuid, clone: &str) -> Self {
+        Self { volume, name: format!("{TEMPORARY_PREFIX}{}", Uuid::new_v5(&volume, clone.as_bytes())) }
+    }
+
+    /// Returns the ID of `volume` in `snapshot`.
+    pub fn of(snapshot: &SnapshotView, volume: Uuid) -> Self {
+        Self { volume, name: snapshot.name.rsplit('@').next().unwrap_or_default().to_owned() }
+    }
+
+    /// Parses an ID. A malformed one yields `None`, because it names no snapshot.
+    pub fn parse(text: &str) -> Result<Option<Self>> {
+        let parts = required("snapshot_id", text)?.split_once('@');
+        Ok(parts
+            .and_then(|(volume, name)| Some(Self { volume: volume.parse().ok()?, name: name.to_owned() })))
+    }
+
+    pub fn is_temporary(&self) -> bool {
+        self.name.starts_with(TEMPORARY_PREFIX)
+    }
+}
+
+impl fmt::Display for SnapshotId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.volume, self.name)
+    }
+}

@@ -1,0 +1,5 @@
+//! The CSI driver over gRPC, with a real node. Devices and mounts are simulated, because they need a kernel initiator.
+
+mod controller;
+mod fixture;
+mod node;

@@ -1,0 +1,122 @@
+//! The node service.
+
+use std::path::Path;
+
+use ashlar_csi::NodeSettings;
+use ashlar_csi::proto::*;
+use tonic::Code;
+
+use super::fixture::*;
+
+#[tokio::test]
+async fn repeated_calls_mount_expand_and_release_a_volume() {
+    let fixture = Fixture::new();
+    let csi = fixture.driver("a");
+    let other = csi.volume("other").await;
+    for (name, capability, mounts, units) in
+        [("fs", mounted(""), 2, 2), ("raw", block(Mode::SingleNodeWriter), 1, 1)]
+    {
+        let id = csi.volume(name).await;
+        assert_eq!(csi.stage(&id, capability.clone()).await, Err(Code::FailedPrecondition));
+        csi.grant(&id, capability.clone()).await.unwrap();
+        assert_eq!(csi.publish(&id, capability.clone(), false).await, Err(Code::FailedPrecondition));
+        for _ in 0..2 {
+            csi.stage(&id, capability.clone()).await.unwrap();
+            csi.publish(&id, capability.clone(), false).await.unwrap();
+        }
+        assert_eq!(csi.publish(&id, capability, true).await, Err(Code::AlreadyExists));
+        csi.unpublish(&other).await.unwrap();
+        assert_eq!((csi.counts(), csi.host.format_count()), ([1, mounts], 1));
+
+        let (volume_path, capacity_range) = (csi.path("pod"), range(2048 * MIB, 0));
+        let grow = NodeExpandVolumeRequest { volume_id: id.clone(), volume_path, capacity_range };
+        assert_eq!(reply(csi.node().node_expand_volume(grow.clone()).await), Err(Code::OutOfRange));
+        csi.expand(&id, 2048 * MIB).await.unwrap();
+        csi.node().node_expand_volume(grow).await.unwrap();
+        let stats =
+            |id: &str| NodeGetVolumeStatsRequest { volume_id: id.into(), volume_path: csi.path("pod") };
+        let usage = reply(csi.node().node_get_volume_stats(stats(&id)).await).unwrap().usage;
+        assert_eq!((usage[0].total, usage.len()), (2048 * MIB, units));
+        assert_eq!(reply(csi.node().node_get_volume_stats(stats(&other)).await), Err(Code::NotFound));
+
+        for _ in 0..2 {
+            csi.unpublish(&id).await.unwrap();
+            csi.unstage(&id).await.unwrap();
+        }
+        assert!(csi.counts() == [0, 0] && !Path::new(&csi.path("pod")).exists());
+    }
+}
+
+#[tokio::test]
+async fn failed_stage_leaves_no_connection_and_formats_no_data() {
+    let fixture = Fixture::new();
+    let csi = fixture.driver("a");
+    let (id, foreign, shared) =
+        (csi.volume("v").await, csi.volume("foreign").await, csi.volume("shared").await);
+    csi.host.set_foreign_data(foreign.parse().unwrap());
+    for (id, capability) in [(foreign, mounted("")), (shared, block(Mode::MultiNodeMultiWriter))] {
+        csi.grant(&id, capability).await.unwrap();
+        assert_eq!(csi.stage(&id, mounted("")).await, Err(Code::FailedPrecondition));
+    }
+    assert_eq!((csi.counts(), csi.host.format_count()), ([0, 0], 0));
+    assert_eq!(csi.stage("../escape", mounted("")).await, Err(Code::InvalidArgument));
+
+    csi.grant(&id, mounted("")).await.unwrap();
+    for step in ["connect", "mount_at", "ensure_file_system", "mount"] {
+        csi.host.fail_next(step);
+        assert_eq!(
+            (csi.stage(&id, mounted("")).await, csi.counts()),
+            (Err(Code::Internal), [0, 0]),
+            "{step}"
+        );
+    }
+    csi.stage(&id, mounted("")).await.unwrap();
+    assert_eq!(csi.stage(&id, mounted("xfs")).await, Err(Code::AlreadyExists));
+    assert_eq!((csi.counts(), csi.host.format_count()), ([1, 1], 1));
+}
+
+#[tokio::test]
+async fn cached_writes_are_discarded_only_after_fencing() {
+    let fixture = Fixture::new();
+    let csi = fixture.driver("a");
+    let id = csi.volume("v").await;
+    let stage_and_stall = async || {
+        csi.grant(&id, mounted("")).await.unwrap();
+        csi.stage(&id, mounted("")).await.unwrap();
+        csi.publish(&id, mounted(""), false).await.unwrap();
+        csi.host.lose_paths(id.parse().unwrap());
+    };
+    stage_and_stall().await;
+    for responses in [0, i64::MAX] {
+        fixture.fail_after(responses);
+        csi.service.refresh_paths();
+        assert_eq!((csi.unpublish(&id).await, csi.counts()), (Err(Code::Unavailable), [1, 2]));
+    }
+    csi.revoke(&id).await.unwrap();
+    csi.service.refresh_paths();
+    assert_eq!(csi.counts(), [0, 2]);
+    assert_eq!(csi.publish(&id, mounted(""), false).await, Err(Code::FailedPrecondition));
+
+    // The volume returns while its dead mounts are still there.
+    stage_and_stall().await;
+    csi.revoke(&id).await.unwrap();
+    csi.unpublish(&id).await.unwrap();
+    csi.unstage(&id).await.unwrap();
+    assert_eq!(csi.counts(), [0, 0]);
+}
+
+#[tokio::test]
+async fn without_staging_unpublish_disconnects() {
+    let fixture = Fixture::new();
+    let csi = fixture.driver_with("a", NodeSettings { no_staging: true, ..Default::default() });
+    let offered = reply(csi.node().node_get_capabilities(NodeGetCapabilitiesRequest {}).await).unwrap();
+    assert!(!offered.capabilities.contains(&ServiceCapability::new(NodeRpc::StageUnstageVolume)));
+    let id = csi.volume("v").await;
+    for capability in [mounted(""), block(Mode::SingleNodeWriter)] {
+        csi.grant(&id, capability.clone()).await.unwrap();
+        csi.publish(&id, capability, false).await.unwrap();
+        assert_eq!(csi.counts(), [1, 1]);
+        csi.unpublish(&id).await.unwrap();
+        assert_eq!(csi.counts(), [0, 0]);
+    }
+}
