@@ -50,7 +50,7 @@ pub(crate) enum NodeCommand {
     /// Drain another node, and remove it from the cluster for good
     ///
     /// If the command is interrupted, the drain continues; repeat the command to remove the node. It can join
-    /// again only with an empty data directory.
+    /// again only with an empty data directory and a new token: the removal revokes all join tokens.
     #[command(visible_alias = "rm")]
     Remove {
         /// The node
@@ -173,6 +173,8 @@ fn remove(name: &str, watch: bool, force: bool, global: &Global) -> Result<(), C
         false => "",
     };
     output::confirm(global.yes, &format!("Node {name} will be removed from the cluster for good{loss}."))?;
+    // An earlier release cannot list its tokens, and has no reusable ones.
+    let revokes = client.join_tokens().is_ok_and(|list| list.tokens.iter().any(|token| token.reusable));
     match client.remove_node(name, force) {
         // All other refusals come first, so that a node is not drained in vain.
         Err(error) if error.detail.kind == ApiErrorKind::InUse && !force => {
@@ -183,7 +185,9 @@ fn remove(name: &str, watch: bool, force: bool, global: &Global) -> Result<(), C
         }
         removed => removed?,
     }
-    output::show(global.output, &node, |node| format!("removed {}", node.name))
+    let note =
+        if revokes { "; the reusable join tokens were revoked, so new nodes need a new one" } else { "" };
+    output::show(global.output, &node, |node| format!("removed {}{note}", node.name))
 }
 
 fn maintenance(arguments: &Maintenance, global: &Global) -> Result<(), CliError> {

@@ -73,7 +73,7 @@ fn a_reusable_token_admits_nodes_until_it_is_revoked_or_a_node_is_removed() {
     let _c = start(&dirs[2]);
 
     let token = create();
-    run(&a, "node remove c --yes");
+    assert!(run(&a, "node remove c --yes").contains("tokens were revoked"));
     assert_refused(&member("c"), token.trim(), 1, "does not know");
     assert_eq!(node_names(&a), ["a", "b"]);
 }
