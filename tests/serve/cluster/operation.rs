@@ -91,3 +91,17 @@ fn the_cluster_survives_its_leader_and_a_minority_refuses_requests() {
     let second = dirs[1].start();
     assert_fails(&second, "volume show lost", 3, "lost");
 }
+
+#[test]
+fn a_reload_enables_the_replacement_of_a_node_that_is_down() {
+    let (dirs, [first, second, third]) = failover::replicated();
+    third.stop();
+    for (dir, node) in dirs.iter().zip([&first, &second]) {
+        let config = std::fs::read_to_string(dir.config()).unwrap();
+        std::fs::write(dir.config(), config.replace("automatic = false", "grace = \"5h\"")).unwrap();
+        node.signal("HUP");
+    }
+    first.wait_until("the leader counts down the grace period", || {
+        first.client.status().unwrap().warnings.iter().any(|it| it.contains("unless it returns within"))
+    });
+}
