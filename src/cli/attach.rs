@@ -7,7 +7,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ashlar_attach::{Access, Error, Host, HostId, LinuxHost, Takeover, Transport, Uuid};
+use ashlar_attach::{Access, Error, Host, HostId, LinuxHost, Takeover, Transport, Uuid, object_name};
 use ashlar_config::duration;
 use ashlar_docker::{Plugin, Settings};
 use clap::Args;
@@ -68,12 +68,20 @@ struct LocalVolume {
 }
 
 impl LocalVolume {
-    /// Returns the volume's UUID, and a lock that serialises the commands on this machine.
-    fn lock(&self, global: &Global) -> Result<(Uuid, File), CliError> {
-        let id = global.cluster().call(|client| client.volume(&self.volume))?.id;
+    /// Returns the file that has the UUID of the volume that was connected under this name.
+    fn record(&self) -> Result<PathBuf, Error> {
+        Ok(self.state_dir.join(format!("{}.uuid", object_name(&self.volume)?)))
+    }
+
+    fn look_up(&self, global: &Global) -> Result<Uuid, Error> {
+        Ok(global.cluster().call(|client| client.volume(&self.volume))?.id)
+    }
+
+    /// Serialises the commands on this machine.
+    fn lock(&self) -> Result<File, Error> {
         let opened = fs::create_dir_all(&self.state_dir).and_then(|()| File::open(&self.state_dir));
         let locked = opened.and_then(|directory| directory.lock().map(|()| directory));
-        Ok((id, locked.map_err(|error| Error::io("lock", &self.state_dir, error).hint("run as root"))?))
+        locked.map_err(|error| Error::io("lock", &self.state_dir, error).hint("run as root"))
     }
 }
 
@@ -96,7 +104,9 @@ pub(crate) struct Connect {
 impl Connect {
     pub(super) fn run(self, global: &Global) -> Result<(), CliError> {
         start_log("warn");
-        let (name, _lock) = (&self.local.volume, self.local.lock(global)?);
+        let (name, id) = (&self.local.volume, self.local.look_up(global)?);
+        let (record, _lock) = (self.local.record()?, self.local.lock()?);
+        fs::write(&record, id.to_string()).map_err(|error| Error::io("write", &record, error))?;
         let host = self.host.host(&self.local.state_dir)?;
         let access = if self.shared { Access::Shared } else { Access::Exclusive };
         let takeover =
@@ -120,10 +130,21 @@ pub(crate) struct Disconnect {
 
 impl Disconnect {
     pub(super) fn run(self, global: &Global) -> Result<(), CliError> {
-        let (name, (id, _lock)) = (&self.local.volume, self.local.lock(global)?);
+        // The device must be removable while the cluster is down, and after the volume was renamed or deleted.
+        let (name, record, cluster) = (&self.local.volume, self.local.record()?, global.cluster());
+        let recorded = fs::read_to_string(&record).ok().and_then(|text| text.parse().ok());
+        let id = recorded.map_or_else(|| self.local.look_up(global), Ok)?;
         let host = self.identity.host(&self.local.state_dir)?;
+        // The holder of the lock may be waiting for this device.
+        match self.force {
+            true => host.disconnect(id, true)?,
+            false => cluster.disconnect_if_fenced(id, &host)?,
+        }
+        let _lock = self.local.lock()?;
         host.disconnect(id, self.force)?;
-        global.cluster().unpublish_by_id(id, Some(host.id()))?;
+        let impact = "the device was removed; repeat the command to release the volume";
+        cluster.unpublish_by_id(id, Some(host.id())).map_err(|error| error.impact(impact))?;
+        let _ = fs::remove_file(record);
         output::show(global.output, &json!({ "volume": name }), |_| format!("disconnected {name}"))
     }
 }

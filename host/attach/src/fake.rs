@@ -6,7 +6,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use uuid::Uuid;
 
-use crate::host::{accept_contents, not_mounted, prepare_mount, remove_mount_point, still_mounted};
+use crate::host::{
+    accept_contents, cannot_flush, not_mounted, prepare_mount, remove_mount_point, still_mounted,
+};
 use crate::{Connection, Error, ErrorKind, FileSystem, Host, HostId, Mount, Result, Transport, Usage};
 
 /// The size of a device that has not been grown.
@@ -136,7 +138,18 @@ impl Host for FakeHost {
         if !force && state.mounts.values().any(|mount| mount.volume_id == Some(volume_id)) {
             return Err(still_mounted(&device_of(volume_id)));
         }
+        if !force && state.without_paths.contains(&volume_id) {
+            return Err(cannot_flush(&device_of(volume_id)));
+        }
         state.remove_device(volume_id);
+        Ok(())
+    }
+
+    fn disconnect_if_fenced(&self, volume_id: Uuid, is_fenced: &dyn Fn() -> Result<bool>) -> Result<()> {
+        let mut state = self.enter("disconnect_if_fenced")?;
+        if state.without_paths.contains(&volume_id) && is_fenced()? {
+            state.remove_device(volume_id);
+        }
         Ok(())
     }
 

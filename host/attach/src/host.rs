@@ -24,11 +24,17 @@ pub trait Host: Send + Sync {
     /// Returns true if a path to the volume is up.
     fn is_live(&self, volume_id: Uuid) -> Result<bool>;
 
-    /// Flushes and removes the volume's device. Fails with [`ErrorKind::InUse`] while it is mounted.
+    /// Flushes and removes the volume's device. Fails with [`ErrorKind::InUse`] while it is mounted, and
+    /// with [`ErrorKind::Unavailable`] while all paths are down.
     ///
-    /// With `force`, does neither check nor flush, and fails all queued I/O. A fenced host must do that before
+    /// With `force`, neither checks nor flushes, and fails all queued I/O. A fenced host must do that before
     /// it unmounts, because the unmount would wait for a path.
     fn disconnect(&self, volume_id: Uuid, force: bool) -> Result<()>;
+
+    /// Ends the volume's dead sessions if `is_fenced`, which is called after they have been listed.
+    ///
+    /// It may run concurrently with other calls, and unblocks those that wait for I/O.
+    fn disconnect_if_fenced(&self, volume_id: Uuid, is_fenced: &dyn Fn() -> Result<bool>) -> Result<()>;
 
     /// Returns the file system of `device`, after creating `wanted` or ext4 if the device contains only zeros.
     /// Fails with [`ErrorKind::Conflict`] if it contains anything but the wanted file system.
@@ -140,6 +146,11 @@ pub(crate) fn still_mounted(device: &Path) -> Error {
         "it is mounted or otherwise in use",
     )
     .hint("unmount it first")
+}
+
+pub(crate) fn cannot_flush(device: &Path) -> Error {
+    Error::new(ErrorKind::Unavailable, format!("flush {}", device.display()), "all paths are down")
+        .impact("it stays connected, with its queued writes")
 }
 
 /// Accepts the file system `found` of a device that is not blank. `None` stands for unrecognised data.

@@ -90,6 +90,8 @@ impl Plugin {
             return Err(Error::new(ErrorKind::Invalid, "use the option `transport`", cause)
                 .hint("start the plugin with --transport"));
         }
+        let snapshot = options.snapshot.as_ref().map(|source| format!("{}{source}", self.settings.prefix));
+        let options = &VolumeOptions { snapshot, ..options.clone() };
         let file_system = options.file_system.unwrap_or_default();
         options.size_bytes.map_or(Ok(()), |size_bytes| file_system.check_size(size_bytes))?;
         let (_lock, node) = (self.locks.lock(&name.0), self.node());
@@ -109,16 +111,15 @@ impl Plugin {
         let _lock = self.locks.lock(&name.0);
         if let Some(record) = self.records.get(&name.0)? {
             if self.is_used(name, &record)? {
-                let request = format!("remove volume {}", name.0);
-                return Err(Error::new(
-                    ErrorKind::InUse,
-                    request,
-                    "it is in use by a container on this host",
-                ));
+                let (request, cause) =
+                    (format!("remove volume {}", name.0), "it is in use by a container on this host");
+                let hint = format!("if none is running, run `umount {}`", self.mount_point(name).display());
+                return Err(Error::new(ErrorKind::InUse, request, cause).hint(hint));
             }
             self.release(name, &record)?;
         }
-        self.cluster.delete(&name.0, Takeover::After(self.settings.takeover_delay))
+        // A host without a connection may only be cut off, with a container that still needs the data.
+        self.cluster.delete(&name.0, Takeover::Never)
     }
 
     pub(crate) fn mount(&self, name: &Name, user: &str) -> Result<PathBuf> {
@@ -150,7 +151,7 @@ impl Plugin {
         let Some(mut record) = self.records.get(&name.0)? else { return Ok(()) };
         record.users.remove(user);
         self.records.put(&name.0, &record)?;
-        if record.users.is_empty() { self.release_unless_busy(name, &record).map(drop) } else { Ok(()) }
+        if record.users.is_empty() { self.release_unless_busy(name, &record) } else { Ok(()) }
     }
 
     /// Returns the mount point, or an empty path if the volume is not mounted.
@@ -188,25 +189,34 @@ impl Plugin {
     pub fn maintain(&self) {
         let names = self.records.names().inspect_err(|error| tracing::warn!("{error}"));
         for name in names.into_iter().flatten().map(Name) {
-            if let Some(_lock) = self.locks.try_lock(&name.0)
-                && let Err(error) = self.maintain_volume(&name)
-            {
+            if let Err(error) = self.maintain_volume(&name) {
                 tracing::warn!(volume = name.0, "{error}");
             }
         }
     }
 
     fn maintain_volume(&self, name: &Name) -> Result<()> {
+        // The holder of the lock may be waiting for I/O that only this ends.
+        if let Some(record) = self.records.get(&name.0)? {
+            self.cluster.disconnect_if_fenced(record.volume_id, &*self.host)?;
+        }
+        let Some(_lock) = self.locks.try_lock(&name.0) else { return Ok(()) };
         let Some(record) = self.records.get(&name.0)? else { return Ok(()) };
-        if !self.is_used(name, &record)? && self.release_unless_busy(name, &record)? {
-            return Ok(());
+        // A release also needs a path.
+        let connected = self.add_paths(record.volume_id);
+        if !self.is_used(name, &record)? {
+            self.release_unless_busy(name, &record)?;
         }
-        let is_live = self.host.is_live(record.volume_id)?;
-        match self.cluster.connection(record.volume_id, self.host.id())? {
-            Some(connection) if is_live => self.host.connect(&connection, self.settings.transport).map(drop),
-            None if !is_live => self.host.disconnect(record.volume_id, true),
-            _ => Ok(()),
+        connected
+    }
+
+    fn add_paths(&self, volume_id: Uuid) -> Result<()> {
+        if self.host.device(volume_id)?.is_some()
+            && let Some(connection) = self.cluster.connection(volume_id, self.host.id())?
+        {
+            self.host.connect(&connection, self.settings.transport)?;
         }
+        Ok(())
     }
 
     fn describe(&self, name: &Name) -> Result<Description> {
@@ -296,30 +306,23 @@ impl Plugin {
         Ok(())
     }
 
-    /// Returns false if a container still has the volume in its own mount namespace. That happens after `docker
+    /// Releases a volume, unless a container has it in its own mount namespace. That happens after `docker
     /// cp`, which mounts and unmounts under the ID of the running container.
-    fn release_unless_busy(&self, name: &Name, record: &Record) -> Result<bool> {
+    fn release_unless_busy(&self, name: &Name, record: &Record) -> Result<()> {
         match self.release(name, record) {
-            Err(error) if error.kind() == ErrorKind::InUse => Ok(false),
-            result => result.map(|()| true),
+            Err(error) if error.kind() == ErrorKind::InUse => Ok(()),
+            result => result,
         }
     }
 
     /// Unmounts, disconnects and unpublishes a volume, and removes its record.
     fn release(&self, name: &Name, record: &Record) -> Result<()> {
         let id = record.volume_id;
-        if self.host.device(id)?.is_some() && !self.host.is_live(id)? {
-            if self.cluster.connection(id, self.host.id())?.is_none() {
-                tracing::warn!(volume = name.0, "this host was fenced off; discarding its cached writes");
-                self.host.disconnect(id, true)?;
-            } else if self.mounted_volume(name)? == Some(id) {
-                return Err(Error::new(
-                    ErrorKind::Unavailable,
-                    format!("unmount volume {}", name.0),
-                    "all paths are down",
-                )
+        self.cluster.disconnect_if_fenced(id, &*self.host)?;
+        if self.mounted_volume(name)? == Some(id) && !self.host.is_live(id)? {
+            let request = format!("unmount volume {}", name.0);
+            return Err(Error::new(ErrorKind::Unavailable, request, "all paths are down")
                 .impact("it will be flushed and unmounted once a path has returned"));
-            }
         }
         self.host.unmount(&self.mount_point(name))?;
         self.detach(id)?;

@@ -131,6 +131,7 @@ fn creation_validates_its_input_and_is_atomic() {
         ("x", json!({ "colour": "red" }), "unknown"),
         ("x", json!({ "size": 1 }), "parse"),
         ("x", json!({ "size": "100MiB", "fs": "xfs" }), "needs 300"),
+        ("x", json!({ "snapshot": "db@s" }), "docker-db"),
         ("x", json!({ "transport": "iscsi" }), "--transport"),
         ("x", json!({ "fs": "xfs" }), "injected"),
     ] {
@@ -196,8 +197,8 @@ fn a_dead_host_loses_its_volume_and_cannot_disturb_the_next() {
     a.ok("Mount", "1");
     let kernel = open(&a);
     b.fails("Mount", "2", "in use by host a");
-    b.fails("Remove", "", "in use by host a");
     cut_off(&a, kernel);
+    b.fails("Remove", "", "in use by host a");
     b.ok("Mount", "2");
     let kernel = open(&b);
     a.fails("Mount", "3", "in use by host b");

@@ -25,10 +25,14 @@ fn requests_are_idempotent_and_failures_leak_nothing() {
     assert_eq!([32, 32, 8].map(|size| cluster.expand("db", size << 20).unwrap().size_bytes), [32 << 20; 3]);
     assert_eq!(kind(cluster.delete("db", Takeover::Never)), ErrorKind::InUse);
     node.client.delete_snapshot("db@s").unwrap();
+    let deleted = node.client.volume("db").unwrap();
     for name in ["db", "db", "vm", "not a name"] {
         cluster.delete(name, Takeover::Never).unwrap();
     }
     assert_eq!(volume_names(&node), ["vm/boot"]);
+    create("db", "").unwrap();
+    cluster.delete_exactly(&deleted, Takeover::Never).unwrap();
+    assert_eq!(volume_names(&node), ["db", "vm/boot"]);
 }
 
 #[test]

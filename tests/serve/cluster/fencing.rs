@@ -6,6 +6,7 @@ use super::*;
 use crate::attach::{connect, id, kind, writes};
 
 #[test]
+#[ignore = "waits for several timeouts; part of `scripts/test full`"]
 fn no_host_is_admitted_until_the_revocation_is_confirmed() {
     let (dirs, [a, _b, c]) = three_nodes();
     // Node c serves this volume even without a lease.

@@ -53,12 +53,18 @@ impl Cluster {
     ///
     /// Fails with [`ErrorKind::InUse`] if it has snapshots, or a user that `takeover` does not displace.
     pub fn delete(&self, name: &str, takeover: Takeover) -> Result<()> {
+        for name in [&incomplete_name(name), name] {
+            self.volume(name)?.map_or(Ok(()), |volume| self.delete_exactly(&volume, takeover))?;
+        }
+        Ok(())
+    }
+
+    /// Deletes `volume`, but not another one that has taken its name while this call waited or failed over.
+    pub fn delete_exactly(&self, volume: &VolumeView, takeover: Takeover) -> Result<()> {
         self.on_one_node(|client| {
-            for name in [&incomplete_name(name), name] {
-                if let Some(volume) = find_volume(client, name)? {
-                    publish::vacate(client, &volume, takeover)?;
-                    unless(ErrorKind::NotFound, client.delete_volume(name))?;
-                }
+            publish::vacate(client, volume, takeover)?;
+            if find_volume(client, &volume.name)?.is_some_and(|found| found.id == volume.id) {
+                unless(ErrorKind::NotFound, client.delete_volume(&volume.name))?;
             }
             Ok(())
         })

@@ -143,6 +143,12 @@ impl Cluster {
         })
     }
 
+    /// Removes a volume's device from `host` if that has been fenced off, so that its I/O fails instead of
+    /// waiting. The caller need not hold the volume's lock.
+    pub fn disconnect_if_fenced(&self, volume_id: Uuid, host: &dyn Host) -> Result<()> {
+        host.disconnect_if_fenced(volume_id, &|| Ok(self.connection(volume_id, host.id())?.is_none()))
+    }
+
     /// Returns the current paths of `host` to a volume, or `None` if it has no access.
     pub fn connection(&self, volume_id: Uuid, host: &HostId) -> Result<Option<Connection>> {
         self.on_one_node(|client| {

@@ -15,7 +15,7 @@ use std::{io, thread};
 
 use uuid::Uuid;
 
-use crate::host::{not_mounted, prepare_mount, remove_mount_point, still_mounted};
+use crate::host::{cannot_flush, not_mounted, prepare_mount, remove_mount_point, still_mounted};
 use crate::names::Claim;
 use crate::{Connection, Error, ErrorKind, FileSystem, Host, HostId, Mount, Result, Transport, Usage};
 use disk::{Disk, open_exclusively};
@@ -212,18 +212,30 @@ impl Host for LinuxHost {
             if !mounts_of(&disk)?.is_empty() {
                 return Err(still_mounted(&device));
             }
+            if !self.is_live(volume_id)? {
+                return Err(cannot_flush(&device));
+            }
             let opened = wait_for(RELEASE_TIMEOUT, || match open_exclusively(&device, false) {
                 Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(None),
                 opened => Ok(Some(opened)),
             })?;
             let opened = opened.ok_or_else(|| still_mounted(&device))?;
-            if self.is_live(volume_id)? {
-                opened
-                    .and_then(|file| file.sync_all())
-                    .map_err(|error| Error::io("flush", &device, error))?;
-            }
+            opened.and_then(|file| file.sync_all()).map_err(|error| Error::io("flush", &device, error))?;
         }
         INITIATORS.into_iter().try_for_each(|it| log_out(it, volume_id, || self.own_sessions(it, volume_id)))
+    }
+
+    fn disconnect_if_fenced(&self, volume_id: Uuid, is_fenced: &dyn Fn() -> Result<bool>) -> Result<()> {
+        for initiator in INITIATORS {
+            let listed = self.own_sessions(initiator, volume_id)?;
+            if !listed.is_empty() && listed.iter().all(|session| !session.is_live) && is_fenced()? {
+                tracing::warn!(%volume_id, "this host was fenced off; removing the device");
+                // A later publication has another target name.
+                let was_listed = |session: &Session, _| listed.iter().any(|it| it.target == session.target);
+                log_out(initiator, volume_id, || sessions(initiator, volume_id, was_listed))?;
+            }
+        }
+        Ok(())
     }
 
     fn ensure_file_system(
