@@ -29,6 +29,9 @@ pub(super) struct Csi {
     /// Directory with the identity of this machine
     #[arg(long, default_value = "/var/lib/ashlar-csi", value_name = "DIR")]
     state_dir: PathBuf,
+    /// Prepend this to the names of new volumes; orchestrators that share a cluster need different prefixes
+    #[arg(long, env = "ASHLAR_PREFIX", hide_env_values = true, default_value = "csi-")]
+    prefix: String,
     /// The node that gets the first replica of volumes created for this machine; ignored if there is none
     #[arg(long)]
     node: Option<String>,
@@ -45,8 +48,8 @@ pub(super) struct Csi {
 impl Csi {
     pub fn run(self, global: &Global) -> Result<(), CliError> {
         let (cluster, segments) = (global.cluster(), Map::from_iter(self.topology));
-        let controller =
-            (self.mode != Mode::Node).then(|| Controller::new(cluster.clone(), segments.clone()));
+        let controller = (self.mode != Mode::Node)
+            .then(|| Controller::new(cluster.clone(), self.prefix, segments.clone()));
         let host = (self.mode != Mode::Controller).then(|| self.host.host(&self.state_dir)).transpose()?;
         let settings = NodeSettings {
             transport: self.host.transport,

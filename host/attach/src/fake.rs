@@ -124,6 +124,10 @@ impl Host for FakeHost {
         Ok(device_of(id))
     }
 
+    fn volumes(&self) -> Result<BTreeSet<Uuid>> {
+        Ok(self.enter("volumes")?.connections.keys().copied().collect())
+    }
+
     fn device(&self, volume_id: Uuid) -> Result<Option<PathBuf>> {
         Ok(self.enter("device")?.connections.get(&volume_id).map(|_| device_of(volume_id)))
     }

@@ -1,5 +1,6 @@
 //! The interface to a machine's initiators and mounts.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,6 +18,9 @@ pub trait Host: Send + Sync {
     ///
     /// Removes the dead device of an earlier publication. Its mounts remain, and fail all I/O.
     fn connect(&self, connection: &Connection, transport: Transport) -> Result<PathBuf>;
+
+    /// Returns the volumes that have sessions, live or not.
+    fn volumes(&self) -> Result<BTreeSet<Uuid>>;
 
     /// Returns the block device of a connected volume.
     fn device(&self, volume_id: Uuid) -> Result<Option<PathBuf>>;

@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::request::required;
 
 /// Prefix of a deleted volume that is retained for its snapshots.
-const RETAINED_PREFIX: &str = "csi-deleted-";
+const RETAINED_PREFIX: &str = "csi.deleted-";
 /// Prefix of a snapshot that exists only while its volume is being cloned.
 const TEMPORARY_PREFIX: &str = "csi-clone-";
 /// The longest name with which a [`SnapshotId`] fits into the specification's 128 bytes.
@@ -40,8 +40,8 @@ pub fn live_volume(cluster: &Cluster, id: Uuid) -> Result<VolumeView> {
 }
 
 /// Returns the cluster's name for a new volume.
-pub fn volume_name(requested: &str) -> Result<String> {
-    unreserved_name(requested, RETAINED_PREFIX)
+pub fn volume_name(prefix: &str, requested: &str) -> Result<String> {
+    unreserved_name(&format!("{prefix}{}", required("name", requested)?), RETAINED_PREFIX)
 }
 
 /// Returns the name under which a deleted volume is retained.
@@ -55,7 +55,7 @@ pub fn is_retained(volume: &VolumeView) -> bool {
 }
 
 fn unreserved_name(requested: &str, reserved: &str) -> Result<String> {
-    let name = object_name(required("name", requested)?)?;
+    let name = object_name(requested)?;
     if name.starts_with(reserved) {
         return Err(Error::invalid(format!("names that start with `{reserved}` are reserved")));
     }

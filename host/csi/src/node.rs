@@ -1,8 +1,7 @@
 //! The node service.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use ashlar_attach::{Access, Cluster, ErrorKind, Host, Mount, Transport, VolumeLocks, VolumeOptions};
 use ashlar_control::api::VolumeView;
@@ -34,14 +33,12 @@ pub struct Node {
     host: Arc<dyn Host>,
     settings: NodeSettings,
     locks: VolumeLocks,
-    /// The volumes whose paths are refreshed. The cluster no longer lists one that has been fenced off.
-    watched: Mutex<BTreeSet<Uuid>>,
 }
 
 impl Node {
     /// Creates the service. Does not contact the cluster yet.
     pub fn new(cluster: Cluster, host: Arc<dyn Host>, settings: NodeSettings) -> Self {
-        Self { cluster, host, settings, locks: VolumeLocks::default(), watched: Mutex::default() }
+        Self { cluster, host, settings, locks: VolumeLocks::default() }
     }
 
     pub(crate) fn node_get_capabilities(
@@ -93,8 +90,8 @@ impl Node {
     ) -> Result<NodePublishVolumeResponse> {
         let target = mount_point("target_path", &request.target_path)?;
         let options = volume_options(&request.volume_context)?;
-        let mut capability = Capability::parse(request.volume_capability.as_ref(), &options)?;
-        capability.read_only |= request.readonly;
+        let capability = Capability::parse(request.volume_capability.as_ref(), &options)?;
+        let capability = capability.restrict(request.readonly)?;
         let id = existing_volume_id(&request.volume_id)?;
         let _guard = lock(&self.locks, id)?;
         if self.settings.no_staging {
@@ -181,7 +178,6 @@ impl Node {
         }
         let connection = self.cluster.connection(id, self.host.id())?.ok_or_else(not_published)?;
         let device = self.host.connect(&connection, options.transport.unwrap_or(self.settings.transport))?;
-        self.watched().insert(id);
         let mounted = self.remove_dead_mount(path).and_then(|()| match &capability.mount {
             Some(mount) => self.mount(&volume, &device, path, mount, capability.read_only),
             None if self.settings.no_staging => Ok(self.host.bind(&device, path, capability.read_only)?),
@@ -263,7 +259,8 @@ impl Node {
         }
         let is_stalled = || Result::Ok(self.host.device(id)?.is_some() && !self.host.is_live(id)?);
         if is_stalled()? {
-            self.refresh(id)?;
+            self.cluster.disconnect_if_fenced(id, &*self.host)?;
+            self.add_paths(id)?;
         }
         if is_stalled()? {
             let message =
@@ -276,34 +273,28 @@ impl Node {
     /// Adds paths to new gateways, and removes the devices of volumes that have been fenced off, so that their
     /// containers can exit. [`serve`](crate::serve) calls this periodically.
     pub fn refresh_paths(&self) {
-        let targets = match self.cluster.call(|client| client.targets()) {
-            Ok(list) => list.targets,
+        let volumes = match self.host.volumes() {
+            Ok(volumes) => volumes,
             Err(error) => return tracing::warn!("paths were not refreshed: {error}"),
         };
-        let name = self.host.id().name();
-        let own = targets.iter().filter(|target| target.hosts.contains(&name));
-        self.watched().extend(own.flat_map(|target| &target.namespaces).map(|it| it.volume_id));
-        let watched = self.watched().clone();
-        for id in watched {
-            if let Err(error) = lock(&self.locks, id).map_or(Ok(()), |_guard| self.refresh(id)) {
+        for id in volumes {
+            let refresh = || {
+                // Without the lock, whose holder may be waiting for I/O.
+                self.cluster.disconnect_if_fenced(id, &*self.host)?;
+                lock(&self.locks, id).map_or(Ok(()), |_guard| self.add_paths(id))
+            };
+            if let Err(error) = refresh() {
                 tracing::warn!(volume = %id, "paths were not refreshed: {}", error.0.message());
             }
         }
     }
 
-    fn refresh(&self, id: Uuid) -> Result<()> {
-        if self.host.device(id)?.is_none() {
-            self.watched().remove(&id);
-        } else if let Some(connection) = self.cluster.connection(id, self.host.id())? {
+    fn add_paths(&self, id: Uuid) -> Result<()> {
+        if self.host.device(id)?.is_some()
+            && let Some(connection) = self.cluster.connection(id, self.host.id())?
+        {
             self.host.connect(&connection, self.settings.transport)?;
-        } else if !self.host.is_live(id)? {
-            tracing::warn!(volume = %id, "this machine has been fenced off; removing the device");
-            self.host.disconnect(id, true)?;
         }
         Ok(())
-    }
-
-    fn watched(&self) -> MutexGuard<'_, BTreeSet<Uuid>> {
-        self.watched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

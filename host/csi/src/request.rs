@@ -73,7 +73,7 @@ impl Capability {
             Err(_) => return Err(Error::invalid(format!("access mode {mode} is not supported"))),
         };
         let mount = match (&capability.block, &capability.mount) {
-            (Some(_), None) => return Ok(Self { access, read_only, mount: None }),
+            (Some(_), None) => return Self { access, read_only: false, mount: None }.restrict(read_only),
             (None, Some(mount)) => mount,
             _ => return Err(Error::invalid("the access type must be either block or mount")),
         };
@@ -92,6 +92,14 @@ impl Capability {
         }
         let mount = Some(MountOptions { file_system, flags: mount.mount_flags.clone() });
         Ok(Self { access, read_only, mount })
+    }
+
+    /// Makes it read-only if requested. Fails for a raw device, which stays writable through a read-only mount.
+    pub fn restrict(self, read_only: bool) -> Result<Self> {
+        if read_only && self.mount.is_none() {
+            return Err(Error::invalid("read-only access to a block volume is not supported"));
+        }
+        Ok(Self { read_only: self.read_only || read_only, ..self })
     }
 
     /// Parses a list of capabilities, all of which must be supported.

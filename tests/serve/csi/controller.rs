@@ -12,6 +12,7 @@ use futures_lite::future::race;
 use tonic::Code;
 
 use super::fixture::*;
+use crate::harness::node::cli_ok;
 
 #[tokio::test]
 async fn bad_requests_get_the_specified_code_and_create_nothing() {
@@ -25,7 +26,7 @@ async fn bad_requests_get_the_specified_code_and_create_nothing() {
     let shared = block(Mode::MultiNodeMultiWriter);
     let cases = [
         (new_volume(""), Code::InvalidArgument),
-        (new_volume("csi-deleted-1"), Code::InvalidArgument),
+        (used_as(&[block(Mode::MultiNodeReaderOnly)]), Code::InvalidArgument),
         (with("replcas", "1"), Code::InvalidArgument),
         (with("replicas", "0"), Code::InvalidArgument),
         (with("size", "1GiB"), Code::InvalidArgument),
@@ -69,6 +70,15 @@ async fn delayed_delete_spares_a_new_volume_of_the_same_name() {
     let second = csi.volume(name).await;
     csi.delete(&first).await.unwrap();
     assert_eq!(csi.volume(name).await, second);
+}
+
+#[tokio::test]
+async fn volume_of_another_user_is_not_adopted() {
+    let fixture = Fixture::new();
+    let csi = fixture.driver("a");
+    cli_ok(&fixture.node, &["volume", "create", "data", "--size", "16MiB"]);
+    csi.delete(&csi.volume("data").await).await.unwrap();
+    fixture.node.client.volume("data").unwrap();
 }
 
 #[tokio::test]
@@ -237,7 +247,7 @@ async fn listing_continues_after_deletions() {
 async fn capacity_and_placement_follow_topology_and_redundancy() {
     let fixture = Fixture::new();
     let disk = fixture.dir.path("disk1");
-    crate::harness::node::cli_ok(&fixture.node, &["device", "add", disk.to_str().unwrap(), "--size", "4GiB"]);
+    cli_ok(&fixture.node, &["device", "add", disk.to_str().unwrap(), "--size", "4GiB"]);
     let zone = |name| Topology { segments: map(&[("zone", name)]) };
     let settings =
         NodeSettings { segments: zone("x").segments, storage_node: Some("n".into()), ..Default::default() };

@@ -114,7 +114,7 @@ impl Fixture {
         let (socket, dir) = (self.dir.path(&format!("{name}.sock")), self.dir.path(name));
         let listener = UnixListener::bind(&socket).unwrap();
         let host = Arc::new(FakeHost::new(name.parse().unwrap()));
-        let controller = Controller::new(self.cluster.clone(), settings.segments.clone());
+        let controller = Controller::new(self.cluster.clone(), "csi-".into(), settings.segments.clone());
         let service = Arc::new(ashlar_csi::Node::new(self.cluster.clone(), host.clone(), settings));
         let (node, (_running, stop)) = (service.clone(), async_channel::bounded(1));
         thread::spawn(move || {

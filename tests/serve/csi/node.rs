@@ -24,7 +24,8 @@ async fn repeated_calls_mount_expand_and_release_a_volume() {
             csi.stage(&id, capability.clone()).await.unwrap();
             csi.publish(&id, capability.clone(), false).await.unwrap();
         }
-        assert_eq!(csi.publish(&id, capability, true).await, Err(Code::AlreadyExists));
+        let code = if capability.block.is_some() { Code::InvalidArgument } else { Code::AlreadyExists };
+        assert_eq!(csi.publish(&id, capability, true).await, Err(code));
         csi.unpublish(&other).await.unwrap();
         assert_eq!((csi.counts(), csi.host.format_count()), ([1, mounts], 1));
 

@@ -8,6 +8,7 @@ mod mounts;
 mod nvme;
 mod system;
 
+use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -194,6 +195,15 @@ impl Host for LinuxHost {
         }
         Err(Error::new(ErrorKind::Unavailable, format!("connect to {target}"), "no block device appeared")
             .hint("check `ashlar status` and the kernel log; a container needs the host's /dev"))
+    }
+
+    fn volumes(&self) -> Result<BTreeSet<Uuid>> {
+        let mut volumes = BTreeSet::new();
+        for initiator in INITIATORS {
+            let claims = initiator.sessions()?.into_iter().filter_map(|it| Claim::parse(&it.target));
+            volumes.extend(claims.filter(|it| it.host_key == self.id.key()).map(|it| it.volume_id));
+        }
+        Ok(volumes)
     }
 
     fn device(&self, volume_id: Uuid) -> Result<Option<PathBuf>> {

@@ -22,14 +22,18 @@ const DEFAULT_REPLICAS: u64 = 3;
 #[derive(Debug)]
 pub struct Controller {
     cluster: Cluster,
+    prefix: String,
     segments: Map,
     locks: VolumeLocks,
 }
 
 impl Controller {
     /// Creates the service. Volumes are accessible from the machines that have all topology `segments`.
-    pub fn new(cluster: Cluster, segments: Map) -> Self {
-        Self { cluster, segments, locks: VolumeLocks::default() }
+    ///
+    /// `CreateVolume` returns an existing volume of the requested name, so `prefix` must separate the names of
+    /// this orchestrator from all others in the cluster.
+    pub fn new(cluster: Cluster, prefix: String, segments: Map) -> Self {
+        Self { cluster, prefix, segments, locks: VolumeLocks::default() }
     }
 
     pub(crate) fn controller_get_capabilities(

@@ -29,8 +29,8 @@ struct NewVolume<'a> {
 }
 
 impl<'a> NewVolume<'a> {
-    fn parse(request: &'a CreateVolumeRequest, segments: &Map) -> Result<Self> {
-        let name = ids::volume_name(&request.name)?;
+    fn parse(request: &'a CreateVolumeRequest, prefix: &str, segments: &Map) -> Result<Self> {
+        let name = ids::volume_name(prefix, &request.name)?;
         let options = volume_options(&request.parameters)?;
         if !request.mutable_parameters.is_empty() {
             return Err(Error::invalid("mutable parameters are not supported"));
@@ -72,7 +72,7 @@ fn parse_source(source: &VolumeContentSource, name: &str) -> Result<SnapshotId> 
 
 impl Controller {
     pub(crate) fn create_volume(&self, request: CreateVolumeRequest) -> Result<CreateVolumeResponse> {
-        let new = NewVolume::parse(&request, &self.segments)?;
+        let new = NewVolume::parse(&request, &self.prefix, &self.segments)?;
         let _guard = lock(&self.locks, format!("volume {}", new.name))?;
         let volume = match new.source.as_ref().filter(|source| source.is_temporary()) {
             Some(temporary) => {
@@ -152,23 +152,26 @@ impl Controller {
 
     /// Deletes a volume. One that has snapshots is renamed instead, and deleted with the last of them.
     pub(super) fn delete_or_retain(&self, volume: &VolumeView) -> Result<()> {
+        // The API addresses volumes by name, so the name must not be reused meanwhile.
+        let _guard = lock(&self.locks, format!("volume {}", volume.name))?;
         let snapshots = snapshots::of_volume(&self.cluster, volume)?;
         let (temporary, permanent): (Vec<_>, Vec<_>) = snapshots.iter().partition(|it| it.id.is_temporary());
         temporary.iter().try_for_each(|snapshot| snapshot.delete(&self.cluster))?;
-        let mut name = volume.name.clone();
+        let mut volume = volume.clone();
         if !permanent.is_empty() {
-            self.cluster.vacate(volume, Takeover::Never)?;
-            name = ids::retained_name(volume.id);
-            let rename = UpdateVolumeRequest { name: Some(name.clone()), ..Default::default() };
-            let retained = self.cluster.call(|client| client.update_volume(&volume.name, &rename))?;
+            self.cluster.vacate(&volume, Takeover::Never)?;
+            let rename =
+                UpdateVolumeRequest { name: Some(ids::retained_name(volume.id)), ..Default::default() };
+            // A repetition cannot rename another volume, because the new name is then taken.
+            volume = self.cluster.call(|client| client.update_volume(&volume.name, &rename))?;
             // Another controller may have deleted the last snapshot before it could see the new name.
-            if retained.snapshots > 0 {
+            if volume.snapshots > 0 {
                 tracing::info!(volume = %volume.id, "deleted volume retained for its snapshots");
                 return Ok(());
             }
         }
-        self.cluster.delete(&name, Takeover::Never)?;
-        tracing::info!(volume = %volume.id, name, "volume deleted");
+        self.cluster.delete_exactly(&volume, Takeover::Never)?;
+        tracing::info!(volume = %volume.id, name = volume.name, "volume deleted");
         Ok(())
     }
 }
