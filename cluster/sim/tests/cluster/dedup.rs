@@ -24,10 +24,11 @@ fn dedup_with_erasure_coding() {
 
 /// In the first, an interrupted rebuild left a second sealed chunk of one replica. In the second, a reference cycle of
 /// the block store kept a removed disk open. In the third, a returned disk kept an unsealed chunk that a rebuild had
-/// replaced.
+/// replaced. In the fourth, an open chunk on a failed disk kept its node out of every recovery.
 #[test]
 fn dedup_seeds_that_have_failed() {
     healing::run_with_dedup_and_erasure(0xc393).unwrap_or_else(|failure| panic!("{failure}"));
     healing::run_with_dedup(0xc75c).unwrap_or_else(|failure| panic!("{failure}"));
     healing::run_with_dedup_and_erasure(0xcbc7).unwrap_or_else(|failure| panic!("{failure}"));
+    dedup::run(0xaaf13).unwrap_or_else(|failure| panic!("{failure}"));
 }

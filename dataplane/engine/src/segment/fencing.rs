@@ -93,6 +93,11 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
+    /// Takes the suspended stores into use again if the others do not suffice. Returns them.
+    pub(crate) fn resume_if_needed(&self) -> ReplicaSet {
+        if self.lacks_stores() { self.inner.suspended.replace(ReplicaSet::EMPTY) } else { ReplicaSet::EMPTY }
+    }
+
     /// Waits until `condition` holds. It is evaluated whenever the stores in use change.
     pub(crate) async fn wait_until(&self, condition: impl FnMut() -> bool) {
         self.inner.changed.wait_until(condition).await;

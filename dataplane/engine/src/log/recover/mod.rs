@@ -175,7 +175,11 @@ pub async fn recover<E: Env, C: Chunks>(
     let (walked, end) = recovery.walk(from, &mut each).await?;
     recovery.check_end(&walked, &end).await?;
     recovery.delete_unused(&walked).await?;
+    // A chunk on a failed device can be neither sealed nor deleted, which suspends its store in every recovery. The
+    // store may have other devices. Only the open lane readmits it for good.
+    let resumed = segments.resume_if_needed();
     let (segment, replicas) = segments.create_some(true, SegmentKind::Log, epoch, reachable).await?;
+    segments.suspend(resumed);
     let replica_set = replicas.iter().map(|replica| replica.replica_index).collect();
     let position = Position { segment, offset: 0, replica_set, ..end };
     let mut walked = link(walked, &position);

@@ -100,6 +100,23 @@ fn map_segment_with_one_replica_is_rebuilt_before_a_checkpoint_needs_it() {
 }
 
 #[test]
+fn recovery_uses_a_store_whose_old_chunks_are_on_a_failed_device() {
+    script(5, as_on_a_node, |cluster| async move {
+        let lane = cluster.create_on(2).await;
+        write(&lane, 0, 1).await.unwrap();
+        lane.roll().await.unwrap();
+        write(&lane, 1, 2).await.unwrap();
+        lane.abandon().await;
+        let chunks = cluster.clients()[1].list(None);
+        cluster.wire.read_only.borrow_mut().extend(chunks.iter().map(|stat| stat.id));
+
+        let lane = cluster.open_on(2, None).await.unwrap();
+        write(&lane, 2, 3).await.unwrap();
+        assert_eq!(join([0, 1, 2].map(|block| read(&lane, block))).await, [Ok(1), Ok(2), Ok(3)]);
+    });
+}
+
+#[test]
 fn lane_with_one_remote_replica_survives_its_restart() {
     let configure = |config: &mut LaneConfig| *config = config.shared();
     script(3, configure, |mut cluster| async move {

@@ -66,6 +66,8 @@ pub struct Wire {
     pub appended: RefCell<BTreeMap<NodeId, u64>>,
     /// The nodes that fence and list, but on which no operation on a chunk ever completes.
     pub hung: RefCell<BTreeSet<NodeId>>,
+    /// The chunks that can be neither sealed nor deleted, as if one of their node's devices had failed.
+    pub read_only: RefCell<BTreeSet<ChunkId>>,
     /// The segments reserved on each node, and the most that a node grants unless it is forced to.
     pub reserved: RefCell<BTreeMap<NodeId, u32>>,
     pub reservable: RefCell<BTreeMap<NodeId, u32>>,
@@ -365,10 +367,13 @@ impl RemoteStore {
         id: ChunkId,
         begin: impl FnOnce(&Store) -> Boxed<Result<(), StoreError>> + 'static,
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
+        let is_read_only = self.0.wire.read_only.borrow().contains(&id);
         let request = self.unless_hung(|| {
             self.send_request_and_apply(
                 move |store| {
-                    let (started, store) = (begin(store), store.clone());
+                    let failure = std::future::ready(Err(DiskError::Medium("injected".into()).into()));
+                    let started: Boxed<_> = if is_read_only { Box::pin(failure) } else { begin(store) };
+                    let store = store.clone();
                     Box::pin(async move { (started.await, store.stat(id), store.info()) })
                 },
                 move |client, (done, stat, info)| {
