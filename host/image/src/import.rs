@@ -9,6 +9,8 @@ use std::time::SystemTime;
 use ashlar_api::client::{Client, Reply};
 use ashlar_control::api::{CreateVolumeRequest, UpdateVolumeRequest, VolumeView};
 use ashlar_state::{ApiErrorKind, VolumeName};
+use rustix::fs::{Mode, OFlags, open};
+use rustix::io::Errno;
 
 use crate::access::Access;
 use crate::copy::{Copier, Direction};
@@ -116,7 +118,12 @@ impl Image {
         if !metadata.is_file() && !metadata.file_type().is_block_device() {
             return Err(error(ApiErrorKind::Invalid, "it is not a regular file or a block device", ""));
         }
-        let mut file = File::open(path).map_err(failed)?;
+        // A mounted device would change during the copy.
+        let exclusive = if metadata.is_file() { OFlags::empty() } else { OFlags::EXCL };
+        let mut file = match open(path, OFlags::RDONLY | OFlags::CLOEXEC | exclusive, Mode::empty()) {
+            Err(Errno::BUSY) => return Err(error(ApiErrorKind::InUse, "the device is in use", "unmount it")),
+            opened => File::from(opened.map_err(|errno| failed(errno.into()))?),
+        };
         let file_bytes = file.seek(SeekFrom::End(0)).map_err(failed)?;
         let mut header: Header = [0; _];
         let header_bytes = file_bytes.min(header.len() as u64) as usize;
