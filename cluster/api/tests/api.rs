@@ -310,6 +310,15 @@ fn a_data_path_that_hangs_does_not_hang_the_api() {
 }
 
 #[test]
+fn a_target_names_the_nodes_whose_hosts_are_unknown() {
+    let server = Server::start();
+    server.json("POST", "/v1/targets", r#"{"name":"t"}"#);
+    assert_eq!(server.client().target("t").unwrap().unreported_nodes.len(), 0);
+    server.recorded().live_delay = Duration::from_secs(3600);
+    assert_eq!(server.client().target("t").unwrap().unreported_nodes.len(), 1);
+}
+
+#[test]
 fn metrics_wait_only_once_for_a_hung_data_path() {
     let server = Server::start();
     let is_up = || server.json("GET", "/metrics", "").contains("data_path_up true");

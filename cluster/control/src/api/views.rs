@@ -328,6 +328,9 @@ pub struct TargetView {
     /// iSCSI sessions of hosts that are logged in.
     #[serde(default)]
     pub sessions: Vec<SessionView>,
+    /// Nodes that may be serving hosts but did not report. The lists of controllers and sessions lack theirs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreported_nodes: Vec<String>,
 }
 
 /// A volume attached to a target.

@@ -76,6 +76,10 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
     }
     let node = state.node_of_target(target);
     let [nvme_addresses, iscsi_addresses] = target_addresses(state, target, here);
+    let may_serve = |node: &&_| {
+        let is_gateway = || state.gateways().any(|gateway| gateway.node_id == **node);
+        **node == state.local_node() || state.incarnation_of(**node).is_some() && is_gateway()
+    };
     TargetView {
         id: target.id,
         name: target.name.to_string(),
@@ -94,6 +98,7 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
         connections: here.connections,
         controllers: here.controllers.iter().map(|controller| controller_view(state, controller)).collect(),
         sessions: here.sessions.iter().map(|session| session_view(state, session)).collect(),
+        unreported_nodes: live.unknown.keys().filter(may_serve).map(|node| state.node_name(*node)).collect(),
     }
 }
 

@@ -31,6 +31,8 @@ use crate::{Access, Connection, Error, ErrorKind, Host, HostId, Result, Transpor
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time after which another host's unfinished publication counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(20);
+/// The additional time for which a takeover waits for the reports of all gateways.
+const REPORT_WAIT_MAX: Duration = Duration::from_secs(20);
 /// The number of collisions with other hosts after which a call fails.
 const ATTEMPTS_MAX: u32 = 8;
 
@@ -213,6 +215,19 @@ impl User {
         self.is_attached && (!is_shared || self.is_host(wanted.host_key))
     }
 
+    /// Returns true if it may be fenced off after it has been seen without a connection for the time `idle`.
+    fn may_be_fenced(&self, volume: &VolumeView, takeover: Takeover, idle: Duration) -> Result<bool> {
+        let (delay, unreported) = (self.takeover_delay(volume, takeover)?, &self.target.unreported_nodes);
+        let is_unknown = takeover != Takeover::Force && self.is_admitted() && !unreported.is_empty();
+        if is_unknown && idle.saturating_sub(delay) > REPORT_WAIT_MAX {
+            let cause =
+                format!("its user may be connected to {}, which did not report", unreported.join(", "));
+            return Err(Error::new(ErrorKind::Unavailable, format!("acquire volume {}", volume.name), cause)
+                .hint("check `ashlar status`, and try again"));
+        }
+        Ok(idle >= delay && !is_unknown)
+    }
+
     /// Returns for how long it must be seen without a connection before it is fenced off.
     fn takeover_delay(&self, volume: &VolumeView, takeover: Takeover) -> Result<Duration> {
         let TargetView { name, hosts, .. } = &self.target;
@@ -263,7 +278,7 @@ fn displace(
             // A host that has just been admitted gets the whole delay to connect.
             let since =
                 *first_seen.entry((rival.target.id, rival.is_admitted())).or_insert_with(Instant::now);
-            is_due &= asked.saturating_duration_since(since) >= rival.takeover_delay(volume, takeover)?;
+            is_due &= rival.may_be_fenced(volume, takeover, asked.saturating_duration_since(since))?;
         }
         if !is_due {
             sleep(POLL_INTERVAL);
