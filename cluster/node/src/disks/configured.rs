@@ -21,6 +21,9 @@ use crate::platform::{DiskMetadata, Platform, is_pci_path};
 /// The size of an embedded node's file is a nonzero multiple of this.
 const EMBEDDED_GRANULE_BYTES: u64 = 1 << 30;
 
+/// The bits of a volume's UUID that end its WWID, over both NVMe and iSCSI.
+const WWID_MASK: u128 = (1 << 100) - 1;
+
 /// The configured devices, and the progress of adding them.
 pub(super) struct ConfiguredDevices<P> {
     disks: Rc<Disks<P>>,
@@ -151,6 +154,14 @@ impl<P: Platform> ConfiguredDevices<P> {
             if self.disks.find_alias(devices().map(|device| &*device.path), path).await.is_some() {
                 return Ok(false);
             }
+            // A volume that this machine connects can get the kernel name of a disk that is absent.
+            if let Some(bits) = probe.disk.identity.names.iter().find_map(|name| wwid_bits(name))
+                && let Some(volume) =
+                    state.volumes().values().find(|it| it.id.0.as_u128() & WWID_MASK == bits)
+            {
+                let cause = format!("it is volume {} of this cluster", volume.name);
+                return conflict(cause, "name the disk by its path in /dev/disk/by-id".to_owned());
+            }
         }
         if let Some(device) = devices().find(|device| device.former_paths.contains(path)) {
             if is_pci_path(path) && missing.contains(&device.id) {
@@ -214,6 +225,12 @@ impl<P: Platform> ConfiguredDevices<P> {
         }
         added
     }
+}
+
+/// Returns the [`WWID_MASK`] bits of a disk's name, if that is a hexadecimal WWID such as `wwid naa.6001...`.
+fn wwid_bits(name: &str) -> Option<u128> {
+    let (_, digits) = name.strip_prefix("wwid ")?.split(' ').next()?.split_once('.')?;
+    Some(u128::from_str_radix(&digits.replace('-', ""), 16).ok()? & WWID_MASK)
 }
 
 /// Returns the directory that contains `path`.
