@@ -116,8 +116,10 @@ impl Initiator for Iscsi {
             return Ok(Some(disk));
         }
         // By default, the daemon ignores unlisted WWIDs. These commands fail until udev has processed the disk.
+        // Only the daemon creates the map: `multipath DEVICE` would race with it, and waits for udev without limit.
+        let wwid = disk.attribute("device/wwid").unwrap_or_default().replace("naa.", "3");
         let _ = run(command("multipath").arg("-a").arg(disk.node()))
-            .and_then(|()| run(command("multipath").arg(disk.node())));
+            .and_then(|()| run(command("multipathd").args(["add", "map", &wwid])));
         multipath_device(volume_id)
     }
 
