@@ -18,8 +18,9 @@ const WAKEUPS_MAX: u64 = 100;
 /// Maximum CPU time, to show that threads sleep between wake-ups. Allows 1 % because CPUs differ; 0.05 % was
 /// observed.
 const CPU_MAX: Duration = Duration::from_millis(100);
-/// Maximum resident memory, in KiB.
-const RESIDENT_KIB_MAX: u64 = 60 << 10;
+/// Maximum resident anonymous memory, in KiB; 17 MiB was observed. The program's own pages do not count, because
+/// their number depends on the build profile and on the page cache.
+const RESIDENT_KIB_MAX: u64 = 24 << 10;
 
 /// Cumulative activity of one thread.
 #[derive(Clone, Copy, Default)]
@@ -45,7 +46,7 @@ fn activity(process: u32) -> BTreeMap<OsString, Activity> {
 
 fn resident_kib(process: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap();
-    let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
+    let line = status.lines().find(|line| line.starts_with("RssAnon:")).unwrap();
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
