@@ -424,7 +424,9 @@ pub(super) fn steer(state: &State, action: &mut Action, pick: usize) -> Option<(
         Action::CreateSnapshot { snapshot, id } => {
             snapshot.group = nth(pick, state.log_volumes())?.group();
             let last = state.groups()[&snapshot.group].snapshots.last_key_value();
-            *id = Some(last.map_or(0, |(last, _)| *last) + 1 + pick as u64 % 3);
+            // An engine never reuses the number of a deleted snapshot, to which clones may still refer.
+            let origins = state.volumes_of(&snapshot.group).filter_map(|it| Some(it.origin?.snapshot));
+            *id = Some(origins.fold(last.map_or(0, |(last, _)| *last), u64::max) + 1 + pick as u64 % 3);
         }
         Action::DeleteSnapshot { snapshot } | Action::RestoreSnapshot { snapshot, .. } => {
             *snapshot = some_snapshot(state, pick)?;
@@ -499,7 +501,7 @@ fn generated_sequences_cover_every_action() {
         }
     }
     let rare: Vec<_> = successes.iter().filter(|(_, count)| **count < 10).collect();
-    assert!(rare.is_empty() && successes.len() == 49, "{rare:?} of {successes:?}");
+    assert!(rare.is_empty() && successes.len() == 50, "{rare:?} of {successes:?}");
 }
 
 proptest! {

@@ -41,6 +41,8 @@ struct Bench {
     follower: State,
     engines: BTreeMap<NodeId, Engine>,
     prepared: BTreeMap<NodeId, Change>,
+    /// The last snapshot number. Like real engines, these never reuse one.
+    last_snapshot: u64,
     /// Counts the situations that the test must reach.
     seen: BTreeMap<&'static str, u32>,
 }
@@ -114,12 +116,17 @@ impl Bench {
             return true;
         }
         let Some(intent) = self.state.next_intent(node) else { return false };
-        if let Ok(preview) = self.state.preview(intent) {
+        let mut finish = result_of(&self.state, intent);
+        if let Change::Finish { result: Ok(Action::CreateSnapshot { snapshot, id }), .. } = &mut finish {
+            self.last_snapshot += 1;
+            *id = Some(self.last_snapshot);
+            engine.snapshots.insert((self.state.groups()[&snapshot.group].id, self.last_snapshot));
+        } else if let Ok(preview) = self.state.preview(intent) {
             let after = Engine::listed(&preview.after, node);
             engine.volumes.extend(after.volumes);
             engine.snapshots.extend(after.snapshots);
         }
-        self.prepared.insert(node, result_of(&self.state, intent));
+        self.prepared.insert(node, finish);
         true
     }
 
