@@ -289,8 +289,9 @@ impl Connection {
         let mut response = [0; 48];
         (response[0], response[1]) = (0x26, 0x80);
         response[16..20].copy_from_slice(&header[16..20]);
-        self.send(response, &[], true)?;
+        // Counted first: the initiator may read the counter as soon as it has the response.
         self.shared.logouts.fetch_add(1, Ordering::Relaxed);
+        self.send(response, &[], true)?;
         Err(Disconnected)
     }
 
