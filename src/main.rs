@@ -2,7 +2,6 @@
 
 mod cli;
 mod metrics;
-mod platform;
 mod serve;
 
 use std::process::ExitCode;

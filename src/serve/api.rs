@@ -12,7 +12,7 @@ use ashlar_state::{ApiError, State};
 
 use super::failed;
 use crate::metrics::NodeMetrics;
-use crate::platform::{Message, Watchdog, is_assigned};
+use ashlar_platform::{Message, Watchdog, is_assigned};
 
 /// Binds the API's socket, even if no interface has `address` yet.
 pub(super) fn bind(address: SocketAddr) -> Result<TcpListener, ApiError> {

@@ -11,9 +11,7 @@
 
 mod api;
 mod log;
-mod node;
 mod reload;
-mod signals;
 mod systemd;
 
 use std::io::{ErrorKind, Write};
@@ -28,17 +26,15 @@ use ashlar_control::service::{ControlMetrics, HealingConfig, NodeConfig, Startup
 use ashlar_control::store;
 use ashlar_engine::store::FormatOptions;
 use ashlar_node::{CannotListen, Planted, Settings};
+use ashlar_platform::{ControlSetup, Machine, NodeHandle, NodeSignals, pending_mount};
 use ashlar_runtime::Resources;
 use ashlar_state::{ApiError, ApiErrorKind, Name, NodeRole, State};
 use prometheus_client::registry::Registry;
 use uuid::Uuid;
 
 use crate::metrics::NodeMetrics;
-use crate::platform::{Machine, pending_mount};
 use api::{ApiServer, Diagnostics};
-use node::{ControlSetup, NodeHandle};
 use reload::Reloader;
-use signals::NodeSignals;
 use systemd::ServiceManager;
 
 /// The control state's file in the data directory.
@@ -132,7 +128,7 @@ fn serve(
 
     let started = node.wait_until_current(&mut signals).then(|| {
         manager.status("opening devices and recovering volumes");
-        node.call(|node| async move { node.start().await })
+        node.start()
     });
     if let Some(Ok(addresses)) = &started {
         // A failure is logged and retried. It must not keep the node from serving hosts.
@@ -150,7 +146,7 @@ fn serve(
         });
         manager.stopping();
         tracing::info!(signal, "stopping: rejecting new connections and completing in-flight I/O");
-        node.call(|node| async move { node.stop().await });
+        node.stop();
     }
     api.stop();
     let closed = node.close();

@@ -3,11 +3,11 @@
 use std::fmt::Display;
 
 use ashlar_config::{Config, LoadError};
+use ashlar_platform::NodeHandle;
 use ashlar_state::{Action, ApiError, NodeChange};
 use futures_lite::future::block_on;
 
 use super::log::LevelHandle;
-use super::node::NodeHandle;
 use super::{Options, control_config, node_name};
 
 /// Tracks the configuration that is in effect.
@@ -77,8 +77,7 @@ impl<'a> Reloader<'a> {
         }
         control.set_healing_config(wanted.healing);
         self.level.set(config.log.level);
-        let config = config.clone();
-        self.node.call(|node| async move { node.reload(&config) });
+        self.node.reload(config.clone());
         Ok(())
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use sd_notify::NotifyState;
 
-use crate::platform::{Message, Watchdog};
+use ashlar_platform::{Message, Watchdog};
 
 /// Maximum interval between two probes of the reactors.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);

@@ -1,6 +1,6 @@
 //! Allowed dependencies between crates. `env` and `codec` depend on no workspace crate. Targets, volumes and
 //! the engine depend on `env` and `codec`, and both targets on `target-common`. `runtime` and `sim` implement
-//! `env`. Only the binary depends on `runtime`.
+//! `env`. Only the binary and `platform` depend on `runtime`.
 
 use crate::Violation;
 
@@ -118,6 +118,21 @@ const TABLE: &[Row] = &[
         &["ashlar-sim"],
         true,
     ),
+    row(
+        "ashlar-platform",
+        &[
+            "ashlar-api",
+            "ashlar-config",
+            "ashlar-control",
+            "ashlar-engine",
+            "ashlar-env",
+            "ashlar-node",
+            "ashlar-runtime",
+            "ashlar-state",
+        ],
+        &[],
+        false,
+    ),
     row("ashlar-attach", &["ashlar-api", "ashlar-config", "ashlar-control", "ashlar-state"], &[], false),
     row("ashlar-csi", &["ashlar-attach", "ashlar-control", "ashlar-state"], &[], false),
     row("ashlar-docker", &["ashlar-attach"], &[], false),
@@ -161,6 +176,7 @@ const TABLE: &[Row] = &[
             "ashlar-iscsi",
             "ashlar-node",
             "ashlar-nvmeof",
+            "ashlar-platform",
             "ashlar-runtime",
             "ashlar-state",
         ],

@@ -120,7 +120,7 @@ impl DiskAccess for Linux {
 
 /// An open file, block device or NVMe namespace.
 #[derive(Clone)]
-pub(crate) struct LinuxDisk(OpenDevice);
+pub struct LinuxDisk(OpenDevice);
 
 impl OpenDisk for LinuxDisk {
     type Env = ReactorEnv;

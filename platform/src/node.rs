@@ -3,33 +3,38 @@
 use std::rc::Rc;
 use std::sync::mpsc::{Receiver, sync_channel};
 
+use ashlar_config::Config;
 use ashlar_control::service::{ControlHandle, ControlMetrics, ControlPlane, NodeConfig, Startup};
 use ashlar_control::store::StoreFile;
 use ashlar_env::Spawn;
 use ashlar_node::platform::Platform;
-use ashlar_node::{Counters, Node, Settings};
+use ashlar_node::{Addresses, CannotListen, Counters, Node, Settings};
 use ashlar_runtime::ReactorEnv;
-use ashlar_state::ApiError;
+use ashlar_state::{ApiError, ApiErrorKind};
 use futures_lite::future::zip;
 
-use super::failed;
-use super::signals::NodeSignals;
-use crate::platform::{Linux, Machine};
+use crate::{Linux, Machine, NodeSignals};
 
 /// A request from the main thread, run on the control reactor.
 type Call = Box<dyn FnOnce(&ReactorEnv, Rc<Node<Linux>>) + Send>;
 
 /// The arguments of [`ControlPlane::start`].
-pub(super) struct ControlSetup {
+pub struct ControlSetup {
+    /// The file of the control state.
     pub store: StoreFile,
+    /// The identity and settings of this node.
     pub config: NodeConfig,
+    /// Whether the node creates, joins or resumes a cluster.
     pub startup: Startup,
+    /// The registered metrics of the control plane.
     pub metrics: ControlMetrics,
 }
 
 /// A node whose control task has started.
-pub(super) struct NodeHandle {
+pub struct NodeHandle {
+    /// The handle to the control task.
     pub control: ControlHandle,
+    /// The node's I/O and space counters.
     pub counters: Counters,
     /// Closing it stops the control task.
     calls: async_channel::Sender<Call>,
@@ -86,8 +91,26 @@ impl NodeHandle {
         signals.wait_for(&is_current) == Ok(Some(true))
     }
 
+    /// Opens the devices, recovers the volumes and starts the listeners. Blocks until then.
+    ///
+    /// # Errors
+    /// A listener could not bind its address.
+    pub fn start(&self) -> Result<Addresses, CannotListen> {
+        self.call(|node| async move { node.start().await })
+    }
+
+    /// Applies the keys of `config` that can change at run time.
+    pub fn reload(&self, config: Config) {
+        self.call(|node| async move { node.reload(&config) });
+    }
+
+    /// Rejects new connections, and blocks until the I/O in flight has completed.
+    pub fn stop(&self) {
+        self.call(|node| async move { node.stop().await });
+    }
+
     /// Runs `task` on the control reactor, and blocks until it has completed.
-    pub fn call<T: Send + 'static, F: Future<Output = T> + 'static>(
+    fn call<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
         task: impl FnOnce(Rc<Node<Linux>>) -> F + Send + 'static,
     ) -> T {
@@ -118,4 +141,8 @@ impl NodeHandle {
         drop(self.calls);
         self.ended.recv().map_err(|error| failed("stop the control task", &error))?
     }
+}
+
+fn failed(request: &str, error: &dyn std::error::Error) -> ApiError {
+    ApiError::new(ApiErrorKind::Failed, request, error.to_string())
 }

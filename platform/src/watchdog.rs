@@ -17,7 +17,7 @@ enum Probe {
 }
 
 /// Keeps at most one probe in flight per reactor, so that health checks cannot fill a hung reactor's inbox.
-pub(crate) struct Watchdog<M: Send + 'static> {
+pub struct Watchdog<M: Send + 'static> {
     reactors: Vec<(ReactorHandle<M>, Arc<Mutex<Probe>>)>,
 }
 

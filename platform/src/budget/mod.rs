@@ -73,7 +73,7 @@ const MORE_FILES: &str =
 
 /// The sizes that a node runs with.
 #[derive(Clone, Debug)]
-pub(crate) struct Budget {
+pub struct Budget {
     /// Number of data reactors.
     pub reactors: usize,
     /// Host I/O buffers of all reactors, in bytes. The engine's slabs are as large again.

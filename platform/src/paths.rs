@@ -43,7 +43,7 @@ pub(super) fn resolve(path: &str) -> String {
 
 /// Returns the mount point above `path` that `/etc/fstab` lists and that is not mounted yet, if there is one.
 /// A file that is created there now ends up on the wrong file system, hidden by the mount.
-pub(crate) fn pending_mount(path: &Path) -> Option<PathBuf> {
+pub fn pending_mount(path: &Path) -> Option<PathBuf> {
     let [fstab, mounts] = ["/etc/fstab", "/proc/self/mounts"].map(std::fs::read_to_string);
     pending_mount_in(&resolve_existing(path), &fstab.ok()?, &mounts.ok()?)
 }

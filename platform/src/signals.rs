@@ -11,13 +11,14 @@ use signal_hook::iterator::Signals;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Receives SIGTERM, SIGINT and SIGHUP, and keeps SIGXFSZ from killing the process.
-pub(super) struct NodeSignals {
+pub struct NodeSignals {
     signals: Signals,
     /// Whether SIGHUP arrived during startup.
     is_reload_pending: bool,
 }
 
 impl NodeSignals {
+    /// Installs the signal handlers.
     pub fn install() -> io::Result<Self> {
         Signals::new([SIGTERM, SIGINT, SIGHUP, SIGXFSZ])
             .map(|signals| Self { signals, is_reload_pending: false })

@@ -1,9 +1,14 @@
 //! The Linux platform of a node: its reactors, resource budget and disks.
+//!
+//! This crate instantiates the generic node for the real runtime, and exports it through functions that are
+//! not generic. A change to the command line therefore does not recompile the data path.
 
 mod budget;
 mod disks;
+mod node;
 mod paths;
 mod placement;
+mod signals;
 mod watchdog;
 
 use std::io::ErrorKind;
@@ -21,14 +26,16 @@ use ashlar_state::{ApiErrorKind, Reason, State};
 
 use budget::Budget;
 use disks::PassthroughPaths;
-pub(crate) use paths::pending_mount;
-pub(crate) use watchdog::Watchdog;
+pub use node::{ControlSetup, NodeHandle};
+pub use paths::pending_mount;
+pub use signals::NodeSignals;
+pub use watchdog::Watchdog;
 
 /// The message type of the reactors' mesh.
-pub(crate) type Message = MeshMessage<Linux>;
+pub type Message = MeshMessage<Linux>;
 
 /// The running reactors of this process. Dropping it stops them and drops their tasks.
-pub(crate) struct Machine {
+pub struct Machine {
     /// Declared first, so that its tasks release their disks before the data reactors stop.
     control: Runtime<Message>,
     data: Runtime<Message>,
@@ -88,7 +95,7 @@ impl Machine {
     ///
     /// # Errors
     /// The reactor did not accept the task.
-    pub fn spawn_control<F: Future<Output = ()> + 'static>(
+    fn spawn_control<F: Future<Output = ()> + 'static>(
         &self,
         task: impl FnOnce(Linux) -> F + Send + 'static,
     ) -> Result<(), NoReply> {
@@ -100,7 +107,7 @@ impl Machine {
 }
 
 /// The [`Machine`] as seen from its control reactor.
-pub(crate) struct Linux {
+pub struct Linux {
     env: ReactorEnv,
     reactors: Vec<ReactorHandle<Message>>,
     budget: Budget,
@@ -156,7 +163,7 @@ impl Platform for Linux {
 }
 
 /// Returns false if no network interface has the IP address of `address`.
-pub(crate) fn is_assigned(mut address: SocketAddr) -> bool {
+pub fn is_assigned(mut address: SocketAddr) -> bool {
     address.set_port(0);
     !TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
