@@ -1,0 +1,1 @@
+//! Incremental backups of volume groups in an object store.

@@ -1,0 +1,1 @@
+//! Asynchronous replication of volume groups between clusters.
