@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use ashlar_api::http::Unanswered;
+use ashlar_control::service::Unanswered;
 use ashlar_runtime::ReactorHandle;
 
 #[derive(Clone, Copy)]
@@ -22,13 +22,14 @@ pub struct Watchdog<M: Send + 'static> {
 }
 
 impl<M: Send + 'static> Watchdog<M> {
-    pub fn new(reactors: &[ReactorHandle<M>]) -> Self {
+    pub(crate) fn new(reactors: &[ReactorHandle<M>]) -> Self {
         let watched =
             |reactor: &ReactorHandle<M>| (reactor.clone(), Arc::new(Mutex::new(Probe::Answered(None))));
         Self { reactors: reactors.iter().map(watched).collect() }
     }
 
-    /// Implements [`ashlar_api::http::Diagnostics::probe`]. Reactors are numbered by their position.
+    /// Probes the reactors that have not answered since `since`, and returns the one that is furthest behind.
+    /// Reactors are numbered by their position.
     pub fn probe(&self, since: Instant) -> Option<Unanswered> {
         let unanswered = self.reactors.iter().zip(0..).filter_map(|((reactor, probe), number)| {
             let waited = poll(reactor, probe, since)?.elapsed();

@@ -121,7 +121,6 @@ const TABLE: &[Row] = &[
     row(
         "ashlar-platform",
         &[
-            "ashlar-api",
             "ashlar-config",
             "ashlar-control",
             "ashlar-engine",

@@ -7,8 +7,8 @@
 #[cfg(test)]
 mod tests;
 
-use ashlar_api::http;
 use ashlar_config::{Bytes, Config, Cores, Memory, Spin};
+use ashlar_control::api;
 use ashlar_engine::dedup::DedupConfig;
 use ashlar_engine::lane::LaneConfig;
 use ashlar_env::buf::PoolPlan;
@@ -243,7 +243,7 @@ impl FilePlan {
     fn new(config: &Config, limit: u64, reactors: u64, disks: u64) -> Self {
         let listeners =
             config.nvmeof.listen.len() + config.nvmeof.discovery.len() + config.iscsi.listen.len();
-        let api_connections = (limit / 16).clamp(API_CONNECTIONS_MIN, http::CONNECTIONS_MAX as u64);
+        let api_connections = (limit / 16).clamp(API_CONNECTIONS_MIN, api::CONNECTIONS_MAX as u64);
         let fixed = PROCESS_FILES + (reactors + CONTROL_REACTORS) * REACTOR_FILES + listeners as u64;
         // The spare is optional: a node must start with every disk that it accepted in its last run.
         let left = limit.saturating_sub(fixed + api_connections + disks * DISK_FILES + CONNECTIONS_MIN);

@@ -40,7 +40,7 @@ fn a_large_or_unknown_machine_runs_the_defaults() {
             (budget.reactors, budget.buffer_bytes, budget.map_cache_bytes),
             (64, 512 * MIB, 256 * MIB)
         );
-        assert_eq!((connections(&budget), budget.api_connections), ((8192, 8192), http::CONNECTIONS_MAX));
+        assert_eq!((connections(&budget), budget.api_connections), ((8192, 8192), api::CONNECTIONS_MAX));
         assert_eq!(budget.socket_buffer_bytes, None);
         assert!(budget.targets.iscsi.unsolicited_data);
         assert_eq!(budget.lane_config().scratch_bytes, LaneConfig::default().scratch_bytes);

@@ -15,6 +15,7 @@ use super::healing::{now_ms, spawn_planner};
 use super::{cluster, report};
 use ashlar_control::api::{Health, LoadView, Phase, StatusView};
 use ashlar_control::metrics::CONTENT_TYPE;
+use ashlar_control::service::Unanswered;
 use ashlar_control::service::{
     ControlHandle, Live, Scope, healing_warnings, load_view, rebuild_view, status_view,
 };
@@ -29,15 +30,6 @@ const QUORUM_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long a scrape waits for the data path.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A reactor that has not answered [`Diagnostics::probe`] yet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Unanswered {
-    /// The reactor's number.
-    pub reactor: u32,
-    /// The age of its oldest unanswered probe.
-    pub waited: Duration,
-}
 
 /// Liveness probes and metrics of the node. They bypass the control task, so they work while it hangs. The
 /// methods must not block.

@@ -54,8 +54,9 @@ use ashlar_control::service::{ControlHandle, Live, Scope};
 use ashlar_state::{ApiError, ApiErrorKind, NameError, State};
 use error::HttpError;
 
+pub use ashlar_control::service::Unanswered;
 pub use extract::BODY_BYTES_MAX;
-pub use health::{Diagnostics, Unanswered};
+pub use health::Diagnostics;
 pub use keyring::Keyring;
 pub use server::{CONNECTIONS_MAX, Shutdown, ShutdownTrigger, bind, serve, shutdown};
 

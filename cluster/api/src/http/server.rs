@@ -22,11 +22,10 @@ use super::keyring::Keyring;
 use super::slots::{Slot, Slots};
 use super::tls::{HANDSHAKE_RECORD, Tls};
 use super::{Diagnostics, router};
+pub use ashlar_control::api::CONNECTIONS_MAX;
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{ApiError, ApiErrorKind};
 
-/// Maximum number of concurrent connections, given enough file descriptors and memory.
-pub const CONNECTIONS_MAX: usize = 256;
 /// Length of the listen backlog per slot. Eviction clears a backlog of this length in less than 1 s.
 const BACKLOG_PER_SLOT: usize = 16;
 /// Maximum size of a request head, in bytes.

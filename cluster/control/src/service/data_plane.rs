@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ashlar_env::counts::VolumeCounts;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,15 @@ pub type LocalBoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
 /// The fault of a shared group without a live owner.
 const NO_OWNER: &str = "none of its replica nodes has a lease";
+
+/// A reactor that has not answered a liveness probe yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Unanswered {
+    /// The reactor's number.
+    pub reactor: u32,
+    /// The age of its oldest unanswered probe.
+    pub waited: Duration,
+}
 
 /// An NVMe controller that a host has created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -34,7 +34,7 @@ mod views;
 pub use ashlar_member::{DataPort, JoinToken};
 pub use check::{CheckedGroup, Corruption, check_view};
 pub use data_plane::{
-    DataPlane, IoReport, Live, LiveController, LiveSession, LiveTarget, LocalBoxFuture, Scope,
+    DataPlane, IoReport, Live, LiveController, LiveSession, LiveTarget, LocalBoxFuture, Scope, Unanswered,
 };
 pub use handle::{Applied, ClusterStatus, ControlHandle, MemberStatus};
 pub use healer::HealingReport;
