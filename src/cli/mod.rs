@@ -16,6 +16,7 @@ mod node;
 mod operation;
 mod output;
 mod placement;
+mod protection;
 mod qos;
 mod shell;
 mod snapshot;

@@ -10,5 +10,6 @@ mod diagnostics;
 mod harness;
 mod manual;
 mod process;
+mod protection;
 mod protocols;
 mod volumes;

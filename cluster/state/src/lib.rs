@@ -22,6 +22,7 @@ mod map;
 mod model;
 mod names;
 mod planner;
+mod protection;
 mod qos;
 mod shared;
 mod storage;

@@ -31,6 +31,7 @@ mod healing;
 mod health;
 mod hosts;
 mod keyring;
+mod protection;
 mod server;
 mod slots;
 mod snapshots;

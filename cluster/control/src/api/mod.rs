@@ -7,6 +7,7 @@ mod check;
 mod cluster;
 mod healing;
 mod load;
+mod protection;
 mod requests;
 mod scrub;
 mod space;

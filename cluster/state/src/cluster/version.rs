@@ -6,6 +6,7 @@
 //! | 2 | 6 | self-healing and rebalancing |
 //! | 3 | 7 | erasure coding, clones in any group, deduplication |
 //! | 4 | 8 | reusable and revocable join tokens |
+//! | 5 | 9 | snapshot schedules, backup, asynchronous replication, event log |
 //!
 //! A release skips a log entry that it cannot parse. The members therefore agree only if a rule gives the result
 //! of the cluster's version, and if the state has no field of a later one.
@@ -16,7 +17,7 @@ use crate::machine::apply::Outcome;
 use crate::{Action, ApiErrorKind, Event, Map, NewClone, NewVolume, Node, NodeProfile, Reason, State};
 
 /// The cluster versions that this release supports.
-pub const CLUSTER_VERSIONS: RangeInclusive<u16> = 1..=4;
+pub const CLUSTER_VERSIONS: RangeInclusive<u16> = 1..=5;
 /// The format version of a state at cluster version 1. The two rise together.
 pub(crate) const FORMAT_OF_VERSION_1: u32 = 5;
 /// Separates the release from the range of cluster versions in [`NodeProfile::version`]. Version 1 has no field
@@ -41,6 +42,8 @@ const VERSION_2_ACTIONS: &str = "\
 const VERSION_3_ACTIONS: &str = "\
     finish_flatten flatten_volume join_dedup_domain optimize_group release_shards rename_group \
     replace_shard";
+/// The labels of the actions that cluster version 4 has added.
+const VERSION_4_ACTIONS: &str = "revoke_join_token";
 
 impl Action {
     /// Returns the lowest cluster version at which the action may be applied.
@@ -58,7 +61,8 @@ impl Action {
             _ if is_in(VERSION_1_ACTIONS) => 1,
             _ if is_in(VERSION_2_ACTIONS) => 2,
             _ if is_in(VERSION_3_ACTIONS) => 3,
-            _ => 4,
+            _ if is_in(VERSION_4_ACTIONS) => 4,
+            _ => 5,
         }
     }
 }
@@ -98,6 +102,11 @@ impl State {
     /// Returns true if every member supports erasure coding, clones in any group and deduplication.
     pub fn has_data_reduction(&self) -> bool {
         self.cluster_version() >= 3
+    }
+
+    /// Returns true if every member supports snapshot schedules, backup, asynchronous replication and the event log.
+    pub fn has_protection(&self) -> bool {
+        self.cluster_version() >= 5
     }
 
     /// Returns the state at an earlier cluster `version`. It must not have used the features of a later one.

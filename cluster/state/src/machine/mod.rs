@@ -3,6 +3,7 @@
 pub(super) mod admission;
 pub(super) mod apply;
 pub(super) mod command;
+mod describe;
 pub(super) mod event;
 pub(super) mod invariants;
 pub(super) mod storage_invariants;

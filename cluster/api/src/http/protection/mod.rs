@@ -1,0 +1,1 @@
+//! The routes of data protection: snapshot schedules, backup and asynchronous replication.

@@ -1,0 +1,1 @@
+//! The request and response types of data protection: snapshot schedules, backup and asynchronous replication.

@@ -1,0 +1,187 @@
+//! The descriptions and labels of actions.
+
+use crate::{Action, JoinToken};
+
+impl Action {
+    /// Returns a human-readable description of the action, used as the `request` of an error.
+    pub fn describe(&self) -> String {
+        match self {
+            Action::AddDevice(new) => format!("add device {}", new.path),
+            Action::AllowHost { target, host } => format!("allow host {host} on target {target}"),
+            Action::AttachVolume { target, volume, .. } => {
+                format!("attach volume {volume} to target {target}")
+            }
+            Action::AcceptRollback { .. } => "discard data that is newer than the control state".to_owned(),
+            Action::ConfirmListed { .. } => "confirm that the control state lists the stored data".to_owned(),
+            Action::ClearChap { host } => format!("disable CHAP for host {host}"),
+            Action::CheckGroups { group: Some(group) } => format!("verify group {group}"),
+            Action::CheckGroups { group: None } => "verify all groups".to_owned(),
+            Action::CloneVolume(new) => format!("clone {} to volume {}", new.from, new.name),
+            Action::OptimizeGroup { group } => format!("optimize group {group}"),
+            Action::JoinDedupDomain { group, domain } => {
+                format!("add group {group} to dedup domain {domain}")
+            }
+            Action::CreateHost(new) => format!("add host {}", new.name),
+            Action::CreateSnapshot { snapshot, .. } => format!("create snapshot {snapshot}"),
+            Action::CreateTarget(new) => format!("create target {}", new.name),
+            Action::CreateVolume(new) => format!("create volume {}", new.name),
+            Action::DeleteHost { host } => format!("remove host {host}"),
+            Action::DeleteSnapshot { snapshot } => format!("delete snapshot {snapshot}"),
+            Action::DeleteTarget { target, .. } => format!("delete target {target}"),
+            Action::DeleteVolume { volume } => format!("delete volume {volume}"),
+            Action::DenyHost { target, host } => format!("deny host {host} on target {target}"),
+            Action::DetachVolume { target, volume } => format!("detach volume {volume} from target {target}"),
+            Action::DisplaceDisk { disk } => format!("record that disk {disk} is not at its path"),
+            Action::LocateDisk { disk, path, .. } => format!("record {path} as the disk of {disk}"),
+            Action::DrainDevice { device } => format!("drain device {device}"),
+            Action::FailDevice { device, .. } => format!("mark device {device} as failed"),
+            Action::FinishOperation { operation, .. } => format!("end operation {operation}"),
+            Action::StopCheck { operation } => format!("stop operation {operation}"),
+            Action::RaiseClusterVersion { to } => format!("raise the cluster version to {to}"),
+            Action::InitCluster(_) => "initialise the cluster".to_owned(),
+            Action::CreateJoinToken { .. } => "create a join token".to_owned(),
+            Action::RevokeJoinToken { hash } => format!("revoke join token {}", JoinToken::id(hash)),
+            Action::JoinNode { node, .. } => format!("add node {} to the cluster", node.name),
+            Action::UpdateNode { node, .. } => format!("change node {node}"),
+            Action::CreateToken(new) => format!("create token {}", new.name),
+            Action::RevokeToken { token } => format!("revoke token {token}"),
+            Action::InitNode { name, .. } => format!("initialise node {name}"),
+            Action::GrowDevice { device, size_bytes } => {
+                format!("grow device {device} to {size_bytes} bytes")
+            }
+            Action::LoseDevice { device } => format!("mark device {device} as missing"),
+            Action::LoseVolume { volume, .. } => format!("take volume {volume} offline"),
+            Action::SetHostNames { host, .. } => format!("set the NQN or IQN of host {host}"),
+            Action::UpdateLane { group, .. } => {
+                format!("persist the recovery metadata of group {:016x}", group.0)
+            }
+            Action::SetPortals { .. } => "record the iSCSI listen addresses".to_owned(),
+            Action::RebuildReplicas => "rebuild missing replicas".to_owned(),
+            Action::RemoveDevice { device, .. } => format!("remove device {device}"),
+            Action::ReopenDevice { device, .. } => format!("bring device {device} back online"),
+            Action::ReopenVolume { volume } => format!("reopen volume {volume}"),
+            Action::FlattenVolume { volume } => format!("flatten volume {volume}"),
+            Action::FinishFlatten { volume, .. } => format!("record the flattening of volume {volume}"),
+            Action::RenameGroup { group, to } => format!("rename group {group} to {to}"),
+            Action::RenameNode { name } => format!("rename the node to {name}"),
+            Action::RenameVolume { volume, to } => format!("rename volume {volume} to {to}"),
+            Action::ResizeVolume { volume, size_bytes, .. } => {
+                format!("resize volume {volume} to {size_bytes} bytes")
+            }
+            Action::RestoreSnapshot { snapshot, .. } => format!("restore snapshot {snapshot}"),
+            Action::SetAnaState { target, group, state } => {
+                format!("set group {group} of target {target} to {}", state.as_str())
+            }
+            Action::SetAnyHost { target, any_host: true } => format!("allow any host on target {target}"),
+            Action::SetAnyHost { target, any_host: false } => {
+                format!("allow only listed hosts on target {target}")
+            }
+            Action::SetChap { host, secret: None, mutual: None, .. } => {
+                format!("set the CHAP user name of host {host}")
+            }
+            Action::SetChap { host, .. } => format!("set the CHAP secrets of host {host}"),
+            Action::SetGroupPolicy { group, .. } => format!("change group {group}"),
+            Action::MoveGroup { group, .. } => format!("move group {group}"),
+            Action::ReplaceMember { group, .. } => format!("move a replica of group {group}"),
+            Action::ExtendReplica { group, .. } => format!("extend a replica of group {group}"),
+            Action::ReleaseDraining { group, .. } => {
+                format!("complete the move of a replica of group {group}")
+            }
+            Action::ReplaceShard { group, .. } => format!("move a shard of group {group}"),
+            Action::ReleaseShards { group, .. } => format!("complete the move of shards of group {group}"),
+            Action::ReportUsage { .. } => "record the usage of the node".to_owned(),
+            Action::FollowHost { group, .. } => format!("let group {group} follow its host"),
+            Action::PinGroup { group, node: Some(_) } => format!("pin group {group}"),
+            Action::PinGroup { group, node: None } => format!("unpin group {group}"),
+            Action::DrainNode { node, draining: true } => format!("drain node {node}"),
+            Action::DrainNode { node, draining: false } => format!("stop draining node {node}"),
+            Action::SetMaintenance { node, until_ms: Some(_) } => {
+                format!("start the maintenance of node {node}")
+            }
+            Action::SetMaintenance { node, until_ms: None } => format!("end the maintenance of node {node}"),
+            Action::ReplaceNode { node } => format!("replace the replicas of node {node}"),
+            Action::SetHostLimits { host, .. } => format!("change the limits of host {host}"),
+            Action::SetListen { target, .. } => format!("change the listen addresses of target {target}"),
+            Action::SetReservation { volume, .. } => format!("save the reservation state of volume {volume}"),
+            Action::SetVolumeLimits { volume, .. } => format!("change the limits of volume {volume}"),
+        }
+    }
+
+    /// Returns a short label for logs and metrics, unique per variant.
+    pub fn label(&self) -> &'static str {
+        match self {
+            Action::AddDevice(_) => "add_device",
+            Action::AllowHost { .. } => "allow_host",
+            Action::AttachVolume { .. } => "attach_volume",
+            Action::AcceptRollback { .. } => "accept_rollback",
+            Action::ConfirmListed { .. } => "confirm_listed",
+            Action::ClearChap { .. } => "clear_chap",
+            Action::CheckGroups { .. } => "check_groups",
+            Action::CloneVolume(_) => "clone_volume",
+            Action::OptimizeGroup { .. } => "optimize_group",
+            Action::JoinDedupDomain { .. } => "join_dedup_domain",
+            Action::CreateHost(_) => "create_host",
+            Action::CreateSnapshot { .. } => "create_snapshot",
+            Action::CreateTarget(_) => "create_target",
+            Action::CreateVolume(_) => "create_volume",
+            Action::DeleteHost { .. } => "delete_host",
+            Action::DeleteSnapshot { .. } => "delete_snapshot",
+            Action::DeleteTarget { .. } => "delete_target",
+            Action::DeleteVolume { .. } => "delete_volume",
+            Action::DenyHost { .. } => "deny_host",
+            Action::DetachVolume { .. } => "detach_volume",
+            Action::DisplaceDisk { .. } => "displace_disk",
+            Action::LocateDisk { .. } => "locate_disk",
+            Action::DrainDevice { .. } => "drain_device",
+            Action::FailDevice { .. } => "fail_device",
+            Action::FinishOperation { .. } => "finish_operation",
+            Action::StopCheck { .. } => "stop_check",
+            Action::RaiseClusterVersion { .. } => "raise_cluster_version",
+            Action::InitCluster(_) => "init_cluster",
+            Action::CreateJoinToken { .. } => "create_join_token",
+            Action::RevokeJoinToken { .. } => "revoke_join_token",
+            Action::JoinNode { .. } => "join_node",
+            Action::UpdateNode { .. } => "update_node",
+            Action::CreateToken(_) => "create_token",
+            Action::RevokeToken { .. } => "revoke_token",
+            Action::InitNode { .. } => "init_node",
+            Action::GrowDevice { .. } => "grow_device",
+            Action::LoseDevice { .. } => "lose_device",
+            Action::LoseVolume { .. } => "lose_volume",
+            Action::SetHostNames { .. } => "set_host_names",
+            Action::UpdateLane { .. } => "update_lane",
+            Action::SetPortals { .. } => "set_portals",
+            Action::RebuildReplicas => "rebuild_replicas",
+            Action::RemoveDevice { .. } => "remove_device",
+            Action::ReopenDevice { .. } => "reopen_device",
+            Action::ReopenVolume { .. } => "reopen_volume",
+            Action::FlattenVolume { .. } => "flatten_volume",
+            Action::FinishFlatten { .. } => "finish_flatten",
+            Action::RenameGroup { .. } => "rename_group",
+            Action::RenameNode { .. } => "rename_node",
+            Action::RenameVolume { .. } => "rename_volume",
+            Action::ResizeVolume { .. } => "resize_volume",
+            Action::RestoreSnapshot { .. } => "restore_snapshot",
+            Action::SetAnaState { .. } => "set_ana_state",
+            Action::SetAnyHost { .. } => "set_any_host",
+            Action::SetChap { .. } => "set_chap",
+            Action::SetGroupPolicy { .. } => "set_group_policy",
+            Action::MoveGroup { .. } => "move_group",
+            Action::ReplaceMember { .. } => "replace_member",
+            Action::ExtendReplica { .. } => "extend_replica",
+            Action::ReleaseDraining { .. } => "release_draining",
+            Action::ReplaceShard { .. } => "replace_shard",
+            Action::ReleaseShards { .. } => "release_shards",
+            Action::ReportUsage { .. } => "report_usage",
+            Action::FollowHost { .. } => "follow_host",
+            Action::PinGroup { .. } => "pin_group",
+            Action::DrainNode { .. } => "drain_node",
+            Action::SetMaintenance { .. } => "set_maintenance",
+            Action::ReplaceNode { .. } => "replace_node",
+            Action::SetHostLimits { .. } => "set_host_limits",
+            Action::SetListen { .. } => "set_listen",
+            Action::SetReservation { .. } => "set_reservation",
+            Action::SetVolumeLimits { .. } => "set_volume_limits",
+        }
+    }
+}

@@ -1,0 +1,1 @@
+//! The commands of data protection: snapshot schedules, backup and asynchronous replication.

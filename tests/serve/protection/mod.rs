@@ -1,0 +1,1 @@
+//! Tests of data protection: snapshot schedules, backup and asynchronous replication.
