@@ -1,1 +1,3 @@
-//! The records and rules of data protection: snapshot schedules, backup and asynchronous replication.
+//! Data protection and its audit trail.
+
+pub mod retention;
