@@ -17,7 +17,8 @@ use super::{Event, Group, GroupId, NodeId, State};
 #[serde(deny_unknown_fields)]
 pub struct StateGeneration {
     /// Advances when a log-structured volume, snapshot or device is added, or such a volume is resized or
-    /// restored, on every node that stores it. Also advances when the node becomes a replica node of a group.
+    /// restored, on every node that stores it. Also advances when the node becomes a replica node of a group,
+    /// and when an import ends.
     #[serde(rename = "all")]
     pub current: u64,
     /// The value of `current` when the last device was added.
@@ -47,6 +48,7 @@ impl State {
     fn group_with_new_data(&self, event: &Event) -> Option<&Group> {
         match event {
             Event::DedupDomainJoined { group }
+            | Event::ImportEnded { group }
             | Event::SnapshotCreated { group, .. }
             | Event::SnapshotRestored { group, .. } => self.groups.get(group),
             Event::VolumeCreated { volume } | Event::VolumeResized { volume, .. } => {
@@ -71,7 +73,7 @@ impl State {
         self.generations.insert(self.local_node(), generation);
         self.unconfirmed_pool = None;
         self.groups = self.groups.map_values(|group| Group { is_unconfirmed: false, ..group });
-        Ok(vec![Event::RollbackAccepted])
+        Ok([vec![Event::RollbackAccepted], self.suspend_imports()].concat())
     }
 
     /// Returns true if the devices of the local node may have lanes that only a lost part of the log lists.

@@ -76,6 +76,8 @@ pub use names::object::{
 pub use names::snapshot::{SnapshotName, SnapshotVolumeName};
 pub use planner::forecast::{Forecast, NodeForecast, Risk, Scenario};
 pub use planner::{Move, Observations, Observer, PlannerSettings};
+use protection::import::Imports;
+pub use protection::import::{IMPORTS_MAX, Import, ImportAction, ImportPurpose};
 pub use protection::retention::Retention;
 pub use qos::{LIMIT_BYTES_MAX, LIMIT_BYTES_MIN, LIMIT_IOPS_MAX, QosChange, QosLimits};
 pub use shared::domain::FailureDomain;
@@ -151,6 +153,8 @@ pub struct State {
     capacities: Map<NodeId, u64>,
     #[serde(default)]
     assignment_version: u64,
+    #[serde(default, skip_serializing_if = "Imports::is_unused")]
+    imports: Imports,
     /// Recently deleted targets.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     deleted_targets: Map<Name, DeletedTarget>,
@@ -221,6 +225,7 @@ impl Default for State {
             incarnations: Map::default(),
             capacities: Map::default(),
             assignment_version: 0,
+            imports: Imports::default(),
             deleted_targets: Map::default(),
             portals: Map::default(),
             portal_nodes: Map::default(),

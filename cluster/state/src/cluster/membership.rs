@@ -38,6 +38,7 @@ impl State {
         if self.cluster.is_some() {
             // An intent that is pending here may have succeeded in the lost part of the log.
             after.discard_pending_work();
+            after.suspend_imports();
             after.require_confirmation(node_id);
         }
         after.skip_lane_writers(time_ms);

@@ -113,17 +113,19 @@ impl State {
         }
         let applied = self.applied;
         let node = match change {
-            Change::Submit { action, epoch, placement } => self.route(proposer, action, *epoch, placement),
+            Change::Submit { action, epoch, placement } => self
+                .check_import_access(action)
+                .and_then(|()| self.route(proposer, action.without_session(), *epoch, placement)),
             Change::Cancel { intent } => self.find_intent(*intent).map(|intent| intent.node),
             Change::Finish { .. } | Change::ClearTombstones { .. } => Ok(proposer),
         }
         .map_err(to_error)?;
         let events = self
             .transition(node, |state| match change {
-                Change::Submit { action, placement, .. } if state.must_queue(action) => {
-                    state.queue_intent(proposer, action, placement, *time_ms)
+                Change::Submit { action, placement, .. } if state.must_queue(action.without_session()) => {
+                    state.queue_intent(proposer, action.without_session(), placement, *time_ms)
                 }
-                Change::Submit { action, .. } => state.execute(action, *time_ms),
+                Change::Submit { action, .. } => state.execute(action.without_session(), *time_ms),
                 Change::Finish { intent, epoch, result } => {
                     state.finish_intent(*intent, *epoch, result.as_ref(), *time_ms)
                 }

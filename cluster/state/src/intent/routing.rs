@@ -106,7 +106,7 @@ impl Action {
 
 impl State {
     /// Returns the name of the group whose volumes or storage `action` is about. The group need not exist.
-    pub(super) fn group_of_action(&self, action: &Action) -> Option<Name> {
+    pub(crate) fn group_of_action(&self, action: &Action) -> Option<Name> {
         let of_volume = |id: VolumeId| Some(self.volumes.get(&id)?.group());
         match action {
             Action::CreateVolume(NewVolume { name: volume, .. })

@@ -17,6 +17,8 @@ impl State {
     /// including [`State::applied`].
     pub fn apply(&mut self, command: &Command) -> Result<Vec<Event>, ApiError> {
         let Command { time_ms, action } = command;
+        self.check_import_access(action).map_err(|reason| reason.into_error(action.describe()))?;
+        let action = action.without_session();
         let node = self.node_of(action).unwrap_or(self.local_node());
         self.transition(node, |state| state.dispatch(action, *time_ms))
             .map_err(|reason| reason.into_error(action.describe()))
@@ -69,6 +71,7 @@ impl State {
             Action::FinishOperation { operation, failure } => {
                 self.finish_operation(*operation, failure.as_deref(), time_ms)
             }
+            Action::Import(action) => self.apply_import(action),
             Action::InitCluster(cluster) => self.init_cluster(cluster),
             Action::RaiseClusterVersion { to } => self.raise_cluster_version(*to),
             Action::InitNode { id, name } => self.init_node(*id, name, time_ms),

@@ -11,6 +11,7 @@ use crate::generation::StateGeneration;
 use crate::model::{AnaState, Backing, VolumeId};
 use crate::names::object::{Iqn, Name, Nqn, VolumeName};
 use crate::names::snapshot::{SnapshotName, SnapshotVolumeName};
+use crate::protection::import::ImportAction;
 use crate::qos::{QosChange, QosLimits};
 use crate::storage::clone::Flatten;
 use crate::storage::dedup::DedupRole;
@@ -364,6 +365,8 @@ pub enum Action {
     },
     /// Give the cluster its identity, once.
     InitCluster(Cluster),
+    /// Change an import, or an importing group.
+    Import(ImportAction),
     /// Switch on the features of the next cluster version, which every member must support.
     RaiseClusterVersion {
         /// The new version.

@@ -137,6 +137,16 @@ pub enum Event {
         /// The volume.
         volume: VolumeId,
     },
+    /// An import has begun, has a new session, or was suspended.
+    ImportChanged {
+        /// The group, which need not exist.
+        group: Name,
+    },
+    /// An import has ended.
+    ImportEnded {
+        /// The group, which need not exist.
+        group: Name,
+    },
     /// A node reported its capacity or the usage of its groups.
     UsageReported {
         /// The node.

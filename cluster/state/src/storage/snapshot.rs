@@ -159,6 +159,7 @@ impl State {
 
     pub(crate) fn delete_snapshot(&mut self, name: &SnapshotName) -> Outcome {
         let (group, snapshot) = self.find_snapshot(name)?;
+        self.check_not_held(&name.group, snapshot)?;
         let (group_id, id) = (group.id, snapshot.id);
         let clones = (!self.has_data_reduction()).then(|| self.clones_of(&name.group, id));
         let clones: Vec<String> =

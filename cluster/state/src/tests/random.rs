@@ -354,6 +354,8 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             state.volumes()[volume].reservation.as_ref().unwrap().generation == *generation
         }
         Event::TargetDeleted { target: name, .. } => target(name).is_none(),
+        Event::ImportChanged { group } => state.import(group).is_some(),
+        Event::ImportEnded { group } => state.import(group).is_none(),
         Event::VolumeCreated { volume } | Event::FlattenChanged { volume } => {
             state.volumes().contains_key(volume)
         }
