@@ -5,7 +5,6 @@ mod bind;
 mod chap;
 mod cluster;
 mod config;
-mod connect_help;
 mod csi;
 mod debug;
 mod device;

@@ -1,7 +1,8 @@
 //! `ashlar target`: NVMe/TCP and iSCSI targets.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 
+use ashlar_api::connect_help::ConnectHelp;
 use ashlar_config::Bytes;
 use ashlar_control::api::{
     AnaState, AttachVolumeRequest, CreateTargetRequest, TargetList, TargetView, UpdateTargetRequest,
@@ -9,7 +10,6 @@ use ashlar_control::api::{
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand};
 
-use super::connect_help;
 use super::error::CliError;
 use super::output::{age, fields, or_dash, time_ago};
 use super::{Global, output};
@@ -153,7 +153,7 @@ pub(crate) fn run(command: TargetCommand, global: &Global) -> Result<(), CliErro
         TargetCommand::List => output::show(global.output, &client.targets()?, list_table),
         TargetCommand::Show { target } => output::show(global.output, &client.target(&target)?, show_table),
         TargetCommand::Delete { target, force } => delete(&target, force, global),
-        TargetCommand::ConnectHelp { target } => connect_help::run(&client.target(&target)?, global),
+        TargetCommand::ConnectHelp { target } => connect_help(&client.target(&target)?, global),
         TargetCommand::Ana { target, volume, state } => {
             let group = client.volume(&volume)?.group;
             let target = client.set_ana_state(&target, &group, state)?;
@@ -197,6 +197,19 @@ impl Access {
             false => format!("{} now allows: {}", target.name, allowed_hosts(target)),
         })
     }
+}
+
+/// Builds the instructions locally, because nodes of earlier releases lack the route for them.
+fn connect_help(target: &TargetView, global: &Global) -> Result<(), CliError> {
+    let mut hosts = Vec::new();
+    if !target.hosts.is_empty() {
+        hosts = global.client().hosts()?.hosts;
+        hosts.retain(|host| target.hosts.contains(&host.name));
+    }
+    let api = global.first_api();
+    let authority = api.rsplit("://").next().unwrap_or_default().trim_end_matches('/');
+    let api = authority.to_socket_addrs().ok().and_then(|mut all| all.next()).map(|address| address.ip());
+    output::show(global.output, &ConnectHelp::of(target, hosts, api), ConnectHelp::text)
 }
 
 fn delete(name: &str, force: bool, global: &Global) -> Result<(), CliError> {

@@ -57,9 +57,8 @@ impl ApiServer {
         connections_max: usize,
     ) -> Result<Self, ApiError> {
         let (trigger, shutdown) = http::shutdown();
-        let serve = move || {
-            http::serve(listener, control, Arc::new(diagnostics), keyring, names, connections_max, shutdown)
-        };
+        let options = http::Options { names, connections_max, console: ashlar_console::ASSETS };
+        let serve = move || http::serve(listener, control, Arc::new(diagnostics), keyring, options, shutdown);
         let thread = std::thread::Builder::new().name("api".into()).spawn(serve);
         Ok(Self { trigger, thread: thread.map_err(|error| failed("start the API thread", &error))? })
     }

@@ -4,9 +4,11 @@
 //! |---|---|
 //! | [`http`] | the server: `/v1`, `/healthz`, `/readyz`, `/metrics` |
 //! | [`client`] | a blocking client of `/v1` for the command line |
+//! | [`connect_help`] | the commands that connect a host to a target |
 //! | [`credentials`] | the token and CA files that the client reads |
 
 pub mod client;
+pub mod connect_help;
 pub mod credentials;
 pub mod http;
 mod timeout;

@@ -3,6 +3,7 @@
 //! [`authorize`] runs before any handler, and so before a request's body is read. A route that [`POLICY`] does
 //! not list is restricted to admins. A body can only raise the required role; see [`RequestBody`].
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ashlar_control::api::{self, Backing, Role, TokenSecret};
@@ -23,6 +24,8 @@ pub struct Transport {
     /// True if both ends have a loopback address.
     pub is_loopback: bool,
     pub is_tls: bool,
+    /// The address at which the client reached this node.
+    pub local_address: Option<IpAddr>,
 }
 
 /// The callers that a route admits.
@@ -40,12 +43,16 @@ const ADMIN: Access = Access::AtLeast(Role::Admin);
 
 /// The method, path and access of every route.
 const POLICY: &[(&str, &str, Access)] = &[
+    ("GET", "/", Access::Public),
+    ("GET", "/console/{*file}", Access::Public),
     ("GET", "/healthz", Access::Public),
     ("GET", "/readyz", Access::Public),
     ("GET", "/v1/openapi.json", Access::Public),
     ("GET", "/metrics", Access::Local),
     ("GET", "/v1/status", VIEWER),
+    ("GET", "/v1/whoami", VIEWER),
     ("GET", "/v1/load", VIEWER),
+    ("GET", "/v1/load/total", VIEWER),
     ("GET", "/v1/nodes", VIEWER),
     ("GET", "/v1/nodes/{name}", VIEWER),
     ("PATCH", "/v1/nodes/{name}", ADMIN),
@@ -94,6 +101,7 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("GET", "/v1/targets", VIEWER),
     ("POST", "/v1/targets", OPERATOR),
     ("GET", "/v1/targets/{name}", VIEWER),
+    ("GET", "/v1/targets/{name}/connect-help", VIEWER),
     ("PATCH", "/v1/targets/{name}", OPERATOR),
     ("DELETE", "/v1/targets/{name}", OPERATOR),
     ("POST", "/v1/targets/{name}/volumes", OPERATOR),
@@ -269,7 +277,8 @@ mod tests {
     #[test]
     fn the_policy_lists_exactly_the_documented_routes() {
         let document: serde_json::Value = serde_json::from_str(&crate::http::openapi_json()).unwrap();
-        let mut routes = BTreeSet::from(["GET /v1/openapi.json".to_owned()]);
+        let mut routes =
+            BTreeSet::from(["GET /", "GET /console/{*file}", "GET /v1/openapi.json"].map(str::to_owned));
         for (path, item) in document["paths"].as_object().unwrap() {
             let methods = item.as_object().unwrap().keys();
             routes.extend(methods.map(|method| format!("{} {path}", method.to_uppercase())));

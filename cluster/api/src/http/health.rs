@@ -13,7 +13,7 @@ use utoipa_axum::routes;
 
 use super::healing::{now_ms, spawn_planner};
 use super::{cluster, report};
-use ashlar_control::api::{Health, LoadView, Phase, StatusView};
+use ashlar_control::api::{Health, LoadView, Phase, StatusView, TotalLoadView};
 use ashlar_control::metrics::CONTENT_TYPE;
 use ashlar_control::service::Unanswered;
 use ashlar_control::service::{
@@ -79,6 +79,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
         .routes(routes!(status))
         .routes(routes!(load))
+        .routes(routes!(total_load))
         .routes(routes!(healthz))
         .routes(routes!(readyz))
         .routes(routes!(metrics))
@@ -118,6 +119,15 @@ async fn load_of(control: &ControlHandle) -> LoadView {
     let state = control.state();
     let live = report(control, &state, Scope::All).await;
     load_view(&state, &live)
+}
+
+/// Get cumulative I/O counters, summed over all volumes and nodes
+#[utoipa::path(get, path = "/v1/load/total", tag = "status", responses((status = 200, body = TotalLoadView)))]
+async fn total_load(State(control): State<ControlHandle>) -> Json<TotalLoadView> {
+    let state = control.state();
+    let live = report(&control, &state, Scope::All).await;
+    let unreported = live.unknown.keys().map(|node| state.node_name(*node)).collect();
+    Json(TotalLoadView::of(&load_view(&state, &live), unreported))
 }
 
 /// Liveness check: 503 if a reactor has not answered for 2 s (120 s during startup and shutdown)

@@ -82,6 +82,11 @@ impl Keyring {
         Ok(running)
     }
 
+    /// Returns the node's data directory.
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
     fn update_token(&self) -> Result<(), ApiError> {
         let path = self.directory.join(TOKEN_FILE);
         let stored = read_if_present(&path)?.and_then(|text| TokenSecret::parse(text.trim_ascii()).ok());
@@ -111,7 +116,9 @@ impl Keyring {
     }
 
     fn update_ca(&self) -> Result<(), ApiError> {
-        let Some(pem) = self.control.state().cluster().map(|cluster| pem(&cluster.ca_certificate)) else {
+        let Some(pem) =
+            self.control.state().cluster().map(|cluster| pem("CERTIFICATE", &cluster.ca_certificate))
+        else {
             return Ok(());
         };
         let path = self.directory.join(CA_FILE);
@@ -152,10 +159,10 @@ pub(super) fn cluster_ca(cluster: &Cluster) -> io::Result<ClusterCa> {
     ClusterCa::restore(ClusterId(cluster.id.as_u128()), key, certificate).map_err(io::Error::other)
 }
 
-/// Encodes a certificate as text (RFC 7468). A line of 64 characters holds 48 bytes.
-fn pem(der: &[u8]) -> String {
+/// Encodes a certificate or key as text (RFC 7468). A line of 64 characters holds 48 bytes.
+pub(super) fn pem(label: &str, der: &[u8]) -> String {
     let lines: String = der.chunks(48).map(|chunk| BASE64_STANDARD.encode(chunk) + "\n").collect();
-    format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
+    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
 }
 
 /// Only a file that is known to be absent gives `None`: a transient error must not replace the token.
@@ -167,7 +174,7 @@ fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, ApiError> {
     }
 }
 
-fn write_atomically(path: &Path, mode: u32, text: &str) -> Result<(), ApiError> {
+pub(super) fn write_atomically(path: &Path, mode: u32, text: &str) -> Result<(), ApiError> {
     let temporary = path.with_added_extension("new");
     let write = || {
         // A leftover file could have another owner or mode.

@@ -1,4 +1,4 @@
-//! The HTTP server of a node: `/v1`, health checks and metrics.
+//! The HTTP server of a node: `/v1`, health checks, metrics and the web console.
 //!
 //! The port may be exposed to untrusted clients, so every resource that a client can hold is bounded:
 //!
@@ -15,13 +15,15 @@
 //!
 //! Requests need a token, and HTTPS unless they arrive on loopback; `auth.rs` has the policy.
 //!
-//! Two further rules keep web pages from using the API. Bodies must have the JSON content type, which browsers
+//! Two further rules keep other web pages from using the API. Bodies must have the JSON content type, which browsers
 //! do not send cross-origin without a CORS preflight. The node also accepts only its own names and addresses in
 //! the `Host` header, which defeats DNS rebinding.
 
 mod auth;
+mod browser_certificate;
 mod checks;
 mod cluster;
+mod console;
 mod devices;
 mod error;
 mod extract;
@@ -56,10 +58,11 @@ use ashlar_state::{ApiError, ApiErrorKind, NameError, State};
 use error::HttpError;
 
 pub use ashlar_control::service::Unanswered;
+pub use console::Assets;
 pub use extract::BODY_BYTES_MAX;
 pub use health::Diagnostics;
 pub use keyring::Keyring;
-pub use server::{CONNECTIONS_MAX, Shutdown, ShutdownTrigger, bind, serve, shutdown};
+pub use server::{CONNECTIONS_MAX, Options, Shutdown, ShutdownTrigger, bind, serve, shutdown};
 
 /// Timeout for a report if the control task hangs. Longer than that task's own timeout for the data plane.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -133,6 +136,7 @@ fn router(
     diagnostics: Arc<dyn Diagnostics>,
     keyring: Arc<Keyring>,
     names: Arc<[String]>,
+    assets: Assets,
 ) -> Router {
     let (router, document) = routes().split_for_parts();
     let document: Arc<str> =
@@ -144,10 +148,12 @@ fn router(
     let guard = guard::Guard { control: control.clone(), names };
     router
         .route("/v1/openapi.json", get(document))
+        .merge(console::routes(assets))
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
         .layer(axum::middleware::from_fn_with_state(Arc::clone(&keyring), auth::authorize))
         .layer(axum::middleware::from_fn_with_state(guard, guard::guard))
+        .layer(axum::middleware::map_response(console::add_security_headers))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(Extension(health::Monitoring::new(diagnostics)))
         .layer(Extension(keyring))

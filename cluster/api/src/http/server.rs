@@ -21,7 +21,7 @@ use super::auth::Transport;
 use super::keyring::Keyring;
 use super::slots::{Slot, Slots};
 use super::tls::{HANDSHAKE_RECORD, Tls};
-use super::{Diagnostics, router};
+use super::{Assets, Diagnostics, router};
 pub use ashlar_control::api::CONNECTIONS_MAX;
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{ApiError, ApiErrorKind};
@@ -100,8 +100,17 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, ApiError> {
     })
 }
 
-/// Serves the API on this thread until `shutdown`. `names` lists the accepted host names. `connections_max`
-/// must be at least 2.
+/// The settings of a server.
+pub struct Options {
+    /// The host names that requests may be addressed to.
+    pub names: Vec<String>,
+    /// Maximum number of connections; at least 2.
+    pub connections_max: usize,
+    /// The files of the web console.
+    pub console: Assets,
+}
+
+/// Serves the API on this thread until `shutdown`.
 ///
 /// On shutdown, stops accepting connections and completes in-flight requests, so the control task must run
 /// until this returns.
@@ -114,10 +123,10 @@ pub fn serve(
     control: ControlHandle,
     diagnostics: Arc<dyn Diagnostics>,
     keyring: Arc<Keyring>,
-    names: Vec<String>,
-    connections_max: usize,
+    options: Options,
     shutdown: Shutdown,
 ) -> io::Result<()> {
+    let Options { names, connections_max, console } = options;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let served = runtime.block_on(async {
         listener.set_nonblocking(true)?;
@@ -126,9 +135,9 @@ pub fn serve(
         let listener =
             TcpSocket::from_std_stream(std::net::TcpStream::from(OwnedFd::from(listener))).listen(backlog)?;
         let names: Arc<[String]> = names.into();
-        let tls = Arc::new(Tls::new(control.clone(), Arc::clone(&names)));
+        let tls = Arc::new(Tls::new(control.clone(), Arc::clone(&names), keyring.directory()));
         let _maintenance = Arc::clone(&keyring).maintain()?;
-        let router = router(control, diagnostics, keyring, names);
+        let router = router(control, diagnostics, keyring, names, console);
         accept(listener, router, tls, Slots::new(connections_max), shutdown).await;
         Ok(())
     });
@@ -193,7 +202,7 @@ async fn handshake(stream: TcpStream, tls: &Tls) -> io::Result<(Box<dyn Stream>,
     stream.peek(&mut first).await?;
     let is_tls = first == [HANDSHAKE_RECORD];
     let stream: Box<dyn Stream> = if is_tls { Box::new(tls.accept(stream).await?) } else { Box::new(stream) };
-    Ok((stream, Transport { is_loopback, is_tls }))
+    Ok((stream, Transport { is_loopback, is_tls, local_address: Some(ends[0].ip().to_canonical()) }))
 }
 
 /// Serves one connection until either side ends it, or it is evicted.

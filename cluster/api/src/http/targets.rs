@@ -2,28 +2,31 @@
 
 use std::collections::BTreeSet;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
+use super::auth::Transport;
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery};
 use super::{optional, parse, report};
+use crate::connect_help::ConnectHelp;
 use ashlar_control::api::{
     AllowHostRequest, AnaStateRequest, AttachVolumeRequest, CreateTargetRequest, ErrorBody, TargetList,
     TargetView, UpdateTargetRequest,
 };
-use ashlar_control::service::{ControlHandle, Scope, target_view};
+use ashlar_control::service::{ControlHandle, Scope, host_view, target_view};
 use ashlar_state::{Action, ApiError, ApiErrorKind, Iqn, Name, NewTarget, Nqn, VolumeName};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
         .routes(routes!(list, create))
         .routes(routes!(show, update, delete))
+        .routes(routes!(connect_help))
         .routes(routes!(attach))
         .routes(routes!(detach))
         .routes(routes!(allow))
@@ -63,6 +66,27 @@ async fn show(
 ) -> Result<Json<TargetView>, HttpError> {
     let what = format!("show target {name}");
     view(&control, &parse(Name::parse(&name), &what)?, &what).await
+}
+
+/// Get the commands that connect a host to a target
+#[utoipa::path(
+    get, path = "/v1/targets/{name}/connect-help", operation_id = "connect_help",
+    tag = "targets",
+    params(("name" = String, Path, description = "Name of the target")),
+    responses((status = 200, body = ConnectHelp), (status = 404, body = ErrorBody))
+)]
+async fn connect_help(
+    State(control): State<ControlHandle>,
+    Extension(transport): Extension<Transport>,
+    ApiPath(name): ApiPath<String>,
+) -> Result<Json<ConnectHelp>, HttpError> {
+    let what = format!("show how to connect to target {name}");
+    let (name, state) = (parse(Name::parse(&name), &what)?, control.state());
+    let target = state.find_target(&name).map_err(|reason| reason.into_error(what))?;
+    let live = report(&control, &state, Scope::NONE).await;
+    let hosts = state.hosts_of(target).map(|host| host_view(&state, &live, host)).collect();
+    let target = target_view(&state, &live, target);
+    Ok(Json(ConnectHelp::of(&target, hosts, transport.local_address)))
 }
 
 /// Create a target

@@ -13,18 +13,24 @@ use super::extract::{ApiJson, ApiPath};
 use super::keyring::{Keyring, create_token, random_bytes};
 use super::{optional, parse};
 use ashlar_control::api::{
-    CreateTokenRequest, CreatedTokenView, ErrorBody, TokenList, TokenSecret, TokenView,
+    CallerView, CreateTokenRequest, CreatedTokenView, ErrorBody, Role, TokenList, TokenSecret, TokenView,
 };
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{self as state, Action, ApiToken, Name};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
-    OpenApiRouter::new().routes(routes!(list, create)).routes(routes!(revoke))
+    OpenApiRouter::new().routes(routes!(list, create)).routes(routes!(revoke)).routes(routes!(whoami))
 }
 
 fn view(state: &state::State, token: &ApiToken) -> TokenView {
     let node = token.node.and_then(|id| state.nodes().get(&id)).map(|node| node.name.to_string());
     TokenView { name: token.name.to_string(), role: token.role, node, created_ms: token.created_ms }
+}
+
+/// Get the role of the request's token
+#[utoipa::path(get, path = "/v1/whoami", tag = "tokens", responses((status = 200, body = CallerView)))]
+async fn whoami(Extension(role): Extension<Role>) -> Json<CallerView> {
+    Json(CallerView { role })
 }
 
 /// List API tokens, without their secrets

@@ -278,8 +278,8 @@ impl Server {
         let (handle, diagnostics, tokens) = (control.clone(), node.clone(), keyring.clone());
         let thread = std::thread::spawn(move || {
             let names = vec!["rack1-a".into()];
-            let served =
-                http::serve(listener, handle, diagnostics, tokens, names, http::CONNECTIONS_MAX, stopped);
+            let options = http::Options { names, connections_max: http::CONNECTIONS_MAX, console: &[] };
+            let served = http::serve(listener, handle, diagnostics, tokens, options, stopped);
             drop(stop_control);
             control_thread.join().unwrap();
             served

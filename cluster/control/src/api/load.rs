@@ -19,6 +19,38 @@ pub struct LoadView {
     pub volumes: Vec<VolumeLoadView>,
 }
 
+/// Cumulative host I/O counters of the whole cluster. Two samples give rates if they agree in
+/// `unreported_nodes`, and neither `volumes` nor a counter has decreased.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TotalLoadView {
+    /// Milliseconds since the responding node was started.
+    pub uptime_ms: u64,
+    /// Number of volumes in the sums.
+    pub volumes: u64,
+    /// Command and byte counters.
+    pub io: IoCountersView,
+    /// Histogram of read latency.
+    pub read_latency: LatencyView,
+    /// Histogram of write latency.
+    pub write_latency: LatencyView,
+    /// Nodes that did not report. The sums lack the I/O of the hosts that are connected to them.
+    pub unreported_nodes: Vec<String>,
+}
+
+impl TotalLoadView {
+    /// Returns the sums over the volumes of `load`.
+    pub fn of(load: &LoadView, unreported_nodes: Vec<String>) -> Self {
+        let mut total = Self { uptime_ms: load.uptime_ms, unreported_nodes, ..Self::default() };
+        for volume in &load.volumes {
+            total.volumes += 1;
+            total.io = total.io.plus(&volume.io);
+            total.read_latency = total.read_latency.plus(&volume.read_latency);
+            total.write_latency = total.write_latency.plus(&volume.write_latency);
+        }
+        total
+    }
+}
+
 /// Time accounting of a reactor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReactorLoadView {

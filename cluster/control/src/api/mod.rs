@@ -24,7 +24,7 @@ pub use healing::{
     ExplanationView, MaintenanceRequest, MoveView, NodePlanView, PinGroupRequest, PlanView, PlannedChange,
     RebuildView, ReplicaRole, ReplicaView, RiskView,
 };
-pub use load::{LatencyBucketView, LatencyView, LoadView, ReactorLoadView, VolumeLoadView};
+pub use load::{LatencyBucketView, LatencyView, LoadView, ReactorLoadView, TotalLoadView, VolumeLoadView};
 pub use requests::{
     AllowHostRequest, AnaStateRequest, AttachVolumeRequest, ChapRequest, CreateHostRequest,
     CreateTargetRequest, CreateVolumeRequest, ReopenVolumeRequest, UpdateHostRequest, UpdateTargetRequest,
@@ -38,7 +38,9 @@ pub use storage::{
     OperationView, RenameGroupRequest, RestoreSnapshotRequest, SelectedBackend, SnapshotList, SnapshotView,
     SnapshotVolumeView, UpdateGroupRequest,
 };
-pub use tokens::{CreateTokenRequest, CreatedTokenView, MalformedToken, TokenList, TokenSecret, TokenView};
+pub use tokens::{
+    CallerView, CreateTokenRequest, CreatedTokenView, MalformedToken, TokenList, TokenSecret, TokenView,
+};
 pub use views::{
     AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, ErrorBody, Health,
     HostList, HostView, IoCountersView, NamespaceView, NodeView, Phase, SessionView, StatusView, TargetList,

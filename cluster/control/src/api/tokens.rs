@@ -95,6 +95,13 @@ pub struct TokenView {
     pub created_ms: u64,
 }
 
+/// The sender of a request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CallerView {
+    /// The role of its token.
+    pub role: Role,
+}
+
 /// All API tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokenList {

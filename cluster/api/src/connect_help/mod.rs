@@ -1,39 +1,50 @@
-//! `ashlar target connect-help`: the exact commands that connect a host to a target.
+//! The exact commands that connect a host to a target.
 
 mod iscsi;
 mod nvme;
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use ashlar_control::api::{ChapMode, HostView, TargetView};
 use serde::Serialize;
-
-use super::error::CliError;
-use super::{Global, output};
+use utoipa::ToSchema;
 
 /// Connection instructions: complete commands, and notes in prose.
-#[derive(Debug, PartialEq, Eq, Serialize)]
-struct Help {
+#[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct ConnectHelp {
+    /// Name of the target.
     target: String,
+    /// Subsystem NQN.
     nqn: String,
+    /// iSCSI target name.
     iqn: String,
+    /// Instructions for NVMe/TCP.
     nvme: Vec<System>,
+    /// Instructions for iSCSI.
     iscsi: Vec<System>,
+    /// Problems that would keep a host from seeing a disk.
     notes: Vec<String>,
 }
 
 /// The instructions for one kind of host system.
-#[derive(Debug, PartialEq, Eq, Serialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[schema(as = ConnectSystem)]
 struct System {
+    /// `linux`, `esxi`, `windows` or `qemu`.
     name: &'static str,
+    /// The system and its prerequisites.
     heading: &'static str,
+    /// The steps, in order.
     steps: Vec<Step>,
 }
 
 /// A group of related commands with a description.
-#[derive(Debug, PartialEq, Eq, Serialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[schema(as = ConnectStep)]
 struct Step {
+    /// The purpose of the commands.
     description: &'static str,
+    /// The commands, with placeholders for secrets.
     commands: Vec<String>,
 }
 
@@ -58,33 +69,13 @@ struct TargetAccess<'a> {
     hosts: Vec<HostView>,
 }
 
-pub(crate) fn run(target: &TargetView, global: &Global) -> Result<(), CliError> {
-    let mut hosts = Vec::new();
-    if !target.hosts.is_empty() {
-        hosts = global.client().hosts()?.hosts;
-        hosts.retain(|host| target.hosts.contains(&host.name));
-    }
-    let all = target.nvme_addresses.iter().chain(&target.iscsi_addresses);
-    let node = all.into_iter().any(is_wildcard).then(|| node_address(global.first_api())).flatten();
-    let access = TargetAccess {
-        target,
-        nvme: reachable(&target.nvme_addresses, node),
-        iscsi: reachable(&target.iscsi_addresses, node),
-        hosts,
-    };
-    let help = Help::new(&access);
-    output::show(global.output, &help, Help::text)
-}
-
 fn is_wildcard(address: &SocketAddr) -> bool {
     address.ip().is_unspecified()
 }
 
-/// Returns a node address that hosts can use for a target with a wildcard address. This is the address in
-/// `--api`, or this machine's own address if `--api` is loopback.
-fn node_address(api: &str) -> Option<IpAddr> {
-    let authority = api.rsplit("://").next().unwrap_or(api).trim_end_matches('/');
-    let api = authority.to_socket_addrs().ok()?.next()?.ip();
+/// Returns a node address that hosts can use for a target with a wildcard address. This is `api`, or this
+/// machine's own address if `api` is loopback.
+fn node_address(api: IpAddr) -> Option<IpAddr> {
     if !api.is_loopback() {
         return Some(api);
     }
@@ -108,7 +99,17 @@ fn reachable(addresses: &[SocketAddr], node: Option<IpAddr>) -> Vec<SocketAddr> 
     reachable
 }
 
-impl Help {
+impl ConnectHelp {
+    /// Returns the instructions for `target`, which allows `hosts`. `api` is the address at which the caller
+    /// reached the node; it replaces wildcard addresses.
+    pub fn of(target: &TargetView, hosts: Vec<HostView>, api: Option<IpAddr>) -> Self {
+        let has_wildcard = target.nvme_addresses.iter().chain(&target.iscsi_addresses).any(is_wildcard);
+        let node = api.filter(|_| has_wildcard).and_then(node_address);
+        let (nvme, iscsi) =
+            (reachable(&target.nvme_addresses, node), reachable(&target.iscsi_addresses, node));
+        Self::new(&TargetAccess { target, nvme, iscsi, hosts })
+    }
+
     fn new(access: &TargetAccess<'_>) -> Self {
         let TargetAccess { target, nvme, iscsi, hosts } = access;
         let of = |addresses: &[SocketAddr], systems: &dyn Fn() -> Vec<System>| {
@@ -124,7 +125,8 @@ impl Help {
         }
     }
 
-    fn text(&self) -> String {
+    /// Formats the instructions for a terminal.
+    pub fn text(&self) -> String {
         let mut text = format!("Target {}, {}, {}\n", self.target, self.nqn, self.iqn);
         for note in &self.notes {
             text.push_str(&format!("note: {note}\n"));
@@ -219,9 +221,9 @@ mod tests {
         .unwrap()
     }
 
-    pub(super) fn help_with(nvme: &[&str], iscsi: &[&str], hosts: &[HostView]) -> Help {
+    pub(super) fn help_with(nvme: &[&str], iscsi: &[&str], hosts: &[HostView]) -> ConnectHelp {
         let target = target(nvme, iscsi);
-        Help::new(&TargetAccess {
+        ConnectHelp::new(&TargetAccess {
             target: &target,
             nvme: reachable(&target.nvme_addresses, None),
             iscsi: reachable(&target.iscsi_addresses, None),
@@ -229,10 +231,10 @@ mod tests {
         })
     }
 
-    fn help(addresses: &[&str], node: Option<&str>) -> Help {
+    fn help(addresses: &[&str], node: Option<&str>) -> ConnectHelp {
         let target = target(addresses, &[]);
         let nvme = reachable(&target.nvme_addresses, node.map(|ip| ip.parse().unwrap()));
-        Help::new(&TargetAccess { target: &target, nvme, iscsi: Vec::new(), hosts: Vec::new() })
+        ConnectHelp::new(&TargetAccess { target: &target, nvme, iscsi: Vec::new(), hosts: Vec::new() })
     }
 
     #[test]
@@ -264,7 +266,7 @@ mod tests {
         assert!(known.nvme[0].steps[2].commands[0].contains("-a 10.0.0.9 -s 4420"));
         let unknown = help(&["0.0.0.0:4420"], None);
         assert!(unknown.notes[0].contains("wildcard"), "{:?}", unknown.notes);
-        assert_eq!(node_address("http://10.0.0.7:7070/"), Some("10.0.0.7".parse().unwrap()));
+        assert_eq!(node_address("10.0.0.7".parse().unwrap()), Some("10.0.0.7".parse().unwrap()));
     }
 
     #[test]
@@ -284,7 +286,8 @@ mod tests {
         target.namespaces.push(serde_json::from_value(namespace).unwrap());
         let nvme = target.nvme_addresses.clone();
         let text =
-            Help::new(&TargetAccess { target: &target, nvme, iscsi: Vec::new(), hosts: Vec::new() }).text();
+            ConnectHelp::new(&TargetAccess { target: &target, nvme, iscsi: Vec::new(), hosts: Vec::new() })
+                .text();
         assert!(text.contains("volume raw is reachable only through node b"), "{text}");
         assert!(text.contains("parameters/multipath"), "{text}");
         assert!(!help(&["10.0.0.11:4420"], None).text().contains("multipath"));

@@ -328,9 +328,9 @@ mod tests {
         ] {
             assert!(text.contains(line), "{line} in {text}");
         }
-        let manual = include_str!("../../../docs/hosts/linux.md");
+        let manual = include_str!("../../../../docs/hosts/linux.md");
         assert!(manual.contains(MULTIPATH), "the manual has a different multipath configuration");
-        for command in [&text, include_str!("../../../docs/hosts/esxi.md")] {
+        for command in [&text, include_str!("../../../../docs/hosts/esxi.md")] {
             // The manual splits the command over two lines.
             assert!(command.replace(" \\\n   ", "").contains(SATP_RULE), "{SATP_RULE} in {command}");
         }
