@@ -78,6 +78,13 @@ pub use planner::forecast::{Forecast, NodeForecast, Risk, Scenario};
 pub use planner::{Move, Observations, Observer, PlannerSettings};
 use protection::import::Imports;
 pub use protection::import::{IMPORTS_MAX, Import, ImportAction, ImportPurpose};
+pub use protection::remote::{PairingToken, REMOTE_ADDRESSES_MAX, REMOTES_MAX, Remote, RemoteChange};
+use protection::replication::MirrorState;
+pub use protection::replication::{
+    IncomingPoint, MirrorAction, NewReplication, PointLayout, RECOVERY_POINTS_MAX, REPLICATED_VOLUMES_MAX,
+    REPLICATIONS_MAX, RecoveryPoint, ReplicatedVolume, Replication, ReplicationChange, ReplicationProgress,
+    ReplicationRole, TransferCursor,
+};
 pub use protection::retention::Retention;
 pub use qos::{LIMIT_BYTES_MAX, LIMIT_BYTES_MIN, LIMIT_IOPS_MAX, QosChange, QosLimits};
 pub use shared::domain::FailureDomain;
@@ -155,6 +162,8 @@ pub struct State {
     assignment_version: u64,
     #[serde(default, skip_serializing_if = "Imports::is_unused")]
     imports: Imports,
+    #[serde(default, skip_serializing_if = "MirrorState::is_unused")]
+    mirror: MirrorState,
     /// Recently deleted targets.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     deleted_targets: Map<Name, DeletedTarget>,
@@ -226,6 +235,7 @@ impl Default for State {
             capacities: Map::default(),
             assignment_version: 0,
             imports: Imports::default(),
+            mirror: MirrorState::default(),
             deleted_targets: Map::default(),
             portals: Map::default(),
             portal_nodes: Map::default(),

@@ -381,6 +381,7 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::ReservationSaved { .. }
             | Event::LaneUpdated { .. }
             | Event::FlattenChanged { .. }
+            | Event::MirrorChanged
             | Event::ListingConfirmed
             | Event::GroupPreferenceChanged { .. }
             | Event::UsageReported { .. }

@@ -367,6 +367,8 @@ pub enum Action {
     InitCluster(Cluster),
     /// Change an import, or an importing group.
     Import(ImportAction),
+    /// Change a remote, or the replication of a group.
+    Mirror(crate::MirrorAction),
     /// Switch on the features of the next cluster version, which every member must support.
     RaiseClusterVersion {
         /// The new version.

@@ -324,6 +324,8 @@ pub enum Event {
         /// The volumes.
         volumes: Vec<VolumeId>,
     },
+    /// A remote or a replication has changed.
+    MirrorChanged,
     /// A target was created.
     TargetCreated {
         /// Its name.

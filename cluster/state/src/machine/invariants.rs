@@ -40,6 +40,7 @@ impl State {
         self.check_volumes()?;
         self.check_groups()?;
         self.check_storage()?;
+        self.check_mirror()?;
         self.check_imports()?;
         self.check_hosts()?;
         self.cluster.as_ref().map_or(Ok(()), crate::Cluster::check).map_err(|reason| reason.cause)?;

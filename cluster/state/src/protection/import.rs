@@ -303,6 +303,7 @@ impl State {
 
     /// Suspends all imports after a rollback of the control state.
     pub(crate) fn suspend_imports(&mut self) -> Vec<Event> {
+        self.suspend_replications();
         if !self.imports.is_unused() {
             self.imports.last_session = self.imports.last_session.saturating_add(SKIPPED_SESSIONS);
         }

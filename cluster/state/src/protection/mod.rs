@@ -4,3 +4,5 @@ pub mod retention;
 
 mod holds;
 pub(crate) mod import;
+pub(crate) mod remote;
+pub(crate) mod replication;

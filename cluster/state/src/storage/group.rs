@@ -475,6 +475,7 @@ impl State {
         if from == to {
             return Ok(Vec::new());
         }
+        self.check_not_primary(from)?;
         self.check_not_importing(to)?;
         if self.groups.contains_key(to) || self.has_intents(to) {
             return Err(Reason::new(ApiErrorKind::Exists, format!("group {to} already exists"))

@@ -252,6 +252,9 @@ impl State {
             return Err(Reason::new(ApiErrorKind::InUse, format!("it is attached to target {target}"))
                 .hint(format!("ashlar target detach {target} {name}")));
         }
+        if self.visible_volumes_of(&name.group()).all(|other| other.id == id) {
+            self.check_not_primary(&name.group())?;
+        }
         self.check_in_no_snapshot(&self.volumes[&id])?;
         let volume = self.remove_volume(id);
         let group = name.group();
