@@ -66,6 +66,8 @@ pub(crate) struct Load {
 pub(crate) struct Index {
     pub usage: Map<NodeId, Usage>,
     pub volume_names: Map<VolumeName, VolumeId>,
+    /// The groups with a snapshot schedule, by owner.
+    pub scheduled_groups: MultiMap<NodeId, Name>,
     pub limited_volumes: Set<VolumeId>,
     pub log_volumes: MultiMap<NodeId, VolumeId>,
     /// The number of log-structured volumes of each group that has any.
@@ -231,6 +233,9 @@ impl Index {
     /// The entries of a group that depend on more than its id and its nodes.
     fn group_details(&mut self, name: &Name, group: &Group, present: bool) {
         self.load(group, present);
+        if group.schedule.is_some() {
+            self.scheduled_groups.set(group.owner, name.clone(), present);
+        }
         if group.is_moving() {
             self.moving_groups.set(name.clone(), present);
         }

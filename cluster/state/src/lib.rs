@@ -76,6 +76,7 @@ pub use names::object::{
 pub use names::snapshot::{SnapshotName, SnapshotVolumeName};
 pub use planner::forecast::{Forecast, NodeForecast, Risk, Scenario};
 pub use planner::{Move, Observations, Observer, PlannerSettings};
+pub use protection::event_log::{EventLog, LogAction, LogEntry, Severity};
 use protection::import::Imports;
 pub use protection::import::{IMPORTS_MAX, Import, ImportAction, ImportPurpose};
 pub use protection::remote::{PairingToken, REMOTE_ADDRESSES_MAX, REMOTES_MAX, Remote, RemoteChange};
@@ -86,6 +87,8 @@ pub use protection::replication::{
     ReplicationRole, TransferCursor,
 };
 pub use protection::retention::Retention;
+pub use protection::schedule::{Schedule, ScheduleAction};
+pub use protection::time::format_utc;
 pub use qos::{LIMIT_BYTES_MAX, LIMIT_BYTES_MIN, LIMIT_IOPS_MAX, QosChange, QosLimits};
 pub use shared::domain::FailureDomain;
 pub use shared::members::{MEMBERS_MAX, Member, MemberRole, MoveCause};
@@ -177,6 +180,8 @@ pub struct State {
     tokens: Map<Name, ApiToken>,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     join_tokens: Map<SecretHash, JoinToken>,
+    #[serde(default, skip_serializing_if = "EventLog::is_empty")]
+    event_log: EventLog,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     intents: Map<u64, Intent>,
     /// The number of the most recently queued intent.
@@ -241,6 +246,7 @@ impl Default for State {
             portal_nodes: Map::default(),
             tokens: Map::default(),
             join_tokens: Map::default(),
+            event_log: EventLog::default(),
             intents: Map::default(),
             last_intent: 0,
             tombstones: MultiMap::default(),

@@ -199,7 +199,7 @@ pub fn volume_in_domain(text: &str, domain: &str) -> NewVolume {
 }
 
 pub fn propose(state: &mut State, node: NodeId, change: Change) -> Result<Effects, ApiError> {
-    state.apply_proposal(node, &Proposal { time_ms: TIME_MS, change })
+    state.apply_proposal(node, &Proposal { time_ms: TIME_MS, actor: None, change })
 }
 
 /// Submits `action` through `node`, which can reach all nodes.

@@ -89,7 +89,7 @@ impl Cluster {
 
     /// Applies `change`, and returns it so that its list of nodes need not be copied for the next.
     fn apply(&mut self, node: NodeId, change: Change) -> Change {
-        let proposal = Proposal { time_ms: 0, change };
+        let proposal = Proposal { time_ms: 0, actor: None, change };
         self.state.apply_proposal(node, &proposal).expect("a valid proposal");
         proposal.change
     }

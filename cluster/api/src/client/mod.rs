@@ -3,6 +3,7 @@
 //! This module sends requests and interprets failures. Its submodules have one method per route.
 
 mod objects;
+mod schedules;
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -7,9 +7,9 @@ use ashlar_control::api::{
     AddDeviceRequest, AllowHostRequest, AnaState, AnaStateRequest, AttachVolumeRequest, ChapRequest,
     CheckRequest, CheckView, CloneVolumeRequest, CreateHostRequest, CreateJoinTokenRequest,
     CreateSnapshotRequest, CreateTargetRequest, CreateTokenRequest, CreateVolumeRequest, CreatedTokenView,
-    DeviceList, DeviceView, DiffView, ExplanationView, GroupList, GroupView, HostList, HostView,
-    JoinTokenList, JoinTokenSummary, JoinTokenView, LoadView, MaintenanceRequest, MemberList, MemberView,
-    MoveGroupRequest, OperationList, OperationView, PinGroupRequest, PlanView, PlannedChange,
+    DeviceList, DeviceView, DiffView, EventList, EventQuery, ExplanationView, GroupList, GroupView, HostList,
+    HostView, JoinTokenList, JoinTokenSummary, JoinTokenView, LoadView, MaintenanceRequest, MemberList,
+    MemberView, MoveGroupRequest, OperationList, OperationView, PinGroupRequest, PlanView, PlannedChange,
     RenameGroupRequest, ReopenVolumeRequest, RestoreSnapshotRequest, SnapshotList, SnapshotView, StatusView,
     TargetList, TargetView, TokenList, TokenView, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest,
     UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
@@ -24,6 +24,15 @@ impl Client {
     /// `GET /v1/load`
     pub fn load(&self) -> Reply<LoadView> {
         self.get("/v1/load")
+    }
+
+    /// `GET /v1/events`
+    pub fn events(&self, query: &EventQuery) -> Reply<EventList> {
+        let mut parts = vec![format!("severity={}", query.severity.unwrap_or_default().as_str())];
+        parts.extend(query.before.map(|id| format!("before={id}")));
+        parts.extend(query.after.map(|id| format!("after={id}")));
+        parts.extend(query.limit.map(|limit| format!("limit={limit}")));
+        self.get(&format!("/v1/events?{}", parts.join("&")))
     }
 
     /// `GET /v1/openapi.json`

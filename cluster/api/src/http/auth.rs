@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ashlar_control::api::{self, Backing, Role, TokenSecret};
-use ashlar_state::{ApiError, ApiErrorKind};
+use ashlar_state::{ApiError, ApiErrorKind, Name};
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
@@ -27,6 +27,10 @@ pub struct Transport {
     /// The address at which the client reached this node.
     pub local_address: Option<IpAddr>,
 }
+
+/// The name of the token that a request has presented.
+#[derive(Clone, Debug)]
+pub struct Actor(pub Name);
 
 /// The callers that a route admits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +57,7 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("GET", "/v1/whoami", VIEWER),
     ("GET", "/v1/load", VIEWER),
     ("GET", "/v1/load/total", VIEWER),
+    ("GET", "/v1/events", VIEWER),
     ("GET", "/v1/nodes", VIEWER),
     ("GET", "/v1/nodes/{name}", VIEWER),
     ("PATCH", "/v1/nodes/{name}", ADMIN),
@@ -83,6 +88,9 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("POST", "/v1/groups/{name}/optimize", OPERATOR),
     ("PUT", "/v1/groups/{name}/pin", OPERATOR),
     ("DELETE", "/v1/groups/{name}/pin", OPERATOR),
+    ("PUT", "/v1/groups/{name}/schedule", OPERATOR),
+    ("DELETE", "/v1/groups/{name}/schedule", OPERATOR),
+    ("GET", "/v1/schedules", VIEWER),
     ("GET", "/v1/snapshots", VIEWER),
     ("POST", "/v1/snapshots", OPERATOR),
     ("GET", "/v1/snapshots/{name}", VIEWER),
@@ -167,6 +175,7 @@ impl RequestBody for api::MaintenanceRequest {}
 impl RequestBody for api::PinGroupRequest {}
 impl RequestBody for api::RenameGroupRequest {}
 impl RequestBody for api::RestoreSnapshotRequest {}
+impl RequestBody for api::SetScheduleRequest {}
 impl RequestBody for api::UpdateGroupRequest {}
 impl RequestBody for api::MoveGroupRequest {}
 impl RequestBody for api::UpdateHostRequest {}
@@ -183,11 +192,12 @@ pub fn authorize_body(role: Option<Role>, body: &impl RequestBody, what: &str) -
     Ok(())
 }
 
-/// Rejects a request unless the policy admits it. Adds the caller's [`Role`] to it as an extension.
+/// Rejects a request unless the policy admits it. Adds the caller's [`Role`] and [`Actor`] as extensions.
 pub async fn authorize(State(keyring): State<Arc<Keyring>>, mut request: Request, next: Next) -> Response {
     match check(&keyring, &request) {
-        Ok(role) => {
-            if let Some(role) = role {
+        Ok(caller) => {
+            if let Some((role, actor)) = caller {
+                request.extensions_mut().insert(actor);
                 request.extensions_mut().insert(role);
             }
             next.run(request).await
@@ -196,8 +206,8 @@ pub async fn authorize(State(keyring): State<Arc<Keyring>>, mut request: Request
     }
 }
 
-/// Returns the caller's role, or `None` if the request needs no token.
-fn check(keyring: &Keyring, request: &Request) -> Result<Option<Role>, ApiError> {
+/// Returns the caller's role and name, or `None` if the request needs no token.
+fn check(keyring: &Keyring, request: &Request) -> Result<Option<(Role, Actor)>, ApiError> {
     let error = |kind, cause: &str| {
         ApiError::new(kind, format!("{} {}", request.method(), request.uri().path()), cause)
     };
@@ -217,8 +227,8 @@ fn check(keyring: &Keyring, request: &Request) -> Result<Option<Role>, ApiError>
         Access::Local => Role::Viewer,
         Access::AtLeast(role) => role,
     };
-    let role = bearer_token(request.headers())
-        .and_then(|token| keyring.role_of(&token).ok_or("the token is unknown or has been revoked"))
+    let (role, name) = bearer_token(request.headers())
+        .and_then(|token| keyring.identify(&token).ok_or("the token is unknown or has been revoked"))
         .map_err(|cause| {
             error(ApiErrorKind::Unauthenticated, cause).hint(
                 "send the header `Authorization: Bearer TOKEN`, with a token from `ashlar token create` or \
@@ -231,7 +241,7 @@ fn check(keyring: &Keyring, request: &Request) -> Result<Option<Role>, ApiError>
         let hint = format!("ask an admin for a token from `ashlar token create --role {required}`");
         return Err(error(ApiErrorKind::Forbidden, &cause).hint(hint));
     }
-    Ok(Some(role))
+    Ok(Some((role, Actor(name))))
 }
 
 /// Parses the `Authorization` header (RFC 6750, section 2.1). Errors never quote it.

@@ -7,7 +7,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::error::HttpError;
-use super::extract::{ApiJson, ApiPath};
+use super::extract::{ApiJson, ApiPath, Caller};
 use super::{optional, report};
 use ashlar_control::api::{CheckRequest, CheckView, ErrorBody, OperationView};
 use ashlar_control::service::{ControlHandle, Scope, check_view, operation_view};
@@ -30,7 +30,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
     )
 )]
 async fn start(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiJson(request): ApiJson<CheckRequest>,
 ) -> Result<(StatusCode, Json<OperationView>), HttpError> {
     let group = optional(request.group.as_deref(), Name::parse, "verify a group")?;

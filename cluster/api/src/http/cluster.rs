@@ -11,7 +11,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::error::HttpError;
-use super::extract::{ApiJson, ApiPath, ApiQuery};
+use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::healing::now_ms;
 use super::{REPORT_TIMEOUT, parse};
 use ashlar_control::api::{
@@ -104,7 +104,7 @@ async fn show(
     )
 )]
 async fn update(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(UpdateNodeRequest { roles, labels }): ApiJson<UpdateNodeRequest>,
 ) -> Result<Json<MemberView>, HttpError> {
@@ -138,7 +138,7 @@ struct RemoveParams {
     responses((status = 204), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn remove(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiQuery(params): ApiQuery<RemoveParams>,
 ) -> Result<StatusCode, HttpError> {
@@ -155,7 +155,7 @@ async fn remove(
     responses((status = 201, body = JoinTokenView), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn create_join_token(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiJson(request): ApiJson<CreateJoinTokenRequest>,
 ) -> Result<(StatusCode, Json<JoinTokenView>), HttpError> {
     let (default, days_max) = if request.reusable { (DAY, 365) } else { (HOUR, 7) };
@@ -190,7 +190,7 @@ async fn list_join_tokens(State(control): State<ControlHandle>) -> Json<JoinToke
     responses((status = 200, body = JoinTokenSummary), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn revoke_join_token(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(id): ApiPath<String>,
 ) -> Result<Json<JoinTokenSummary>, HttpError> {
     let state = control.state();
@@ -220,7 +220,7 @@ fn summary(state: &ashlar_state::State, hash: &SecretHash, token: &JoinToken) ->
     get, path = "/v1/cluster/backup", operation_id = "back_up_cluster", tag = "cluster",
     responses((status = 200, content_type = "application/octet-stream"), (status = 503, body = ErrorBody))
 )]
-async fn backup(State(control): State<ControlHandle>) -> Result<impl IntoResponse, HttpError> {
+async fn backup(Caller(control): Caller) -> Result<impl IntoResponse, HttpError> {
     let headers = [(header::CONTENT_TYPE, "application/octet-stream"), (header::CACHE_CONTROL, "no-store")];
     Ok((headers, control.backup().await?))
 }

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::cluster::named_node;
 use super::error::HttpError;
-use super::extract::{ApiJson, ApiPath, ApiQuery};
+use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::report;
 use ashlar_control::api::{
     AddDeviceRequest, DeviceList, DeviceView, ErrorBody, OperationList, OperationView,
@@ -79,7 +79,7 @@ async fn show(
     )
 )]
 async fn add(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiJson(request): ApiJson<AddDeviceRequest>,
 ) -> Result<(StatusCode, Json<DeviceView>), HttpError> {
     let AddDeviceRequest { path, size_bytes, force, node } = request;
@@ -117,7 +117,7 @@ struct RemoveParams {
     )
 )]
 async fn remove(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(device): ApiPath<String>,
     ApiQuery(params): ApiQuery<RemoveParams>,
 ) -> Result<Response, HttpError> {
@@ -181,7 +181,7 @@ async fn show_operation(
     )
 )]
 async fn stop_operation(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(number): ApiPath<u64>,
 ) -> Result<(StatusCode, Json<OperationView>), HttpError> {
     let what = format!("stop operation {number}");

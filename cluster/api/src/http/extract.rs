@@ -9,15 +9,31 @@ use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::{StatusCode, header, request::Parts};
 use serde::de::DeserializeOwned;
 
-use super::auth::{RequestBody, authorize_body};
+use super::auth::{Actor, RequestBody, authorize_body};
 use super::error::HttpError;
 use super::slots::Slot;
+use ashlar_control::service::ControlHandle;
 use ashlar_state::{ApiError, ApiErrorKind};
 
 /// Maximum size of a request body, in bytes.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
 /// Timeout for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A handle whose actions the event log attributes to the request's token. Every handler of a change uses it.
+#[derive(Debug)]
+pub struct Caller(pub ControlHandle);
+
+impl FromRequestParts<ControlHandle> for Caller {
+    type Rejection = std::convert::Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, control: &ControlHandle) -> Result<Self, Self::Rejection> {
+        Ok(Self(match parts.extensions.get::<Actor>() {
+            Some(Actor(name)) => control.acting_as(name.clone()),
+            None => control.clone(),
+        }))
+    }
+}
 
 /// A JSON request body.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use utoipa_axum::routes;
 
 use super::cluster::named_node;
 use super::error::HttpError;
-use super::extract::{ApiJson, ApiPath};
+use super::extract::{ApiJson, ApiPath, Caller};
 use super::{optional, parse, report};
 use ashlar_control::api::{
     ErrorBody, GroupList, GroupView, MoveGroupRequest, OperationView, PinGroupRequest, RenameGroupRequest,
@@ -80,7 +80,7 @@ async fn show(
     )
 )]
 async fn update(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<UpdateGroupRequest>,
 ) -> Result<Json<GroupView>, HttpError> {
@@ -121,7 +121,7 @@ async fn update(
     )
 )]
 async fn rename(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(RenameGroupRequest { to }): ApiJson<RenameGroupRequest>,
 ) -> Result<Json<GroupView>, HttpError> {
@@ -140,7 +140,7 @@ async fn rename(
     responses((status = 202, body = OperationView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn optimize(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
 ) -> Result<(StatusCode, Json<OperationView>), HttpError> {
     let name = parse(Name::parse(&name), &format!("optimize group {name}"))?;
@@ -166,7 +166,7 @@ async fn optimize(
     )
 )]
 async fn move_group(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(MoveGroupRequest { to }): ApiJson<MoveGroupRequest>,
 ) -> Result<Json<GroupView>, HttpError> {
@@ -187,7 +187,7 @@ async fn move_group(
     responses((status = 200, body = GroupView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn pin(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(PinGroupRequest { node }): ApiJson<PinGroupRequest>,
 ) -> Result<Json<GroupView>, HttpError> {
@@ -206,7 +206,7 @@ async fn pin(
     responses((status = 200, body = GroupView), (status = 404, body = ErrorBody))
 )]
 async fn unpin(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
 ) -> Result<Json<GroupView>, HttpError> {
     let what = format!("unpin group {name}");

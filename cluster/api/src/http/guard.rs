@@ -15,7 +15,8 @@ use ashlar_control::service::ControlHandle;
 use ashlar_state::{ApiError, ApiErrorKind};
 
 /// The paths under `/v1` that are answered without a quorum, so that an operator can diagnose its loss.
-const LOCAL_PATHS: &[&str] = &["/v1/status", "/v1/whoami", "/v1/load", "/v1/load/total", "/v1/openapi.json"];
+const LOCAL_PATHS: &[&str] =
+    &["/v1/status", "/v1/events", "/v1/whoami", "/v1/load", "/v1/load/total", "/v1/openapi.json"];
 
 /// State of the middleware.
 #[derive(Clone)]

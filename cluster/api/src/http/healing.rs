@@ -12,7 +12,7 @@ use utoipa_axum::routes;
 
 use super::cluster::{self, find};
 use super::error::HttpError;
-use super::extract::{ApiJson, ApiPath, ApiQuery};
+use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::{parse, report};
 use ashlar_control::api::{
     ErrorBody, ExplanationView, MaintenanceRequest, MemberView, PlanView, PlannedChange,
@@ -73,7 +73,7 @@ async fn change(
     responses((status = 200, body = MemberView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn drain(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
 ) -> Result<Json<MemberView>, HttpError> {
     let (what, state) = (format!("drain node {name}"), control.state());
@@ -89,7 +89,7 @@ async fn drain(
     responses((status = 200, body = MemberView), (status = 404, body = ErrorBody))
 )]
 async fn cancel_drain(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
 ) -> Result<Json<MemberView>, HttpError> {
     let node = find(&control.state(), &name, &format!("cancel the drain of node {name}"))?.node_id;
@@ -110,7 +110,7 @@ async fn cancel_drain(
     )
 )]
 async fn start_maintenance(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(MaintenanceRequest { duration_ms, force }): ApiJson<MaintenanceRequest>,
 ) -> Result<Json<MemberView>, HttpError> {
@@ -160,7 +160,7 @@ fn check_quorum_without(
     responses((status = 200, body = MemberView), (status = 404, body = ErrorBody))
 )]
 async fn end_maintenance(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
 ) -> Result<Json<MemberView>, HttpError> {
     let node = find(&control.state(), &name, &format!("end the maintenance of node {name}"))?.node_id;

@@ -26,7 +26,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT_NOT_READY: Duration = Duration::from_secs(120);
 
 /// How long `/v1/status` waits for a quorum. Longer than an election.
-const QUORUM_TIMEOUT: Duration = Duration::from_millis(1500);
+pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long a scrape waits for the data path.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -92,6 +92,7 @@ async fn status(State(control): State<ControlHandle>) -> Json<StatusView> {
     let state = control.state();
     let (live, cluster) = tokio::join!(report(&control, &state, Scope::Summary), cluster::status(&control));
     let mut view = status_view(&state, &live, cluster.as_ref(), control.phase());
+    view.warnings.extend(super::protection::schedules::warnings(&state, now_ms()));
     if state.nodes().len() > 1 {
         let healing =
             move || (rebuild_view(&state, &live, now_ms()), healing_warnings(&state, &live, now_ms()));
@@ -175,6 +176,8 @@ async fn metrics(
     State(control): State<ControlHandle>,
     Extension(monitoring): Extension<Arc<Monitoring>>,
 ) -> impl IntoResponse {
-    let live = monitoring.live(&control).await;
+    let barrier = tokio::time::timeout(METRICS_TIMEOUT, control.read_barrier());
+    let (live, barrier) = tokio::join!(monitoring.live(&control), barrier);
+    control.metrics().set_quorum(matches!(barrier, Ok(Ok(()))));
     ([(header::CONTENT_TYPE, CONTENT_TYPE)], monitoring.diagnostics.metrics(&control.state(), live.as_ref()))
 }

@@ -8,7 +8,7 @@ use utoipa_axum::routes;
 use uuid::Uuid;
 
 use super::error::HttpError;
-use super::extract::{ApiJson, ApiPath};
+use super::extract::{ApiJson, ApiPath, Caller};
 use super::{optional, parse, report};
 use ashlar_control::api::{ChapRequest, CreateHostRequest, ErrorBody, HostList, HostView, UpdateHostRequest};
 use ashlar_control::service::{ControlHandle, Scope, host_view};
@@ -61,7 +61,7 @@ async fn show(
     responses((status = 201, body = HostView), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn create(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiJson(request): ApiJson<CreateHostRequest>,
 ) -> Result<(StatusCode, Json<HostView>), HttpError> {
     let what = format!("add host {}", request.name);
@@ -99,7 +99,7 @@ async fn create(
     )
 )]
 async fn update(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<UpdateHostRequest>,
 ) -> Result<Json<HostView>, HttpError> {
@@ -125,10 +125,7 @@ async fn update(
     params(("name" = String, Path, description = "Name of the host")),
     responses((status = 204), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
-async fn delete(
-    State(control): State<ControlHandle>,
-    ApiPath(name): ApiPath<String>,
-) -> Result<StatusCode, HttpError> {
+async fn delete(Caller(control): Caller, ApiPath(name): ApiPath<String>) -> Result<StatusCode, HttpError> {
     let host = parse(Name::parse(&name), &format!("remove host {name}"))?;
     control.submit(Action::DeleteHost { host }).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -143,7 +140,7 @@ async fn delete(
     responses((status = 200, body = HostView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
 )]
 async fn set_chap(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<ChapRequest>,
 ) -> Result<Json<HostView>, HttpError> {
@@ -166,7 +163,7 @@ async fn set_chap(
     responses((status = 204), (status = 404, body = ErrorBody))
 )]
 async fn clear_chap(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
 ) -> Result<StatusCode, HttpError> {
     let host = parse(Name::parse(&name), &format!("disable CHAP for host {name}"))?;

@@ -49,16 +49,21 @@ impl Keyring {
         })
     }
 
-    /// Returns the role of a valid token.
-    pub(super) fn role_of(&self, token: &TokenSecret) -> Option<Role> {
+    /// Returns the role and the name of a valid token. An unregistered one is named after its file.
+    pub(super) fn identify(&self, token: &TokenSecret) -> Option<(Role, Name)> {
         let hash = token.hash();
         let matches = |other: &SecretHash| bool::from(other.0.ct_eq(&hash.0));
         // Read this before the state, or a concurrent registration could hide the token from both.
         let is_unregistered = self.unregistered().as_ref().is_some_and(matches);
         let state = self.control.state();
         // A scan, because a lookup in the index would not compare in constant time.
-        let listed = state.tokens().values().filter(|known| matches(&known.hash)).map(|known| known.role);
-        listed.chain(is_unregistered.then_some(Role::Admin)).max()
+        let listed = state
+            .tokens()
+            .values()
+            .filter(|known| matches(&known.hash))
+            .map(|known| (known.role, known.name.clone()));
+        let unregistered = || (Role::Admin, Name::parse(TOKEN_FILE).expect("the name is valid"));
+        listed.max().or(is_unregistered.then(unregistered))
     }
 
     /// Replaces the admin token if it is missing or revoked, and writes both files. Changes to the control

@@ -100,6 +100,8 @@ fn routes() -> OpenApiRouter<ControlHandle> {
         .merge(volumes::routes())
         .merge(groups::routes())
         .merge(snapshots::routes())
+        .merge(protection::schedules::routes())
+        .merge(protection::events::routes())
         .merge(devices::routes())
         .merge(checks::routes())
         .merge(targets::routes())

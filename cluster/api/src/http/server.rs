@@ -136,6 +136,7 @@ pub fn serve(
             TcpSocket::from_std_stream(std::net::TcpStream::from(OwnedFd::from(listener))).listen(backlog)?;
         let names: Arc<[String]> = names.into();
         let tls = Arc::new(Tls::new(control.clone(), Arc::clone(&names), keyring.directory()));
+        tokio::spawn(super::protection::events::supply_timestamps(control.clone()));
         let _maintenance = Arc::clone(&keyring).maintain()?;
         let router = router(control, diagnostics, keyring, names, console);
         accept(listener, router, tls, Slots::new(connections_max), shutdown).await;

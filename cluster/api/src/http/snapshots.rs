@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::cluster::{named_node, preferred_owner};
 use super::error::HttpError;
-use super::extract::{ApiJson, ApiPath, ApiQuery};
+use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::{optional, parse, report};
 use ashlar_control::api::{
     CloneVolumeRequest, CreateSnapshotRequest, DiffView, ErrorBody, RestoreSnapshotRequest, SnapshotList,
@@ -25,8 +25,8 @@ use ashlar_control::service::{
     Applied, ControlHandle, DiffQuery, Scope, SnapshotSpace, snapshot_view, volume_view,
 };
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, DedupRole, ErasureCode, FailureDomain, Group, Name, NewVolume, Snapshot,
-    SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,
+    Action, ApiError, ApiErrorKind, DedupRole, ErasureCode, FailureDomain, Group, Name, NewVolume, Schedule,
+    Snapshot, SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,
 };
 
 /// Timeout for snapshot space usage, after which the response omits it. Longer than the engine needs to
@@ -133,11 +133,15 @@ async fn show(
     )
 )]
 async fn create(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiJson(request): ApiJson<CreateSnapshotRequest>,
 ) -> Result<(StatusCode, Json<SnapshotView>), HttpError> {
     let what = format!("create snapshot {}", request.name);
     let name = parse(SnapshotName::parse(&request.name), &what)?;
+    if Schedule::is_reserved(&name.snapshot) {
+        let cause = "names of this form are reserved for scheduled snapshots";
+        return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).hint("choose another name").into());
+    }
     let applied = control.submit(Action::CreateSnapshot { snapshot: name.clone(), id: None }).await?;
     Ok((StatusCode::CREATED, view(&control, &applied.state, &name, &what).await?))
 }
@@ -151,10 +155,7 @@ async fn create(
     params(("name" = String, Path, description = "`group@snapshot`")),
     responses((status = 204), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
-async fn delete(
-    State(control): State<ControlHandle>,
-    ApiPath(name): ApiPath<String>,
-) -> Result<StatusCode, HttpError> {
+async fn delete(Caller(control): Caller, ApiPath(name): ApiPath<String>) -> Result<StatusCode, HttpError> {
     let snapshot = parse(SnapshotName::parse(&name), &format!("delete snapshot {name}"))?;
     control.submit(Action::DeleteSnapshot { snapshot }).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -179,7 +180,7 @@ fn engine_ids(
     responses((status = 200, body = SnapshotView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn restore(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<RestoreSnapshotRequest>,
 ) -> Result<Json<SnapshotView>, HttpError> {
@@ -282,7 +283,7 @@ async fn diff(
     )
 )]
 async fn clone(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiJson(request): ApiJson<CloneVolumeRequest>,
 ) -> Result<(StatusCode, Json<VolumeView>), HttpError> {
     let what = format!("clone {} to volume {}", request.from, request.name);

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::auth::Transport;
 use super::error::HttpError;
-use super::extract::{ApiJson, ApiPath, ApiQuery};
+use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::{optional, parse, report};
 use crate::connect_help::ConnectHelp;
 use ashlar_control::api::{
@@ -98,7 +98,7 @@ async fn connect_help(
     )
 )]
 async fn create(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiJson(request): ApiJson<CreateTargetRequest>,
 ) -> Result<(StatusCode, Json<TargetView>), HttpError> {
     let what = format!("create target {}", request.name);
@@ -126,7 +126,7 @@ async fn create(
     )
 )]
 async fn update(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<UpdateTargetRequest>,
 ) -> Result<Json<TargetView>, HttpError> {
@@ -168,7 +168,7 @@ struct DeleteParams {
     responses((status = 204), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn delete(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiQuery(params): ApiQuery<DeleteParams>,
 ) -> Result<StatusCode, HttpError> {
@@ -188,7 +188,7 @@ async fn delete(
     )
 )]
 async fn attach(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<AttachVolumeRequest>,
 ) -> Result<(StatusCode, Json<TargetView>), HttpError> {
@@ -210,7 +210,7 @@ async fn attach(
     responses((status = 204), (status = 404, body = ErrorBody))
 )]
 async fn detach(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath((name, volume)): ApiPath<(String, String)>,
 ) -> Result<StatusCode, HttpError> {
     let what = format!("detach volume {volume} from target {name}");
@@ -230,7 +230,7 @@ async fn detach(
     )
 )]
 async fn allow(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<AllowHostRequest>,
 ) -> Result<Json<TargetView>, HttpError> {
@@ -252,7 +252,7 @@ async fn allow(
     responses((status = 204), (status = 404, body = ErrorBody))
 )]
 async fn deny(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath((name, host)): ApiPath<(String, String)>,
 ) -> Result<StatusCode, HttpError> {
     let what = format!("deny host {host} on target {name}");
@@ -274,7 +274,7 @@ async fn deny(
     )
 )]
 async fn set_ana_state(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath((name, group)): ApiPath<(String, String)>,
     ApiJson(request): ApiJson<AnaStateRequest>,
 ) -> Result<Json<TargetView>, HttpError> {

@@ -9,7 +9,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::error::HttpError;
-use super::extract::{ApiJson, ApiPath};
+use super::extract::{ApiJson, ApiPath, Caller};
 use super::keyring::{Keyring, create_token, random_bytes};
 use super::{optional, parse};
 use ashlar_control::api::{
@@ -54,7 +54,7 @@ async fn list(State(control): State<ControlHandle>) -> Json<TokenList> {
     )
 )]
 async fn create(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiJson(CreateTokenRequest { name, role }): ApiJson<CreateTokenRequest>,
 ) -> Result<(StatusCode, Json<CreatedTokenView>), HttpError> {
     let name = optional(name.as_deref(), Name::parse, "create a token")?;
@@ -74,7 +74,7 @@ async fn create(
     responses((status = 200, body = TokenView), (status = 404, body = ErrorBody))
 )]
 async fn revoke(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     Extension(keyring): Extension<Arc<Keyring>>,
     ApiPath(name): ApiPath<String>,
 ) -> Result<Json<TokenView>, HttpError> {

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::cluster::{named_node, preferred_owner};
 use super::error::HttpError;
-use super::extract::{ApiJson, ApiPath};
+use super::extract::{ApiJson, ApiPath, Caller};
 use super::{optional, parse, report};
 use ashlar_control::api::{
     CreateVolumeRequest, ErrorBody, ReopenVolumeRequest, UpdateVolumeRequest, VolumeList, VolumeView,
@@ -86,7 +86,7 @@ async fn show(
     )
 )]
 async fn create(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiJson(request): ApiJson<CreateVolumeRequest>,
 ) -> Result<(StatusCode, Json<VolumeView>), HttpError> {
     let what = format!("create volume {}", request.name);
@@ -133,7 +133,7 @@ async fn create(
     )
 )]
 async fn update(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<UpdateVolumeRequest>,
 ) -> Result<Json<VolumeView>, HttpError> {
@@ -173,7 +173,7 @@ async fn update(
     responses((status = 200, body = VolumeView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn reopen(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(ReopenVolumeRequest { image }): ApiJson<ReopenVolumeRequest>,
 ) -> Result<Json<VolumeView>, HttpError> {
@@ -198,7 +198,7 @@ async fn reopen(
     responses((status = 200, body = VolumeView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn flatten(
-    State(control): State<ControlHandle>,
+    Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
 ) -> Result<Json<VolumeView>, HttpError> {
     let what = format!("flatten volume {name}");
@@ -215,10 +215,7 @@ async fn flatten(
     params(("name" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")),
     responses((status = 204), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
-async fn delete(
-    State(control): State<ControlHandle>,
-    ApiPath(name): ApiPath<String>,
-) -> Result<StatusCode, HttpError> {
+async fn delete(Caller(control): Caller, ApiPath(name): ApiPath<String>) -> Result<StatusCode, HttpError> {
     let volume = parse(VolumeName::parse(&name), &format!("delete volume {name}"))?;
     control.submit(Action::DeleteVolume { volume }).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -25,11 +25,13 @@ pub use healing::{
     RebuildView, ReplicaRole, ReplicaView, RiskView,
 };
 pub use load::{LatencyBucketView, LatencyView, LoadView, ReactorLoadView, TotalLoadView, VolumeLoadView};
+pub use protection::events::{EventList, EventQuery, EventView};
 pub use protection::replication::{
     AddRemoteRequest, CreatePairingTokenRequest, EnableReplicationRequest, PairingTokenText,
     PairingTokenView, RemoteList, RemoteView, ReplicationCommand, ReplicationList, ReplicationState,
     ReplicationView, TestFailoverRequest, TestFailoverView, UpdateRemoteRequest,
 };
+pub use protection::schedules::{ScheduleList, ScheduleView, SetScheduleRequest};
 pub use requests::{
     AllowHostRequest, AnaStateRequest, AttachVolumeRequest, ChapRequest, CreateHostRequest,
     CreateTargetRequest, CreateVolumeRequest, ReopenVolumeRequest, UpdateHostRequest, UpdateTargetRequest,

@@ -16,8 +16,8 @@ use super::{
 };
 use crate::api::Phase;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Event, GroupId, LaneUpdate, MoveCause, Name, NodeId, RESERVED_SEGMENTS,
-    Reason, State, VolumeId,
+    Action, ApiError, ApiErrorKind, Event, GroupId, LaneUpdate, LogAction, MoveCause, Name, NodeId,
+    RESERVED_SEGMENTS, Reason, Severity, State, VolumeId,
 };
 
 /// Capacity of each queue to the control task. A submitter waits while its queue is full.
@@ -71,18 +71,42 @@ pub(super) struct Job {
     pub reply: Reply<Result<Applied, ApiError>>,
     /// See [`ControlHandle::for_startup`].
     pub for_startup: bool,
+    /// See [`ControlHandle::acting_as`].
+    pub actor: Option<Name>,
 }
 
 /// A request other than an action. It is cancelled if its reply's receiver is dropped.
 pub(super) enum Query {
     ReadBarrier(Reply<Result<(), Reason>>),
-    Live { state: Arc<State>, scope: Scope, reply: Reply<Live> },
-    LocalLive { state: Arc<State>, scope: Scope, reply: Reply<Live> },
-    Ask { control: ControlHandle, node: NodeId, request: Request, reply: Reply<Result<Response, Reason>> },
+    Live {
+        state: Arc<State>,
+        scope: Scope,
+        reply: Reply<Live>,
+    },
+    LocalLive {
+        state: Arc<State>,
+        scope: Scope,
+        reply: Reply<Live>,
+    },
+    Ask {
+        control: ControlHandle,
+        node: NodeId,
+        request: Request,
+        reply: Reply<Result<Response, Reason>>,
+    },
     Status(Reply<ClusterStatus>),
-    RemoveNode { node: NodeId, force: bool, reply: Reply<Result<(), ApiError>> },
+    RemoveNode {
+        node: NodeId,
+        force: bool,
+        reply: Reply<Result<(), ApiError>>,
+    },
     Backup(Reply<Result<Vec<u8>, ApiError>>),
-    JoinToken { valid_for: Duration, reusable: bool, reply: Reply<Result<(JoinToken, u64), ApiError>> },
+    JoinToken {
+        control: ControlHandle,
+        valid_for: Duration,
+        reusable: bool,
+        reply: Reply<Result<(JoinToken, u64), ApiError>>,
+    },
 }
 
 /// The control task's ends of the queues.
@@ -129,6 +153,7 @@ pub struct ControlHandle {
     ownership: Arc<OwnershipFeed>,
     metrics: ControlMetrics,
     for_startup: bool,
+    actor: Option<Name>,
 }
 
 impl std::fmt::Debug for ControlHandle {
@@ -158,6 +183,7 @@ impl ControlHandle {
             ownership: Arc::default(),
             metrics,
             for_startup: false,
+            actor: None,
         };
         (handle, Queues { jobs, saves, queries })
     }
@@ -250,7 +276,9 @@ impl ControlHandle {
         let request = action.describe();
         let (reply, answer) = oneshot::channel();
         let queue = if SaveKey::of(&action).is_some() { &self.saves } else { &self.jobs };
-        if queue.send(Job { action, node, epoch, reply, for_startup: self.for_startup }).await.is_err() {
+        let job =
+            Job { action, node, epoch, reply, for_startup: self.for_startup, actor: self.actor.clone() };
+        if queue.send(job).await.is_err() {
             return Err(stopping().into_error(request));
         }
         answer
@@ -294,6 +322,34 @@ impl ControlHandle {
     #[must_use]
     pub fn for_startup(&self) -> Self {
         Self { for_startup: true, ..self.clone() }
+    }
+
+    /// Returns a handle whose actions appear in the event log, attributed to the API token `actor`.
+    #[must_use]
+    pub fn acting_as(&self, actor: Name) -> Self {
+        Self { actor: Some(actor), ..self.clone() }
+    }
+
+    /// Returns a handle whose actions do not appear in the event log, for the internal steps of a request.
+    #[must_use]
+    pub fn without_actor(&self) -> Self {
+        Self { actor: None, ..self.clone() }
+    }
+
+    /// Appends an entry to the event log, if the cluster has one and can commit it. `message` must have no secret.
+    pub async fn log_event(&self, severity: Severity, kind: &str, message: String) {
+        if self.state().has_protection() {
+            let entry = LogAction::Append { severity, kind: kind.into(), actor: self.actor.clone(), message };
+            // The submitter writes a failure to the node's own log.
+            let _ = self.submit(Action::Log(entry)).await;
+        }
+    }
+
+    /// Logs a request of this handle's actor that succeeded without an action of this handle.
+    async fn log_request(&self, kind: &str, request: String) {
+        if self.actor.is_some() {
+            self.log_event(Severity::Info, kind, request).await;
+        }
     }
 
     /// Returns the latest state on this node. It may lag; see [`ControlHandle::read_barrier`].
@@ -375,7 +431,8 @@ impl ControlHandle {
         valid_for: Duration,
         reusable: bool,
     ) -> Result<(JoinToken, u64), ApiError> {
-        let created = self.query(|reply| Query::JoinToken { valid_for, reusable, reply }).await;
+        let created =
+            self.query(|reply| Query::JoinToken { control: self.clone(), valid_for, reusable, reply }).await;
         created.map_err(|reason| reason.into_error("create a join token"))?
     }
 
@@ -387,14 +444,20 @@ impl ControlHandle {
     /// Refuses this node itself. Without `force`, also refuses a node that has data or is not drained; with it,
     /// other nodes take its place in shared groups, and its other groups stay listed as unavailable.
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), ApiError> {
+        let request = format!("remove node {}", self.state().node_name(node));
         let removed = self.query(|reply| Query::RemoveNode { node, force, reply }).await;
-        removed.map_err(|reason| reason.into_error("remove a node"))?
+        removed.map_err(|reason| reason.into_error("remove a node"))??;
+        self.log_request("remove_node", request).await;
+        Ok(())
     }
 
     /// Returns a backup of the current control state, for [`Startup::Restore`](super::Startup::Restore). It
     /// contains the cluster's private key and the CHAP secrets.
     pub async fn backup(&self) -> Result<Vec<u8>, ApiError> {
-        self.query(Query::Backup).await.map_err(|reason| reason.into_error("back up the control state"))?
+        let request = "back up the control state";
+        let backup = self.query(Query::Backup).await.map_err(|reason| reason.into_error(request))??;
+        self.log_request("back_up_cluster", request.to_owned()).await;
+        Ok(backup)
     }
 
     /// Gathers the reports of the nodes that `scope` concerns, within about 2 s. Nodes that do not answer are
@@ -436,6 +499,9 @@ impl ControlHandle {
         let added =
             self.change_device(node, Request::AddDevice { path, size_bytes, force }, &request).await?;
         let state = self.state();
+        if node != state.local_node() {
+            self.log_request("add_device", format!("{request} on node {}", state.node_name(node))).await;
+        }
         match added.filter(|device| state.devices().contains_key(device)) {
             Some(device) => Ok((device, state)),
             None => {
@@ -520,8 +586,11 @@ impl ControlHandle {
         for node in check.iter().flat_map(|check| &check.pending) {
             have_all_stopped &= self.ask(*node, Request::StopCheck { operation }).await.is_ok();
         }
-        if !have_all_stopped {
-            self.submit(Action::StopCheck { operation }).await?;
+        let action = Action::StopCheck { operation };
+        if have_all_stopped {
+            self.log_request(action.label(), action.describe()).await;
+        } else {
+            self.submit(action).await?;
         }
         Ok(())
     }

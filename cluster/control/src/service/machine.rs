@@ -55,8 +55,17 @@ impl ControlMachine {
     }
 
     fn propose(&mut self, proposer: NodeId, proposal: &Proposal) -> Result<Transition, ApiError> {
+        let before = self.state.clone();
         let effects = self.state.apply_proposal(proposer, proposal)?;
+        self.state.audit(&before, Some((proposer, proposal)), &effects.events);
         Ok(self.record(Some(proposer), effects))
+    }
+
+    fn apply_notice(&mut self, rule: impl FnOnce(&mut State) -> Vec<Event>) {
+        let before = self.state.clone();
+        let events = rule(&mut self.state);
+        self.state.audit(&before, None, &events);
+        self.record(None, Effects { events, nodes: BTreeSet::new() });
     }
 
     fn record(&mut self, proposer: Option<NodeId>, Effects { events, nodes }: Effects) -> Transition {
@@ -88,16 +97,15 @@ impl StateMachine for ControlMachine {
                     // A notice has no timestamp, so the node's operations end at the latest known time.
                     let started = self.state.operations().values().map(|operation| operation.started_ms);
                     let time_ms = started.max().unwrap_or(0);
-                    let events = self.state.remove_node(node_id(*node), time_ms);
-                    self.record(None, Effects { events, nodes: BTreeSet::new() });
+                    self.apply_notice(|state| state.remove_node(node_id(*node), time_ms));
                 }
                 Input::Notice(Notice::Began(incarnation)) => {
-                    let events = self.state.begin_incarnation(node_id(incarnation.node), incarnation.number);
-                    self.record(None, Effects { events, nodes: BTreeSet::new() });
+                    self.apply_notice(|state| {
+                        state.begin_incarnation(node_id(incarnation.node), incarnation.number)
+                    });
                 }
                 Input::Notice(Notice::Ended(incarnation)) => {
-                    let events = self.state.end_incarnation(node_id(incarnation.node));
-                    self.record(None, Effects { events, nodes: BTreeSet::new() });
+                    self.apply_notice(|state| state.end_incarnation(node_id(incarnation.node)));
                 }
                 Input::Notice(Notice::Joined(_)) => {}
             }
@@ -149,7 +157,7 @@ impl Machine for ControlMachine {
     fn add_node(&mut self, token: &[u8; 32], node: &ashlar_member::NewNode) -> Result<(), String> {
         let action = Action::JoinNode { token: SecretHash(*token), node: new_node(node)? };
         let change = Change::submit(&self.state, action, Placement::default());
-        let joined = self.propose(node_id(node.id), &Proposal { time_ms: node.time_ms, change });
+        let joined = self.propose(node_id(node.id), &Proposal { time_ms: node.time_ms, actor: None, change });
         joined.map(drop).map_err(|error| match error.hint.as_str() {
             "" => error.cause,
             hint => format!("{}; {hint}", error.cause),
@@ -163,7 +171,7 @@ impl Machine for ControlMachine {
     fn address_command(&self, node: ashlar_member::NodeId, address: SocketAddr, time_ms: u64) -> Bytes {
         let change = NodeChange { peer_address: Some(address), ..NodeChange::default() };
         let action = Action::UpdateNode { node: node_id(node), change };
-        Proposal { time_ms, change: Change::submit(&self.state, action, Placement::default()) }
+        Proposal { time_ms, actor: None, change: Change::submit(&self.state, action, Placement::default()) }
             .encode()
             .into()
     }

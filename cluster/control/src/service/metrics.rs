@@ -3,6 +3,7 @@
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use ashlar_state::ApiErrorKind;
@@ -31,6 +32,7 @@ pub struct ControlMetrics {
     actions: Family<ActionLabels, Counter>,
     moves: Family<MoveLabels, Counter>,
     requests: Family<RequestLabels, Counter>,
+    quorum: Gauge,
 }
 
 impl ControlMetrics {
@@ -48,7 +50,14 @@ impl ControlMetrics {
         registry.register("ashlar_planned_moves", help, metrics.moves.clone());
         let requests = metrics.requests.clone();
         registry.register("ashlar_api_requests", "Requests to the API, by method and status", requests);
+        let help = "1 if this node reaches a majority of the voting nodes";
+        registry.register("ashlar_cluster_quorum", help, metrics.quorum.clone());
         metrics
+    }
+
+    /// Records the result of the read barrier that precedes a scrape.
+    pub fn set_quorum(&self, has_quorum: bool) {
+        self.quorum.set(has_quorum.into());
     }
 
     pub(crate) fn count_action(&self, action: &'static str, error: Option<ApiErrorKind>) {

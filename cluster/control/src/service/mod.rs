@@ -19,6 +19,7 @@ mod metrics;
 mod ownership;
 mod peer;
 mod plane;
+mod protection;
 mod reconciler;
 mod replica;
 mod revocation;

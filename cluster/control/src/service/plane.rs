@@ -16,6 +16,7 @@ use super::healer::Healer;
 use super::machine::member_id;
 use super::ownership::publish_lease;
 use super::peer::Peers;
+use super::protection::scheduler::run_schedules;
 use super::reconciler::Reconciler;
 use super::replica::{OUTCOME_UNKNOWN, Replica, explain};
 use super::startup::{recover, start_member};
@@ -128,6 +129,7 @@ impl<E: Env> ControlPlane<E> {
             match reconciler
                 .run()
                 .or(raise_version(replica))
+                .or(run_schedules(replica, data_plane.storage()))
                 .or(maintain_block_stores(replica, data_plane))
                 .await {}
         };
@@ -172,7 +174,7 @@ impl<E: Env> ControlPlane<E> {
                 };
                 respond(reply, backup).await;
             }
-            Query::JoinToken { valid_for, reusable, reply } => {
+            Query::JoinToken { control, valid_for, reusable, reply } => {
                 let create = async {
                     check_not_rolled_back(data_plane)?;
                     let generated = replica.member().generate_token();
@@ -180,7 +182,7 @@ impl<E: Env> ControlPlane<E> {
                     let valid_ms = u64::try_from(valid_for.as_millis()).unwrap_or(u64::MAX);
                     let expires_at_ms = replica.env().wall_ms().saturating_add(valid_ms);
                     let action = Action::CreateJoinToken { hash: SecretHash(hash), expires_at_ms, reusable };
-                    replica.handle().submit(action).await?;
+                    control.submit(action).await?;
                     Ok((token, expires_at_ms))
                 };
                 respond(reply, create).await;

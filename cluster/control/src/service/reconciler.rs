@@ -383,6 +383,8 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::FlattenChanged { .. }
             | Event::MirrorChanged
             | Event::ListingConfirmed
+            | Event::Logged
+            | Event::ScheduleChanged { .. }
             | Event::GroupPreferenceChanged { .. }
             | Event::UsageReported { .. }
     )

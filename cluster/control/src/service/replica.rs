@@ -13,7 +13,7 @@ use crate::store;
 use ashlar_env::Env;
 use ashlar_member::{Error, Member, Rejection};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Change, Event, GroupId, NodeId, Placement, Proposal, Reason, State,
+    Action, ApiError, ApiErrorKind, Change, Event, GroupId, Name, NodeId, Placement, Proposal, Reason, State,
 };
 
 /// Transitions that may wait for the reconciler. Beyond that, it resynchronizes from the latest state.
@@ -244,14 +244,26 @@ impl<E: Env> Replica<E> {
     /// Returns the effect that `change` would have on the local state.
     pub fn preview(&self, change: &Change) -> Result<(State, Vec<Event>), ApiError> {
         let mut state = State::clone(&self.state());
-        let proposal = Proposal { time_ms: self.env.wall_ms(), change: change.clone() };
+        let proposal = Proposal { time_ms: self.env.wall_ms(), actor: None, change: change.clone() };
         let effects = state.apply_proposal(self.id(), &proposal)?;
         Ok((state, effects.events))
     }
 
     /// Commits `change` and applies it to the local state, within about 5 s. Errors name `request`.
     pub async fn propose(&self, change: Change, request: &str) -> Result<Transition, ProposeError> {
-        let proposal = Proposal { time_ms: self.env.wall_ms(), change };
+        self.propose_as(None, change, request).await
+    }
+
+    /// Commits `change` like [`Replica::propose`], and attributes it to `actor` in the event log.
+    pub async fn propose_as(
+        &self,
+        actor: Option<Name>,
+        change: Change,
+        request: &str,
+    ) -> Result<Transition, ProposeError> {
+        // A member of an earlier version would skip a proposal with this field.
+        let actor = actor.filter(|_| self.state().has_protection());
+        let proposal = Proposal { time_ms: self.env.wall_ms(), actor, change };
         let output = self.member.propose(proposal.encode().into()).await;
         self.refresh();
         match output {

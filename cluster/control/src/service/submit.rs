@@ -17,8 +17,8 @@ use crate::api::Phase;
 use ashlar_env::Env;
 use ashlar_env::join::join;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Change, Event, Group, GroupId, MoveCause, NodeId, Placement, Reason,
-    State, VolumeId,
+    Action, ApiError, ApiErrorKind, Change, Event, Group, GroupId, MoveCause, Name, NodeId, Placement,
+    Reason, State, VolumeId,
 };
 
 /// Interval at which a submitter verifies that its intent can still complete.
@@ -65,7 +65,10 @@ impl<'a, E: Env> Submitter<'a, E> {
     }
 
     /// Performs `job` and answers it. The order of saves is the order of the calls.
-    pub fn start(&self, Job { action, node, epoch, reply, for_startup }: Job) -> impl Future<Output = ()> {
+    pub fn start(
+        &self,
+        Job { action, node, epoch, reply, for_startup, actor }: Job,
+    ) -> impl Future<Output = ()> {
         let ticket =
             SaveKey::of(&action).map(|key| (key, self.save_count.replace(self.save_count.get() + 1)));
         self.saves.borrow_mut().extend(ticket);
@@ -73,7 +76,7 @@ impl<'a, E: Env> Submitter<'a, E> {
             let (request, label) = (action.describe(), action.label());
             let result = match ticket {
                 Some(ticket) => self.save(ticket, action, epoch, &request).await,
-                None => self.perform(action, node, for_startup, &request).await,
+                None => self.perform(action, node, actor, for_startup, &request).await,
             };
             self.record(&request, label, &result);
             // The action stands even if the submitter is gone.
@@ -129,6 +132,7 @@ impl<'a, E: Env> Submitter<'a, E> {
         &self,
         action: Action,
         node: Option<NodeId>,
+        actor: Option<Name>,
         for_startup: bool,
         request: &str,
     ) -> Result<Applied, ApiError> {
@@ -147,7 +151,7 @@ impl<'a, E: Env> Submitter<'a, E> {
             // Without a quorum, the barrier fails with a definite error, whereas a proposal may end as unknown.
             let state = self.replica.read_barrier().await.map_err(|reason| reason.into_error(request))?;
             revocation = Revocation::of(&state, &action);
-            self.command(&state, action, node, request).await?
+            self.command(&state, action, node, actor, request).await?
         };
         // A repeated revocation changes nothing, but the first one may not have been confirmed.
         if let Some(revocation) = revocation {
@@ -185,6 +189,7 @@ impl<'a, E: Env> Submitter<'a, E> {
         state: &State,
         action: Action,
         node: Option<NodeId>,
+        actor: Option<Name>,
         request: &str,
     ) -> Result<Option<Transition>, ApiError> {
         if action.needs_data_plane() {
@@ -199,7 +204,7 @@ impl<'a, E: Env> Submitter<'a, E> {
         if self.replica.preview(&change)?.1.is_empty() {
             return Ok(None);
         }
-        let transition = self.replica.propose(change, request).await?;
+        let transition = self.replica.propose_as(actor, change, request).await?;
         match transition.events[..] {
             [Event::IntentQueued { intent, node }, ..] => {
                 let IntentResult { applied, result } = self.await_intent(intent, node, request).await?;

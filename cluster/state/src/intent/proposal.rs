@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::apply::Outcome;
-use crate::{Action, ApiError, DecodeError, Event, NodeId, Placement, Reason, State, Target, Tombstone};
+use crate::{
+    Action, ApiError, DecodeError, Event, Name, NodeId, Placement, Reason, State, Target, Tombstone,
+};
 
 /// A change and its timestamp. With its proposer, it carries every input that is not in the state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,6 +15,9 @@ use crate::{Action, ApiError, DecodeError, Event, NodeId, Placement, Reason, Sta
 pub struct Proposal {
     /// The proposer's clock, in milliseconds since 1970 UTC.
     pub time_ms: u64,
+    /// The name of the API token that requested it. Always `None` before cluster version 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub actor: Option<Name>,
     /// The change to apply.
     pub change: Change,
 }
@@ -102,7 +107,7 @@ impl State {
     /// If the proposal is refused; the state is then unchanged. An intent that fails is not an error here,
     /// but is reported by [`Event::IntentEnded`].
     pub fn apply_proposal(&mut self, proposer: NodeId, proposal: &Proposal) -> Result<Effects, ApiError> {
-        let Proposal { time_ms, change } = proposal;
+        let Proposal { time_ms, change, .. } = proposal;
         let to_error = |reason: Reason| reason.into_error(change.describe());
         // A joiner is authorized by its token.
         if !matches!(change, Change::Submit { action: Action::JoinNode { .. }, .. }) {

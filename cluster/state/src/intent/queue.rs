@@ -35,6 +35,9 @@ pub struct Intent {
     pub action: Action,
     /// When it was submitted, in milliseconds since 1970 UTC.
     pub created_ms: u64,
+    /// The name of the API token that requested it. Always `None` before cluster version 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub actor: Option<Name>,
 }
 
 /// The expected result of an intent, with provisional values where its node has yet to supply the real ones.
@@ -181,7 +184,8 @@ impl State {
         self.check_queue(action)?;
         self.last_intent += 1;
         let id = self.last_intent;
-        let intent = Intent { id, origin, node, group, action: action.clone(), created_ms: time_ms };
+        let intent =
+            Intent { id, origin, node, group, action: action.clone(), created_ms: time_ms, actor: None };
         self.index.intent(&intent, true);
         self.intents.insert(id, intent);
         Ok(vec![Event::IntentQueued { intent: id, node }])

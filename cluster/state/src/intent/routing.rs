@@ -126,6 +126,7 @@ impl State {
             | Action::JoinDedupDomain { group, .. }
             | Action::MoveGroup { group, .. }
             | Action::PinGroup { group, .. }
+            | Action::Schedule { group, .. }
             | Action::ReleaseDraining { group, .. }
             | Action::RenameGroup { group, .. }
             | Action::ReleaseShards { group, .. }

@@ -106,6 +106,8 @@ impl State {
                 self.resize_volume(volume, *size_bytes, *allow_shrink)
             }
             Action::RestoreSnapshot { snapshot, force } => self.restore_snapshot(snapshot, *force),
+            Action::Log(action) => self.apply_log(action, time_ms),
+            Action::Schedule { group, step } => self.apply_schedule(group, step, time_ms),
             Action::SetAnaState { target, group, state } => self.set_ana_state(target, group, *state),
             Action::SetAnyHost { target, any_host } => self.set_any_host(target, *any_host),
             Action::SetChap { host, secret, mutual, user } => {

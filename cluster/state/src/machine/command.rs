@@ -19,8 +19,8 @@ use crate::storage::group::{Compression, GroupId};
 use crate::storage::lane::LaneUpdate;
 use crate::storage::location::DiskIdentity;
 use crate::{
-    Cluster, ErasureCode, FailureDomain, MoveCause, NewNode, NewToken, NodeChange, NodeId, SecretHash,
-    UsageReport,
+    Cluster, ErasureCode, FailureDomain, LogAction, MoveCause, NewNode, NewToken, NodeChange, NodeId,
+    ScheduleAction, SecretHash, UsageReport,
 };
 
 /// An action and its timestamp. A command carries every input that is not in the state, so applying it is
@@ -521,6 +521,15 @@ pub enum Action {
         snapshot: SnapshotName,
         /// Whether to restore even if volumes are attached.
         force: bool,
+    },
+    /// Change the event log.
+    Log(LogAction),
+    /// Change or advance the snapshot schedule of a group.
+    Schedule {
+        /// The group.
+        group: Name,
+        /// What to do.
+        step: ScheduleAction,
     },
     /// Set the ANA state of a volume group in a target.
     SetAnaState {

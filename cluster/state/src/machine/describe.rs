@@ -71,6 +71,8 @@ impl Action {
                 format!("resize volume {volume} to {size_bytes} bytes")
             }
             Action::RestoreSnapshot { snapshot, .. } => format!("restore snapshot {snapshot}"),
+            Action::Log(_) => "update the event log".to_owned(),
+            Action::Schedule { group, step } => step.describe(group),
             Action::SetAnaState { target, group, state } => {
                 format!("set group {group} of target {target} to {}", state.as_str())
             }
@@ -166,6 +168,8 @@ impl Action {
             Action::RenameVolume { .. } => "rename_volume",
             Action::ResizeVolume { .. } => "resize_volume",
             Action::RestoreSnapshot { .. } => "restore_snapshot",
+            Action::Log(_) => "log",
+            Action::Schedule { step, .. } => step.label(),
             Action::SetAnaState { .. } => "set_ana_state",
             Action::SetAnyHost { .. } => "set_any_host",
             Action::SetChap { .. } => "set_chap",

@@ -299,6 +299,13 @@ pub enum Event {
         /// The generation that is saved.
         generation: u64,
     },
+    /// The event log has changed, and nothing else.
+    Logged,
+    /// The snapshot schedule of a group was set or removed, or has failed.
+    ScheduleChanged {
+        /// The group.
+        group: Name,
+    },
     /// A snapshot of a group was created.
     SnapshotCreated {
         /// The group.

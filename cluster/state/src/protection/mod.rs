@@ -1,6 +1,10 @@
 //! Data protection and its audit trail.
 
+mod audit;
+pub(super) mod event_log;
 pub mod retention;
+pub(super) mod schedule;
+pub(super) mod time;
 
 mod holds;
 pub(crate) mod import;

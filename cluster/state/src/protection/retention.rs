@@ -39,14 +39,22 @@ impl Retention {
         [self.last, self.hourly, self.daily, self.weekly].into_iter().map(u64::from).sum()
     }
 
+    /// Returns the shortest period that has a rule.
+    pub fn shortest_period_seconds(&self) -> Option<u64> {
+        self.periodic_rules().into_iter().find(|(count, _)| *count > 0).map(|(_, seconds)| seconds)
+    }
+
+    fn periodic_rules(&self) -> [(u32, u64); 3] {
+        [(self.hourly, HOUR_SECONDS), (self.daily, DAY_SECONDS), (self.weekly, WEEK_SECONDS)]
+    }
+
     /// Returns for each item whether it is retained. Without any rule, all items are retained.
     ///
     /// `created_unix_seconds` is in order of creation, oldest first, even if the clock has jumped.
     pub fn select(&self, created_unix_seconds: &[u64]) -> Vec<bool> {
         let mut retained = vec![self.is_empty(); created_unix_seconds.len()];
         retained.iter_mut().rev().take(self.last as usize).for_each(|is_retained| *is_retained = true);
-        let rules = [(self.hourly, HOUR_SECONDS), (self.daily, DAY_SECONDS), (self.weekly, WEEK_SECONDS)];
-        for (count, period_seconds) in rules {
+        for (count, period_seconds) in self.periodic_rules() {
             let mut periods = BTreeSet::new();
             for (index, created) in created_unix_seconds.iter().enumerate().rev() {
                 if periods.len() == count as usize {
@@ -74,6 +82,11 @@ impl std::fmt::Display for Retention {
 /// Returns the number of the period that contains `unix_seconds`. Periods are aligned to a Monday, 00:00 UTC.
 pub(crate) fn period_of(unix_seconds: u64, period_seconds: u64) -> u64 {
     unix_seconds.saturating_add(EPOCH_SINCE_MONDAY_SECONDS) / period_seconds
+}
+
+/// Returns the start of the period after the one that contains `unix_seconds`.
+pub(super) fn next_period_start(unix_seconds: u64, period_seconds: u64) -> u64 {
+    (period_of(unix_seconds, period_seconds) + 1) * period_seconds - EPOCH_SINCE_MONDAY_SECONDS
 }
 
 #[cfg(test)]

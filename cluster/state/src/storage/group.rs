@@ -14,7 +14,7 @@ use crate::names::object::{Name, VolumeName};
 use crate::shared::usage::is_default;
 use crate::{
     ApiErrorKind, Backing, ErasureCode, Event, FailureDomain, GroupUsage, Map, Member, NewVolume, NodeId,
-    Reason, State, Volume,
+    Reason, Schedule, State, Volume,
 };
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
@@ -217,6 +217,9 @@ pub struct Group {
     /// Snapshots by the sequence number that the engine assigned. Later snapshots have larger numbers.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     pub snapshots: Map<u64, Snapshot>,
+    /// Its snapshot schedule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<Box<Schedule>>,
     /// The numbers of its lanes that were never written. They take no space and read as zeros. Every other
     /// lane has data on the devices, and is unavailable if that cannot be reached.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -434,6 +437,7 @@ impl State {
             policy,
             dedup: None,
             snapshots: Map::default(),
+            schedule: None,
             unwritten_lanes: BTreeSet::new(),
             is_unconfirmed: false,
         }

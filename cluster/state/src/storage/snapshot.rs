@@ -28,6 +28,9 @@ pub struct Snapshot {
     /// Its volumes, with their sizes in bytes at snapshot time. They cannot be deleted while the snapshot
     /// exists.
     pub volumes: BTreeMap<VolumeId, u64>,
+    /// True if the group's current schedule has taken it, and will delete it.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_scheduled: bool,
 }
 
 /// The source of a clone: a volume in a snapshot of the same group. If the snapshot is deleted, the engine
@@ -54,7 +57,7 @@ impl Group {
 }
 
 /// Formats up to 5 names for a message, followed by the count of the rest.
-pub(super) fn list_names(names: Vec<String>) -> String {
+pub(crate) fn list_names(names: Vec<String>) -> String {
     const SHOWN_MAX: usize = 5;
     let shown = names.iter().take(SHOWN_MAX).cloned().collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(SHOWN_MAX) {
@@ -115,6 +118,21 @@ impl State {
         all.filter(|clone| !clone.is_base())
     }
 
+    pub(crate) fn check_supports_snapshots(&self, group: &Name) -> Result<(), Reason> {
+        if let Some(other) = self.volumes_of(group).find(|volume| !volume.backing.is_log()) {
+            return Err(Reason::new(
+                ApiErrorKind::Conflict,
+                format!("volume {} is not log-structured, so it does not support snapshots", other.name),
+            )
+            .hint("put pass-through, memory and null volumes in a separate group"));
+        }
+        self.check_created(group)?;
+        if self.visible_volumes_of(group).next().is_none() {
+            return Err(Reason::new(ApiErrorKind::Conflict, "all volumes of the group have been deleted"));
+        }
+        Ok(())
+    }
+
     pub(crate) fn create_snapshot(&mut self, name: &SnapshotName, id: Option<u64>, time_ms: u64) -> Outcome {
         let group = self.find_group(&name.group)?;
         if group.snapshot(&name.snapshot).is_some() {
@@ -128,17 +146,7 @@ impl State {
             )
             .hint("delete snapshots that are no longer needed"));
         }
-        if let Some(other) = self.volumes_of(&name.group).find(|volume| !volume.backing.is_log()) {
-            return Err(Reason::new(
-                ApiErrorKind::Conflict,
-                format!("volume {} is not log-structured, so it does not support snapshots", other.name),
-            )
-            .hint("put pass-through, memory and null volumes in a separate group"));
-        }
-        self.check_created(&name.group)?;
-        if self.visible_volumes_of(&name.group).next().is_none() {
-            return Err(Reason::new(ApiErrorKind::Conflict, "all volumes of the group have been deleted"));
-        }
+        self.check_supports_snapshots(&name.group)?;
         let last = group.snapshots.last_key_value().map_or(0, |(last, _)| *last);
         let Some(id) = id.filter(|id| *id > last) else {
             return Err(Reason::new(
@@ -152,7 +160,9 @@ impl State {
         }
         let volumes =
             self.visible_volumes_of(&name.group).map(|volume| (volume.id, volume.size_bytes)).collect();
-        let snapshot = Snapshot { id, name: name.snapshot.clone(), created_ms: time_ms, volumes };
+        let is_scheduled = self.advance_schedule(name, time_ms)?;
+        let snapshot =
+            Snapshot { id, name: name.snapshot.clone(), created_ms: time_ms, volumes, is_scheduled };
         self.update_group(&name.group, |group| group.snapshots.insert(id, snapshot));
         Ok(vec![Event::SnapshotCreated { group: name.group.clone(), snapshot: id }])
     }

@@ -286,6 +286,8 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             state.operations()[operation].is_running()
                 && !state.operations()[operation].pending.contains(node)
         }
+        Event::Logged => !state.event_log().is_empty(),
+        Event::ScheduleChanged { group } => state.groups().contains_key(group),
         Event::ListingConfirmed => state.cluster().is_some(),
         Event::RollbackAccepted => state.generation().current > 0,
         Event::DeviceAdded { device } => state.devices()[device].state == DeviceState::Active,

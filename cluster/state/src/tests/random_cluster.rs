@@ -49,7 +49,7 @@ struct Bench {
 
 impl Bench {
     fn propose(&mut self, node: NodeId, change: Change) {
-        let (before, proposal) = (self.state.clone(), Proposal { time_ms: TIME_MS, change });
+        let (before, proposal) = (self.state.clone(), Proposal { time_ms: TIME_MS, actor: None, change });
         let result = self.state.apply_proposal(node, &proposal);
         assert_eq!(
             self.follower.apply_proposal(node, &Proposal::decode(&proposal.encode()).unwrap()),

@@ -65,6 +65,7 @@ fn snapshot_contains_all_volumes_of_the_group() {
         name: name("a"),
         created_ms: 1_790_000_000_000,
         volumes: [(id("vm/boot"), 1 << 20), (id("vm/data"), 2 << 20)].into(),
+        is_scheduled: false,
     };
     assert_eq!(*snapshot, expected);
     assert!(state.groups()[&name("db")].snapshots.is_empty());
@@ -102,7 +103,13 @@ fn create_rejects_duplicate_or_invalid_snapshots() {
 fn snapshots_per_group_are_limited() {
     let mut state = volumes();
     // Insert them directly, because one command per snapshot would be slow.
-    let base = Snapshot { id: 0, name: name("x"), created_ms: 0, volumes: [(id("db"), 1 << 20)].into() };
+    let base = Snapshot {
+        id: 0,
+        name: name("x"),
+        created_ms: 0,
+        volumes: [(id("db"), 1 << 20)].into(),
+        is_scheduled: false,
+    };
     let group = state.groups.get_mut(&name("db")).unwrap();
     for number in 1..=SNAPSHOTS_PER_GROUP_MAX as u64 {
         let snapshot = Snapshot { id: number, name: name(&format!("s{number}")), ..base.clone() };

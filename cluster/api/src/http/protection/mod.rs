@@ -1,1 +1,4 @@
 //! The routes of data protection: snapshot schedules, backup and asynchronous replication.
+
+pub(super) mod events;
+pub(super) mod schedules;

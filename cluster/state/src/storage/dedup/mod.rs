@@ -235,7 +235,8 @@ impl State {
             | Action::CreateSnapshot { .. }
             | Action::CreateVolume(_)
             | Action::RenameVolume { .. }
-            | Action::ResizeVolume { .. } => true,
+            | Action::ResizeVolume { .. }
+            | Action::Schedule { .. } => true,
             Action::DeleteVolume { .. } => members.next().is_some(),
             Action::SetGroupPolicy { group, replicas, erasure_code, .. } => {
                 replicas.or(erasure_code.map(ErasureCode::replicas)).is_some_and(|replicas| {

@@ -117,8 +117,11 @@ fn usage_changes_only_the_load_and_only_in_its_epoch() {
     };
     assert_eq!(perform(&mut world.state, N1, report(epoch - 1)), []);
     assert_eq!(perform(&mut world.state, N2, report(epoch)), []);
-    let proposal =
-        Proposal { time_ms: 0, change: Change::submit(&before, report(epoch), Placement::default()) };
+    let proposal = Proposal {
+        time_ms: 0,
+        actor: None,
+        change: Change::submit(&before, report(epoch), Placement::default()),
+    };
     let effects = world.state.apply_proposal(N1, &Proposal::decode(&proposal.encode()).unwrap()).unwrap();
     assert_eq!(effects.events, [Event::UsageReported { node: N1 }]);
     assert_eq!([N1, N2, N4, N5].map(|node| world.state.node_load(node).bytes / GIB), [20, 15, 5, 0]);

@@ -1,0 +1,3 @@
+//! The control plane's part of data protection.
+
+pub(super) mod scheduler;
