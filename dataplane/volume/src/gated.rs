@@ -2,12 +2,14 @@
 
 use std::cell::Cell;
 use std::future::Future;
+use std::pin::Pin;
 use std::rc::Rc;
 
 use ashlar_env::sync::{PooledDetacher, WaitList};
-use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
+use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Env, Volume, VolumeError};
 
+use crate::OneOf;
 use crate::any::{OperationFuture, Start};
 
 /// A volume that fails the operations that it does not admit with [`VolumeError::NotServed`]. Clones share it.
@@ -32,6 +34,21 @@ struct Running {
     drained: WaitList,
 }
 
+impl Running {
+    fn begin(&self) {
+        self.count.update(|count| count + 1);
+    }
+
+    fn end(&self) {
+        self.count.update(|count| count - 1);
+        if self.count.get() == 0 {
+            self.drained.notify();
+        }
+    }
+}
+
+type Wait = Pin<Box<dyn Future<Output = ()>>>;
+
 impl<E, V> Gated<E, V> {
     /// Wraps `volume` in an open gate.
     pub fn new(env: E, volume: V) -> Self {
@@ -53,6 +70,18 @@ impl<E, V> Gated<E, V> {
     /// Delays new operations until the running ones have ended, including those of replaced gates.
     pub fn hold_until_drained(&self) {
         self.0.is_held.set(true);
+    }
+
+    /// Like [`Self::hold_until_drained`], and `wait` counts as a running operation. The caller must run the returned
+    /// future to completion.
+    pub fn hold_during(&self, wait: Wait) -> Wait {
+        let running = Rc::clone(&self.0.running);
+        running.begin();
+        self.hold_until_drained();
+        Box::pin(async move {
+            wait.await;
+            running.end();
+        })
     }
 
     /// Returns the wrapped volume.
@@ -97,12 +126,9 @@ impl<E: Env, V: Volume> Start for Gated<E, V> {
             if gate.is_closed.get() || !gate.admits_writes.get() && operation.is_write() {
                 return Err(VolumeError::NotServed);
             }
-            gate.running.count.update(|count| count + 1);
+            gate.running.begin();
             let result = gate.volume.execute(issuer, operation).await;
-            gate.running.count.update(|count| count - 1);
-            if gate.running.count.get() == 0 {
-                gate.running.drained.notify();
-            }
+            gate.running.end();
             result
         };
         self.0.futures.start(&self.0.env, run, true)
@@ -120,5 +146,48 @@ impl<E: Env, V: Volume> Volume for Gated<E, V> {
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
         self.start(issuer, operation)
+    }
+}
+
+/// A volume whose writes pass a gate. Other operations do so only while the gate is held, so reads keep their fast
+/// path.
+#[derive(Clone)]
+pub struct WriteGated<E, V>(pub Gated<E, V>);
+
+impl<E: Env, V: Start> Start for WriteGated<E, V> {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
+        let Self(gate) = self;
+        if operation.is_write() || gate.0.is_held.get() {
+            OneOf::First(gate.start(issuer, operation))
+        } else {
+            OneOf::Second(gate.volume().start(issuer, operation))
+        }
+    }
+}
+
+impl<E: Env, V: Start> Volume for WriteGated<E, V> {
+    fn info(&self) -> VolumeInfo {
+        self.0.info()
+    }
+
+    fn execute(
+        &self,
+        issuer: Issuer,
+        operation: Operation,
+    ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
+        self.start(issuer, operation)
+    }
+
+    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
+        let Self(gate) = self;
+        if gate.0.is_held.get() { None } else { gate.volume().try_execute(issuer, operation) }
+    }
+
+    fn abort_queued(&self, issuer: Issuer) {
+        self.0.volume().abort_queued(issuer);
+    }
+
+    fn set_write_policy(&self, issuer: Issuer, policy: WritePolicy) {
+        self.0.volume().set_write_policy(issuer, policy);
     }
 }

@@ -30,7 +30,7 @@ mod switch;
 mod watched;
 
 pub use any::{AnyVolume, OperationFuture, Start};
-pub use gated::Gated;
+pub use gated::{Gated, WriteGated};
 pub use leased::{Lease, LeasePublisher, Leased};
 pub use null::Null;
 pub use pass_through::{

@@ -18,7 +18,7 @@ use crossbeam_channel::{Receiver, Sender};
 use event_listener::Event;
 use futures_channel::oneshot;
 
-use super::Reactor;
+use super::{Claims, Reactor};
 use crate::platform::Platform;
 
 /// The queue length at which a call waits before it is sent.
@@ -62,11 +62,12 @@ struct Signals {
 /// A handle to all data reactors of a node, for use on any reactor. Clones are cheap.
 pub(crate) struct Reactors<P: Platform> {
     queues: Arc<[Queue<P>]>,
+    claims: Claims,
 }
 
 impl<P: Platform> Clone for Reactors<P> {
     fn clone(&self) -> Self {
-        Self { queues: Arc::clone(&self.queues) }
+        Self { queues: Arc::clone(&self.queues), claims: self.claims.clone() }
     }
 }
 
@@ -80,7 +81,12 @@ impl<P: Platform> Reactors<P> {
             ((sender, Arc::clone(&signals)), Inbox { jobs, signals })
         };
         let (queues, inboxes): (Vec<_>, _) = (0..count).map(queue).unzip();
-        (Self { queues: queues.into() }, inboxes)
+        (Self { queues: queues.into(), claims: Claims::default() }, inboxes)
+    }
+
+    /// Returns the order of the writers of each volume, which all reactors share.
+    pub fn claims(&self) -> &Claims {
+        &self.claims
     }
 
     /// Returns the number of data reactors.

@@ -1,6 +1,7 @@
 //! The state of one data reactor: its share of both targets, its volume handles, and its part of the engine.
 
 mod calls;
+mod claims;
 pub(crate) mod disk;
 mod hosts;
 mod message;
@@ -35,6 +36,7 @@ use ashlar_volume::remote;
 use ashlar_volume::striped::FifoMutex;
 
 pub(crate) use self::calls::{Inbox, Reactors, Stopped};
+pub(crate) use self::claims::{Claim, Claims, Writer};
 pub(crate) use self::disk::{LogDisk, NodeDisk};
 pub use self::message::Message;
 pub(crate) use self::peers::{PeerSetup, Peers, open_data_port};
@@ -186,6 +188,7 @@ impl<P: Platform> Reactor<P> {
 
         let setup = TableSetup {
             boot: BootId(first_session),
+            claims: reactors.claims().clone(),
             control: control.clone(),
             hosts: Rc::new(hosts::NodeHosts::new(reactors.clone(), Arc::clone(&scsi), planted)),
             access_lease,

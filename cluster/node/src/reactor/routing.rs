@@ -21,7 +21,7 @@ use ashlar_volume::{AnyVolume, Gated, Lease, Leased, OneOf, Switch, Watched, Wat
 use futures_lite::future::or;
 
 use super::volume_table::{BareVolume, VolumeExchange};
-use super::{MANAGER_REACTOR, Peers};
+use super::{Claims, MANAGER_REACTOR, Peers};
 use crate::platform::{DiskAccess, Platform};
 
 type Env<P> = <P as DiskAccess>::Env;
@@ -75,6 +75,7 @@ pub(super) struct Context<P: Platform> {
     pub env: P::Env,
     pub reactor: ReactorId,
     pub boot: BootId,
+    pub claims: Claims,
     pub control: ControlHandle,
     pub hosts: Rc<dyn Hosts>,
     /// Valid while the targets have every revocation that the cluster has acknowledged.
@@ -219,9 +220,20 @@ impl<P: Platform> Routing<P> {
         let local = self.owner.serve_split(owned(throttle.clone()), owned(Throttle::new(env.clone())), epoch);
         let handle = OneOf::Second(local);
         exchange.publish_as(ordered_id(id), handle.clone());
-        gate.admit_writes(is_attached(&control.state(), id));
+        gate.admit_writes(false);
+        if is_attached(&control.state(), id) {
+            self.admit_hosts(id, &gate);
+        }
         self.serving.borrow_mut().insert(id, Serving { epoch, handle: Some(handle), gate: Some(gate) });
         self.reroute(id);
+    }
+
+    /// Opens `gate` to the writes of hosts, behind those that have bypassed it.
+    fn admit_hosts(&self, id: VolumeId, gate: &Gate<P>) {
+        if !gate.admits_writes() {
+            gate.admit_writes(true);
+            self.context.claims.hold(&self.context.env, id, gate);
+        }
     }
 
     /// Directs this reactor's hosts and gateways to `home`, which serves the volume under `epoch`.
@@ -302,7 +314,7 @@ impl<P: Platform> Routing<P> {
         for (id, serving) in self.serving.borrow().iter() {
             let Some(gate) = &serving.gate else { continue };
             if is_attached(state, *id) {
-                gate.admit_writes(true);
+                self.admit_hosts(*id, gate);
             } else if gate.admits_writes() {
                 detached.push((*id, gate.volume().clone(), serving.epoch));
             }

@@ -10,7 +10,7 @@ use ashlar_env::reservation::HostId;
 use ashlar_env::stripes::Stripes;
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, VolumeInfo};
-use ashlar_env::{BufPool, Mesh, ReactorId, Volume};
+use ashlar_env::{BufPool, Mesh, ReactorId, Spawn, Volume};
 use ashlar_forwarding::{BootId, Hosts};
 use ashlar_iscsi::scsi::Shared;
 use ashlar_nvmeof::view::Targets;
@@ -19,15 +19,15 @@ use ashlar_volume::qos::{FairShare, Limited, Limits, Throttle};
 use ashlar_volume::remote::{self, Exchange};
 use ashlar_volume::striped::{self, Components, FifoMutex, Striped};
 use ashlar_volume::{
-    AnyVolume, Lease, Null, OneOf, PassThrough, ReflinkGroup, Replaceable, Settings, SharedReservations,
-    Switch, Watched, Watcher, scratch_pool,
+    AnyVolume, Gated, Lease, Null, OneOf, PassThrough, ReflinkGroup, Replaceable, Settings,
+    SharedReservations, Switch, Watched, Watcher, WriteGated, scratch_pool,
 };
 
-use super::Peers;
 use super::disk::NodeDisk;
 use super::parents::{BasePools, End};
 use super::reservations::{ControlReservationStore, ReservationStores, restore};
 use super::routing::{Context, Published, Routed, Routing};
+use super::{Claim, Claims, Peers, Writer};
 use crate::platform::{DiskAccess, MeshMessage, OpenDisk, Platform};
 
 /// The number of operations that the volumes of a reactor have in flight while several compete: about the
@@ -47,7 +47,10 @@ pub(super) type BareVolume<P> = AnyVolume<
 
 /// A volume as the targets use it.
 pub(super) type ExportedVolume<P> =
-    Watched<Limited<<P as DiskAccess>::Env, Switch<OneOf<BareVolume<P>, Routed<P>>>>>;
+    Watched<Limited<<P as DiskAccess>::Env, Switch<OneOf<Direct<P>, Routed<P>>>>>;
+
+/// A volume that hosts use without a route.
+type Direct<P> = WriteGated<<P as DiskAccess>::Env, Switch<BareVolume<P>>>;
 
 /// A base volume as its clones read it.
 pub(super) type BaseVolume<P> = OneOf<BareVolume<P>, Routed<P>>;
@@ -100,6 +103,7 @@ impl VolumeSpec {
 /// The parts of a reactor that its volume table uses.
 pub(super) struct TableSetup<P: Platform> {
     pub boot: BootId,
+    pub claims: Claims,
     pub control: ControlHandle,
     pub hosts: Rc<dyn Hosts>,
     pub access_lease: Lease,
@@ -120,6 +124,9 @@ pub(crate) struct VolumeTable<P: Platform> {
     volumes: RefCell<BTreeMap<VolumeId, (ReactorId, BareVolume<P>)>>,
     /// The handles that targets hold.
     exported: RefCell<BTreeMap<VolumeId, ExportedVolume<P>>>,
+    /// The direct handles among them, each with the claim of its hosts.
+    direct: RefCell<BTreeMap<VolumeId, (Direct<P>, Claim)>>,
+    claims: Claims,
     /// The detached volumes that had a routed handle. The targets have their counters until they are deleted.
     detached: RefCell<BTreeSet<VolumeId>>,
     routing: Routing<P>,
@@ -144,7 +151,7 @@ pub(crate) struct VolumeTable<P: Platform> {
 impl<P: Platform> VolumeTable<P> {
     /// Creates an empty table.
     pub(super) fn new(env: &P::Env, mesh: &P::Mesh, setup: TableSetup<P>) -> Self {
-        let TableSetup { boot, control, hosts, access_lease, peers, scsi, cross_stripe_lock } = setup;
+        let TableSetup { boot, claims, control, hosts, access_lease, peers, scsi, cross_stripe_lock } = setup;
         let exchange = Exchange::new(mesh.clone(), remote::Limits::default());
         let (throttle, watcher) =
             (Throttle::new(env.clone()), Watcher::new(scsi.tokens.watch(), env.clone()));
@@ -152,6 +159,7 @@ impl<P: Platform> VolumeTable<P> {
             env: env.clone(),
             reactor: mesh.local_id(),
             boot,
+            claims: claims.clone(),
             control: control.clone(),
             hosts,
             access_lease,
@@ -169,6 +177,8 @@ impl<P: Platform> VolumeTable<P> {
             control: control.clone(),
             volumes: RefCell::default(),
             exported: RefCell::default(),
+            direct: RefCell::default(),
+            claims,
             detached: RefCell::default(),
             routing,
             bases: RefCell::default(),
@@ -248,8 +258,8 @@ impl<P: Platform> VolumeTable<P> {
 
     /// Adds a volume or replaces it. Operations that wait for a QoS limit go to the replacement.
     fn insert(&self, id: VolumeId, home: ReactorId, volume: BareVolume<P>) {
-        if let Some(switch) = self.direct(id) {
-            switch.set(OneOf::First(volume.clone()));
+        if let Some((WriteGated(gate), _)) = self.direct.borrow().get(&id) {
+            gate.volume().set(volume.clone());
         }
         if let Some(gate) = self.routing.gate(id) {
             gate.volume().volume().set(volume.clone());
@@ -313,19 +323,38 @@ impl<P: Platform> VolumeTable<P> {
 
     /// Replaces the direct handle that targets have to a volume, if the volume needs a routed one.
     fn route_if_needed(&self, state: &State, id: VolumeId) {
-        if let Some(switch) = self.direct(id)
+        if self.is_direct(id)
             && let Some(volume) = state.volumes().get(&ashlar_state::VolumeId(id.0))
             && let Some(routed) = self.routing.add_path(state, volume)
         {
-            switch.set(OneOf::Second(routed));
+            self.exported.borrow()[&id].volume().volume().set(OneOf::Second(routed));
+            self.retire_direct(id);
         }
     }
 
-    /// Returns the handle that targets have to a volume, unless it is routed.
-    fn direct(&self, id: VolumeId) -> Option<Switch<OneOf<BareVolume<P>, Routed<P>>>> {
-        let switch = self.exported.borrow().get(&id)?.volume().volume().clone();
-        let is_direct = matches!(*switch.get(), OneOf::First(_));
-        is_direct.then_some(switch)
+    /// Returns true if targets have a handle to a volume that is not routed.
+    fn is_direct(&self, id: VolumeId) -> bool {
+        self.direct.borrow().contains_key(&id)
+    }
+
+    /// Creates the direct handle of an open volume. Its operations wait for the volume's former writers.
+    fn add_direct(&self, id: VolumeId) -> Option<Direct<P>> {
+        let gate = Gated::new(self.env.clone(), Switch::new(self.bare(id)?));
+        let claim = self.claims.add(id, Writer::Hosts);
+        self.claims.hold(&self.env, id, &gate);
+        self.direct.borrow_mut().insert(id, (WriteGated(gate.clone()), claim));
+        Some(WriteGated(gate))
+    }
+
+    /// Gives up the direct handle of a volume, if it has one. Its claim lasts until its writes have ended.
+    fn retire_direct(&self, id: VolumeId) {
+        let Some((WriteGated(gate), claim)) = self.direct.borrow_mut().remove(&id) else { return };
+        claim.detach();
+        self.env.spawn(async move {
+            gate.drained().await;
+            gate.close();
+            drop(claim);
+        });
     }
 
     /// Applies a new control state to the routes. Returns the formerly routed volumes that it has deleted.
@@ -360,7 +389,7 @@ impl<P: Platform> VolumeTable<P> {
         self.volumes.borrow_mut().remove(&id);
         self.images.borrow_mut().remove(&id);
         self.reservations.close(id);
-        !self.exported.borrow().contains_key(&id) || self.direct(id).is_some()
+        !self.exported.borrow().contains_key(&id) || self.is_direct(id)
     }
 
     /// Returns the handle through which a target uses a volume.
@@ -368,12 +397,12 @@ impl<P: Platform> VolumeTable<P> {
         let state = self.control.state();
         self.route_if_needed(&state, id);
         if let Some(handle) = self.exported.borrow().get(&id) {
-            return (self.direct(id).is_none() || self.bare(id).is_some()).then(|| handle.clone());
+            return (!self.is_direct(id) || self.bare(id).is_some()).then(|| handle.clone());
         }
         let volume = match self.routing.add_path(&state, state.volumes().get(&ashlar_state::VolumeId(id.0))?)
         {
             Some(routed) => OneOf::Second(routed),
-            None => OneOf::First(self.bare(id)?),
+            None => OneOf::First(self.add_direct(id)?),
         };
         let handle =
             Watched::new(Limited::new(Switch::new(volume), self.throttle.clone()), self.watcher.clone());
@@ -395,6 +424,10 @@ impl<P: Platform> VolumeTable<P> {
         }
         for (id, mut handle) in self.exported.borrow_mut().extract_if(.., |id, _| !retained.contains(id)) {
             handle.volume_mut().withdraw();
+            if let Some((WriteGated(gate), _)) = self.direct.borrow().get(&id) {
+                gate.close();
+            }
+            self.retire_direct(id);
             if self.routing.remove_path(id) {
                 self.detached.borrow_mut().insert(id);
             }

@@ -244,7 +244,11 @@ pub(crate) fn is_attached(state: &State, id: GroupId) -> bool {
 }
 
 /// Returns the output of `work`, or `None` after `timeout`.
-async fn within<T>(clock: &impl Clock, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn within<T>(
+    clock: &impl Clock,
+    timeout: Duration,
+    work: impl Future<Output = T>,
+) -> Option<T> {
     let expired = async {
         clock.sleep_until(clock.now().plus(timeout)).await;
         None

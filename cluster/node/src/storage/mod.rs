@@ -149,7 +149,7 @@ impl<P: Platform> NodeStorage<P> {
             replicas: Rc::new(StoredReplicas::new(dispatcher.clone(), rollback.clone(), control.clone())),
             volumes: LogVolumes::new(dispatcher.clone(), groups.clone(), missing.clone()),
             lane_limit: LaneLimit::new(dispatcher.clone(), missing.clone()),
-            snapshots: Snapshots::new(dispatcher.clone(), groups.clone(), control.clone()),
+            snapshots: Snapshots::new(env.clone(), dispatcher.clone(), groups.clone(), control.clone()),
             drainer: Rc::new(Drainer::new(env.clone(), dispatcher.clone(), control.clone())),
             rebuilder: Rc::new(Rebuilder::new(env.clone(), dispatcher.clone(), control.clone(), bandwidth)),
             checker: Rc::new(Checker::new(env.clone(), dispatcher.clone(), control.clone())),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, SnapshotSpace};
 use ashlar_engine::ids::{LaneKey, SnapshotNumber};
@@ -15,17 +16,27 @@ use super::error::{first_error, reason};
 use super::groups::Groups;
 use super::multi_lane;
 use crate::platform::Platform;
+use crate::shared::within;
+
+/// How long a request waits for the writes of a group's former writers. The node's other requests wait meanwhile.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The snapshot operations of [`ashlar_control::service::Storage`].
 pub(super) struct Snapshots<P: Platform> {
+    env: P::Env,
     dispatcher: Rc<Dispatcher<P>>,
     groups: Rc<Groups<P>>,
     control: ControlHandle,
 }
 
 impl<P: Platform> Snapshots<P> {
-    pub fn new(dispatcher: Rc<Dispatcher<P>>, groups: Rc<Groups<P>>, control: ControlHandle) -> Self {
-        Self { dispatcher, groups, control }
+    pub fn new(
+        env: P::Env,
+        dispatcher: Rc<Dispatcher<P>>,
+        groups: Rc<Groups<P>>,
+        control: ControlHandle,
+    ) -> Self {
+        Self { env, dispatcher, groups, control }
     }
 
     /// Takes a snapshot of all lanes, and returns its id. Lanes that were never written are materialized.
@@ -70,24 +81,32 @@ impl<P: Platform> Snapshots<P> {
 
     /// Waits until a restore to `snapshot` would complete quickly.
     pub async fn prepare_restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
-        self.drain_detached(group).await;
+        self.drain_detached(group).await?;
         self.on_lanes(group, async move |lane| lane.prepare_restore(snapshot_number(snapshot)).await).await
     }
 
     /// Waits for the writes that had started before the volumes of a group were detached. One that waits for a lock,
     /// a parent or a block store would otherwise change the restored volume.
-    async fn drain_detached(&self, group: GroupId) {
+    async fn drain_detached(&self, group: GroupId) -> Result<(), Reason> {
         let state = self.control.state();
         let volumes = state.group_by_id(group).into_iter().flat_map(|(name, _)| state.volumes_of(name));
         let detached = volumes.filter(|it| !it.is_base() && state.attachments(it.id).is_empty());
         let ids: Vec<_> = detached.map(|it| ashlar_env::units::VolumeId(it.id.0)).collect();
-        self.dispatcher.reactors().drain_detached(&ids).await;
+        within(&self.env, DRAIN_TIMEOUT, self.dispatcher.reactors().drain_detached(&ids)).await.ok_or_else(
+            || {
+                let cause = format!(
+                    "earlier writes to the group have not completed in {} s",
+                    DRAIN_TIMEOUT.as_secs()
+                );
+                Reason::new(ApiErrorKind::Unavailable, cause).hint("see `ashlar status`, then retry")
+            },
+        )
     }
 
     /// Restores all lanes of a group to `snapshot`, or none.
     pub async fn restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
         let number = snapshot_number(snapshot);
-        self.drain_detached(group).await;
+        self.drain_detached(group).await?;
         if !self.control.state().has_data_reduction() {
             // A later orphan would make the snapshot a branch point, which earlier releases cannot read.
             let check = async move |lane: &Lane<P>| {
