@@ -97,6 +97,33 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         None
     }
 
+    /// Reads the blocks of `entries`, which a snapshot of `volume` has from block `first` on.
+    pub(crate) async fn read_immutable(
+        &self,
+        volume: VolumeNumber,
+        first: u64,
+        entries: &[Entry],
+    ) -> Result<BufMut, LaneError> {
+        let mut buf = self.pools.alloc_for_copy(entries.len() * BLOCK_BYTES).await;
+        for attempt in 0..ATTEMPTS_MAX {
+            let replica = attempt % self.segments.all().len().max(1);
+            let (returned, fault) = self.fetch(entries, buf, replica).await;
+            buf = returned;
+            let Some(fault) = fault else { break };
+            self.suspect_all(entries, replica);
+            if attempt + 1 == ATTEMPTS_MAX {
+                return Err(self.fault_error(&fault, volume, first));
+            }
+        }
+        if entries.iter().any(|entry| entry.is_inherited()) {
+            self.read_inherited(volume, first, entries, &mut buf).await?;
+        }
+        if entries.iter().any(|entry| entry.store_block().is_some()) {
+            self.read_deduplicated(entries, &mut buf).await?;
+        }
+        Ok(buf)
+    }
+
     /// Returns the number of failed attempts that establishes corruption. The replica order may change
     /// between attempts, and a replica that is being rebuilt may disappear during a read.
     fn attempts_to_confirm(&self, fault: &Fault) -> usize {

@@ -236,7 +236,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 /// Returns the union of `ranges`, clipped at block `end`, in ascending order.
-fn coalesce(mut ranges: Vec<(u64, u64)>, end: u64) -> Vec<(u64, u64)> {
+pub(super) fn coalesce(mut ranges: Vec<(u64, u64)>, end: u64) -> Vec<(u64, u64)> {
     ranges.sort_unstable();
     let mut all: Vec<(u64, u64)> = Vec::new();
     for (first, count) in ranges {

@@ -238,7 +238,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Loads the children of an inner node.
-    async fn children(&self, slot: &Slot, fanout: usize) -> Result<Vec<Slot>, LaneError> {
+    pub(crate) async fn children(&self, slot: &Slot, fanout: usize) -> Result<Vec<Slot>, LaneError> {
         match slot {
             Slot::Empty | Slot::Inherited => Ok(vec![slot.clone(); fanout]),
             Slot::Loaded(node) => Ok(node.children().borrow().to_vec()),
@@ -250,7 +250,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Loads the entries of a leaf, with its pending changes merged.
-    async fn leaf_entries(
+    pub(crate) async fn leaf_entries(
         &self,
         volume: VolumeNumber,
         tree: &Tree,
