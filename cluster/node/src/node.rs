@@ -498,6 +498,8 @@ fn affects_targets(state: &State, event: &Event) -> bool {
         | Event::VolumeDeleted { .. }
         | Event::VolumeLimitsChanged { .. }
         | Event::HostLimitsChanged { .. }
+        | Event::ImportChanged { .. }
+        | Event::ImportEnded { .. }
         | Event::SnapshotCreated { .. }
         | Event::SnapshotDeleted { .. }
         | Event::GroupPolicyChanged { .. }

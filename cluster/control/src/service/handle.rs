@@ -595,7 +595,7 @@ impl ControlHandle {
         Ok(())
     }
 
-    async fn ask_owner(&self, group: GroupId, request: Request) -> Result<Response, Reason> {
+    pub(super) async fn ask_owner(&self, group: GroupId, request: Request) -> Result<Response, Reason> {
         let owner = self.state().group_by_id(group).map(|(_, group)| group.owner);
         self.ask(owner.ok_or_else(|| Reason::new(ApiErrorKind::NotFound, "the group was deleted"))?, request)
             .await

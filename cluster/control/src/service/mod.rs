@@ -44,6 +44,10 @@ pub use metrics::ControlMetrics;
 pub use ownership::{NodeLease, OwnershipChanges, OwnershipFeed};
 pub use peer::decode_peer_message;
 pub use plane::ControlPlane;
+pub use protection::transfer::{
+    ChangesQuery, ImportWrite, SnapshotRead, TRANSFER_BYTES_MAX, TRANSFER_EXTENTS_MAX,
+    TRANSFER_ZERO_BYTES_MAX, Transfers,
+};
 pub use startup::{HealingConfig, NodeConfig, Startup};
 pub use storage::{
     Diff, DiffQuery, DiskContents, LiveStorage, LogClone, LogVolume, PoolSpace, Progress, SnapshotSpace,

@@ -2,6 +2,9 @@
 //!
 //! A call is a [`Call`] in JSON. A reply is a ticket of 8 bytes, followed by a page of the JSON of the
 //! result. If the ticket is not 0, [`Call::NextPage`] fetches more.
+//!
+//! Block data is not encoded. It follows the JSON of a call directly, and replaces that of a result after
+//! [`DATA_MARK`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,6 +16,7 @@ use uuid::Uuid;
 
 use super::healer::Healer;
 use super::machine::{member_id, node_id};
+use super::protection::transfer::{self, TRANSFER_BYTES_MAX, Transfer};
 use super::replica::{REACHABILITY_DELAY, Replica, unreachable};
 use super::startup::random_uuid;
 use super::{CheckedGroup, ControlHandle, DataPlane, Diff, DiffQuery, Live, Scope, SnapshotSpace, devices};
@@ -24,8 +28,10 @@ use ashlar_state::{ApiError, ApiErrorKind, GroupId, NodeId, Reason};
 const LIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Extra time that a caller waits, so that it receives the remote node's own timeout error.
 const NETWORK_MARGIN: Duration = Duration::from_millis(400);
-/// Size of a page of a reply, in bytes.
-const PAGE_BYTES: usize = 1 << 20;
+/// Size of a page of a reply, in bytes. Block data and its mark fit in one.
+const PAGE_BYTES: usize = TRANSFER_BYTES_MAX + 1;
+/// The first byte of a result that consists of block data. No JSON starts with it.
+const DATA_MARK: u8 = 0;
 /// Maximum size of a reply, in bytes.
 const REPLY_BYTES_MAX: usize = 512 << 20;
 /// Maximum number of replies with pages that have not been fetched. A further one evicts the oldest.
@@ -46,6 +52,11 @@ pub(super) enum Request {
         epoch: u64,
     },
     Diff(DiffQuery),
+    /// Needs cluster version 5.
+    Transfer {
+        group: GroupId,
+        transfer: Transfer,
+    },
     SnapshotSpace {
         group: GroupId,
         snapshots: Vec<u64>,
@@ -93,6 +104,8 @@ pub(super) enum Response {
     Done,
     Live(Box<Live>),
     Diff(Diff),
+    #[serde(skip)]
+    Data(Vec<u8>),
     SnapshotSpace(BTreeMap<u64, SnapshotSpace>),
     CheckResult(Option<Vec<CheckedGroup>>),
     /// The device that was added or failed, if any.
@@ -112,6 +125,34 @@ enum Call {
     },
 }
 
+impl Call {
+    fn data_mut(&mut self) -> Option<&mut Vec<u8>> {
+        let Self::Request { request: Request::Transfer { transfer, .. }, .. } = self else { return None };
+        let Transfer::Write(write) = transfer else { return None };
+        Some(&mut write.data)
+    }
+
+    fn encode(mut self) -> Vec<u8> {
+        let mut bytes = serde_json::to_vec(&self).expect("a call has no fallible values");
+        if let Some(data) = self.data_mut() {
+            bytes.append(data);
+        }
+        bytes
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, String> {
+        let mut values = serde_json::Deserializer::from_slice(bytes).into_iter::<Self>();
+        let mut call = values.next().ok_or("it is empty")?.map_err(|error| error.to_string())?;
+        let rest = &bytes[values.byte_offset()..];
+        match call.data_mut() {
+            Some(data) => data.extend_from_slice(rest),
+            None if rest.is_empty() => {}
+            None => return Err("it has trailing bytes".to_owned()),
+        }
+        Ok(call)
+    }
+}
+
 /// Returns the error for a response of the wrong type.
 pub(super) fn unexpected_response() -> Reason {
     Reason::new(ApiErrorKind::Failed, "another node sent an unexpected response")
@@ -121,10 +162,13 @@ pub(super) fn unexpected_response() -> Reason {
 /// Decodes `bytes` as a call and as a reply, for fuzzing.
 #[doc(hidden)]
 pub fn decode_peer_message(bytes: &[u8]) {
-    let _ = (serde_json::from_slice::<Call>(bytes), decode_reply(bytes));
+    let _ = (Call::decode(bytes), decode_reply(bytes));
 }
 
 fn decode_reply(bytes: &[u8]) -> Result<Response, Reason> {
+    if let [DATA_MARK, data @ ..] = bytes {
+        return Ok(Response::Data(data.to_vec()));
+    }
     let result: Result<Response, ApiError> =
         serde_json::from_slice(bytes).map_err(|_| unexpected_response())?;
     result.map_err(|error| Reason::new(error.kind, error.cause).hint(error.hint))
@@ -184,7 +228,7 @@ impl<'a, E: Env> Peers<'a, E> {
         let mut call = Call::Request { applied: self.replica.state().applied(), request };
         let mut reply = Vec::new();
         loop {
-            let payload = serde_json::to_vec(&call).expect("a call has no fallible values");
+            let payload = call.encode();
             let page = self.replica.member().call(member_id(node), &payload, deadline).await;
             let page = page.map_err(|error| error.to_string())?;
             let (ticket, bytes) = page.split_first_chunk().ok_or("its reply is truncated")?;
@@ -202,14 +246,17 @@ impl<'a, E: Env> Peers<'a, E> {
     /// Answers a call of another node. An invalid call is dropped, which fails it.
     pub async fn serve(&self, incoming: ashlar_member::Request) {
         let caller = node_id(incoming.from());
-        let reply = match serde_json::from_slice(&incoming.payload()) {
+        let reply = match Call::decode(&incoming.payload()) {
             Ok(Call::Request { applied, request }) => {
                 let result = self.execute_for_peer(applied, request).await;
                 let mut result = result.map_err(|reason| reason.into_error(""));
                 if let Ok(Response::Live(live)) = &mut result {
                     live.remote_io = live.io.iter().map(|(id, counts)| (*id, counts.into())).collect();
                 }
-                let bytes = serde_json::to_vec(&result).expect("a response has no fallible values");
+                let bytes = match &result {
+                    Ok(Response::Data(data)) => [&[DATA_MARK][..], data.as_slice()].concat(),
+                    _ => serde_json::to_vec(&result).expect("a response has no fallible values"),
+                };
                 Some(PagedReply { caller, bytes, offset: 0 })
             }
             Ok(Call::NextPage { ticket }) => {
@@ -290,6 +337,9 @@ impl<'a, E: Env> Peers<'a, E> {
                 self.replica.await_group(storage, group, epoch).await.map(|()| Response::Done)?
             }
             Request::Diff(query) => Response::Diff(storage.diff(query).await?),
+            Request::Transfer { group, transfer } => {
+                transfer::execute(self.replica, storage, group, transfer).await?
+            }
             Request::SnapshotSpace { group, snapshots } => {
                 Response::SnapshotSpace(storage.snapshot_space(group, snapshots).await)
             }

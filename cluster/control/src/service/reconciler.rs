@@ -167,8 +167,10 @@ impl<'a, E: Env> Reconciler<'a, E> {
         } else if !events.is_empty() {
             self.data_plane.changed(&self.state, &events).await;
             let (engine, is_concerned) = (self.data_plane.storage(), transition.nodes.contains(&id));
-            let is_reassignment = events.iter().any(|event| matches!(event, Event::GroupsReassigned { .. }));
-            storage::follow_generation(engine, &before, &self.state, is_concerned && !is_reassignment).await;
+            let is_unprepared = events
+                .iter()
+                .any(|event| matches!(event, Event::GroupsReassigned { .. } | Event::ImportEnded { .. }));
+            storage::follow_generation(engine, &before, &self.state, is_concerned && !is_unprepared).await;
             if is_concerned {
                 storage::apply_events(engine, &self.state, &events).await;
             }

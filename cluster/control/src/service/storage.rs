@@ -28,6 +28,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::protection::transfer::{Transfers, check_not_rolled_back};
 use super::{CheckedGroup, LocalBoxFuture};
 use crate::api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceView};
 use ashlar_state::{
@@ -351,6 +352,11 @@ pub trait Storage {
     /// Returns the extents in which two versions of a volume differ. May be called at any time.
     fn diff(&self, query: DiffQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>>;
 
+    /// Returns the access to the contents of snapshots and importing groups, if the engine stores any.
+    fn transfers(&self) -> Option<&dyn Transfers> {
+        None
+    }
+
     /// Returns the space usage of `snapshots` within a few seconds. This may scan maps: unfinished results
     /// are omitted, and their scans continue in the background. May be called at any time.
     fn snapshot_space(
@@ -372,6 +378,14 @@ pub(super) async fn prepare(
     action: &mut Action,
 ) -> Result<(), ApiError> {
     let what = action.describe();
+    let overwritten = match &*action {
+        Action::ResizeVolume { volume, .. } => Some(volume.group()),
+        Action::RestoreSnapshot { snapshot, .. } => Some(snapshot.group.clone()),
+        _ => None,
+    };
+    if overwritten.is_some_and(|group| before.import(&group).is_some()) {
+        check_not_rolled_back(storage).map_err(|reason| reason.into_error(&what))?;
+    }
     let done = match action {
         Action::AddDevice(new) => storage.add_device(after, new).await,
         Action::ReopenDevice { device, .. } => storage.reopen_device(after, *device).await,

@@ -192,10 +192,11 @@ impl<'a, E: Env> Submitter<'a, E> {
         actor: Option<Name>,
         request: &str,
     ) -> Result<Option<Transition>, ApiError> {
-        if action.needs_data_plane() {
-            if let Some(group) = state.group_of(&action).filter(|group| group.is_shared()) {
+        let performed = action.without_session();
+        if performed.needs_data_plane() {
+            if let Some(group) = state.group_of(performed).filter(|group| group.is_shared()) {
                 self.replica.await_failover(group.id).await;
-            } else if let Some(responsible) = state.node_of(&action).or(node) {
+            } else if let Some(responsible) = state.node_of(performed).or(node) {
                 self.replica.await_reachable(responsible).await;
             }
         }

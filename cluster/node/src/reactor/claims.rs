@@ -19,6 +19,8 @@ pub(crate) enum Writer {
     Hosts,
     /// The hosts from which it has been detached.
     FormerHosts,
+    /// The holder of this import session.
+    Import(u64),
 }
 
 /// The claims on all volumes of a node. Clones share them.
@@ -69,6 +71,13 @@ impl Claim {
     fn has_turn(&self) -> bool {
         let table = self.claims.table();
         table.range((self.volume, 0)..(self.volume, self.position)).all(|(_, writer)| *writer == self.writer)
+    }
+
+    /// Returns the number of earlier claims of imports.
+    pub fn imports_ahead(&self) -> usize {
+        let table = self.claims.table();
+        let earlier = table.range((self.volume, 0)..(self.volume, self.position));
+        earlier.filter(|(_, writer)| matches!(writer, Writer::Import(_))).count()
     }
 
     /// Waits until no other writer has an earlier claim.

@@ -12,7 +12,7 @@ use super::error::reason;
 use super::placement::GroupLane;
 use crate::platform::Platform;
 
-const BLOCK_BYTES: u64 = ashlar_engine::ids::BLOCK_BYTES as u64;
+pub(super) const BLOCK_BYTES: u64 = ashlar_engine::ids::BLOCK_BYTES as u64;
 
 /// Returns the page of changed extents that `query` asks for.
 pub(super) async fn query<P: Platform>(dispatcher: &Dispatcher<P>, query: DiffQuery) -> Result<Diff, Reason> {
@@ -39,7 +39,12 @@ async fn query_part<P: Platform>(
 
 /// Converts `ranges` of blocks, as (offset, length) pairs, to at most `extents_max` extents from
 /// `offset_bytes` on. `next_block` is the first block that was not examined.
-fn page(ranges: &[(u64, u64)], next_block: Option<u64>, offset_bytes: u64, extents_max: usize) -> Diff {
+pub(super) fn page(
+    ranges: &[(u64, u64)],
+    next_block: Option<u64>,
+    offset_bytes: u64,
+    extents_max: usize,
+) -> Diff {
     let mut diff = Diff { next_offset_bytes: next_block.map(|block| block * BLOCK_BYTES), ..Diff::default() };
     for &(first, count) in ranges {
         let (start, end) = (first * BLOCK_BYTES, (first + count) * BLOCK_BYTES);
@@ -57,7 +62,7 @@ fn page(ranges: &[(u64, u64)], next_block: Option<u64>, offset_bytes: u64, exten
 }
 
 /// Merges the pages of a group's lanes into one page with volume offsets.
-fn merge(pages: Vec<(GroupLane, Diff)>, extents_max: usize) -> Diff {
+pub(super) fn merge(pages: Vec<(GroupLane, Diff)>, extents_max: usize) -> Diff {
     // The result is complete only up to the first offset that some lane has not examined.
     let limit =
         pages.iter().filter_map(|(lane, page)| Some(lane.volume_offset(page.next_offset_bytes?))).min();

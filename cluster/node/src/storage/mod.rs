@@ -16,6 +16,7 @@
 //! | `rollback` | detection of a control state that was restored from a backup |
 //! | `volumes`, `lane_limit` | creating, opening, growing and deleting volumes |
 //! | `snapshots`, `multi_lane`, `diff` | snapshots, restores and changed-block queries |
+//! | `transfer` | reads of snapshots and writes of imports |
 //! | `clones` | flattening clones, and deleting unused bases |
 //! | `operations` | drains, rebuilds, checks and optimizations |
 //! | `monitor` | polling for device failures and groups to reopen |
@@ -43,6 +44,7 @@ mod report;
 mod rollback;
 mod shared;
 mod snapshots;
+mod transfer;
 mod volumes;
 mod warnings;
 
@@ -52,7 +54,7 @@ use std::sync::Arc;
 
 use ashlar_control::service::{
     CheckedGroup, ControlHandle, Diff, DiffQuery, DiskContents, LiveStorage, LocalBoxFuture, LogClone,
-    LogVolume, Scope, SnapshotSpace, Storage,
+    LogVolume, Scope, SnapshotSpace, Storage, Transfers,
 };
 use ashlar_env::units::VolumeId as EngineVolumeId;
 use ashlar_env::{ReactorId, Spawn};
@@ -83,6 +85,7 @@ use replicas::StoredReplicas;
 use rollback::RollbackDetector;
 pub(crate) use shared::{CloseMode, SharedLanes};
 use snapshots::Snapshots;
+use transfer::LaneTransfers;
 use volumes::LogVolumes;
 
 /// The node's devices and the groups on them. Lives on the control reactor.
@@ -101,6 +104,7 @@ pub(crate) struct NodeStorage<P: Platform> {
     volumes: LogVolumes<P>,
     lane_limit: LaneLimit<P>,
     snapshots: Snapshots<P>,
+    transfers: LaneTransfers<P>,
     drainer: Rc<Drainer<P>>,
     rebuilder: Rc<Rebuilder<P>>,
     checker: Rc<Checker<P>>,
@@ -150,6 +154,7 @@ impl<P: Platform> NodeStorage<P> {
             volumes: LogVolumes::new(dispatcher.clone(), groups.clone(), missing.clone()),
             lane_limit: LaneLimit::new(dispatcher.clone(), missing.clone()),
             snapshots: Snapshots::new(env.clone(), dispatcher.clone(), groups.clone(), control.clone()),
+            transfers: LaneTransfers::new(dispatcher.clone(), control.clone()),
             drainer: Rc::new(Drainer::new(env.clone(), dispatcher.clone(), control.clone())),
             rebuilder: Rc::new(Rebuilder::new(env.clone(), dispatcher.clone(), control.clone(), bandwidth)),
             checker: Rc::new(Checker::new(env.clone(), dispatcher.clone(), control.clone())),
@@ -500,6 +505,10 @@ impl<P: Platform> Storage for NodeStorage<P> {
 
     fn diff(&self, query: DiffQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>> {
         Box::pin(diff::query(&self.dispatcher, query))
+    }
+
+    fn transfers(&self) -> Option<&dyn Transfers> {
+        Some(&self.transfers)
     }
 
     fn snapshot_space(

@@ -19,7 +19,7 @@ use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_engine::store::ChunkStore;
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::{Disk, Env, Spawn};
-use ashlar_state::{Action, ApiErrorKind, GroupId, Reason, StateGeneration, VolumeId};
+use ashlar_state::{Action, ApiErrorKind, GroupId, ImportAction, Reason, StateGeneration, VolumeId};
 
 use super::dispatch::Dispatcher;
 use crate::platform::Platform;
@@ -96,6 +96,7 @@ impl<P: Platform> RollbackDetector<P> {
         }
         if !was_rolled_back {
             tracing::error!("{ROLLBACK_WARNING}");
+            self.suspend_imports();
         }
         let lists_all_devices = recorded.at_last_device <= generation.at_last_device;
         if !lists_all_devices {
@@ -157,8 +158,23 @@ impl<P: Platform> RollbackDetector<P> {
         self.dispatcher.directory().set_rolled_back(true);
         if !self.has_unlisted_data.replace(true) {
             tracing::error!("{ROLLBACK_WARNING}");
+            self.suspend_imports();
             self.before_generation_change().await;
         }
+    }
+
+    /// Suspends all imports, in the background like [`Self::confirm`]. If that fails, they still cannot write to this
+    /// node, and accepting the rollback suspends them.
+    fn suspend_imports(&self) {
+        if self.control.state().imports().is_empty() {
+            return;
+        }
+        let control = self.control.for_startup();
+        self.env.spawn(async move {
+            if let Err(error) = control.submit(Action::Import(ImportAction::SuspendAll)).await {
+                tracing::warn!("cannot suspend the imports: {}", error.cause);
+            }
+        });
     }
 
     /// Commits a passed audit in the background, because the control plane may be waiting for the caller. After

@@ -41,6 +41,11 @@ impl<P: Platform> Snapshots<P> {
 
     /// Takes a snapshot of all lanes, and returns its id. Lanes that were never written are materialized.
     pub async fn create(&self, group: GroupId) -> Result<u64, Reason> {
+        let state = self.control.state();
+        if state.group_by_id(group).is_some_and(|(name, _)| state.import(name).is_some()) {
+            // No write of a host or of an earlier session may follow the snapshot.
+            self.drain_detached(group).await?;
+        }
         let materialized =
             self.dispatcher.on_group(group, async |engine, lane| engine.lanes().materialize(lane.key).await);
         materialized.await?.into_iter().collect::<Result<(), _>>().map_err(reason)?;

@@ -1,3 +1,4 @@
 //! The control plane's part of data protection.
 
 pub(super) mod scheduler;
+pub(super) mod transfer;

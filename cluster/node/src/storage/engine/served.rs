@@ -70,6 +70,11 @@ impl<P: Platform> ServedDisks<P> {
         Ok(disk)
     }
 
+    /// Returns the disk of a volume or part that is being served.
+    pub fn disk(&self, id: VolumeId) -> Option<NodeDisk<P>> {
+        self.disks.borrow().get(&id)?.disk.upgrade().map(NodeDisk::Log)
+    }
+
     /// Points every disk at the current opening of its lane.
     pub fn rebind(&self) {
         self.disks.borrow_mut().retain(|_, entry| {
