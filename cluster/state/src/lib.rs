@@ -76,6 +76,10 @@ pub use names::object::{
 pub use names::snapshot::{SnapshotName, SnapshotVolumeName};
 pub use planner::forecast::{Forecast, NodeForecast, Risk, Scenario};
 pub use planner::{Move, Observations, Observer, PlannerSettings};
+use protection::backup::Backups;
+pub use protection::backup::job::{BackupJob, BackupOutcome, BackupProgress, BackupReport, BackupTask};
+pub use protection::backup::location::{BackupLocation, S3Credentials};
+pub use protection::backup::{BackupAction, BackupRepository, BackupSchedule, BackupSeries};
 pub use protection::event_log::{EventLog, LogAction, LogEntry, Severity};
 use protection::import::Imports;
 pub use protection::import::{IMPORTS_MAX, Import, ImportAction, ImportPurpose};
@@ -167,6 +171,8 @@ pub struct State {
     imports: Imports,
     #[serde(default, skip_serializing_if = "MirrorState::is_unused")]
     mirror: MirrorState,
+    #[serde(default, skip_serializing_if = "Backups::is_unused")]
+    backups: Backups,
     /// Recently deleted targets.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     deleted_targets: Map<Name, DeletedTarget>,
@@ -241,6 +247,7 @@ impl Default for State {
             assignment_version: 0,
             imports: Imports::default(),
             mirror: MirrorState::default(),
+            backups: Backups::default(),
             deleted_targets: Map::default(),
             portals: Map::default(),
             portal_nodes: Map::default(),

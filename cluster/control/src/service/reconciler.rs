@@ -383,6 +383,7 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::ReservationSaved { .. }
             | Event::LaneUpdated { .. }
             | Event::FlattenChanged { .. }
+            | Event::BackupsChanged
             | Event::MirrorChanged
             | Event::ListingConfirmed
             | Event::Logged

@@ -71,6 +71,7 @@ impl State {
             Action::FinishOperation { operation, failure } => {
                 self.finish_operation(*operation, failure.as_deref(), time_ms)
             }
+            Action::Backup(action) => self.apply_backup(action, time_ms),
             Action::Mirror(action) => self.apply_mirror(action, time_ms),
             Action::Import(action) => self.apply_import(action),
             Action::InitCluster(cluster) => self.init_cluster(cluster),

@@ -365,6 +365,8 @@ pub enum Action {
     },
     /// Give the cluster its identity, once.
     InitCluster(Cluster),
+    /// Change a backup repository, schedule or job.
+    Backup(crate::BackupAction),
     /// Change an import, or an importing group.
     Import(ImportAction),
     /// Change a remote, or the replication of a group.

@@ -331,6 +331,8 @@ pub enum Event {
         /// The volumes.
         volumes: Vec<VolumeId>,
     },
+    /// A backup repository, schedule or job has changed.
+    BackupsChanged,
     /// A remote or a replication has changed.
     MirrorChanged,
     /// A target was created.

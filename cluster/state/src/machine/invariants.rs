@@ -40,6 +40,7 @@ impl State {
         self.check_volumes()?;
         self.check_groups()?;
         self.check_storage()?;
+        self.check_backups()?;
         self.check_mirror()?;
         self.check_imports()?;
         self.check_hosts()?;

@@ -7,7 +7,7 @@ use crate::{ApiErrorKind, Name, Reason, Snapshot, State};
 /// Describes what a feature needs a snapshot of the named group for, if it does.
 type Holder = fn(&State, &Name, &Snapshot) -> Option<String>;
 
-const HOLDERS: &[Holder] = &[super::replication::holder];
+const HOLDERS: &[Holder] = &[super::backup::job::holder, super::replication::holder];
 
 impl State {
     /// Returns what needs `snapshot` of `group`, such as `the replication to site-b`, if it is held.

@@ -6,6 +6,7 @@ pub mod retention;
 pub(super) mod schedule;
 pub(super) mod time;
 
+pub(crate) mod backup;
 mod holds;
 pub(crate) mod import;
 pub(crate) mod remote;

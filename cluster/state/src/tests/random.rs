@@ -356,7 +356,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             state.volumes()[volume].reservation.as_ref().unwrap().generation == *generation
         }
         Event::TargetDeleted { target: name, .. } => target(name).is_none(),
-        Event::MirrorChanged => state.has_protection(),
+        Event::BackupsChanged | Event::MirrorChanged => state.has_protection(),
         Event::ImportChanged { group } => state.import(group).is_some(),
         Event::ImportEnded { group } => state.import(group).is_none(),
         Event::VolumeCreated { volume } | Event::FlattenChanged { volume } => {
