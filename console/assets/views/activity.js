@@ -1,0 +1,78 @@
+// Operations with their progress, and the event log.
+
+import { use, useStatus } from "../api.js";
+import { redraw } from "../dom.js";
+import { count, duration } from "../format.js";
+import { action, badge, card, chooser, explained, loaded, progress, table, time } from "../widgets.js";
+
+const SEVERITIES = [["info", "All events"], ["warning", "Warnings and errors"], ["error", "Errors"]];
+
+let severity = "info";
+// The value of `before` for each page after the first, up to the one that is shown.
+let cursors = [];
+
+/** Shows the rebuild and the scrub of a status report. */
+export function backgroundWork({ rebuild, scrub }) {
+  const rows = [
+    rebuild && { ...rebuild, name: [`Copying ${count(rebuild.groups, "group")}`, ...rebuild.causes].join(", ") },
+    scrub?.running && { ...scrub, name: "Scrub" },
+  ];
+  const columns = { Task: (it) => it.name, Progress: progress, "Time left": (it) => duration(it.remaining_ms) };
+  return table(rows.filter(Boolean), columns, "No rebuild, move or scrub is reported.");
+}
+
+function operationTable(operations, ifEmpty) {
+  const isRunning = (it) => it.state === "running";
+  const rows = operations.toSorted((a, b) => isRunning(b) - isRunning(a) || b.started_ms - a.started_ms);
+  const columns = {
+    Number: (it) => it.id ?? it.number,
+    Operation: (it) => it.description,
+    State: (it) => explained(it.state, it.failure ?? it.error),
+    Progress: (it) => (isRunning(it) ? progress(it) : `ended after ${duration(it.ended_ms - it.started_ms)}`),
+    Started: (it) => time(it.started_ms),
+  };
+  return table(rows, columns, ifEmpty);
+}
+
+export function backupJobs() {
+  return card("Backup jobs", loaded(use("/v1/backup/jobs"), ({ jobs }) => operationTable(jobs, "No recent jobs.")));
+}
+
+export function operationsPage() {
+  const operations = ({ operations }) => operationTable(operations, "No recent operations.");
+  return [
+    card("Rebuilds, moves and scrubs", loaded(useStatus(), backgroundWork)),
+    card("Operations", loaded(use("/v1/operations", 2000), operations)),
+    backupJobs(),
+  ];
+}
+
+export function eventTable({ events }) {
+  const columns = {
+    Time: (event) => time(event.time_ms),
+    Severity: (event) => badge(event.severity),
+    Event: (event) => event.message,
+    Token: (event) => event.actor ?? "-",
+    Node: (event) => event.node ?? "-",
+  };
+  return table(events, columns, "No events.");
+}
+
+export function eventsPage() {
+  const events = use(`/v1/events?limit=50&severity=${severity}${cursors.length ? `&before=${cursors.at(-1)}` : ""}`);
+  const older = events.data?.next_before;
+  const pager = (label, next) => {
+    const turn = () => {
+      cursors = next;
+      redraw();
+    };
+    return action(label, turn, { role: "viewer" });
+  };
+  return card(
+    "Event log",
+    loaded(events, eventTable),
+    chooser("Severity", SEVERITIES, severity, (value) => ([severity, cursors] = [value, []])),
+    cursors.length > 0 && pager("Newer", cursors.slice(0, -1)),
+    older != null && pager("Older", [...cursors, older]),
+  );
+}

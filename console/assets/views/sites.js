@@ -1,0 +1,45 @@
+// Paired clusters and replicated groups. This node asks the other clusters; the browser never does.
+
+import { use } from "../api.js";
+import { h } from "../dom.js";
+import { bytes, duration, words } from "../format.js";
+import { Filter, card, code, explained, loaded, note, table } from "../widgets.js";
+
+const filter = new Filter();
+
+/** Links to the console at an address that another cluster has supplied, if it is just a host and a port. */
+function consoleLink(address) {
+  if (!/^([\w.-]+|\[[\da-f:.]+\]):\d+$/i.test(address)) return address;
+  return h("a", { href: `https://${address}/`, target: "_blank", rel: "noreferrer" }, address);
+}
+
+export function remoteTable({ remotes }) {
+  const columns = {
+    Cluster: (remote) => remote.name,
+    Health: (remote) => explained(remote.reachable ? remote.health : "unreachable", remote.error),
+    "Replicated groups": (remote) => remote.replications,
+    "Highest known lag": (remote) => (remote.replications > 0 ? duration(remote.lag_ms) : "-"),
+    Console: (remote) => h("div.wrap", {}, remote.addresses.slice(0, 3).map(consoleLink)),
+  };
+  return table(remotes, columns, "No cluster is paired. Start with ", code("ashlar remote token"), ".");
+}
+
+function replicationTable({ replications }) {
+  const columns = {
+    Group: (it) => it.group,
+    "Role here": (it) => words(it.role),
+    "Other side": (it) => [it.remote, note(words(it.remote_role ?? "unknown"))],
+    State: (it) => explained(it.state, it.detail),
+    Lag: (it) => [duration(it.lag_ms), note(`limit ${duration(it.lag_limit_ms)}`)],
+    Interval: (it) => duration(it.interval_ms),
+    Transfer: (it) => (it.transfer_bytes == null ? "-" : `${bytes(it.transfer_bytes)} so far`),
+  };
+  return table(filter.apply(replications, "group"), columns, "None found. See ", code("ashlar replication enable"), ".");
+}
+
+export function sitesPage() {
+  return [
+    card("Paired clusters", loaded(use("/v1/remotes"), remoteTable)),
+    card("Replicated groups", loaded(use("/v1/replications"), replicationTable), filter.input("Filter groups")),
+  ];
+}
