@@ -26,11 +26,12 @@ export async function signIn(token) {
   sessionStorage.setItem("session", JSON.stringify(session));
 }
 
-/** Forgets the token, and reloads the page to drop all data. The sign-in form then shows `reason`. */
-export function signOut(reason = "") {
+/** Forgets the token and the replies. The sign-in form then shows `reason`. */
+export function signOut(reason = null) {
+  session = null;
   sessionStorage.removeItem("session");
-  sessionStorage.setItem("reason", reason);
-  location.reload();
+  resources.clear();
+  dispatchEvent(new CustomEvent("signout", { detail: reason }));
 }
 
 /** A template tag that percent-encodes the inserted values. */
@@ -54,7 +55,7 @@ export async function request(method, path, body, token = session.token) {
     throw Object.assign(new Error("The node does not answer."), { impact });
   }
   if (response.ok) return reply;
-  if (response.status === 401 && session) signOut("Your token is no longer valid.");
+  if (response.status === 401 && token === session?.token) signOut("Your token is no longer valid.");
   const { request: what = `${method} ${path}`, cause = `status ${response.status}`, impact, hint } = reply?.error ?? {};
   throw Object.assign(new Error(`Cannot ${what}: ${cause}.`), { status: response.status, impact, hint });
 }

@@ -29,10 +29,10 @@ const PAGES = [
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
 const theme = () => localStorage.getItem("theme") ?? "system";
 const brand = () => h("div.brand", {}, h("img", { src: "/console/icon.svg", alt: "" }), "Ashlar");
+const closeDialogs = () => document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
 const focusHeading = () => document.querySelector("h1").focus();
 
-let signInProblem = sessionStorage.getItem("reason");
-sessionStorage.removeItem("reason");
+let signInProblem = null;
 
 function signInForm() {
   async function onsubmit(event) {
@@ -107,9 +107,15 @@ function render() {
 
 for (const event of ["redraw", "resize", "visibilitychange"]) addEventListener(event, render);
 addEventListener("hashchange", () => {
-  document.querySelector("dialog")?.close();
+  closeDialogs();
   render();
   focusHeading();
+});
+addEventListener("signout", ({ detail }) => {
+  signInProblem = detail;
+  closeDialogs();
+  render();
+  document.querySelector("input").focus();
 });
 setInterval(redraw, TICK_MS);
 render();
