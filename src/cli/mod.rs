@@ -32,7 +32,8 @@ use std::process::ExitCode;
 use ashlar_api::client::Client;
 use ashlar_api::credentials::Credentials;
 use ashlar_config::Config;
-use clap::{Args, Parser, Subcommand};
+use ashlar_state::Name;
+use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use error::CliError;
 use output::Format;
@@ -79,6 +80,9 @@ struct Global {
     /// Certificate of the cluster's CA; by default ca.pem next to the token file
     #[arg(long, global = true, env = "ASHLAR_CA_FILE", hide_env_values = true, value_name = "FILE")]
     ca_file: Option<PathBuf>,
+    /// Saved address and credentials of a cluster; see `ashlar context`
+    #[arg(long, global = true, env = "ASHLAR_CONTEXT", hide_env_values = true, value_name = "NAME")]
+    context: Option<Name>,
 }
 
 impl Global {
@@ -121,6 +125,8 @@ enum Command {
     },
     /// Show live reactor and volume statistics
     Top(top::Top),
+    /// Show who changed what, and what failed when
+    Events(protection::events::Events),
     /// Create join tokens, and back up the control state
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -144,6 +150,9 @@ enum Command {
     /// Manage crash-consistent snapshots of volume groups
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    /// Take snapshots periodically, and delete them as they expire
+    #[command(subcommand)]
+    Schedule(protection::schedule::ScheduleCommand),
     /// Manage the disks that store log-structured volumes
     #[command(subcommand)]
     Device(device::DeviceCommand),
@@ -159,6 +168,9 @@ enum Command {
     /// Manage API tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
+    /// Save and select the addresses and credentials of clusters
+    #[command(subcommand)]
+    Context(protection::context::ContextCommand),
     /// Run the Docker volume plugin
     ///
     /// Needs root privileges and a token with the operator role. Volumes stay mounted while it restarts.
@@ -200,8 +212,9 @@ struct Serve {
 /// Runs the command line of this process.
 pub(crate) fn main() -> ExitCode {
     // On a usage error, --help or --version, this prints and exits with 2, 0 and 0 respectively.
-    let cli = Cli::parse();
-    match run(cli) {
+    let matches = Cli::command().get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    match run(cli, &matches) {
         Ok(code) => code,
         Err(error) => {
             output::print_stderr(&error.to_string());
@@ -210,10 +223,22 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-fn run(cli: Cli) -> Result<ExitCode, CliError> {
-    let global = cli.global;
+fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
+    let mut global = cli.global;
     if !matches!(cli.command, Command::Serve(_)) {
         install_panic_hook();
+    }
+    match cli.command {
+        Command::Serve(_)
+        | Command::Context(_)
+        | Command::Config(_)
+        | Command::Completions(_)
+        | Command::Man(_) => {}
+        // A service must not change its cluster because its user has switched contexts.
+        Command::DockerPlugin(_) | Command::Csi(_) => {
+            protection::context::apply(&mut global, matches, false)?
+        }
+        _ => protection::context::apply(&mut global, matches, true)?,
     }
     match cli.command {
         Command::Serve(serve) => {
@@ -228,6 +253,9 @@ fn run(cli: Cli) -> Result<ExitCode, CliError> {
         }
         Command::Status { watch } => return status::run(watch, &global),
         Command::Top(top) => top::run(&top, &global),
+        Command::Events(events) => protection::events::run(&events, &global),
+        Command::Schedule(command) => protection::schedule::run(command, &global),
+        Command::Context(command) => protection::context::run(command, &global, matches),
         Command::Debug(command) => return debug::run(command, &global),
         Command::Cluster(command) => cluster::run(command, &global),
         Command::Node(command) => node::run(command, &global),
@@ -274,8 +302,6 @@ fn install_panic_hook() {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]

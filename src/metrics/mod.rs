@@ -1,5 +1,6 @@
 //! The node's Prometheus metrics. Collectors read the counters when `/metrics` is scraped.
 
+mod cluster;
 mod space;
 mod volumes;
 
@@ -19,6 +20,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::{Registry, Unit};
 
+use cluster::ClusterMetrics;
 use space::{Space, SpaceMetrics};
 use volumes::Volumes;
 
@@ -26,6 +28,7 @@ use volumes::Volumes;
 pub(crate) struct NodeMetrics {
     registry: Registry,
     sample: Arc<Mutex<Sample>>,
+    state: Arc<Mutex<State>>,
 }
 
 /// The values that are queried from the data path for each scrape. Empty if it does not respond.
@@ -48,7 +51,9 @@ impl NodeMetrics {
         registry.register_collector(Box::new(Copies));
         registry.register_collector(Box::new(Volumes(Arc::clone(&sample))));
         registry.register_collector(Box::new(SpaceMetrics(Arc::clone(&sample))));
-        Self { registry, sample }
+        let state = Arc::<Mutex<State>>::default();
+        registry.register_collector(Box::new(ClusterMetrics(Arc::clone(&state))));
+        Self { registry, sample, state }
     }
 
     /// Renders all metrics in the text format. `live` is `None` if the data path did not respond.
@@ -56,6 +61,7 @@ impl NodeMetrics {
         let sample =
             live.map(|live| Sample { load: Some(load_view(state, live)), space: Space::of(state, live) });
         *self.sample.lock().expect("no panic while held") = sample.unwrap_or_default();
+        *self.state.lock().expect("no panic while held") = state.clone();
         ashlar_control::metrics::render(&self.registry)
     }
 }

@@ -1,9 +1,9 @@
-//! Space metrics of devices, groups and volumes, computed from the same views as the API responses.
+//! Space and health metrics of devices, groups and volumes, computed from the same views as the API responses.
 
 use std::fmt::Error;
 use std::sync::{Arc, Mutex};
 
-use ashlar_control::api::{DeviceView, GroupView, VolumeView};
+use ashlar_control::api::{DeviceState, DeviceView, GroupView, Health, VolumeView};
 use ashlar_control::service::{Live, device_view, group_view, volume_view};
 use ashlar_state::State;
 use prometheus_client::collector::Collector;
@@ -185,17 +185,31 @@ const VOLUMES: [Row<VolumeView>; 8] = [
     }),
 ];
 
+const DEVICE_HEALTH: [Row<DeviceView>; 1] =
+    [("ashlar_device_up", "0 if the device has failed or is missing", |device| {
+        (device.state != DeviceState::Removed).then_some(u64::from(device.fault.is_none()))
+    })];
+
+const GROUP_HEALTH: [Row<GroupView>; 1] =
+    [("ashlar_group_health", "0 if the group is ok, 1 if degraded, 2 if unavailable", |group| {
+        Some(match group.health {
+            Health::Ok => 0,
+            Health::Degraded => 1,
+            Health::Unavailable => 2,
+        })
+    })];
+
 /// Encodes `rows` for all objects of one `kind`, labelled with their names and ids.
 fn encode<V>(
     encoder: &mut DescriptorEncoder<'_>,
     kind: &str,
     rows: &[Row<V>],
+    unit: Option<&Unit>,
     all: &[(&str, String, &V)],
 ) -> Result<(), Error> {
     for (name, help, value) in rows {
         let gauge = |bytes| ConstGauge::new(bytes);
-        let mut metrics =
-            encoder.encode_descriptor(name, help, Some(&Unit::Bytes), gauge(0_u64).metric_type())?;
+        let mut metrics = encoder.encode_descriptor(name, help, unit, gauge(0_u64).metric_type())?;
         for (name, id, view) in all {
             // Two devices may have had the same path.
             let labels = [(kind, *name), ("id", id.as_str())];
@@ -233,11 +247,15 @@ impl Collector for SpaceMetrics {
             node.encode(&mut encoder)?;
         }
         let devices = devices.iter().map(|view| (view.path.as_str(), view.id.to_string(), view));
-        encode(&mut encoder, "device", &DEVICES, &devices.collect::<Vec<_>>())?;
+        let devices: Vec<_> = devices.collect();
+        encode(&mut encoder, "device", &DEVICES, Some(&Unit::Bytes), &devices)?;
+        encode(&mut encoder, "device", &DEVICE_HEALTH, None, &devices)?;
         encode_domains(&mut encoder, groups)?;
         let groups = groups.iter().map(|(id, view)| (view.name.as_str(), id.clone(), view));
-        encode(&mut encoder, "group", &GROUPS, &groups.collect::<Vec<_>>())?;
+        let groups: Vec<_> = groups.collect();
+        encode(&mut encoder, "group", &GROUPS, Some(&Unit::Bytes), &groups)?;
+        encode(&mut encoder, "group", &GROUP_HEALTH, None, &groups)?;
         let volumes = volumes.iter().map(|view| (view.name.as_str(), view.id.to_string(), view));
-        encode(&mut encoder, "volume", &VOLUMES, &volumes.collect::<Vec<_>>())
+        encode(&mut encoder, "volume", &VOLUMES, Some(&Unit::Bytes), &volumes.collect::<Vec<_>>())
     }
 }

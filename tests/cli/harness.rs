@@ -12,6 +12,7 @@ pub fn ashlar(arguments: &[&str]) -> Command {
     command.args(arguments).env_remove("ASHLAR_API").stdin(Stdio::null());
     // The CA of a node on this machine would make the client speak HTTPS to a mock node.
     command.env("ASHLAR_TOKEN_FILE", "/nowhere/admin.token").env_remove("ASHLAR_CA_FILE");
+    command.env("XDG_CONFIG_HOME", "/nowhere").env_remove("ASHLAR_CONTEXT");
     command
 }
 

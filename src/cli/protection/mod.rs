@@ -1,1 +1,5 @@
 //! The commands of data protection: snapshot schedules, backup and asynchronous replication.
+
+pub(super) mod context;
+pub(super) mod events;
+pub(super) mod schedule;

@@ -10,6 +10,7 @@ mod gateways;
 mod healing;
 mod images;
 mod joining;
+mod monitoring;
 mod network;
 mod operation;
 mod recovery;

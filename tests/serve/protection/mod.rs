@@ -1,1 +1,4 @@
 //! Tests of data protection: snapshot schedules, backup and asynchronous replication.
+
+mod contexts;
+mod monitoring;

@@ -3,6 +3,7 @@
 mod cluster;
 mod healing;
 mod model;
+mod schedules;
 mod shared;
 mod single_node;
 mod upgrade;

@@ -17,7 +17,9 @@ use ashlar_env::{Rng, Spawn};
 use ashlar_member::testing::MemoryDisk;
 use ashlar_sim::{Control, Crash, Profile, Sim, SimEnv};
 use ashlar_state::testing::name;
-use ashlar_state::{Action, ApiError, Event, GroupId, Name, NewDevice, Policy, Reason, State, VolumeId};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Event, GroupId, Name, NewDevice, Policy, Reason, State, VolumeId,
+};
 
 /// The contents of a node's devices, which survive crashes. The data of shared groups is not modelled.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -45,6 +47,8 @@ pub struct Model {
     pub hosts: RefCell<BTreeSet<Name>>,
     /// While true, the engine's operations do not return after they have taken effect.
     pub hangs: Cell<bool>,
+    /// While true, snapshots fail.
+    pub is_full: Cell<bool>,
     pub restores: Cell<u32>,
     pub resyncs: Cell<u32>,
     /// The shared groups whose replicas were deleted.
@@ -161,6 +165,9 @@ impl Storage for Model {
     }
     fn create_snapshot(&self, group: GroupId) -> LocalBoxFuture<'_, Result<u64, Reason>> {
         self.io(move |objects| {
+            if self.is_full.get() {
+                return Err(Reason::new(ApiErrorKind::Failed, "the pool is full"));
+            }
             let id = self.env.true_time().0;
             if objects.volumes.iter().any(|(own, _)| *own == group) {
                 objects.snapshots.insert((group, id));
@@ -316,6 +323,7 @@ impl Cluster {
                 open,
                 hosts,
                 hangs,
+                is_full: Cell::new(false),
                 restores,
                 resyncs,
                 deleted_replicas: RefCell::default(),

@@ -1,0 +1,114 @@
+//! Snapshot schedules and the event log in a cluster of 3 nodes.
+
+use super::cluster::{node_id, snapshot};
+use super::model::{Cluster, simulate, simulate_at};
+use super::{sleep_ms, wait_until};
+use crate::service::*;
+use ashlar_state::testing::{log_volume, name};
+use ashlar_state::{Action, Group, Retention, ScheduleAction, State};
+
+const INTERVAL_MS: u64 = 20_000;
+
+fn schedule(last: u32) -> Action {
+    let retention = Retention { last, ..Retention::default() };
+    Action::Schedule {
+        group: name("db"),
+        step: ScheduleAction::Set { interval_seconds: INTERVAL_MS / 1000, retention },
+    }
+}
+
+/// Creates the group `db` on the first node, with a manual snapshot and a schedule.
+async fn create(cluster: &Cluster, retained: u32) -> ControlHandle {
+    let control = cluster.process(0).control.acting_as(name("alice"));
+    for action in [Action::CreateVolume(log_volume("db")), snapshot("db@manual"), schedule(retained)] {
+        control.submit(action).await.unwrap();
+    }
+    control
+}
+
+fn group(control: &ControlHandle) -> Group {
+    control.state().groups()[&name("db")].clone()
+}
+
+/// Returns the period of each scheduled snapshot.
+fn periods(control: &ControlHandle) -> Vec<u64> {
+    group(control).scheduled_snapshots().map(|it| it.created_ms / INTERVAL_MS).collect()
+}
+
+fn logged(state: &State, kind: &str) -> usize {
+    state.event_log().before(u64::MAX).filter(|(_, entry)| entry.kind == kind).count()
+}
+
+#[test]
+fn every_period_gets_one_snapshot_while_owners_and_leaders_fail() {
+    for seed in 1..=2 {
+        simulate(seed, async |cluster| {
+            let mut control = create(&cluster, 100).await;
+            for round in 0..4 {
+                let leader = control.cluster_status().await.unwrap().leader.unwrap();
+                let victim = if round % 2 == 0 { group(&control).owner } else { leader };
+                let victim = (0..3).find(|index| node_id(&cluster, *index) == victim).unwrap();
+                control = cluster.process((victim + 1) % 3).control;
+                control.wait_for_state(|state| (!state.intents().is_empty()).then_some(())).await;
+                let count = periods(&control).len();
+                if round < 2 {
+                    cluster.crash(victim)
+                } else {
+                    cluster.isolate(victim, true)
+                }
+                wait_until(&cluster.env, "the schedule continues", || periods(&control).len() > count + 1)
+                    .await;
+                if round < 2 {
+                    cluster.start(victim, Startup::Normal)
+                } else {
+                    cluster.isolate(victim, false)
+                }
+                cluster.converge().await;
+            }
+            let all = periods(&control);
+            assert!(all.windows(2).all(|pair| pair[1] == pair[0] + 1), "{all:?}");
+
+            control.submit(schedule(2)).await.unwrap();
+            wait_until(&cluster.env, "the oldest are pruned", || periods(&control).len() == 2).await;
+            assert!(periods(&control)[0] >= all[all.len() - 2]);
+            assert!(group(&control).snapshot(&name("manual")).is_some());
+            let state = cluster.converge().await;
+            assert!(logged(&state, "node_down") >= 4 && logged(&state, "failover") >= 2);
+            assert_eq!(["create_snapshot", "prune_snapshots"].map(|kind| logged(&state, kind)), [1, 0]);
+        });
+    }
+}
+
+#[test]
+fn full_pool_is_reported_once_and_does_not_stop_pruning() {
+    simulate(1, async |cluster| {
+        let (control, env) = (create(&cluster, 3).await, &cluster.env);
+        let failure = || group(&control).schedule.unwrap().failure;
+        wait_until(env, "there are 3 snapshots", || periods(&control).len() == 3).await;
+        let taken = periods(&control);
+        cluster.process(0).model.is_full.set(true);
+        sleep_ms(env, 4 * INTERVAL_MS).await;
+        assert_eq!(periods(&control), taken, "age alone expires nothing");
+        assert!(failure().unwrap().contains("the pool is full"));
+
+        control.submit(schedule(1)).await.unwrap();
+        wait_until(env, "the oldest are pruned", || periods(&control) == taken[2..]).await;
+        cluster.process(0).model.is_full.set(false);
+        sleep_ms(env, INTERVAL_MS).await;
+        wait_until(env, "the schedule recovers", || failure().is_none()).await;
+        assert_eq!(
+            ["schedule_failed", "schedule_recovered"].map(|kind| logged(&control.state(), kind)),
+            [1, 1]
+        );
+    });
+}
+
+#[test]
+fn cluster_of_version_4_has_neither_schedules_nor_events() {
+    simulate_at(1, 4, async |cluster| {
+        let control = cluster.process(0).control.acting_as(name("alice"));
+        control.submit(Action::CreateVolume(log_volume("db"))).await.unwrap();
+        assert!(control.submit(schedule(1)).await.unwrap_err().cause.contains("version 5"));
+        assert!(cluster.converge().await.event_log().is_empty());
+    });
+}

@@ -1,0 +1,176 @@
+# Prometheus alert rules for Ashlar. Scrape all nodes of a cluster in one job, and each cluster in its own.
+#
+# Every node reports the figures of the whole cluster. The rules merge them into one alert, and ignore nodes
+# without a quorum, whose figures may be out of date.
+groups:
+  - name: ashlar-cluster
+    rules:
+      - alert: AshlarNodeUnreachable
+        expr: up == 0 and on (job, instance) last_over_time(ashlar_data_path_up[1d])
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}"
+          description: "Check the node, and the token and CA of the scrape job."
+      - alert: AshlarNoQuorum
+        expr: ashlar_cluster_quorum == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has no quorum"
+          description: "Restore the nodes that `ashlar status` lists as unreachable."
+      - alert: AshlarClusterUnreachable
+        expr: max by (job) (up) == 0 and on (job) last_over_time(ashlar_data_path_up[1d])
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "No node of {{ $labels.job }} responds"
+          description: "Check the site and its network. No other alert can fire meanwhile."
+      - alert: AshlarNodeDown
+        expr: >-
+          max by (job, member) ((ashlar_cluster_member_up + ashlar_cluster_member_maintenance)
+          and on (job, instance) ashlar_cluster_quorum == 1) == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Node {{ $labels.member }} is down"
+          description: "Restart it, or remove it if it is lost for good."
+      - alert: AshlarDataPathDown
+        expr: ashlar_data_path_up == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "The reactors of {{ $labels.instance }} do not respond"
+          description: "Check /healthz and the log of the node."
+      - alert: AshlarGroupsWithoutOwner
+        expr: >-
+          max by (job) (ashlar_cluster_ownerless_groups
+          and on (job, instance) ashlar_cluster_quorum == 1) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Some groups have no node that can serve them"
+          description: "Restore their nodes; see `ashlar group list`."
+      - alert: AshlarGroupsUnavailable
+        expr: count by (job) (ashlar_group_health == 2 and on (job, instance) ashlar_cluster_quorum == 1)
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Some groups cannot be read or written"
+          description: "See `ashlar status` and `ashlar why VOLUME`."
+      - alert: AshlarGroupsDegraded
+        expr: count by (job) (ashlar_group_health == 1 and on (job, instance) ashlar_cluster_quorum == 1)
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Some groups lack redundancy"
+          description: "Follow the rebuild with `ashlar status --watch`."
+  - name: ashlar-storage
+    rules:
+      - alert: AshlarDeviceDown
+        expr: ashlar_device_up == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Device {{ $labels.device }} of {{ $labels.instance }} has failed or is missing"
+          description: "Reconnect or replace it."
+      - alert: AshlarControllerWarning
+        expr: ashlar_controller_critical_warning > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "NVMe controller {{ $labels.pci }} of {{ $labels.instance }} reports a critical warning"
+          description: "Check its temperature and wear."
+      - alert: AshlarSpaceLow
+        expr: ashlar_space_low == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "The pool of {{ $labels.instance }} is nearly full"
+          description: "Add a device, or delete snapshots and volumes."
+      - alert: AshlarNoSpareCapacity
+        expr: >-
+          max by (job) (ashlar_loss_shortfall_bytes
+          and on (job, instance) ashlar_cluster_quorum == 1) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster could not heal the loss of its largest node"
+          description: "Add capacity; see `ashlar plan lose NODE`."
+      - alert: AshlarCorruptData
+        expr: ashlar_scrub_corruptions > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has corrupt data that is not repaired"
+          description: "`ashlar status` names the groups."
+      - alert: AshlarCommandsFailing
+        expr: rate(ashlar_volume_failed_commands_total[5m]) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Hosts keep receiving errors from volume {{ $labels.volume }}"
+          description: "See `ashlar why VOLUME`."
+  - name: ashlar-protection
+    rules:
+      - alert: AshlarSnapshotOverdue
+        expr: >-
+          max by (job, group) (ashlar_schedule_overdue
+          and on (job, instance) ashlar_cluster_quorum == 1) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The scheduled snapshot of group {{ $labels.group }} is overdue"
+          description: "See `ashlar schedule list`."
+      - alert: AshlarBackupFailing
+        expr: >-
+          max by (job, group, repository) (ashlar_backup_failing
+          and on (job, instance) ashlar_cluster_quorum == 1) == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The last backup of group {{ $labels.group }} to {{ $labels.repository }} has failed"
+          description: "See `ashlar backup jobs`."
+      - alert: AshlarBackupOverdue
+        expr: >-
+          max by (job, group, repository) (ashlar_backup_overdue
+          and on (job, instance) ashlar_cluster_quorum == 1) == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The backup of group {{ $labels.group }} to {{ $labels.repository }} is overdue"
+          description: "See `ashlar backup jobs`."
+      - alert: AshlarRemoteUnreachable
+        expr: max by (job, remote) (ashlar_remote_up and on (job, instance) ashlar_cluster_quorum == 1) == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The paired cluster {{ $labels.remote }} is unreachable"
+          description: "See `ashlar remote list`."
+      - alert: AshlarReplicationLagging
+        expr: >-
+          min by (job, group, remote) ((ashlar_replication_lag_seconds - ashlar_replication_lag_limit_seconds)
+          and on (job, instance) ashlar_cluster_quorum == 1) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The replica of group {{ $labels.group }} exceeds its lag limit"
+          description: "Check the link, and see `ashlar replication show GROUP`."
+      - alert: AshlarReplicationUnhealthy
+        expr: >-
+          max by (job, group, remote) (ashlar_replication_healthy
+          and on (job, instance) ashlar_cluster_quorum == 1) == 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Replication does not protect group {{ $labels.group }}"
+          description: "See `ashlar replication show GROUP`."
+      - alert: AshlarSplitBrain
+        expr: >-
+          max by (job, group, remote) (ashlar_replication_split_brain
+          and on (job, instance) ashlar_cluster_quorum == 1) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Group {{ $labels.group }} has diverged from its counterpart in {{ $labels.remote }}"
+          description: "Decide which site has the valid data, and demote the other."

@@ -1,0 +1,88 @@
+//! `ashlar events`: the cluster's event log.
+
+use std::time::Duration;
+
+use ashlar_api::client::Client;
+use ashlar_control::api::{EventList, EventQuery, EventView};
+use ashlar_state::{Severity, format_utc};
+use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+
+use crate::cli::error::CliError;
+use crate::cli::{Global, output};
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Args, Debug)]
+pub(crate) struct Events {
+    /// The number of most recent events to show
+    #[arg(long, default_value_t = 50, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    /// Show only events of at least this severity
+    #[arg(long, value_parser = severity_parser())]
+    severity: Option<Severity>,
+    /// Show only events with a lower id
+    #[arg(long, value_name = "ID", conflicts_with = "watch")]
+    before: Option<u64>,
+    /// Show only events with a higher id
+    #[arg(long, value_name = "ID")]
+    after: Option<u64>,
+    /// Keep printing new events, one line or JSON object each
+    #[arg(long)]
+    watch: bool,
+}
+
+fn severity_parser() -> impl TypedValueParser<Value = Severity> {
+    PossibleValuesParser::new(Severity::ALL.map(Severity::as_str)).map(|word| {
+        Severity::ALL.into_iter().find(|it| it.as_str() == word).expect("clap accepts only the listed values")
+    })
+}
+
+pub(crate) fn run(arguments: &Events, global: &Global) -> Result<(), CliError> {
+    let Events { limit, severity, before, after, watch } = *arguments;
+    let (client, mut query) = (global.client(), EventQuery { before, after, limit: None, severity });
+    let mut list = fetch(&client, query, limit)?;
+    if !watch {
+        let header = ["ID", "TIME", "SEVERITY", "NODE", "ACTOR", "EVENT"];
+        return output::show(global.output, &list, |list| {
+            output::table(header, &[0], list.events.iter().rev().map(row).collect())
+        });
+    }
+    loop {
+        for event in list.events.iter().rev() {
+            output::print(&match global.output {
+                output::Format::Table => output::printable(row(event).join("  ")),
+                output::Format::Json => {
+                    serde_json::to_string(event).expect("an event has no fallible values")
+                }
+            })?;
+            query.after = Some(event.id);
+        }
+        std::thread::sleep(WATCH_INTERVAL);
+        list = fetch(&client, query, u32::MAX)?;
+    }
+}
+
+/// Returns the newest `limit` events that `query` selects, from as many pages as that takes.
+fn fetch(client: &Client, mut query: EventQuery, limit: u32) -> Result<EventList, CliError> {
+    let (mut events, limit) = (Vec::new(), limit as usize);
+    loop {
+        let page = client.events(&EventQuery { limit: Some(limit - events.len()), ..query })?;
+        events.extend(page.events);
+        if page.next_before.is_none() || events.len() >= limit {
+            return Ok(EventList { events, next_before: page.next_before });
+        }
+        query.before = page.next_before;
+    }
+}
+
+fn row(event: &EventView) -> [String; 6] {
+    [
+        event.id.to_string(),
+        format_utc(event.time_ms),
+        event.severity.as_str().to_owned(),
+        event.node.clone(),
+        output::or_dash(event.actor.clone().unwrap_or_default()),
+        event.message.clone(),
+    ]
+}

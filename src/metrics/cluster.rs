@@ -1,0 +1,87 @@
+//! Metrics that derive from the control state alone. Every node reports them for the whole cluster, so they
+//! remain available when the node concerned is down.
+
+use std::fmt::Error;
+use std::sync::{Arc, Mutex};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use ashlar_state::{Node, State};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::gauge::ConstGauge;
+
+/// Encodes the figures of the state of the current scrape.
+#[derive(Debug)]
+pub(super) struct ClusterMetrics(pub Arc<Mutex<State>>);
+
+impl Collector for ClusterMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
+        let state = self.0.lock().expect("no panic while held").clone();
+        let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() * 1000;
+        encode_nodes(&mut encoder, &state, now_ms)?;
+        encode_schedules(&mut encoder, &state, now_ms)
+    }
+}
+
+fn encode_nodes(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> Result<(), Error> {
+    let is_up = |node: &Node| state.nodes().len() == 1 || state.incarnation_of(node.node_id).is_some();
+    let members = || state.nodes().values().filter(|node| !node.removed);
+    let values = members().map(|node| (node.name.as_str(), u64::from(is_up(node))));
+    gauges(encoder, "ashlar_cluster_member_up", "1 if the node holds a lease", "member", values)?;
+    let values =
+        members().map(|node| (node.name.as_str(), u64::from(node.maintenance_until_ms > Some(now_ms))));
+    gauges(
+        encoder,
+        "ashlar_cluster_member_maintenance",
+        "1 if the node is in maintenance",
+        "member",
+        values,
+    )?;
+
+    let down = state.nodes().values().filter(|node| !is_up(node));
+    let ownerless = down.flat_map(|node| state.groups_of(node.node_id)).count() as u64;
+    let totals = [
+        (
+            "ashlar_cluster_ownerless_groups",
+            "Groups whose owner is down, and that no other node can serve",
+            ownerless,
+        ),
+        ("ashlar_cluster_version", "The cluster version", u64::from(state.cluster_version())),
+    ];
+    for (name, help, value) in totals {
+        ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+    }
+    Ok(())
+}
+
+fn encode_schedules(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> Result<(), Error> {
+    let active = || state.schedules().filter(|(name, ..)| !state.is_schedule_paused(name));
+    let values = active()
+        .map(|(name, _, it)| (name.as_str(), u64::from(it.is_overdue(now_ms) || it.failure.is_some())));
+    gauges(
+        encoder,
+        "ashlar_schedule_overdue",
+        "1 if the group's scheduled snapshot is late or has failed",
+        "group",
+        values,
+    )?;
+    let values = active().filter_map(|(name, _, it)| Some((name.as_str(), it.last_ms? / 1000)));
+    let help = "Time of the group's last scheduled snapshot, since 1970 UTC";
+    gauges(encoder, "ashlar_schedule_last_snapshot_timestamp_seconds", help, "group", values)
+}
+
+/// Encodes a family of gauges with one `label`.
+fn gauges<'a>(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    label: &str,
+    values: impl Iterator<Item = (&'a str, u64)>,
+) -> Result<(), Error> {
+    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    for (object, value) in values {
+        ConstGauge::new(value).encode(family.encode_family(&[(label, object)])?)?;
+    }
+    Ok(())
+}
