@@ -65,7 +65,7 @@ pub(super) async fn optimize_at_random(bed: &Testbed, plan: &Plan) {
 }
 
 /// Optimizes `group` until that succeeds, or until the group has been deleted or renamed.
-async fn optimize(bed: &Testbed, group: &Name) {
+pub(super) async fn optimize(bed: &Testbed, group: &Name) {
     let latest = || {
         let state = bed.state()?;
         let mut operations = state.operations().values().rev();

@@ -28,6 +28,7 @@ mod probe;
 pub mod races;
 mod reservations;
 mod testbed;
+pub mod transfer;
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -44,6 +44,10 @@ impl DiskAdmin {
         Self { control, operator, machine, env, normal, devices, lost, last_path: 0, problem }
     }
 
+    pub fn operator(&self) -> &Rc<Operator> {
+        &self.operator
+    }
+
     pub fn machine(&self) -> &Machine {
         &self.machine
     }

@@ -63,7 +63,7 @@ pub struct Machine {
     pub bays: Rc<Bays>,
     control: Control,
     planted: Planted,
-    control_disk: MemoryDisk,
+    control_disk: RefCell<MemoryDisk>,
     /// The token with which the node joins its cluster, unless it is the founder.
     join_token: RefCell<Option<JoinToken>>,
     starts: Cell<u64>,
@@ -99,7 +99,7 @@ impl Machine {
             bays: Rc::default(),
             control: control.clone(),
             planted,
-            control_disk,
+            control_disk: RefCell::new(control_disk),
             join_token: RefCell::default(),
             starts: Cell::new(0),
             handle: RefCell::default(),
@@ -141,7 +141,7 @@ impl Machine {
         self.starts.set(self.starts.get() + 1);
         self.terminate.take();
         self.exited.take();
-        self.control_disk.set_latency(CONTROL_SYNC_TIME);
+        self.control_disk.borrow().set_latency(CONTROL_SYNC_TIME);
         let machine = Rc::clone(self);
         self.control.spawn_on(self.id, self.plan.reactors, |env| async move {
             match machine.serve().await {
@@ -156,7 +156,7 @@ impl Machine {
     async fn serve(&self) -> Result<(), String> {
         let platform = SimPlatform::new(&self.control, self.id, self.plan.reactors, Rc::clone(&self.bays));
         let (env, settings) = (platform.env().clone(), self.settings());
-        let store = Store::in_memory(self.control_disk.executor(env.clone()));
+        let store = Store::in_memory(self.control_disk.borrow().executor(env.clone()));
         let label = |(name, value)| (Name::parse(name).expect("a valid name"), format!("{name}{value}"));
         let repair = self.plan.repair;
         let config = NodeConfig {
@@ -228,7 +228,16 @@ impl Machine {
     /// Stalls all writes to the control store until the node restarts.
     pub fn hang_control_store(&self) {
         self.log("hang the control store");
-        self.control_disk.set_latency(Duration::from_secs(3600));
+        self.control_disk.borrow().set_latency(Duration::from_secs(3600));
+    }
+
+    pub fn copy_control_store(&self) -> MemoryDisk {
+        self.control_disk.borrow().duplicate()
+    }
+
+    /// Replaces the control store of a node that is down.
+    pub fn replace_control_store(&self, store: MemoryDisk) {
+        self.control_disk.replace(store);
     }
 
     /// Ends the process at once.

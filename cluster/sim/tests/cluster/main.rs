@@ -13,6 +13,7 @@ mod many_groups;
 mod members;
 mod nodes;
 mod targets;
+mod transfer;
 
 use std::time::Duration;
 

@@ -6,6 +6,7 @@ mod devices;
 mod groups;
 mod healing;
 mod hosts;
+mod imports;
 mod intents;
 mod ports;
 mod qos;

@@ -1,0 +1,36 @@
+//! Snapshot exports, imports, and the order of a volume's successive writers.
+
+use ashlar_cluster_sim::cluster::transfer::{contents, fencing};
+
+use crate::run_seeds;
+
+#[test]
+fn exports_equal_their_snapshots() {
+    run_seeds(8, contents::MARKS, contents::run);
+}
+
+#[test]
+fn next_host_waits_for_the_writes_of_a_detached_one() {
+    run_seeds(4, &["fencing: detached during a write"], fencing::host_after_host);
+}
+
+#[test]
+fn restore_waits_for_the_writes_of_a_detached_host() {
+    run_seeds(8, &["fencing: restore timed out"], fencing::restore_after_host);
+}
+
+#[test]
+fn import_is_ordered_between_hosts() {
+    let marks = ["fencing: detached during a write", "fencing: attached during an import's write"];
+    run_seeds(6, &marks, fencing::import_between_hosts);
+}
+
+#[test]
+fn late_write_of_a_session_is_refused() {
+    run_seeds(2, &["fencing: late write refused"], fencing::late_write_of_a_session);
+}
+
+#[test]
+fn rollback_suspends_an_import() {
+    run_seeds(2, &[], fencing::import_after_rollback);
+}
