@@ -153,6 +153,9 @@ enum Command {
     /// Take snapshots periodically, and delete them as they expire
     #[command(subcommand)]
     Schedule(protection::schedule::ScheduleCommand),
+    /// Back up groups to S3-compatible storage, and restore them
+    #[command(subcommand)]
+    Backup(protection::backup::BackupCommand),
     /// Manage the disks that store log-structured volumes
     #[command(subcommand)]
     Device(device::DeviceCommand),
@@ -264,6 +267,7 @@ fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         Command::Volume(command) => volume::run(command, &global),
         Command::Group(command) => group::run(command, &global),
         Command::Snapshot(command) => snapshot::run(command, &global),
+        Command::Backup(command) => protection::backup::run(command, &global),
         Command::Device(command) => device::run(command, &global),
         Command::Operation(command) => operation::run(command, &global),
         Command::Target(command) => target::run(command, &global),

@@ -1,5 +1,6 @@
 //! The node's Prometheus metrics. Collectors read the counters when `/metrics` is scraped.
 
+mod backup;
 mod cluster;
 mod space;
 mod volumes;
@@ -52,6 +53,7 @@ impl NodeMetrics {
         registry.register_collector(Box::new(Volumes(Arc::clone(&sample))));
         registry.register_collector(Box::new(SpaceMetrics(Arc::clone(&sample))));
         let state = Arc::<Mutex<State>>::default();
+        registry.register_collector(Box::new(backup::BackupMetrics(Arc::clone(&state))));
         registry.register_collector(Box::new(ClusterMetrics(Arc::clone(&state))));
         Self { registry, sample, state }
     }

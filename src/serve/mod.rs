@@ -7,6 +7,7 @@
 //! | `control` | the control task and the node's control logic |
 //! | `store` | writes to the control state's file |
 //! | `api` | the HTTP server |
+//! | `backup` | backup jobs and schedules, at a low priority |
 //! | `watchdog` | liveness reports to systemd, if that started the node |
 
 mod api;
@@ -116,6 +117,8 @@ fn serve(
     let setup = ControlSetup { store, config: control_config, startup, metrics: control_metrics };
     let Some(node) = NodeHandle::spawn(&machine, settings, setup, &mut signals)? else { return Ok(()) };
     let metrics = NodeMetrics::new(registry, node.counters.clone());
+    let backups = ashlar_backup::Service::start(node.control.clone())
+        .map_err(|error| failed("start the backup thread", &error))?;
     let keyring = Keyring::new(data, &node.control);
     let api = ApiServer::start(
         listener,
@@ -146,6 +149,7 @@ fn serve(
         });
         manager.stopping();
         tracing::info!(signal, "stopping: rejecting new connections and completing in-flight I/O");
+        backups.stop();
         node.stop();
     }
     api.stop();

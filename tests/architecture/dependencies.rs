@@ -92,7 +92,13 @@ const TABLE: &[Row] = &[
     row("ashlar-console", &[], &[], true),
     row("ashlar-state", &["ashlar-env"], &[], true),
     row("ashlar-control", &["ashlar-env", "ashlar-member", "ashlar-state"], &["ashlar-sim"], false),
-    row("ashlar-api", &["ashlar-control", "ashlar-env", "ashlar-peer", "ashlar-state"], &[], false),
+    row(
+        "ashlar-api",
+        &["ashlar-backup", "ashlar-control", "ashlar-env", "ashlar-peer", "ashlar-state"],
+        &[],
+        false,
+    ),
+    row("ashlar-backup", &["ashlar-control", "ashlar-state"], &[], false),
     // Depends on redb for one module. The determinism rule covers its sources.
     row("ashlar-consensus", &["ashlar-env"], &["ashlar-consensus", "ashlar-sim"], false),
     row(
@@ -165,6 +171,7 @@ const TABLE: &[Row] = &[
         &[
             "ashlar-api",
             "ashlar-attach",
+            "ashlar-backup",
             "ashlar-codec",
             "ashlar-config",
             "ashlar-console",

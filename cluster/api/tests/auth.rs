@@ -56,6 +56,7 @@ fn required_role(method: &str, path: &str) -> Option<Role> {
             _,
             "volumes" | "clones" | "groups" | "snapshots" | "targets" | "hosts" | "checks" | "operations",
         ) => Some(Role::Operator),
+        (_, "backup") if path.contains("/jobs") || path.contains("/schedules/") => Some(Role::Operator),
         _ => Some(Role::Admin),
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! This module sends requests and interprets failures. Its submodules have one method per route.
 
+mod backup;
 mod objects;
 mod schedules;
 

@@ -97,6 +97,16 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("DELETE", "/v1/snapshots/{name}", OPERATOR),
     ("POST", "/v1/snapshots/{name}/restore", OPERATOR),
     ("GET", "/v1/snapshots/{name}/diff", VIEWER),
+    ("GET", "/v1/backup/repositories", VIEWER),
+    ("POST", "/v1/backup/repositories", ADMIN),
+    ("DELETE", "/v1/backup/repositories/{name}", ADMIN),
+    ("GET", "/v1/backup/repositories/{name}/backups", VIEWER),
+    ("PUT", "/v1/backup/repositories/{name}/schedules/{group}", OPERATOR),
+    ("DELETE", "/v1/backup/repositories/{name}/schedules/{group}", OPERATOR),
+    ("POST", "/v1/backup/repositories/{name}/jobs", OPERATOR),
+    ("GET", "/v1/backup/jobs", VIEWER),
+    ("GET", "/v1/backup/jobs/{number}", VIEWER),
+    ("DELETE", "/v1/backup/jobs/{number}", OPERATOR),
     ("GET", "/v1/devices", VIEWER),
     ("POST", "/v1/devices", ADMIN),
     ("GET", "/v1/devices/{device}", VIEWER),
@@ -160,6 +170,14 @@ impl RequestBody for api::ReopenVolumeRequest {
     }
 }
 
+impl RequestBody for ashlar_backup::views::AddRepositoryRequest {
+    fn names_node_path(&self) -> bool {
+        true
+    }
+}
+
+impl RequestBody for ashlar_backup::views::BackupJobRequest {}
+impl RequestBody for ashlar_state::BackupSchedule {}
 impl RequestBody for api::AllowHostRequest {}
 impl RequestBody for api::AnaStateRequest {}
 impl RequestBody for api::AttachVolumeRequest {}

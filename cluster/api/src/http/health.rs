@@ -93,6 +93,7 @@ async fn status(State(control): State<ControlHandle>) -> Json<StatusView> {
     let (live, cluster) = tokio::join!(report(&control, &state, Scope::Summary), cluster::status(&control));
     let mut view = status_view(&state, &live, cluster.as_ref(), control.phase());
     view.warnings.extend(super::protection::schedules::warnings(&state, now_ms()));
+    view.warnings.extend(ashlar_backup::views::warnings(&state));
     if state.nodes().len() > 1 {
         let healing =
             move || (rebuild_view(&state, &live, now_ms()), healing_warnings(&state, &live, now_ms()));

@@ -82,6 +82,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
         (name = "volumes", description = "Virtual disks"),
         (name = "groups", description = "Volume groups: the unit of snapshots and storage policy"),
         (name = "snapshots", description = "Crash-consistent snapshots of volume groups, and clones"),
+        (name = "backup", description = "Backups of volume groups: repositories, schedules and jobs"),
         (name = "devices", description = "Disks that store log-structured volumes"),
         (name = "operations", description = "Long-running operations: drains, rebuilds and checks"),
         (name = "targets", description = "NVMe subsystems and iSCSI targets that export volumes"),
@@ -102,6 +103,7 @@ fn routes() -> OpenApiRouter<ControlHandle> {
         .merge(snapshots::routes())
         .merge(protection::schedules::routes())
         .merge(protection::events::routes())
+        .merge(protection::backup::routes())
         .merge(devices::routes())
         .merge(checks::routes())
         .merge(targets::routes())

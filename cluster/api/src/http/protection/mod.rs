@@ -1,4 +1,5 @@
 //! The routes of data protection: snapshot schedules, backup and asynchronous replication.
 
+pub(super) mod backup;
 pub(super) mod events;
 pub(super) mod schedules;

@@ -1,0 +1,84 @@
+//! Errors, classified by what a job does about them.
+
+use ashlar_state::{ApiError, ApiErrorKind, Reason};
+
+/// The result of an operation on a repository.
+pub type Result<T> = std::result::Result<T, Error>;
+
+/// Why an operation on a repository failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The store or the cluster is down, slow or full. A job retries.
+    #[error("{0}")]
+    Unavailable(String),
+    /// An object is missing, truncated or altered.
+    #[error("{0}")]
+    Corrupt(String),
+    /// A retry would fail in the same way.
+    #[error("{1}")]
+    Refused(ApiErrorKind, String),
+}
+
+impl Error {
+    pub(crate) fn invalid(cause: impl Into<String>) -> Self {
+        Self::Refused(ApiErrorKind::Invalid, cause.into())
+    }
+
+    pub(crate) fn corrupt(object: &object_store::path::Path, fault: &str) -> Self {
+        Self::Corrupt(format!("object {object} {fault}"))
+    }
+
+    /// Converts the error to that of the API for `request`.
+    pub fn into_api(self, request: impl Into<String>) -> ApiError {
+        let (kind, hint) = match &self {
+            Self::Unavailable(_) => {
+                (ApiErrorKind::Unavailable, "check that the store is reachable and has free space")
+            }
+            Self::Corrupt(_) => (ApiErrorKind::Failed, "run `ashlar backup verify` on the other backups"),
+            Self::Refused(kind, _) => (*kind, ""),
+        };
+        ApiError::new(kind, request, self.to_string()).hint(hint)
+    }
+}
+
+/// Returns `None` for a corrupt object. Other errors say nothing about the object, and remain errors.
+pub(crate) fn if_intact<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(Error::Corrupt(_)) => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+impl From<object_store::Error> for Error {
+    fn from(error: object_store::Error) -> Self {
+        use object_store::Error::{PermissionDenied, Unauthenticated};
+        // The server's reply may quote the request's credentials.
+        if matches!(error, PermissionDenied { .. } | Unauthenticated { .. }) {
+            let cause = "the store denied access: check the credentials, their permissions and the clock";
+            return Self::Refused(ApiErrorKind::Failed, cause.into());
+        }
+        // Only the innermost error has the cause, such as a refused connection.
+        let mut cause: &dyn std::error::Error = &error;
+        while let Some(source) = cause.source() {
+            cause = source;
+        }
+        let cause = cause.to_string();
+        let cause = cause.split("</Message>").next().unwrap_or_default().replace(char::is_control, " ");
+        Self::Unavailable(format!("a request to the store failed: {cause:.400}"))
+    }
+}
+
+impl From<Reason> for Error {
+    fn from(reason: Reason) -> Self {
+        match reason.kind {
+            ApiErrorKind::Unavailable => Self::Unavailable(reason.cause),
+            kind => Self::Refused(kind, reason.cause),
+        }
+    }
+}
+
+impl From<ApiError> for Error {
+    fn from(error: ApiError) -> Self {
+        Reason::new(error.kind, format!("cannot {error}")).into()
+    }
+}

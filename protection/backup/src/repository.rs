@@ -1,0 +1,234 @@
+//! An open repository: its immutable objects, and the list of its backups.
+
+use std::collections::BTreeMap;
+
+use ashlar_state::{ApiErrorKind, BackupLocation, Name, SecretKey, SnapshotName};
+use futures_util::TryStreamExt;
+use object_store::ObjectStoreExt;
+use object_store::path::Path;
+use uuid::Uuid;
+
+use crate::error::if_intact;
+use crate::format::{
+    Descriptor, Entry, Index, Keys, Kind, Manifest, Reference, VERSION, group_path, to_json,
+};
+use crate::store::Store;
+use crate::views::{BackupList, BackupView};
+use crate::{Error, Result, blocking};
+
+const DESCRIPTOR: &str = "repository.json";
+const DESCRIPTOR_BYTES_MAX: u64 = 4096;
+/// Maximum number of objects or backups in a listing.
+const LISTED_MAX: usize = 1 << 18;
+
+/// Objects of a directory. An omission can cause an upload, but never a deletion.
+pub(crate) type Listing = BTreeMap<Reference, Kind>;
+
+/// A place that holds the backups of any number of groups and clusters.
+pub struct Repository {
+    pub(crate) store: Store,
+    id: Uuid,
+    keys: Keys,
+}
+
+impl Repository {
+    /// Opens the repository at `location`, without writing to it. It must have the UUID `id`, if that is given.
+    pub async fn open(location: &BackupLocation, id: Option<Uuid>) -> Result<Self> {
+        let owned = location.clone();
+        let store = blocking(move || Store::connect(&owned, false)).await??;
+        let repository = Self::in_store(store, location.key.as_ref(), false).await?;
+        if id.is_some_and(|id| id != repository.id) {
+            let cause = format!("{} now holds another repository; remove it and add it again", location.url);
+            return Err(Error::Refused(ApiErrorKind::Conflict, cause));
+        }
+        Ok(repository)
+    }
+
+    /// Opens the repository at `location`, and first creates it if there is none.
+    pub async fn open_or_create(location: &BackupLocation) -> Result<Self> {
+        let owned = location.clone();
+        let store = blocking(move || Store::connect(&owned, true)).await??;
+        Self::in_store(store, location.key.as_ref(), true).await
+    }
+
+    pub(crate) async fn in_store(store: Store, key: Option<&SecretKey>, create: bool) -> Result<Self> {
+        let path = Path::from(DESCRIPTOR);
+        if create && store.get(&path, DESCRIPTOR_BYTES_MAX).await?.is_none() {
+            if store.objects().list(Some(&Path::from("groups"))).try_next().await?.is_some() {
+                return Err(Error::corrupt(
+                    &path,
+                    "is missing, but backups exist; restore it from repository.copy",
+                ));
+            }
+            store.check_conditional_writes().await?;
+            let id = Uuid::new_v4();
+            let fingerprint = Keys::derive(id, key).fingerprint();
+            let bytes = to_json(&Descriptor { format: VERSION, id, encrypted: key.is_some(), fingerprint });
+            store.swap(&path, None, bytes).await?;
+            // No object can be decrypted without the id. A concurrent creator may have chosen it.
+            if let Some(created) = store.get(&path, DESCRIPTOR_BYTES_MAX).await? {
+                store.objects().put(&Path::from("repository.copy"), created.bytes.into()).await?;
+            }
+        }
+        // A file system may just not be mounted.
+        let missing =
+            || Error::Unavailable(format!("there is no repository at this URL: {DESCRIPTOR} is missing"));
+        let bytes = store.get(&path, DESCRIPTOR_BYTES_MAX).await?.ok_or_else(missing)?.bytes;
+        let Descriptor { format, id, encrypted, fingerprint } = serde_json::from_slice(&bytes)
+            .map_err(|_| Error::corrupt(&path, "is malformed; restore it from repository.copy"))?;
+        let keys = Keys::derive(id, key);
+        match (encrypted, key) {
+            _ if format != VERSION => Err(Error::invalid(format!(
+                "the repository has format {format}, but this release reads format {VERSION}"
+            ))),
+            (true, None) => Err(Error::invalid("the repository is encrypted, and no key was given")),
+            (false, Some(_)) => Err(Error::invalid("a key was given, but the repository is not encrypted")),
+            _ if fingerprint == keys.fingerprint() => Ok(Self { store, id, keys }),
+            (true, _) => Err(Error::invalid("the key is not that of the repository")),
+            (false, _) => Err(Error::corrupt(&path, "was altered; restore it from repository.copy")),
+        }
+    }
+
+    /// Returns the UUID that the repository got at its creation.
+    pub fn id(&self) -> Uuid {
+        self.id
+    }
+
+    pub(crate) async fn seal(&self, kind: Kind, content: Vec<u8>) -> Result<([u8; 32], Vec<u8>)> {
+        let keys = self.keys.clone();
+        blocking(move || keys.seal(kind, &content)).await
+    }
+
+    pub(crate) async fn unseal(
+        &self,
+        path: &Path,
+        kind: Kind,
+        object: Vec<u8>,
+    ) -> Result<([u8; 32], Vec<u8>)> {
+        let keys = self.keys.clone();
+        blocking(move || keys.open(kind, object))
+            .await?
+            .ok_or_else(|| Error::corrupt(path, "fails its checksum"))
+    }
+
+    /// Uploads an object of backup `number`, unless it is in `existing`.
+    pub(crate) async fn put(
+        &self,
+        directory: &Path,
+        kind: Kind,
+        number: u64,
+        content: Vec<u8>,
+        existing: &Listing,
+    ) -> Result<Reference> {
+        let (checksum, object) = self.seal(kind, content).await?;
+        let reference = Reference { number, checksum, size_bytes: object.len() as u32 };
+        if !existing.contains_key(&reference) {
+            self.store.throttle(reference.size_bytes).await;
+            self.store.objects().put(&reference.path(directory, kind), object.into()).await?;
+        }
+        Ok(reference)
+    }
+
+    /// Downloads an object, verifies it, and returns its content.
+    pub(crate) async fn get(&self, directory: &Path, kind: Kind, reference: Reference) -> Result<Vec<u8>> {
+        let path = reference.path(directory, kind);
+        let object = self.store.get(&path, kind.object_bytes_max()).await?;
+        let object = object.ok_or_else(|| Error::corrupt(&path, "is missing"))?.bytes;
+        if object.len() < reference.size_bytes as usize {
+            return Err(Error::corrupt(&path, "is truncated"));
+        }
+        self.store.throttle(reference.size_bytes).await;
+        match self.unseal(&path, kind, object).await? {
+            (checksum, content) if checksum == reference.checksum => Ok(content),
+            _ => Err(Error::corrupt(&path, "was replaced by another object")),
+        }
+    }
+
+    pub(crate) async fn index(&self, directory: &Path, reference: Reference, blocks: usize) -> Result<Index> {
+        let index = Index::decode(&self.get(directory, Kind::Index, reference).await?, blocks);
+        index.ok_or_else(|| Error::corrupt(&reference.path(directory, Kind::Index), "is malformed"))
+    }
+
+    pub(crate) async fn manifest(&self, group: &Name, reference: Reference) -> Result<Manifest> {
+        let directory = group_path(group, "manifests");
+        let manifest = Manifest::decode(&self.get(&directory, Kind::Manifest, reference).await?);
+        let manifest = manifest.filter(|manifest| manifest.group == *group);
+        manifest.ok_or_else(|| Error::corrupt(&reference.path(&directory, Kind::Manifest), "is malformed"))
+    }
+
+    pub(crate) async fn listing(&self, directory: &Path) -> Result<Listing> {
+        let (mut objects, mut listing) = (self.store.objects().list(Some(directory)), Listing::new());
+        while listing.len() < LISTED_MAX
+            && let Some(object) = objects.try_next().await?
+        {
+            if object.location.parent().as_ref() == Some(directory) {
+                listing.extend(Reference::parse(object.location.filename().unwrap_or_default(), object.size));
+            }
+        }
+        Ok(listing)
+    }
+
+    /// Returns the backups of `group`. If its catalog is corrupt, finds them by their manifests and adds a warning.
+    async fn entries(&self, group: &Name, warnings: &mut Vec<String>) -> Result<Vec<Entry>> {
+        match self.catalog(group).await {
+            Err(Error::Corrupt(cause)) => warnings.push(format!(
+                "{cause}. The backups of group {group} can be restored, but new ones need another repository"
+            )),
+            other => return Ok(other?.0.backups),
+        }
+        let mut entries = BTreeMap::new();
+        for reference in self.listing(&group_path(group, "manifests")).await?.into_keys() {
+            if let Some(Manifest { summary, .. }) = if_intact(self.manifest(group, reference).await)? {
+                entries.insert(summary.name.clone(), Entry { summary, manifest: reference, corrupt: false });
+            }
+        }
+        Ok(entries.into_values().collect())
+    }
+
+    /// Looks up a backup by its name. It must have the UUID `id`, if that is given.
+    pub(crate) async fn entry(&self, backup: &SnapshotName, id: Option<Uuid>) -> Result<Entry> {
+        let mut entries = self.entries(&backup.group, &mut Vec::new()).await?.into_iter();
+        let found =
+            entries.find(|it| it.summary.name == backup.snapshot && id.is_none_or(|id| id == it.summary.id));
+        found.ok_or_else(|| {
+            Error::Refused(ApiErrorKind::NotFound, format!("the repository has no backup {backup}"))
+        })
+    }
+
+    /// Returns the UUID of a backup. Unlike its name, that is never reused.
+    pub async fn backup_id(&self, backup: &SnapshotName) -> Result<Uuid> {
+        Ok(self.entry(backup, None).await?.summary.id)
+    }
+
+    /// Lists the backups of `group`, or of all groups, oldest first within each group.
+    pub async fn list(&self, group: Option<Name>) -> Result<BackupList> {
+        let mut groups: Vec<Name> = group.into_iter().collect();
+        if groups.is_empty() {
+            for path in
+                self.store.objects().list_with_delimiter(Some(&Path::from("groups"))).await?.common_prefixes
+            {
+                groups.extend(Name::parse(path.filename().unwrap_or_default()).ok());
+            }
+        }
+        let mut list = BackupList::default();
+        for group in groups {
+            if list.backups.len() > LISTED_MAX {
+                return Err(Error::Refused(
+                    ApiErrorKind::Limit,
+                    "there are too many backups; name a group".into(),
+                ));
+            }
+            let mut entries = self.entries(&group, &mut list.warnings).await?;
+            entries.sort_by_key(|entry| entry.summary.origin.created_ms);
+            list.backups.extend(entries.into_iter().map(|Entry { summary, corrupt, .. }| BackupView {
+                name: format!("{group}@{}", summary.name),
+                created_ms: summary.origin.created_ms,
+                size_bytes: summary.size_bytes,
+                uploaded_bytes: summary.uploaded_bytes,
+                scheduled: summary.scheduled,
+                corrupt,
+            }));
+        }
+        Ok(list)
+    }
+}

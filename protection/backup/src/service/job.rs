@@ -1,0 +1,280 @@
+//! One job on its runner: attempts until it has an outcome, and then the cleanup.
+
+use std::convert::Infallible;
+use std::panic::AssertUnwindSafe;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::service::ControlHandle;
+use ashlar_state::{
+    Action, ApiErrorKind, BackupAction, BackupJob, BackupOutcome, BackupReport, BackupTask, Group, GroupId,
+    Name, Severity, SnapshotName, VolumeId,
+};
+use futures_util::FutureExt;
+use uuid::Uuid;
+
+use super::Slots;
+use super::volumes::{ImportSink, SnapshotSource};
+use crate::prune::{Pruned, Selection};
+use crate::{Error, Progress, Repository, Result};
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Attempts after which an I/O error or denied access counts as permanent. They span 30 s.
+const FAILURES_MAX: u32 = 6;
+/// How long an unreachable store may delay the end of a cancelled job.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+
+struct Job {
+    control: ControlHandle,
+    number: u64,
+    record: BackupJob,
+    progress: Progress,
+}
+
+/// Gives a job its outcome, or ends one that has it. Is aborted if the job moves to another node.
+pub(super) async fn run(control: ControlHandle, number: u64, record: BackupJob, slots: Rc<Slots>) {
+    let progress = Progress { counters: record.report.progress.into(), ..Progress::default() };
+    let job = Job { control, number, record, progress };
+    if let Some(outcome) = job.record.report.outcome {
+        let mut attempts = 0;
+        while let Err(error) = job.end(outcome).await {
+            tracing::warn!(job = number, %error, "cannot end a backup job yet");
+            back_off(&mut attempts).await;
+        }
+        return;
+    }
+    let bug = |_| Err(Error::Refused(ApiErrorKind::Failed, "the job panicked; see the node's log".into()));
+    let (outcome, message) =
+        match AssertUnwindSafe(Box::pin(job.retry(&slots))).catch_unwind().await.unwrap_or_else(bug) {
+            Ok(remark) => (BackupOutcome::Done, remark),
+            Err(error) => (BackupOutcome::Failed, Some(error.to_string())),
+        };
+    while job.report(Some(outcome), message.clone()).await.is_err() {
+        tokio::time::sleep(REPORT_INTERVAL).await;
+    }
+}
+
+/// Waits for 1 s at first, doubling up to 32 s.
+async fn back_off(attempts: &mut u32) {
+    tokio::time::sleep(Duration::from_secs(1 << *attempts)).await;
+    *attempts = 5.min(*attempts + 1);
+}
+
+impl Job {
+    async fn submit(&self, action: Action) -> Result<()> {
+        self.control.submit(action).await?;
+        Ok(())
+    }
+
+    async fn report(&self, outcome: Option<BackupOutcome>, message: Option<String>) -> Result<()> {
+        let report = BackupReport { progress: self.progress.get(), outcome, message };
+        self.submit(Action::Backup(BackupAction::Report {
+            job: self.number,
+            node: self.control.state().local_node(),
+            report,
+        }))
+        .await
+    }
+
+    /// Reports the progress of an attempt. The previous error stays until the attempt gets further than that one.
+    async fn report_progress(&self) -> Infallible {
+        let mut reported = self.progress.get();
+        loop {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            let now = self.progress.get();
+            if now.done_bytes > reported.done_bytes && self.report(None, None).await.is_ok() {
+                reported = now;
+            }
+        }
+    }
+
+    async fn open(&self) -> Result<Repository> {
+        let record = self.control.state().find_backup_repository(&self.record.repository)?.clone();
+        Repository::open(&record.location, Some(record.id)).await
+    }
+
+    /// Repeats attempts until one succeeds or fails permanently. Returns a remark for the operator.
+    async fn retry(&self, slots: &Slots) -> Result<Option<String>> {
+        let is_restore = matches!(self.record.task, BackupTask::Restore { .. });
+        let slots = if is_restore { &slots.restores } else { &slots.others };
+        let (mut attempts, mut failures) = (0, 0);
+        loop {
+            let slot = slots.acquire().await;
+            let result = tokio::select! {
+                result = Box::pin(self.attempt()) => result,
+                never = self.report_progress() => match never {},
+            };
+            drop(slot);
+            failures += u32::from(matches!(result, Err(Error::Refused(..))));
+            let cause = match result {
+                Err(Error::Unavailable(cause)) => cause,
+                Err(Error::Refused(ApiErrorKind::Failed, cause)) if failures < FAILURES_MAX => cause,
+                other => return other,
+            };
+            if attempts == 0 {
+                let message = format!("{} was interrupted, and is retried: {cause}", self.title());
+                self.control.log_event(Severity::Warning, "backup_interrupted", message).await;
+            }
+            // The next attempt reports again.
+            let _ = self.report(None, Some(cause)).await;
+            back_off(&mut attempts).await;
+        }
+    }
+
+    fn title(&self) -> String {
+        format!("backup job {} ({})", self.number, self.record.task.describe())
+    }
+
+    async fn attempt(&self) -> Result<Option<String>> {
+        self.control.read_barrier().await?;
+        let (control, progress, lease) = (&self.control, &self.progress, self.record.id);
+        match &self.record.task {
+            BackupTask::Create { backup, group, full, scheduled, .. } => {
+                let name = self.record.snapshot.as_ref().unwrap_or(&backup.snapshot);
+                let source = SnapshotSource::take(control, *group, name, *full).await?;
+                self.open()
+                    .await?
+                    .back_up(source.manifest(lease, backup, *scheduled)?, &source, progress)
+                    .await?;
+                let remark = "objects of the previous backup were missing or corrupt. This backup is complete; verify the earlier ones";
+                Ok((progress.lost_objects.get() > 0).then(|| remark.to_owned()))
+            }
+            BackupTask::Restore { backup, id, to, replicas } => {
+                let sink = ImportSink::new(control, to, self.record.session, *replicas);
+                sink.check_session()?;
+                let result = self.open().await?.read(backup, Some(*id), lease, Some(&sink), progress).await;
+                sink.check_session()?;
+                result.map(|()| None)
+            }
+            BackupTask::Verify { backup, id } => {
+                self.open().await?.read(backup, Some(*id), lease, None, progress).await.map(|()| None)
+            }
+            BackupTask::Delete { backup, id } => self.prune(&backup.group, Selection::One(*id)).await,
+            BackupTask::Prune { group, retention, scheduled_of } => {
+                let selection = scheduled_of
+                    .map_or(Selection::Expired(*retention), |id| Selection::Scheduled(id, *retention));
+                self.prune(group, selection).await
+            }
+        }
+    }
+
+    async fn prune(&self, group: &Name, selection: Selection) -> Result<Option<String>> {
+        let Pruned { backups, in_use, freed_bytes } = self.open().await?.prune(group, selection).await?;
+        self.progress.add(0, freed_bytes);
+        let mut remark = format!("backups deleted: {backups}");
+        remark.extend((in_use > 0).then(|| format!(", retained because they are in use: {in_use}")));
+        Ok(Some(remark))
+    }
+
+    /// Deletes what `outcome` has made obsolete, and ends the job.
+    async fn end(&self, outcome: BackupOutcome) -> Result<()> {
+        self.control.read_barrier().await?;
+        let (state, task, is_done) =
+            (self.control.state(), &self.record.task, outcome == BackupOutcome::Done);
+        match task {
+            BackupTask::Create { group, snapshot: None, .. } => {
+                self.delete_snapshots(*group, is_done).await?
+            }
+            // After a rollback the session is suspended, and the volumes may hold the writes of hosts.
+            BackupTask::Restore { to, .. }
+                if !is_done && state.check_session(to, self.record.session).is_ok() =>
+            {
+                for volume in state.visible_volumes_of(to) {
+                    self.check_not_rolled_back(state.find_group(to)?, volume.id).await?;
+                    self.submit(
+                        Action::DeleteVolume { volume: volume.name.clone() }.in_import(self.record.session),
+                    )
+                    .await?;
+                }
+            }
+            _ => {}
+        }
+        match task {
+            BackupTask::Create { backup, group, scheduled: true, .. } if is_done => {
+                self.start_pruning(&backup.group, *group).await?
+            }
+            BackupTask::Create { backup, .. }
+            | BackupTask::Restore { backup, .. }
+            | BackupTask::Verify { backup, .. }
+                if !is_done =>
+            {
+                let release = async {
+                    if let Ok(repository) = self.open().await {
+                        repository.release(&backup.group, self.record.id).await;
+                    }
+                };
+                let _ = tokio::time::timeout(RELEASE_TIMEOUT, release).await;
+            }
+            _ => {}
+        }
+        self.log(outcome).await;
+        self.submit(Action::Backup(BackupAction::End { job: self.number })).await
+    }
+
+    /// Sends an empty write, which an owner refuses from the moment that it detects a rollback.
+    async fn check_not_rolled_back(&self, group: &Group, volume: VolumeId) -> Result<()> {
+        if self.control.state().is_removed(group.owner) {
+            return Ok(());
+        }
+        match self.control.write_import(group.id, self.record.session, volume, vec![], vec![], vec![]).await {
+            Err(reason) if matches!(reason.kind, ApiErrorKind::Conflict | ApiErrorKind::Unavailable) => {
+                Err(reason.into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn log(&self, outcome: BackupOutcome) {
+        let message = self.record.report.message.as_ref();
+        let (severity, kind, verb) = match (outcome, &self.record.task) {
+            (BackupOutcome::Failed, _) => (Severity::Error, "backup_failed", "failed"),
+            (BackupOutcome::Done, BackupTask::Create { .. }) if message.is_some() => {
+                (Severity::Warning, "backup_repaired", "is done")
+            }
+            // The cancellation was logged, and routine work would displace other events.
+            (BackupOutcome::Cancelled, _)
+            | (
+                _,
+                BackupTask::Create { scheduled: true, .. } | BackupTask::Prune { scheduled_of: Some(_), .. },
+            ) => return,
+            _ => (Severity::Info, "backup_done", "is done"),
+        };
+        let detail = message.map(|text| format!(": {text}")).unwrap_or_default();
+        self.control.log_event(severity, kind, format!("{} {verb}{detail}", self.title())).await;
+    }
+
+    /// Deletes the snapshots of earlier jobs after a success, and otherwise that of this job.
+    async fn delete_snapshots(&self, group: GroupId, is_done: bool) -> Result<()> {
+        let state = self.control.state();
+        let prefix = state.find_backup_repository(&self.record.repository)?.snapshot_prefix();
+        let Some((name, group)) = state.group_by_id(group) else { return Ok(()) };
+        for snapshot in group.snapshots.values() {
+            let job =
+                snapshot.name.as_str().strip_prefix(&prefix).and_then(|number| number.parse::<u64>().ok());
+            if job.is_some_and(|job| if is_done { job < self.number } else { job == self.number }) {
+                let snapshot = SnapshotName { group: name.clone(), snapshot: snapshot.name.clone() };
+                // A snapshot that is in use is left to the next backup.
+                if let Err(error @ Error::Unavailable(_)) =
+                    self.submit(Action::DeleteSnapshot { snapshot }).await
+                {
+                    return Err(error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the schedule's retention in a job of its own, whose failure does not affect the backup.
+    async fn start_pruning(&self, group: &Name, id: GroupId) -> Result<()> {
+        let (state, repository) = (self.control.state(), self.record.repository.clone());
+        let schedule = state.find_backup_repository(&repository)?.series.get(&id).and_then(|it| it.schedule);
+        if let Some(retention) = schedule.map(|it| it.retention).filter(|it| !it.is_empty()) {
+            let task = BackupTask::Prune { group: group.clone(), retention, scheduled_of: Some(id) };
+            // If this fails, the next backup prunes.
+            let _ = self
+                .submit(Action::Backup(BackupAction::Start { id: Uuid::new_v4(), repository, task }))
+                .await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,133 @@
+//! The thread that runs a node's share of the backup jobs and schedules. It persists nothing itself.
+
+mod job;
+mod volumes;
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::service::ControlHandle;
+use ashlar_state::{Action, BackupAction, BackupTask, Command, SnapshotName};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::task::{JoinHandle, LocalSet};
+use uuid::Uuid;
+
+use crate::{default_name, now_ms};
+
+/// The thread's nice value. The helper threads that compress and encrypt inherit it.
+const NICE: i32 = 10;
+const TICK: Duration = Duration::from_secs(1);
+
+/// The backup thread of a node.
+#[derive(Debug)]
+pub struct Service {
+    stop: oneshot::Sender<()>,
+    thread: std::thread::JoinHandle<()>,
+}
+
+impl Service {
+    /// Starts the thread. It waits until the node is ready.
+    pub fn start(control: ControlHandle) -> std::io::Result<Self> {
+        let (runtime, (stop, stopped)) = (crate::runtime()?, oneshot::channel());
+        let thread = std::thread::Builder::new().name("backup".into()).spawn(move || {
+            // On Linux, this affects only the calling thread.
+            if let Err(error) = rustix::process::nice(NICE) {
+                tracing::warn!(%error, "cannot lower the priority of backups");
+            }
+            LocalSet::new().block_on(&runtime, async {
+                tokio::select! {
+                    _ = stopped => {}
+                    () = run_jobs(&control) => {}
+                    () = run_schedules(&control) => {}
+                }
+            });
+            // A hung file system must not delay the node's shutdown.
+            runtime.shutdown_background();
+        })?;
+        Ok(Self { stop, thread })
+    }
+
+    /// Interrupts the jobs, which resume after a restart or on another node, and waits for the thread.
+    pub fn stop(self) {
+        drop(self.stop);
+        if self.thread.join().is_err() {
+            tracing::error!("the backup thread panicked");
+        }
+    }
+}
+
+/// Bounds the jobs that transfer data at a time, and thereby their memory. Restores wait for no other kind.
+struct Slots {
+    restores: Semaphore,
+    others: Semaphore,
+}
+
+/// Waits until the node is ready and has a repository.
+async fn wait_until_needed(control: &ControlHandle) {
+    let is_ready = || control.phase() == ashlar_control::api::Phase::Ready;
+    control
+        .wait_for_state(|state| (is_ready() && !state.backup_repositories().is_empty()).then_some(()))
+        .await;
+}
+
+/// Maintains one task for each job of this node.
+async fn run_jobs(control: &ControlHandle) {
+    let slots = Rc::new(Slots { restores: Semaphore::new(2), others: Semaphore::new(3) });
+    // The key includes whether the job has an outcome, so that a cancellation replaces its task.
+    let mut tasks: BTreeMap<(u64, bool), JoinHandle<()>> = BTreeMap::new();
+    loop {
+        if tasks.is_empty() {
+            wait_until_needed(control).await;
+        }
+        let state = control.state();
+        let mut previous = std::mem::take(&mut tasks);
+        for (number, record) in
+            state.running_backup_jobs().filter(|(_, job)| state.backup_runner(job) == state.local_node())
+        {
+            let key = (number, record.report.outcome.is_some());
+            let start =
+                || tokio::task::spawn_local(job::run(control.clone(), number, record.clone(), slots.clone()));
+            tasks.insert(key, previous.remove(&key).filter(|task| !task.is_finished()).unwrap_or_else(start));
+        }
+        previous.values().for_each(JoinHandle::abort);
+        let changed =
+            control.wait_for_state(|now| (!now.backup_jobs().is_clone_of(state.backup_jobs())).then_some(()));
+        let _ = tokio::time::timeout(TICK, changed).await;
+    }
+}
+
+/// Starts the backups that are due for the groups that this node owns.
+async fn run_schedules(control: &ControlHandle) {
+    loop {
+        wait_until_needed(control).await;
+        let (state, time_ms) = (control.state(), now_ms());
+        for (repository, record) in state.backup_repositories() {
+            let mut due: Vec<_> = record.series.iter().filter(|(_, series)| series.is_due(time_ms)).collect();
+            // At the limit of jobs, the group that has waited longest goes first.
+            due.sort_by_key(|(_, series)| series.last_scheduled_ms);
+            let groups = due.into_iter().filter_map(|(id, _)| state.group_by_id(*id));
+            for (name, group) in groups.filter(|(_, group)| group.owner == state.local_node()) {
+                let backup = SnapshotName { group: name.clone(), snapshot: default_name() };
+                let task = BackupTask::Create {
+                    backup,
+                    group: group.id,
+                    snapshot: None,
+                    full: false,
+                    scheduled: true,
+                };
+                let action = Action::Backup(BackupAction::Start {
+                    id: Uuid::new_v4(),
+                    repository: repository.clone(),
+                    task,
+                });
+                // The preview keeps refusals out of the log. A group that gets no backups is reported as overdue.
+                let (command, mut preview) = (Command { time_ms, action }, (*control.state()).clone());
+                if preview.apply(&command).is_ok() && control.submit(command.action).await.is_err() {
+                    break;
+                }
+            }
+        }
+        tokio::time::sleep(TICK).await;
+    }
+}

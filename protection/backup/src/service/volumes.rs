@@ -1,0 +1,216 @@
+//! The cluster's volumes as the source of a backup and as the destination of a restore.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use ashlar_control::api::ExtentView;
+use ashlar_control::service::ControlHandle;
+use ashlar_state::{
+    Action, ApiErrorKind, Group, GroupId, Name, NewVolume, Reason, Snapshot, SnapshotName, State, VolumeId,
+    VolumeName,
+};
+use futures_util::future::LocalBoxFuture;
+use uuid::Uuid;
+
+use crate::create::{Page, Source};
+use crate::format::{Manifest, Origin, REGION_BLOCKS, Summary, Volume};
+use crate::restore::Sink;
+use crate::{Error, Extent, Result};
+
+const EXTENTS_PER_PAGE: usize = 4096;
+
+fn views(extents: &[Extent]) -> Vec<ExtentView> {
+    extents.iter().map(|it| ExtentView { offset_bytes: it.start, length_bytes: it.end - it.start }).collect()
+}
+
+/// Returns the name that `volume` has in `group`.
+fn moved(volume: &VolumeName, group: &Name) -> Result<VolumeName> {
+    let name =
+        volume.as_str().split_once('/').map_or(group.to_string(), |(_, name)| format!("{group}/{name}"));
+    VolumeName::parse(&name).map_err(|error| Error::invalid(error.to_string()))
+}
+
+fn deleted(what: &str) -> Error {
+    Error::Refused(ApiErrorKind::NotFound, format!("the {what} was deleted"))
+}
+
+fn find_group(state: &State, id: GroupId) -> Result<(&Name, &Group)> {
+    state.group_by_id(id).ok_or_else(|| deleted("group"))
+}
+
+/// Submits a creation. If that of an earlier attempt has overtaken it, the next attempt finds the object.
+async fn create(control: &ControlHandle, action: Action) -> Result<()> {
+    match control.submit(action).await {
+        Err(error) if error.kind == ApiErrorKind::Exists => Err(Error::Unavailable(error.to_string())),
+        other => Ok(other.map(drop)?),
+    }
+}
+
+pub(super) struct SnapshotSource<'a> {
+    control: &'a ControlHandle,
+    group: GroupId,
+    snapshot: Snapshot,
+    is_full: bool,
+}
+
+impl<'a> SnapshotSource<'a> {
+    /// Returns the snapshot `name`, and first takes it if it does not exist.
+    pub async fn take(
+        control: &'a ControlHandle,
+        group: GroupId,
+        name: &Name,
+        is_full: bool,
+    ) -> Result<Self> {
+        let state = control.state();
+        let (group_name, record) = find_group(&state, group)?;
+        if record.snapshot(name).is_none() {
+            let snapshot = SnapshotName { group: group_name.clone(), snapshot: name.clone() };
+            create(control, Action::CreateSnapshot { snapshot, id: None }).await?;
+        }
+        let snapshot = find_group(&control.state(), group)?.1.snapshot(name).cloned();
+        Ok(Self { control, group, snapshot: snapshot.ok_or_else(|| deleted("snapshot"))?, is_full })
+    }
+
+    /// Describes the backup of the snapshot, without regions.
+    pub fn manifest(&self, id: Uuid, backup: &SnapshotName, scheduled: bool) -> Result<Manifest> {
+        let (state, mut volumes) = (self.control.state(), Vec::new());
+        for (id, size_bytes) in &self.snapshot.volumes {
+            let volume = state.volumes().get(id).ok_or_else(|| deleted("snapshot"))?;
+            volumes.push(Volume {
+                id: id.0,
+                name: moved(&volume.name, &backup.group)?,
+                size_bytes: *size_bytes,
+                block_size_bytes: volume.block_size_bytes,
+                regions: BTreeMap::new(),
+            });
+        }
+        let summary = Summary {
+            id,
+            name: backup.snapshot.clone(),
+            origin: Origin {
+                group: self.group,
+                snapshot: self.snapshot.id,
+                created_ms: self.snapshot.created_ms,
+            },
+            scheduled,
+            size_bytes: volumes.iter().map(|volume| volume.size_bytes).fold(0, u64::saturating_add),
+            uploaded_bytes: 0,
+            regions: 0,
+        };
+        let compression = find_group(&state, self.group)?.1.policy.compression;
+        Ok(Manifest {
+            summary,
+            group: backup.group.clone(),
+            compression,
+            region_blocks: REGION_BLOCKS,
+            volumes,
+        })
+    }
+}
+
+impl Source for SnapshotSource<'_> {
+    fn has_base(&self, origin: &Origin) -> bool {
+        let state = self.control.state();
+        let base = state.group_by_id(self.group).and_then(|(_, group)| group.snapshots.get(&origin.snapshot));
+        !self.is_full
+            && origin.group == self.group
+            && base.is_some_and(|it| it.created_ms == origin.created_ms)
+    }
+
+    fn changes(
+        &self,
+        volume: Uuid,
+        base: Option<u64>,
+        offset_bytes: u64,
+    ) -> LocalBoxFuture<'_, Result<Page>> {
+        Box::pin(async move {
+            let diff = self.control.snapshot_changes(
+                self.group,
+                VolumeId(volume),
+                base,
+                self.snapshot.id,
+                offset_bytes,
+                EXTENTS_PER_PAGE,
+            );
+            let diff = diff.await.map_err(|reason| retry_on(ApiErrorKind::NotFound, reason))?;
+            let extents = diff.extents.iter().map(|it| it.offset_bytes..it.offset_bytes + it.length_bytes);
+            Ok((extents.collect(), diff.next_offset_bytes))
+        })
+    }
+
+    fn read(&self, volume: Uuid, extents: Vec<Extent>) -> LocalBoxFuture<'_, Result<Vec<u8>>> {
+        Box::pin(async move {
+            Ok(self
+                .control
+                .read_snapshot(self.group, VolumeId(volume), self.snapshot.id, views(&extents))
+                .await?)
+        })
+    }
+}
+
+/// Leaves an error of `kind` to the next attempt, which sees the deleted base or the suspended import in the state.
+fn retry_on(kind: ApiErrorKind, reason: Reason) -> Error {
+    if reason.kind == kind { Error::Unavailable(reason.cause) } else { reason.into() }
+}
+
+pub(super) struct ImportSink<'a> {
+    control: &'a ControlHandle,
+    group: &'a Name,
+    session: u64,
+    replicas: Option<u8>,
+    /// The new volumes, by the UUIDs in the backup.
+    volumes: RefCell<BTreeMap<Uuid, (GroupId, VolumeId)>>,
+}
+
+impl<'a> ImportSink<'a> {
+    pub fn new(control: &'a ControlHandle, group: &'a Name, session: u64, replicas: Option<u8>) -> Self {
+        Self { control, group, session, replicas, volumes: RefCell::default() }
+    }
+
+    /// Makes a suspended restore wait for the operator, who alone knows whether the group was in use.
+    pub fn check_session(&self) -> Result<()> {
+        self.control.state().check_session(self.group, self.session).map_err(|reason| {
+            Error::Unavailable(format!(
+                "{}. Cancel the job to open the group as it is, which may be incomplete",
+                reason.cause
+            ))
+        })
+    }
+}
+
+impl Sink for ImportSink<'_> {
+    fn prepare<'a>(&'a self, manifest: &'a mut Manifest) -> LocalBoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            for volume in &manifest.volumes {
+                let (state, name) = (self.control.state(), moved(&volume.name, self.group)?);
+                if state.volume(&name).is_none() {
+                    let is_first = !state.groups().contains_key(self.group);
+                    let new = NewVolume {
+                        size_bytes: Some(volume.size_bytes),
+                        block_size_bytes: Some(volume.block_size_bytes),
+                        compression: is_first.then_some(manifest.compression),
+                        replicas: self.replicas.filter(|_| is_first),
+                        ..NewVolume::thin(VolumeId(Uuid::new_v4()), name.clone())
+                    };
+                    create(self.control, Action::CreateVolume(new).in_import(self.session)).await?;
+                }
+                let state = self.control.state();
+                let ids = (
+                    state.find_group(self.group)?.id,
+                    state.volume(&name).ok_or_else(|| deleted("volume"))?.id,
+                );
+                self.volumes.borrow_mut().insert(volume.id, ids);
+            }
+            Ok(())
+        })
+    }
+
+    fn write(&self, volume: Uuid, extents: Vec<Extent>, data: Vec<u8>) -> LocalBoxFuture<'_, Result<()>> {
+        let (group, volume) = self.volumes.borrow()[&volume];
+        Box::pin(async move {
+            let write =
+                self.control.write_import(group, self.session, volume, views(&extents), data, Vec::new());
+            write.await.map_err(|reason| retry_on(ApiErrorKind::Conflict, reason))
+        })
+    }
+}

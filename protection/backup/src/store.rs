@@ -1,0 +1,195 @@
+//! Access to a bucket or a directory: bounded reads, compare-and-swap, and the bandwidth limit.
+
+use std::fs::File;
+use std::io::Write;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ashlar_state::BackupLocation;
+use futures_util::TryStreamExt;
+use object_store::aws::AmazonS3Builder;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{
+    ClientOptions, GetResultPayload, ObjectStore, ObjectStoreExt, PutMode, RetryConfig, UpdateVersion,
+};
+use tokio::time::Instant;
+
+use crate::{Error, Result, blocking};
+
+/// Allows for the concurrent packs of a job at 150 KiB/s in total.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// An object as it was read.
+pub(crate) struct Version {
+    pub bytes: Vec<u8>,
+    e_tag: Option<String>,
+}
+
+pub(crate) struct Store {
+    objects: Arc<dyn ObjectStore>,
+    /// The root, if the store is a directory.
+    directory: Option<PathBuf>,
+    bytes_per_second: Option<u64>,
+    /// When the bandwidth that was granted so far is used up.
+    busy_until: Mutex<Instant>,
+}
+
+impl Store {
+    pub fn new(objects: Arc<dyn ObjectStore>, bytes_per_second: Option<u64>) -> Self {
+        Self { objects, directory: None, bytes_per_second, busy_until: Mutex::new(Instant::now()) }
+    }
+
+    /// Prepares access to `location`. Blocks, because it reads the system's certificates or the directory.
+    pub fn connect(location: &BackupLocation, create: bool) -> Result<Self> {
+        location.check()?;
+        let Some(directory) = location.url.strip_prefix("file://") else {
+            return Ok(Self::new(bucket(location)?, location.bytes_per_second));
+        };
+        let opened =
+            if create { std::fs::create_dir_all(directory) } else { std::fs::read_dir(directory).map(drop) };
+        opened.map_err(|error| Error::Unavailable(format!("cannot open {}: {error}", location.url)))?;
+        let objects = Arc::new(LocalFileSystem::new_with_prefix(directory)?.with_fsync(true));
+        Ok(Self { directory: Some(directory.into()), ..Self::new(objects, location.bytes_per_second) })
+    }
+
+    pub fn objects(&self) -> &Arc<dyn ObjectStore> {
+        &self.objects
+    }
+
+    /// Waits until the bandwidth limit permits a transfer of `bytes`.
+    pub async fn throttle(&self, bytes: u32) {
+        let Some(rate) = self.bytes_per_second else { return };
+        let until = {
+            let mut until = self.busy_until.lock().expect("no panic while held");
+            *until = Instant::now().max(*until) + Duration::from_secs_f64(f64::from(bytes) / rate as f64);
+            *until
+        };
+        tokio::time::sleep_until(until).await;
+    }
+
+    /// Reads an object of at most `bytes_max`. Returns `None` if the store says that it does not exist.
+    pub async fn get(&self, path: &Path, bytes_max: u64) -> Result<Option<Version>> {
+        let reply = match self.objects.get(path).await {
+            Err(object_store::Error::NotFound { .. }) => return Ok(None),
+            other => other?,
+        };
+        let (e_tag, size_bytes) = (reply.meta.e_tag.clone(), reply.meta.size);
+        if size_bytes > bytes_max {
+            return Err(Error::corrupt(path, "is too large"));
+        }
+        if matches!(reply.payload, GetResultPayload::File(..)) {
+            return Ok(Some(Version { bytes: reply.bytes().await?.into(), e_tag }));
+        }
+        let (mut bytes, mut body) = (Vec::with_capacity(size_bytes as usize), reply.into_stream());
+        while bytes.len() as u64 <= size_bytes
+            && let Some(part) = body.try_next().await?
+        {
+            bytes.extend_from_slice(&part);
+        }
+        if bytes.len() as u64 != size_bytes {
+            return Err(Error::Unavailable(format!("the reply for object {path} has the wrong length")));
+        }
+        Ok(Some(Version { bytes, e_tag }))
+    }
+
+    /// Writes an object if it still is `expected`, or absent for `None`. Returns false otherwise, and also if the
+    /// write succeeded but was repeated after a lost reply.
+    pub async fn swap(&self, path: &Path, expected: Option<&Version>, bytes: Vec<u8>) -> Result<bool> {
+        let mode = match (expected, &self.directory) {
+            (None, _) => PutMode::Create,
+            (Some(old), None) => PutMode::Update(UpdateVersion { e_tag: old.e_tag.clone(), version: None }),
+            (Some(old), Some(directory)) => {
+                let (file, old) = (directory.join(path.to_string()), old.bytes.clone());
+                let swapped = blocking(move || swap_file(&file, &old, &bytes)).await?;
+                return swapped.map_err(|error| Error::Unavailable(format!("cannot write {path}: {error}")));
+            }
+        };
+        match self.objects.put_opts(path, bytes.into(), mode.into()).await {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => {
+                Ok(false)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    pub async fn delete(&self, path: &Path) -> Result<()> {
+        match self.objects.delete(path).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(()),
+            other => Ok(other?),
+        }
+    }
+
+    /// Fails if the store ignores the conditions of writes, as some S3 servers do.
+    pub async fn check_conditional_writes(&self) -> Result<()> {
+        let path = Path::from(format!("probe-{}", uuid::Uuid::new_v4()));
+        self.swap(&path, None, vec![1]).await?;
+        let first = self.get(&path, 1).await?;
+        self.swap(&path, first.as_ref(), vec![2]).await?;
+        self.swap(&path, first.as_ref(), vec![3]).await?;
+        self.swap(&path, None, vec![4]).await?;
+        let last = self.get(&path, 1).await?;
+        self.delete(&path).await?;
+        match last {
+            Some(last) if last.bytes == [2] => Ok(()),
+            _ => {
+                Err(Error::invalid("the store does not support conditional writes (If-Match, If-None-Match)"))
+            }
+        }
+    }
+}
+
+fn bucket(location: &BackupLocation) -> Result<Arc<dyn ObjectStore>> {
+    // The HTTP client uses the default provider of the process. An error means that one is installed.
+    #[allow(deprecated, reason = "the provider lacks post-quantum key exchange, as in the peer transport")]
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let name = location.url.trim_start_matches("s3://");
+    let (bucket, prefix) = name.split_once('/').unwrap_or((name, ""));
+    let prefix = Path::parse(prefix).map_err(|error| Error::invalid(error.to_string()))?;
+    let is_http = location.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
+    let options = ClientOptions::new()
+        .with_timeout(REQUEST_TIMEOUT)
+        .with_allow_http(is_http)
+        .with_no_system_certificates(is_http);
+    let mut builder = AmazonS3Builder::new()
+        .with_bucket_name(bucket)
+        .with_region(location.region.as_deref().unwrap_or("us-east-1"))
+        .with_client_options(options)
+        .with_disable_bulk_delete(true)
+        .with_retry(RetryConfig {
+            max_retries: 3,
+            retry_timeout: Duration::from_secs(10),
+            ..RetryConfig::default()
+        });
+    if let Some(credentials) = &location.credentials {
+        builder = builder
+            .with_access_key_id(&credentials.access_key_id)
+            .with_secret_access_key(&credentials.secret_access_key);
+    }
+    if let Some(endpoint) = &location.endpoint {
+        // The request signer panics on an invalid URL.
+        let url = reqwest::Url::parse(endpoint)
+            .map_err(|error| Error::invalid(format!("the endpoint is invalid: {error}")))?;
+        builder = builder.with_endpoint(url.as_str().trim_end_matches('/'));
+    }
+    Ok(Arc::new(PrefixStore::new(builder.build()?, prefix)))
+}
+
+/// Replaces a file if it contains `expected`. `object_store` has no conditional update for files.
+fn swap_file(path: &std::path::Path, expected: &[u8], bytes: &[u8]) -> std::io::Result<bool> {
+    let lock = File::create(path.with_file_name("lock"))?;
+    lock.lock()?;
+    if std::fs::read(path)? != expected {
+        return Ok(false);
+    }
+    let staged = path.with_extension("new");
+    let mut file = File::create(&staged)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    std::fs::rename(staged, path)?;
+    File::open(path.with_file_name("."))?.sync_all()?;
+    Ok(true)
+}

@@ -1,0 +1,196 @@
+//! `ashlar backup repository`, keys, and the options that select a repository.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use ashlar_backup::views::{AddRepositoryRequest, RepositoryList};
+use ashlar_config::Bytes;
+use ashlar_state::{BackupLocation, S3Credentials, SecretKey};
+use clap::{Args, Subcommand};
+
+use crate::cli::error::{CliError, Exit};
+use crate::cli::{Global, output};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RepositoryCommand {
+    /// Add a repository, and create it if it does not exist
+    ///
+    /// The access key for S3 is read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Repeat the command to
+    /// change the access key, the endpoint or the bandwidth.
+    Add {
+        /// Its name in this cluster
+        name: String,
+        /// s3://BUCKET/PREFIX, or file:///DIRECTORY for a directory that all nodes share
+        url: String,
+        #[command(flatten)]
+        access: Access,
+    },
+    /// List all repositories
+    #[command(visible_alias = "ls")]
+    List,
+    /// Remove a repository and its schedules from the cluster; its backups remain
+    #[command(visible_alias = "rm")]
+    Remove {
+        /// The repository
+        name: String,
+    },
+}
+
+#[derive(Args, Debug, Default, PartialEq)]
+pub(crate) struct Access {
+    /// URL of the S3 server; by default that of AWS
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// Region of the bucket; by default us-east-1
+    #[arg(long)]
+    region: Option<String>,
+    /// File with the encryption key, from `ashlar backup generate-key`
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Bytes per second that each job may transfer
+    #[arg(long, value_name = "SIZE")]
+    bandwidth: Option<Bytes>,
+}
+
+impl Access {
+    fn location(&self, url: &str) -> Result<BackupLocation, CliError> {
+        let variable = |name: &str| std::env::var(name).ok().filter(|_| url.starts_with("s3://"));
+        let credentials = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY"));
+        Ok(BackupLocation {
+            url: url.to_owned(),
+            endpoint: self.endpoint.clone(),
+            region: self.region.clone(),
+            credentials: credentials
+                .map(|(access_key_id, secret_access_key)| S3Credentials { access_key_id, secret_access_key }),
+            key: self.key_file.as_deref().map(read_key).transpose()?,
+            bytes_per_second: self.bandwidth.map(Bytes::get),
+        })
+    }
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Named {
+    /// The repository; optional if the cluster has only one
+    #[arg(long, value_name = "NAME")]
+    repository: Option<String>,
+}
+
+impl Named {
+    pub fn resolve(&self, global: &Global) -> Result<String, CliError> {
+        if let Some(name) = &self.repository {
+            return Ok(name.clone());
+        }
+        match &global.client().backup_repositories()?.repositories[..] {
+            [only] => Ok(only.name.clone()),
+            [] => Err(CliError::new(
+                Exit::NotFound,
+                "the cluster has no backup repository",
+                "add one with `ashlar backup repository add`",
+            )),
+            _ => Err(CliError::new(
+                Exit::Usage,
+                "the cluster has several backup repositories",
+                "choose one with --repository",
+            )),
+        }
+    }
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct NamedOrUrl {
+    /// The repository; optional if the cluster has only one. A URL is read directly, without a cluster
+    #[arg(long, value_name = "NAME|URL")]
+    repository: Option<String>,
+    #[command(flatten)]
+    access: Access,
+}
+
+/// How a command reaches its repository.
+pub(super) enum Route {
+    Cluster(Named),
+    Direct(BackupLocation),
+}
+
+impl NamedOrUrl {
+    pub(super) fn route(self) -> Result<Route, CliError> {
+        match self.repository {
+            Some(url) if url.contains("://") => self.access.location(&url).map(Route::Direct),
+            repository if self.access == Access::default() => Ok(Route::Cluster(Named { repository })),
+            _ => Err(CliError::new(
+                Exit::Usage,
+                "--endpoint, --region, --key-file and --bandwidth need a URL as --repository",
+                "the cluster uses the settings from `ashlar backup repository add`",
+            )),
+        }
+    }
+}
+
+pub(super) fn run(command: RepositoryCommand, global: &Global) -> Result<(), CliError> {
+    let client = global.client();
+    match command {
+        RepositoryCommand::Add { name, url, access } => {
+            let added = client
+                .add_backup_repository(&AddRepositoryRequest { name, location: access.location(&url)? })?;
+            let encryption = if added.encrypted { "encrypted" } else { "not encrypted" };
+            output::show(global.output, &added, |it| {
+                format!("added backup repository {} ({encryption})", it.name)
+            })
+        }
+        RepositoryCommand::List => output::show(global.output, &client.backup_repositories()?, list_table),
+        RepositoryCommand::Remove { name } => {
+            output::confirm(
+                global.yes,
+                &format!(
+                    "The cluster will forget the schedules and the encryption key of repository {name}."
+                ),
+            )?;
+            let removed = client.remove_backup_repository(&name)?;
+            output::show(global.output, &removed, |it| format!("removed backup repository {}", it.name))
+        }
+    }
+}
+
+fn list_table(list: &RepositoryList) -> String {
+    let rows = list.repositories.iter().map(|it| {
+        [
+            it.name.clone(),
+            it.url.clone(),
+            output::or_dash(it.endpoint.clone().unwrap_or_default()),
+            if it.encrypted { "yes" } else { "no" }.to_owned(),
+            output::bytes_or_dash(it.bytes_per_second),
+        ]
+    });
+    output::table(["NAME", "URL", "ENDPOINT", "ENCRYPTED", "BANDWIDTH"], &[4], rows.collect())
+}
+
+fn read_key(path: &Path) -> Result<SecretKey, CliError> {
+    let error = |cause: String| {
+        CliError::new(Exit::Usage, format!("cannot read the key in {}: {cause}", path.display()), "")
+    };
+    let (mut text, mut key) = (String::new(), [0; 32]);
+    File::open(path)
+        .and_then(|file| file.take(1024).read_to_string(&mut text))
+        .map_err(|cause| error(cause.to_string()))?;
+    hex::decode_to_slice(text.trim(), &mut key)
+        .map_err(|_| error("it must have 64 hexadecimal digits".into()))?;
+    Ok(SecretKey::new(key))
+}
+
+pub(super) fn generate_key(path: &Path) -> Result<(), CliError> {
+    let write = || {
+        let mut key = [0; 32];
+        getrandom::fill(&mut key).map_err(|error| std::io::Error::other(error.to_string()))?;
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+        writeln!(file, "{}", hex::encode(key))?;
+        file.sync_all()
+    };
+    write().map_err(|error| {
+        CliError::new(Exit::Failed, format!("cannot create {}: {error}", path.display()), "")
+    })?;
+    output::print_stderr(
+        "created the key. Store a copy outside the cluster: no backup can be restored without it",
+    );
+    Ok(())
+}
