@@ -1,0 +1,288 @@
+//! The requests of operators about replications. Most only commit a decision, which the worker then carries out.
+
+use ashlar_control::api::{EnableReplicationRequest, ReplicationCommand, ReplicationView, TestFailoverView};
+use ashlar_state::ReplicationRole::{Demoting, HandingOver, Primary, Promoting, Replica, Suspended};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Name, NewReplication, NewVolume, Reason, Replication, ReplicationChange,
+    SnapshotName, SnapshotVolumeName, State, VolumeId, VolumeName, name_in_group,
+};
+
+use crate::Mirror;
+use crate::wire::{Request, Side, point_suffix};
+use crate::worker::{self, Worker};
+
+/// How long the snapshot of a test failover is retained if its node fails meanwhile.
+const PIN_LIFETIME_MS: u64 = 15 * 60_000;
+
+pub(crate) fn parse_name(text: &str, what: &str) -> Result<Name, ApiError> {
+    Name::parse(text).map_err(|error| ApiError::new(ApiErrorKind::Invalid, what, error.to_string()))
+}
+
+fn conflict(cause: impl Into<String>) -> Reason {
+    Reason::new(ApiErrorKind::Conflict, cause)
+}
+
+impl Mirror {
+    /// Starts to replicate a group. If it is already replicated to that remote, sets the interval, and creates the
+    /// replica if that is missing.
+    pub async fn enable(&self, request: EnableReplicationRequest) -> Result<ReplicationView, ApiError> {
+        let parse = |text: &str| parse_name(text, "enable a replication");
+        let (group, remote, interval_ms) =
+            (parse(&request.group)?, parse(&request.remote)?, request.interval_ms);
+        let remote_group = parse(request.remote_group.as_ref().unwrap_or(&request.group))?;
+        let fail = |reason: Reason| reason.into_error(format!("replicate group {group} to remote {remote}"));
+        let state = self.current_state().await.map_err(fail)?;
+        self.remotes.refresh(&remote).await;
+        self.remotes.status(&remote).map_err(fail)?;
+        let existing = state.replications().get(&group);
+        let change = match existing {
+            Some(it) if it.remote == remote && it.role == Primary => {
+                ReplicationChange::SetInterval(interval_ms)
+            }
+            Some(it) => {
+                let cause = format!("it already has the role {} with remote {}", it.role.as_str(), it.remote);
+                return Err(fail(
+                    conflict(cause).hint("a group has one replica, and its primary sets the interval"),
+                ));
+            }
+            None => {
+                let (id, volume_mask, remote) = (self.new_uuid(), self.new_uuid(), remote.clone());
+                ReplicationChange::Create(NewReplication {
+                    id,
+                    remote,
+                    volume_mask,
+                    interval_ms,
+                    is_primary: true,
+                })
+            }
+        };
+        let after = self.change(&group, change).await?;
+        let &Replication { id, revision, .. } = after.find_replication(&group).map_err(fail)?;
+        let invite = Request::Invite { id, group: remote_group, interval_ms };
+        if let Err(reason) = self.remotes.call(&remote, invite).await {
+            let is_undone = existing.is_none()
+                && reason.kind != ApiErrorKind::Unavailable
+                && self.change(&group, ReplicationChange::Remove { revision }).await.is_ok();
+            let error = fail(reason)
+                .hint("repeat the command; if the name is in use there, choose another with --as");
+            return Err(if is_undone {
+                error
+            } else {
+                error.impact("this side is enabled, but may have no replica")
+            });
+        }
+        self.replication(&group).await
+    }
+
+    /// Commits `command`, which completes in the background. Repeating it is harmless.
+    pub async fn command(
+        &self,
+        group: &Name,
+        command: ReplicationCommand,
+    ) -> Result<ReplicationView, ApiError> {
+        let verb = match command {
+            ReplicationCommand::Sync => "synchronize",
+            ReplicationCommand::Pause => "pause the replication of",
+            ReplicationCommand::Resume => "resume the replication of",
+            ReplicationCommand::Failover => "fail over",
+            ReplicationCommand::Promote { .. } => "promote",
+            ReplicationCommand::Demote { .. } => "demote",
+        };
+        let decision = self.decide(group, command).await;
+        if let Some(change) = decision.map_err(|reason| reason.into_error(format!("{verb} group {group}")))? {
+            self.change_when_settled(group, change).await?;
+        }
+        self.replication(group).await
+    }
+
+    /// Commits `change` between two intents of the worker, because an import session cannot change during one.
+    async fn change_when_settled(&self, group: &Name, change: ReplicationChange) -> Result<(), ApiError> {
+        const ATTEMPTS_MAX: usize = 50;
+        for _ in 1..ATTEMPTS_MAX {
+            match self.change(group, change.clone()).await {
+                Err(error)
+                    if error.kind == ApiErrorKind::Unavailable
+                        && error.impact == ApiError::NOTHING_CHANGED =>
+                {
+                    self.control.read_barrier().await.map_err(|_| error)?;
+                    self.runtime.sleep(worker::TICK).await;
+                }
+                result => return result.map(drop),
+            }
+        }
+        self.change(group, change).await.map(drop)
+    }
+
+    /// Returns the change for `command`, or `None` if it has already been made.
+    async fn decide(
+        &self,
+        group: &Name,
+        command: ReplicationCommand,
+    ) -> Result<Option<ReplicationChange>, Reason> {
+        let state = self.current_state().await?;
+        let own = state.find_replication(group)?;
+        let set_role =
+            |role, may_discard| ReplicationChange::SetRole { revision: own.revision, role, may_discard };
+        Ok(Some(match (command, own.role) {
+            (ReplicationCommand::Sync, _) => ReplicationChange::Sync,
+            (ReplicationCommand::Pause, Primary | Replica) => ReplicationChange::SetPaused(true),
+            (ReplicationCommand::Resume, role) if role != Suspended => ReplicationChange::SetPaused(false),
+            (ReplicationCommand::Failover, HandingOver)
+            | (ReplicationCommand::Promote { .. }, Primary | Promoting)
+            | (ReplicationCommand::Demote { .. }, Replica) => return Ok(None),
+            (ReplicationCommand::Failover, Primary) => {
+                if !self.other_side(own).await?.is_some_and(|other| other.role == Replica && !other.is_paused)
+                {
+                    let cause = format!("remote {} has no active replica of it", own.remote);
+                    return Err(conflict(cause).hint(format!("see `ashlar replication show {group}`")));
+                }
+                set_role(HandingOver, false)
+            }
+            (ReplicationCommand::Promote { force }, role) => {
+                if !force {
+                    self.check_promotion(group, own).await?;
+                }
+                set_role(if role == Replica { Promoting } else { Primary }, false)
+            }
+            (ReplicationCommand::Demote { discard }, _) => {
+                self.check_demotion(&state, group, own, discard).await?;
+                set_role(Demoting, discard)
+            }
+            (_, role) => {
+                let cause = format!("this side has the role {}", role.as_str());
+                let hint = format!(
+                    "see `ashlar replication show {group}`; a planned failover starts on the primary"
+                );
+                return Err(conflict(cause).hint(hint));
+            }
+        }))
+    }
+
+    async fn other_side(&self, own: &Replication) -> Result<Option<Side>, Reason> {
+        self.remotes.refresh(&own.remote).await;
+        self.remotes.recent_side(own)
+    }
+
+    async fn check_promotion(&self, group: &Name, own: &Replication) -> Result<(), Reason> {
+        if own.role == Suspended {
+            return Err(conflict(
+                "the control state was rolled back, so the volumes may hold part of a transfer",
+            )
+            .hint("specify --force to serve them as they are, which is right if they had been promoted"));
+        }
+        if own.role != Replica {
+            return Err(
+                conflict("the other side may be a primary too").hint("specify --force to accept that")
+            );
+        }
+        if self.other_side(own).await.ok().flatten().is_some_and(|other| other.is_source()) {
+            let cause = format!("its primary on remote {} is running, and may have newer data", own.remote);
+            return Err(conflict(cause).hint(format!(
+                "run `ashlar replication failover {group}` there, which loses nothing; or specify --force"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Refuses a demotion that would only take the group offline. The worker repeats these checks once hosts can no
+    /// longer write.
+    async fn check_demotion(
+        &self,
+        state: &State,
+        group: &Name,
+        own: &Replication,
+        discard: bool,
+    ) -> Result<(), Reason> {
+        let Some(other) = self.other_side(own).await?.filter(Side::is_source) else {
+            return Err(conflict(format!("remote {} has no primary of it", own.remote)).hint(format!(
+                "to exchange the roles, run `ashlar replication failover {group}` on the primary"
+            )));
+        };
+        if !discard && self.has_changed(state, group, worker::common_point(own, &other), None).await? {
+            return Err(conflict(format!("it may have writes that remote {} lacks (split brain)", own.remote)).hint(
+                "demote the side whose writes you can do without, with --discard; they are retained as a snapshot",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Ends this side of a replication. A replica becomes an ordinary group with its last complete snapshot, or is
+    /// deleted if it has none.
+    pub async fn disable(&self, group: &Name) -> Result<(), ApiError> {
+        let fail = |reason: Reason| {
+            let error = reason.into_error(format!("disable the replication of group {group}"));
+            error.impact("the replication is paused").hint("repeat the command, or resume the replication")
+        };
+        self.change_when_settled(group, ReplicationChange::SetPaused(true)).await?;
+        let mut worker = Worker::new(self, group).map_err(fail)?;
+        let revision = worker.abandon().await.map_err(fail)?;
+        let state = self.change(group, ReplicationChange::Remove { revision }).await?;
+        let snapshots = state.groups().get(group).into_iter().flat_map(|group| group.snapshots.values());
+        // A suspended side may hold part of a transfer, which leaves its snapshots as the only consistent data.
+        for snapshot in snapshots.filter(|it| point_suffix(&it.name).is_some() && worker.role() != Suspended)
+        {
+            let snapshot = SnapshotName { group: group.clone(), snapshot: snapshot.name.clone() };
+            // A snapshot that remains, for example because a backup holds it, is an ordinary one from now on.
+            let _ = self.control.submit(Action::DeleteSnapshot { snapshot }).await;
+        }
+        Ok(())
+    }
+
+    /// Clones the last complete snapshot of the replica `group` into the new group `to`. Replication continues.
+    pub async fn test_failover(&self, group: &Name, to: &Name) -> Result<TestFailoverView, ApiError> {
+        let fail = |reason: Reason| reason.into_error(format!("test the failover of group {group}"));
+        let mut state = self.current_state().await.map_err(fail)?;
+        if state.groups().contains_key(to) {
+            return Err(fail(Reason::new(ApiErrorKind::Exists, format!("group {to} already exists"))));
+        }
+        let point_in = |state: &State| -> Result<Name, Reason> {
+            let own = state.find_replication(group)?;
+            let point = own.progress.points.first().filter(|_| own.role == Replica);
+            Ok(point.ok_or_else(|| conflict("it is not a replica with a complete snapshot"))?.name.clone())
+        };
+        let snapshot = loop {
+            let point = point_in(&state).map_err(fail)?;
+            let pin = (point.clone(), self.runtime.now_ms().saturating_add(PIN_LIFETIME_MS));
+            state = self.change(group, ReplicationChange::SetPin(Some(pin))).await?;
+            // Otherwise a transfer has completed first, and the worker may be deleting the snapshot.
+            if point_in(&state).is_ok_and(|current| current == point) {
+                break SnapshotName { group: group.clone(), snapshot: point };
+            }
+        };
+        let cloned = self.clone_all(&state, &snapshot, to).await;
+        // The pin expires by itself.
+        let _ = self.change(group, ReplicationChange::SetPin(None)).await;
+        Ok(TestFailoverView { snapshot: snapshot.to_string(), volumes: cloned? })
+    }
+
+    async fn clone_all(
+        &self,
+        state: &State,
+        snapshot: &SnapshotName,
+        to: &Name,
+    ) -> Result<Vec<String>, ApiError> {
+        let (_, found) =
+            state.find_snapshot(snapshot).map_err(|it| it.into_error(format!("clone {snapshot}")))?;
+        let mut clones = Vec::new();
+        for volume in found.volumes.keys().map(|id| &state.volumes()[id]) {
+            let from = SnapshotVolumeName {
+                snapshot: snapshot.clone(),
+                volume: Name::parse(name_in_group(&volume.name)).ok(),
+            };
+            let name = format!("{to}{}", &volume.name.as_str()[snapshot.group.as_str().len()..]);
+            let new = NewVolume::thin(
+                VolumeId(self.new_uuid()),
+                VolumeName::parse(&name).expect("both parts are valid"),
+            );
+            let new = NewVolume { read_only: volume.read_only, ..new };
+            if let Err(error) = self.control.clone_volume(from, new, None).await {
+                return Err(
+                    error.impact(format!("the replica is intact; group {to} may have some of the clones"))
+                );
+            }
+            clones.push(name);
+        }
+        clones.sort();
+        Ok(clones)
+    }
+}

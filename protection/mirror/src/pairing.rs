@@ -1,0 +1,121 @@
+//! Pairing. A token has the addresses and the CA of its issuer, and a one-time secret. Its holder redeems it with its
+//! own addresses and CA, and with the lasting secret of the pair.
+
+use ashlar_control::api::{
+    AddRemoteRequest, CreatePairingTokenRequest, PairingTokenText, PairingTokenView, RemoteView,
+};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, MirrorAction, Name, PairingToken, Reason, Remote, RemoteChange,
+    SecretHash, SecretKey, Severity, State,
+};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
+use crate::commands::parse_name;
+use crate::wire::Request;
+use crate::{Mirror, failed_step};
+
+const TOKEN_PREFIX: &str = "ashlar-pair-";
+const TOKEN_LIFETIME_MS: u64 = 3_600_000;
+
+impl Mirror {
+    /// Creates a token with which one cluster can pair with this one within an hour.
+    pub async fn create_pairing_token(
+        &self,
+        request: CreatePairingTokenRequest,
+    ) -> Result<PairingTokenView, ApiError> {
+        const WHAT: &str = "create a pairing token";
+        let name = parse_name(&request.name, WHAT)?;
+        let own = self.describe_cluster(request.addresses).map_err(|reason| reason.into_error(WHAT))?;
+        let expires_at_ms = self.runtime.now_ms().saturating_add(TOKEN_LIFETIME_MS);
+        let token = PairingToken {
+            hash: SecretHash::of(own.secret.expose()),
+            expires_at_ms,
+            replace: request.replace,
+        };
+        self.change_remote(&name, RemoteChange::CreateToken(token)).await?;
+        let json = serde_json::to_vec(&own).expect("a remote has no fallible values");
+        let token = PairingTokenText(format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(json)));
+        Ok(PairingTokenView { token, expires_at_ms })
+    }
+
+    /// Pairs this cluster with the issuer of a token.
+    pub async fn add_remote(&self, request: AddRemoteRequest) -> Result<RemoteView, ApiError> {
+        const AGAIN: &str = "create a new token on the other cluster with `ashlar remote token NAME --replace`; \
+                             its --address must be reachable from this cluster";
+        let name = parse_name(&request.name, "add a remote")?;
+        let fail = |reason: Reason| reason.into_error(format!("add remote {name}"));
+        let issuer = decode_token(&request.token.0).map_err(fail)?;
+        let own = self.describe_cluster(request.addresses).map_err(fail)?;
+        self.current_state()
+            .await
+            .and_then(|state| state.check_pairing(&name, request.replace))
+            .map_err(fail)?;
+        let secret = own.secret.clone();
+        self.remotes
+            .call_at(&name, &issuer, Request::Pair(own))
+            .await
+            .map_err(|reason| fail(reason).hint(AGAIN))?;
+        let add = RemoteChange::Add { remote: Remote { secret, ..issuer }, replace: request.replace };
+        self.change_remote(&name, add)
+            .await
+            .map_err(|error| error.impact("the token has been used").hint(AGAIN))?;
+        self.remotes.refresh(&name).await;
+        Ok(self.remote(&name).await)
+    }
+
+    /// Replaces the addresses of a remote.
+    pub async fn set_addresses(&self, name: &Name, addresses: Vec<String>) -> Result<RemoteView, ApiError> {
+        self.change_remote(name, RemoteChange::SetAddresses(addresses)).await?;
+        self.remotes.refresh(name).await;
+        Ok(self.remote(name).await)
+    }
+
+    /// Revokes the access of a remote, or its unused token. Without `force`, it must have no replications.
+    pub async fn remove_remote(&self, name: &Name, force: bool) -> Result<(), ApiError> {
+        self.change_remote(name, RemoteChange::Remove { force }).await
+    }
+
+    /// Adds `caller` as a remote if `secret` is that of a valid token.
+    pub(crate) async fn redeem(
+        &self,
+        state: &State,
+        secret: &SecretKey,
+        caller: Remote,
+    ) -> Result<(), Reason> {
+        let token = SecretHash::of(secret.expose());
+        let invalid = || Reason::new(ApiErrorKind::Unauthenticated, "the token has expired or has been used");
+        let name = state.pairing_token(token, self.runtime.now_ms()).ok_or_else(invalid)?;
+        self.change_remote(name, RemoteChange::Redeem { token, remote: caller })
+            .await
+            .map_err(failed_step)?;
+        let message = format!("remote {name} has redeemed its pairing token");
+        self.control.log_event(Severity::Info, "remote_paired", message).await;
+        Ok(())
+    }
+
+    /// Returns this cluster as a remote of another, with a new secret.
+    fn describe_cluster(&self, addresses: Vec<String>) -> Result<Remote, Reason> {
+        let ca_certificate =
+            self.control.state().cluster().map(|it| it.ca_certificate.clone()).unwrap_or_default();
+        let own = Remote { addresses, ca_certificate, secret: SecretKey::new(self.runtime.random()) };
+        own.check().map(|()| own)
+    }
+
+    async fn change_remote(&self, name: &Name, change: RemoteChange) -> Result<(), ApiError> {
+        self.control
+            .submit(Action::Mirror(MirrorAction::Remote { name: name.clone(), change }))
+            .await
+            .map(drop)
+    }
+}
+
+/// Returns the issuer of a token. The error never quotes the token.
+pub(crate) fn decode_token(text: &str) -> Result<Remote, Reason> {
+    let json = text.trim().strip_prefix(TOKEN_PREFIX).and_then(|rest| URL_SAFE_NO_PAD.decode(rest).ok());
+    let issuer = json.and_then(|json| serde_json::from_slice::<Remote>(&json).ok());
+    issuer.filter(|issuer| issuer.check().is_ok()).ok_or_else(|| {
+        Reason::new(ApiErrorKind::Invalid, "the pairing token is malformed")
+            .hint("copy the whole output of `ashlar remote token` from the other cluster")
+    })
+}

@@ -1,0 +1,159 @@
+//! Answers the requests of remotes.
+//!
+//! A remote can read the recovery points of the groups that are replicated with it, and create an empty replica under
+//! an unused name. It can change nothing else, and never names an existing group.
+
+use ashlar_control::api::Phase;
+use ashlar_control::service::{Scope, status_view};
+use ashlar_state::{
+    ApiErrorKind, Group, Name, NewReplication, PointLayout, REPLICATED_VOLUMES_MAX, Reason, RecoveryPoint,
+    ReplicatedVolume, Replication, ReplicationChange, SecretKey, Snapshot, State, VolumeId,
+};
+use uuid::Uuid;
+
+use crate::wire::{self, PAGE_EXTENTS_MAX, Request, Response, Side};
+use crate::{Mirror, failed_step};
+
+impl Mirror {
+    /// Answers a request that arrived through a [`Link`](crate::Link) with `secret`.
+    pub async fn serve(&self, secret: &SecretKey, request: &[u8]) -> Vec<u8> {
+        wire::encode_response(self.answer(secret, request).await)
+    }
+
+    async fn answer(&self, secret: &SecretKey, request: &[u8]) -> Result<Response, Reason> {
+        // A starting node has yet to find out whether its state was rolled back.
+        if self.control.phase() != Phase::Ready {
+            return Err(Reason::new(ApiErrorKind::Unavailable, "the node is starting or stopping"));
+        }
+        let state = self.current_state().await?;
+        let unpaired = || Reason::new(ApiErrorKind::Unauthenticated, "it is not paired with this cluster");
+        let remote = state.remote_with_secret(secret).ok_or_else(unpaired);
+        match wire::decode_request(request)? {
+            Request::Pair(caller) => self.redeem(&state, secret, caller).await.map(|()| Response::Done),
+            Request::Health => {
+                remote?;
+                let live = self.control.live(&state, Scope::Summary).await;
+                let cluster = self.control.cluster_status().await?;
+                Ok(Response::Health(status_view(&state, &live, Some(&cluster), Phase::Ready).health))
+            }
+            Request::Sides { id } => {
+                let wanted =
+                    state.replications_with(remote?).filter(|(_, it)| id.is_none_or(|id| id == it.id));
+                Ok(Response::Sides(wanted.map(|(group, it)| side_of(&state, group, it)).collect()))
+            }
+            Request::Invite { id, group, interval_ms } => {
+                let remote = remote?;
+                if state.replications_with(remote).all(|(_, it)| it.id != id) {
+                    let (remote, volume_mask) = (remote.clone(), self.new_uuid());
+                    let new = NewReplication { id, remote, volume_mask, interval_ms, is_primary: false };
+                    self.change(&group, ReplicationChange::Create(new)).await.map_err(failed_step)?;
+                }
+                Ok(Response::Done)
+            }
+            Request::Layout { id, point, base } => {
+                let source = Source::find(&state, remote?, id, &point, base.as_ref())?;
+                let age_ms = self.runtime.now_ms().saturating_sub(source.point.time_ms);
+                Ok(Response::Layout { layout: source.layout(&state)?, age_ms })
+            }
+            Request::Changes { id, point, base, volume, offset_bytes } => {
+                let source = Source::find(&state, remote?, id, &point, base.as_ref())?;
+                let (volume, from, to) =
+                    (source.volume(volume)?, source.base.map(|it| it.id), source.snapshot.id);
+                let page = self.control.snapshot_changes(
+                    source.group.id,
+                    volume,
+                    from,
+                    to,
+                    offset_bytes,
+                    PAGE_EXTENTS_MAX,
+                );
+                page.await.map(Response::Changes)
+            }
+            Request::Read { id, point, volume, extents } => {
+                let source = Source::find(&state, remote?, id, &point, None)?;
+                let data = self.control.read_snapshot(
+                    source.group.id,
+                    source.volume(volume)?,
+                    source.snapshot.id,
+                    extents,
+                );
+                data.await.map(Response::Data)
+            }
+        }
+    }
+}
+
+fn side_of(state: &State, group: &Name, replication: &Replication) -> Side {
+    let progress = &replication.progress;
+    let points = progress.points.iter().filter(|point| state.snapshot_of_point(group, point).is_some());
+    Side {
+        id: replication.id,
+        role: replication.role,
+        points: points.map(|point| point.name.clone()).collect(),
+        interval_ms: replication.interval_ms,
+        is_paused: replication.is_paused,
+        is_final: progress.is_final,
+        has_diverged: progress.has_diverged,
+        failure: progress.failure.clone(),
+        transfer_bytes: crate::views::transfer_bytes(replication),
+    }
+}
+
+/// A recovery point that a remote is entitled to read.
+struct Source<'a> {
+    replication: &'a Replication,
+    group: &'a Group,
+    point: &'a RecoveryPoint,
+    snapshot: &'a Snapshot,
+    base: Option<&'a Snapshot>,
+}
+
+impl<'a> Source<'a> {
+    fn find(
+        state: &'a State,
+        remote: &'a Name,
+        id: Uuid,
+        point: &Name,
+        base: Option<&Name>,
+    ) -> Result<Self, Reason> {
+        let found = state.replications_with(remote).find(|(_, it)| it.id == id);
+        let (group, replication) = found.ok_or_else(|| not_offered("group"))?;
+        let lookup = |name: &Name| {
+            let point = replication.progress.points.iter().find(|point| point.name == *name);
+            let snapshot = point.and_then(|point| state.snapshot_of_point(group, point));
+            point.zip(snapshot).ok_or_else(|| not_offered("snapshot"))
+        };
+        let (point, snapshot) = lookup(point)?;
+        let base = base.map(lookup).transpose()?.map(|(_, snapshot)| snapshot);
+        Ok(Self { replication, group: &state.groups()[group], point, snapshot, base })
+    }
+
+    fn volume(&self, key: Uuid) -> Result<VolumeId, Reason> {
+        let id = self.replication.volume_id(key);
+        if self.snapshot.volumes.contains_key(&id) { Ok(id) } else { Err(not_offered("volume")) }
+    }
+
+    fn layout(&self, state: &State) -> Result<PointLayout, Reason> {
+        if self.snapshot.volumes.len() > REPLICATED_VOLUMES_MAX {
+            let cause = format!("the group has more than {REPLICATED_VOLUMES_MAX} volumes");
+            return Err(Reason::new(ApiErrorKind::Limit, cause));
+        }
+        let volumes = self.snapshot.volumes.iter().map(|(id, size_bytes)| {
+            let volume = &state.volumes()[id];
+            ReplicatedVolume {
+                key: self.replication.volume_key(*id),
+                name: volume.name.as_str().split_once('/').and_then(|(_, name)| Name::parse(name).ok()),
+                size_bytes: *size_bytes,
+                block_size_bytes: volume.block_size_bytes,
+                read_only: volume.read_only,
+                is_incremental: self.base.is_some_and(|base| base.volumes.contains_key(id)),
+            }
+        });
+        let policy = self.group.policy;
+        Ok(PointLayout { volumes: volumes.collect(), compression: policy.compression, lanes: policy.lanes })
+    }
+}
+
+fn not_offered(what: &str) -> Reason {
+    Reason::new(ApiErrorKind::NotFound, format!("it replicates no such {what} with this cluster"))
+}

@@ -1,0 +1,80 @@
+//! Starts and stops the background tasks of a node: a probe for each remote, and a worker for each of its groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use ashlar_control::api::Phase;
+use ashlar_state::{Name, ReplicationRole, State};
+use futures_util::StreamExt;
+use futures_util::future::{AbortHandle, abortable};
+use futures_util::stream::FuturesUnordered;
+
+use crate::worker::{TICK, Worker};
+use crate::{Mirror, timeout};
+
+/// The interval between two probes of a remote. It adds to the lag, because probes announce new snapshots.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Task {
+    Probe(Name),
+    Work { group: Name, revision: u64 },
+}
+
+impl Mirror {
+    /// Does the background work of this node. Never returns, and may be dropped at any time.
+    pub async fn run(&self) {
+        let mut handles = BTreeMap::<Task, AbortHandle>::new();
+        let mut running = FuturesUnordered::new();
+        loop {
+            if running.is_empty() {
+                let is_used = |state: &State| !state.remotes().is_empty() || !state.replications().is_empty();
+                self.control.wait_for_state(|state| is_used(state).then_some(())).await;
+            }
+            let wanted = self.tasks().await;
+            for (_, handle) in handles.extract_if(.., |task, _| !wanted.contains(task)) {
+                handle.abort();
+            }
+            for task in wanted {
+                handles.entry(task.clone()).or_insert_with(|| {
+                    let (future, handle) = abortable(self.perform(task));
+                    running.push(future);
+                    handle
+                });
+            }
+            let work = async {
+                while running.next().await.is_some() {}
+                std::future::pending::<()>().await;
+            };
+            timeout(&*self.runtime, TICK, work).await;
+        }
+    }
+
+    /// Returns the tasks of this node. The owner of a group works on it, and the leader until the group exists.
+    async fn tasks(&self) -> BTreeSet<Task> {
+        if self.control.phase() != Phase::Ready {
+            return BTreeSet::new();
+        }
+        let state = self.control.state();
+        let mut leader = None;
+        if state.replications().keys().any(|group| !state.groups().contains_key(group)) {
+            leader = self.control.cluster_status().await.ok().and_then(|status| status.leader);
+        }
+        let own = state.replications().iter().filter(|(group, it)| {
+            let node = state.groups().get(group).map(|group| group.owner).or(leader);
+            node == Some(state.local_node()) && !it.is_paused && it.role != ReplicationRole::Suspended
+        });
+        let work = own.map(|(group, it)| Task::Work { group: group.clone(), revision: it.revision });
+        work.chain(state.remotes().keys().cloned().map(Task::Probe)).collect()
+    }
+
+    async fn perform(&self, task: Task) {
+        match task {
+            Task::Probe(remote) => loop {
+                self.remotes.probe(&remote).await;
+                self.runtime.sleep(PROBE_INTERVAL).await;
+            },
+            Task::Work { group, revision } => Worker::run(self, &group, revision).await,
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Copies the changed extents of a transfer, in windows of concurrent batches.
+
+use std::collections::VecDeque;
+
+use ashlar_control::api::ExtentView;
+use ashlar_control::service::{Diff, TRANSFER_EXTENTS_MAX, TRANSFER_ZERO_BYTES_MAX};
+use ashlar_state::{IncomingPoint, Reason, ReplicatedVolume, TransferCursor, VolumeId};
+use futures_util::future::join_all;
+
+use super::Worker;
+use crate::PlantedBug;
+use crate::wire::{Request, Response, invalid_response, is_valid_page};
+
+/// The number of concurrent requests of one transfer.
+const WINDOW_BATCHES: usize = 4;
+/// The number of concurrent windows of a node. It bounds the memory, and the load on the remote's API.
+const WINDOWS_MAX: usize = 4;
+/// The interval at which the cursor is committed. A crash repeats at most this much of a transfer.
+const CURSOR_INTERVAL_MS: u64 = 2000;
+
+/// A semaphore for the windows of a node.
+pub(crate) struct Windows(async_channel::Sender<()>, async_channel::Receiver<()>);
+
+impl Default for Windows {
+    fn default() -> Self {
+        let (sender, receiver) = async_channel::bounded(WINDOWS_MAX);
+        Self(sender, receiver)
+    }
+}
+
+impl Windows {
+    async fn acquire(&self) -> Permit<'_> {
+        // Lets a waiting transfer take the permit that the caller has just released.
+        futures_lite::future::yield_now().await;
+        self.0.send(()).await.expect("the receiver exists");
+        Permit(self)
+    }
+}
+
+struct Permit<'a>(&'a Windows);
+
+impl Drop for Permit<'_> {
+    fn drop(&mut self) {
+        self.0.1.try_recv().expect("each permit has an item");
+    }
+}
+
+impl Worker<'_> {
+    /// Copies the rest of `incoming`, and records how far it got.
+    pub(super) async fn copy(&mut self, incoming: &IncomingPoint) -> Result<(), Reason> {
+        let mut cursor = incoming.cursor.unwrap_or_default();
+        while let Some(volume) = incoming.layout.volumes.get(cursor.volumes) {
+            self.copy_volume(incoming, volume, &mut cursor).await?;
+            (cursor.volumes, cursor.offset_bytes) = (cursor.volumes + 1, 0);
+        }
+        self.record_cursor(cursor).await
+    }
+
+    async fn copy_volume(
+        &mut self,
+        incoming: &IncomingPoint,
+        volume: &ReplicatedVolume,
+        cursor: &mut TransferCursor,
+    ) -> Result<(), Reason> {
+        let mut recorded_ms = self.mirror.runtime.now_ms();
+        let (mut extents, mut page_end) = (VecDeque::new(), cursor.offset_bytes);
+        while cursor.offset_bytes < volume.size_bytes {
+            let step = if extents.is_empty() {
+                self.changes(incoming, volume, cursor.offset_bytes).await.map(|page| {
+                    page_end = page.next_offset_bytes.unwrap_or(volume.size_bytes);
+                    extents = VecDeque::from(page.extents);
+                    0
+                })
+            } else {
+                self.copy_window(incoming, volume, &mut extents).await
+            };
+            if step.is_ok() || self.mirror.bug == Some(PlantedBug::ResumeSkipsData) {
+                cursor.offset_bytes = extents.front().map_or(page_end, |next| next.offset_bytes);
+            }
+            let copied_bytes = *step.as_ref().unwrap_or(&0);
+            cursor.received_bytes += copied_bytes;
+            let now_ms = self.mirror.runtime.now_ms();
+            if step.is_err() || now_ms.abs_diff(recorded_ms) >= CURSOR_INTERVAL_MS {
+                recorded_ms = now_ms;
+                step.and(self.record_cursor(*cursor).await)?;
+            }
+            if copied_bytes > 0 {
+                self.report_progress().await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn record_cursor(&mut self, cursor: TransferCursor) -> Result<(), Reason> {
+        self.record(|progress| progress.incoming.iter_mut().for_each(|it| it.cursor = Some(cursor))).await
+    }
+
+    async fn changes(
+        &self,
+        incoming: &IncomingPoint,
+        volume: &ReplicatedVolume,
+        offset_bytes: u64,
+    ) -> Result<Diff, Reason> {
+        let (point, base) = (incoming.name.clone(), incoming.base.clone().filter(|_| volume.is_incremental));
+        let request = Request::Changes { id: self.own.id, point, base, volume: volume.key, offset_bytes };
+        let _permit = self.mirror.windows.acquire().await;
+        match self.mirror.remotes.call(&self.own.remote, request).await? {
+            Response::Changes(page) if is_valid_page(&page, offset_bytes, volume.size_bytes) => Ok(page),
+            _ => Err(invalid_response()),
+        }
+    }
+
+    /// Copies and removes the first of `extents`, and returns their length in bytes.
+    async fn copy_window(
+        &self,
+        incoming: &IncomingPoint,
+        volume: &ReplicatedVolume,
+        extents: &mut VecDeque<ExtentView>,
+    ) -> Result<u64, Reason> {
+        let _permit = self.mirror.windows.acquire().await;
+        let batches = (0..WINDOW_BATCHES).map(|_| take_batch(extents, self.mirror.batch_bytes));
+        let copies = batches.filter(|it| !it.is_empty()).map(|it| self.copy_batch(incoming, volume, it));
+        join_all(copies).await.into_iter().sum()
+    }
+
+    async fn copy_batch(
+        &self,
+        incoming: &IncomingPoint,
+        volume: &ReplicatedVolume,
+        extents: Vec<ExtentView>,
+    ) -> Result<u64, Reason> {
+        let length_bytes: u64 = extents.iter().map(|extent| extent.length_bytes).sum();
+        let point = incoming.name.clone();
+        let request = Request::Read { id: self.own.id, point, volume: volume.key, extents: extents.clone() };
+        match self.mirror.remotes.call(&self.own.remote, request).await? {
+            Response::Data(data) if data.len() as u64 == length_bytes => {
+                self.write(self.own.volume_id(volume.key), extents, data, Vec::new()).await?;
+                Ok(length_bytes)
+            }
+            _ => Err(invalid_response()),
+        }
+    }
+
+    /// Deallocates all blocks of a volume.
+    pub(super) async fn clear(&self, volume: VolumeId, size_bytes: u64) -> Result<(), Reason> {
+        let mut rest = VecDeque::from([ExtentView { offset_bytes: 0, length_bytes: size_bytes }]);
+        while !rest.is_empty() {
+            self.write(volume, Vec::new(), Vec::new(), take_batch(&mut rest, TRANSFER_ZERO_BYTES_MAX))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn write(
+        &self,
+        volume: VolumeId,
+        extents: Vec<ExtentView>,
+        data: Vec<u8>,
+        zeros: Vec<ExtentView>,
+    ) -> Result<(), Reason> {
+        // No import has session 0.
+        let (group, session) = (self.group_id()?, self.session.unwrap_or(0));
+        self.mirror.control.write_import(group, session, volume, extents, data, zeros).await
+    }
+}
+
+/// Removes as much from the front of `extents` as one request of at most `bytes_max` can carry.
+fn take_batch(extents: &mut VecDeque<ExtentView>, mut bytes_max: u64) -> Vec<ExtentView> {
+    let mut batch = Vec::new();
+    while bytes_max > 0
+        && batch.len() < TRANSFER_EXTENTS_MAX
+        && let Some(next) = extents.front_mut()
+    {
+        let length_bytes = next.length_bytes.min(bytes_max);
+        batch.push(ExtentView { offset_bytes: next.offset_bytes, length_bytes });
+        bytes_max -= length_bytes;
+        next.offset_bytes += length_bytes;
+        next.length_bytes -= length_bytes;
+        if next.length_bytes == 0 {
+            extents.pop_front();
+        }
+    }
+    batch
+}
