@@ -156,6 +156,12 @@ enum Command {
     /// Back up groups to S3-compatible storage, and restore them
     #[command(subcommand)]
     Backup(protection::backup::BackupCommand),
+    /// Pair with other clusters
+    #[command(subcommand)]
+    Remote(protection::remote::RemoteCommand),
+    /// Replicate groups to a paired cluster, and fail over to it
+    #[command(subcommand)]
+    Replication(protection::replication::Command),
     /// Manage the disks that store log-structured volumes
     #[command(subcommand)]
     Device(device::DeviceCommand),
@@ -268,6 +274,8 @@ fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         Command::Group(command) => group::run(command, &global),
         Command::Snapshot(command) => snapshot::run(command, &global),
         Command::Backup(command) => protection::backup::run(command, &global),
+        Command::Remote(command) => protection::remote::run(command, &global),
+        Command::Replication(command) => protection::replication::run(command, &global),
         Command::Device(command) => device::run(command, &global),
         Command::Operation(command) => operation::run(command, &global),
         Command::Target(command) => target::run(command, &global),

@@ -92,9 +92,10 @@ const TABLE: &[Row] = &[
     row("ashlar-console", &[], &[], true),
     row("ashlar-state", &["ashlar-env"], &[], true),
     row("ashlar-control", &["ashlar-env", "ashlar-member", "ashlar-state"], &["ashlar-sim"], false),
+    row("ashlar-mirror", &["ashlar-control", "ashlar-state"], &[], true),
     row(
         "ashlar-api",
-        &["ashlar-backup", "ashlar-control", "ashlar-env", "ashlar-peer", "ashlar-state"],
+        &["ashlar-backup", "ashlar-control", "ashlar-env", "ashlar-mirror", "ashlar-peer", "ashlar-state"],
         &[],
         false,
     ),

@@ -21,6 +21,7 @@ const DETERMINISTIC: &[&str] = &[
     "dataplane/peer/src/",
     "dataplane/replication/src/",
     "dataplane/sim/src/",
+    "protection/mirror/src/",
     "dataplane/volume/src/",
     "target-common/src/",
     "target-iscsi/src/",

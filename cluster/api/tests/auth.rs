@@ -57,6 +57,7 @@ fn required_role(method: &str, path: &str) -> Option<Role> {
             "volumes" | "clones" | "groups" | "snapshots" | "targets" | "hosts" | "checks" | "operations",
         ) => Some(Role::Operator),
         (_, "backup") if path.contains("/jobs") || path.contains("/schedules/") => Some(Role::Operator),
+        (_, "replications") => Some(Role::Operator),
         _ => Some(Role::Admin),
     }
 }
@@ -90,7 +91,9 @@ fn every_route_admits_exactly_the_permitted_roles() {
         }
     }
     assert!(count >= 50, "{count}");
-    for (method, path) in [("HEAD", "/v1/volumes"), ("GET", "/v1/nothing"), ("POST", "/healthz")] {
+    for (method, path) in
+        [("HEAD", "/v1/volumes"), ("GET", "/v1/nothing"), ("POST", "/healthz"), ("POST", "/v1/link")]
+    {
         assert_eq!(status(&server, None, method, path, ""), 401, "{method} {path}");
     }
     assert_eq!(status(&server, None, "HEAD", "/healthz", ""), 200);

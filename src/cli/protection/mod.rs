@@ -3,4 +3,6 @@
 pub(super) mod backup;
 pub(super) mod context;
 pub(super) mod events;
+pub(super) mod remote;
+pub(super) mod replication;
 pub(super) mod schedule;

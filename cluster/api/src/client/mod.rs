@@ -4,6 +4,7 @@
 
 mod backup;
 mod objects;
+mod replication;
 mod schedules;
 
 use std::net::IpAddr;

@@ -17,6 +17,7 @@ use utoipa::openapi::{ContentBuilder, OpenApi, Ref, ResponseBuilder};
 
 use super::error::HttpError;
 use super::keyring::Keyring;
+use super::protection::mirror::link;
 
 /// The properties of a connection. Each request carries them as an extension.
 #[derive(Clone, Copy, Debug, Default)]
@@ -38,6 +39,8 @@ enum Access {
     Public,
     /// Public on loopback, and for viewers elsewhere.
     Local,
+    /// Paired clusters, and holders of a pairing token. No API token is accepted.
+    Remote,
     AtLeast(Role),
 }
 
@@ -134,6 +137,18 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("DELETE", "/v1/hosts/{name}", OPERATOR),
     ("PUT", "/v1/hosts/{name}/chap", OPERATOR),
     ("DELETE", "/v1/hosts/{name}/chap", OPERATOR),
+    ("POST", "/v1/pairing-tokens", ADMIN),
+    ("GET", "/v1/remotes", VIEWER),
+    ("POST", "/v1/remotes", ADMIN),
+    ("PATCH", "/v1/remotes/{name}", ADMIN),
+    ("DELETE", "/v1/remotes/{name}", ADMIN),
+    ("GET", "/v1/replications", VIEWER),
+    ("POST", "/v1/replications", OPERATOR),
+    ("GET", "/v1/replications/{group}", VIEWER),
+    ("DELETE", "/v1/replications/{group}", OPERATOR),
+    ("POST", "/v1/replications/{group}/commands", OPERATOR),
+    ("POST", "/v1/replications/{group}/test", OPERATOR),
+    ("POST", link::PATH, Access::Remote),
     ("GET", "/v1/tokens", ADMIN),
     ("POST", "/v1/tokens", ADMIN),
     ("DELETE", "/v1/tokens/{name}", ADMIN),
@@ -178,6 +193,13 @@ impl RequestBody for ashlar_backup::views::AddRepositoryRequest {
 
 impl RequestBody for ashlar_backup::views::BackupJobRequest {}
 impl RequestBody for ashlar_state::BackupSchedule {}
+impl RequestBody for api::CreatePairingTokenRequest {}
+impl RequestBody for api::AddRemoteRequest {}
+impl RequestBody for api::UpdateRemoteRequest {}
+impl RequestBody for api::EnableReplicationRequest {}
+impl RequestBody for api::ReplicationCommand {}
+impl RequestBody for api::TestFailoverRequest {}
+impl RequestBody for link::LinkRequest {}
 impl RequestBody for api::AllowHostRequest {}
 impl RequestBody for api::AnaStateRequest {}
 impl RequestBody for api::AttachVolumeRequest {}
@@ -242,6 +264,11 @@ fn check(keyring: &Keyring, request: &Request) -> Result<Option<(Role, Actor)>, 
     let required = match route.and_then(|route| listed_access(method, route.as_str())).unwrap_or(ADMIN) {
         Access::Public => return Ok(None),
         Access::Local if transport.is_loopback => return Ok(None),
+        Access::Remote => {
+            let is_known = link::secret_of(request.headers()).is_some_and(|it| keyring.is_remote(&it));
+            let cause = "the caller is not paired with it, and has no valid and unused pairing token";
+            return if is_known { Ok(None) } else { Err(error(ApiErrorKind::Unauthenticated, cause)) };
+        }
         Access::Local => Role::Viewer,
         Access::AtLeast(role) => role,
     };
@@ -283,7 +310,7 @@ pub fn describe(document: &mut OpenApi) {
             let Some(operation) = operation else { continue };
             let requirement = |role: Role| SecurityRequirement::new(SCHEME, [role.as_str()]);
             operation.security = Some(match listed_access(method, route).unwrap_or(ADMIN) {
-                Access::Public => continue,
+                Access::Public | Access::Remote => continue,
                 Access::Local => vec![SecurityRequirement::default(), requirement(Role::Viewer)],
                 Access::AtLeast(role) => vec![requirement(role)],
             });
@@ -305,8 +332,9 @@ mod tests {
     #[test]
     fn the_policy_lists_exactly_the_documented_routes() {
         let document: serde_json::Value = serde_json::from_str(&crate::http::openapi_json()).unwrap();
-        let mut routes =
-            BTreeSet::from(["GET /", "GET /console/{*file}", "GET /v1/openapi.json"].map(str::to_owned));
+        let mut routes = BTreeSet::from(
+            ["GET /", "GET /console/{*file}", "GET /v1/openapi.json", "POST /v1/link"].map(str::to_owned),
+        );
         for (path, item) in document["paths"].as_object().unwrap() {
             let methods = item.as_object().unwrap().keys();
             routes.extend(methods.map(|method| format!("{} {path}", method.to_uppercase())));

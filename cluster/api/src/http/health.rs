@@ -12,6 +12,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::healing::{now_ms, spawn_planner};
+use super::protection::mirror::MirrorHandle;
 use super::{cluster, report};
 use ashlar_control::api::{Health, LoadView, Phase, StatusView, TotalLoadView};
 use ashlar_control::metrics::CONTENT_TYPE;
@@ -87,13 +88,17 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 
 /// Get the cluster's health summary
 #[utoipa::path(get, path = "/v1/status", tag = "status", responses((status = 200, body = StatusView)))]
-async fn status(State(control): State<ControlHandle>) -> Json<StatusView> {
+async fn status(
+    Extension(mirror): Extension<MirrorHandle>,
+    State(control): State<ControlHandle>,
+) -> Json<StatusView> {
     let barrier = tokio::time::timeout(QUORUM_TIMEOUT, control.read_barrier()).await;
     let state = control.state();
     let (live, cluster) = tokio::join!(report(&control, &state, Scope::Summary), cluster::status(&control));
     let mut view = status_view(&state, &live, cluster.as_ref(), control.phase());
     view.warnings.extend(super::protection::schedules::warnings(&state, now_ms()));
     view.warnings.extend(ashlar_backup::views::warnings(&state));
+    view.warnings.extend(mirror.warnings().await);
     if state.nodes().len() > 1 {
         let healing =
             move || (rebuild_view(&state, &live, now_ms()), healing_warnings(&state, &live, now_ms()));
@@ -174,11 +179,15 @@ async fn readyz(State(control): State<ControlHandle>) -> impl IntoResponse {
 /// Get metrics in OpenMetrics text format; volume I/O counters are omitted if the data path hangs
 #[utoipa::path(get, path = "/metrics", tag = "status", responses((status = 200, body = String)))]
 async fn metrics(
+    Extension(mirror): Extension<MirrorHandle>,
     State(control): State<ControlHandle>,
     Extension(monitoring): Extension<Arc<Monitoring>>,
 ) -> impl IntoResponse {
     let barrier = tokio::time::timeout(METRICS_TIMEOUT, control.read_barrier());
     let (live, barrier) = tokio::join!(monitoring.live(&control), barrier);
     control.metrics().set_quorum(matches!(barrier, Ok(Ok(()))));
-    ([(header::CONTENT_TYPE, CONTENT_TYPE)], monitoring.diagnostics.metrics(&control.state(), live.as_ref()))
+    (
+        [(header::CONTENT_TYPE, CONTENT_TYPE)],
+        mirror.metrics().await + &monitoring.diagnostics.metrics(&control.state(), live.as_ref()),
+    )
 }

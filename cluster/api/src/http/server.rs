@@ -138,7 +138,9 @@ pub fn serve(
         let tls = Arc::new(Tls::new(control.clone(), Arc::clone(&names), keyring.directory()));
         tokio::spawn(super::protection::events::supply_timestamps(control.clone()));
         let _maintenance = Arc::clone(&keyring).maintain()?;
+        let mirror = super::protection::mirror::MirrorHandle::start(control.clone())?;
         let router = router(control, diagnostics, keyring, names, console);
+        let router = router.layer(axum::Extension(mirror));
         accept(listener, router, tls, Slots::new(connections_max), shutdown).await;
         Ok(())
     });

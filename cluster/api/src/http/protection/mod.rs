@@ -2,4 +2,5 @@
 
 pub(super) mod backup;
 pub(super) mod events;
+pub(super) mod mirror;
 pub(super) mod schedules;

@@ -1,0 +1,107 @@
+//! `ashlar remote`: paired clusters.
+
+use ashlar_control::api::{
+    AddRemoteRequest, CreatePairingTokenRequest, PairingTokenText, RemoteView, UpdateRemoteRequest,
+};
+use clap::{Args, Subcommand};
+
+use crate::cli::error::{CliError, Exit};
+use crate::cli::{Global, output};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RemoteCommand {
+    /// Print a token with which one other cluster can pair with this one, within an hour
+    Token(Pairing),
+    /// Pair with the cluster that has printed a token
+    Add {
+        #[command(flatten)]
+        pairing: Pairing,
+        /// The output of `ashlar remote token` on the other cluster, or - to read it from standard input
+        token: String,
+    },
+    /// List the paired clusters, with their health and replication lag
+    #[command(visible_alias = "ls")]
+    List,
+    /// Replace the addresses of a paired cluster
+    Set {
+        /// The remote
+        name: String,
+        /// API address of one of its nodes; may be repeated
+        #[arg(long, required = true, value_name = "HOST:PORT", value_delimiter = ',')]
+        address: Vec<String>,
+    },
+    /// Revoke the access of a paired cluster, or its unused token
+    Remove {
+        /// The remote
+        name: String,
+        /// Proceed even if groups are replicated with it; their replication stalls
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Pairing {
+    /// The name that the other cluster gets in this one
+    name: String,
+    /// API address at which the other cluster reaches a node of this one; may be repeated. By default, the
+    /// address of --api, and the nodes' cluster addresses with its port
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    address: Vec<String>,
+    /// Take the place of the remote with that name, and continue its replications
+    #[arg(long)]
+    replace: bool,
+}
+
+pub(crate) fn run(command: RemoteCommand, global: &Global) -> Result<(), CliError> {
+    let client = global.client();
+    let show =
+        |view: RemoteView| output::show(global.output, &view, |view| table(std::slice::from_ref(view)));
+    match command {
+        RemoteCommand::Token(Pairing { name, address: addresses, replace }) => {
+            let created =
+                client.create_pairing_token(&CreatePairingTokenRequest { name, addresses, replace })?;
+            output::show(global.output, &created, |created| created.token.0.clone())
+        }
+        RemoteCommand::Add { pairing: Pairing { name, address: addresses, replace }, mut token } => {
+            if token == "-" {
+                token = std::io::read_to_string(std::io::stdin()).map_err(|error| {
+                    CliError::new(Exit::Usage, format!("cannot read the token: {error}"), "")
+                })?;
+            }
+            show(client.add_remote(&AddRemoteRequest {
+                name,
+                token: PairingTokenText(token),
+                addresses,
+                replace,
+            })?)
+        }
+        RemoteCommand::List => output::show(global.output, &client.remotes()?, |list| table(&list.remotes)),
+        RemoteCommand::Set { name, address: addresses } => {
+            show(client.update_remote(&name, &UpdateRemoteRequest { addresses })?)
+        }
+        RemoteCommand::Remove { name, force } => {
+            output::confirm(global.yes, &format!("Remote {name} will lose its access to this cluster."))?;
+            client.remove_remote(&name, force)?;
+            output::show(global.output, &serde_json::json!({ "removed": name }), |_| {
+                format!("removed remote {name}")
+            })
+        }
+    }
+}
+
+fn table(remotes: &[RemoteView]) -> String {
+    let rows = remotes.iter().map(|remote| {
+        let unknown = if remote.reachable { "unknown" } else { "unreachable" };
+        [
+            remote.name.clone(),
+            remote.health.map_or(unknown, |health| health.as_str()).to_owned(),
+            remote.replications.to_string(),
+            output::or_dash(remote.lag_ms.map(output::age).unwrap_or_default()),
+            remote.addresses.join(", "),
+        ]
+    });
+    let table = output::table(["NAME", "HEALTH", "GROUPS", "LAG", "ADDRESSES"], &[2, 3], rows.collect());
+    let errors = remotes.iter().filter_map(|remote| remote.error.clone());
+    std::iter::once(table).chain(errors).collect::<Vec<_>>().join("\n")
+}
