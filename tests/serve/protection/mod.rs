@@ -2,3 +2,4 @@
 
 mod contexts;
 mod monitoring;
+mod replication;

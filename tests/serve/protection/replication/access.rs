@@ -1,0 +1,85 @@
+//! What a hostile remote, or a stranger, can do through the link.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use ashlar_control::store::{FILE_NAME, read_state};
+use ashlar_state::{Remote, VolumeName};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde_json::{Value, json};
+
+use super::site::Site;
+
+#[track_caller]
+fn assert_answer(site: &Site, secret: &[u8; 32], request: &Value, expected: &str) {
+    let (body, secret) = (request.to_string(), URL_SAFE_NO_PAD.encode(secret));
+    let message = format!(
+        "POST /v1/link HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\nauthorization: Ashlar-Pair {secret}\r\n\
+         content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let (mut stream, mut answer) = (TcpStream::connect(&site.node().api).unwrap(), String::new());
+    stream.write_all(message.as_bytes()).unwrap();
+    stream.read_to_string(&mut answer).unwrap();
+    assert!(answer.contains(expected), "{request}: {answer}");
+}
+
+#[test]
+fn remote_reaches_only_its_own_replications() {
+    let (mut a, b, _) = Site::replicated_pair();
+    for site in [&a, &b] {
+        site.run("volume create private --size 1MiB");
+    }
+    a.run("snapshot create vm@private");
+    a.refuses("replication enable private --to b", "is in use");
+    a.refuses("replication show private", "not replicated");
+    a.refuses("remote token b", "--replace");
+    a.refuses("remote add c nonsense", "malformed");
+    a.refuses(&format!("remote add c {}", a.run("remote token c")), "itself");
+    let misdirected = a.run(&format!("remote token c --address {}", b.proxy.address));
+    b.refuses(&format!("remote add c {misdirected}"), "certificate");
+
+    a.crash();
+    let state = read_state(&a.dir.data().join(FILE_NAME)).unwrap();
+    a.start(&[]);
+    let (own, of_b) =
+        (state.replications().values().next().unwrap(), state.remotes().values().next().unwrap());
+    let (point, of_b) = (own.progress.points[0].name.as_str(), of_b.secret.expose());
+    let read = |point: &str, volume: &str, length_bytes: u64| {
+        let volume = own.volume_key(state.volume(&VolumeName::parse(volume).unwrap()).unwrap().id);
+        let extents = json!([{ "offset_bytes": 0, "length_bytes": length_bytes }]);
+        json!({ "read": { "id": own.id, "point": point, "volume": volume, "extents": extents } })
+    };
+    let valid = read(point, "vm/data", 512);
+    assert_answer(&a, of_b, &valid, "{\"data\":");
+    assert_answer(&a, of_b, &read(point, "private", 512), "no such volume");
+    assert_answer(&a, of_b, &read("private", "vm/data", 512), "no such snapshot");
+    assert_answer(&a, of_b, &read(point, "vm/data", 1 << 40), "is limited to");
+
+    let token = a.run("remote token c");
+    let token = URL_SAFE_NO_PAD.decode(token.trim().strip_prefix("ashlar-pair-").unwrap()).unwrap();
+    let (token, of_c) = (*serde_json::from_slice::<Remote>(&token).unwrap().secret.expose(), [7; 32]);
+    let pair = json!({ "pair": { "addresses": ["127.0.0.1:1"], "ca_certificate": "00", "secret": hex::encode(of_c) } });
+    assert_answer(&a, &of_c, &valid, "HTTP/1.1 401");
+    assert_answer(&a, &token, &valid, "not paired");
+    assert_answer(&a, of_b, &pair, "unauthenticated");
+    assert_answer(&a, &token, &pair, "done");
+    assert_answer(&a, &token, &pair, "HTTP/1.1 401");
+    assert_answer(&a, &of_c, &valid, "no such group");
+    assert_answer(&a, &of_c, &json!({ "sides": {} }), "\"sides\":[]");
+    for group in ["vm", "private"] {
+        let invite = json!({ "invite": { "id": own.id, "group": group, "interval_ms": 1000 } });
+        assert_answer(&a, &of_c, &invite, "is in use");
+    }
+    let visible = [a.node().log(), a.run("remote list --output json"), a.run("events")].concat();
+    assert!([of_b, &of_c, &token].iter().all(|secret| !visible.contains(&hex::encode(secret))));
+
+    // A revoked pair continues its replications once it is paired again.
+    a.run("remote remove b --force -y");
+    assert_answer(&a, of_b, &valid, "HTTP/1.1 401");
+    a.refuses("remote token b", "--replace");
+    b.run(&format!("remote add a {} --replace", a.run("remote token b --replace")));
+    a.run("replication sync vm");
+    assert_eq!(b.view().last_transfer_bytes, 0);
+}

@@ -1,0 +1,190 @@
+//! Asynchronous replication between two clusters of one node each.
+
+mod access;
+mod site;
+
+use ashlar_control::api::Health;
+use ashlar_control::api::ReplicationState::{self, BothPrimary, SplitBrain, Unreachable};
+use ashlar_control::store::FILE_NAME;
+use ashlar_state::ReplicationRole;
+
+use site::{Contents, MIB, Site};
+
+#[test]
+fn planned_failover_loses_nothing_and_sends_only_the_difference() {
+    let (a, b, mut contents) = Site::replicated_pair();
+    assert_eq!(a.node().client.remotes().unwrap().remotes[0].health, Some(Health::Ok));
+    assert_eq!(b.warnings(), "");
+    assert!(b.node().metrics().contains("ashlar_replication_lag_seconds{group=\"vm\",remote=\"a\"} "));
+    b.refuses("target attach t vm/data", "replica");
+    b.refuses("replication promote vm -y", "is running");
+    a.refuses("replication demote vm", "no primary");
+    a.refuses("group rename vm other", "is replicated");
+    a.run("target attach t vm/data");
+    a.refuses("replication failover vm", "attached");
+    a.run("target detach t vm/data");
+
+    for (from, to, tag) in [(&a, &b, 3), (&b, &a, 0)] {
+        from.write(&mut contents, "data", MIB, 8192, tag);
+        from.run("replication failover vm");
+        assert_eq!((to.view().role, to.view().last_transfer_bytes), (ReplicationRole::Primary, 8192));
+        to.assert_has("vm", &contents);
+        from.refuses("target attach t vm/data", "replica");
+    }
+
+    // The interval alone causes transfers, and their snapshots do not accumulate.
+    a.run("replication enable vm --to b --interval 1s");
+    for tag in [5, 7] {
+        let before = b.view().received_bytes;
+        a.write(&mut contents, "log", 0, 4096, tag);
+        b.node().wait_until("the write has arrived", || b.view().received_bytes > before);
+    }
+    a.node().wait_until("old snapshots are deleted", || a.snapshots("").len() + b.snapshots("").len() <= 3);
+    b.run("replication disable vm -y");
+    b.assert_has("vm", &contents);
+    assert_eq!(b.snapshots(""), [""; 0]);
+    a.wait_for(ReplicationState::Failed);
+    a.refuses("remote remove b -y", "is replicated");
+    a.run("replication disable vm -y");
+    a.run("remote remove b -y");
+    assert_eq!(a.warnings(), "");
+}
+
+/// Overwrites `data`, and breaks the link when `b` has received more than half of it.
+fn interrupt_transfer(a: &Site, b: &Site, contents: &mut Contents, tag: u8) {
+    a.write(contents, "data", 0, 16 * MIB, tag);
+    a.proxy.break_after(Some(11 * MIB));
+    a.run("replication sync vm --no-wait");
+    b.node().wait_until("the transfer has stalled", || {
+        let view = b.view();
+        view.state == Unreachable && view.transfer_bytes >= Some(8 * MIB as u64)
+    });
+}
+
+#[test]
+fn interrupted_transfer_resumes_and_is_never_visible() {
+    let (mut a, mut b, mut contents) = Site::replicated_pair();
+    let old = contents.clone();
+    interrupt_transfer(&a, &b, &mut contents, 3);
+    assert!(b.warnings().contains("replication of group vm (lag"), "{}", b.warnings());
+    b.crash();
+    b.start(&[]);
+    b.assert_replica_has(&old);
+    let before = a.proxy.bytes();
+    a.proxy.break_after(None);
+    a.node().wait_until("the transfer is complete", || !a.view().sync_pending);
+    assert!(a.proxy.bytes() - before < 12 * MIB);
+
+    let mut lost = contents.clone();
+    a.create(&mut lost, "new", MIB);
+    a.run("volume resize vm/log --size 2MiB");
+    interrupt_transfer(&a, &b, &mut lost, 5);
+    a.crash();
+    b.run("replication promote vm -y");
+    assert_eq!(b.view().state, Unreachable);
+    b.assert_has("vm", &contents);
+}
+
+#[test]
+fn split_brain_overwrites_neither_side_until_one_is_discarded() {
+    let (mut a, b, mut on_a) = Site::replicated_pair();
+    let mut on_b = on_a.clone();
+    a.write(&mut on_a, "data", 0, 4096, 3);
+    a.crash();
+    assert_eq!(b.view().state, Unreachable);
+    b.run("replication promote vm -y");
+    a.start(&[]);
+    a.wait_for(BothPrimary);
+    b.write(&mut on_b, "data", 8 * MIB, 8192, 5);
+    for (site, contents) in [(&a, &on_a), (&b, &on_b)] {
+        site.wait_for(SplitBrain);
+        site.refuses("replication demote vm", "split brain");
+        site.refuses("replication failover vm", "no active replica");
+        assert!(site.warnings().contains("split brain"));
+        site.assert_has("vm", contents);
+    }
+
+    a.run("replication demote vm --discard -y");
+    b.run("replication failover vm");
+    assert_eq!(a.view().received_bytes, 8192);
+    a.assert_has("vm", &on_b);
+    for name in on_a.keys() {
+        a.run(&format!("volume clone {}/{name} saved/{name}", a.snapshots("discarded-")[0]));
+    }
+    a.assert_has("saved", &on_a);
+
+    // A side that was not written needs no discard.
+    b.run("replication promote vm --force -y");
+    b.run("replication demote vm");
+    a.wait_for(ReplicationState::Ok);
+    assert_eq!(b.snapshots("discarded-"), [""; 0]);
+}
+
+#[test]
+fn replica_follows_the_layout_of_the_group() {
+    let (a, b, mut contents) = Site::replicated_pair();
+    a.create(&mut contents, "new", 2 * MIB);
+    a.write(&mut contents, "new", 512, MIB, 3);
+    a.run("snapshot create vm@before");
+    let before = contents.clone();
+    for (name, size) in [("data", MIB + 512), ("data", 3 * MIB), ("log", 2 * MIB)] {
+        a.run(&format!("volume resize vm/{name} --size {size} --shrink -y"));
+        let data = contents.get_mut(name).unwrap();
+        *data = [&data[..], &vec![0; size]].concat()[..size].to_vec();
+    }
+    a.run("replication sync vm");
+    b.assert_replica_has(&contents);
+
+    a.run("snapshot restore vm@before -y");
+    contents = before;
+    for (from, to) in [("log", "swap"), ("new", "log"), ("swap", "new")] {
+        a.run(&format!("volume rename vm/{from} vm/{to}"));
+        let data = contents.remove(from).unwrap();
+        contents.insert(to, data);
+    }
+    a.run("replication sync vm");
+    b.assert_replica_has(&contents);
+
+    a.node().wait_until("the previous point is deleted", || a.snapshots("replication-").len() == 1);
+    a.refuses(&format!("snapshot delete {} -y", a.snapshots("replication-")[0]), "held by the replication");
+    a.run("replication pause vm");
+    for snapshot in a.snapshots("") {
+        a.run(&format!("snapshot delete {snapshot} -y"));
+    }
+    a.run("volume delete vm/log -y");
+    a.create(&mut contents, "log", MIB);
+    a.write(&mut contents, "data", 0, MIB, 0);
+    a.run("replication resume vm");
+    a.run("replication failover vm");
+    b.assert_has("vm", &contents);
+    b.run("debug check");
+}
+
+#[test]
+fn restored_control_state_does_not_overwrite_a_promoted_group() {
+    let (a, mut b, mut on_a) = Site::replicated_pair();
+    let (mut on_b, file) = (on_a.clone(), b.dir.data().join(FILE_NAME));
+    b.crash();
+    let as_replica = std::fs::read(&file).unwrap();
+    a.write(&mut on_a, "data", 0, 4096, 3);
+    a.proxy.break_after(Some(0));
+    b.start(&[]);
+    a.run("replication sync vm --no-wait");
+    a.node().wait_until("a new point is offered", || a.snapshots("").len() == 2);
+    b.run("replication promote vm -y");
+    b.write(&mut on_b, "data", 0, 4096, 5);
+    b.crash();
+
+    std::fs::write(&file, as_replica).unwrap();
+    a.proxy.break_after(None);
+    for arguments in [&[][..], &["--drop-newer"]] {
+        b.start(arguments);
+        b.node().wait_until("it is suspended", || b.view().role == ReplicationRole::Suspended);
+        b.refuses("replication resume vm", "suspended");
+        b.refuses("replication demote vm", "split brain");
+        b.crash();
+    }
+    b.start(&[]);
+    b.run("replication promote vm --force -y");
+    b.assert_has("vm", &on_b);
+}
