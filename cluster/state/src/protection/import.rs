@@ -178,6 +178,8 @@ impl State {
     fn conflicts_with_import(&self, action: &Action) -> bool {
         match action {
             Action::CloneVolume(new) => !new.is_base,
+            // A former primary has snapshots of its own, and those of the replication are held.
+            Action::DeleteSnapshot { snapshot } => !self.replications().contains_key(&snapshot.group),
             Action::DeleteVolume { volume } => !self.volume(volume).is_some_and(Volume::is_base),
             Action::AttachVolume { .. }
             | Action::CreateVolume(_)

@@ -118,6 +118,10 @@ fn split_brain_overwrites_neither_side_until_one_is_discarded() {
     b.run("replication demote vm");
     a.wait_for(ReplicationState::Ok);
     assert_eq!(b.snapshots("discarded-"), [""; 0]);
+
+    a.run("replication failover vm");
+    a.run(&format!("snapshot delete {} -y", a.snapshots("discarded-")[0]));
+    a.refuses(&format!("snapshot delete vm@{} -y", a.view().snapshot.unwrap()), "held by the replication");
 }
 
 #[test]
