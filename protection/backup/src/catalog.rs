@@ -75,8 +75,9 @@ impl Repository {
     pub(crate) async fn renew(&self, group: &Name, id: Uuid, duration_ms: u64) -> Infallible {
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;
+            let expires_ms = now_ms() + duration_ms;
             let mut extend = |catalog: &mut Catalog| {
-                catalog.leases.entry(id).and_modify(|lease| lease.expires_ms = now_ms() + duration_ms);
+                catalog.leases.entry(id).and_modify(|lease| lease.expires_ms = expires_ms);
                 Ok(())
             };
             // A job that loses its lease fails; it never produces wrong data.

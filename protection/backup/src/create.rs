@@ -51,7 +51,9 @@ impl Repository {
                 format!("a backup holds at most {VOLUMES_MAX} volumes"),
             ));
         }
-        let catalog = self.update(&group, &mut |catalog| begin(catalog, &manifest.summary, source)).await?;
+        let expires_ms = now_ms() + WRITE_LEASE_MS;
+        let catalog =
+            self.update(&group, &mut |catalog| begin(catalog, &manifest.summary, source, expires_ms)).await?;
         if let Some(entry) = committed(&catalog, &manifest.summary)? {
             return Ok(entry.summary.clone());
         }
@@ -59,7 +61,10 @@ impl Repository {
         let (number, _) = lease.writes.expect("begin has taken a write lease");
         let parent = match lease.reads.and_then(|number| catalog.entry(number)) {
             Some(entry) if source.has_base(&entry.summary.origin) => {
-                if_intact(self.manifest(&group, entry.manifest).await)?
+                if_intact(self.manifest(&group, entry.manifest).await)?.or_else(|| {
+                    progress.count_lost_object();
+                    None
+                })
             }
             _ => None,
         };
@@ -102,11 +107,10 @@ fn is_trusted(catalog: &Catalog, lease: &Lease) -> bool {
 }
 
 /// Takes or renews the lease of a backup, which fixes its number and its parent.
-fn begin(catalog: &mut Catalog, summary: &Summary, source: &dyn Source) -> Result<()> {
+fn begin(catalog: &mut Catalog, summary: &Summary, source: &dyn Source, expires_ms: u64) -> Result<()> {
     if committed(catalog, summary)?.is_some() {
         return Ok(());
     }
-    let expires_ms = now_ms() + WRITE_LEASE_MS;
     let lease = match catalog.leases.get(&summary.id) {
         Some(lease)
             if lease.writes.is_some_and(|(_, it)| it == summary.origin) && is_trusted(catalog, lease) =>

@@ -62,8 +62,8 @@ impl Repository {
     ) -> Result<()> {
         let (group, entry) = (&backup.group, self.entry(backup, id).await?);
         let number = entry.manifest.number;
+        let expires_ms = now_ms() + READ_LEASE_MS;
         let mut pin = |catalog: &mut Catalog| {
-            let expires_ms = now_ms() + READ_LEASE_MS;
             catalog.leases.insert(lease, Lease { expires_ms, reads: Some(number), writes: None });
             Ok(())
         };

@@ -1,5 +1,6 @@
 //! Clusters of several processes: joining, requests through any node, failures and recovery.
 
+mod backup;
 mod clones;
 mod dedup;
 mod erasure;

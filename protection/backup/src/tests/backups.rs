@@ -1,0 +1,175 @@
+//! Creating and restoring backups.
+
+use super::*;
+use crate::format::{Keys, Kind, REGION_BLOCKS};
+
+#[tokio::test(start_paused = true)]
+async fn backups_follow_writes_zeroing_and_resizing() {
+    let first = Snapshot::filled(40, 8);
+    let mut zeroed = first.written((5..20).chain([39]));
+    zeroed.data[6 * BLOCK_BYTES..18 * BLOCK_BYTES].fill(0);
+    let grown = zeroed.clone().resized(100).written([0, 70]);
+    let unchanged = grown.written([]);
+    let shrunk = unchanged.clone().resized(27).written([]);
+    let all = [&first, &zeroed, &grown, &unchanged, &shrunk];
+    let fixture = Fixture::with(&all).await;
+    assert_eq!(unchanged.read_bytes.get(), 0);
+    for snapshot in all {
+        fixture.restore(snapshot).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn uploads_and_space_stay_bounded_over_300_increments() {
+    let mut snapshot = Snapshot::filled(2000, REGION_BLOCKS);
+    let (fixture, size_bytes) = (Fixture::with(&[&snapshot]).await, snapshot.data.len());
+    for round in 1..=300 {
+        snapshot = snapshot.written((0..20).map(|index| random(round * 20 + index) as usize % 2000));
+        fixture.store.reset();
+        fixture.back_up(&snapshot).await.unwrap();
+        let written_bytes = fixture.store.reset().written_bytes;
+        assert!(written_bytes <= size_bytes / 50, "round {round}: {written_bytes} bytes");
+        if round % 20 == 0 {
+            fixture.keep_last(1).await.unwrap();
+        }
+    }
+    fixture.restore(&snapshot).await.unwrap();
+    let stored_bytes: u64 = fixture.store.objects("").await.iter().map(|object| object.size).sum();
+    assert!(stored_bytes < 2 * size_bytes as u64, "{stored_bytes} bytes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_resumes_after_an_outage_at_any_step() {
+    let first = Snapshot::filled(24, 4);
+    for step in 0.. {
+        let (fixture, second) = (Fixture::with(&[&first]).await, first.written(4..24));
+        fixture.store.inject(Faults { down_at: Some(step), ..Faults::default() });
+        let Err(error) = fixture.back_up(&second).await else { return assert!(step > 30) };
+        assert!(matches!(error, Error::Unavailable(_)), "{error}");
+        fixture.store.reset();
+        fixture.keep_last(2).await.unwrap();
+        let packs_left = 11 - fixture.store.objects(".pack").await.len();
+        let regions_left = 11 - fixture.store.objects(".index").await.len();
+        second.read_bytes.set(0);
+        fixture.back_up(&second).await.unwrap();
+        assert!(fixture.store.reset().written_bytes < (4 * packs_left + 2) * BLOCK_BYTES, "step {step}");
+        assert!(second.read_bytes.get() <= 4 * regions_left * BLOCK_BYTES, "step {step}");
+        assert_eq!(fixture.names().await, ["vm@s1", "vm@s2"]);
+        fixture.restore(&first).await.and(fixture.restore(&second).await).unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_advances_through_repeated_outages() {
+    let snapshot = Snapshot::filled(120, 4);
+    let (fixture, memory, progress) =
+        (Fixture::with(&[&snapshot]).await, Memory::default(), Progress::default());
+    for seed in 0..40 {
+        // One attempt would need more than 60 steps.
+        fixture.store.inject(Faults { seed, down_at: Some(20), ..Faults::default() });
+        if fixture
+            .repository
+            .read(&snapshot.name(), None, Uuid::nil(), Some(&memory), &progress)
+            .await
+            .is_ok()
+        {
+            return assert!(seed > 2 && memory.0.into_inner() == snapshot.data);
+        }
+    }
+    panic!("the restore does not resume");
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_store_refuses_backups_but_serves_restores() {
+    let first = Snapshot::filled(8, 4);
+    let fixture = Fixture::with(&[&first]).await;
+    fixture.store.inject(Faults { is_full: true, ..Faults::default() });
+    assert!(
+        matches!(fixture.back_up(&first.written([1])).await, Err(Error::Unavailable(it)) if it.contains("full"))
+    );
+    fixture.restore(&first).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_and_truncated_objects_are_not_inherited() {
+    for suffix in [".pack", ".index", ".manifest"] {
+        for how in [Corruption::Delete, Corruption::Truncate] {
+            let first = Snapshot::filled(24, 4);
+            let (fixture, second) = (Fixture::with(&[&first]).await, first.written([20]));
+            fixture.corrupt(suffix, how).await;
+            assert_eq!(fixture.back_up(&second).await.unwrap().lost_objects.get(), 1, "{suffix} {how:?}");
+            fixture.restore(&second).await.unwrap();
+            assert!(matches!(fixture.restore(&first).await, Err(Error::Corrupt(it)) if it.contains(suffix)));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_after_a_failed_verification_shares_nothing() {
+    for suffix in [".pack", ".index", ".manifest"] {
+        for how in [Corruption::Alter, Corruption::Replace] {
+            let first = Snapshot::filled(24, 4);
+            let second = first.written([20]);
+            let (fixture, third) = (Fixture::with(&[&first, &second]).await, second.written([21]));
+            fixture.corrupt(suffix, how).await;
+            let verified = fixture.repository.verify(&first.name(), &Progress::default()).await;
+            assert!(matches!(verified, Err(Error::Corrupt(it)) if it.contains(suffix)), "{suffix} {how:?}");
+            assert!(fixture.repository.list(None).await.unwrap().backups[0].corrupt);
+            fixture.back_up(&third).await.unwrap();
+            assert_eq!(third.read_bytes.get(), third.data.len());
+            fixture.restore(&third).await.unwrap();
+        }
+    }
+}
+
+#[test]
+fn envelope_detects_every_altered_or_missing_byte() {
+    let content = b"the secret of a host";
+    for key in [None, Some(SecretKey::new([1; 32]))] {
+        let keys = Keys::derive(Uuid::nil(), key.as_ref());
+        let (checksum, object) = keys.seal(Kind::Pack, content);
+        assert_eq!(object.windows(content.len()).any(|it| it == content), key.is_none());
+        assert_eq!(keys.open(Kind::Pack, object.clone()), Some((checksum, content.to_vec())));
+        assert_eq!(keys.open(Kind::Catalog, object.clone()), None);
+        for index in 0..object.len() {
+            let mut altered = object.clone();
+            altered[index] ^= 0x10;
+            assert_eq!(
+                keys.open(Kind::Pack, altered).or(keys.open(Kind::Pack, object[..index].to_vec())),
+                None
+            );
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_keys_and_unsafe_stores_are_refused() {
+    async fn refusal(store: &Arc<FaultyStore>, key: Option<u8>) -> String {
+        let key = key.map(|byte| SecretKey::new([byte; 32]));
+        let opened = Repository::in_store(Store::new(store.clone(), None), key.as_ref(), true).await;
+        opened.err().map(|error| error.to_string()).unwrap_or_default()
+    }
+    let fixture = Fixture::with(&[&Snapshot::filled(1, 1)]).await;
+    assert!(refusal(&fixture.store, None).await.contains("no key"));
+    assert!(refusal(&fixture.store, Some(8)).await.contains("not that of the repository"));
+    fixture.corrupt(".json", Corruption::Delete).await;
+    assert!(refusal(&fixture.store, Some(7)).await.contains("backups exist"));
+    let store = Arc::new(FaultyStore::default());
+    store.inject(Faults { ignores_conditions: true, ..Faults::default() });
+    assert!(refusal(&store, None).await.contains("conditional writes"));
+    store.reset();
+    assert_eq!(refusal(&store, None).await, "");
+    assert!(refusal(&store, Some(7)).await.contains("not encrypted"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn bandwidth_limits_uploads_and_downloads() {
+    let store = Store::new(Arc::new(object_store::memory::InMemory::new()), Some(10 * BLOCK));
+    let (repository, snapshot) =
+        (Repository::in_store(store, None, true).await.unwrap(), Snapshot::filled(101, 16));
+    let began = tokio::time::Instant::now();
+    repository.back_up(snapshot.manifest(), &snapshot, &Progress::default()).await.unwrap();
+    assert_eq!(began.elapsed().as_secs(), 10);
+    repository.verify(&snapshot.name(), &Progress::default()).await.unwrap();
+    assert_eq!(began.elapsed().as_secs(), 20);
+}

@@ -1,0 +1,86 @@
+//! The rules of the control state on which the service relies, and the warnings that follow from them.
+
+use ashlar_state::testing::{N1, N2, log_volume, name, perform, snapshot_name, storage_cluster_of, submit};
+use ashlar_state::{
+    Action, ApiErrorKind, BackupAction, BackupLocation, BackupOutcome, BackupReport, BackupSchedule,
+    BackupTask, ImportAction, NodeId, Retention, State,
+};
+use uuid::Uuid;
+
+use crate::views::warnings;
+
+const END: BackupAction = BackupAction::End { job: 1 };
+
+fn apply(state: &mut State, action: BackupAction) -> Result<(), ApiErrorKind> {
+    let result = submit(state, N1, Action::Backup(action)).map(drop).map_err(|error| error.kind);
+    assert_eq!(State::decode(&state.encode()).unwrap(), *state);
+    result
+}
+
+fn cluster() -> State {
+    let mut state = storage_cluster_of(3);
+    perform(&mut state, N1, Action::CreateVolume(log_volume("vm/a")));
+    let location = Box::new(BackupLocation { url: "file:///backups".into(), ..BackupLocation::default() });
+    apply(&mut state, BackupAction::SetRepository { repository: name("r"), id: Uuid::nil(), location })
+        .unwrap();
+    state
+}
+
+fn start(task: BackupTask) -> BackupAction {
+    BackupAction::Start { id: Uuid::nil(), repository: name("r"), task }
+}
+
+fn fail(node: NodeId) -> BackupAction {
+    let report = BackupReport {
+        outcome: Some(BackupOutcome::Failed),
+        message: Some("denied".into()),
+        ..BackupReport::default()
+    };
+    BackupAction::Report { job: 1, node, report }
+}
+
+#[test]
+fn scheduled_job_starts_once_holds_its_snapshot_and_fences_its_former_runner() {
+    let mut state = cluster();
+    let schedule = Some(BackupSchedule { interval_seconds: 3600, retention: Retention::default() });
+    apply(&mut state, BackupAction::SetSchedule { repository: name("r"), group: name("vm"), schedule })
+        .unwrap();
+    let (backup, group) = (snapshot_name("vm@b"), state.groups()[&name("vm")].id);
+    let create = start(BackupTask::Create { backup, group, snapshot: None, full: false, scheduled: true });
+    apply(&mut state, create.clone()).unwrap();
+    assert_eq!(apply(&mut state, create.clone()), Err(ApiErrorKind::InUse));
+    let snapshot = snapshot_name("vm@backup-00000000-1");
+    perform(&mut state, N1, Action::CreateSnapshot { snapshot: snapshot.clone(), id: None });
+    assert_eq!(
+        submit(&mut state, N1, Action::DeleteSnapshot { snapshot }).unwrap_err().kind,
+        ApiErrorKind::InUse
+    );
+    state.end_incarnation(N1);
+    assert_eq!(apply(&mut state, fail(N1)), Err(ApiErrorKind::Conflict));
+    assert_eq!(apply(&mut state, END), Err(ApiErrorKind::Conflict));
+    apply(&mut state, fail(N2)).and(apply(&mut state, END)).unwrap();
+    assert_eq!(warnings(&state), ["the backup of group vm to r is failing: denied"]);
+    assert_eq!(apply(&mut state, create), Err(ApiErrorKind::Conflict));
+}
+
+#[test]
+fn partial_restore_is_opened_only_after_a_rollback() {
+    let mut state = cluster();
+    let restore = |to: &str| {
+        start(BackupTask::Restore {
+            backup: snapshot_name("vm@b"),
+            id: Uuid::nil(),
+            to: name(to),
+            replicas: None,
+        })
+    };
+    assert_eq!(apply(&mut state, restore("vm")), Err(ApiErrorKind::Exists));
+    apply(&mut state, restore("new")).unwrap();
+    let session = state.backup_jobs()[&1].session;
+    perform(&mut state, N1, Action::CreateVolume(log_volume("new/a")).in_import(session));
+    apply(&mut state, BackupAction::Cancel { job: 1 }).unwrap();
+    assert_eq!(apply(&mut state, END), Err(ApiErrorKind::Conflict));
+    perform(&mut state, N1, Action::Import(ImportAction::SuspendAll));
+    apply(&mut state, END).unwrap();
+    assert!(state.imports().is_empty() && state.groups().contains_key(&name("new")));
+}

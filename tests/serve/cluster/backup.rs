@@ -1,0 +1,313 @@
+//! Backups to a directory and to a real S3 server, through restarts, failovers and the loss of the cluster.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+
+use ashlar_backup::views::BackupJobState;
+
+use super::failover::{name_of, owner_of, run_eventually};
+use super::*;
+use crate::harness::image::noise;
+use crate::harness::random::Random;
+
+const ACCESS_KEY: &str = "ashlar-test";
+const SECRET_KEY: &str = "not-a-real-secret";
+
+/// Runs a command line with S3 credentials. Returns its exit code and output.
+fn with_credentials(mut command: Command, line: &str, secret: &str) -> (i32, String) {
+    command.args(line.split(' ')).env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", secret);
+    let output = command.output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+/// Runs a command line without a cluster.
+#[track_caller]
+fn offline(line: &str, code: i32, text: &str) {
+    let (actual, output) = with_credentials(Command::new(env!("CARGO_BIN_EXE_ashlar")), line, SECRET_KEY);
+    assert!(actual == code && output.contains(text), "{line}: {actual}: {output}");
+}
+
+#[track_caller]
+fn add_repository(node: &Node, location: &str) {
+    let (code, output) =
+        with_credentials(node.cli_command(), &format!("backup repository add r {location}"), SECRET_KEY);
+    assert_eq!(code, 0, "{output}");
+}
+
+fn import(node: &Node, files: &NodeDir, data: &[u8], arguments: &str) {
+    std::fs::write(files.path("in.raw"), data).unwrap();
+    run(node, &format!("volume import {} {arguments}", files.path("in.raw").display()));
+}
+
+/// Returns the contents of a volume as a host reads them.
+fn export(node: &Node, files: &NodeDir, source: &str) -> Vec<u8> {
+    run_eventually(node, &format!("volume export {source} {} --force", files.path("out.raw").display()));
+    std::fs::read(files.path("out.raw")).unwrap()
+}
+
+/// Starts a job, and returns its number.
+fn start_job(node: &Node, line: &str) -> u64 {
+    run(node, &format!("backup {line} --no-wait"));
+    node.client.backup_jobs().unwrap().jobs.pop().unwrap().number
+}
+
+fn files_in(directory: &Path) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    paths.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
+}
+
+fn size_of_files(directory: &Path) -> u64 {
+    files_in(directory).iter().map(|path| path.metadata().unwrap().len()).sum()
+}
+
+fn has_warning(node: &Node, text: &str) -> bool {
+    node.client.status().is_ok_and(|status| status.warnings.iter().any(|it| it.contains(text)))
+}
+
+/// Starts a node with the volume `vm/a` and a repository. Also returns the data and the repository's arguments.
+fn single_node(dir: &NodeDir) -> (Node, Vec<u8>, String) {
+    let (node, data) = (dir.start(), noise((4 << 20) + 512));
+    run(&node, &format!("device add {} --size 2GiB", dir.path("disk").display()));
+    import(&node, dir, &data, "vm/a");
+    run(&node, &format!("backup generate-key {}", dir.path("key").display()));
+    let location =
+        format!("file://{} --key-file {}", dir.path("backups").display(), dir.path("key").display());
+    (node, data, location)
+}
+
+#[test]
+fn backups_in_a_directory_survive_a_crash_and_report_corruption() {
+    let dir = member("a");
+    let (node, mut data, location) = single_node(&dir);
+    import(&node, &dir, &[7; 4096], "vm/sparse --size 1TiB");
+    add_repository(&node, &format!("{location} --bandwidth 64KiB"));
+    let job = start_job(&node, "create vm");
+    node.wait_until("the backup has begun", || dir.path("backups/groups/vm/catalog").exists());
+    add_repository(&node, &location);
+    node.crash();
+    let node = dir.start();
+    run(&node, &format!("backup watch {job}"));
+
+    node.target("vm", &["vm/a"]);
+    write_block(&node, "vm", 9);
+    data[..BLOCK_BYTES].fill(9);
+    run(&node, "backup schedule vm --every 1s --keep-last 1");
+    let jobs = || node.client.backup_jobs().unwrap().jobs;
+    node.wait_until("a backup has expired", || {
+        jobs().iter().any(|it| it.remark.as_ref().is_some_and(|text| !text.contains("deleted: 0")))
+    });
+    run(&node, "backup unschedule vm");
+    node.wait_until("all jobs are done", || jobs().iter().all(|it| it.state == BackupJobState::Done));
+    assert_eq!(node.client.status().unwrap().counts.snapshots, 1);
+    assert!(!node.client.backups("r", None).unwrap().backups[0].scheduled, "the manual backup remains");
+    assert!(size_of_files(&dir.path("backups")) < 5 << 20);
+    assert!(node.metrics().contains("ashlar_backup_failing{group=\"vm\",repository=\"r\"} 0"));
+    run(&node, "backup prune vm --keep-last 1 --yes");
+    let [backup] = &node.client.backups("r", None).unwrap().backups[..] else { panic!("one backup remains") };
+    let (backup, image) = (&backup.name, dir.path("image"));
+
+    assert_fails(&node, &format!("backup restore {backup}"), 4, "already exists");
+    run(&node, &format!("backup restore {backup} --to copy"));
+    assert!(export(&node, &dir, "copy/a") == data);
+    let to_image = format!("backup restore {backup} --repository {location} --image {}", image.display());
+    offline(&to_image, 2, "--volume");
+    offline(&format!("{to_image} --volume sparse"), 0, "done");
+    assert!(image.metadata().is_ok_and(|it| it.len() == 1 << 40 && it.blocks() < 2048));
+    offline(&format!("{to_image} --volume a"), 4, "already exists");
+    std::fs::remove_file(&image).unwrap();
+
+    let pack = files_in(&dir.path("backups")).into_iter().max_by_key(|path| path.metadata().unwrap().len());
+    crate::harness::node::overwrite(&pack.unwrap(), b"ASHB altered");
+    offline(&format!("{to_image} --volume a"), 1, "fails its checksum");
+    assert_fails(&node, &format!("backup restore {backup} --to broken"), 1, "fails its checksum");
+    assert!(!image.exists() && node.client.group("broken").is_err() && has_warning(&node, "checksum"));
+    let key = std::fs::read_to_string(dir.path("key")).unwrap();
+    assert!(!(node.log() + &run(&node, "backup repository list --output json")).contains(key.trim()));
+    node.stop();
+}
+
+#[test]
+fn restore_in_a_rolled_back_state_spares_the_writes_of_hosts() {
+    let dir = member("a");
+    let (node, mut data, location) = single_node(&dir);
+    add_repository(&node, &location);
+    run(&node, "snapshot create vm@s");
+    run(&node, "backup create vm@s");
+    add_repository(&node, &format!("{location} --bandwidth 64KiB"));
+    let job = start_job(&node, "restore vm@s --to copy");
+    node.wait_until("the restore has begun", || node.client.volume("copy/a").is_ok());
+    assert_fails(&node, "snapshot create copy@early", 4, "being restored");
+    add_repository(&node, &location);
+    node.stop();
+    let (state, old_state) = (dir.data().join("control.redb"), dir.path("old.redb"));
+    std::fs::copy(&state, &old_state).unwrap();
+
+    let node = dir.start();
+    run(&node, &format!("backup watch {job}"));
+    node.target("copy", &["copy/a"]);
+    write_block(&node, "copy", 9);
+    data[..BLOCK_BYTES].fill(9);
+    node.stop();
+    std::fs::copy(&old_state, &state).unwrap();
+
+    let node = dir.start();
+    node.wait_until("the restore is suspended", || has_warning(&node, "Cancel the job"));
+    run(&node, &format!("backup cancel {job}"));
+    assert!(export(&node, &dir, "copy/a --no-snapshot") == data);
+}
+
+/// A MinIO server with the bucket `backups`; killed when dropped.
+struct Minio(Child);
+
+impl Minio {
+    fn start(files: &NodeDir, address: &str, node: &Node) -> Self {
+        std::fs::create_dir_all(files.path("s3/backups")).unwrap();
+        let mut command = Command::new("minio");
+        command
+            .args(["server", "--quiet", "--address", address, "--certs-dir"])
+            .args([files.path("certs"), files.path("s3")]);
+        command.env("MINIO_ROOT_USER", ACCESS_KEY).env("MINIO_ROOT_PASSWORD", SECRET_KEY);
+        command.env("MINIO_BROWSER", "off").env("MINIO_UPDATE", "off").stdout(Stdio::null());
+        let server = Self(command.spawn().expect("`scripts/setup --test full` installs minio"));
+        let url = format!("http://{address}/minio/health/cluster");
+        node.wait_until("MinIO is ready", || {
+            Command::new("curl").args(["-fs", &url]).status().unwrap().success()
+        });
+        server
+    }
+}
+
+impl Drop for Minio {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+fn storage_cluster() -> (Vec<Node>, [NodeDir; 3]) {
+    let (dirs, nodes) = three_nodes();
+    for (dir, node) in dirs.iter().zip(&nodes) {
+        run_eventually(node, &format!("device add {} --size 4GiB", dir.path("disk").display()));
+    }
+    (nodes.into(), dirs)
+}
+
+/// Waits until a throttled job has transferred some of its data.
+fn wait_for_progress(node: &Node, job: u64) {
+    node.wait_until("the job makes progress", || {
+        node.client.backup_job(job).is_ok_and(|it| it.transferred_bytes > 0)
+    });
+    assert_eq!(node.client.backup_job(job).unwrap().state, BackupJobState::Running);
+}
+
+fn kill_owner(nodes: &mut Vec<Node>, group: &str) {
+    let owner = owner_of(&nodes[0], group);
+    nodes.remove(nodes.iter().position(|node| name_of(node) == owner).unwrap()).crash();
+}
+
+#[test]
+#[ignore = "needs MinIO; the full tier runs it"]
+fn fresh_cluster_restores_every_backup_from_s3() {
+    const VOLUME_BYTES: u64 = 64 << 20;
+    const VOLUMES: [&str; 2] = ["data", "log"];
+    let (files, (mut nodes, dirs)) = (NodeDir::new(), storage_cluster());
+    let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let minio = Minio::start(&files, &address, &nodes[0]);
+    offline(&format!("backup generate-key {}", files.path("key").display()), 0, "");
+    let location =
+        format!("s3://backups/site --endpoint http://{address} --key-file {}", files.path("key").display());
+    let throttled = format!("{location} --bandwidth 1MiB");
+    let (code, output) =
+        with_credentials(nodes[0].cli_command(), &format!("backup repository add r {location}"), "wrong");
+    assert!(code == 1 && output.contains("credentials"), "{output}");
+    for (index, volume) in VOLUMES.iter().enumerate() {
+        // The load expects zeros in its part of the volume.
+        let mut data = noise(VOLUME_BYTES as usize - index * 4096);
+        data[..4 << 20].fill(0);
+        import(&nodes[0], &files, &data, &format!("vm/{volume}"));
+        run(&nodes[0], &format!("target create {volume} --any-host"));
+        run(&nodes[0], &format!("target attach {volume} vm/{volume}"));
+    }
+    let loads =
+        VOLUMES.map(|volume| start_load(&nodes.iter().collect::<Vec<_>>(), volume, volume.len() as u64));
+    let wait_for_writes = || loads.iter().for_each(|load| load.wait_for_hosts(30, TIMEOUT).unwrap());
+
+    // The first backup loses the store, and then its node.
+    add_repository(&nodes[0], &throttled);
+    wait_for_writes();
+    run_eventually(&nodes[0], "snapshot create vm@s0");
+    let job = start_job(&nodes[0], "create vm@s0");
+    wait_for_progress(&nodes[0], job);
+    drop(minio);
+    nodes[0].wait_until("the outage is reported", || has_warning(&nodes[0], "is failing"));
+    assert_fails(&nodes[0], "backup list", 1, "refused");
+    wait_for_writes();
+    wait_until_rebuilt(&nodes[0], &loads[0]);
+    kill_owner(&mut nodes, "vm");
+    let (node, _minio) = (&nodes[0], Minio::start(&files, &address, &nodes[0]));
+    wait_for_writes();
+    add_repository(node, &location);
+    run(node, &format!("backup watch {job}"));
+    let back_up = |round: usize| {
+        run_eventually(node, &format!("snapshot create vm@s{round}"));
+        run(node, &format!("backup create vm@s{round}"));
+    };
+    for round in 1..3 {
+        wait_for_writes();
+        back_up(round);
+    }
+    for load in loads {
+        load.verify_all(TIMEOUT).unwrap();
+    }
+    back_up(3);
+
+    let (mut host, mut random) = (node.connect("data"), Random::new(1));
+    for block in noise((VOLUME_BYTES as usize / 100).next_multiple_of(4096)).chunks(4096) {
+        let write = io::write(1, random.below(VOLUME_BYTES / 4096) * 8, 8, false);
+        retry(node, &mut host, write, Data::ToController(4096), block);
+    }
+    let before = size_of_files(&files.path("s3/backups"));
+    back_up(4);
+    let growth = size_of_files(&files.path("s3/backups")) - before;
+    println!("a change of 1 % uploaded {:.2} %", growth as f64 * 100.0 / VOLUME_BYTES as f64);
+    assert!((VOLUME_BYTES / 110..=VOLUME_BYTES / 50).contains(&growth));
+    assert!(!node.log().contains(SECRET_KEY) && !has_warning(node, "backup"));
+    let hashes = |node: &Node, source: &str| {
+        VOLUMES.map(|it| ashlar_state::SecretHash::of(&export(node, &files, &format!("{source}/{it}"))))
+    };
+    let expected: Vec<_> = (0..5).map(|round| hashes(node, &format!("vm@s{round}"))).collect();
+    assert!(expected[0] != expected[1] && expected[1] != expected[2]);
+    drop((host, nodes, dirs));
+
+    offline(&format!("backup list --repository {location}"), 0, "vm@s4");
+    let image = files.path("image");
+    offline(
+        &format!("backup restore vm@s2 --repository {location} --volume log --image {}", image.display()),
+        0,
+        "done",
+    );
+    assert_eq!(ashlar_state::SecretHash::of(&std::fs::read(image).unwrap()), expected[2][1]);
+
+    let (mut nodes, _dirs) = storage_cluster();
+    add_repository(&nodes[0], &location);
+    for (round, expected) in expected.iter().enumerate() {
+        run(&nodes[0], &format!("backup restore vm@s{round} --to r{round}"));
+        assert_eq!(hashes(&nodes[0], &format!("r{round}")), *expected, "backup {round}");
+    }
+
+    // A restore continues through two pruners and the loss of its node.
+    add_repository(&nodes[0], &throttled);
+    let job = start_job(&nodes[0], "restore vm@s1");
+    wait_for_progress(&nodes[0], job);
+    add_repository(&nodes[0], &location);
+    for pruner in
+        [1, 2].map(|last: usize| start_job(&nodes[last], &format!("prune vm --keep-last {last} --yes")))
+    {
+        run(&nodes[0], &format!("backup watch {pruner}"));
+    }
+    assert_eq!(nodes[0].client.backups("r", None).unwrap().backups.len(), 2);
+    kill_owner(&mut nodes, "vm");
+    run_eventually(&nodes[0], &format!("backup watch {job}"));
+    assert_eq!(hashes(&nodes[0], "vm"), expected[1]);
+    run(&nodes[0], "backup verify vm@s4");
+}
