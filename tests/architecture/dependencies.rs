@@ -79,6 +79,7 @@ const TABLE: &[Row] = &[
             "ashlar-env",
             "ashlar-iscsi",
             "ashlar-member",
+            "ashlar-mirror",
             "ashlar-node",
             "ashlar-nvmeof",
             "ashlar-sim",

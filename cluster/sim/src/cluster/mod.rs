@@ -10,7 +10,7 @@
 //!
 //! [`directed`] has scripted runs that measure how long a fault interrupts I/O, and [`races`] has others that
 //! force rare interleavings. [`lifecycle`] and [`members`] cover planned changes, and [`healing`] changes of the
-//! nodes. [`clones`] adds clones in any group, and [`dedup`] a dedup domain.
+//! nodes. [`clones`] adds clones in any group, and [`dedup`] a dedup domain. [`sites`] has two clusters.
 
 mod admin;
 pub mod clones;
@@ -27,6 +27,7 @@ mod plan;
 mod probe;
 pub mod races;
 mod reservations;
+pub mod sites;
 mod testbed;
 pub mod transfer;
 

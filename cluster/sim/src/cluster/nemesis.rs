@@ -48,6 +48,11 @@ impl<'a> Nemesis<'a> {
             )
             .await;
         }
+        self.inject(faults, is_done).await;
+    }
+
+    /// Injects faults like [`Self::run`], without waiting for a volume to be attached.
+    pub async fn inject(&self, faults: u64, is_done: &Cell<bool>) {
         for _ in 0..faults {
             self.wait_for_activity().await;
             if is_done.get() {

@@ -66,6 +66,12 @@ pub fn simulate(
 }
 
 impl Testbed {
+    /// Moves the machines from index `at` to a second cluster.
+    pub fn split_off(&mut self, at: usize) -> Self {
+        let (env, control, clients) = (self.env.clone(), self.control.clone(), Rc::clone(&self.clients));
+        Self { env, control, machines: self.machines.split_off(at), clients, disk_faults: self.disk_faults }
+    }
+
     /// Forms the cluster and adds its devices. Returns the disk administrators of the storage nodes.
     pub async fn form(&self) -> Vec<DiskAdmin> {
         let mut admins: Vec<_> =

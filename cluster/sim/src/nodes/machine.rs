@@ -14,6 +14,7 @@ use ashlar_control::service::{
 use ashlar_control::store::Store;
 use ashlar_env::Spawn;
 use ashlar_member::testing::MemoryDisk;
+use ashlar_mirror::Mirror;
 use ashlar_node::platform::Platform;
 use ashlar_node::{Node, Settings, StorageCounters, TargetLimits};
 use ashlar_sim::conformance::{Signal, sleep};
@@ -56,6 +57,9 @@ pub async fn join_cluster(env: &SimEnv, machines: &[Rc<Machine>]) {
     }
 }
 
+/// Creates the mirror of a process.
+pub type MirrorFactory = Box<dyn Fn(SimEnv, ControlHandle) -> Mirror>;
+
 pub struct Machine {
     pub id: NodeId,
     pub name: Name,
@@ -71,6 +75,9 @@ pub struct Machine {
     is_member: Rc<Cell<bool>>,
     /// Present from when the control state is current until the process ends.
     handle: RefCell<Option<ControlHandle>>,
+    mirror_factory: RefCell<Option<MirrorFactory>>,
+    /// Present with `handle`, if there is a factory.
+    mirror: RefCell<Option<Mirror>>,
     /// The counters of the latest process, by data reactor.
     counters: RefCell<Vec<Arc<StorageCounters>>>,
     /// Asks the current process to shut down, like SIGTERM.
@@ -103,6 +110,8 @@ impl Machine {
             join_token: RefCell::default(),
             starts: Cell::new(0),
             handle: RefCell::default(),
+            mirror_factory: RefCell::default(),
+            mirror: RefCell::default(),
             counters: RefCell::default(),
             terminate: RefCell::default(),
             exited: RefCell::default(),
@@ -191,6 +200,11 @@ impl Machine {
         if !self.planted.node.delete_on_lagging_state || self.starts.get() == 1 {
             control.wait_until_current().await.map_err(|error| error.to_string())?;
         }
+        if let Some(factory) = &*self.mirror_factory.borrow() {
+            let mirror = factory(env.clone(), control.clone());
+            self.mirror.replace(Some(mirror.clone()));
+            env.spawn(async move { mirror.run().await });
+        }
         self.handle.replace(Some(control));
         node.start().await.map_err(|error| format!("cannot listen at {}: {}", error.address, error.cause))?;
         let terminate = self.terminate.borrow().clone();
@@ -245,6 +259,7 @@ impl Machine {
         self.log(format_args!("crash: {how:?}"));
         self.control.crash(self.id, how);
         self.handle.take();
+        self.mirror.take();
         self.exited.borrow().set();
         // A log-structured volume owes the same after a power failure as after a process crash: even a value
         // that was only read must survive. Commands on a forwarded volume may be in flight on other nodes.
@@ -285,6 +300,20 @@ impl Machine {
             let _ = reply.send(request(handle).await);
         });
         response.await.ok()
+    }
+
+    /// Makes all later processes take part in the replication with other clusters.
+    pub fn set_mirror_factory(&self, factory: MirrorFactory) {
+        self.mirror_factory.replace(Some(factory));
+    }
+
+    /// Runs `request` like [`Self::call`], with the mirror of the process.
+    pub async fn call_mirror<T: 'static>(
+        &self,
+        request: impl AsyncFnOnce(Mirror) -> T + 'static,
+    ) -> Option<T> {
+        let mirror = self.mirror.borrow().clone()?;
+        self.call(async move |_| request(mirror).await).await
     }
 
     /// Tells the model of a volume about this machine's future crashes and disk faults.

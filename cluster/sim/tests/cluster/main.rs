@@ -12,6 +12,7 @@ mod lifecycle;
 mod many_groups;
 mod members;
 mod nodes;
+mod sites;
 mod targets;
 mod transfer;
 
