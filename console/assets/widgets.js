@@ -83,9 +83,10 @@ export function bar(label, value, max) {
   return h("progress", { "aria-label": label, value, max: max || 1 });
 }
 
+/** Shows the progress of a task. Its total is 0 until it has been determined. */
 export function progress({ done_bytes: done, total_bytes: total }) {
-  const text = done == null ? "unknown" : `${format.bytes(done)} of ${format.bytes(total)}`;
-  return [bar("Progress", done, total), note(text)];
+  const text = done == null ? "unknown" : `${format.bytes(done)} of ${format.bytes(total || null)}`;
+  return [bar("Progress", done, total || null), note(text)];
 }
 
 /** A search box that retains its text between renderings. */

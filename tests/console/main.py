@@ -227,6 +227,7 @@ class Cases:
         self.cluster.cli("backup create vm@first")
         self.go("protection")
         self.page.see(named("Snapshot schedules") + " tr", "vm", "7 daily")
+        self.page.see(named("Backups") + " tr:has(.good)", "vm", "vault")
         self.page.see(named("Backup jobs") + " tr", "vm", "done")
         self.page.click(named("List backups vault"))
         self.page.see("dialog tr", "vm@", "1.5 GiB")

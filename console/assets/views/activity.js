@@ -27,7 +27,7 @@ function operationTable(operations, ifEmpty) {
   const columns = {
     Number: (it) => it.id ?? it.number,
     Operation: (it) => it.description,
-    State: (it) => explained(it.state, it.failure ?? it.error),
+    State: (it) => explained(it.state, it.failure ?? it.error ?? it.remark),
     Progress: (it) => (isRunning(it) ? progress(it) : `ended after ${duration(it.ended_ms - it.started_ms)}`),
     Started: (it) => time(it.started_ms),
   };

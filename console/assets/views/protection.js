@@ -28,6 +28,21 @@ function scheduleTable({ schedules }) {
   return table(filter.apply(schedules, "group"), columns, "None found. See ", code("ashlar schedule set"), ".");
 }
 
+function backedUpTable({ repositories }) {
+  const groups = repositories.flatMap(({ name, groups }) => groups.map((it) => ({ ...it, repository: name })));
+  const state = (it) => (it.error ? "failed" : it.overdue ? "overdue" : it.last_success_ms == null ? "pending" : "ok");
+  const columns = {
+    Group: (it) => it.group,
+    State: (it) => explained(state(it), it.error),
+    Repository: (it) => it.repository,
+    Interval: (it) => (it.schedule ? duration(it.schedule.interval_seconds * 1000) : "not scheduled"),
+    Retention: (it) => (it.schedule ? retention(it.schedule.retention) : "-"),
+    "Last backup": (it) => timeOrNever(it.last_success_ms),
+    Uploaded: (it) => bytes(it.last_uploaded_bytes),
+  };
+  return table(filter.apply(groups, "group"), columns, "None found. See ", code("ashlar backup schedule"), ".");
+}
+
 /** Lists a repository once. It is not polled, because providers charge for requests. */
 function listBackups({ name }) {
   const columns = {
@@ -59,7 +74,9 @@ function repositoryTable({ repositories }) {
 export function protectionPage() {
   const repositories = use("/v1/backup/repositories");
   return [
-    card("Snapshot schedules", loaded(use("/v1/schedules"), scheduleTable), filter.input("Filter groups")),
+    actions(filter.input("Filter groups")),
+    card("Snapshot schedules", loaded(use("/v1/schedules"), scheduleTable)),
+    card("Backups", loaded(repositories, backedUpTable)),
     card("Backup repositories", loaded(repositories, repositoryTable)),
     backupJobs(),
   ];
