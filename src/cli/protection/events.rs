@@ -1,5 +1,6 @@
 //! `ashlar events`: the cluster's event log.
 
+use std::io::{self, Write};
 use std::time::Duration;
 
 use ashlar_api::client::Client;
@@ -8,16 +9,17 @@ use ashlar_state::{Severity, format_utc};
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, Exit};
 use crate::cli::{Global, output};
 
+const LIMIT_DEFAULT: u32 = 50;
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 pub(crate) struct Events {
-    /// The number of most recent events to show
-    #[arg(long, default_value_t = 50, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-    limit: u32,
+    /// The number of most recent events to show; by default 50, or all with --after
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    limit: Option<u32>,
     /// Show only events of at least this severity
     #[arg(long, value_parser = severity_parser())]
     severity: Option<Severity>,
@@ -41,7 +43,8 @@ fn severity_parser() -> impl TypedValueParser<Value = Severity> {
 pub(crate) fn run(arguments: &Events, global: &Global) -> Result<(), CliError> {
     let Events { limit, severity, before, after, watch } = *arguments;
     let (client, mut query) = (global.client(), EventQuery { before, after, limit: None, severity });
-    let mut list = fetch(&client, query, limit)?;
+    let mut list =
+        fetch(&client, query, limit.unwrap_or(if after.is_some() { u32::MAX } else { LIMIT_DEFAULT }))?;
     if !watch {
         let header = ["ID", "TIME", "SEVERITY", "NODE", "ACTOR", "EVENT"];
         return output::show(global.output, &list, |list| {
@@ -50,11 +53,15 @@ pub(crate) fn run(arguments: &Events, global: &Global) -> Result<(), CliError> {
     }
     loop {
         for event in list.events.iter().rev() {
-            output::print(&match global.output {
+            let line = match global.output {
                 output::Format::Table => output::printable(row(event).join("  ")),
                 output::Format::Json => {
                     serde_json::to_string(event).expect("an event has no fallible values")
                 }
+            };
+            // A broken pipe must end the command too.
+            writeln!(io::stdout(), "{line}").map_err(|error| {
+                CliError::new(Exit::Failed, format_args!("cannot write to standard output: {error}"), "")
             })?;
             query.after = Some(event.id);
         }

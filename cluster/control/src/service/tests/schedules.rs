@@ -4,8 +4,10 @@ use super::cluster::{node_id, snapshot};
 use super::model::{Cluster, simulate, simulate_at};
 use super::{sleep_ms, wait_until};
 use crate::service::*;
-use ashlar_state::testing::{log_volume, name};
-use ashlar_state::{Action, Group, Retention, ScheduleAction, State};
+use ashlar_state::testing::{id_of, log_volume, name, snapshot_name};
+use ashlar_state::{
+    Action, BackupAction, BackupLocation, BackupTask, Group, Retention, ScheduleAction, State,
+};
 
 const INTERVAL_MS: u64 = 20_000;
 
@@ -100,6 +102,32 @@ fn full_pool_is_reported_once_and_does_not_stop_pruning() {
             ["schedule_failed", "schedule_recovered"].map(|kind| logged(&control.state(), kind)),
             [1, 1]
         );
+    });
+}
+
+#[test]
+fn held_snapshot_expires_only_after_its_release() {
+    simulate(1, async |cluster| {
+        let (control, env) = (create(&cluster, 2).await, &cluster.env);
+        wait_until(env, "there is a snapshot", || !periods(&control).is_empty()).await;
+        let (db, first) = (group(&control), periods(&control)[0]);
+        let snapshot = db.scheduled_snapshots().next().map(|it| it.name.clone());
+        let task = BackupTask::Create {
+            backup: snapshot_name("db@b"),
+            group: db.id,
+            snapshot,
+            full: false,
+            scheduled: false,
+        };
+        let location =
+            Box::new(BackupLocation { url: "file:///backups".into(), ..BackupLocation::default() });
+        let submit = async |action| drop(control.submit(Action::Backup(action)).await.unwrap());
+        submit(BackupAction::SetRepository { repository: name("r"), id: id_of("r"), location }).await;
+        submit(BackupAction::Start { id: id_of("job"), repository: name("r"), task }).await;
+        sleep_ms(env, INTERVAL_MS).await;
+        wait_until(env, "a later one is pruned", || periods(&control) == [first, first + 2, first + 3]).await;
+        submit(BackupAction::Cancel { job: 1 }).await;
+        wait_until(env, "it is pruned", || periods(&control) == [first + 2, first + 3]).await;
     });
 }
 
