@@ -56,7 +56,12 @@ export async function request(method, path, body, token = session.token) {
   }
   if (response.ok) return reply;
   if (response.status === 401 && token === session?.token) signOut("Your token is no longer valid.");
-  const { request: what = `${method} ${path}`, cause = `status ${response.status}`, impact, hint } = reply?.error ?? {};
+  const {
+    request: what = `${method} ${path}`,
+    cause = `status ${response.status}`,
+    impact,
+    hint,
+  } = reply?.error ?? {};
   throw Object.assign(new Error(`Cannot ${what}: ${cause}.`), { status: response.status, impact, hint });
 }
 

@@ -70,7 +70,8 @@ export function charts() {
   };
   return loaded(load, ({ unreported_nodes: missing }) => [
     h("div.columns.three", {}, CHARTS.map(chart)),
-    missing.length > 0 && notices([`The charts lack the I/O of nodes that do not report: ${missing.join(", ")}.`]),
+    missing.length > 0 &&
+      notices([`The charts lack the I/O of nodes that do not report: ${missing.join(", ")}.`]),
   ]);
 }
 
@@ -78,7 +79,12 @@ function createPlot(element, { unit, scaleMin }) {
   const color = (name) => getComputedStyle(element).getPropertyValue(`--${name}`).trim();
   const font = `11px ${getComputedStyle(element).fontFamily}`;
   const axis = { stroke: () => color("muted"), font, ticks: { show: false } };
-  const line = (name) => ({ stroke: () => color(name), fill: () => `${color(name)}18`, width: 2, points: { show: false } });
+  const line = (name) => ({
+    stroke: () => color(name),
+    fill: () => `${color(name)}18`,
+    width: 2,
+    points: { show: false },
+  });
   const tip = h("div.tip", { hidden: true });
   const showTip = ({ cursor: { idx }, data }) => {
     const [time, ...values] = data.map((series) => series[idx]);
@@ -99,8 +105,19 @@ function createPlot(element, { unit, scaleMin }) {
       y: { range: (_, __, max) => [0, Math.max(max * 1.15, scaleMin)] },
     },
     axes: [
-      { ...axis, size: 22, space: 80, grid: { show: false }, values: (_, all) => all.map((s) => format.clock(s * 1000)) },
-      { ...axis, size: 62, grid: { stroke: () => color("border"), width: 1 }, values: (_, all) => all.map(unit) },
+      {
+        ...axis,
+        size: 22,
+        space: 80,
+        grid: { show: false },
+        values: (_, all) => all.map((s) => format.clock(s * 1000)),
+      },
+      {
+        ...axis,
+        size: 62,
+        grid: { stroke: () => color("border"), width: 1 },
+        values: (_, all) => all.map(unit),
+      },
     ],
     series: [{}, line("read"), line("write")],
   };

@@ -70,10 +70,19 @@ export function textField(label, name, { help, ...attributes } = {}) {
 
 export const selectField = (label, name, options, help) => field(label, select({ name }, options), help);
 
+/** Returns a list without a default, so that Enter alone grants no access. */
+export function choiceField(label, name, options, help) {
+  return field(label, select({ name, required: true }, [["", "Choose\u2026"], ...options]), help);
+}
+
 /** Returns a number with a unit, which `sizeBytes` reads. */
 export function sizeField(label, help) {
   const amount = h("input", { name: "size", type: "number", min: 0, step: "any", required: true });
-  const unit = select({ name: "unit", "aria-label": "Unit" }, Object.keys(UNITS).map((name) => [name]), "GiB");
+  const unit = select(
+    { name: "unit", "aria-label": "Unit" },
+    Object.keys(UNITS).map((name) => [name]),
+    "GiB",
+  );
   return field(label, h("span.joined", {}, amount, unit), help);
 }
 

@@ -8,7 +8,9 @@ function scaled(value, base, units) {
   return `${Number(value.toFixed(value < 10 ? 2 : value < 100 ? 1 : 0))}${units[index]}`;
 }
 
-export const bytes = orUnknown((n) => scaled(n, 1024, [" B", " KiB", " MiB", " GiB", " TiB", " PiB", " EiB"]));
+export const bytes = orUnknown((n) =>
+  scaled(n, 1024, [" B", " KiB", " MiB", " GiB", " TiB", " PiB", " EiB"]),
+);
 export const throughput = orUnknown((n) => scaled(n, 1000, [" B/s", " kB/s", " MB/s", " GB/s", " TB/s"]));
 export const number = orUnknown((n) => scaled(n, 1000, ["", "k", "M", "G"]));
 export const latency = orUnknown((us) => scaled(us, 1000, [" \u00b5s", " ms", " s"]));
@@ -16,7 +18,12 @@ export const ratio = orUnknown((n) => `${n.toFixed(2)}x`);
 
 export const duration = orUnknown((ms) => {
   const seconds = Math.round(ms / 1000);
-  const units = [[86400, "d"], [3600, "h"], [60, "min"], [1, "s"]];
+  const units = [
+    [86400, "d"],
+    [3600, "h"],
+    [60, "min"],
+    [1, "s"],
+  ];
   if (seconds < 60) return `${seconds} s`;
   const [[major, majorName], [minor, minorName]] = units.filter(([length]) => length <= seconds);
   const rest = Math.floor((seconds % major) / minor);

@@ -14,11 +14,25 @@ import { volumePage, volumesPage } from "./views/volumes.js";
 import { action, actions, badge, chooser, code, errorNotice, note } from "./widgets.js";
 
 const TICK_MS = 1000;
-const THEMES = [["system", "System theme"], ["light", "Light"], ["dark", "Dark"]];
+const THEMES = [
+  ["system", "System theme"],
+  ["light", "Light"],
+  ["dark", "Dark"],
+];
 const PAGES = [
   { title: "Overview", list: overviewPage, icon: "M2 10h4l2-6 4 12 2-6h4" },
-  { title: "Volumes", list: volumesPage, item: volumePage, icon: "M3 5c0-3 14-3 14 0S3 8 3 5v10c0 3 14 3 14 0V5M3 10c0 3 14 3 14 0" },
-  { title: "Targets", list: targetsPage, item: targetPage, icon: "M7 2v4m6-4v4M4 6h12v2a6 6 0 0 1-12 0zm6 8v4" },
+  {
+    title: "Volumes",
+    list: volumesPage,
+    item: volumePage,
+    icon: "M3 5c0-3 14-3 14 0S3 8 3 5v10c0 3 14 3 14 0V5M3 10c0 3 14 3 14 0",
+  },
+  {
+    title: "Targets",
+    list: targetsPage,
+    item: targetPage,
+    icon: "M7 2v4m6-4v4M4 6h12v2a6 6 0 0 1-12 0zm6 8v4",
+  },
   { title: "Nodes", list: nodesPage, icon: "M3 2h14v6H3zm0 10h14v6H3zm3-7h1M6 15h1" },
   { title: "Protection", list: protectionPage, icon: "M10 2l7 3c0 7-2 10-7 13-5-3-7-6-7-13zM7 9l2 3 4-4" },
   { title: "Sites", list: sitesPage, icon: "M3 6h14l-3-3m3 11H3l3 3" },
@@ -46,7 +60,13 @@ function signInForm() {
     textField("API token", "token", { type: "password", autofocus: true }),
     h("div", {}, signInProblem ? errorNotice({ message: signInProblem }) : null),
     h("button.primary", {}, "Sign in"),
-    note("Use a token from ", code("ashlar token create"), ", or ", code("admin.token"), " in the node's data directory."),
+    note(
+      "Use a token from ",
+      code("ashlar token create"),
+      ", or ",
+      code("admin.token"),
+      " in the node's data directory.",
+    ),
   ];
   return h("main.sign-in", {}, h("form.card", { onsubmit }, form));
 }
@@ -64,7 +84,10 @@ function content(page, name) {
   } catch (error) {
     // The previous rendering must not stay on the screen as if it were current.
     console.error(error);
-    return errorNotice({ message: `Cannot show this page: ${error.message}.`, hint: "reload it if the node was upgraded" });
+    return errorNotice({
+      message: `Cannot show this page: ${error.message}.`,
+      hint: "reload it if the node was upgraded",
+    });
   }
 }
 

@@ -44,7 +44,11 @@ export function card(title, body, ...controls) {
 
 export function errorNotice({ message, impact, hint }) {
   const details = [impact && `Impact: ${impact}.`, hint && `Hint: ${hint}.`].filter(Boolean);
-  return h("div.notice.bad", { role: "alert" }, [message, ...details].map((text) => h("p", {}, text)));
+  return h(
+    "div.notice.bad",
+    { role: "alert" },
+    [message, ...details].map((text) => h("p", {}, text)),
+  );
 }
 
 /** Renders a resource's data. Marks it if it is stale, and never shows a failed request as an empty list. */
@@ -63,13 +67,21 @@ export function table(rows, columns, ...ifEmpty) {
   if (rows.length === 0) return empty(ifEmpty);
   const entries = Object.entries(columns);
   const heading = ([name]) => h("th", { scope: "col", "data-label": name }, h("span", {}, name));
-  const row = (item) => entries.map(([name, cell]) => h("td", { "data-label": name }, h("div", {}, cell(item))));
-  const body = h("tbody", {}, rows.slice(0, ROWS_MAX).map((item) => h("tr", {}, row(item))));
+  const row = (item) =>
+    entries.map(([name, cell]) => h("td", { "data-label": name }, h("div", {}, cell(item))));
+  const body = h(
+    "tbody",
+    {},
+    rows.slice(0, ROWS_MAX).map((item) => h("tr", {}, row(item))),
+  );
   return [
     h("div.table", {}, h("table", {}, h("thead", {}, h("tr", {}, entries.map(heading))), body)),
     rows.length > ROWS_MAX && note(`Showing the first ${ROWS_MAX} of ${rows.length}.`),
   ];
 }
+
+/** Sorts the items that are not ok to the front, so that a truncated table does not hide them. */
+export const problemsFirst = (items, isOk) => items.toSorted((a, b) => isOk(a) - isOk(b));
 
 /** Shows pairs of a name and a value. */
 export function facts(pairs) {
@@ -98,7 +110,13 @@ export class Filter {
       this.#text = event.target.value;
       redraw();
     };
-    return h("input", { type: "search", placeholder: label, "aria-label": label, value: this.#text, oninput });
+    return h("input", {
+      type: "search",
+      placeholder: label,
+      "aria-label": label,
+      value: this.#text,
+      oninput,
+    });
   }
 
   apply(items, key = "name") {

@@ -94,15 +94,26 @@ class Browser:
         self.call("/url", url=url)
 
     def resize(self, width, height):
-        self.devtools("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
+        self.devtools(
+            "Emulation.setDeviceMetricsOverride",
+            width=width,
+            height=height,
+            deviceScaleFactor=1,
+            mobile=False,
+        )
 
     def texts(self, selector):
         """Returns the rendered text of each element that matches now."""
-        return self.run("return [...document.querySelectorAll(arguments[0])].map((it) => it.innerText)", selector)
+        return self.run(
+            "return [...document.querySelectorAll(arguments[0])].map((it) => it.innerText)", selector
+        )
 
     def see(self, selector, *parts):
         """Waits until one element contains all `parts`."""
-        wait(f"{parts} in {selector}", lambda: any(all(p in text for p in parts) for text in self.texts(selector)))
+        wait(
+            f"{parts} in {selector}",
+            lambda: any(all(p in text for p in parts) for text in self.texts(selector)),
+        )
 
     def see_no(self, selector):
         wait(f"the removal of {selector}", lambda: not self.texts(selector))
@@ -138,7 +149,9 @@ class Browser:
 
     def errors(self):
         """Returns the script errors and policy violations since the last call."""
-        return [entry["message"] for entry in self.call("/se/log", type="browser") if entry["source"] != "network"]
+        return [
+            entry["message"] for entry in self.call("/se/log", type="browser") if entry["source"] != "network"
+        ]
 
     def screenshot(self, path):
         path.write_bytes(base64.b64decode(self.devtools("Page.captureScreenshot")["data"]))

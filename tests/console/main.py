@@ -33,7 +33,9 @@ class Cluster:
 
     def control(self, *words):
         command = [ROOT / "scripts/local-cluster", self.directory, *words]
-        done = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=2 * TIMEOUT_SECONDS)
+        done = subprocess.run(
+            command, check=True, stdout=subprocess.PIPE, text=True, timeout=2 * TIMEOUT_SECONDS
+        )
         return done.stdout.strip()
 
     def cli(self, words, *more):
@@ -41,6 +43,10 @@ class Cluster:
 
     def query(self, words):
         return json.loads(self.cli(f"{words} --output json"))
+
+    def await_health(self):
+        wait("the voters", lambda: all(node["voter"] for node in self.query("status")["nodes"]))
+        self.control("wait")
 
     def address_options(self):
         return [f"--address={address}" for address in self.control("address", "api").split()]
@@ -52,8 +58,7 @@ def running_cluster(directory, nodes, *options):
     cluster.control("create", "--nodes", str(nodes), "--placement", "fixed", *options)
     try:
         cluster.control("start")
-        cluster.control("wait")
-        wait("the voters", lambda: all(node["voter"] for node in cluster.query("status")["nodes"]))
+        cluster.await_health()
         yield cluster
     finally:
         cluster.control("kill")
@@ -102,7 +107,9 @@ class Cases:
         self.page.see_no("dialog")
 
     def http(self, method, path, **headers):
-        with contextlib.closing(http.client.HTTPConnection(self.address, timeout=TIMEOUT_SECONDS)) as connection:
+        with contextlib.closing(
+            http.client.HTTPConnection(self.address, timeout=TIMEOUT_SECONDS)
+        ) as connection:
             connection.request(method, path, headers=headers)
             response = connection.getresponse()
             return response.status, response.headers
@@ -126,11 +133,17 @@ class Cases:
         self.page.see(named("Health"), "Healthy", "3 of 3 nodes up")
         self.page.see(named("Used capacity"), "of 12 GiB")
         # A forged request has only the credentials that the browser adds by itself.
-        assert self.page.run("return fetch('/v1/whoami', {credentials: 'include'}).then((it) => it.status)") == 401
-        assert "ashlar_" not in self.page.run("return location + document.cookie + JSON.stringify(localStorage)")
+        assert (
+            self.page.run("return fetch('/v1/whoami', {credentials: 'include'}).then((it) => it.status)")
+            == 401
+        )
+        assert "ashlar_" not in self.page.run(
+            "return location + document.cookie + JSON.stringify(localStorage)"
+        )
 
     def case_create_by_keyboard(self):
         self.go("volumes")
+        self.page.see("h1:focus")
         self.page.press(TAB * 4 + ENTER)
         self.page.see("dialog [name=name]:focus")
         self.page.press(f"vm/boot{TAB}1{TAB}{TAB}2{TAB}l{TAB}{TAB}{ENTER}")
@@ -179,12 +192,24 @@ class Cases:
             latency = {"total_us": 50 * count, "buckets": [{"count": count}]}
             io = {"reads": count, "writes": 2 * count, "read_bytes": 512 * count, "written_bytes": 0}
             latencies = {"read_latency": latency, "write_latency": {"total_us": 0, "buckets": []}}
-            return {"uptime_ms": 1000 * seconds, "volumes": 1, "io": io, "unreported_nodes": unreported, **latencies}
+            return {
+                "uptime_ms": 1000 * seconds,
+                "volumes": 1,
+                "io": io,
+                "unreported_nodes": unreported,
+                **latencies,
+            }
 
         def rates(*samples):
-            return self.page.run("return import('/console/charts.js').then((it) => it.rates(...arguments))", *samples)
+            return self.page.run(
+                "return import('/console/charts.js').then((it) => it.rates(...arguments))", *samples
+            )
 
-        assert rates(sample(1, 10), sample(3, 30)) == {"iops": [10, 20], "throughput": [5120, 0], "latency": [50, None]}
+        assert rates(sample(1, 10), sample(3, 30)) == {
+            "iops": [10, 20],
+            "throughput": [5120, 0],
+            "latency": [50, None],
+        }
         for earlier in [sample(1, 10, ["b"]), sample(1, 40), sample(5, 10)]:
             assert rates(earlier, sample(3, 30)) is None, earlier
 
@@ -202,7 +227,10 @@ class Cases:
         self.go("nodes")
         see_text(".domain h2")
         assert self.page.errors() == []
-        assert self.page.run("try { document.body.innerHTML = '<b>' } catch (error) { return error.name }") == "TypeError"
+        assert (
+            self.page.run("try { document.body.innerHTML = '<b>' } catch (error) { return error.name }")
+            == "TypeError"
+        )
         wait("the report of the violation", self.page.errors)
 
     def case_roles_and_revocation(self):
@@ -260,6 +288,7 @@ class Cases:
             assert (int(red[0]) > 128) == (theme == "light")
 
     def case_a_drain_shows_its_plan_first(self):
+        self.cluster.await_health()
         node = max(self.cluster.query("group show vm")["replica_nodes"])
         self.go("nodes")
         self.page.click(named(f"Drain {node}"))
@@ -267,11 +296,12 @@ class Cases:
         assert not self.cluster.query(f"node show {node}")["draining"]
         self.page.click("dialog .primary")
         self.await_success()
-        self.page.see(named(f"Node {node}"), "draining")
+        self.page.see(named(f"Node {node}"), "draining", "0 replicas")
         self.perform(f"End drain {node}")
         self.page.see(named(f"Drain {node}"))
 
     def case_a_killed_node_is_shown(self):
+        self.cluster.await_health()
         self.page.see("#health", "ok")
         self.cluster.control("kill", "c")
         self.page.see(named("Node c"), "unreachable", "Used: unknown")
@@ -304,7 +334,13 @@ def run_case(cases, name):
     except Exception:
         for log in sorted(cases.directory.glob("*/*/log")):
             print(f"--- {log}", *log.read_text().splitlines()[-10:], sep="\n")
-        print(f"FAIL  {name}; the page shows:", *cases.page.texts("body"), *cases.page.errors(), sep="\n", flush=True)
+        print(
+            f"FAIL  {name}; the page shows:",
+            *cases.page.texts("body"),
+            *cases.page.errors(),
+            sep="\n",
+            flush=True,
+        )
         raise
     finally:
         if directory := os.environ.get("ASHLAR_SCREENSHOTS"):

@@ -5,7 +5,11 @@ import { redraw } from "../dom.js";
 import { count, duration } from "../format.js";
 import { action, badge, card, chooser, explained, loaded, progress, table, time } from "../widgets.js";
 
-const SEVERITIES = [["info", "All events"], ["warning", "Warnings and errors"], ["error", "Errors"]];
+const SEVERITIES = [
+  ["info", "All events"],
+  ["warning", "Warnings and errors"],
+  ["error", "Errors"],
+];
 
 let severity = "info";
 // The value of `before` for each page after the first, up to the one that is shown.
@@ -14,10 +18,17 @@ let cursors = [];
 /** Shows the rebuild and the scrub of a status report. */
 export function backgroundWork({ rebuild, scrub }) {
   const rows = [
-    rebuild && { ...rebuild, name: [`Copying ${count(rebuild.groups, "group")}`, ...rebuild.causes].join(", ") },
+    rebuild && {
+      ...rebuild,
+      name: [`Copying ${count(rebuild.groups, "group")}`, ...rebuild.causes].join(", "),
+    },
     scrub?.running && { ...scrub, name: "Scrub" },
   ];
-  const columns = { Task: (it) => it.name, Progress: progress, "Time left": (it) => duration(it.remaining_ms) };
+  const columns = {
+    Task: (it) => it.name,
+    Progress: progress,
+    "Time left": (it) => duration(it.remaining_ms),
+  };
   return table(rows.filter(Boolean), columns, "No rebuild, move or scrub is reported.");
 }
 
@@ -35,7 +46,10 @@ function operationTable(operations, ifEmpty) {
 }
 
 export function backupJobs() {
-  return card("Backup jobs", loaded(use("/v1/backup/jobs"), ({ jobs }) => operationTable(jobs, "No recent jobs.")));
+  return card(
+    "Backup jobs",
+    loaded(use("/v1/backup/jobs"), ({ jobs }) => operationTable(jobs, "No recent jobs.")),
+  );
 }
 
 export function operationsPage() {
@@ -59,7 +73,9 @@ export function eventTable({ events }) {
 }
 
 export function eventsPage() {
-  const events = use(`/v1/events?limit=50&severity=${severity}${cursors.length ? `&before=${cursors.at(-1)}` : ""}`);
+  const events = use(
+    `/v1/events?limit=50&severity=${severity}${cursors.length ? `&before=${cursors.at(-1)}` : ""}`,
+  );
   const older = events.data?.next_before;
   const pager = (label, next) => {
     const turn = () => {

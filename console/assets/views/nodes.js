@@ -4,7 +4,21 @@ import { request, url, use, useStatus } from "../api.js";
 import { openDialog } from "../dialog.js";
 import { h } from "../dom.js";
 import { bytes, count, duration } from "../format.js";
-import { Filter, action, actions, badge, bar, card, chooser, empty, facts, loaded, note, notices, table } from "../widgets.js";
+import {
+  Filter,
+  action,
+  actions,
+  badge,
+  bar,
+  card,
+  chooser,
+  empty,
+  facts,
+  loaded,
+  note,
+  notices,
+  table,
+} from "../widgets.js";
 import { backgroundWork } from "./activity.js";
 
 const NODES_MAX = 100;
@@ -12,8 +26,17 @@ const filter = new Filter();
 let chosenLabel = null;
 
 function planSummary(plan) {
-  const risks = { "Group at risk": (it) => it.group, "Replicas left": (it) => it.replicas_left, Reason: (it) => it.reason };
-  const moves = { Group: (it) => it.group, From: (it) => it.from ?? "-", To: (it) => it.to ?? "-", Data: (it) => bytes(it.bytes) };
+  const risks = {
+    "Group at risk": (it) => it.group,
+    "Replicas left": (it) => it.replicas_left,
+    Reason: (it) => it.reason,
+  };
+  const moves = {
+    Group: (it) => it.group,
+    From: (it) => it.from ?? "-",
+    To: (it) => it.to ?? "-",
+    Data: (it) => bytes(it.bytes),
+  };
   return [
     note("Nothing has changed yet. A drain would have these effects."),
     notices(plan.warnings),
@@ -49,7 +72,8 @@ function cancelDrain({ name }) {
     title: `End the drain of node ${name}`,
     body: () => note("The node will accept replicas again."),
     confirm: "End drain",
-    submit: () => request("DELETE", url`/v1/nodes/${name}/drain`).then(() => `Node ${name} accepts replicas again`),
+    submit: () =>
+      request("DELETE", url`/v1/nodes/${name}/drain`).then(() => `Node ${name} accepts replicas again`),
   });
 }
 
@@ -76,7 +100,11 @@ function nodeCard(node) {
   const [verb, open] = node.draining ? ["End drain", cancelDrain] : ["Drain", drain];
   return h("article.card", { "aria-label": `Node ${node.name}` }, [
     h("header", {}, h("h3", {}, node.name), actions(states.filter(Boolean).map(badge))),
-    h("div.wrap", {}, tags.map((tag) => h("span.tag", {}, tag))),
+    h(
+      "div.wrap",
+      {},
+      tags.map((tag) => h("span.tag", {}, tag)),
+    ),
     h("div.stack", {}, node.fault && notices([node.fault]), loaded(use("/v1/devices"), deviceRows)),
     h("footer", {}, [
       note(`${count(node.replicas, "replica")}, serves ${count(node.owned_groups, "group")}`),

@@ -4,13 +4,17 @@ import { use, useStatus } from "../api.js";
 import { charts } from "../charts.js";
 import { h } from "../dom.js";
 import { bytes, count, ratio } from "../format.js";
-import { badge, bar, card, facts, link, loaded, note, notices, table } from "../widgets.js";
+import { badge, bar, card, facts, link, loaded, note, notices, problemsFirst, table } from "../widgets.js";
 import { backgroundWork, eventTable } from "./activity.js";
 import { remoteTable } from "./sites.js";
 
 const WARNINGS_MAX = 20;
 const NODES_MAX = 6;
-const HEALTH = { ok: ["good", "Healthy"], degraded: ["warn", "Degraded"], unavailable: ["bad", "Unavailable"] };
+const HEALTH = {
+  ok: ["good", "Healthy"],
+  degraded: ["warn", "Degraded"],
+  unavailable: ["bad", "Unavailable"],
+};
 
 const figure = (text, tone = "plain") => h(`p.figure.${tone}`, {}, text);
 
@@ -30,7 +34,9 @@ function summary({ health, nodes, leader, capacity, space, counts, warnings }, i
   const tiles = [
     card("Health", [
       figure(word, tone),
-      note(`${up.length} of ${count(members.length, "node")} up, ${leader ? `leader ${leader}` : "no leader"}`),
+      note(
+        `${up.length} of ${count(members.length, "node")} up, ${leader ? `leader ${leader}` : "no leader"}`,
+      ),
     ]),
     card("Used capacity", [
       figure([bytes(used), " ", h("small", {}, `of ${bytes(capacity.device_bytes)}`)]),
@@ -42,8 +48,12 @@ function summary({ health, nodes, leader, capacity, space, counts, warnings }, i
       note(`${bytes(capacity.provisioned_bytes)} provisioned, ${count(counts.snapshots, "snapshot")}`),
     ]),
   ];
-  const rest = warnings.length > WARNINGS_MAX && note(`${warnings.length - WARNINGS_MAX} more; see "ashlar status".`);
-  return [h("div.tiles", {}, tiles), warnings.length > 0 && card("Warnings", [notices(warnings.slice(0, WARNINGS_MAX)), rest])];
+  const rest =
+    warnings.length > WARNINGS_MAX && note(`${warnings.length - WARNINGS_MAX} more; see "ashlar status".`);
+  return [
+    h("div.tiles", {}, tiles),
+    warnings.length > 0 && card("Warnings", [notices(warnings.slice(0, WARNINGS_MAX)), rest]),
+  ];
 }
 
 function spaceFacts({ space, capacity }) {
@@ -61,8 +71,7 @@ function spaceFacts({ space, capacity }) {
 }
 
 function nodeTable({ nodes }) {
-  const worstFirst = nodes.toSorted((a, b) => (a.state === "up") - (b.state === "up"));
-  return table(worstFirst.slice(0, NODES_MAX), {
+  return table(problemsFirst(nodes, (node) => node.state === "up").slice(0, NODES_MAX), {
     Node: (node) => node.name,
     State: (node) => badge(node.state),
     Devices: (node) => node.devices,
@@ -80,7 +89,10 @@ export function overviewPage() {
   ];
   const hasRemotes = remotes.error || remotes.data?.remotes.length > 0;
   const sections = [
-    loaded(status, (data) => [summary(data, status.isStale), data.rebuild && card("Rebuild", backgroundWork(data))]),
+    loaded(status, (data) => [
+      summary(data, status.isStale),
+      data.rebuild && card("Rebuild", backgroundWork(data)),
+    ]),
     charts(),
     h("div.columns", {}, details),
     hasRemotes && card("Paired clusters", loaded(remotes, remoteTable), link("#sites", "Replication")),

@@ -3,7 +3,19 @@
 import { request, url, use } from "../api.js";
 import { openDialog } from "../dialog.js";
 import { bytes, duration } from "../format.js";
-import { Filter, action, actions, card, code, explained, loaded, notices, table, time } from "../widgets.js";
+import {
+  Filter,
+  action,
+  actions,
+  card,
+  code,
+  explained,
+  loaded,
+  notices,
+  problemsFirst,
+  table,
+  time,
+} from "../widgets.js";
 import { backupJobs } from "./activity.js";
 
 const filter = new Filter();
@@ -11,7 +23,9 @@ const timeOrNever = (ms) => (ms == null ? "never" : time(ms));
 
 function retention(rules) {
   const periods = ["last", "hourly", "daily", "weekly"].filter((period) => rules[period] > 0);
-  return periods.map((period) => `${rules[period]} ${period}`).join(", ") || "all";
+  return (
+    periods.map((period) => `${rules[period]} ${period === "last" ? "latest" : period}`).join(", ") || "all"
+  );
 }
 
 function scheduleTable({ schedules }) {
@@ -25,12 +39,16 @@ function scheduleTable({ schedules }) {
     Last: (it) => timeOrNever(it.last_snapshot_ms),
     Next: (it) => (it.paused ? "-" : time(it.next_ms)),
   };
-  return table(filter.apply(schedules, "group"), columns, "None found. See ", code("ashlar schedule set"), ".");
+  const rows = problemsFirst(filter.apply(schedules, "group"), (it) => state(it) === "ok");
+  return table(rows, columns, "None found. See ", code("ashlar schedule set"), ".");
 }
 
 function backedUpTable({ repositories }) {
-  const groups = repositories.flatMap(({ name, groups }) => groups.map((it) => ({ ...it, repository: name })));
-  const state = (it) => (it.error ? "failed" : it.overdue ? "overdue" : it.last_success_ms == null ? "pending" : "ok");
+  const groups = repositories.flatMap(({ name, groups }) =>
+    groups.map((it) => ({ ...it, repository: name })),
+  );
+  const state = (it) =>
+    it.error ? "failed" : it.overdue ? "overdue" : it.last_success_ms == null ? "pending" : "ok";
   const columns = {
     Group: (it) => it.group,
     State: (it) => explained(state(it), it.error),
@@ -40,7 +58,8 @@ function backedUpTable({ repositories }) {
     "Last backup": (it) => timeOrNever(it.last_success_ms),
     Uploaded: (it) => bytes(it.last_uploaded_bytes),
   };
-  return table(filter.apply(groups, "group"), columns, "None found. See ", code("ashlar backup schedule"), ".");
+  const rows = problemsFirst(filter.apply(groups, "group"), (it) => state(it) === "ok");
+  return table(rows, columns, "None found. See ", code("ashlar backup schedule"), ".");
 }
 
 /** Lists a repository once. It is not polled, because providers charge for requests. */
@@ -56,7 +75,14 @@ function listBackups({ name }) {
     wide: true,
     async body() {
       const { backups, warnings } = await request("GET", url`/v1/backup/repositories/${name}/backups`);
-      return [notices(warnings), table(backups.sort((a, b) => b.created_ms - a.created_ms), columns, "No backups found.")];
+      return [
+        notices(warnings),
+        table(
+          backups.sort((a, b) => b.created_ms - a.created_ms),
+          columns,
+          "No backups found.",
+        ),
+      ];
     },
   });
 }
@@ -66,7 +92,8 @@ function repositoryTable({ repositories }) {
     Name: (it) => it.name,
     Location: (it) => code(it.url),
     Encrypted: (it) => (it.encrypted ? "yes" : "no"),
-    Actions: (it) => actions(action("List backups", () => listBackups(it), { role: "viewer", subject: it.name })),
+    Actions: (it) =>
+      actions(action("List backups", () => listBackups(it), { role: "viewer", subject: it.name })),
   };
   return table(repositories, columns, "No repositories. See ", code("ashlar backup repository add"), ".");
 }

@@ -3,7 +3,7 @@
 import { use } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, duration, words } from "../format.js";
-import { Filter, card, code, explained, loaded, note, table } from "../widgets.js";
+import { Filter, card, code, explained, loaded, note, problemsFirst, table } from "../widgets.js";
 
 const filter = new Filter();
 
@@ -34,12 +34,17 @@ function replicationTable({ replications }) {
     Interval: (it) => duration(it.interval_ms),
     Transfer: (it) => (it.transfer_bytes == null ? "-" : `${bytes(it.transfer_bytes)} so far`),
   };
-  return table(filter.apply(replications, "group"), columns, "None found. See ", code("ashlar replication enable"), ".");
+  const rows = problemsFirst(filter.apply(replications, "group"), (it) => it.state === "ok");
+  return table(rows, columns, "None found. See ", code("ashlar replication enable"), ".");
 }
 
 export function sitesPage() {
   return [
     card("Paired clusters", loaded(use("/v1/remotes"), remoteTable)),
-    card("Replicated groups", loaded(use("/v1/replications"), replicationTable), filter.input("Filter groups")),
+    card(
+      "Replicated groups",
+      loaded(use("/v1/replications"), replicationTable),
+      filter.input("Filter groups"),
+    ),
   ];
 }

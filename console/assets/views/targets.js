@@ -1,10 +1,22 @@
 // Targets, hosts and connection instructions.
 
 import { request, url, use } from "../api.js";
-import { openDialog, selectField, textField, toast } from "../dialog.js";
+import { choiceField, openDialog, textField, toast } from "../dialog.js";
 import { h } from "../dom.js";
 import { bytes, duration } from "../format.js";
-import { Filter, action, card, chooser, code, facts, link, loaded, note, notices, table } from "../widgets.js";
+import {
+  Filter,
+  action,
+  card,
+  chooser,
+  code,
+  facts,
+  link,
+  loaded,
+  note,
+  notices,
+  table,
+} from "../widgets.js";
 
 const targetFilter = new Filter();
 const hostFilter = new Filter();
@@ -24,8 +36,14 @@ function addHost() {
     title: "Add host",
     body: () => [
       textField("Name", "name"),
-      textField("Host NQN", "nqn", { required: false, help: "For NVMe/TCP. On Linux, see /etc/nvme/hostnqn." }),
-      textField("Initiator IQN", "iqn", { required: false, help: "For iSCSI. On Linux, see /etc/iscsi/initiatorname.iscsi." }),
+      textField("Host NQN", "nqn", {
+        required: false,
+        help: "For NVMe/TCP. On Linux, see /etc/nvme/hostnqn.",
+      }),
+      textField("Initiator IQN", "iqn", {
+        required: false,
+        help: "For iSCSI. On Linux, see /etc/iscsi/initiatorname.iscsi.",
+      }),
     ],
     confirm: "Add",
     async submit({ name, nqn, iqn }) {
@@ -42,10 +60,11 @@ function allowHost(target) {
       const { hosts } = await request("GET", "/v1/hosts");
       const options = hosts.filter(({ name }) => !target.hosts.includes(name)).map(({ name }) => [name]);
       if (options.length === 0) throw new Error("There is no further host. Add one on the Targets page.");
-      return selectField("Host", "host", options, "It gets access to all volumes of the target.");
+      return choiceField("Host", "host", options, "It gets access to all volumes of the target.");
     },
     confirm: "Allow",
-    submit: ({ host }) => request("POST", url`/v1/targets/${target.name}/hosts`, { host }).then(() => `Allowed ${host}`),
+    submit: ({ host }) =>
+      request("POST", url`/v1/targets/${target.name}/hosts`, { host }).then(() => `Allowed ${host}`),
   });
 }
 
@@ -57,7 +76,8 @@ export function targetsPage() {
     NQN: (target) => code(target.nqn),
     Volumes: (target) => target.namespaces.length,
     "Allowed hosts": allowed,
-    Connections: (target) => (target.unreported_nodes?.length ? `at least ${target.connections}` : target.connections),
+    Connections: (target) =>
+      target.unreported_nodes?.length ? `at least ${target.connections}` : target.connections,
   };
   const hostColumns = {
     Name: (host) => host.name,
@@ -69,7 +89,9 @@ export function targetsPage() {
   return [
     card(
       "All targets",
-      loaded(use("/v1/targets"), ({ targets }) => table(targetFilter.apply(targets), targetColumns, "No targets found.")),
+      loaded(use("/v1/targets"), ({ targets }) =>
+        table(targetFilter.apply(targets), targetColumns, "No targets found."),
+      ),
       targetFilter.input("Filter targets"),
       action("Create target", createTarget, { primary: true }),
     ),
@@ -84,9 +106,21 @@ export function targetsPage() {
 
 function step({ description, commands }) {
   const text = commands.join("\n");
-  const copy = () => navigator.clipboard.writeText(text).then(() => "Copied", () => "The browser refused to copy").then(toast);
+  const copy = () =>
+    navigator.clipboard
+      .writeText(text)
+      .then(
+        () => "Copied",
+        () => "The browser refused to copy",
+      )
+      .then(toast);
   const button = action("Copy", copy, { role: "viewer", subject: `commands: ${description}` });
-  return h("div", {}, note(description), commands.length > 0 && h("div.commands", {}, h("pre", {}, text), button));
+  return h(
+    "div",
+    {},
+    note(description),
+    commands.length > 0 && h("div.commands", {}, h("pre", {}, text), button),
+  );
 }
 
 function instructions({ nvme, iscsi, notes }) {
@@ -94,7 +128,12 @@ function instructions({ nvme, iscsi, notes }) {
   const system = systems.find(({ heading }) => heading === chosenSystem) ?? systems[0];
   const options = systems.map(({ heading }) => [heading]);
   return [
-    system && h("div", {}, chooser("Host system", options, system.heading, (value) => (chosenSystem = value))),
+    system &&
+      h(
+        "div",
+        {},
+        chooser("Host system", options, system.heading, (value) => (chosenSystem = value)),
+      ),
     notices(notes),
     system?.steps.map(step),
   ];
@@ -107,7 +146,9 @@ function connectedHosts({ controllers, sessions, unreported_nodes = [] }) {
     "Connected for": (it) => duration(it.age_ms),
   };
   return [
-    notices(unreported_nodes.map((node) => `The hosts on node ${node} are unknown, because it does not report.`)),
+    notices(
+      unreported_nodes.map((node) => `The hosts on node ${node} are unknown, because it does not report.`),
+    ),
     table([...controllers, ...sessions], columns, "None reported."),
   ];
 }

@@ -1,12 +1,26 @@
 // Volumes and their snapshots: create, resize, snapshot, clone and attach.
 
 import { request, url, use } from "../api.js";
-import { openDialog, selectField, sizeBytes, sizeField, textField } from "../dialog.js";
+import { choiceField, openDialog, selectField, sizeBytes, sizeField, textField } from "../dialog.js";
 import { h } from "../dom.js";
 import { bytes, count } from "../format.js";
-import { Filter, action, actions, badge, card, explained, facts, link, loaded, note, table, time } from "../widgets.js";
+import {
+  Filter,
+  action,
+  actions,
+  badge,
+  card,
+  explained,
+  facts,
+  link,
+  loaded,
+  note,
+  table,
+  time,
+} from "../widgets.js";
 
 const filter = new Filter();
+const snapshotFilter = new Filter();
 const isLogStructured = (volume) => volume.backing.type === "log";
 
 function create() {
@@ -15,14 +29,28 @@ function create() {
   openDialog({
     title: "Create volume",
     body: () => [
-      textField("Name", "name", { help: "NAME, or GROUP/NAME. The volumes of a group are snapshotted together." }),
+      textField("Name", "name", {
+        help: "NAME, or GROUP/NAME. The volumes of a group are snapshotted together.",
+      }),
       sizeField("Size"),
-      selectField("Redundancy", "redundancy", [["", "Default"], ...replicas, ...codes], "By default that of the group, or up to 3 replicas."),
-      selectField("Compression", "compression", [["", "Default"], ["none"], ["lz4"], ["zstd"]], "By default that of the group, or none."),
+      selectField(
+        "Redundancy",
+        "redundancy",
+        [["", "Default"], ...replicas, ...codes],
+        "By default that of the group, or up to 3 replicas.",
+      ),
+      selectField(
+        "Compression",
+        "compression",
+        [["", "Default"], ["none"], ["lz4"], ["zstd"]],
+        "By default that of the group, or none.",
+      ),
     ],
     confirm: "Create",
     async submit({ name, redundancy, compression, ...size }) {
-      const policy = redundancy.includes("+") ? { erasure_code: redundancy } : { replicas: Number(redundancy) || null };
+      const policy = redundancy.includes("+")
+        ? { erasure_code: redundancy }
+        : { replicas: Number(redundancy) || null };
       const body = { name, size_bytes: sizeBytes(size), compression: compression || null, ...policy };
       return `Created ${(await request("POST", "/v1/volumes", body)).name}`;
     },
@@ -44,9 +72,13 @@ function resize({ name, size_bytes }) {
 function snapshot({ group }) {
   openDialog({
     title: `Snapshot group ${group}`,
-    body: () => textField("Snapshot name", "name", { help: "The snapshot is crash-consistent across all volumes of the group." }),
+    body: () =>
+      textField("Snapshot name", "name", {
+        help: "The snapshot is crash-consistent across all volumes of the group.",
+      }),
     confirm: "Create snapshot",
-    submit: async ({ name }) => `Created ${(await request("POST", "/v1/snapshots", { name: `${group}@${name}` })).name}`,
+    submit: async ({ name }) =>
+      `Created ${(await request("POST", "/v1/snapshots", { name: `${group}@${name}` })).name}`,
   });
 }
 
@@ -54,7 +86,8 @@ function clone(volume, snapshot) {
   const from = `${snapshot.name}/${volume.name.split("/").at(-1)}`;
   openDialog({
     title: `Clone ${from}`,
-    body: () => textField("Name of the clone", "name", { help: `GROUP/NAME, or NAME for a clone in ${volume.group}.` }),
+    body: () =>
+      textField("Name of the clone", "name", { help: `GROUP/NAME, or NAME for a clone in ${volume.group}.` }),
     confirm: "Clone",
     submit: async ({ name }) => `Created ${(await request("POST", "/v1/clones", { from, name })).name}`,
   });
@@ -66,8 +99,16 @@ function attach({ name }) {
     async body() {
       const { targets } = await request("GET", "/v1/targets");
       if (targets.length === 0) throw new Error("There is no target yet. Create one on the Targets page.");
-      const option = (it) => [it.name, `${it.name} (${it.any_host ? "any host" : count(it.hosts.length, "host")})`];
-      return selectField("Target", "target", targets.map(option), "Its hosts get access to the volume at once.");
+      const option = (it) => [
+        it.name,
+        `${it.name} (${it.any_host ? "any host" : count(it.hosts.length, "host")})`,
+      ];
+      return choiceField(
+        "Target",
+        "target",
+        targets.map(option),
+        "Its hosts get access to the volume at once.",
+      );
     },
     confirm: "Attach",
     async submit({ target }) {
@@ -79,7 +120,11 @@ function attach({ name }) {
 
 function volumeActions(volume) {
   const button = (label, open) => action(label, () => open(volume), { subject: volume.name });
-  return actions(button("Resize", resize), isLogStructured(volume) && button("Snapshot", snapshot), button("Attach", attach));
+  return actions(
+    button("Resize", resize),
+    isLogStructured(volume) && button("Snapshot", snapshot),
+    button("Attach", attach),
+  );
 }
 
 function attachments({ attached }) {
@@ -126,9 +171,13 @@ function snapshotCard(volume) {
     Clones: (it) => it.clones.join(", ") || "-",
     Actions: (it) => actions(action("Clone", () => clone(volume, it), { subject: it.name })),
   };
-  const list = ({ snapshots }) => table(snapshots.filter(holdsVolume).reverse(), columns, "No snapshots. A clone starts from one.");
+  const list = ({ snapshots }) => {
+    const rows = snapshotFilter.apply(snapshots).filter(holdsVolume).reverse();
+    return table(rows, columns, "No snapshots found. A clone starts from one.");
+  };
   // The exclusive space is expensive to compute.
-  return card("Snapshots", loaded(use(url`/v1/snapshots?group=${volume.group}`, 20_000), list));
+  const snapshots = use(url`/v1/snapshots?group=${volume.group}`, 20_000);
+  return card("Snapshots", loaded(snapshots, list), snapshotFilter.input("Filter snapshots"));
 }
 
 function placement({ replicas, reasons }) {
@@ -139,7 +188,14 @@ function placement({ replicas, reasons }) {
     "Failure domain": (it) => it.domain ?? it.node,
     "Last reported": (it) => (it.complete ? "complete" : "incomplete"),
   };
-  return [replicas.length > 0 && table(replicas, columns), h("div", {}, reasons.map((reason) => note(reason)))];
+  return [
+    replicas.length > 0 && table(replicas, columns),
+    h(
+      "div",
+      {},
+      reasons.map((reason) => note(reason)),
+    ),
+  ];
 }
 
 export function volumePage(name) {
