@@ -32,7 +32,7 @@ impl Error {
     pub fn into_api(self, request: impl Into<String>) -> ApiError {
         let (kind, hint) = match &self {
             Self::Unavailable(_) => {
-                (ApiErrorKind::Unavailable, "check that the store is reachable and has free space")
+                (ApiErrorKind::Unavailable, "check the URL, and that the store is up and has free space")
             }
             Self::Corrupt(_) => (ApiErrorKind::Failed, "run `ashlar backup verify` on the other backups"),
             Self::Refused(kind, _) => (*kind, ""),
@@ -62,8 +62,12 @@ impl From<object_store::Error> for Error {
         while let Some(source) = cause.source() {
             cause = source;
         }
-        let cause = cause.to_string();
-        let cause = cause.split("</Message>").next().unwrap_or_default().replace(char::is_control, " ");
+        let text = cause.to_string().replace(char::is_control, " ");
+        let element = |tag: &str| text.split_once(tag)?.1.split('<').next();
+        let cause = match element("<Code>") {
+            Some(code) => format!("{code}: {}", element("<Message>").unwrap_or_default()),
+            None => text.clone(),
+        };
         Self::Unavailable(format!("a request to the store failed: {cause:.400}"))
     }
 }

@@ -173,3 +173,28 @@ async fn bandwidth_limits_uploads_and_downloads() {
     repository.verify(&snapshot.name(), &Progress::default()).await.unwrap();
     assert_eq!(began.elapsed().as_secs(), 20);
 }
+
+/// `format1.json` has the objects of a repository that a node wrote. It must never be regenerated.
+#[tokio::test(start_paused = true)]
+async fn repository_of_format_1_stays_readable() {
+    let objects: std::collections::BTreeMap<String, String> =
+        serde_json::from_str(include_str!("format1.json")).unwrap();
+    let (store, key, memory) = (Arc::new(FaultyStore::default()), SecretKey::new([7; 32]), Memory::default());
+    for (path, digits) in objects {
+        store.inner.put(&path.into(), hex::decode(digits).unwrap().into()).await.unwrap();
+    }
+    let repository = Repository::in_store(Store::new(store, None), Some(&key), false).await.unwrap();
+    assert!(repository.list(None).await.unwrap().warnings.is_empty());
+    repository
+        .read(&snapshot_name("vm@s"), None, Uuid::nil(), Some(&memory), &Progress::default())
+        .await
+        .unwrap();
+    assert!(memory.0.into_inner() == [vec![1; 4096], vec![0; 4096], vec![2; 512]].concat());
+}
+
+#[test]
+fn error_of_a_server_is_reduced_to_its_code_and_message() {
+    let reply = "404: <Error><Code>NoSuchBucket</Code><Message>not\nhere</Message><Key>secret</Key></Error>";
+    let error = Error::from(object_store::Error::Generic { store: "S3", source: reply.into() });
+    assert_eq!(error.to_string(), "a request to the store failed: NoSuchBucket: not here");
+}
