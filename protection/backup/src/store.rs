@@ -21,6 +21,7 @@ use crate::{Error, Result, blocking};
 
 /// Allows for the concurrent packs of a job at 150 KiB/s in total.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+const SWAP_ATTEMPTS: u32 = 3;
 
 /// An object as it was read.
 pub(crate) struct Version {
@@ -107,12 +108,18 @@ impl Store {
                 return swapped.map_err(|error| Error::Unavailable(format!("cannot write {path}: {error}")));
             }
         };
-        match self.objects.put_opts(path, bytes.into(), mode.into()).await {
-            Ok(_) => Ok(true),
-            Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => {
-                Ok(false)
+        let (payload, mut attempts) = (object_store::PutPayload::from(bytes), 1);
+        loop {
+            match self.objects.put_opts(path, payload.clone(), mode.clone().into()).await {
+                Ok(_) => return Ok(true),
+                Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => {
+                    return Ok(false);
+                }
+                // The client does not repeat a conditional write whose connection was reset, which happens when a
+                // server closes it after refusing the previous one.
+                Err(object_store::Error::Generic { .. }) if attempts < SWAP_ATTEMPTS => attempts += 1,
+                Err(error) => return Err(error.into()),
             }
-            Err(error) => Err(error.into()),
         }
     }
 

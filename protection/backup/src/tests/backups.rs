@@ -157,7 +157,7 @@ async fn wrong_keys_and_unsafe_stores_are_refused() {
     let store = Arc::new(FaultyStore::default());
     store.inject(Faults { ignores_conditions: true, ..Faults::default() });
     assert!(refusal(&store, None).await.contains("conditional writes"));
-    store.reset();
+    store.inject(Faults { resets: 2, ..Faults::default() });
     assert_eq!(refusal(&store, None).await, "");
     assert!(refusal(&store, Some(7)).await.contains("not encrypted"));
 }

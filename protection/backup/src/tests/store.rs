@@ -18,6 +18,8 @@ pub struct Faults {
     pub seed: u64,
     /// The store goes down at this step. A write has a step before it takes effect, and one after.
     pub down_at: Option<u64>,
+    /// The number of further writes that fail before they take effect.
+    pub resets: u32,
     pub is_full: bool,
     pub omits_objects: bool,
     pub ignores_conditions: bool,
@@ -74,6 +76,10 @@ impl std::fmt::Display for FaultyStore {
 impl ObjectStore for FaultyStore {
     async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         let faults = self.step().await?;
+        if faults.resets > 0 {
+            self.faults.lock().unwrap().resets -= 1;
+            return Err(failure("reset"));
+        }
         if faults.is_full {
             return Err(failure("full"));
         }
