@@ -275,7 +275,7 @@ impl Mirror {
                 VolumeName::parse(&name).expect("both parts are valid"),
             );
             let new = NewVolume { read_only: volume.read_only, ..new };
-            if let Err(error) = self.control.clone_volume(from, new, None).await {
+            if let Err(error) = self.clone_when_settled(from, new).await {
                 return Err(
                     error.impact(format!("the replica is intact; group {to} may have some of the clones"))
                 );
@@ -284,5 +284,24 @@ impl Mirror {
         }
         clones.sort();
         Ok(clones)
+    }
+
+    /// Creates a clone even if its group changes its owner, as a new group often does for balance.
+    async fn clone_when_settled(&self, from: SnapshotVolumeName, mut new: NewVolume) -> Result<(), ApiError> {
+        const ATTEMPTS_MAX: usize = 5;
+        for _ in 1..ATTEMPTS_MAX {
+            let error = match self.control.clone_volume(from.clone(), new.clone(), None).await {
+                Err(error) if error.kind == ApiErrorKind::Unavailable => error,
+                result => return result.map(drop),
+            };
+            tracing::debug!(volume = %new.name, cause = error.cause, "repeating a clone");
+            self.runtime.sleep(worker::TICK).await;
+            if self.current_state().await.map_err(|_| error)?.volumes().contains_key(&new.id) {
+                return Ok(());
+            }
+            // The id of a new group derives from it, and must not be reused.
+            new.id = VolumeId(self.new_uuid());
+        }
+        self.control.clone_volume(from, new, None).await.map(drop)
     }
 }

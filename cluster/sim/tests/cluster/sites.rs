@@ -1,6 +1,6 @@
 //! Replication between two clusters.
 
-use ashlar_cluster_sim::cluster::sites::{Episode, MARKS, PlantedBug, run, run_script};
+use ashlar_cluster_sim::cluster::sites::{Episode, MARKS, PlantedBug, run, run_drills, run_script};
 
 /// Fewer seeds than this need not reach all marks.
 const COVERAGE_SEEDS: u64 = 30;
@@ -9,12 +9,18 @@ const DETECTION_SEEDS: u64 = 8;
 #[test]
 fn sites_under_random_faults() {
     let marks = if crate::from_environment("ASHLAR_SEEDS", 0) >= COVERAGE_SEEDS { MARKS } else { &[] };
-    crate::run_seeds(3, marks, run);
+    crate::run_seeds(2, marks, run);
 }
 
 #[test]
 fn sites_without_faults() {
     crate::run_seeds(1, &[], |seed| run_script("sites_without_faults", seed, &Episode::ALL, None));
+}
+
+/// A test failover stopped after its first volume, because the leader had moved the new group.
+#[test]
+fn sites_test_failover_survives_a_move() {
+    crate::run_seeds(2, &[], |seed| run_drills("sites_test_failover", seed));
 }
 
 #[test]

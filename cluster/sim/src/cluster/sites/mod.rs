@@ -111,6 +111,18 @@ pub fn run_script(
     run_plan(test, seed, Plan { nodes: [1, 1], episodes: episodes.to_vec(), has_faults: false, bug })
 }
 
+/// Runs test failovers in a cluster that moves their new groups. None of them may fail.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn run_drills(test: &str, seed: u64) -> Result<Report, Failure> {
+    run_plan(
+        test,
+        seed,
+        Plan { nodes: [1, 3], episodes: vec![Episode::Steady], has_faults: false, bug: None },
+    )
+}
+
 fn run_plan(test: &str, seed: u64, plan: Plan) -> Result<Report, Failure> {
     let rng = &mut Prng::split(seed, "plan", 0);
     let profile = if plan.has_faults { super::plan::profile(seed, rng) } else { Profile::fault_free() };

@@ -13,9 +13,10 @@ use ashlar_env::{Clock, Rng};
 use ashlar_mirror::Mirror;
 use ashlar_sim::check::volume::VolumeChecker;
 use ashlar_state::{
-    Action, ApiError, Iqn, Name, NewTarget, NewVolume, Nqn, Replication, ReplicationRole, SnapshotName,
-    SnapshotVolumeName, State, VolumeId, VolumeName, name_in_group,
+    Action, ApiError, ApiErrorKind, Iqn, Name, NewTarget, NewVolume, Nqn, Replication, ReplicationRole,
+    SnapshotName, SnapshotVolumeName, State, VolumeId, VolumeName, name_in_group,
 };
+use futures_lite::future::or;
 
 use super::timeline::{Image, Timeline, VolumeImage};
 use crate::cluster::nemesis::Nemesis;
@@ -141,7 +142,12 @@ impl<'a> Site<'a> {
 
     async fn submit_until(&self, action: &dyn Fn() -> Action, is_done: &dyn Fn(&State) -> bool) {
         while !is_done(&*self.state().await) {
-            self.accept(self.bed.submit(action()).await).await;
+            // Even without faults, a move of its group can interrupt a command.
+            let reply = self.bed.submit(action()).await;
+            self.accept(
+                reply.filter(|it| !matches!(it, Err(error) if error.kind == ApiErrorKind::Unavailable)),
+            )
+            .await;
         }
     }
 
@@ -321,14 +327,28 @@ impl<'a> Site<'a> {
         }
     }
 
+    /// Moves `group` once it has a volume, as the leader may do for balance. Never returns.
+    async fn move_when_created<T>(&self, group: &Name) -> T {
+        while self.bed.state().is_none_or(|state| state.visible_volumes_of(group).next().is_none()) {
+            self.bed.sleep(Duration::from_millis(2)).await;
+        }
+        self.bed.sleep_below(Duration::from_millis(10)).await;
+        if let Some(found) = self.bed.group(group)
+            && let Some(to) = self.bed.choose(found.replica_nodes.iter().filter(|node| **node != found.owner))
+        {
+            self.bed.submit(Action::MoveGroup { group: group.clone(), to: *to }).await;
+        }
+        std::future::pending().await
+    }
+
     /// Returns the name and the contents of the replica's recovery point, by means of a test failover.
     pub async fn read_recovery_point(&self) -> (String, Image) {
         loop {
             let clone = self.new_name("test");
             let to = clone.clone();
             self.attract_faults();
-            if let Some(view) = self.ask(async move |mirror| mirror.test_failover(&group(), &to).await).await
-            {
+            let test = self.ask(async move |mirror| mirror.test_failover(&group(), &to).await);
+            if let Some(view) = or(test, self.move_when_created(&clone)).await {
                 let image = self.read(&clone).await;
                 self.delete_group(&clone).await;
                 return (view.snapshot.split_once('@').expect("a snapshot's name").1.to_owned(), image);
