@@ -168,7 +168,7 @@ impl Mirror {
             return Err(conflict(
                 "the control state was rolled back, so the volumes may hold part of a transfer",
             )
-            .hint("specify --force to serve them as they are, which is right if they had been promoted"));
+            .hint("specify --force to open them unchanged, which is right if they had been promoted"));
         }
         if own.role != Replica {
             return Err(

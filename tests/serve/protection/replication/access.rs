@@ -1,4 +1,4 @@
-//! What a hostile remote, or a stranger, can do through the link.
+//! What a hostile remote, or an unpaired client, can do through the link.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
