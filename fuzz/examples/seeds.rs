@@ -30,7 +30,12 @@ type Seeds = Vec<(String, Vec<u8>)>;
 fn peer_messages() -> Seeds {
     let call = r#"{"request":{"applied":7,"request":{"snapshot_space":{"group":1,"snapshots":[2,3]}}}}"#;
     let reply = r#"{"Ok":{"snapshot_space":{"2":{"exclusive_bytes":1,"shared_bytes":2}}}}"#;
-    vec![("peer-call".into(), call.into()), ("peer-reply".into(), reply.into())]
+    let write = r#"{"request":{"applied":7,"request":{"transfer":{"group":1,"transfer":{"write":{"session":1,"volume":"00000000-0000-4000-8000-000000000001","extents":[{"offset_bytes":0,"length_bytes":4}],"zeros":[]}}}}}}data"#;
+    vec![
+        ("peer-call".into(), call.into()),
+        ("peer-write".into(), write.into()),
+        ("peer-reply".into(), reply.into()),
+    ]
 }
 
 /// Returns configuration seeds: the defaults, and the test files of the config crate.

@@ -54,6 +54,13 @@ impl Claims {
         }
     }
 
+    /// Returns the number of claims that imports have on `volume`.
+    pub fn imports(&self, volume: VolumeId) -> usize {
+        let table = self.table();
+        let claims = table.range((volume, 0)..=(volume, u64::MAX));
+        claims.filter(|(_, writer)| matches!(writer, Writer::Import(_))).count()
+    }
+
     fn table(&self) -> MutexGuard<'_, Table> {
         self.0.table.lock().expect("no panic while held")
     }
@@ -71,13 +78,6 @@ impl Claim {
     fn has_turn(&self) -> bool {
         let table = self.claims.table();
         table.range((self.volume, 0)..(self.volume, self.position)).all(|(_, writer)| *writer == self.writer)
-    }
-
-    /// Returns the number of earlier claims of imports.
-    pub fn imports_ahead(&self) -> usize {
-        let table = self.claims.table();
-        let earlier = table.range((self.volume, 0)..(self.volume, self.position));
-        earlier.filter(|(_, writer)| matches!(writer, Writer::Import(_))).count()
     }
 
     /// Waits until no other writer has an earlier claim.

@@ -6,7 +6,7 @@ use ashlar_env::join::join;
 use ashlar_env::units::VolumeId;
 use ashlar_volume::Lease;
 
-use super::{Reactor, Reactors, Writer};
+use super::{Reactor, Reactors};
 use crate::platform::Platform;
 
 impl<P: Platform> Reactors<P> {
@@ -38,14 +38,6 @@ impl<P: Platform> Reactors<P> {
             })
         };
         join(self.ids().map(drain)).await;
-    }
-
-    /// Waits for the writes of the former writers of `volumes`, which are detached. It has no time limit.
-    pub async fn drain_detached(&self, volumes: &[VolumeId]) {
-        self.drain_gates(volumes).await;
-        for &id in volumes {
-            self.claims().add(id, Writer::Hosts).turn().await;
-        }
     }
 
     /// Waits for the routed operations that had started on `volumes` before they were detached.

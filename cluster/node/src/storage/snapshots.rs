@@ -8,6 +8,7 @@ use ashlar_control::service::{ControlHandle, SnapshotSpace};
 use ashlar_engine::ids::{LaneKey, SnapshotNumber};
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::lane::multi_lane::RestoreError;
+use ashlar_env::units::VolumeId;
 use ashlar_state::{ApiErrorKind, GroupId, Reason};
 
 use super::dispatch::Dispatcher;
@@ -16,6 +17,7 @@ use super::error::{first_error, reason};
 use super::groups::Groups;
 use super::multi_lane;
 use crate::platform::Platform;
+use crate::reactor::Writer;
 use crate::shared::within;
 
 /// How long a request waits for the writes of a group's former writers. The node's other requests wait meanwhile.
@@ -41,10 +43,9 @@ impl<P: Platform> Snapshots<P> {
 
     /// Takes a snapshot of all lanes, and returns its id. Lanes that were never written are materialized.
     pub async fn create(&self, group: GroupId) -> Result<u64, Reason> {
-        let state = self.control.state();
-        if state.group_by_id(group).is_some_and(|(name, _)| state.import(name).is_some()) {
+        if self.has_import(group) {
             // No write of a host or of an earlier session may follow the snapshot.
-            self.drain_detached(group).await?;
+            self.drain_writers(group).await?;
         }
         let materialized =
             self.dispatcher.on_group(group, async |engine, lane| engine.lanes().materialize(lane.key).await);
@@ -86,32 +87,45 @@ impl<P: Platform> Snapshots<P> {
 
     /// Waits until a restore to `snapshot` would complete quickly.
     pub async fn prepare_restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
-        self.drain_detached(group).await?;
+        self.drain_writers(group).await?;
         self.on_lanes(group, async move |lane| lane.prepare_restore(snapshot_number(snapshot)).await).await
     }
 
-    /// Waits for the writes that had started before the volumes of a group were detached. One that waits for a lock,
-    /// a parent or a block store would otherwise change the restored volume.
-    async fn drain_detached(&self, group: GroupId) -> Result<(), Reason> {
-        let state = self.control.state();
-        let volumes = state.group_by_id(group).into_iter().flat_map(|(name, _)| state.volumes_of(name));
-        let detached = volumes.filter(|it| !it.is_base() && state.attachments(it.id).is_empty());
-        let ids: Vec<_> = detached.map(|it| ashlar_env::units::VolumeId(it.id.0)).collect();
-        within(&self.env, DRAIN_TIMEOUT, self.dispatcher.reactors().drain_detached(&ids)).await.ok_or_else(
-            || {
-                let cause = format!(
-                    "earlier writes to the group have not completed in {} s",
-                    DRAIN_TIMEOUT.as_secs()
-                );
-                Reason::new(ApiErrorKind::Unavailable, cause).hint("see `ashlar status`, then retry")
-            },
-        )
+    /// Returns true if a group is importing, or a write of an import has outlived it.
+    fn has_import(&self, group: GroupId) -> bool {
+        let (state, claims) = (self.control.state(), self.dispatcher.reactors().claims());
+        state.group_by_id(group).is_some_and(|(name, _)| {
+            state.import(name).is_some()
+                || state.volumes_of(name).any(|it| claims.imports(VolumeId(it.id.0)) > 0)
+        })
+    }
+
+    /// Waits for the writes of detached hosts and of imports. One that waits for a lock, a parent or a block store
+    /// would otherwise change the restored volume.
+    async fn drain_writers(&self, group: GroupId) -> Result<(), Reason> {
+        let (state, reactors) = (self.control.state(), self.dispatcher.reactors());
+        let volumes =
+            state.group_by_id(group).into_iter().flat_map(|(name, _)| state.visible_volumes_of(name));
+        let drain = async {
+            for volume in volumes {
+                let id = VolumeId(volume.id.0);
+                if state.attachments(volume.id).is_empty() {
+                    reactors.drain_gates(&[id]).await;
+                }
+                reactors.claims().add(id, Writer::Hosts).turn().await;
+            }
+        };
+        within(&self.env, DRAIN_TIMEOUT, drain).await.ok_or_else(|| {
+            let cause =
+                format!("earlier writes to the group have not completed in {} s", DRAIN_TIMEOUT.as_secs());
+            Reason::new(ApiErrorKind::Unavailable, cause).hint("see `ashlar status`, then retry")
+        })
     }
 
     /// Restores all lanes of a group to `snapshot`, or none.
     pub async fn restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
         let number = snapshot_number(snapshot);
-        self.drain_detached(group).await?;
+        self.drain_writers(group).await?;
         if !self.control.state().has_data_reduction() {
             // A later orphan would make the snapshot a branch point, which earlier releases cannot read.
             let check = async move |lane: &Lane<P>| {

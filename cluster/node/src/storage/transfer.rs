@@ -129,7 +129,7 @@ impl<P: Platform> Transfers for LaneTransfers<P> {
             // The claim precedes the check, so whatever follows the end of the session finds the claim.
             let claim = reactors.claims().add(volume, Writer::Import(write.session));
             write.authorize(&self.control.state(), group)?;
-            if claim.imports_ahead() >= WRITES_PER_VOLUME_MAX {
+            if reactors.claims().imports(volume) > WRITES_PER_VOLUME_MAX {
                 let cause = format!("{WRITES_PER_VOLUME_MAX} writes to the volume are still in progress");
                 return Err(
                     Reason::new(ApiErrorKind::Unavailable, cause).hint("see `ashlar status`, then retry")

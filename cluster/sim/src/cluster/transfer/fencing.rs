@@ -157,7 +157,8 @@ pub fn host_after_host(seed: u64) -> Result<Report, Failure> {
             bed.sleep(MOMENT).await;
             ensure(bed, have_ended.get(), "the next host has overtaken a write").await;
         };
-        stage.detach_during_writes(Duration::from_secs(40), next).await;
+        // Less than the timeout of the hosts.
+        stage.detach_during_writes(Duration::from_secs(25), next).await;
         stage.expect_block(2).await;
     })
 }
