@@ -9,7 +9,7 @@ use ashlar_state::{
 };
 
 use super::{Worker, common_point};
-use crate::wire::{Request, Response, Side, invalid_response};
+use crate::wire::{Request, Response, Side, invalid_response, point_suffix};
 use crate::{PlantedBug, failed_step};
 
 impl Worker<'_> {
@@ -143,12 +143,16 @@ impl Worker<'_> {
         };
         let names: Vec<_> =
             layout.volumes.iter().map(|it| (self.own.volume_id(it.key), it.name_in(self.group))).collect();
-        if self.volumes().len() > names.len() {
+        let is_wanted = |id| names.iter().any(|(wanted, _)| *wanted == id);
+        let state = self.mirror.control.state();
+        let group = state.find_group(self.group)?;
+        let is_deletable = |id| group.snapshots_of(id).all(|it| point_suffix(&it.name).is_some());
+        if self.volumes().iter().any(|it| !is_wanted(it.id) && is_deletable(it.id)) {
             // A volume outlives its snapshots. Until the next one, the volumes themselves are the complete point.
             self.record(|progress| progress.points.clear()).await?;
             self.delete_unused_snapshots().await?;
-            self.delete_volumes_except(&|id| names.iter().any(|(wanted, _)| *wanted == id)).await?;
         }
+        self.delete_volumes_except(&is_wanted).await?;
         for (id, to) in names {
             let state = self.mirror.control.state();
             let Some(volume) = state.volumes().get(&id).filter(|volume| volume.name != to) else { continue };
