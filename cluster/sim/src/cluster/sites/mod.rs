@@ -32,7 +32,7 @@ use super::WORK_TIMEOUT;
 use super::testbed::simulate;
 use crate::nodes::Planted;
 use crate::nodes::plan::NodePlan;
-use site::{Site, group};
+use site::{BLOCKS, Site, group, is_remnant};
 use timeline::{Image, Timeline};
 use wan::{Uplink, Wan, address_of};
 
@@ -417,14 +417,17 @@ impl<'a> Scenario<'a> {
     /// Makes the former primary a replica. If the primary has had only `writes` since their common snapshot, checks
     /// that no more than those are sent.
     async fn demote(&self, base: &Image, discard: bool, writes: Option<u64>) {
-        let (_, old) = self.roles();
+        let (primary, old) = self.roles();
         let received_bytes = |state: &State| state.replications()[&group()].progress.received_bytes;
         let before = old.state().await;
         old.switch(Demote { discard }, Replica).await;
         self.check_sync().await;
         if let Some(writes) = writes {
             let sent_bytes = received_bytes(&*old.state().await) - received_bytes(&before);
-            if !(1..=writes * BLOCK_BYTES).contains(&sent_bytes) {
+            // The other side may have to receive these volumes in full.
+            let remnants =
+                primary.state().await.visible_volumes_of(&group()).filter(|it| is_remnant(it)).count();
+            if !(1..=(writes + remnants as u64 * BLOCKS) * BLOCK_BYTES).contains(&sent_bytes) {
                 self.env.fail("difference", format!("{sent_bytes} bytes were sent for {writes} writes"));
             }
             self.env.marks().hit("sites: failback of the difference");

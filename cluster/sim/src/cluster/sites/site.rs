@@ -26,7 +26,7 @@ use crate::nodes::operator::{self, Operator};
 use crate::nodes::tenant::HOST_TIMEOUT;
 
 /// The number of blocks that hosts use in each volume.
-const BLOCKS: u64 = 48;
+pub const BLOCKS: u64 = 48;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the name of the replicated group.
@@ -45,7 +45,7 @@ fn block_with(tag: u64, block_bytes: u32) -> Vec<u8> {
 }
 
 /// Returns true if `volume` only remains because a snapshot of discarded writes contains it.
-fn is_remnant(volume: &ashlar_state::Volume) -> bool {
+pub fn is_remnant(volume: &ashlar_state::Volume) -> bool {
     name_in_group(&volume.name).starts_with("deleted-")
 }
 
