@@ -36,14 +36,15 @@ impl FormatTime for VirtualTime {
     }
 }
 
-/// Runs the selected seeds, by default the first `default_count`.
+/// Runs the selected seeds, by default the first `default_count`, or `ASHLAR_CLUSTER_SEEDS_MAX` if that is less.
 fn run_seeds(default_count: u64, wanted_marks: &[&str], run: impl Fn(u64) -> Result<Report, Failure>) {
     if let Ok(filter) = std::env::var("ASHLAR_LOG") {
         let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_timer(VirtualTime);
         let _ = subscriber.with_ansi(false).with_test_writer().try_init();
     }
     let first = from_environment("ASHLAR_FIRST_SEED", 0);
-    let count = from_environment("ASHLAR_SEEDS", default_count);
+    let count_max = from_environment("ASHLAR_CLUSTER_SEEDS_MAX", u64::MAX);
+    let count = from_environment("ASHLAR_SEEDS", default_count.min(count_max));
     let (marks, mut failures, mut steps, mut time) = (Marks::default(), Vec::new(), 0, Duration::ZERO);
     for seed in first..first + count {
         match run(seed) {
