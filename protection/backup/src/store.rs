@@ -1,7 +1,7 @@
 //! Access to a bucket or a directory: bounded reads, compare-and-swap, and the bandwidth limit.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{ErrorKind, Read, Write};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -186,17 +186,48 @@ fn bucket(location: &BackupLocation) -> Result<Arc<dyn ObjectStore>> {
 }
 
 /// Replaces a file if it contains `expected`. `object_store` has no conditional update for files.
+///
+/// Other machines can write to the directory, so this never writes to an existing name: it may be a link to a file
+/// or device of this node.
 fn swap_file(path: &std::path::Path, expected: &[u8], bytes: &[u8]) -> std::io::Result<bool> {
-    let lock = File::create(path.with_file_name("lock"))?;
+    let lock_path = path.with_file_name("lock");
+    let lock = match File::create_new(&lock_path) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+            File::options().read(true).write(true).open(&lock_path)?
+        }
+        other => other?,
+    };
     lock.lock()?;
-    if std::fs::read(path)? != expected {
+    let mut current = Vec::new();
+    File::open(path)?.take(expected.len() as u64 + 1).read_to_end(&mut current)?;
+    if current != expected {
         return Ok(false);
     }
     let staged = path.with_extension("new");
-    let mut file = File::create(&staged)?;
+    // If a leftover cannot be removed, the creation fails.
+    let _ = std::fs::remove_file(&staged);
+    let mut file = File::create_new(&staged)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     std::fs::rename(staged, path)?;
     File::open(path.with_file_name("."))?.sync_all()?;
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn swap_does_not_write_through_links() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        std::fs::write(path("device"), "data").unwrap();
+        std::fs::write(path("catalog"), "old").unwrap();
+        for name in ["lock", "catalog.new"] {
+            std::os::unix::fs::symlink(path("device"), path(name)).unwrap();
+        }
+        assert!(!super::swap_file(&path("catalog"), b"ol", b"new").unwrap());
+        assert!(super::swap_file(&path("catalog"), b"old", b"new").unwrap());
+        assert_eq!(std::fs::read(path("catalog")).unwrap(), b"new");
+        assert_eq!(std::fs::read(path("device")).unwrap(), b"data");
+    }
 }
