@@ -53,6 +53,10 @@ impl Selection {
         for lineage in entries.chunk_by(|a, b| a.summary.origin.group == b.summary.origin.group) {
             let (corrupt, mut good): (Vec<&Entry>, Vec<&Entry>) =
                 lineage.iter().copied().partition(|it| it.corrupt);
+            // Until a backup shares nothing with a corrupt one, any of the others may be the last intact one.
+            if !corrupt.is_empty() && good.iter().all(|it| it.manifest.number < catalog.trusted_from) {
+                continue;
+            }
             good.sort_by_key(|it| it.summary.origin.snapshot);
             let times: Vec<u64> = good.iter().map(|it| it.summary.origin.created_ms / 1000).collect();
             let retained = retention.select(&times);

@@ -135,3 +135,21 @@ async fn retention_spares_manual_foreign_and_last_good_backups() {
     fixture.keep_last(1).await.unwrap();
     assert_eq!(fixture.names().await, [&b, &d, &e].map(|it| it.name().to_string()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn backup_that_shares_a_corrupt_object_displaces_no_intact_one() {
+    let a = Snapshot::filled(24, 8);
+    let b = a.written(0..8);
+    let c = b.written([20]);
+    let fixture = Fixture::with(&[&a]).await;
+    let intact = fixture.store.objects(".pack").await;
+    fixture.back_up(&b).await.unwrap();
+    let shared = fixture.store.objects(".pack").await.into_iter().find(|it| !intact.contains(it)).unwrap();
+    fixture.corrupt(shared.location.filename().unwrap(), Corruption::Alter).await;
+    fixture.back_up(&c).await.unwrap();
+    fixture.restore(&b).await.unwrap_err();
+    assert_eq!(fixture.keep_last(1).await.unwrap().backups, 0);
+    fixture.restore(&a).await.unwrap();
+    fixture.back_up(&c.written([21])).await.unwrap();
+    assert_eq!(fixture.keep_last(1).await.unwrap().backups, 3);
+}
