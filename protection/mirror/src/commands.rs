@@ -219,8 +219,9 @@ impl Mirror {
         let state = self.change(group, ReplicationChange::Remove { revision }).await?;
         let snapshots = state.groups().get(group).into_iter().flat_map(|group| group.snapshots.values());
         // A suspended side may hold part of a transfer, which leaves its snapshots as the only consistent data.
-        for snapshot in snapshots.filter(|it| point_suffix(&it.name).is_some() && worker.role() != Suspended)
-        {
+        // So may a demoting side, because it can have been suspended before.
+        let is_consistent = !matches!(worker.role(), Suspended | Demoting);
+        for snapshot in snapshots.filter(|it| point_suffix(&it.name).is_some() && is_consistent) {
             let snapshot = SnapshotName { group: group.clone(), snapshot: snapshot.name.clone() };
             // A snapshot that remains, for example because a backup holds it, is an ordinary one from now on.
             let _ = self.control.submit(Action::DeleteSnapshot { snapshot }).await;
