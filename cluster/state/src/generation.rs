@@ -40,7 +40,10 @@ impl State {
             self.generations.update(local, |generation| generation.at_last_device = generation.current);
         }
         let Some(group) = events.iter().find_map(|event| self.group_with_new_data(event)) else { return };
-        for node in if group.is_shared() { group.nodes().collect() } else { vec![local] } {
+        // Any node can end an import. The other changes are made by the node that stores the group.
+        let has_import_ended = events.iter().any(|event| matches!(event, Event::ImportEnded { .. }));
+        let owner = if has_import_ended { group.owner } else { local };
+        for node in if group.is_shared() { group.nodes().collect() } else { vec![owner] } {
             self.advance_generation_of(node);
         }
     }
