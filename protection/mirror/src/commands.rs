@@ -171,9 +171,9 @@ impl Mirror {
             .hint("specify --force to open them unchanged, which is right if they had been promoted"));
         }
         if own.role != Replica {
-            return Err(
-                conflict("the other side may be a primary too").hint("specify --force to accept that")
-            );
+            return Err(conflict("the other side may be a primary too").hint(
+                "specify --force to accept that; a side that was suspended may also hold part of a transfer",
+            ));
         }
         if self.other_side(own).await.ok().flatten().is_some_and(|other| other.is_source()) {
             let cause = format!("its primary on remote {} is running, and may have newer data", own.remote);
@@ -215,13 +215,18 @@ impl Mirror {
         };
         self.change_when_settled(group, ReplicationChange::SetPaused(true)).await?;
         let mut worker = Worker::new(self, group).map_err(fail)?;
+        // A demoting side can have been suspended before.
+        if matches!(worker.role(), Suspended | Demoting)
+            && self.control.state().visible_volumes_of(group).next().is_some()
+        {
+            return Err(fail(conflict("its volumes may hold part of a transfer")).hint(format!(
+                "run `ashlar replication promote {group} --force` first, and check the data or restore a snapshot"
+            )));
+        }
         let revision = worker.abandon().await.map_err(fail)?;
         let state = self.change(group, ReplicationChange::Remove { revision }).await?;
         let snapshots = state.groups().get(group).into_iter().flat_map(|group| group.snapshots.values());
-        // A suspended side may hold part of a transfer, which leaves its snapshots as the only consistent data.
-        // So may a demoting side, because it can have been suspended before.
-        let is_consistent = !matches!(worker.role(), Suspended | Demoting);
-        for snapshot in snapshots.filter(|it| point_suffix(&it.name).is_some() && is_consistent) {
+        for snapshot in snapshots.filter(|it| point_suffix(&it.name).is_some()) {
             let snapshot = SnapshotName { group: group.clone(), snapshot: snapshot.name.clone() };
             // A snapshot that remains, for example because a backup holds it, is an ordinary one from now on.
             let _ = self.control.submit(Action::DeleteSnapshot { snapshot }).await;

@@ -539,7 +539,9 @@ impl State {
         (next.role, next.is_paused, next.may_discard) = (role, false, false);
         let progress = &mut next.progress;
         (progress.is_final, progress.has_diverged, progress.failure) = (false, false, None);
-        (progress.is_due, progress.is_sync_pending) = (false, false);
+        // A requested point is still owed if a failover is aborted.
+        progress.is_sync_pending &= !role.is_receiver();
+        progress.is_due = progress.is_sync_pending;
         if !role.is_receiver() {
             (progress.is_dirty, progress.incoming) = (false, None);
         }

@@ -186,6 +186,7 @@ fn restored_control_state_does_not_overwrite_a_promoted_group() {
         b.node().wait_until("it is suspended", || b.view().role == ReplicationRole::Suspended);
         b.refuses("replication resume vm", "suspended");
         b.refuses("replication demote vm", "split brain");
+        b.refuses("replication disable vm -y", "part of a transfer");
         b.crash();
     }
     b.start(&[]);
