@@ -65,7 +65,11 @@ fn every_period_gets_one_snapshot_while_owners_and_leaders_fail() {
                 } else {
                     cluster.isolate(victim, false)
                 }
-                cluster.converge().await;
+                // Not `converge`: the model does not open the volumes of a group that it takes over.
+                let returned = cluster.ready(victim).await.control;
+                while returned.read_barrier().await.is_err() {}
+                let has_lease = || control.state().incarnation_of(node_id(&cluster, victim)).is_some();
+                wait_until(&cluster.env, "the node has a lease again", has_lease).await;
             }
             let all = periods(&control);
             assert!(all.windows(2).all(|pair| pair[1] == pair[0] + 1), "{all:?}");
@@ -74,7 +78,7 @@ fn every_period_gets_one_snapshot_while_owners_and_leaders_fail() {
             wait_until(&cluster.env, "the oldest are pruned", || periods(&control).len() == 2).await;
             assert!(periods(&control)[0] >= all[all.len() - 2]);
             assert!(group(&control).snapshot(&name("manual")).is_some());
-            let state = cluster.converge().await;
+            let state = control.state();
             assert!(logged(&state, "node_down") >= 4 && logged(&state, "failover") >= 2);
             assert_eq!(["create_snapshot", "prune_snapshots"].map(|kind| logged(&state, kind)), [1, 0]);
         });
