@@ -12,7 +12,7 @@ use object_store::ObjectMeta;
 use object_store::path::Path;
 use uuid::Uuid;
 
-use crate::format::{Catalog, Entry, REGION_BLOCKS, Reference, group_path, region_path};
+use crate::format::{Catalog, Entry, REGION_BLOCKS, REGIONS_MAX, Reference, group_path, region_path};
 use crate::{Error, Repository, Result, now_ms};
 
 /// Approximate maximum of index references in memory. Larger groups are swept in several passes.
@@ -121,7 +121,9 @@ impl Repository {
                 *freed_bytes += self.delete_all(&mut vec![object]).await?;
             }
         }
-        let references: u64 = catalog.backups.iter().map(|entry| u64::from(entry.summary.regions)).sum();
+        // The counts are untrusted, and only size the passes.
+        let regions = |entry: &Entry| u64::from(entry.summary.regions).min(REGIONS_MAX as u64);
+        let references: u64 = catalog.backups.iter().map(regions).sum();
         let passes = references.div_ceil(REFERENCES_PER_PASS).max(1);
         for pass in 0..passes {
             let is_in_pass =

@@ -93,6 +93,13 @@ impl Job {
         Repository::open(&record.location, Some(record.id)).await
     }
 
+    /// Opens the repository to add or delete backups. It may have been copied to another server since its creation.
+    async fn open_for_writing(&self) -> Result<Repository> {
+        let repository = self.open().await?;
+        repository.store.check_conditional_writes().await?;
+        Ok(repository)
+    }
+
     /// Repeats attempts until one succeeds or fails permanently. Returns a remark for the operator.
     async fn retry(&self, slots: &Slots) -> Result<Option<String>> {
         let is_restore = matches!(self.record.task, BackupTask::Restore { .. });
@@ -132,7 +139,7 @@ impl Job {
             BackupTask::Create { backup, group, full, scheduled, .. } => {
                 let name = self.record.snapshot.as_ref().unwrap_or(&backup.snapshot);
                 let source = SnapshotSource::take(control, *group, name, *full).await?;
-                self.open()
+                self.open_for_writing()
                     .await?
                     .back_up(source.manifest(lease, backup, *scheduled)?, &source, progress)
                     .await?;
@@ -159,7 +166,8 @@ impl Job {
     }
 
     async fn prune(&self, group: &Name, selection: Selection) -> Result<Option<String>> {
-        let Pruned { backups, in_use, freed_bytes } = self.open().await?.prune(group, selection).await?;
+        let Pruned { backups, in_use, freed_bytes } =
+            self.open_for_writing().await?.prune(group, selection).await?;
         self.progress.add(0, freed_bytes);
         let mut remark = format!("backups deleted: {backups}");
         remark.extend((in_use > 0).then(|| format!(", retained because they are in use: {in_use}")));
