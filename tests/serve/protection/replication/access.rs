@@ -1,4 +1,4 @@
-//! What a hostile remote, or an unpaired client, can do through the link.
+//! Access control of the link, against a hostile remote and an unpaired client.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -24,7 +24,7 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a pass waits for a group to open.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// What the task remembers about a group, to avoid needless work.
+/// The cached state of a group, which avoids needless work.
 #[derive(Default)]
 struct Progress {
     /// The earliest time of the next snapshot, and the delay that led to it, after a failure.

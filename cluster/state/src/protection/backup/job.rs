@@ -19,7 +19,7 @@ const JOBS_RUNNING_MAX: usize = 512;
 const JOBS_ENDED_MAX: usize = 256;
 const MESSAGE_CHARS_MAX: usize = 1000;
 
-/// What a job does. Backups are named like snapshots.
+/// The task of a job. Backups are named like snapshots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum BackupTask {
@@ -116,7 +116,7 @@ pub enum BackupOutcome {
     Cancelled,
 }
 
-/// What the runner of a job reports.
+/// A report from the runner of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupReport {
@@ -136,7 +136,7 @@ pub struct BackupJob {
     pub id: Uuid,
     /// The repository.
     pub repository: Name,
-    /// What it does.
+    /// Its task.
     pub task: BackupTask,
     /// The node that started it, or that last reported on it.
     pub node: NodeId,

@@ -126,7 +126,7 @@ pub enum BackupAction {
         id: Uuid,
         /// The repository.
         repository: Name,
-        /// What the job does.
+        /// The task of the job.
         task: BackupTask,
     },
     /// Record the progress or the outcome of a job.
