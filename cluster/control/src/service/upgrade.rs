@@ -27,7 +27,8 @@ pub(super) fn check_version(state: &State, versions: &RangeInclusive<u16>) -> Re
         true => "upgrade the node, or raise cluster.max_version in its configuration",
         false => "first upgrade all nodes to a release that supports both versions",
     };
-    Err(ApiError::new(ApiErrorKind::Conflict, "start the node", cause).hint(hint))
+    // The same kind as the refusal by a peer, which can come first.
+    Err(ApiError::new(ApiErrorKind::Failed, "start the node", cause).hint(hint))
 }
 
 /// Raises the cluster version whenever that is possible and this node is the leader.
