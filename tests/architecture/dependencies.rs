@@ -46,6 +46,9 @@ const fn row(
 const TABLE: &[Row] = &[
     row("ashlar-env", &[], &[], true),
     row("ashlar-codec", &[], &[], true),
+    row("ashlar-crypto", &[], &[], true),
+    // TLS draws its own random numbers, as in `ashlar-peer`.
+    row("ashlar-tls", &[], &[], true),
     row("ashlar-erasure", &[], &[], true),
     row("ashlar-nvme", &["ashlar-env"], &["ashlar-nvme"], true),
     row("ashlar-sim", &["ashlar-env"], &[], true),
@@ -221,7 +224,10 @@ const IMPURE: [&str; 21] = [
 ];
 
 /// Crates that no workspace crate may depend on.
-const NEVER: [&str; 6] = ["aws-lc-rs", "aws-lc-sys", "native-tls", "openssl", "openssl-sys", "spdk-rs"];
+const NEVER: [&str; 4] = ["aws-lc-rs", "aws-lc-sys", "native-tls", "spdk-rs"];
+
+/// The crates that may depend on OpenSSL.
+const OPENSSL_USERS: [&str; 2] = ["ashlar-crypto", "ashlar-tls"];
 
 pub fn check(packages: &[Package]) -> Vec<Violation> {
     packages.iter().flat_map(|package| check_one(package, packages)).collect()
@@ -244,6 +250,9 @@ fn check_one(package: &Package, all: &[Package]) -> Vec<Violation> {
         if row.pure && !dev && IMPURE.contains(&name.as_str()) {
             found.push(violation(format!("{} is deterministic and may not depend on {name}", row.name)));
         }
+        if name.starts_with("openssl") && !OPENSSL_USERS.contains(&row.name) {
+            found.push(violation(format!("only {OPENSSL_USERS:?} may depend on {name}")));
+        }
         if NEVER.contains(&name.as_str()) {
             found.push(violation(format!("nothing may depend on {name}")));
         }
@@ -252,10 +261,10 @@ fn check_one(package: &Package, all: &[Package]) -> Vec<Violation> {
 }
 
 /// Checks that a crate inherits the workspace lints, including `unsafe_code = "forbid"`. Only the crates that
-/// make system calls and that call ISA-L are exempt.
+/// make system calls and that call ISA-L or libssl are exempt.
 pub fn check_lints(package: &Package) -> Vec<Violation> {
     let inherits = package.text.contains("[lints]\nworkspace = true");
-    if inherits || ["ashlar-runtime", "ashlar-erasure"].contains(&package.name.as_str()) {
+    if inherits || ["ashlar-runtime", "ashlar-erasure", "ashlar-tls"].contains(&package.name.as_str()) {
         return Vec::new();
     }
     vec![Violation::new(&package.manifest, 0, "the lints of the workspace are not inherited")]

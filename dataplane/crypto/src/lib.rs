@@ -1,0 +1,1 @@
+//! Ciphers, key wrapping, Diffie-Hellman and the key formats of NVMe.
