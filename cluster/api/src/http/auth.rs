@@ -289,6 +289,13 @@ fn check(keyring: &Keyring, request: &Request) -> Result<Option<(Role, Actor)>, 
     Ok(Some((role, Actor(name))))
 }
 
+/// Returns true if the local state knows the request's credentials. That state may be stale, so the result only
+/// prioritizes the request.
+pub fn is_known(keyring: &Keyring, headers: &HeaderMap) -> bool {
+    bearer_token(headers).is_ok_and(|token| keyring.identify(&token).is_some())
+        || link::secret_of(headers).is_some_and(|secret| keyring.is_remote(&secret))
+}
+
 /// Parses the `Authorization` header (RFC 6750, section 2.1). Errors never quote it.
 fn bearer_token(headers: &HeaderMap) -> Result<TokenSecret, &'static str> {
     let value = headers.get(header::AUTHORIZATION).ok_or("the request has no token")?;

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use super::auth::{Actor, RequestBody, authorize_body};
 use super::error::HttpError;
-use super::slots::Slot;
+use super::slots::{Sender, Slot};
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{ApiError, ApiErrorKind};
 
@@ -83,7 +83,7 @@ impl<S: Send + Sync, T: DeserializeOwned + RequestBody> FromRequest<S> for ApiJs
             }
         };
         if let Some(slot) = &slot {
-            slot.begin_work(&what, uri.path())?;
+            slot.begin_work(&what, uri.path(), Sender::Authenticated)?;
         }
         match axum::Json::<T>::from_bytes(&bytes) {
             Ok(axum::Json(value)) => {

@@ -9,7 +9,8 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use super::error::HttpError;
-use super::slots::Slot;
+use super::keyring::Keyring;
+use super::slots::{Sender, Slot};
 use crate::timeout::server_timeout;
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{ApiError, ApiErrorKind};
@@ -22,15 +23,22 @@ const LOCAL_PATHS: &[&str] =
 #[derive(Clone)]
 pub struct Guard {
     pub control: ControlHandle,
+    pub keyring: Arc<Keyring>,
     /// Host names accepted in addition to IP addresses and `localhost`.
     pub names: Arc<[String]>,
 }
 
 /// Validates one request, enforces its timeout and records it in the metrics.
-pub async fn guard(State(Guard { control, names }): State<Guard>, request: Request, next: Next) -> Response {
+pub async fn guard(
+    State(Guard { control, keyring, names }): State<Guard>,
+    request: Request,
+    next: Next,
+) -> Response {
     let method = label(request.method());
     let what = format!("{method} {}", request.uri().path());
     let slot = request.extensions().get::<Arc<Slot>>().cloned();
+    let is_known = super::auth::is_known(&keyring, request.headers());
+    let sender = if is_known { Sender::Authenticated } else { Sender::Anonymous };
     let mut response = if let Some(host) =
         host_header(request.headers()).filter(|host| !is_allowed_host(host, &names))
     {
@@ -40,7 +48,7 @@ pub async fn guard(State(Guard { control, names }): State<Guard>, request: Reque
         let error = ApiError::new(ApiErrorKind::Invalid, what, cause).hint(hint);
         HttpError::with_status(StatusCode::MISDIRECTED_REQUEST, error).into_response()
     } else if let Some(Err(overloaded)) =
-        slot.as_ref().map(|slot| slot.begin_work(&what, request.uri().path()))
+        slot.as_ref().map(|slot| slot.begin_work(&what, request.uri().path(), sender))
     {
         overloaded.into_response()
     } else {

@@ -4,8 +4,8 @@
 //!
 //! | Resource | Bound |
 //! |---|---|
-//! | connections | at most [`CONNECTIONS_MAX`]; a further one evicts the longest idle one |
-//! | requests in progress | 3/4 of the connections, then 503; status and health checks are exempt |
+//! | connections | at most [`CONNECTIONS_MAX`]; a further one evicts an idle one of the address with the most |
+//! | requests in progress | 3/4 of the connections (1/8 without a token), then 503; status and health checks are exempt |
 //! | a connection's first byte and TLS handshake | 5 s |
 //! | a request's head | 16 KiB, 64 headers, 5 s |
 //! | a request's body | [`BODY_BYTES_MAX`], 5 s |
@@ -151,7 +151,7 @@ fn router(
         let document = document.clone();
         async move { ([(header::CONTENT_TYPE, "application/json")], document.to_string()) }
     };
-    let guard = guard::Guard { control: control.clone(), names };
+    let guard = guard::Guard { control: control.clone(), keyring: Arc::clone(&keyring), names };
     router
         .route("/v1/openapi.json", get(document))
         .merge(console::routes(assets))

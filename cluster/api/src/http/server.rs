@@ -160,8 +160,8 @@ async fn accept(
         let mut warned: Option<Instant> = None;
         loop {
             match listener.accept().await {
-                Ok((stream, _)) => {
-                    let slot = Arc::new(slots.acquire().await);
+                Ok((stream, peer)) => {
+                    let slot = Arc::new(slots.acquire(peer.ip()).await);
                     tokio::spawn(connection(
                         stream,
                         router.clone(),

@@ -1,9 +1,12 @@
 //! Shares the API's connections so that no group of clients can shut out the others.
 //!
-//! When all slots are taken, a new connection evicts the one that has waited longest for its client. Requests
-//! in progress are never evicted, but may take only 3/4 of the slots; status and health checks are exempt.
+//! When all slots are taken, a new connection evicts one that waits for its client: the oldest of the address
+//! that has the most. Requests in progress are never evicted. Those with a known token may take only 3/4 of the
+//! slots, and all others a further 1/8; status and health checks are exempt.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -32,7 +35,29 @@ struct Table {
     next_id: u64,
 }
 
+impl Table {
+    /// Returns the connection to evict next, and since when it has waited.
+    fn victim(&self) -> Option<(Instant, &Entry)> {
+        let waiting = self.entries.values().filter_map(|entry| Some((entry.waiting_since?, entry)));
+        let mut counts = BTreeMap::<IpAddr, usize>::new();
+        for (_, entry) in waiting.clone() {
+            *counts.entry(entry.address).or_default() += 1;
+        }
+        waiting.min_by_key(|(since, entry)| (Reverse(counts[&entry.address]), *since))
+    }
+}
+
+/// The sender of a request. Each kind has its own share of the slots.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sender {
+    Anonymous,
+    Authenticated,
+}
+
 struct Entry {
+    address: IpAddr,
+    /// The sender of the latest request.
+    sender: Sender,
     /// Since when the connection has waited for its client; `None` while the node works on a request.
     waiting_since: Option<Instant>,
     evict: Arc<Notify>,
@@ -51,18 +76,20 @@ impl Slots {
     }
 
     /// Waits for a slot, and evicts a connection if none is free. Only one task may call this at a time.
-    pub async fn acquire(self: &Arc<Self>) -> Slot {
+    pub async fn acquire(self: &Arc<Self>, address: IpAddr) -> Slot {
         loop {
             let retry_at = {
                 let (mut table, now) = (self.lock(), Instant::now());
                 if table.entries.len() < self.capacity {
                     let (id, evict) = (table.next_id, Arc::new(Notify::new()));
                     table.next_id += 1;
-                    table.entries.insert(id, Entry { waiting_since: Some(now), evict: Arc::clone(&evict) });
+                    let (sender, waiting_since) = (Sender::Anonymous, Some(now));
+                    table
+                        .entries
+                        .insert(id, Entry { address, sender, waiting_since, evict: Arc::clone(&evict) });
                     return Slot { slots: Arc::clone(self), id, evict };
                 }
-                let waiting = table.entries.values().filter_map(|entry| Some((entry.waiting_since?, entry)));
-                match waiting.min_by_key(|(since, _)| *since) {
+                match table.victim() {
                     Some((since, _)) if now < since + GRACE => since + GRACE,
                     Some((_, entry)) => {
                         entry.evict.notify_one();
@@ -92,15 +119,20 @@ impl Slot {
     ///
     /// # Errors
     /// 503 if too many requests are in progress.
-    pub fn begin_work(&self, what: &str, path: &str) -> Result<(), HttpError> {
+    pub fn begin_work(&self, what: &str, path: &str, sender: Sender) -> Result<(), HttpError> {
         let mut table = self.slots.lock();
-        let working = table.entries.values().filter(|entry| entry.waiting_since.is_none()).count();
-        if working >= self.slots.capacity * 3 / 4 && !ALWAYS_SERVED.contains(&path) {
+        let same_kind = table.entries.values().filter(|entry| entry.sender == sender);
+        let working = same_kind.filter(|entry| entry.waiting_since.is_none()).count();
+        let working_max = match sender {
+            Sender::Anonymous => self.slots.capacity.div_ceil(8),
+            Sender::Authenticated => self.slots.capacity * 3 / 4,
+        };
+        if working >= working_max && !ALWAYS_SERVED.contains(&path) {
             let cause = format!("the API is overloaded: {working} requests are in progress");
             let error = ApiError::new(ApiErrorKind::Unavailable, what, cause).impact("nothing was changed");
             return Err(error.hint("retry later, with fewer requests at a time").into());
         }
-        table.entries.entry(self.id).and_modify(|entry| entry.waiting_since = None);
+        table.entries.entry(self.id).and_modify(|entry| (entry.waiting_since, entry.sender) = (None, sender));
         Ok(())
     }
 
@@ -135,11 +167,14 @@ impl Drop for Slot {
 mod tests {
     use super::*;
 
+    const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
     #[tokio::test(start_paused = true)]
     async fn evicts_the_longest_idle_connection_and_never_a_busy_one() {
         let slots = Slots::new(3);
-        let (working, recent, idle) = (slots.acquire().await, slots.acquire().await, slots.acquire().await);
-        working.begin_work("test", "/v1/volumes").unwrap();
+        let (working, recent, idle) =
+            (slots.acquire(CLIENT).await, slots.acquire(CLIENT).await, slots.acquire(CLIENT).await);
+        working.begin_work("test", "/v1/volumes", Sender::Authenticated).unwrap();
         tokio::time::sleep(GRACE / 2).await;
         recent.await_client();
         let start = Instant::now();
@@ -147,11 +182,11 @@ mod tests {
             biased;
             () = working.evicted() => panic!("a request in progress was evicted"),
             () = recent.evicted() => panic!("a more recent connection was evicted"),
-            _ = slots.acquire() => panic!("there are more connections than slots"),
+            _ = slots.acquire(CLIENT) => panic!("there are more connections than slots"),
             () = idle.evicted() => assert!(start.elapsed() >= GRACE / 2),
         }
         drop(idle);
-        assert!(slots.acquire().await.is_contended());
+        assert!(slots.acquire(CLIENT).await.is_contended());
     }
 
     #[tokio::test]
@@ -159,11 +194,38 @@ mod tests {
         let slots = Slots::new(4);
         let mut taken = Vec::new();
         for _ in 0..3 {
-            taken.push(slots.acquire().await);
-            taken.last().unwrap().begin_work("test", "/v1/volumes").unwrap();
+            taken.push(slots.acquire(CLIENT).await);
+            taken.last().unwrap().begin_work("test", "/v1/volumes", Sender::Authenticated).unwrap();
         }
-        let last = slots.acquire().await;
-        assert!(last.begin_work("test", "/v1/volumes").is_err());
-        assert!(last.begin_work("test", "/healthz").is_ok());
+        let last = slots.acquire(CLIENT).await;
+        assert!(last.begin_work("test", "/v1/volumes", Sender::Authenticated).is_err());
+        assert!(last.begin_work("test", "/healthz", Sender::Authenticated).is_ok());
+    }
+
+    #[tokio::test]
+    async fn anonymous_requests_do_not_use_the_share_of_authenticated_ones() {
+        let slots = Slots::new(8);
+        let mut flood = Vec::new();
+        for _ in 0..7 {
+            flood.push(slots.acquire(CLIENT).await);
+            flood.last().unwrap().begin_work("test", "/healthz", Sender::Anonymous).unwrap();
+        }
+        let last = slots.acquire(CLIENT).await;
+        assert!(last.begin_work("test", "/v1/volumes", Sender::Anonymous).is_err());
+        assert!(last.begin_work("test", "/v1/volumes", Sender::Authenticated).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_evicts_its_own_connections() {
+        let (slots, attacker) = (Slots::new(3), IpAddr::from([127, 0, 0, 2]));
+        let distant = slots.acquire(CLIENT).await;
+        tokio::time::sleep(GRACE).await;
+        let flood = [slots.acquire(attacker).await, slots.acquire(attacker).await];
+        tokio::select! {
+            biased;
+            () = distant.evicted() => panic!("a connection of another address was evicted"),
+            _ = slots.acquire(attacker) => panic!("there are more connections than slots"),
+            () = flood[0].evicted() => {}
+        }
     }
 }
