@@ -478,7 +478,11 @@ where
             }
         }
         self.server.inner.dispatcher.stats().add(&IoCounts { logins: 1, ..IoCounts::default() });
-        self.permit.mark_authenticated();
+        if established.target.is_some() {
+            self.permit.mark_authenticated();
+        } else {
+            self.permit.mark_discovery();
+        }
         self.session.set_parameters(registration.parameters);
         self.session.establish(registration.tsih, now);
     }

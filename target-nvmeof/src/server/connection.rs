@@ -426,7 +426,11 @@ where
                 let io = connected.qid != 0;
                 let dw0 = connected.dw0;
                 self.transport.connected(connected.queue_entries, connected.sq_flow_control_disabled, io);
-                self.permit.mark_authenticated();
+                if connected.discovery {
+                    self.permit.mark_discovery();
+                } else {
+                    self.permit.mark_authenticated();
+                }
                 self.stage = self.stage_for(connected);
                 self.transport.complete(slot, Cqe::new(0, Status::SUCCESS, dw0, 0), None, now);
             }
