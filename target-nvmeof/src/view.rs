@@ -3,6 +3,8 @@
 use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use ashlar_crypto::dh::Group as DhGroup;
+pub use ashlar_crypto::interchange::{DhchapKey, Hash, TlsKey};
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 
@@ -18,6 +20,8 @@ pub struct Targets {
     pub ports: Vec<Port>,
     /// Other discovery services, listed as referrals in the Discovery log page.
     pub referrals: Vec<SocketAddr>,
+    /// The credentials of hosts, by NQN. They apply to every NVM subsystem, even one that allows any host.
+    pub hosts: BTreeMap<String, HostCredentials>,
 }
 
 impl Targets {
@@ -28,6 +32,46 @@ impl Targets {
         let local = canonical(local);
         self.ports.iter().any(|port| covers(port.listen, local))
     }
+}
+
+/// The secrets with which a host proves its NQN.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HostCredentials {
+    /// True if the host has keys that this node cannot unwrap. The host is disconnected, and refused with a
+    /// status that lets it retry.
+    pub unavailable: bool,
+    /// If set, every queue of the host must authenticate with DH-HMAC-CHAP.
+    pub dhchap: Option<Dhchap>,
+}
+
+/// A host's DH-HMAC-CHAP settings. A queue stays connected only while the host key that it last proved is the
+/// current or the previous one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Dhchap {
+    /// The current keys.
+    pub current: DhchapKeys,
+    /// The keys that remain valid until a rotation is finished.
+    pub previous: Option<DhchapKeys>,
+    /// The hash function to select. A host that does not offer it must offer a stronger one.
+    pub hash: Hash,
+    /// The Diffie-Hellman group to select. A host that does not offer it must offer a stronger one.
+    pub group: DhGroup,
+}
+
+impl Dhchap {
+    /// Returns the valid keys, the current ones first.
+    pub fn keys(&self) -> impl Iterator<Item = &DhchapKeys> {
+        std::iter::once(&self.current).chain(&self.previous)
+    }
+}
+
+/// A host key, and the controller key that goes with it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DhchapKeys {
+    /// The key that the host proves.
+    pub host: DhchapKey,
+    /// The key that the controller proves if the host asks for bidirectional authentication.
+    pub controller: Option<DhchapKey>,
 }
 
 /// One listening address.

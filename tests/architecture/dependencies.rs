@@ -62,7 +62,7 @@ const TABLE: &[Row] = &[
     row("ashlar-target-common", &["ashlar-env", "ashlar-codec"], &[], true),
     row(
         "ashlar-nvmeof",
-        &["ashlar-env", "ashlar-codec", "ashlar-target-common"],
+        &["ashlar-env", "ashlar-codec", "ashlar-crypto", "ashlar-target-common"],
         &["ashlar-sim", "ashlar-volume"],
         true,
     ),
@@ -153,7 +153,7 @@ const TABLE: &[Row] = &[
         &[],
         false,
     ),
-    row("ashlar-initiator", &["ashlar-codec", "ashlar-nvmeof"], &[], false),
+    row("ashlar-initiator", &["ashlar-codec", "ashlar-crypto", "ashlar-nvmeof"], &[], false),
     row(
         "ashlar-perf",
         &[

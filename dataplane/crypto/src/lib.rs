@@ -1,1 +1,5 @@
 //! Ciphers, key wrapping, Diffie-Hellman and the key formats of NVMe.
+
+pub mod dh;
+pub mod dhchap;
+pub mod interchange;

@@ -430,6 +430,6 @@ fn targets(volume: &TestVolume) -> Targets {
     Targets {
         subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into(),
         ports: vec![Port { id: 1, listen: ADDRESS, advertise: None }],
-        referrals: Vec::new(),
+        ..Targets::default()
     }
 }

@@ -305,5 +305,5 @@ fn targets(choice: u8) -> Targets {
     }
     let port = Port { id: 1, listen: ([0, 0, 0, 0], 4420).into(), advertise: None };
     let referrals = if bit(6) { vec![([192, 0, 2, 9], 4420).into()] } else { Vec::new() };
-    Targets { subsystems, ports: vec![port], referrals }
+    Targets { subsystems, ports: vec![port], referrals, ..Targets::default() }
 }

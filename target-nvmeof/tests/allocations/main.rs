@@ -92,7 +92,7 @@ fn targets(volume: &impl Volume) -> Targets {
     Targets {
         subsystems: [(host::NQN.to_owned(), subsystem)].into(),
         ports: vec![Port { id: 1, listen: ADDRESS, advertise: None }],
-        referrals: Vec::new(),
+        ..Targets::default()
     }
 }
 

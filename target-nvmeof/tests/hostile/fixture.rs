@@ -402,7 +402,7 @@ impl Fixture {
         let targets = Arc::new(Targets {
             subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into(),
             ports: vec![Port { id: 1, listen: self.address, advertise: None }],
-            referrals: Vec::new(),
+            ..Targets::default()
         });
         let open = |id| self.volumes.iter().find(|volume| volume.info().id == id).cloned();
         self.servers.iter().for_each(|server| server.set_targets(&targets, open));

@@ -183,7 +183,7 @@ impl NodePlan {
         Targets {
             subsystems: self.subsystems.iter().enumerate().map(subsystem).collect(),
             ports: vec![Port { id: 1, listen: self.listens(), advertise: None }],
-            referrals: Vec::new(),
+            ..Targets::default()
         }
     }
 

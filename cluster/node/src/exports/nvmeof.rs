@@ -57,7 +57,12 @@ pub(super) fn targets(
         };
         (target.nqn.to_string(), subsystem)
     });
-    Targets { subsystems: subsystems.collect(), ports: ports.to_vec(), referrals: referrals.to_vec() }
+    Targets {
+        subsystems: subsystems.collect(),
+        ports: ports.to_vec(),
+        referrals: referrals.to_vec(),
+        hosts: BTreeMap::new(),
+    }
 }
 
 fn remote_ports(state: &State, target: &state::Target) -> Vec<RemotePort> {

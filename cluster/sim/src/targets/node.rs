@@ -184,7 +184,7 @@ fn subsystems(volume: VolumeInfo) -> ashlar_nvmeof::view::Targets {
     Targets {
         subsystems: BTreeMap::from([(SUBSYSTEM.into(), subsystem)]),
         ports: vec![Port { id: 1, listen: ([0, 0, 0, 0], NVME_PORT).into(), advertise: None }],
-        referrals: Vec::new(),
+        ..Targets::default()
     }
 }
 

@@ -69,7 +69,7 @@ pub fn targets() -> Targets {
     Targets {
         subsystems: BTreeMap::from([(SUBSYSTEM.to_owned(), subsystem)]),
         ports: vec![Port { id: 7, listen: address("0.0.0.0:4420"), advertise: None }],
-        referrals: Vec::new(),
+        ..Targets::default()
     }
 }
 
