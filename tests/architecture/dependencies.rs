@@ -54,7 +54,12 @@ const TABLE: &[Row] = &[
     row("ashlar-sim", &["ashlar-env"], &[], true),
     row("ashlar-runtime", &["ashlar-codec", "ashlar-env", "ashlar-nvme"], &["ashlar-sim"], false),
     row("ashlar-volume", &["ashlar-env", "ashlar-codec"], &["ashlar-sim"], true),
-    row("ashlar-engine", &["ashlar-env", "ashlar-codec", "ashlar-erasure"], &["ashlar-sim"], true),
+    row(
+        "ashlar-engine",
+        &["ashlar-env", "ashlar-codec", "ashlar-crypto", "ashlar-erasure"],
+        &["ashlar-sim"],
+        true,
+    ),
     // TLS draws its own random numbers, but they change no message size and no decision.
     row("ashlar-peer", &["ashlar-env", "ashlar-codec"], &["ashlar-peer", "ashlar-sim"], true),
     row("ashlar-forwarding", &["ashlar-env", "ashlar-peer", "ashlar-volume"], &["ashlar-sim"], true),

@@ -3,3 +3,4 @@
 pub mod dh;
 pub mod dhchap;
 pub mod interchange;
+pub mod xts;

@@ -6,6 +6,7 @@
 //!   [`store`] implements it on an [`ashlar_env::Disk`], and [`span`] on the stores of several nodes.
 //! * [`segment`] replicates an append-only segment across several chunk stores. [`log`] writes records into a
 //!   chain of segments, acknowledges them in order, and recovers the end of the chain after a crash.
+//! * [`encryption`] converts between the plaintext of a segment and the bytes in its chunks.
 //! * [`stripe`] stores sealed segments with an erasure code instead of replicas.
 //! * [`map`] is the copy-on-write tree from a volume's block numbers to the addresses of their data.
 //! * [`lane`] combines them: volume reads and writes, checkpoints, recovery, snapshots and compaction.
@@ -21,6 +22,7 @@
 pub mod chunks;
 pub mod debug;
 pub mod dedup;
+pub mod encryption;
 pub mod format;
 pub mod ids;
 pub mod lane;

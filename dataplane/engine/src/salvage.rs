@@ -7,12 +7,14 @@ use ashlar_env::BufPool;
 use ashlar_env::disk::DiskError;
 
 use crate::chunks::{Chunk, StoreError};
+use crate::encryption::LaneCipher;
+use crate::ids::SegmentId;
 
 /// Number of unreadable ranges after which failed reads are no longer split. Each may take the device
 /// seconds.
 const BAD_RANGES_MAX: usize = 32;
 
-/// Reads `length` bytes at offset `at` of `chunk`, both multiples of `align`, and appends them to `bytes`.
+/// Reads `length` bytes at offset `at` of `chunk`, both multiples of `align`, and decrypts them into `bytes`.
 /// Substitutes zeros for ranges with medium errors and returns their total size in bytes. `pool` must have a
 /// buffer of `length` bytes.
 ///
@@ -20,6 +22,7 @@ const BAD_RANGES_MAX: usize = 32;
 /// Any error other than a medium error. `bytes` may have grown.
 pub async fn read_skipping_bad_sectors<K: Chunk>(
     chunk: &K,
+    (cipher, segment): (&LaneCipher, SegmentId),
     pool: &BufPool,
     (at, length): (u32, u32),
     align: u32,
@@ -31,7 +34,7 @@ pub async fn read_skipping_bad_sectors<K: Chunk>(
     while let Some((at, length)) = ranges.pop() {
         let error = match chunk.read(at, pool.alloc(length as usize).await).await {
             Ok(read) => {
-                bytes.extend_from_slice(&read);
+                bytes.extend_from_slice(&cipher.decrypted(segment, at, read));
                 continue;
             }
             Err(error) => error,

@@ -58,7 +58,7 @@ fn is_outage(error: &LaneError) -> bool {
             error,
             LogError::Commit(_) | LogError::Fenced { .. } | LogError::Stopped | LogError::TooFewReplicas
         ),
-        error => matches!(error, LaneError::Closed | LaneError::Unavailable(_)),
+        error => matches!(error, LaneError::Closed | LaneError::Unavailable(_) | LaneError::Key(_)),
     }
 }
 

@@ -11,10 +11,12 @@ use uuid::Uuid;
 
 use super::scan::{ScanResult, scan};
 use crate::chunks::{Chunk, ChunkStat, Chunks};
+use crate::encryption::{LaneCipher, XtsKey, has_other_key};
 use crate::ids::{ChunkId, GRANULE_BYTES, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::{CheckReport, CorruptBlock, LaneConfig, LaneError};
 use crate::lane_set::LaneSet;
 use crate::log::{CheckpointMin, Decision, LocalCoordinator};
+use crate::segment::heap_buffer;
 use crate::store::{ChunkStore, OpenReport};
 
 /// A finding of the check.
@@ -85,13 +87,15 @@ pub struct StoreCheck {
     pub corruptions: Vec<Finding>,
     /// Harmless findings that a crash can explain.
     pub notes: Vec<Finding>,
+    /// The encrypted lanes that were not checked, because their keys are unknown.
+    pub locked: BTreeSet<LaneKey>,
 }
 
 impl StoreCheck {
-    /// Returns true if no corruption was found.
+    /// Returns true if every lane was checked and no corruption was found.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        self.corruptions.is_empty()
+        self.corruptions.is_empty() && self.locked.is_empty()
     }
 
     fn add_corruption(&mut self, device: &str, description: String) {
@@ -108,6 +112,8 @@ pub struct ControlState {
     pub decisions: Vec<Decision>,
     /// The oldest valid checkpoint of each lane.
     pub checkpoints: Vec<CheckpointMin>,
+    /// The keys of the encrypted lanes.
+    pub keys: BTreeMap<LaneKey, XtsKey>,
 }
 
 /// A chunk with corruption.
@@ -145,9 +151,12 @@ pub async fn check_with<E: Env, D: Overlaid>(
             Err(error) => report.add_corruption(&path, error.to_string()),
         }
     }
+    for (_, store) in &stores {
+        find_locked(store, &known, &mut report.locked).await;
+    }
     let mut corrupt_chunks = Vec::new();
     for (path, store) in &stores {
-        check_chunks(path, store, &mut report, &mut corrupt_chunks).await;
+        check_chunks(path, store, &known, &mut report, &mut corrupt_chunks).await;
     }
     let found = check_lanes(env, &stores, &mut report, &corrupt_chunks, known).await;
     add_scan_findings(corrupt_chunks, &found, &mut report);
@@ -179,10 +188,25 @@ fn add_open_findings(path: &str, found: &OpenReport, report: &mut StoreCheck) {
     }
 }
 
+/// Adds the lanes to `locked` that have encrypted checkpoints on `store`, and no key.
+async fn find_locked(store: &impl Chunks, known: &ControlState, locked: &mut BTreeSet<LaneKey>) {
+    for ChunkStat { id, .. } in store.list(None) {
+        if id.kind == SegmentKind::Checkpoint
+            && !known.keys.contains_key(&id.lane.key)
+            && let Some(chunk) = store.open(id)
+            && let Ok(start) = chunk.read(0, heap_buffer(store.info().align_bytes as usize).await).await
+            && has_other_key(id.lane, id.segment, &start)
+        {
+            locked.insert(id.lane.key);
+        }
+    }
+}
+
 /// Verifies the chunks of a store.
 async fn check_chunks<E: Env, D: Disk>(
     path: &str,
     store: &ChunkStore<E, D>,
+    known: &ControlState,
     report: &mut StoreCheck,
     corrupt_chunks: &mut Vec<CorruptChunk>,
 ) {
@@ -197,7 +221,13 @@ async fn check_chunks<E: Env, D: Disk>(
     };
     for stat in store.list(None) {
         device.chunks += 1;
-        let (bytes, unreadable) = read(store, &stat).await;
+        if report.locked.contains(&stat.id.lane.key) {
+            continue;
+        }
+        let (mut bytes, unreadable) = read(store, &stat).await;
+        if let Some(key) = known.keys.get(&stat.id.lane.key).filter(|_| stat.id.kind != SegmentKind::Shard) {
+            LaneCipher::on_heap(stat.id.lane, key).decrypt(stat.id.segment, 0, &mut bytes);
+        }
         device.bytes += bytes.len() as u64;
         let scanned = scan(stat.id, stat.sealed.is_some(), info.align_bytes as usize, &bytes);
         device.intact += scanned.intact;
@@ -264,8 +294,10 @@ async fn check_lanes<E: Env, D: Disk>(
     // Disable compaction, which would only fill the in-memory overlay.
     let config = LaneConfig { free_share_min: 0, ..LaneConfig::default() };
     let lane_set = LaneSet::new(env.clone(), cluster, config);
-    let ControlState { replicas, decisions, checkpoints } = known;
-    lane_set.set_coordinator(Rc::new(LocalCoordinator::with_commits(decisions, checkpoints)));
+    let ControlState { replicas, decisions, checkpoints, keys } = known;
+    let coordinator = LocalCoordinator::with_commits(decisions, checkpoints);
+    coordinator.set_keys(keys);
+    lane_set.set_coordinator(Rc::new(coordinator));
     for (path, store) in stores {
         match lane_set.add(store.clone()).await {
             Ok(added) => {
@@ -278,7 +310,7 @@ async fn check_lanes<E: Env, D: Disk>(
             Err(error) => report.add_corruption(path, error.to_string()),
         }
     }
-    for key in lane_set.stored_lanes() {
+    for key in &lane_set.stored_lanes() - &report.locked {
         if is_leftover(&lane_set, key, report, corrupt_chunks) {
             let description = "no checkpoint: leftovers of an interrupted lane creation or deletion".into();
             report.notes.push(Finding { key: Some(key), description, ..Finding::default() });

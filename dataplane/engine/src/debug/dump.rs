@@ -8,6 +8,7 @@ use super::scan::{batch_at, checkpoint_at};
 use super::text::{
     content, contents, field, line, put_delta, put_lists, put_page, put_state, put_superblock, structure_at,
 };
+use crate::encryption::has_other_key;
 use crate::format::batch::{Item, ItemKind};
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::format::store::{
@@ -48,6 +49,9 @@ pub enum DumpError {
     /// Neither superblock is valid.
     #[error("neither superblock is readable ({0}), so the device's layout is unknown")]
     Superblock(DecodeError),
+    /// The lane is encrypted.
+    #[error("the lane is encrypted, so only its slot headers can be dumped")]
+    Encrypted,
     /// The requested structure does not exist.
     #[error("{0}")]
     NotFound(String),
@@ -278,6 +282,9 @@ impl<D: Disk> RawDevice<'_, D> {
         for (id, sealed, slot) in self.chunks(superblock, wanted).await? {
             let len = sealed.unwrap_or(superblock.geometry.chunk_bytes()).next_multiple_of(align as u32);
             let bytes = self.read(superblock.geometry.data_start(slot), len as usize).await?;
+            if has_other_key(id.lane, id.segment, &bytes) {
+                return Err(DumpError::Encrypted);
+            }
             let mut at = 0;
             while let Some((total, Some(state))) = checkpoint_at(id, &bytes, at, align) {
                 if !state.is_part

@@ -382,6 +382,12 @@ impl Checkpoint {
         (is_valid && len >= HEADER_BYTES).then_some(len)
     }
 
+    /// Returns true if `bytes` starts with neither the magic number nor a plausible version and length.
+    pub(crate) fn is_garbled(bytes: &[u8]) -> bool {
+        let mut fields = Reader(bytes);
+        fields.array() != Some(MAGIC) && (fields.u32() > Some(0xFF) || fields.u32() > Some(16 << 20))
+    }
+
     /// Returns true if `bytes` starts with an intact checkpoint in a format newer than this release supports.
     #[must_use]
     pub fn is_newer(bytes: &[u8]) -> bool {

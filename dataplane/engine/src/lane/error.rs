@@ -43,6 +43,9 @@ pub enum LaneError {
     /// Data that the group needs is temporarily unreachable.
     #[error("{0}; no data was lost. The group opens when its devices and the control state are available")]
     Unavailable(String),
+    /// The lane's key is unavailable, or is not the one that it was written with.
+    #[error("{0}; no data was changed or lost")]
+    Key(String),
     /// A store failed.
     #[error(transparent)]
     Store(#[from] StoreError),

@@ -23,6 +23,7 @@ use ashlar_env::{Disk, Env};
 
 use super::{LaneSet, PoolLane, lane_of};
 use crate::chunks::{Chunks, Reservation, StoreError};
+use crate::encryption::LaneCipher;
 use crate::ids::LaneKey;
 use crate::lane::{
     Compression, LaneError, LaneReport, ScrubReport, VolumeDisk, VolumeReport, disk_error, disk_info,
@@ -142,11 +143,14 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
                 self.open_shared(key, shared).await?;
             }
         } else if self.lane(key).is_none() {
+            // Without its key, the lane could not take its first write.
+            self.coordinator().data_key(lane_of(key)).map_err(LaneError::Key)?;
             let stores = self.inner.pool.register_lane(lane_of(key), Some(spec.replicas)).await;
             let chunks: Vec<_> = stores.iter().flat_map(|store| store.list(Some(key))).collect();
             if !chunks.is_empty() {
+                let cipher = LaneCipher::of(&self.inner.env, &*self.coordinator(), lane_of(key))?;
                 match self.open_replicated(key, spec.replicas).await {
-                    Err(LaneError::Corrupt(_)) if !may_hold_data(&stores[0], &chunks).await => {
+                    Err(LaneError::Corrupt(_)) if !may_hold_data(&stores[0], &cipher, &chunks).await => {
                         self.discard(key).await?;
                     }
                     opened => drop(opened?),

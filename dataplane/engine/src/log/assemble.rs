@@ -3,13 +3,16 @@
 //! Small payloads are copied once, after the header. Large aligned payloads are passed through without a
 //! copy. The log has its own buffer pool: callers waiting for an operation hold buffers of the reactor's
 //! pool, so waiting for one of those here could deadlock.
+//!
+//! A record is encrypted here, once for all replicas. The payloads stay unchanged, because they may be sent again.
 
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::{Buf, BufMut, BufPool, Env};
 use smallvec::SmallVec;
 
-use crate::ids::GRANULE_BYTES;
+use crate::encryption::LaneCipher;
+use crate::ids::{GRANULE_BYTES, SegmentId};
 
 use super::op::Op;
 use super::state::{Item, Queued};
@@ -38,10 +41,14 @@ pub(super) struct Assembler {
     buffer: Option<BufMut>,
     filled: usize,
     run_left: usize,
+    cipher: LaneCipher,
+    /// The segment of the record, and the offset of its next buffer in bytes.
+    segment: SegmentId,
+    offset: u32,
 }
 
 impl Assembler {
-    pub fn new(env: &impl Env, align: usize, zero_copy_bytes_min: usize) -> Self {
+    pub fn new(env: &impl Env, cipher: LaneCipher, align: usize, zero_copy_bytes_min: usize) -> Self {
         let env = env.clone();
         let make_pool = move || env.pool(PLAN);
         Self {
@@ -55,12 +62,22 @@ impl Assembler {
             buffer: None,
             filled: 0,
             run_left: 0,
+            cipher,
+            segment: SegmentId(0),
+            offset: 0,
         }
     }
 
     /// Returns the buffers of the record with `header` and the payloads of `ops`. Each is a multiple of the
-    /// alignment.
-    pub fn assemble(&mut self, header: &[u8], ops: &[Queued]) -> RecordBuffers {
+    /// alignment. They are valid only at byte `offset` of `segment`.
+    pub fn assemble(
+        &mut self,
+        segment: SegmentId,
+        offset: u32,
+        header: &[u8],
+        ops: &[Queued],
+    ) -> RecordBuffers {
+        (self.segment, self.offset) = (segment, offset);
         self.plan(header.len(), ops);
         self.run_left = self.runs.pop().expect("the header has a run");
         self.copy(header);
@@ -115,7 +132,12 @@ impl Assembler {
         }
         self.flush();
         self.run_left = self.runs.pop().expect("a run follows each zero-copy buffer");
-        self.buffers.push(payload.slice(0, zero_copy_bytes));
+        self.buffers.push(self.cipher.encrypted(
+            self.segment,
+            self.offset,
+            payload.slice(0, zero_copy_bytes),
+        ));
+        self.offset += zero_copy_bytes as u32;
         self.copy(&payload[zero_copy_bytes..]);
     }
 
@@ -149,6 +171,8 @@ impl Assembler {
         if let Some(mut buffer) = self.buffer.take() {
             assert!(self.filled.is_multiple_of(self.align), "buffers are aligned");
             buffer.truncate(self.filled);
+            self.cipher.encrypt(self.segment, self.offset, &mut buffer);
+            self.offset += self.filled as u32;
             self.buffers.push(buffer.freeze());
         }
         self.filled = 0;

@@ -8,7 +8,8 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use crate::chunks::Inventory;
-use crate::ids::{Epoch, LaneId, SegmentId};
+use crate::encryption::XtsKey;
+use crate::ids::{Epoch, LaneId, LaneKey, SegmentId};
 use crate::segment::{ReplicaSet, Sites};
 
 /// A decision on where a segment ends, which of its replicas are valid, and where the log continues.
@@ -120,6 +121,15 @@ pub trait Coordinator: 'static {
         None
     }
 
+    /// Returns the key of `lane`, or `None` if it is not encrypted. Called before the lane is created or opened.
+    ///
+    /// # Errors
+    /// Why the key is unavailable, for the operator.
+    fn data_key(&self, lane: LaneId) -> Result<Option<XtsKey>, String> {
+        let _ = lane;
+        Ok(None)
+    }
+
     /// Returns whether recovery sees every chunk that still exists.
     fn inventory(&self) -> Inventory {
         Inventory::Partial
@@ -157,6 +167,7 @@ pub struct LocalCoordinator {
     checkpoints: Rc<RefCell<BTreeMap<LaneId, CheckpointMin>>>,
     epochs: Rc<RefCell<BTreeMap<LaneId, Epoch>>>,
     inventory: Rc<Cell<Inventory>>,
+    keys: Rc<RefCell<BTreeMap<LaneKey, XtsKey>>>,
     /// `None` unless the coordinator issues epochs.
     issued: Option<Rc<RefCell<BTreeMap<LaneId, Issued>>>>,
 }
@@ -200,6 +211,11 @@ impl LocalCoordinator {
     /// Sets the answer of [`Coordinator::inventory`], which is [`Inventory::Complete`] by default.
     pub fn set_inventory(&self, inventory: Inventory) {
         self.inventory.set(inventory);
+    }
+
+    /// Sets the keys of the lanes that are encrypted.
+    pub fn set_keys(&self, keys: BTreeMap<LaneKey, XtsKey>) {
+        self.keys.replace(keys);
     }
 
     /// Returns all decisions, in commit order.
@@ -267,6 +283,10 @@ impl Coordinator for LocalCoordinator {
         let known = self.checkpoints.borrow().get(&lane).copied()?;
         let current = self.epochs.borrow().get(&lane).copied();
         Some(CheckpointMin { epoch: current.unwrap_or(known.epoch), ..known })
+    }
+
+    fn data_key(&self, lane: LaneId) -> Result<Option<XtsKey>, String> {
+        Ok(self.keys.borrow().get(&lane.key).cloned())
     }
 
     fn inventory(&self) -> Inventory {

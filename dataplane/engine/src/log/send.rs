@@ -194,7 +194,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             Item::Roll => None,
         });
         let crc = encode_header(&header, logged.flat_map(extents), &mut state.header);
-        let buffers = state.assembler.assemble(&state.header, &ops);
+        let buffers = state.assembler.assemble(state.current.segment, state.current.end, &state.header, &ops);
         let ids = start(state, buffers, slots, attempt);
         let (sequence, offset) = (state.sequence, state.current.end);
         let payload_at = offset + size.header.next_multiple_of(self.align as usize) as u32;
@@ -238,7 +238,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let crc = encode_header(&header, [Extent::Next(next.segment)].into_iter(), &mut state.header);
         let mut ops = state.batch();
         ops.extend(roll_request);
-        let buffers = state.assembler.assemble(&state.header, &ops);
+        let buffers = state.assembler.assemble(state.current.segment, state.current.end, &state.header, &ops);
         let ids = start(state, buffers, slots, attempt);
         let (sequence, replica_set, end) = (state.sequence, state.healthy(), state.current.end + self.align);
         state.in_flight.push_back(InFlight {

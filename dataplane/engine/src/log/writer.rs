@@ -172,7 +172,12 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             seal_waiters: WaitList::default(),
             closed: false,
             latency: Default::default(),
-            assembler: Assembler::new(&env, align as usize, config.zero_copy_bytes_min),
+            assembler: Assembler::new(
+                &env,
+                segments.cipher().clone(),
+                align as usize,
+                config.zero_copy_bytes_min,
+            ),
             header: Vec::new(),
             batches: Vec::new(),
         };

@@ -119,7 +119,7 @@ impl<C: Chunks> Segments<C> {
             return Err(timeout_error());
         }
         let read = self.watch_read(segment, &chunk, chunk.read(offset, buf)).await;
-        read.unwrap_or_else(|| Err(timeout_error()))
+        Ok(self.cipher().decrypted(segment, offset, read.ok_or_else(timeout_error)??))
     }
 
     /// Returns true if the device that holds replica `replica_index` of `segment` is marked unresponsive.

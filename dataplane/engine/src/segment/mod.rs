@@ -36,6 +36,7 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
+use crate::encryption::LaneCipher;
 use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentKind};
 use crate::stripe::{ShardStore, Stripes};
 use crate::timeout::with_deadline;
@@ -84,6 +85,7 @@ pub struct Segments<C: Chunks> {
 
 struct Inner<C: Chunks> {
     lane: LaneId,
+    cipher: LaneCipher,
     stores: Vec<C>,
     /// The stores that have draining members.
     draining: ReplicaSet,
@@ -178,7 +180,7 @@ impl<C: Chunks> Segments<C> {
     /// If there is no store, or more than [`REPLICAS_MAX`].
     #[must_use]
     pub fn new(lane: LaneId, stores: Vec<C>) -> Self {
-        Self::with_shards(lane, stores, Vec::new(), BufPool::on_heap)
+        Self::with_shards(lane, stores, Vec::new(), LaneCipher::default(), BufPool::on_heap)
     }
 
     /// Creates a segment table like [`Self::new`], with stores for shards. `make_pool` provides the buffers for
@@ -187,6 +189,7 @@ impl<C: Chunks> Segments<C> {
         lane: LaneId,
         stores: Vec<C>,
         shards: Vec<ShardStore<C>>,
+        cipher: LaneCipher,
         make_pool: impl FnOnce(PoolPlan) -> BufPool,
     ) -> Self {
         let plan = if shards.is_empty() { PoolPlan { limits: [0; 5] } } else { DecodeBuffers::PLAN };
@@ -198,6 +201,7 @@ impl<C: Chunks> Segments<C> {
             (0..).zip(&stores).filter(|(_, store)| store.has_draining_members()).map(|(at, _)| at).collect();
         let inner = Inner {
             lane,
+            cipher,
             stores,
             draining,
             suspended: Cell::default(),
@@ -266,6 +270,11 @@ impl<C: Chunks> Segments<C> {
     #[must_use]
     pub fn lane(&self) -> LaneId {
         self.inner.lane
+    }
+
+    /// Returns the lane's cipher, for direct accesses to chunks. The read methods of this type return plaintext.
+    pub(crate) fn cipher(&self) -> &LaneCipher {
+        &self.inner.cipher
     }
 
     /// Returns the stores, by replica index.
@@ -652,8 +661,9 @@ impl<C: Chunks> Segments<C> {
     ) -> impl Future<Output = Result<BufMut, StoreError>> + use<C> {
         let replica = self.inner.nth(segment, nth);
         let others = (self.is_replicated() || replica.is_none()).then(|| self.clone());
+        let cipher = self.cipher().clone();
         async move {
-            match (replica, others) {
+            let read = match (replica, others) {
                 (Some(replica), None) => replica.chunk.read(offset, buf).await,
                 (Some(replica), Some(others)) => {
                     others.read_with_failover(segment, nth, replica, offset, buf).await
@@ -661,7 +671,8 @@ impl<C: Chunks> Segments<C> {
                 // Boxed, so that it does not enlarge the future of every read.
                 (None, Some(segments)) => Box::pin(segments.read_encoded(segment, nth, offset, buf)).await,
                 (None, None) => Err(StoreError::NotFound),
-            }
+            };
+            Ok(cipher.decrypted(segment, offset, read?))
         }
     }
 
@@ -683,10 +694,14 @@ impl<C: Chunks> Segments<C> {
     pub fn read_now(&self, segment: SegmentId, offset: u32, out: &mut [u8]) -> bool {
         let registry = self.inner.registry.borrow();
         let first = registry.get(&segment).and_then(|entry| entry.nth(0, &self.inner));
-        match first {
+        let is_read = match first {
             Some(replica) => replica.chunk.read_now(offset, out),
             None => self.inner.data_shard(segment).is_some_and(|chunk| chunk.read_now(offset, out)),
+        };
+        if is_read {
+            self.cipher().decrypt(segment, offset, out);
         }
+        is_read
     }
 
     /// Returns the replica index that [`Self::read_from`] uses for `nth`.
@@ -711,10 +726,10 @@ impl<C: Chunks> Segments<C> {
         offset: u32,
         buf: BufMut,
     ) -> impl Future<Output = Result<BufMut, StoreError>> + use<C> {
-        let chunk = self.chunk_on(segment, replica_index);
+        let (chunk, cipher) = (self.chunk_on(segment, replica_index), self.cipher().clone());
         async move {
             match chunk {
-                Some(chunk) => chunk.read(offset, buf).await,
+                Some(chunk) => Ok(cipher.decrypted(segment, offset, chunk.read(offset, buf).await?)),
                 None => Err(StoreError::NotFound),
             }
         }

@@ -158,12 +158,16 @@ impl<C: Chunks> SegmentWriter<C> {
         let offset = self.end;
         let mut appends = Vec::new();
         if fits {
-            self.end += bytes as u32;
+            let mut stored = SmallVec::<[Buf; 4]>::new();
+            for piece in data {
+                stored.push(self.segments.cipher().encrypted(self.segment, self.end, piece.clone()));
+                self.end += piece.len() as u32;
+            }
             self.drop_absent();
             let dropped = self.dropped.get();
             let is_active = |replica: &&Replica<C::Chunk>| !dropped.contains(replica.replica_index);
             for Replica { replica_index, chunk } in self.replicas.iter().filter(is_active).cloned() {
-                let (epoch, data) = (self.epoch, SmallVec::<[Buf; 4]>::from(data));
+                let (epoch, data) = (self.epoch, stored.clone());
                 appends.push((replica_index, async move { chunk.append(epoch, offset, &data).await }));
             }
         }

@@ -11,6 +11,7 @@ use crate::format::translation::granules;
 use crate::ids::{Birth, SegmentId, SegmentKind};
 use crate::lane::{Inner, LaneError, RebuildBudget};
 use crate::map::Address;
+use crate::stripe::ShardRef;
 
 /// Bytes read between yields.
 const PIECE_BYTES: usize = 128 << 10;
@@ -27,7 +28,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let sealed = self.state().table.get(segment).and_then(|segment| segment.sealed);
         let len = sealed.unwrap_or_else(|| self.segments.segment_bytes()) as usize;
         let verified = match self.segments.stripes().of(segment) {
-            Some(shard) => self.read_whole_shard(&shard, &RebuildBudget::default()).await,
+            Some(shard) => self.read_encoded_segment(segment, &shard).await,
             None => self.read_from_any_replica(segment).await,
         };
         if let Some(verified) = verified {
@@ -50,6 +51,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             yield_now().await;
         }
         Ok(())
+    }
+
+    /// Returns the plaintext of the data shard of `segment`, if it can be verified.
+    async fn read_encoded_segment(&self, segment: SegmentId, shard: &ShardRef<C::Chunk>) -> Option<Vec<u8>> {
+        let mut bytes = self.read_whole_shard(shard, &RebuildBudget::default()).await?;
+        if self.segments.cipher().has_key() {
+            for (nth, piece) in bytes.chunks_mut(PIECE_BYTES).enumerate() {
+                self.segments.cipher().decrypt(segment, (nth * PIECE_BYTES) as u32, piece);
+                yield_now().await;
+            }
+        }
+        Some(bytes)
     }
 
     /// Parses `bytes`, the contents of `segment`, into its items in storage order.

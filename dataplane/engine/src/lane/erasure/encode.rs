@@ -223,6 +223,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 }
             };
         }
+        // Parity covers the ciphertext, so that a shard can be decoded without knowing the other members.
+        segments.cipher().encrypt(segment, offset, &mut piece[..stored]);
         piece[stored..].fill(0);
         Some(piece)
     }

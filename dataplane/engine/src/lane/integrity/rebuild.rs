@@ -213,9 +213,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         while offset < len {
             let (appended, piece) = join_two(append(previous.take()), read(offset)).await;
             appended?;
-            let Some(piece) = piece.filter(|piece| verifier.verify(piece) && self.check().is_ok()) else {
+            let Some(mut piece) = piece.filter(|piece| verifier.verify(piece) && self.check().is_ok()) else {
                 return Ok(false);
             };
+            segments.cipher().encrypt(segment, offset, &mut piece);
             let start = offset;
             offset += piece.len() as u32;
             previous = Some((start, piece.freeze()));

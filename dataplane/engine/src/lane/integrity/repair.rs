@@ -655,7 +655,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         let chunk = self.segments.with_timeout(store.create(name, self.epoch)).await?;
         match source {
-            Source::Assembled(bytes) => self.append_all(&chunk, bytes).await?,
+            Source::Assembled(bytes) => self.append_all(&chunk, Some(what.segment), bytes).await?,
             Source::Nearest(budget) if self.stream_replica(what, &chunk, budget).await? => {}
             Source::Nearest(_) => return Ok(None),
         }
@@ -663,13 +663,22 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(Some(chunk))
     }
 
-    pub(crate) async fn append_all(&self, chunk: &C::Chunk, bytes: &[u8]) -> Result<(), StoreError> {
+    /// Fills `chunk` with `bytes`: the plaintext of `segment`, or without one the contents of a shard.
+    pub(crate) async fn append_all(
+        &self,
+        chunk: &C::Chunk,
+        segment: Option<SegmentId>,
+        bytes: &[u8],
+    ) -> Result<(), StoreError> {
         let align = self.segments.align_bytes() as usize;
         let mut offset = 0;
         for part in bytes.chunks(PIECE_BYTES) {
             let mut buf = self.pools.device().alloc(part.len().next_multiple_of(align)).await;
             buf[..part.len()].copy_from_slice(part);
             buf[part.len()..].fill(0);
+            if let Some(segment) = segment {
+                self.segments.cipher().encrypt(segment, offset, &mut buf);
+            }
             self.segments.with_timeout(chunk.append(self.epoch, offset, &[buf.freeze()])).await?;
             offset += part.len() as u32;
             yield_now().await;

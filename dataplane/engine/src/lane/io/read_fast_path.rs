@@ -8,6 +8,7 @@ use ashlar_env::Env;
 use ashlar_env::buf::BufMut;
 
 use crate::chunks::{Chunk, Chunks};
+use crate::encryption::LaneCipher;
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, BLOCK_SHIFT, GRANULE_BYTES, SegmentId};
 use crate::lane::Inner;
 use crate::lane::io::object_pools::PooledVec;
@@ -35,12 +36,12 @@ pub(super) struct DirectRead<K> {
 impl<K: Chunk> DirectRead<K> {
     /// Reads and verifies the blocks. On an I/O error or a checksum mismatch, returns the buffer if it is
     /// still available.
-    async fn read(&self, buf: BufMut) -> Result<BufMut, Option<BufMut>> {
+    async fn read(&self, cipher: &LaneCipher, buf: BufMut) -> Result<BufMut, Option<BufMut>> {
         let read = match self.chunk.read_direct(self.offset, buf) {
             Ok(read) => read.await,
             Err(buf) => self.chunk.read(self.offset, buf).await,
         };
-        let buf = read.map_err(|_| None)?;
+        let buf = cipher.decrypted(self.segment, self.offset, read.map_err(|_| None)?);
         let mut blocks = self.checksums.iter().zip(buf.as_chunks::<BLOCK_BYTES>().0);
         let is_valid = self.skip_checksums || blocks.all(|(sum, block)| crc32c(block) == *sum);
         if is_valid { Ok(buf) } else { Err(Some(buf)) }
@@ -108,10 +109,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         direct: DirectRead<C::Chunk>,
         buf: BufMut,
     ) -> Result<BufMut, Option<BufMut>> {
+        let cipher = self.segments.cipher();
         if !self.segments.is_replicated() {
-            return direct.read(buf).await;
+            return direct.read(cipher, buf).await;
         }
-        let read = self.segments.watch_read(direct.segment, &direct.chunk, direct.read(buf)).await;
+        let read = self.segments.watch_read(direct.segment, &direct.chunk, direct.read(cipher, buf)).await;
         read.unwrap_or(Err(None))
     }
 

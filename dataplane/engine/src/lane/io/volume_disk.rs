@@ -75,7 +75,7 @@ pub(crate) fn disk_error(error: LaneError) -> DiskError {
     match error {
         LaneError::Full => DiskError::NoSpace,
         LaneError::OutOfRange => DiskError::OutOfRange,
-        LaneError::Closed | LaneError::NoVolume => DiskError::Gone,
+        LaneError::Closed | LaneError::NoVolume | LaneError::Key(_) => DiskError::Gone,
         // A path error: the host retries, and reaches the new owner.
         error if error.is_fenced() => DiskError::Gone,
         LaneError::Store(StoreError::Disk(error)) => error,

@@ -5,7 +5,7 @@
 //! are gone. Wherever no checkpoint can be read, recovery therefore searches for its duplicate. A
 //! record larger than half a segment has no duplicate.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_env::buf::{BufPool, MAX_BYTES, PoolPlan};
@@ -13,6 +13,7 @@ use ashlar_env::join::join;
 use ashlar_env::{DiskError, Env};
 
 use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::encryption::has_other_key;
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::{Inner, LaneError};
@@ -163,7 +164,7 @@ async fn newest_up_to<C: Chunks>(
         let reads = batch.iter().map(|(replica_index, stat)| async move {
             let chunk = segments.store(*replica_index).open(stat.id)?;
             let list = CheckpointList::new(segments, stat.id.segment, &chunk, is_only_copy);
-            Some(list.last(committed, sequence_max).await)
+            Some((list.last(committed, sequence_max).await, list.has_other_key.get()))
         });
         lasts.extend(join(reads).await);
     }
@@ -172,7 +173,10 @@ async fn newest_up_to<C: Chunks>(
     let mut missing = LaneError::Corrupt("the group has no valid checkpoint on this node".into());
     for ((replica_index, stat), last) in chunks.into_iter().zip(lasts) {
         ids.insert(stat.id.segment);
-        let Some(last) = last else { continue };
+        let Some((last, has_other_key)) = last else { continue };
+        if has_other_key {
+            missing = segments.cipher().mismatch();
+        }
         let last = match last {
             Ok(last) => last,
             // Rely on the other replicas.
@@ -272,18 +276,42 @@ struct CheckpointList<'a, C: Chunks> {
     is_only_copy: bool,
     /// The offset and contents of the last read from a shared lane's chunk.
     ahead: RefCell<(usize, Vec<u8>)>,
+    /// True if the start of the chunk was written with another key.
+    has_other_key: Cell<bool>,
 }
 
 impl<'a, C: Chunks> CheckpointList<'a, C> {
     fn new(segments: &'a Segments<C>, segment: SegmentId, chunk: &'a C::Chunk, is_only_copy: bool) -> Self {
-        Self { segments, segment, chunk, is_only_copy, ahead: RefCell::default() }
+        Self {
+            segments,
+            segment,
+            chunk,
+            is_only_copy,
+            ahead: RefCell::default(),
+            has_other_key: Cell::new(false),
+        }
+    }
+
+    /// Reads and decrypts `len` bytes of the chunk, starting at byte `at`.
+    async fn read_chunk(&self, at: usize, len: usize) -> Result<Vec<u8>, StoreError> {
+        let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
+        let mut bytes = Vec::with_capacity(len);
+        while bytes.len() < len {
+            let offset = (at + bytes.len()) as u32;
+            let piece = self.chunk.read(offset, pool.alloc((len - bytes.len()).min(MAX_BYTES)).await).await?;
+            bytes.extend_from_slice(&self.segments.cipher().decrypted(self.segment, offset, piece));
+        }
+        if at == 0 {
+            self.has_other_key.set(has_other_key(self.segments.lane(), self.segment, &bytes));
+        }
+        Ok(bytes)
     }
 
     /// Reads `len` bytes at byte `at`. A shared lane reads ahead, because a segment may hold thousands of
     /// checkpoints and each read takes a round trip.
     async fn read(&self, at: usize, len: usize) -> Result<Vec<u8>, StoreError> {
         if !self.segments.is_shared() {
-            return read(self.chunk, at, len).await;
+            return self.read_chunk(at, len).await;
         }
         let (start, known) = self.ahead.take();
         let (start, known) = if start <= at && at + len <= start + known.len() {
@@ -291,9 +319,9 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
         } else {
             let left = self.segments.segment_bytes() as usize - at;
             let more = (known.len() * 2).clamp(READ_AHEAD_BYTES_MIN, MAX_BYTES).min(left).max(len);
-            match read(self.chunk, at, more).await {
+            match self.read_chunk(at, more).await {
                 // The error may be beyond the requested range.
-                Err(error) if error != UNREACHABLE => return read(self.chunk, at, len).await,
+                Err(error) if error != UNREACHABLE => return self.read_chunk(at, len).await,
                 read => (at, read?),
             }
         };
@@ -359,7 +387,7 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
         if at + align > self.segments.segment_bytes() as usize {
             return None;
         }
-        let page = read(self.chunk, at, align).await.ok()?;
+        let page = self.read_chunk(at, align).await.ok()?;
         let start = at + Checkpoint::length(&page)?.next_multiple_of(align);
         let (record, len) = self.checkpoint_at(start).await.ok()??;
         (record.has_duplicate && start == at + len).then(|| Probe::Valid(Box::new(record), start + len))
@@ -376,8 +404,8 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
             let len = (end - from).min(MAX_BYTES);
             // Skip unreadable sectors.
             let mut bytes = Vec::with_capacity(len);
-            read_skipping_bad_sectors(self.chunk, &pool, (from as u32, len as u32), align as u32, &mut bytes)
-                .await?;
+            let (cipher, range) = ((self.segments.cipher(), self.segment), (from as u32, len as u32));
+            read_skipping_bad_sectors(self.chunk, cipher, &pool, range, align as u32, &mut bytes).await?;
             for (page, nth) in bytes.chunks_exact(align).zip(0..) {
                 let Some(own_len) = Checkpoint::length(page).filter(|_| self.is_own(page)) else { continue };
                 let start = from + nth * align;
@@ -423,15 +451,4 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
     fn is_own(&self, bytes: &[u8]) -> bool {
         Checkpoint::location(bytes) == Some((self.segments.lane(), self.segment))
     }
-}
-
-/// Reads `len` bytes of `chunk` starting at byte `at`.
-async fn read<K: Chunk>(chunk: &K, at: usize, len: usize) -> Result<Vec<u8>, StoreError> {
-    let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
-    let mut bytes = Vec::with_capacity(len);
-    while bytes.len() < len {
-        let piece = pool.alloc((len - bytes.len()).min(MAX_BYTES)).await;
-        bytes.extend_from_slice(&chunk.read((at + bytes.len()) as u32, piece).await?);
-    }
-    Ok(bytes)
 }

@@ -17,6 +17,7 @@
 //! segment with live data has a valid replica, so no checkpoint is ever derived from a partial view.
 
 mod find_checkpoint;
+mod leftovers;
 mod open_segments;
 mod replay;
 mod takeover;
@@ -28,14 +29,16 @@ use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 
+use self::leftovers::holds_data;
+pub(crate) use self::leftovers::may_hold_data;
 pub(crate) use self::takeover::issue_epoch;
 use self::takeover::{Takeover, newest_epoch, take_over};
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
+use crate::encryption::LaneCipher;
 use crate::format::batch::{self, HEADER_BYTES, ITEM_BYTES, Item};
 use crate::format::checkpoint::{Checkpoint, SegmentRecord};
 use crate::format::control::Control;
 use crate::format::delta::{DeltaEvent, decode};
-use crate::format::record::{HEADER_BYTES_MAX, decode_header};
 use crate::format::relocation_index;
 use crate::format::translation::Runs;
 use crate::ids::{ChunkId, Epoch, Generation, LaneId, SegmentId, SegmentKind};
@@ -51,7 +54,7 @@ use crate::lane::{Inner, Lane, LaneConfig, LaneError};
 use crate::log::recover::{Event, RecoverError, recover};
 use crate::log::{CheckpointMin, Coordinator, Inventory, LocalCoordinator, Log};
 use crate::map::Shape;
-use crate::segment::{ReplicaSet, Segments, heap_buffer};
+use crate::segment::{ReplicaSet, Segments};
 use crate::stripe::ShardStore;
 use crate::timeout::{pause_tolerant_sleep, with_deadline};
 
@@ -154,7 +157,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<Self, LaneError> {
-        let segments = segments_of(&env, stores.into(), id, &config);
+        let cipher = LaneCipher::of(&env, &*coordinator, id)?;
+        let segments = segments_of(&env, stores.into(), id, cipher, &config);
         let takeover = take_over(&env, &segments, &coordinator, &config).await?;
         let is_stored = || segments.list().iter().any(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
         if takeover.is_some() && (is_stored() || committed_checkpoint(&*coordinator, id).is_some()) {
@@ -248,10 +252,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         config: LaneConfig,
         may_create: bool,
     ) -> Result<(Self, Recovery), LaneError> {
+        let cipher = LaneCipher::of(&env, &*coordinator, id)?;
         let (mut fencing, mut attempts) = (config, 0);
         loop {
             attempts += 1;
-            let segments = segments_of(&env, stores.clone(), id, &config);
+            let segments = segments_of(&env, stores.clone(), id, cipher.clone(), &config);
             let takeover = take_over(&env, &segments, &coordinator, &fencing).await?;
             let (env, coordinator) = (env.clone(), Rc::clone(&coordinator));
             // No write is logged before the first checkpoint is committed, but the control state may have
@@ -428,9 +433,10 @@ fn segments_of<E: Env, C: Chunks>(
     env: &E,
     stores: Stores<C>,
     id: LaneId,
+    cipher: LaneCipher,
     config: &LaneConfig,
 ) -> Segments<C> {
-    let segments = Segments::with_shards(id, stores.replicas, stores.shards, |plan| env.pool(plan));
+    let segments = Segments::with_shards(id, stores.replicas, stores.shards, cipher, |plan| env.pool(plan));
     segments.set_min_replicas(config.log.min_replicas);
     if let Some(time) = config.log.lag_timeout {
         segments.set_lag_timeout(env.clone(), time);
@@ -438,37 +444,6 @@ fn segments_of<E: Env, C: Chunks>(
     let (env, time) = (env.clone(), config.log.response_timeout);
     segments.set_timeout(move || pause_tolerant_sleep(env.clone(), time));
     segments
-}
-
-/// Returns true if the chunks on a visible store [may hold data](may_hold_data).
-async fn holds_data<C: Chunks>(segments: &Segments<C>) -> bool {
-    for store in segments.visible().iter().map(|replica_index| segments.store(replica_index)) {
-        if may_hold_data(store, &store.list(Some(segments.lane().key))).await {
-            return true;
-        }
-    }
-    false
-}
-
-/// Returns false if `chunks` are provably the remains of an interrupted lane creation, which logs no record
-/// and seals at most an empty log segment.
-pub(crate) async fn may_hold_data<C: Chunks>(store: &C, chunks: &[ChunkStat]) -> bool {
-    let is_empty_log = |chunk: &ChunkStat| {
-        chunk.id.kind == SegmentKind::Log && chunk.sealed.is_some_and(|seal| seal.length == 0)
-    };
-    if chunks.iter().any(|chunk| chunk.sealed.is_some() && !is_empty_log(chunk)) {
-        return true;
-    }
-    for stat in chunks.iter().filter(|chunk| chunk.id.kind == SegmentKind::Log && chunk.sealed.is_none()) {
-        let Some(chunk) = store.open(stat.id) else { return true };
-        let buf = heap_buffer(HEADER_BYTES_MAX.min(store.info().chunk_bytes as usize)).await;
-        let Ok(bytes) = chunk.read(0, buf).await else { return true };
-        let header = decode_header(&bytes).map(|record| record.header);
-        if header.is_ok_and(|header| header.lane == stat.id.lane && header.segment == stat.id.segment) {
-            return true;
-        }
-    }
-    false
 }
 
 /// Builds the in-memory state from a checkpoint.

@@ -9,6 +9,7 @@ use ashlar_env::Env;
 
 use super::segments_of;
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
+use crate::encryption::LaneCipher;
 use crate::ids::{Epoch, LaneId, SegmentKind};
 use crate::lane::{Inner, Lane, LaneConfig, LaneError};
 use crate::log::Coordinator;
@@ -154,7 +155,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         epoch: Epoch,
         config: LaneConfig,
     ) -> Result<(), LaneError> {
-        let segments = segments_of(&env, stores.clone().into(), id, &config);
+        // Deletion reads nothing, so it needs no key.
+        let segments = segments_of(&env, stores.clone().into(), id, LaneCipher::default(), &config);
         segments.share(epoch, Box::new(|_| unreachable!("no segment is created")), false);
         let deadline = fence_deadline(&env, &config);
         let mut listings = match segments.fence(segments.all(), FenceMode::List, pending(), deadline).await {

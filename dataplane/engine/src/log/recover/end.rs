@@ -65,7 +65,10 @@ impl<C: Chunks> Recovery<'_, C> {
             if length == 0 {
                 return false;
             }
-            if read_skipping_bad_sectors(&chunk, &pool, (at, length), align, &mut bytes).await != Ok(0) {
+            let cipher = (self.segments.cipher(), last.segment);
+            if read_skipping_bad_sectors(&chunk, cipher, &pool, (at, length), align, &mut bytes).await
+                != Ok(0)
+            {
                 return true;
             }
             need = match decode_header(&bytes) {
@@ -120,8 +123,11 @@ impl<C: Chunks> Recovery<'_, C> {
             let length = step.min(limit - at);
             // A header may start in the previously read range.
             let known = bytes.len();
+            let cipher = (self.segments.cipher(), probe.id.segment);
             // An unreadable range is no evidence, but the data after it may be.
-            match read_skipping_bad_sectors(&chunk, &pool, (at, length), align as u32, &mut bytes).await {
+            match read_skipping_bad_sectors(&chunk, cipher, &pool, (at, length), align as u32, &mut bytes)
+                .await
+            {
                 Ok(some) => missing += some,
                 Err(_) => return is_unreplicated,
             }

@@ -155,7 +155,8 @@ impl<C: Chunks> Recovery<'_, C> {
             // The agreed end was derived from this replica alone.
             return Ok(Content::Equal);
         }
-        let mut scan = Scan::new(Replicas::from_iter([Replica { replica_index: 0, chunk }]), false);
+        let replicas = Replicas::from_iter([Replica { replica_index: 0, chunk }]);
+        let mut scan = Scan::new(replicas, self.segments.cipher(), false);
         scan.run(&mut chain, |_, _| {}).await;
         if self.segments.is_shared() && scan.is_interrupted() {
             return Err(RecoverError::Interrupted { segment: visited.segment });
@@ -209,6 +210,7 @@ impl<C: Chunks> Recovery<'_, C> {
         for part in bytes.chunks(part_bytes) {
             let mut buf = pool.alloc(part.len()).await;
             buf.copy_from_slice(part);
+            self.segments.cipher().encrypt(visited.segment, offset, &mut buf);
             match self.bounded(target.append(self.epoch, offset, &[buf.freeze()])).await {
                 // The file system below the device is full: the same as when no slot is free.
                 Err(StoreError::Disk(DiskError::NoSpace)) => {

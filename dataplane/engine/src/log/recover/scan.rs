@@ -5,6 +5,7 @@ use ashlar_env::join::join;
 use ashlar_env::{BufPool, DiskError};
 
 use crate::chunks::{Chunk, StoreError};
+use crate::encryption::LaneCipher;
 use crate::ids::{Epoch, GRANULE_BYTES, LaneId, SegmentId};
 use crate::salvage::read_skipping_bad_sectors;
 use crate::segment::Replicas;
@@ -71,6 +72,7 @@ const PLAN: PoolPlan = PoolPlan { limits: [READS_MAX; 5] };
 /// A buffered reader of one replica.
 struct Reader<K> {
     chunk: K,
+    cipher: LaneCipher,
     /// Segment offset of the first byte of `bytes`.
     start: u32,
     bytes: Vec<u8>,
@@ -103,13 +105,20 @@ impl<K: Chunk> Reader<K> {
             if length == 0 {
                 return false;
             }
-            if self.reads > 1 && self.read_ahead(pool, at, limit).await {
+            if self.reads > 1 && self.read_ahead(pool, chain.segment, at, limit).await {
                 continue;
             }
             self.reads = (self.reads * 2).min(self.reads_max);
             // An unreadable sector invalidates only its own record, which another replica may have.
-            let read =
-                read_skipping_bad_sectors(&self.chunk, pool, (at, length), align, &mut self.bytes).await;
+            let read = read_skipping_bad_sectors(
+                &self.chunk,
+                (&self.cipher, chain.segment),
+                pool,
+                (at, length),
+                align,
+                &mut self.bytes,
+            )
+            .await;
             self.has_gaps |= read != Ok(0);
             if let Err(error) = read {
                 // An open chunk disappears only when its device leaves the pool.
@@ -131,8 +140,9 @@ impl<K: Chunk> Reader<K> {
         while need <= chain.limit.saturating_sub(chain.offset) as usize {
             while bytes.len() < need {
                 let length = (need - bytes.len()).next_multiple_of(1 << chain.align_shift).min(MAX_BYTES);
-                match self.chunk.read(chain.offset + bytes.len() as u32, pool.alloc(length).await).await {
-                    Ok(read) => bytes.extend_from_slice(&read),
+                let at = chain.offset + bytes.len() as u32;
+                match self.chunk.read(at, pool.alloc(length).await).await {
+                    Ok(read) => bytes.extend_from_slice(&self.cipher.decrypted(chain.segment, at, read)),
                     Err(_) => return false,
                 }
             }
@@ -148,10 +158,11 @@ impl<K: Chunk> Reader<K> {
 
     /// Extends the buffer, which ends at byte `at`, with concurrent reads up to the first that fails. Returns
     /// true if it has grown.
-    async fn read_ahead(&mut self, pool: &BufPool, at: u32, limit: u32) -> bool {
-        let chunk = &self.chunk;
+    async fn read_ahead(&mut self, pool: &BufPool, segment: SegmentId, at: u32, limit: u32) -> bool {
+        let (chunk, cipher) = (&self.chunk, &self.cipher);
         let reads = (at..limit).step_by(MAX_BYTES).take(self.reads).map(|at| async move {
-            chunk.read(at, pool.alloc(MAX_BYTES.min((limit - at) as usize)).await).await
+            let read = chunk.read(at, pool.alloc(MAX_BYTES.min((limit - at) as usize)).await).await;
+            read.map(|read| cipher.decrypted(segment, at, read))
         });
         let before = self.bytes.len();
         for read in join(reads).await.into_iter().map_while(Result::ok) {
@@ -195,9 +206,10 @@ pub(super) struct Scan<K> {
 }
 
 impl<K: Chunk> Scan<K> {
-    pub fn new(replicas: Replicas<K>, is_unreplicated: bool) -> Self {
+    pub fn new(replicas: Replicas<K>, cipher: &LaneCipher, is_unreplicated: bool) -> Self {
         let reader = |chunk| Reader {
             chunk,
+            cipher: cipher.clone(),
             start: 0,
             bytes: Vec::new(),
             is_unreachable: false,

@@ -143,7 +143,8 @@ impl<C: Chunks> Recovery<'_, C> {
 
     /// Returns a scan of the registered replicas of `segment`.
     pub fn scan(&self, segment: SegmentId) -> Scan<C::Chunk> {
-        let scan = Scan::new(self.segments.nearest_replicas(segment), !self.segments.is_replicated());
+        let replicas = self.segments.nearest_replicas(segment);
+        let scan = Scan::new(replicas, self.segments.cipher(), !self.segments.is_replicated());
         scan.pipelined(self.segments.is_shared())
     }
 
