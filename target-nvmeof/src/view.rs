@@ -32,6 +32,24 @@ impl Targets {
         let local = canonical(local);
         self.ports.iter().any(|port| covers(port.listen, local))
     }
+
+    /// Returns the pre-shared keys of the host `host_nqn`, the current one first.
+    #[must_use]
+    pub fn tls_keys(&self, host_nqn: &str) -> &[TlsKey] {
+        self.hosts.get(host_nqn).filter(|host| !host.unavailable).map_or(&[], |host| host.tls.as_slice())
+    }
+
+    /// Returns true if the host `host_nqn` must use TLS for `subsystem`, and false if it must not.
+    #[must_use]
+    pub fn needs_tls(&self, subsystem: &Subsystem, host_nqn: &str) -> bool {
+        match subsystem.tls {
+            TlsPolicy::Off => false,
+            TlsPolicy::Optional => {
+                self.hosts.get(host_nqn).is_some_and(|host| host.unavailable || !host.tls.is_empty())
+            }
+            TlsPolicy::Required => true,
+        }
+    }
 }
 
 /// The secrets with which a host proves its NQN.
@@ -42,6 +60,22 @@ pub struct HostCredentials {
     pub unavailable: bool,
     /// If set, every queue of the host must authenticate with DH-HMAC-CHAP.
     pub dhchap: Option<Dhchap>,
+    /// The host's pre-shared keys for TLS: the current one, then the previous one during a rotation. A
+    /// connection stays open only while its key is listed.
+    pub tls: Vec<TlsKey>,
+}
+
+/// Which connections to a subsystem use TLS.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TlsPolicy {
+    /// No connection does.
+    #[default]
+    Off,
+    /// Those of hosts that have a pre-shared key. Such a host is refused without TLS, because anyone could
+    /// otherwise claim its NQN.
+    Optional,
+    /// All connections do.
+    Required,
 }
 
 /// A host's DH-HMAC-CHAP settings. A queue stays connected only while the host key that it last proved is the
@@ -103,6 +137,8 @@ pub struct Subsystem {
     pub ana_groups: BTreeMap<u32, AnaState>,
     /// The ports at which other nodes export the subsystem.
     pub remote_ports: Vec<RemotePort>,
+    /// Which connections use TLS.
+    pub tls: TlsPolicy,
 }
 
 /// A port of another node. This node only announces it.

@@ -298,6 +298,7 @@ fn targets(choice: u8) -> Targets {
         namespaces,
         ana_groups: BTreeMap::from([(1, AnaState::Optimized), (2, state)]),
         remote_ports: Vec::new(),
+        tls: Default::default(),
     };
     let mut subsystems = BTreeMap::new();
     if !bit(5) {

@@ -149,6 +149,7 @@ mod tests {
             namespaces,
             ana_groups: BTreeMap::new(),
             remote_ports: Vec::new(),
+            tls: Default::default(),
         };
         Targets { subsystems: [("nqn".to_owned(), subsystem)].into(), ..Targets::default() }
     }

@@ -398,6 +398,7 @@ impl Fixture {
             namespaces,
             ana_groups: [(1, AnaState::Optimized)].into(),
             remote_ports: Vec::new(),
+            tls: Default::default(),
         };
         let targets = Arc::new(Targets {
             subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into(),

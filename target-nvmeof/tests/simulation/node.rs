@@ -177,6 +177,7 @@ impl NodePlan {
                 namespaces: plan.iter().map(namespace).collect(),
                 ana_groups: [(1, AnaState::Optimized)].into(),
                 remote_ports: Vec::new(),
+                tls: Default::default(),
             };
             (subsystem_nqn(number), subsystem)
         };

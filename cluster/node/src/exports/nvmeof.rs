@@ -54,6 +54,7 @@ pub(super) fn targets(
             namespaces: namespaces.collect(),
             ana_groups: groups.collect(),
             remote_ports: remote_ports(state, target),
+            tls: Default::default(),
         };
         (target.nqn.to_string(), subsystem)
     });

@@ -180,6 +180,7 @@ fn subsystems(volume: VolumeInfo) -> ashlar_nvmeof::view::Targets {
         namespaces: BTreeMap::from([(1, Namespace { volume, ana_group: 1 })]),
         ana_groups: BTreeMap::from([(1, AnaState::Optimized)]),
         remote_ports: Vec::new(),
+        tls: Default::default(),
     };
     Targets {
         subsystems: BTreeMap::from([(SUBSYSTEM.into(), subsystem)]),

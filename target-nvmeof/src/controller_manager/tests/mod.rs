@@ -65,6 +65,7 @@ pub fn targets() -> Targets {
         namespaces,
         ana_groups: BTreeMap::from([(1, AnaState::Optimized), (2, AnaState::NonOptimized)]),
         remote_ports: Vec::new(),
+        tls: Default::default(),
     };
     Targets {
         subsystems: BTreeMap::from([(SUBSYSTEM.to_owned(), subsystem)]),
