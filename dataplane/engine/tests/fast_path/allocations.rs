@@ -3,10 +3,13 @@
 //! many writes.
 
 use std::future::poll_fn;
+use std::rc::Rc;
 use std::task::Poll;
 
+use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{Compression, Lane, LaneConfig, VolumeDisk};
+use ashlar_engine::log::LocalCoordinator;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::buf::Buf;
 use ashlar_env::disk::{Disk, Durability};
@@ -49,13 +52,20 @@ fn data(env: &NoAllocEnv, seed: u64, blocks: u64, compression: Compression) -> B
 
 impl Bench {
     fn new(is_async: bool, compression: Compression) -> Self {
+        Self::with_key(is_async, compression, None)
+    }
+
+    fn with_key(is_async: bool, compression: Compression, key: Option<XtsKey>) -> Self {
         let env = NoAllocEnv::new();
         let created = async {
             let options = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
             let disk = NoAllocDisk::new(DEVICE_BYTES, is_async);
             let store = ChunkStore::format(env.clone(), disk, options).await.unwrap();
             let id = LaneId { key: LaneKey(1), index: 0 };
-            let lane = Lane::create(env.clone(), vec![store], id, LaneConfig::default()).await.unwrap();
+            let coordinator = Rc::new(LocalCoordinator::default());
+            coordinator.set_keys(key.map(|key| (id.key, key)).into_iter().collect());
+            let lane = Lane::create_with(env.clone(), vec![store], id, coordinator, LaneConfig::default());
+            let lane = lane.await.unwrap();
             lane.set_compression(compression).await.unwrap();
             let volume =
                 lane.create_volume(VolumeId(uuid::Uuid::from_u128(2)), BLOCKS * BLOCK).await.unwrap();
@@ -159,6 +169,20 @@ fn writes_allocate_per_record() {
         });
         // Writes that are queued together form one record.
         assert!(count <= ROUNDS * PER_RECORD, "{count} for {} writes, async: {is_async}", ROUNDS * DEPTH);
+    }
+}
+
+#[test]
+fn encryption_does_not_allocate() {
+    for is_async in [false, true] {
+        let bench = Bench::with_key(is_async, Compression::None, Some(XtsKey::derive(&[1; 32])));
+        assert_eq!(bench.reads(BLOCK, 5 * BLOCK), 0, "async: {is_async}");
+        let block = data(&bench.env, 1, 1, Compression::None);
+        let count = bench.allocations(|nth| {
+            let write = bench.disk.write(nth * BLOCK, block.clone(), Durability::Fua);
+            async move { write.await.unwrap() }
+        });
+        assert!(count <= ROUNDS * PER_RECORD, "{count}, async: {is_async}");
     }
 }
 

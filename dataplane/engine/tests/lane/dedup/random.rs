@@ -219,6 +219,7 @@ fn run(seed: u64, planted: Planted) -> Result<u64, Failure> {
     };
     let config = LaneConfig { dedup, planted, ..tiny(seed) };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(12 << 20));
+    world.encrypt_some_seeds(seed);
     world.slot_bytes = 128 << 10;
     let driver = control.node("driver", 1);
     control.goal_on(driver, 0, |env| live(world, env));

@@ -2,6 +2,7 @@
 //! to end by reading whole volumes using only the document.
 
 mod document;
+mod encryption;
 mod reader;
 mod structures;
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunks, Seal};
 use ashlar_engine::debug::scan::scan;
+use ashlar_engine::encryption::LaneCipher;
 use ashlar_engine::format::store::{
     Content, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };
@@ -141,11 +142,13 @@ pub fn sealed(image: &DiskImage) -> Vec<Sealed> {
 /// Checks that the replicas of each sealed segment match and do not exceed the replica count, and that each
 /// log segment has a single writer.
 fn check_replicas_match(world: &World) -> Result<(), String> {
+    let cipher = world.key.as_ref().map(|key| LaneCipher::on_heap(LANE, key)).unwrap_or_default();
     let mut segments: BTreeMap<SegmentId, Sealed> = BTreeMap::new();
     for at in (0..world.disks.len()).filter(|at| !world.absent.borrow().contains(at)) {
         let chunks = sealed(&world.control.image(world.disks[at])).into_iter();
-        for chunk in chunks.filter(|chunk| chunk.id.lane == LANE) {
+        for mut chunk in chunks.filter(|chunk| chunk.id.lane == LANE) {
             let id = chunk.id;
+            cipher.decrypt(id.segment, 0, &mut chunk.bytes);
             if id.kind == SegmentKind::Log
                 && let Err(what) = check_epochs(&chunk.bytes)
                 && chunk.is_valid()

@@ -97,6 +97,7 @@ pub fn run<F: Future<Output = ()> + 'static>(
     config.log.response_timeout = timeout;
     let control = sim.control();
     let mut world = World::with_disks(&control, config, &vec![geometry; disks]);
+    world.encrypt_some_seeds(seed);
     world.replicas = replicas;
     world.may_be_unreadable = true;
     let hosts = vec![Host::new(&world, 1, 512, 8 * 30), Host::new(&world, 2, 4096, 40)];

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunks, StoreError};
+use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Lane, LaneConfig, LaneError, Recovery, Stores};
 use ashlar_engine::lane_set::reserve_slots;
@@ -99,6 +100,7 @@ pub fn tiny(seed: u64) -> LaneConfig {
 struct SlowCoordinator {
     env: SimEnv,
     inner: LocalCoordinator,
+    key: Option<XtsKey>,
 }
 
 async fn simulate_latency(env: SimEnv) {
@@ -137,6 +139,10 @@ impl Coordinator for SlowCoordinator {
         self.inner.checkpoint(lane)
     }
 
+    fn data_key(&self, _: LaneId) -> Result<Option<XtsKey>, String> {
+        Ok(self.key.clone())
+    }
+
     fn inventory(&self) -> Inventory {
         self.inner.inventory()
     }
@@ -163,6 +169,8 @@ pub struct World {
     /// The erasure code that is set whenever the lane is opened.
     pub code: Rc<Cell<Option<Code>>>,
     pub decisions: LocalCoordinator,
+    /// The key of all lanes, if they are encrypted.
+    pub key: Option<XtsKey>,
     pub config: LaneConfig,
     pub slot_bytes: u32,
     /// If true, an unreadable store is skipped, as on a real node.
@@ -199,6 +207,7 @@ impl World {
             codes: Vec::new(),
             code: Rc::default(),
             decisions: LocalCoordinator::default(),
+            key: None,
             disks,
             config,
             slot_bytes: 64 << 10,
@@ -209,6 +218,11 @@ impl World {
             reactor: LANE_REACTOR.get(),
             remotes: Rc::default(),
         }
+    }
+
+    /// Encrypts the lanes for 2 of 7 seeds. That draws no random number, and changes the size of no I/O.
+    pub fn encrypt_some_seeds(&mut self, seed: u64) {
+        self.key = matches!(seed % 7, 3 | 4).then(|| XtsKey::derive(&seed.to_le_bytes()));
     }
 
     /// Copies this world into another simulation: a node that has not started, with the current disk
@@ -223,6 +237,7 @@ impl World {
         }
         copy.absent.borrow_mut().clone_from(&self.absent.borrow());
         copy.replicas = self.replicas;
+        copy.key.clone_from(&self.key);
         copy.codes.clone_from(&self.codes);
         copy.code.set(self.code.get());
         copy.may_be_unreadable = self.may_be_unreadable;
@@ -275,7 +290,7 @@ impl World {
     }
 
     pub fn coordinator(&self) -> Rc<dyn Coordinator> {
-        Rc::new(SlowCoordinator { env: self.env(), inner: self.decisions.clone() })
+        Rc::new(SlowCoordinator { env: self.env(), inner: self.decisions.clone(), key: self.key.clone() })
     }
 
     /// Returns the stores of [`LANE`] in `pool`, local or remote depending on the lane's reactor.
@@ -397,7 +412,11 @@ impl World {
 
     pub async fn open_lane(&self, stores: &[Store], lane: LaneId) -> Result<SimLane, LaneError> {
         let stores = self.stores_for(stores, lane).await;
-        Lane::open(self.env(), stores, lane, self.config).await.map(|(lane, _)| lane)
+        let coordinator = LocalCoordinator::default();
+        coordinator.set_keys(self.key.iter().map(|key| (lane.key, key.clone())).collect());
+        Lane::open_with(self.env(), stores, lane, Rc::new(coordinator), self.config)
+            .await
+            .map(|(lane, _)| lane)
     }
 
     /// Opens the disks as at startup and returns the stores of [`LANE`].

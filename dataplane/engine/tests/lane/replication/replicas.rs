@@ -193,6 +193,7 @@ pub fn run_with(
     }
     let control = sim.control();
     let mut world = World::with_disks(&control, config, &vec![geometry; devices]);
+    world.encrypt_some_seeds(seed);
     configure(&mut world);
     let hosts = vec![Host::new(&world, 1, 512, 8 * 30), Host::new(&world, 2, 4096, 40)];
     for host in &hosts {

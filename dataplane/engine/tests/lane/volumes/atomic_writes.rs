@@ -66,6 +66,7 @@ fn run(seed: u64, planted: Planted) -> Result<u64, Failure> {
         DiskGeometry { volatile_cache: seed.is_multiple_of(2), ..DiskGeometry::of_bytes(1024 * MIB) };
     let log = LogConfig { planted, ..LogConfig::default() };
     let mut world = World::new(&control, LaneConfig { log, ..LaneConfig::default() }, geometry);
+    world.encrypt_some_seeds(seed);
     world.slot_bytes = 16 << 20;
     let hosts = vec![Host::new(&world, 1, 512, 2 * MIB / 512), Host::new(&world, 2, 4096, 4 * MIB / 4096)];
     hosts[1].first_writer.set(WRITERS);

@@ -314,6 +314,7 @@ pub fn run(
     change(&mut config);
     let control = sim.control();
     let mut world = World::new(&control, config, geometry);
+    world.encrypt_some_seeds(seed);
     world.slot_bytes = slot_bytes;
     world.verifies = verifies;
     world.branches = operations == Operations::Branches;

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
 use ashlar_engine::log::{
     CheckpointMin, Commit, CommitError, Coordinator, Decision, Inventory, LocalCoordinator,
@@ -58,6 +59,7 @@ pub struct Client {
     pub env: SimEnv,
     pub node: usize,
     pub state: Rc<ControlState>,
+    pub key: Option<XtsKey>,
 }
 
 impl Client {
@@ -132,6 +134,10 @@ impl Coordinator for Client {
 
     fn sites(&self, _: LaneId) -> Option<Sites> {
         self.state.sites.get()
+    }
+
+    fn data_key(&self, _: LaneId) -> Result<Option<XtsKey>, String> {
+        Ok(self.key.clone())
     }
 
     fn inventory(&self) -> Inventory {

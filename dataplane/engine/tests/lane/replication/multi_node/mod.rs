@@ -158,7 +158,7 @@ impl Cluster {
 
     fn coordinator(&self, node: usize) -> Rc<Client> {
         let env = self.world.control.env(self.nodes[node], 0);
-        Rc::new(Client { env, node, state: Rc::clone(&self.control_state) })
+        Rc::new(Client { env, node, state: Rc::clone(&self.control_state), key: self.world.key.clone() })
     }
 
     /// Starts the nodes, and creates the lane and its volumes.
@@ -556,6 +556,7 @@ fn simulate_on<F: Future<Output = ()> + 'static>(
     config.log.response_timeout = FAULT_DURATION_MAX;
     configure(&mut config);
     let mut world = World::with_disks(&control, config, &vec![geometry; size.nodes]);
+    world.encrypt_some_seeds(seed);
     world.slot_bytes = size.slot_bytes;
     let hosts = vec![Host::new(&world, 1, 512, 8 * 30), Host::new(&world, 2, 4096, 40)];
     for host in &hosts {
