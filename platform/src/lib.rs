@@ -4,6 +4,7 @@
 //! not generic. A change to the command line therefore does not recompile the data path.
 
 mod budget;
+mod dh_worker;
 mod disks;
 mod node;
 mod paths;
@@ -14,10 +15,12 @@ mod watchdog;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_config::{Config, Cores, Reactors, Spin};
 use ashlar_env::ReactorId;
+use ashlar_node::platform::authentication::Worker;
 use ashlar_node::platform::{MeshMessage, Platform, ReactorLoad, ReactorSetup};
 use ashlar_runtime::{
     Device, MeshEnd, NoReply, ReactorEnv, ReactorHandle, Resources, Runtime, RuntimeConfig, Topology,
@@ -25,6 +28,7 @@ use ashlar_runtime::{
 use ashlar_state::{ApiErrorKind, Reason, State};
 
 use budget::Budget;
+use dh_worker::DhWorker;
 use disks::PassthroughPaths;
 pub use node::{ControlSetup, NodeHandle};
 pub use paths::pending_mount;
@@ -40,6 +44,7 @@ pub struct Machine {
     control: Runtime<Message>,
     data: Runtime<Message>,
     budget: Budget,
+    dh_worker: Arc<dyn Worker>,
     passthrough_paths: PassthroughPaths,
 }
 
@@ -78,7 +83,15 @@ impl Machine {
         });
         let data = data.map_err(|error| failed(error.to_string()))?;
         let control = Runtime::start_control().map_err(|error| failed(format!("control plane: {error}")))?;
-        Ok(Self { control, data, budget, passthrough_paths: PassthroughPaths::new(&config.devices) })
+        let dh_worker =
+            DhWorker::start().map_err(|error| failed(format!("authentication thread: {error}")))?;
+        Ok(Self {
+            control,
+            data,
+            budget,
+            dh_worker: Arc::new(dh_worker),
+            passthrough_paths: PassthroughPaths::new(&config.devices),
+        })
     }
 
     /// Returns the sizes that the node runs with.
@@ -100,9 +113,10 @@ impl Machine {
         task: impl FnOnce(Linux) -> F + Send + 'static,
     ) -> Result<(), NoReply> {
         let (reactors, budget) = (self.data.reactors().to_vec(), self.budget.clone());
+        let dh_worker = Arc::clone(&self.dh_worker);
         let passthrough_paths = self.passthrough_paths.clone();
         self.control.reactors()[0]
-            .spawn(move |env, _| task(Linux { env, reactors, budget, passthrough_paths }))
+            .spawn(move |env, _| task(Linux { env, reactors, budget, dh_worker, passthrough_paths }))
     }
 }
 
@@ -111,6 +125,7 @@ pub struct Linux {
     env: ReactorEnv,
     reactors: Vec<ReactorHandle<Message>>,
     budget: Budget,
+    dh_worker: Arc<dyn Worker>,
     passthrough_paths: PassthroughPaths,
 }
 
@@ -139,6 +154,10 @@ impl Platform for Linux {
             polling: Duration::from_nanos(stats.idle_ns.get().saturating_sub(asleep_ns)),
             asleep: Duration::from_nanos(asleep_ns),
         }
+    }
+
+    fn dh_worker(&self) -> Arc<dyn Worker> {
+        Arc::clone(&self.dh_worker)
     }
 
     fn memory_disk(_: &ReactorEnv, size_bytes: u64) -> Device {

@@ -278,7 +278,8 @@ struct Targets(Vec<TargetCounters>);
 /// Name, help, unit and value of a counter.
 type Row<C> = (&'static str, &'static str, Option<Unit>, fn(&C) -> u64);
 
-const NVME: [Row<ashlar_nvmeof::server::stats::IoCounts>; 8] = [
+const NVME: [Row<ashlar_nvmeof::server::stats::IoCounts>; 9] = [
+    ("ashlar_nvme_authentication_failures", "Failed DH-HMAC-CHAP transactions", None, |c| c.refused_logins),
     ("ashlar_nvme_reads", "NVMe read commands completed", None, |c| c.reads),
     ("ashlar_nvme_writes", "NVMe write commands completed", None, |c| c.writes),
     ("ashlar_nvme_other_commands", "Other NVMe I/O commands completed", None, |c| c.others),

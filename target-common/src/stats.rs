@@ -46,7 +46,7 @@ pub struct IoCounts {
     pub refused: u64,
     /// Successful logins, for discovery or normal sessions (iSCSI only).
     pub logins: u64,
-    /// Logins refused (iSCSI only).
+    /// iSCSI logins refused, or NVMe authentications that failed.
     pub refused_logins: u64,
     /// PDUs received (iSCSI only).
     pub received_pdus: u64,

@@ -1,4 +1,5 @@
 //! The NVMe/TCP target. Everything is sans-IO except the small `server` module.
+pub mod authentication;
 pub mod controller_manager;
 pub mod io;
 pub mod limits;

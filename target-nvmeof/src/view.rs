@@ -25,6 +25,11 @@ pub struct Targets {
 }
 
 impl Targets {
+    /// Returns the DH-HMAC-CHAP settings of a host, unless it has none or they are unavailable.
+    pub(crate) fn dhchap(&self, host_nqn: &str) -> Option<&Dhchap> {
+        self.hosts.get(host_nqn).filter(|host| !host.unavailable)?.dhchap.as_ref()
+    }
+
     /// Returns true if `local` belongs to one of the I/O ports. Any other listening address serves only
     /// discovery.
     #[must_use]
@@ -93,6 +98,11 @@ pub struct Dhchap {
 }
 
 impl Dhchap {
+    /// Returns true if `host_key` is the current or the previous host key.
+    pub(crate) fn accepts(&self, host_key: &DhchapKey) -> bool {
+        self.keys().any(|keys| keys.host == *host_key)
+    }
+
     /// Returns the valid keys, the current ones first.
     pub fn keys(&self) -> impl Iterator<Item = &DhchapKeys> {
         std::iter::once(&self.current).chain(&self.previous)

@@ -84,7 +84,14 @@ impl<P: Platform> Node<P> {
             Rc::new(Monitor::new(disks.clone(), storage.clone(), volumes.clone(), &control, &settings));
 
         let peers = port.as_ref().map(|port| PeerSetup::new(port, settings.config.cluster.encrypt_data));
-        let common = Common::new(&settings, control.clone(), exports.access_lease(), &reactors, peers);
+        let common = Common::new(
+            platform.dh_worker(),
+            &settings,
+            control.clone(),
+            exports.access_lease(),
+            &reactors,
+            peers,
+        );
         for (id, inbox) in reactors.ids().zip(inboxes) {
             let (all, common, engine) = (reactors.clone(), common.clone(), storage.engine_setup());
             platform.spawn_on(

@@ -27,6 +27,9 @@ pub enum ClientError {
         /// Fatal error information.
         fei: u32,
     },
+    /// The host or the controller did not prove its key.
+    #[error("NVMe authentication: {0}")]
+    Authentication(&'static str),
     /// The iSCSI target refused the login.
     #[error("the target rejected the login with status {class:02x}/{detail:02x}")]
     Login {
@@ -81,7 +84,7 @@ impl ClientError {
             Self::AsyncEvent { .. } => true,
             Self::Scsi { outcome, .. } => outcome.is_transient(),
             Self::Status { status, .. } => status.field() & (1 << 15) == 0,
-            Self::Protocol(_) | Self::Setup(_) => false,
+            Self::Authentication(_) | Self::Protocol(_) | Self::Setup(_) => false,
         }
     }
 }

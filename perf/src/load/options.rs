@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ashlar_config::Bytes;
+use ashlar_nvmeof::view::{DhchapKey, DhchapKeys};
 use clap::{Args, ValueEnum};
 
 use crate::client::{Digests, HostOptions};
@@ -42,6 +43,12 @@ pub struct Options {
     /// NQN of this host (NVMe/TCP).
     #[arg(long)]
     pub hostnqn: Option<String>,
+    /// DH-HMAC-CHAP key of this host (DHHC-1:...).
+    #[arg(long, env = "ASHLAR_DHCHAP_SECRET", hide_env_values = true)]
+    pub dhchap_secret: Option<DhchapKey>,
+    /// DH-HMAC-CHAP key that the controller must prove.
+    #[arg(long, env = "ASHLAR_DHCHAP_CTRL_SECRET", hide_env_values = true, requires = "dhchap_secret")]
+    pub dhchap_ctrl_secret: Option<DhchapKey>,
     /// IQN of the target; selects iSCSI.
     #[arg(long, conflicts_with = "raw_echo")]
     pub iqn: Option<String>,
@@ -159,6 +166,7 @@ impl Options {
             pause_us: 0,
             flood: None,
             latency_log: None,
+            dhchap_secret: None,
             ..self.clone()
         };
         if self.protocol() == Protocol::Iscsi {
@@ -206,6 +214,8 @@ impl Options {
         if let Some(hostnqn) = &self.hostnqn {
             host.hostnqn.clone_from(hostnqn);
         }
+        let controller = self.dhchap_ctrl_secret.clone();
+        host.dhchap = self.dhchap_secret.clone().map(|host| DhchapKeys { host, controller });
         host.digests = self.digests();
         host.no_flow_control = !self.flow_control;
         host.kato_ms = self.kato_ms;

@@ -244,6 +244,9 @@ impl Fixture {
                     assert!(self.live.iter().any(|(live, _)| *live == connection), "closed twice");
                     self.forget(connection);
                 }
+                Effect::Authenticated { .. } | Effect::AuthenticationFailed { .. } => {
+                    panic!("no host has a key")
+                }
                 Effect::Reserve { connection, cid, .. } => self.reserving.push_back((connection, cid)),
             }
         }

@@ -38,6 +38,9 @@ impl ControllerManager {
     }
 
     fn execute(&mut self, connection: ConnectionId, sqe: &Sqe, data: &[u8], now: Instant) -> Outcome {
+        if sqe.is_authentication() {
+            return self.authenticate(connection, sqe, data, now);
+        }
         let Queue { cntlid, qid } = *self.queues.get(&connection).ok_or(Status::INVALID_OPCODE)?;
         self.restart_keep_alive(cntlid, now);
         if sqe.fuse() != Fuse::None {
@@ -68,7 +71,7 @@ impl ControllerManager {
             _ if qid != 0 => Err(Status::INVALID_OPCODE),
             fabrics::PROPERTY_GET => self.property_get(cntlid, sqe),
             fabrics::PROPERTY_SET => self.property_set(cntlid, sqe, now),
-            // The controller never requires authentication, and OFCS does not advertise Disconnect.
+            // OFCS does not advertise Disconnect.
             _ => Err(Status::INVALID_OPCODE),
         }
     }

@@ -74,6 +74,7 @@ impl ControllerManager {
     pub fn set_targets(&mut self, targets: Arc<Targets>, _now: Instant) {
         let before = std::mem::replace(&mut self.targets, Arc::clone(&targets));
         self.terminate_revoked_controllers(&targets);
+        self.terminate_unauthenticated_controllers();
         for controller in self.controllers.values() {
             // The host may set up its block device through another controller, which reports no volatile
             // cache.

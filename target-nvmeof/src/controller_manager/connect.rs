@@ -8,8 +8,10 @@ use ashlar_env::clock::Instant;
 use ashlar_env::reservation::HostId;
 use zerocopy::FromBytes;
 
+use crate::authentication::Authenticator;
 use crate::limits::ADMIN_QUEUE_ENTRIES_MAX;
 use crate::view::{DISCOVERY_NQN, Subsystem};
+use crate::wire::authentication::AUTHENTICATION_REQUIRED;
 use crate::wire::fabrics::{
     CATTR_DISABLE_SQ_FLOW_CONTROL, CONTROLLER_ANY, ConnectCommand, ConnectData, host_nqn, nqn,
 };
@@ -65,6 +67,9 @@ impl ConnectError {
             Self { status: Status::COMMAND_SEQUENCE_ERROR, .. } => {
                 "the queue is already connected, or its controller is not enabled"
             }
+            Self { status: Status::INTERNAL_ERROR, .. } => {
+                "this node cannot unwrap the host's keys; check its master key"
+            }
             _ => "malformed Connect command",
         }
     }
@@ -88,6 +93,24 @@ pub struct Endpoints {
     pub local: SocketAddr,
     /// The address that the host connected from.
     pub peer: IpAddr,
+}
+
+/// A Connect that takes effect when its host has authenticated.
+#[derive(Debug)]
+pub(super) struct PendingConnect {
+    pub endpoints: Endpoints,
+    /// The CNTLID in the response.
+    pub cntlid: u16,
+    /// For an I/O queue, the session of its controller.
+    session: Option<u64>,
+    command: ConnectCommand,
+    data: Box<[u8]>,
+}
+
+impl PendingConnect {
+    pub fn is_admin(&self) -> bool {
+        self.session.is_none()
+    }
 }
 
 /// A Connect command that has been parsed and validated.
@@ -150,29 +173,78 @@ impl ControllerManager {
     pub fn connect(
         &mut self,
         connection: ConnectionId,
-        Endpoints { local, peer }: Endpoints,
+        endpoints: Endpoints,
         sqe: &Sqe,
         data: &[u8],
         now: Instant,
     ) -> Result<Arc<ConnectedQueue>, ConnectError> {
-        let request = parse(sqe.as_connect(), data, peer)?;
-        if self.queues.contains_key(&connection) {
+        let request = parse(sqe.as_connect(), data, endpoints.peer)?;
+        if self.queues.contains_key(&connection) || self.authentications.contains(connection) {
             return Err(Status::COMMAND_SEQUENCE_ERROR.into());
         }
-        self.check_access(&request, local)?;
-        if self.host_connection_count(&request) >= self.config.limits.connections_per_host_max as usize {
-            return Err(Status::CONNECT_BUSY.into());
+        self.validate(&request, endpoints)?;
+        let (command, qid) = (request.command, request.command.queue_id.get());
+        let cntlid =
+            if qid == 0 { self.allocate_cntlid().ok_or(Status::CONNECT_BUSY)? } else { request.cntlid };
+        // nvme-cli passes no key to the kernel for a discovery controller.
+        if request.subsystem == DISCOVERY_NQN || self.targets.dhchap(request.host_nqn).is_none() {
+            return Ok(self.create_queue(connection, endpoints, &request, cntlid, now));
         }
-        let granted = match request.command.queue_id.get() {
-            0 => self.connect_admin(connection, local, &request, now)?,
-            qid => self.connect_io(connection, &request, qid, now)?,
-        };
-        Ok(Arc::new(granted))
+        let session = (qid != 0).then(|| self.controller(cntlid).session);
+        let pending = PendingConnect { endpoints, cntlid, session, command, data: data.into() };
+        self.authentications.insert(
+            connection,
+            Authenticator::new(request.host_nqn, request.subsystem),
+            pending,
+        );
+        Ok(Arc::new(unauthenticated_queue(&request, cntlid)))
     }
 
-    fn host_connection_count(&self, request: &Request<'_>) -> usize {
-        let same_host = self.controllers.values().filter(|controller| request.is_host_of(controller));
-        same_host.map(|controller| 1 + controller.io.len()).sum()
+    /// Executes a Connect whose host has authenticated. Repeats the validation, because the configuration, the
+    /// controller and the host's other connections may have changed.
+    pub(super) fn finish_connect(
+        &mut self,
+        connection: ConnectionId,
+        pending: &PendingConnect,
+        now: Instant,
+    ) -> Result<Arc<ConnectedQueue>, ConnectError> {
+        let request = parse(pending.command, &pending.data, pending.endpoints.peer)?;
+        self.validate(&request, pending.endpoints)?;
+        let is_current = match pending.session {
+            Some(session) => self.controller(pending.cntlid).session == session,
+            None => (self.config.cntlid_min..=self.config.cntlid_max).contains(&pending.cntlid),
+        };
+        if !is_current {
+            return Err(CONTROLLER_ID);
+        }
+        Ok(self.create_queue(connection, pending.endpoints, &request, pending.cntlid, now))
+    }
+
+    fn validate(&self, request: &Request<'_>, endpoints: Endpoints) -> Result<(), ConnectError> {
+        self.check_access(request, endpoints.local)?;
+        let credentials = self.targets.hosts.get(request.host_nqn);
+        if request.subsystem != DISCOVERY_NQN && credentials.is_some_and(|host| host.unavailable) {
+            return Err(Status::INTERNAL_ERROR.into());
+        }
+        let connections: usize = self.controllers_charged_to(request).map(|it| 1 + it.io.len()).sum();
+        if connections >= self.config.limits.connections_per_host_max as usize {
+            return Err(Status::CONNECT_BUSY.into());
+        }
+        match request.command.queue_id.get() {
+            0 => self.validate_admin(request),
+            qid => self.validate_io(request, qid),
+        }
+    }
+
+    /// Returns the controllers that count against the limits of the requesting host. Any peer can claim an NQN
+    /// for discovery, so the discovery controllers of a host with credentials are counted separately, by address.
+    fn controllers_charged_to(&self, request: &Request<'_>) -> impl Iterator<Item = &Controller> {
+        let has_credentials = self.targets.hosts.contains_key(request.host_nqn);
+        let account = (request.subsystem == DISCOVERY_NQN).then_some(request.peer);
+        self.controllers.values().filter(move |controller| {
+            request.is_host_of(controller)
+                && (!has_credentials || controller.discovery.then_some(controller.peer) == account)
+        })
     }
 
     fn check_access(&self, request: &Request<'_>, local: SocketAddr) -> Result<(), ConnectError> {
@@ -187,18 +259,60 @@ impl ControllerManager {
         if subsystem.access.allows(request.host_nqn) { Ok(()) } else { Err(Status::CONNECT_HOST.into()) }
     }
 
-    fn connect_admin(
+    fn validate_admin(&self, request: &Request<'_>) -> Result<(), ConnectError> {
+        if request.cntlid != CONTROLLER_ANY {
+            return Err(CONTROLLER_ID);
+        }
+        check_queue_size(&request.command, ADMIN_QUEUE_ENTRIES_MAX)?;
+        let cntlids = self.config.cntlid_max - self.config.cntlid_min + 1;
+        let capacity = usize::from(self.config.limits.controllers_max.min(cntlids));
+        let discovery = self.controllers.values().filter(|controller| controller.discovery).count();
+        let same_host = self.controllers_charged_to(request).filter(|it| it.subsystem == request.subsystem);
+        if self.controllers.len() >= capacity
+            || same_host.count() >= CONTROLLERS_PER_HOST_AND_SUBSYSTEM_MAX
+            // Discovery is open to any host NQN, so it must not be able to use up all controllers.
+            || request.subsystem == DISCOVERY_NQN && discovery >= capacity.div_ceil(2)
+        {
+            return Err(Status::CONNECT_BUSY.into());
+        }
+        Ok(())
+    }
+
+    /// Creates the queue of a validated Connect, and for an admin queue its controller.
+    fn create_queue(
+        &mut self,
+        connection: ConnectionId,
+        endpoints: Endpoints,
+        request: &Request<'_>,
+        cntlid: u16,
+        now: Instant,
+    ) -> Arc<ConnectedQueue> {
+        let qid = request.command.queue_id.get();
+        if qid == 0 {
+            self.create_controller(connection, endpoints.local, request, cntlid, now);
+        } else {
+            self.controller_mut(cntlid).io.insert(qid, connection);
+        }
+        self.queues.insert(connection, Queue { cntlid, qid });
+        self.restart_keep_alive(cntlid, now);
+        let controller = self.controller(cntlid);
+        Arc::new(ConnectedQueue {
+            host: controller.host,
+            session: controller.session,
+            shared: Arc::clone(&controller.shared),
+            dw0: u32::from(cntlid),
+            ..unauthenticated_queue(request, cntlid)
+        })
+    }
+
+    fn create_controller(
         &mut self,
         connection: ConnectionId,
         local: SocketAddr,
         request: &Request<'_>,
+        cntlid: u16,
         now: Instant,
-    ) -> Result<ConnectedQueue, ConnectError> {
-        if request.cntlid != CONTROLLER_ANY {
-            return Err(CONTROLLER_ID);
-        }
-        let entries = queue_entries(&request.command, ADMIN_QUEUE_ENTRIES_MAX)?;
-        let cntlid = self.allocate_cntlid(request).ok_or(Status::CONNECT_BUSY)?;
+    ) {
         let discovery = request.subsystem == DISCOVERY_NQN;
         let session = self.new_session();
         let controller = Controller {
@@ -229,22 +343,12 @@ impl ControllerManager {
             pending_reservations: BTreeMap::new(),
             identified: false,
         };
-        let granted = connected_queue(&controller, &request.command, 0, entries);
         self.controllers.insert(cntlid, controller);
-        self.queues.insert(connection, Queue { cntlid, qid: 0 });
-        self.restart_keep_alive(cntlid, now);
-        Ok(granted)
     }
 
-    fn connect_io(
-        &mut self,
-        connection: ConnectionId,
-        request: &Request<'_>,
-        qid: u16,
-        now: Instant,
-    ) -> Result<ConnectedQueue, ConnectError> {
-        let entries = queue_entries(&request.command, self.config.limits.io_queue_entries_max)?;
-        let controller = self.controllers.get_mut(&request.cntlid).ok_or(CONTROLLER_ID)?;
+    fn validate_io(&self, request: &Request<'_>, qid: u16) -> Result<(), ConnectError> {
+        check_queue_size(&request.command, self.config.limits.io_queue_entries_max)?;
+        let controller = self.controllers.get(&request.cntlid).ok_or(CONTROLLER_ID)?;
         // Every mismatch gets the same status, so that a host cannot probe for other hosts' controllers.
         if controller.subsystem != request.subsystem
             || !request.is_host_of(controller)
@@ -259,61 +363,42 @@ impl ControllerManager {
         if controller.io.contains_key(&qid) || !controller.shared.is_ready() {
             return Err(Status::COMMAND_SEQUENCE_ERROR.into());
         }
-        controller.io.insert(qid, connection);
-        let granted = connected_queue(controller, &request.command, qid, entries);
-        self.queues.insert(connection, Queue { cntlid: granted.cntlid, qid });
-        self.restart_keep_alive(granted.cntlid, now);
-        Ok(granted)
+        Ok(())
     }
 
-    /// Allocates an unused CNTLID, or returns `None` if a controller limit is reached. IDs are assigned
-    /// round-robin, so that a released ID is not reused soon.
-    fn allocate_cntlid(&mut self, request: &Request<'_>) -> Option<u16> {
-        let same_host = |controller: &&Controller| {
-            request.is_host_of(controller) && controller.subsystem == request.subsystem
+    /// Allocates a CNTLID. IDs are assigned round-robin, so that a released ID is not reused soon. If none is
+    /// unused, an unauthenticated connection is closed to release one.
+    fn allocate_cntlid(&mut self) -> Option<u16> {
+        let (min, max, next) = (self.config.cntlid_min, self.config.cntlid_max, self.cntlid_next);
+        let is_unused =
+            |id: &u16| !self.controllers.contains_key(id) && !self.authentications.is_reserved(*id);
+        let Some(cntlid) = (next..=max).chain(min..next).find(is_unused) else {
+            let (cntlid, connection) = self.authentications.eviction_victim(min..=max)?;
+            self.close(connection);
+            return Some(cntlid);
         };
-        let (min, max) = (self.config.cntlid_min, self.config.cntlid_max);
-        let capacity = usize::from(self.config.limits.controllers_max.min(max - min + 1));
-        let discovery = self.controllers.values().filter(|controller| controller.discovery).count();
-        if self.controllers.len() >= capacity
-            || self.controllers.values().filter(same_host).count() >= CONTROLLERS_PER_HOST_AND_SUBSYSTEM_MAX
-            // Discovery is open to any host NQN, so it must not be able to use up all controllers.
-            || request.subsystem == DISCOVERY_NQN && discovery >= capacity.div_ceil(2)
-        {
-            return None;
-        }
-        let next = self.cntlid_next;
-        let cntlid = (next..=max).chain(min..next).find(|id| !self.controllers.contains_key(id))?;
         self.cntlid_next = if cntlid == max { min } else { cntlid + 1 };
         Some(cntlid)
     }
 }
 
-fn queue_entries(command: &ConnectCommand, max: u16) -> Result<u16, ConnectError> {
-    match command.queue_size.get() {
-        0 => Err(QUEUE_SIZE),
-        last if last >= max => Err(QUEUE_SIZE),
-        last => Ok(last + 1),
-    }
+fn check_queue_size(command: &ConnectCommand, entries_max: u16) -> Result<(), ConnectError> {
+    if (1..entries_max).contains(&command.queue_size.get()) { Ok(()) } else { Err(QUEUE_SIZE) }
 }
 
-fn connected_queue(
-    controller: &Controller,
-    command: &ConnectCommand,
-    qid: u16,
-    queue_entries: u16,
-) -> ConnectedQueue {
+/// Returns the queue of a validated Connect, without access to any controller.
+fn unauthenticated_queue(request: &Request<'_>, cntlid: u16) -> ConnectedQueue {
     ConnectedQueue {
-        subsystem: controller.subsystem.clone(),
-        host: controller.host,
-        host_nqn: controller.host_nqn.clone(),
-        cntlid: controller.cntlid,
-        qid,
-        queue_entries,
-        sq_flow_control_disabled: command.attributes & CATTR_DISABLE_SQ_FLOW_CONTROL != 0,
-        session: controller.session,
-        discovery: controller.discovery,
-        shared: Arc::clone(&controller.shared),
-        dw0: u32::from(controller.cntlid),
+        subsystem: request.subsystem.to_owned(),
+        host: request.host,
+        host_nqn: request.host_nqn.to_owned(),
+        cntlid,
+        qid: request.command.queue_id.get(),
+        queue_entries: request.command.queue_size.get() + 1,
+        sq_flow_control_disabled: request.command.attributes & CATTR_DISABLE_SQ_FLOW_CONTROL != 0,
+        session: 0,
+        discovery: request.subsystem == DISCOVERY_NQN,
+        shared: Arc::default(),
+        dw0: u32::from(cntlid) | AUTHENTICATION_REQUIRED,
     }
 }

@@ -17,6 +17,7 @@
 //! anyway.
 
 mod ana;
+mod authentication;
 mod command;
 mod config;
 mod confirmation;
@@ -52,8 +53,10 @@ pub use ashlar_target_common::dispatcher::ConnectionId;
 
 use crate::limits::Limits;
 use crate::view::Targets;
+use crate::wire::authentication::AUTHENTICATION_REQUIRED;
 use crate::wire::{Cqe, Status};
 
+use authentication::Authentications;
 use config::SubsystemState;
 pub use confirmation::Ticket;
 pub use connect::{Endpoints, parse_nqns};
@@ -112,6 +115,20 @@ pub enum Effect {
         /// The connection to close.
         connection: ConnectionId,
     },
+    /// Start the queue, whose host has authenticated. This precedes the completion of the last message.
+    Authenticated {
+        /// The queue's connection.
+        connection: ConnectionId,
+        /// The queue, which replaces the one that Connect returned.
+        queue: Arc<ConnectedQueue>,
+    },
+    /// Report a failed authentication transaction to the operator.
+    AuthenticationFailed {
+        /// The transaction's connection.
+        connection: ConnectionId,
+        /// Why it failed.
+        reason: &'static str,
+    },
     /// Execute a reservation action on a volume (for feature 83h) and pass the result to
     /// [`ControllerManager::reserved`].
     Reserve {
@@ -152,12 +169,18 @@ pub struct ConnectedQueue {
     pub discovery: bool,
     /// State shared between the controller and its queues.
     pub shared: Arc<ControllerShared>,
-    /// DW0 of the Connect response: CNTLID in bits 15:0. Bits 17:16 (ATR, ASCR), which would request
-    /// authentication, are clear.
+    /// DW0 of the Connect response: CNTLID in bits 15:0, and ATR.
     pub dw0: u32,
 }
 
 impl ConnectedQueue {
+    /// Returns true if the queue belongs to no controller yet. It may only authenticate until
+    /// [`Effect::Authenticated`].
+    #[must_use]
+    pub fn must_authenticate(&self) -> bool {
+        self.dw0 & AUTHENTICATION_REQUIRED != 0
+    }
+
     /// Returns true if the controller was terminated or reset after this I/O queue was created. No command of
     /// the queue may take effect after that. The host may learn of it before the queue's connection is told
     /// to close.
@@ -192,6 +215,7 @@ pub struct ControllerManager {
     subsystems: BTreeMap<String, SubsystemState>,
     controllers: BTreeMap<u16, Controller>,
     queues: BTreeMap<ConnectionId, Queue>,
+    authentications: Authentications,
     /// The I/O queues that a reset has closed and that may still have operations in flight, with their admin queues.
     draining: BTreeMap<ConnectionId, ConnectionId>,
     /// One entry per controller with a running timer: the time to check it, no later than its deadline.
@@ -220,6 +244,7 @@ impl ControllerManager {
             subsystems: BTreeMap::new(),
             controllers: BTreeMap::new(),
             queues: BTreeMap::new(),
+            authentications: Authentications::default(),
             draining: BTreeMap::new(),
             timers: BTreeSet::new(),
             effects: VecDeque::new(),
@@ -247,6 +272,7 @@ impl ControllerManager {
     /// not know it.
     pub fn disconnected(&mut self, connection: ConnectionId) {
         self.draining.remove(&connection);
+        self.authentications.remove(connection);
         match self.queues.remove(&connection) {
             None => {}
             Some(Queue { cntlid, qid: 0 }) => self.terminate_controller(cntlid),
@@ -262,6 +288,7 @@ impl ControllerManager {
     }
 
     fn close(&mut self, connection: ConnectionId) {
+        self.authentications.remove(connection);
         self.effects.push_back(Effect::Close { connection });
     }
 

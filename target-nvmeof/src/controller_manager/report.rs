@@ -22,6 +22,11 @@ pub struct ControllerReport {
     pub session: u64,
     /// True for a discovery controller.
     pub discovery: bool,
+    /// True if the host has authenticated with DH-HMAC-CHAP.
+    pub authenticated: bool,
+    /// True if a queue has not yet proved the current host key, so that the end of the rotation would terminate
+    /// the controller.
+    pub uses_previous_key: bool,
     /// Number of connected I/O queues.
     pub io_queues: u16,
     /// Effective keep-alive timeout in milliseconds; 0 if disabled.
@@ -44,6 +49,13 @@ impl ControllerManager {
                 cntlid: controller.cntlid,
                 session: controller.session,
                 discovery: controller.discovery,
+                authenticated: self.authentications.contains(controller.admin),
+                uses_previous_key: self.targets.dhchap(&controller.host_nqn).is_some_and(|settings| {
+                    self.authentications
+                        .proven_keys(controller)
+                        .flatten()
+                        .any(|key| *key != settings.current.host)
+                }),
                 io_queues: controller.io.len() as u16,
                 keep_alive_ms: controller.keep_alive.timeout_ms,
                 connected: controller.connected,

@@ -34,7 +34,7 @@ impl Response {
 pub(super) enum Reply {
     /// The command completes immediately.
     Immediate(Response),
-    /// The command completes on an asynchronous event or a volume's response, possibly never.
+    /// The command completes on an asynchronous event, a volume's response or a computation, possibly never.
     Deferred,
 }
 

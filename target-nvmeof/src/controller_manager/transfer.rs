@@ -3,6 +3,7 @@
 
 use crate::limits::Limits;
 use crate::transport::Transfer;
+use crate::wire::authentication::{MESSAGE_BYTES_MAX, SECURITY_PROTOCOL};
 use crate::wire::fabrics::CONNECT_DATA_BYTES;
 use crate::wire::feature::{HOST_BEHAVIOR_BYTES, HOST_ID_BYTES, Select, TIMESTAMP_BYTES, fid};
 use crate::wire::identify::IDENTIFY_BYTES;
@@ -14,6 +15,8 @@ use crate::wire::{Sqe, Status, sqe};
 pub enum QueueKind {
     /// Before Connect.
     Unconnected,
+    /// After Connect, until the host has authenticated.
+    Unauthenticated,
     /// An admin queue.
     Admin,
     /// An I/O queue. Only its Fabrics commands reach the controller manager.
@@ -27,6 +30,8 @@ pub enum QueueKind {
 /// The status to complete the command with, without accepting its data.
 pub fn data_transfer(sqe: &Sqe, queue: QueueKind, limits: &Limits) -> Result<Transfer, Status> {
     let transfer = match sqe.opcode {
+        _ if queue != QueueKind::Unconnected && sqe.is_authentication() => authentication(sqe, limits)?,
+        _ if queue == QueueKind::Unauthenticated => return Err(Status::AUTHENTICATION_REQUIRED),
         sqe::admin::FABRICS => fabrics(sqe)?,
         _ if queue != QueueKind::Admin => return Err(Status::INVALID_OPCODE),
         sqe::admin::IDENTIFY => Transfer::ToHost(IDENTIFY_BYTES),
@@ -70,6 +75,18 @@ fn check_sgl(sqe: &Sqe, transfer: Transfer) -> Result<(), Status> {
         _ if want == 0 => Ok(()),
         _ => Err(Status::SGL_TYPE_INVALID),
     }
+}
+
+fn authentication(sqe: &Sqe, limits: &Limits) -> Result<Transfer, Status> {
+    let bytes = sqe.cdw11.get();
+    let (transfer, bytes_max) = match sqe.fabrics_type() {
+        sqe::fabrics::AUTHENTICATION_SEND => (Transfer::FromHost(bytes), MESSAGE_BYTES_MAX),
+        _ => (Transfer::ToHost(bytes), limits.max_transfer_bytes),
+    };
+    let is_valid = sqe.cdw10.get() & !0xFF == SECURITY_PROTOCOL
+        && (1..=bytes_max).contains(&bytes)
+        && sqe.fuse() == sqe::Fuse::None;
+    if is_valid { Ok(transfer) } else { Err(Status::INVALID_FIELD) }
 }
 
 fn fabrics(sqe: &Sqe) -> Result<Transfer, Status> {

@@ -26,6 +26,7 @@ use ashlar_target_common::inbox::Inbox;
 use super::io_queue::{ConnectionContext, IoQueue, OperationResult, read_bytes};
 use super::message::{Message, Reply, Request};
 use super::split::{self, QueueLiveness};
+use super::stats::IoCounts;
 use super::{Accepted, Server};
 use crate::controller_manager::{self, ConnectedQueue, ConnectionId, Endpoints, QueueKind};
 use crate::io::completion;
@@ -45,6 +46,8 @@ enum Stage<V> {
     Unconnected,
     /// The controller manager is processing the Connect in this slot.
     Connecting(Slot),
+    /// Connect has succeeded, but the host has not yet proved its key.
+    Authenticating(Arc<ConnectedQueue>),
     /// An admin queue.
     Admin(Arc<ConnectedQueue>),
     /// An I/O queue.
@@ -66,6 +69,8 @@ struct Connection<E: Env, V: Volume, M, X, F, G> {
     /// True until the controller manager confirms [`Request::Abandon`]. A completion of the abandoned request
     /// may be in flight until then, and must not complete the command that reuses its CID.
     abandoning: bool,
+    /// True once a failed authentication has been reported.
+    authentication_failed: bool,
     permit: ConnectionPermit,
     /// True once the controller manager or the node has asked the connection to close.
     closing: bool,
@@ -102,6 +107,7 @@ where
         liveness: Rc::clone(&liveness),
         manager_bytes: 0,
         abandoning: false,
+        authentication_failed: false,
         permit,
         closing: false,
         close_reason: None,
@@ -112,6 +118,10 @@ where
         },
     };
     poll_fn(|cx| connection.poll(cx, &mut socket)).await;
+    if matches!(connection.stage, Stage::Authenticating(_)) && !connection.authentication_failed {
+        connection
+            .report_authentication_failure("the host did not complete DH-HMAC-CHAP; it may have no key");
+    }
     let Connection { transport, stage, permit, close_reason, mut slots, .. } = connection;
     let terminated = matches!(close_reason, Some(Closed::ProtocolError(_)));
     if !terminated {
@@ -316,6 +326,7 @@ where
         self.manager_bytes > MANAGER_BYTES_MAX
             || self.abandoning
             || matches!(self.stage, Stage::Connecting(_))
+            || matches!(self.stage, Stage::Authenticating(_)) && self.manager_bytes > 0
     }
 
     fn record_traffic(&self, now: Instant) {
@@ -362,6 +373,7 @@ where
     fn expected_transfer(&self, sqe: &Sqe) -> Result<Transfer, Status> {
         let kind = match &self.stage {
             Stage::Unconnected | Stage::Connecting(_) => QueueKind::Unconnected,
+            Stage::Authenticating(_) => QueueKind::Unauthenticated,
             Stage::Admin(_) => QueueKind::Admin,
             Stage::Io(..) => QueueKind::Io,
         };
@@ -381,7 +393,7 @@ where
             Stage::Connecting(_) => {
                 self.transport.complete(slot, completion(Status::COMMAND_SEQUENCE_ERROR), None, now);
             }
-            Stage::Admin(_) | Stage::Io(..) => {
+            Stage::Authenticating(_) | Stage::Admin(_) | Stage::Io(..) => {
                 // Only an admin queue sends this opcode to the controller manager. SPDK's host drops its
                 // event requests locally at detach, and reuses their CIDs for the shutdown.
                 if sqe.opcode == admin::ASYNC_EVENT {
@@ -397,6 +409,8 @@ where
         while let Some(reply) = self.inbox.pop() {
             match reply {
                 Reply::Connected(result) => self.connected(result, now),
+                Reply::Authenticated(connected) => self.start_queue(connected),
+                Reply::AuthenticationFailed(reason) => self.report_authentication_failure(reason),
                 Reply::Complete { cid, cqe, data } => {
                     if let Some(slot) = self.transport.find(cid) {
                         self.manager_bytes -= self.transport.sqe(slot).sgl.length.get() as usize;
@@ -423,15 +437,17 @@ where
         let Stage::Connecting(slot) = std::mem::replace(&mut self.stage, Stage::Unconnected) else { return };
         match result {
             Ok(connected) => {
-                let io = connected.qid != 0;
                 let dw0 = connected.dw0;
-                self.transport.connected(connected.queue_entries, connected.sq_flow_control_disabled, io);
-                if connected.discovery {
-                    self.permit.mark_discovery();
+                if connected.must_authenticate() {
+                    self.transport.authenticating(
+                        connected.queue_entries,
+                        connected.sq_flow_control_disabled,
+                        now,
+                    );
+                    self.stage = Stage::Authenticating(connected);
                 } else {
-                    self.permit.mark_authenticated();
+                    self.start_queue(connected);
                 }
-                self.stage = self.stage_for(connected);
                 self.transport.complete(slot, Cqe::new(0, Status::SUCCESS, dw0, 0), None, now);
             }
             Err((error, data)) => {
@@ -447,6 +463,28 @@ where
                 self.transport.complete(slot, Cqe::new(0, error.status, error.dw0, 0), None, now);
             }
         }
+    }
+
+    fn start_queue(&mut self, connected: Arc<ConnectedQueue>) {
+        let io = connected.qid != 0;
+        self.transport.connected(connected.queue_entries, connected.sq_flow_control_disabled, io);
+        if connected.discovery {
+            self.permit.mark_discovery();
+        } else {
+            self.permit.mark_authenticated();
+        }
+        self.stage = self.stage_for(connected);
+    }
+
+    fn report_authentication_failure(&mut self, reason: &'static str) {
+        let (Stage::Authenticating(queue) | Stage::Admin(queue) | Stage::Io(queue, _)) = &self.stage else {
+            return;
+        };
+        let (host, target) = (queue.host_nqn.clone(), queue.subsystem.clone());
+        let dispatcher = &self.server.inner.dispatcher;
+        dispatcher.stats().add(&IoCounts { refused_logins: 1, ..IoCounts::default() });
+        dispatcher.report_rejection(&Rejection { host, target, peer: self.peer, local: self.local, reason });
+        self.authentication_failed = true;
     }
 
     fn stage_for(&mut self, connected: Arc<ConnectedQueue>) -> Stage<V> {

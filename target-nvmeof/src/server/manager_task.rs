@@ -20,6 +20,7 @@ use ashlar_target_common::confirmation;
 use super::message::{Message, Reply, Request};
 use super::usage::Overdue;
 use super::{Accepted, Server};
+use crate::authentication::{InlineWorker, Job, Worker};
 use crate::controller_manager::{ConnectionId, ControllerManager, ControllerReport, Effect, ManagerConfig};
 
 /// The controller manager and the waker of its timer task.
@@ -31,6 +32,7 @@ pub(super) struct ManagerTask {
     waker: RefCell<Option<Waker>>,
     /// The tasks that wait for a confirmation.
     confirmations: WaitList,
+    worker: RefCell<Arc<dyn Worker>>,
 }
 
 impl ManagerTask {
@@ -42,6 +44,7 @@ impl ManagerTask {
             armed: Cell::new(Instant::FAR_FUTURE),
             waker: RefCell::new(None),
             confirmations: WaitList::default(),
+            worker: RefCell::new(Arc::new(InlineWorker)),
         }
     }
 
@@ -69,10 +72,21 @@ where
                     self.inner.dispatcher.reply(connection, Reply::Complete { cid, cqe, data });
                 }
                 Effect::Close { connection } => self.inner.dispatcher.reply(connection, Reply::Close),
+                Effect::Authenticated { connection, queue } => {
+                    self.inner.dispatcher.reply(connection, Reply::Authenticated(queue));
+                }
+                Effect::AuthenticationFailed { connection, reason } => {
+                    self.inner.dispatcher.reply(connection, Reply::AuthenticationFailed(reason));
+                }
                 Effect::Reserve { connection, cid, volume, issuer, action } => {
                     self.reserve(connection, cid, volume, issuer, action);
                 }
             }
+        }
+        if let Some((connection, job)) =
+            manager.poll_job(&mut |bytes| bytes.fill_with(|| self.inner.env.random_u64() as u8))
+        {
+            self.compute(task, connection, job);
         }
         if manager.next_deadline() < task.armed.get()
             && let Some(waker) = task.waker.borrow_mut().take()
@@ -101,6 +115,22 @@ where
     /// overlap. Does nothing on any reactor but that of the controller manager.
     pub fn set_cntlids(&self, cntlids: RangeInclusive<u16>) {
         self.with_manager(|manager, _| manager.set_cntlids(cntlids));
+    }
+
+    /// Sets the worker for Diffie-Hellman computations. The default, [`InlineWorker`], suits only simulations.
+    pub fn set_dh_worker(&self, worker: Arc<dyn Worker>) {
+        if let Some(task) = &self.inner.manager {
+            task.worker.replace(worker);
+        }
+    }
+
+    /// Runs `job` on the worker and passes the result to the controller manager.
+    fn compute(&self, task: &ManagerTask, connection: ConnectionId, job: Job) {
+        let (server, output) = (self.clone(), task.worker.borrow().run(job));
+        self.inner.env.spawn(async move {
+            let output = output.await;
+            server.with_manager(|manager, _| manager.job_finished(connection, output));
+        });
     }
 
     /// Executes a reservation action for an admin command and passes the result to the controller manager.

@@ -60,6 +60,10 @@ pub enum Request {
 pub enum Reply {
     /// The result of Connect. A rejection includes the Connect data.
     Connected(Result<Arc<ConnectedQueue>, (ConnectError, Box<[u8]>)>),
+    /// The host has authenticated, and the queue may start.
+    Authenticated(Arc<ConnectedQueue>),
+    /// An authentication transaction has failed for this reason.
+    AuthenticationFailed(&'static str),
     /// A command has completed.
     Complete {
         /// Command identifier.

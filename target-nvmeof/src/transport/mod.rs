@@ -201,6 +201,15 @@ impl Transport {
         }
     }
 
+    /// Starts the timeout for authentication after Connect. The connection keeps its small buffers until
+    /// [`Self::connected`], which describes the arguments.
+    pub fn authenticating(&mut self, entries: u16, no_flow_control: bool, now: Instant) {
+        if self.phase == Phase::Connecting {
+            self.timeouts.step_deadline = Some(now.plus(self.step_timeout));
+        }
+        self.sender.set_flow_control(entries, no_flow_control);
+    }
+
     /// Sizes the connection for a queue of `entries` after Connect has succeeded. If the host disabled SQ
     /// flow control (`no_flow_control`), SQHD is FFFFh and successful reads need no response capsule. `io` is
     /// true for an I/O queue.

@@ -54,9 +54,13 @@ impl Sender {
         self.data_align = (usize::from(hpda) + 1) * 4;
     }
 
-    pub fn connected(&mut self, entries: u16, no_flow_control: bool) {
+    pub fn set_flow_control(&mut self, entries: u16, no_flow_control: bool) {
         self.queue_entries = entries;
         self.no_flow_control = no_flow_control;
+    }
+
+    pub fn connected(&mut self, entries: u16, no_flow_control: bool) {
+        self.set_flow_control(entries, no_flow_control);
         self.queue.reserve(usize::from(entries));
         self.batch.reserve(BATCH_REPLIES * 64, BATCH_SLICES);
     }

@@ -3,6 +3,7 @@
 //! "Base" is the NVM Express Base Specification 2.0, "NVM" the NVM Command Set Specification 1.0, "TCP" the
 //! NVMe/TCP Transport Specification 1.0. All integers are little-endian, which zerocopy's types enforce.
 
+pub mod authentication;
 pub mod cqe;
 pub mod fabrics;
 pub mod feature;

@@ -3,9 +3,11 @@
 mod disks;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_env::{Mesh, Net, ReactorId};
+pub use ashlar_nvmeof::authentication;
 use ashlar_state::Reason;
 
 pub use self::disks::*;
@@ -36,6 +38,9 @@ pub trait Platform: DiskAccess + Sized + 'static {
 
     /// Returns how a data reactor has spent its time since it started.
     fn load(&self, reactor: ReactorId) -> ReactorLoad;
+
+    /// Returns the worker for the Diffie-Hellman computations of NVMe authentication.
+    fn dh_worker(&self) -> Arc<dyn authentication::Worker>;
 
     /// Creates a disk of `size_bytes` in memory, on the data reactor of `env`.
     fn memory_disk(env: &Self::Env, size_bytes: u64) -> Self::Disk;

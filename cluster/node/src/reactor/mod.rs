@@ -29,6 +29,7 @@ use ashlar_forwarding::BootId;
 use ashlar_iscsi::scsi::Shared;
 use ashlar_iscsi::scsi::space::Space;
 use ashlar_iscsi::server::SessionReport;
+use ashlar_nvmeof::authentication::Worker;
 use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
 use ashlar_state::State;
 use ashlar_volume::Lease;
@@ -81,12 +82,14 @@ pub(crate) struct Common {
     scsi: Arc<Shared>,
     cross_stripe_lock: FifoMutex,
     rejection_log: RejectionLog,
+    dh_worker: Arc<dyn Worker>,
     peers: Option<PeerSetup>,
     planted: Planted,
 }
 
 impl Common {
     pub fn new<P: Platform>(
+        dh_worker: Arc<dyn Worker>,
         settings: &Settings,
         control: ControlHandle,
         access_lease: Lease,
@@ -105,6 +108,7 @@ impl Common {
             scsi,
             cross_stripe_lock: FifoMutex::default(),
             rejection_log: RejectionLog::default(),
+            dh_worker,
             peers,
             planted: settings.planted,
         }
@@ -150,6 +154,7 @@ impl<P: Platform> Reactor<P> {
             scsi,
             cross_stripe_lock,
             rejection_log,
+            dh_worker,
             peers,
             planted,
         } = common;
@@ -165,6 +170,7 @@ impl<P: Platform> Reactor<P> {
         let time_slicer = TimeSlicer::default();
 
         let nvme = NvmeServer::<P>::new(env.clone(), mesh.clone(), limits.nvmeof, MANAGER_REACTOR, manager);
+        nvme.set_dh_worker(dh_worker);
         nvme.set_time_slicer(&time_slicer);
         nvme.on_rejection(rejection_log.callback(env.clone(), Protocol::Nvme));
         let scsi_hosts = Arc::clone(&scsi);

@@ -12,6 +12,7 @@ use ashlar_control::api::{DeviceBackend, SelectedBackend};
 use ashlar_env::disk::{DiskError, DiskProbe, Durability};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, BufMut, Disk, DiskInfo, Env, ReactorId};
+use ashlar_node::platform::authentication::{InlineWorker, Worker};
 use ashlar_node::platform::{
     DiskAccess, DiskMetadata, MeshMessage, OpenDisk, OpenError, OpenErrorKind, OpenMode, Platform,
     ReactorLoad, ReactorSetup,
@@ -152,6 +153,10 @@ impl Platform for SimPlatform {
 
     fn load(&self, _: ReactorId) -> ReactorLoad {
         ReactorLoad::default()
+    }
+
+    fn dh_worker(&self) -> Arc<dyn Worker> {
+        Arc::new(InlineWorker)
     }
 
     fn memory_disk(_: &SimEnv, _: u64) -> LockedDisk {

@@ -13,9 +13,9 @@ use ashlar_nvmeof::wire::sqe::admin;
 use zerocopy::little_endian::U32;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::fabrics;
 use super::queue::{Data, Queue, QueueOptions, Reply};
 use super::{ClientError, Digests, Result, dial};
+use super::{DhchapKeys, authentication, fabrics};
 
 /// Entries of the admin queue.
 const ADMIN_ENTRIES: u16 = 32;
@@ -36,6 +36,8 @@ pub struct HostOptions {
     pub hostnqn: String,
     /// Identifier of this host.
     pub host_id: [u8; 16],
+    /// The keys for DH-HMAC-CHAP. With a controller key, a target that does not prove it is refused.
+    pub dhchap: Option<DhchapKeys>,
     /// Digests to request on every queue.
     pub digests: Digests,
     /// HPDA of every queue: 0 to 31.
@@ -58,6 +60,7 @@ impl HostOptions {
             subnqn: subnqn.into(),
             hostnqn: "nqn.2014-08.org.nvmexpress:uuid:a54a7000-10ad-4ad0-8000-000000000001".into(),
             host_id: [0xA5, 0x4A, 0x70, 0, 0x10, 0xAD, 0x4A, 0xD0, 0x80, 0, 0, 0, 0, 0, 0, 1],
+            dhchap: None,
             digests: Digests::NONE,
             hpda: 0,
             no_flow_control: true,
@@ -114,6 +117,7 @@ impl Controller {
         let data = fabrics::connect_data(options.host_id, CONTROLLER_ANY, &options.subnqn, &options.hostnqn);
         let reply = admin.call(connect, Data::ToController(1024), data.as_bytes(), options.timeout)?;
         let cntlid = expect("Connect of the admin queue", &reply)?.completion.dw0 as u16;
+        authentication::after_connect(&mut admin, options, reply.completion.dw0)?;
         let mut controller = Self {
             options: options.clone(),
             admin,
@@ -297,7 +301,7 @@ impl Controller {
             dial(&options.addr, options.timeout)?,
             QueueOptions {
                 depth,
-                payload_bytes: payload_bytes.max(1024),
+                payload_bytes: payload_bytes.max(authentication::BUFFER_BYTES as usize),
                 // The Connect data is always sent in the capsule.
                 in_capsule_bytes: ADMIN_IN_CAPSULE_BYTES,
                 digests: options.digests,
@@ -310,6 +314,7 @@ impl Controller {
         let connect = fabrics::connect(qid, entries, options.cattr(), 0);
         let reply = queue.call(connect, Data::ToController(1024), data.as_bytes(), options.timeout)?;
         expect("Connect of an I/O queue", &reply)?;
+        authentication::after_connect(&mut queue, options, reply.completion.dw0)?;
         queue.set_in_capsule_bytes(self.in_capsule_bytes);
         Ok(queue)
     }
@@ -325,6 +330,16 @@ impl Controller {
             )));
         }
         Ok(wanted.max(2) as u16)
+    }
+
+    /// Replaces the host's keys, and authenticates the admin queue and `io_queues` again. They must be idle.
+    ///
+    /// # Errors
+    /// If a transaction fails. The queues remain usable unless the controller closes them.
+    pub fn reauthenticate(&mut self, keys: &DhchapKeys, io_queues: &mut [&mut Queue]) -> Result<()> {
+        self.options.dhchap = Some(keys.clone());
+        authentication::authenticate(&mut self.admin, &self.options, keys)?;
+        io_queues.iter_mut().try_for_each(|queue| authentication::authenticate(queue, &self.options, keys))
     }
 
     /// Sends one Keep Alive.
@@ -411,7 +426,7 @@ fn parse<T: FromBytes + zerocopy::Immutable + zerocopy::KnownLayout + zerocopy::
     T::ref_from_bytes(data).map_err(|_| ClientError::Protocol(format!("a structure of {} bytes", data.len())))
 }
 
-fn expect<'a>(what: &'static str, reply: &'a Reply) -> Result<&'a Reply> {
+pub(super) fn expect<'a>(what: &'static str, reply: &'a Reply) -> Result<&'a Reply> {
     let completion = reply.completion;
     if completion.status.is_success() {
         return Ok(reply);

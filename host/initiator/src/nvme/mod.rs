@@ -7,6 +7,7 @@
 //! Polling a [`Queue`] never spawns a thread or sleeps. The blocking helpers ([`Queue::call`] and all of
 //! [`Controller`]) wait on the socket between polls and time out at a deadline.
 
+mod authentication;
 mod controller;
 pub mod fabrics;
 pub mod io;
@@ -14,6 +15,7 @@ mod queue;
 pub mod raw;
 mod rx;
 
+pub use ashlar_nvmeof::view::{DhchapKey, DhchapKeys};
 pub use controller::{Controller, HostOptions, KeepAliveThread, Namespace};
 pub use queue::{Completion, Data, Queue, QueueOptions, Reply, Shape};
 pub use rx::RX_BYTES;

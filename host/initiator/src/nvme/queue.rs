@@ -194,6 +194,11 @@ impl Queue {
         self.state.options.in_capsule_bytes = bytes;
     }
 
+    /// Sets [`QueueOptions::keep_read_data`], and returns its previous value.
+    pub(super) fn replace_keep_read_data(&mut self, keep: bool) -> bool {
+        std::mem::replace(&mut self.state.options.keep_read_data, keep)
+    }
+
     /// Returns how many more commands can be submitted.
     #[must_use]
     pub fn free_slots(&self) -> usize {

@@ -165,6 +165,9 @@ impl Model {
                     assert!(self.closed.insert(connection), "closed twice");
                     self.peers.remove(&connection).expect("the peer exists");
                 }
+                Effect::Authenticated { .. } | Effect::AuthenticationFailed { .. } => {
+                    panic!("no host has a key")
+                }
                 Effect::Reserve { connection, cid, .. } => self.pending_reservations.push((connection, cid)),
             }
         }
