@@ -48,7 +48,7 @@ const TABLE: &[Row] = &[
     row("ashlar-codec", &[], &[], true),
     row("ashlar-crypto", &[], &[], true),
     // TLS draws its own random numbers, as in `ashlar-peer`.
-    row("ashlar-tls", &[], &[], true),
+    row("ashlar-tls", &["ashlar-crypto"], &[], true),
     row("ashlar-erasure", &[], &[], true),
     row("ashlar-nvme", &["ashlar-env"], &["ashlar-nvme"], true),
     row("ashlar-sim", &["ashlar-env"], &[], true),

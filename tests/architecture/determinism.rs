@@ -21,6 +21,7 @@ const DETERMINISTIC: &[&str] = &[
     "dataplane/peer/src/",
     "dataplane/replication/src/",
     "dataplane/sim/src/",
+    "dataplane/tls/src/",
     "protection/mirror/src/",
     "dataplane/volume/src/",
     "target-common/src/",
