@@ -9,8 +9,7 @@ use foreign_types::{ForeignType, ForeignTypeRef};
 use openssl::error::ErrorStack;
 use openssl::ex_data::Index;
 use openssl::ssl::{
-    Ssl, SslContext, SslMethod, SslOptions, SslRef, SslSession, SslSessionCacheMode, SslVerifyMode,
-    SslVersion,
+    Ssl, SslContext, SslMethod, SslOptions, SslRef, SslSession, SslSessionCacheMode, SslVersion,
 };
 use openssl_sys::{EVP_MD, SSL, SSL_CIPHER, SSL_CTX, SSL_SESSION, TLS1_3_VERSION};
 
@@ -65,8 +64,6 @@ fn configure() -> Result<Library, ErrorStack> {
     context.set_options(SslOptions::NO_TICKET);
     context.set_num_tickets(0)?;
     context.set_session_cache_mode(SslSessionCacheMode::OFF);
-    // No authority is trusted, so every certificate fails.
-    context.set_verify(SslVerifyMode::PEER);
     // SAFETY: the context is live, and the callbacks have the signatures of `ssl.h`.
     unsafe {
         SSL_CTX_set_psk_find_session_callback(context.as_ptr(), find_session);

@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read, Write};
 
-use openssl::ssl::{self, ErrorCode, Ssl, SslStream};
+use openssl::ssl::{self, ErrorCode, Ssl, SslStream, SslVerifyMode};
 
 use crate::psk::Psk;
 use crate::records::{PLAINTEXT_BYTES_MAX, Records};
@@ -58,6 +58,8 @@ impl Session {
     /// If libssl cannot be initialized.
     pub fn client(psk: Psk) -> io::Result<Self> {
         let mut ssl = libssl::connection(Some(psk))?;
+        // No authority is trusted, so every certificate fails.
+        ssl.set_verify(SslVerifyMode::PEER);
         ssl.set_connect_state();
         Self::start(ssl, &[])
     }
