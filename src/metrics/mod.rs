@@ -278,7 +278,7 @@ struct Targets(Vec<TargetCounters>);
 /// Name, help, unit and value of a counter.
 type Row<C> = (&'static str, &'static str, Option<Unit>, fn(&C) -> u64);
 
-const NVME: [Row<ashlar_nvmeof::server::stats::IoCounts>; 9] = [
+const NVME: [Row<ashlar_nvmeof::server::stats::IoCounts>; 11] = [
     ("ashlar_nvme_authentication_failures", "Failed DH-HMAC-CHAP transactions", None, |c| c.refused_logins),
     ("ashlar_nvme_reads", "NVMe read commands completed", None, |c| c.reads),
     ("ashlar_nvme_writes", "NVMe write commands completed", None, |c| c.writes),
@@ -288,6 +288,8 @@ const NVME: [Row<ashlar_nvmeof::server::stats::IoCounts>; 9] = [
     ("ashlar_nvme_failed_commands", "NVMe I/O commands that failed", None, |c| c.failed),
     ("ashlar_nvme_connections", "NVMe/TCP connections accepted", None, |c| c.connections),
     ("ashlar_nvme_refused_connections", "NVMe/TCP connections refused at a limit", None, |c| c.refused),
+    ("ashlar_nvme_tls_handshakes", "TLS handshakes completed", None, |c| c.tls_handshakes),
+    ("ashlar_nvme_tls_handshake_failures", "TLS handshakes that failed", None, |c| c.tls_handshake_failures),
 ];
 
 const ISCSI: [Row<ashlar_iscsi::server::stats::IoCounts>; 12] = [

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use ashlar_env::buf::BufOwner;
 use ashlar_env::clock::Instant;
-use ashlar_env::net::Stream;
+use ashlar_env::net::{Net, Stream};
 use ashlar_env::time_slice::{SliceHandle, TimeSlice};
 use ashlar_env::{BufMut, BufPool, Env};
 
@@ -88,17 +88,17 @@ pub trait Handler {
 }
 
 /// A connection's socket and the loop that drives it. One send call gathers at most `SEND_SLICES` slices.
-pub struct Socket<E: Env, const SEND_SLICES: usize> {
+pub struct Socket<E: Env, const SEND_SLICES: usize, S = <E as Net>::Stream> {
     env: E,
-    stream: E::Stream,
+    stream: S,
     slice_handle: SliceHandle,
     /// The pending buffer allocation, with its size in bytes and the owner it is charged to.
     allocation: Option<((usize, BufOwner), Boxed<BufMut>)>,
 }
 
-impl<E: Env, const SEND_SLICES: usize> Socket<E, SEND_SLICES> {
+impl<E: Env, const SEND_SLICES: usize, S: Stream> Socket<E, SEND_SLICES, S> {
     /// Wraps `stream`, which belongs to the reactor of `env`.
-    pub fn new(env: E, stream: E::Stream, slice_handle: SliceHandle) -> Self {
+    pub fn new(env: E, stream: S, slice_handle: SliceHandle) -> Self {
         Self { env, stream, slice_handle, allocation: None }
     }
 

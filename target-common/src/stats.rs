@@ -23,6 +23,8 @@ pub struct IoStats {
     refused_logins: AtomicU64,
     received_pdus: AtomicU64,
     sent_pdus: AtomicU64,
+    tls_handshakes: AtomicU64,
+    tls_handshake_failures: AtomicU64,
 }
 
 /// A snapshot of the counters, or the counts of one batch.
@@ -52,6 +54,10 @@ pub struct IoCounts {
     pub received_pdus: u64,
     /// PDUs sent (iSCSI only).
     pub sent_pdus: u64,
+    /// TLS handshakes completed (NVMe only).
+    pub tls_handshakes: u64,
+    /// TLS handshakes that were refused or not completed (NVMe only).
+    pub tls_handshake_failures: u64,
 }
 
 #[inline]
@@ -77,6 +83,8 @@ impl IoStats {
         add(&self.refused_logins, batch.refused_logins);
         add(&self.received_pdus, batch.received_pdus);
         add(&self.sent_pdus, batch.sent_pdus);
+        add(&self.tls_handshakes, batch.tls_handshakes);
+        add(&self.tls_handshake_failures, batch.tls_handshake_failures);
     }
 
     /// Returns the current values of the counters.
@@ -96,6 +104,8 @@ impl IoStats {
             refused_logins: get(&self.refused_logins),
             received_pdus: get(&self.received_pdus),
             sent_pdus: get(&self.sent_pdus),
+            tls_handshakes: get(&self.tls_handshakes),
+            tls_handshake_failures: get(&self.tls_handshake_failures),
         }
     }
 }

@@ -7,6 +7,7 @@ pub use ashlar_crypto::dh::Group as DhGroup;
 pub use ashlar_crypto::interchange::{DhchapKey, Hash, TlsKey};
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
+pub use ashlar_tls::Peer as TlsPeer;
 
 /// The well-known NQN of the discovery subsystem.
 pub const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
@@ -49,10 +50,28 @@ impl Targets {
     pub fn needs_tls(&self, subsystem: &Subsystem, host_nqn: &str) -> bool {
         match subsystem.tls {
             TlsPolicy::Off => false,
-            TlsPolicy::Optional => {
-                self.hosts.get(host_nqn).is_some_and(|host| host.unavailable || !host.tls.is_empty())
-            }
+            TlsPolicy::Optional => self.hosts.get(host_nqn).is_some_and(HostCredentials::may_have_tls_key),
             TlsPolicy::Required => true,
+        }
+    }
+
+    /// Checks that a connection may carry a queue of `host_nqn` for the subsystem `nqn`. `tls` is what its
+    /// handshake has proved, if it had one. Discovery works with and without TLS.
+    ///
+    /// # Errors
+    /// The reason, for the operator.
+    pub fn check_tls(&self, host_nqn: &str, nqn: &str, tls: Option<&TlsPeer>) -> Result<(), &'static str> {
+        let is_needed = self.subsystems.get(nqn).is_some_and(|subsystem| self.needs_tls(subsystem, host_nqn));
+        match tls {
+            None if is_needed => Err("the host must use TLS for this target"),
+            Some(peer) if peer.host_nqn != host_nqn || peer.subsystem_nqn != nqn => {
+                Err("the NQNs of Connect differ from those of the TLS identity")
+            }
+            Some(peer) if !self.tls_keys(host_nqn).contains(&peer.key) => {
+                Err("the host's TLS key was revoked")
+            }
+            Some(_) if !is_needed && nqn != DISCOVERY_NQN => Err("the target does not use TLS"),
+            _ => Ok(()),
         }
     }
 }
@@ -68,6 +87,13 @@ pub struct HostCredentials {
     /// The host's pre-shared keys for TLS: the current one, then the previous one during a rotation. A
     /// connection stays open only while its key is listed.
     pub tls: Vec<TlsKey>,
+}
+
+impl HostCredentials {
+    /// Returns false if the host is known to have no pre-shared key.
+    pub(crate) fn may_have_tls_key(&self) -> bool {
+        self.unavailable || !self.tls.is_empty()
+    }
 }
 
 /// Which connections to a subsystem use TLS.

@@ -67,7 +67,7 @@ const TABLE: &[Row] = &[
     row("ashlar-target-common", &["ashlar-env", "ashlar-codec"], &[], true),
     row(
         "ashlar-nvmeof",
-        &["ashlar-env", "ashlar-codec", "ashlar-crypto", "ashlar-target-common"],
+        &["ashlar-env", "ashlar-codec", "ashlar-crypto", "ashlar-target-common", "ashlar-tls"],
         &["ashlar-sim", "ashlar-volume"],
         true,
     ),
@@ -158,7 +158,7 @@ const TABLE: &[Row] = &[
         &[],
         false,
     ),
-    row("ashlar-initiator", &["ashlar-codec", "ashlar-crypto", "ashlar-nvmeof"], &[], false),
+    row("ashlar-initiator", &["ashlar-codec", "ashlar-crypto", "ashlar-nvmeof", "ashlar-tls"], &[], false),
     row(
         "ashlar-perf",
         &[

@@ -5,7 +5,6 @@
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, IoSlice, Write};
-use std::net::TcpStream;
 
 use super::{ClientError, Result};
 
@@ -53,9 +52,9 @@ impl Tx {
     }
 
     /// Sends until the queue is empty or the socket is full. Returns true if the queue is empty.
-    pub(crate) fn flush(&mut self, stream: &TcpStream, payloads: &[Box<[u8]>]) -> Result<bool> {
+    pub(crate) fn flush(&mut self, mut stream: impl Write, payloads: &[Box<[u8]>]) -> Result<bool> {
         while !self.pieces.is_empty() {
-            let sent = match self.write(stream, payloads) {
+            let sent = match self.write(&mut stream, payloads) {
                 Ok(0) => return Err(ClientError::Closed),
                 Ok(sent) => sent,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -72,7 +71,7 @@ impl Tx {
         Ok(true)
     }
 
-    fn write(&self, mut stream: &TcpStream, payloads: &[Box<[u8]>]) -> std::io::Result<usize> {
+    fn write(&self, stream: &mut impl Write, payloads: &[Box<[u8]>]) -> std::io::Result<usize> {
         if let [piece] = self.pieces.as_slices().0
             && self.pieces.len() == 1
         {

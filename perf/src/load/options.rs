@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ashlar_config::Bytes;
-use ashlar_nvmeof::view::{DhchapKey, DhchapKeys};
+use ashlar_nvmeof::view::{DhchapKey, DhchapKeys, TlsKey};
 use clap::{Args, ValueEnum};
 
 use crate::client::{Digests, HostOptions};
@@ -49,6 +49,9 @@ pub struct Options {
     /// DH-HMAC-CHAP key that the controller must prove.
     #[arg(long, env = "ASHLAR_DHCHAP_CTRL_SECRET", hide_env_values = true, requires = "dhchap_secret")]
     pub dhchap_ctrl_secret: Option<DhchapKey>,
+    /// Pre-shared key of this host (NVMeTLSkey-1:...); selects TLS.
+    #[arg(long, env = "ASHLAR_TLS_KEY", hide_env_values = true, conflicts_with_all = ["iqn", "raw_echo"])]
+    pub tls_key: Option<TlsKey>,
     /// IQN of the target; selects iSCSI.
     #[arg(long, conflicts_with = "raw_echo")]
     pub iqn: Option<String>,
@@ -167,6 +170,7 @@ impl Options {
             flood: None,
             latency_log: None,
             dhchap_secret: None,
+            tls_key: None,
             ..self.clone()
         };
         if self.protocol() == Protocol::Iscsi {
@@ -216,6 +220,7 @@ impl Options {
         }
         let controller = self.dhchap_ctrl_secret.clone();
         host.dhchap = self.dhchap_secret.clone().map(|host| DhchapKeys { host, controller });
+        host.tls.clone_from(&self.tls_key);
         host.digests = self.digests();
         host.no_flow_control = !self.flow_control;
         host.kato_ms = self.kato_ms;

@@ -178,7 +178,7 @@ impl Fixture {
         let (local, peer) = (([192, 0, 2, 1], 4420).into(), [192, 0, 2, 100].into());
         match self.manager.connect(
             connection,
-            ashlar_nvmeof::controller_manager::Endpoints { local, peer },
+            ashlar_nvmeof::controller_manager::Endpoints { local, peer, tls: None },
             &sqe,
             &data,
             self.now,

@@ -69,8 +69,8 @@ impl SubsystemState {
 
 impl ControllerManager {
     /// Replaces the configuration. Terminates a controller if its subsystem was removed or no longer listens
-    /// on the address it connected to, or if its host is no longer allowed. Notifies the other hosts of the
-    /// changes.
+    /// on the address it connected to, if its host is no longer allowed, or if it no longer meets the rules
+    /// for authentication and TLS. Notifies the other hosts of the changes.
     pub fn set_targets(&mut self, targets: Arc<Targets>, _now: Instant) {
         let before = std::mem::replace(&mut self.targets, Arc::clone(&targets));
         self.terminate_revoked_controllers(&targets);
@@ -97,13 +97,15 @@ impl ControllerManager {
 
     fn terminate_revoked_controllers(&mut self, targets: &Targets) {
         let revoked: Vec<u16> = (self.controllers.values())
-            .filter(|controller| !controller.discovery)
             .filter(|controller| {
                 let subsystem = targets.subsystems.get(&controller.subsystem);
-                !subsystem.is_some_and(|subsystem| {
-                    subsystem.access.allows(&controller.host_nqn)
-                        && subsystem.is_exported_at(controller.local)
-                })
+                let has_access = controller.discovery
+                    || subsystem.is_some_and(|subsystem| {
+                        subsystem.access.allows(&controller.host_nqn)
+                            && subsystem.is_exported_at(controller.local)
+                    });
+                let tls = controller.tls.as_deref();
+                !has_access || targets.check_tls(&controller.host_nqn, &controller.subsystem, tls).is_err()
             })
             .map(|controller| controller.cntlid)
             .collect();

@@ -10,7 +10,7 @@ use zerocopy::FromBytes;
 
 use crate::authentication::Authenticator;
 use crate::limits::ADMIN_QUEUE_ENTRIES_MAX;
-use crate::view::{DISCOVERY_NQN, Subsystem};
+use crate::view::{DISCOVERY_NQN, Subsystem, TlsPeer};
 use crate::wire::authentication::AUTHENTICATION_REQUIRED;
 use crate::wire::fabrics::{
     CATTR_DISABLE_SQ_FLOW_CONTROL, CONTROLLER_ANY, ConnectCommand, ConnectData, host_nqn, nqn,
@@ -86,13 +86,15 @@ pub fn parse_nqns(data: &[u8]) -> (String, String) {
     (name(&data.host_nqn), name(&data.subsystem_nqn))
 }
 
-/// The addresses of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The two ends of a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoints {
     /// The address that the host connected to.
     pub local: SocketAddr,
     /// The address that the host connected from.
     pub peer: IpAddr,
+    /// What the host has proved in a TLS handshake.
+    pub tls: Option<Arc<TlsPeer>>,
 }
 
 /// A Connect that takes effect when its host has authenticated.
@@ -182,13 +184,13 @@ impl ControllerManager {
         if self.queues.contains_key(&connection) || self.authentications.contains(connection) {
             return Err(Status::COMMAND_SEQUENCE_ERROR.into());
         }
-        self.validate(&request, endpoints)?;
+        self.validate(&request, &endpoints)?;
         let (command, qid) = (request.command, request.command.queue_id.get());
         let cntlid =
             if qid == 0 { self.allocate_cntlid().ok_or(Status::CONNECT_BUSY)? } else { request.cntlid };
         // nvme-cli passes no key to the kernel for a discovery controller.
         if request.subsystem == DISCOVERY_NQN || self.targets.dhchap(request.host_nqn).is_none() {
-            return Ok(self.create_queue(connection, endpoints, &request, cntlid, now));
+            return Ok(self.create_queue(connection, &endpoints, &request, cntlid, now));
         }
         let session = (qid != 0).then(|| self.controller(cntlid).session);
         let pending = PendingConnect { endpoints, cntlid, session, command, data: data.into() };
@@ -209,7 +211,7 @@ impl ControllerManager {
         now: Instant,
     ) -> Result<Arc<ConnectedQueue>, ConnectError> {
         let request = parse(pending.command, &pending.data, pending.endpoints.peer)?;
-        self.validate(&request, pending.endpoints)?;
+        self.validate(&request, &pending.endpoints)?;
         let is_current = match pending.session {
             Some(session) => self.controller(pending.cntlid).session == session,
             None => (self.config.cntlid_min..=self.config.cntlid_max).contains(&pending.cntlid),
@@ -217,22 +219,24 @@ impl ControllerManager {
         if !is_current {
             return Err(CONTROLLER_ID);
         }
-        Ok(self.create_queue(connection, pending.endpoints, &request, pending.cntlid, now))
+        Ok(self.create_queue(connection, &pending.endpoints, &request, pending.cntlid, now))
     }
 
-    fn validate(&self, request: &Request<'_>, endpoints: Endpoints) -> Result<(), ConnectError> {
+    fn validate(&self, request: &Request<'_>, endpoints: &Endpoints) -> Result<(), ConnectError> {
         self.check_access(request, endpoints.local)?;
         let credentials = self.targets.hosts.get(request.host_nqn);
         if request.subsystem != DISCOVERY_NQN && credentials.is_some_and(|host| host.unavailable) {
             return Err(Status::INTERNAL_ERROR.into());
         }
+        let tls = endpoints.tls.as_deref();
+        self.targets.check_tls(request.host_nqn, request.subsystem, tls).map_err(|_| Status::CONNECT_HOST)?;
         let connections: usize = self.controllers_charged_to(request).map(|it| 1 + it.io.len()).sum();
         if connections >= self.config.limits.connections_per_host_max as usize {
             return Err(Status::CONNECT_BUSY.into());
         }
         match request.command.queue_id.get() {
             0 => self.validate_admin(request),
-            qid => self.validate_io(request, qid),
+            qid => self.validate_io(request, qid, tls),
         }
     }
 
@@ -282,14 +286,14 @@ impl ControllerManager {
     fn create_queue(
         &mut self,
         connection: ConnectionId,
-        endpoints: Endpoints,
+        endpoints: &Endpoints,
         request: &Request<'_>,
         cntlid: u16,
         now: Instant,
     ) -> Arc<ConnectedQueue> {
         let qid = request.command.queue_id.get();
         if qid == 0 {
-            self.create_controller(connection, endpoints.local, request, cntlid, now);
+            self.create_controller(connection, endpoints, request, cntlid, now);
         } else {
             self.controller_mut(cntlid).io.insert(qid, connection);
         }
@@ -308,7 +312,7 @@ impl ControllerManager {
     fn create_controller(
         &mut self,
         connection: ConnectionId,
-        local: SocketAddr,
+        endpoints: &Endpoints,
         request: &Request<'_>,
         cntlid: u16,
         now: Instant,
@@ -323,7 +327,8 @@ impl ControllerManager {
             connect_host_id: request.host,
             peer: request.peer,
             discovery,
-            local,
+            local: endpoints.local,
+            tls: endpoints.tls.clone(),
             connected: now,
             session,
             shared: Arc::new(ControllerShared {
@@ -346,13 +351,19 @@ impl ControllerManager {
         self.controllers.insert(cntlid, controller);
     }
 
-    fn validate_io(&self, request: &Request<'_>, qid: u16) -> Result<(), ConnectError> {
+    fn validate_io(
+        &self,
+        request: &Request<'_>,
+        qid: u16,
+        tls: Option<&TlsPeer>,
+    ) -> Result<(), ConnectError> {
         check_queue_size(&request.command, self.config.limits.io_queue_entries_max)?;
         let controller = self.controllers.get(&request.cntlid).ok_or(CONTROLLER_ID)?;
         // Every mismatch gets the same status, so that a host cannot probe for other hosts' controllers.
         if controller.subsystem != request.subsystem
             || !request.is_host_of(controller)
             || controller.connect_host_id != request.host
+            || controller.tls.as_deref() != tls
             || controller.discovery
         {
             return Err(CONTROLLER_ID);

@@ -8,6 +8,8 @@ use std::sync::atomic::Ordering;
 use ashlar_env::clock::Instant;
 use ashlar_env::reservation::HostId;
 
+use crate::view::TlsPeer;
+
 use super::error_log::ErrorLog;
 use super::events::Events;
 use super::features::Features;
@@ -31,6 +33,8 @@ pub(super) struct Controller {
     pub discovery: bool,
     /// The address the host connected to.
     pub local: SocketAddr,
+    /// The TLS identity and key of all its queues.
+    pub tls: Option<Arc<TlsPeer>>,
     pub connected: Instant,
     /// Changes on every controller reset, to distinguish I/O queues created before and after it.
     pub session: u64,

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use zerocopy::{FromZeros, IntoBytes};
 
 use crate::limits::ADMIN_QUEUE_ENTRIES_MAX;
-use crate::view::{Access, DISCOVERY_NQN, Port, RemotePort, Targets, canonical};
+use crate::view::{Access, DISCOVERY_NQN, Port, RemotePort, Targets, TlsPolicy, canonical};
 use crate::wire::fabrics::CONTROLLER_ANY;
 use crate::wire::log::{DiscoveryHeader, DiscoveryRecord};
 
@@ -19,6 +19,11 @@ const DISCOVERY_PORT: u16 = 8009;
 /// TREQ: secure channel not specified; SQ flow control may be disabled. SECTYPE already reports that there is
 /// no secure channel, and nvme-cli 2.3 requests TLS whenever TREQ is "required" or "not required".
 const TREQ: u8 = 1 << 2;
+/// TREQ: a secure channel is required. "Not required" is never reported, because current nvme-cli then asks for
+/// secure channel concatenation.
+const TREQ_SECURE_CHANNEL: u8 = 1;
+/// SECTYPE: TLS 1.3.
+const SECTYPE_TLS_1_3: u8 = 2;
 /// EFLAGS.EPCSD: the discovery controller supports persistent connections and change notifications.
 const EFLAGS_PERSISTENT: u16 = 1 << 1;
 const RECORD_BYTES: u64 = size_of::<DiscoveryRecord>() as u64;
@@ -42,17 +47,25 @@ pub(super) struct Record<'a> {
     nqn: &'a str,
     address: SocketAddr,
     port_id: u16,
+    /// True if the host that reads the log page must use TLS.
+    tls: bool,
 }
 
 /// Returns true if the Discovery log page of any host may differ between the two configurations.
 pub(super) fn differs(before: &Targets, after: &Targets) -> bool {
     fn visible(
         targets: &Targets,
-    ) -> impl Iterator<Item = (&str, &Access, &BTreeSet<SocketAddr>, &[RemotePort])> {
+    ) -> impl Iterator<Item = (&str, &Access, &BTreeSet<SocketAddr>, &[RemotePort], TlsPolicy)> {
         let subsystems = targets.subsystems.iter();
-        subsystems.map(|(nqn, it)| (nqn.as_str(), &it.access, &it.listen, it.remote_ports.as_slice()))
+        subsystems.map(|(nqn, it)| (nqn.as_str(), &it.access, &it.listen, it.remote_ports.as_slice(), it.tls))
     }
-    before.ports != after.ports || before.referrals != after.referrals || !visible(before).eq(visible(after))
+    fn tls_hosts(targets: &Targets) -> impl Iterator<Item = &String> {
+        targets.hosts.iter().filter(|(_, host)| host.may_have_tls_key()).map(|(nqn, _)| nqn)
+    }
+    before.ports != after.ports
+        || before.referrals != after.referrals
+        || !visible(before).eq(visible(after))
+        || !tls_hosts(before).eq(tls_hosts(after))
 }
 
 /// Returns the log entries for a host that connected to `local`.
@@ -66,11 +79,12 @@ pub(super) fn records<'a>(targets: &'a Targets, host_nqn: &str, local: SocketAdd
     let mut records = Vec::new();
     for (nqn, subsystem) in &targets.subsystems {
         if nqn != DISCOVERY_NQN && subsystem.access.allows(host_nqn) {
+            let tls = targets.needs_tls(subsystem, host_nqn);
             for port in targets.ports.iter().filter(is_advertised) {
                 let first = records.len();
                 for listen in subsystem.addresses_on(port.listen) {
                     let Some(address) = address_for(port, listen, local) else { continue };
-                    let record = Record { kind: Kind::Nvm, nqn, address, port_id: port.id };
+                    let record = Record { kind: Kind::Nvm, nqn, address, port_id: port.id, tls };
                     // Several addresses of a port may map to one advertised address.
                     if !records[first..].contains(&record) {
                         records.push(record);
@@ -81,12 +95,18 @@ pub(super) fn records<'a>(targets: &'a Targets, host_nqn: &str, local: SocketAdd
                 (!port.address.ip().is_loopback() || canonical(local).ip().is_loopback())
                     && (!has_other_port || port.address.port() != DISCOVERY_PORT)
             };
-            let record =
-                |port: &RemotePort| Record { kind: Kind::Nvm, nqn, address: port.address, port_id: port.id };
+            let record = |port: &RemotePort| Record {
+                kind: Kind::Nvm,
+                nqn,
+                address: port.address,
+                port_id: port.id,
+                tls,
+            };
             records.extend(subsystem.remote_ports.iter().filter(is_reachable).map(record));
         }
     }
-    let referral = |&address| Record { kind: Kind::Referral, nqn: DISCOVERY_NQN, address, port_id: 0 };
+    let referral =
+        |&address| Record { kind: Kind::Referral, nqn: DISCOVERY_NQN, address, port_id: 0, tls: false };
     records.extend(targets.referrals.iter().map(referral));
     let current = reachable.iter().find(|(_, address)| *address == canonical(local));
     records.extend(current.map(|&(port, address)| Record {
@@ -94,6 +114,7 @@ pub(super) fn records<'a>(targets: &'a Targets, host_nqn: &str, local: SocketAdd
         nqn: DISCOVERY_NQN,
         address,
         port_id: port.id,
+        tls: false,
     }));
     records
 }
@@ -162,6 +183,10 @@ impl Record<'_> {
             IpAddr::V4(v4) => v4.to_string(),
             IpAddr::V6(v6) => v6.to_string(),
         };
+        if self.tls {
+            entry.requirements |= TREQ_SECURE_CHANNEL;
+            entry.transport_specific[0] = SECTYPE_TLS_1_3;
+        }
         put(&mut entry.service, &self.address.port().to_string());
         put(&mut entry.address, &address);
         put(&mut entry.nqn, self.nqn);

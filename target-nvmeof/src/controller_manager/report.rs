@@ -27,6 +27,10 @@ pub struct ControllerReport {
     /// True if a queue has not yet proved the current host key, so that the end of the rotation would terminate
     /// the controller.
     pub uses_previous_key: bool,
+    /// True if the queues use TLS.
+    pub tls: bool,
+    /// True if they use the previous TLS key, so that the end of the rotation would terminate the controller.
+    pub uses_previous_tls_key: bool,
     /// Number of connected I/O queues.
     pub io_queues: u16,
     /// Effective keep-alive timeout in milliseconds; 0 if disabled.
@@ -56,6 +60,9 @@ impl ControllerManager {
                         .flatten()
                         .any(|key| *key != settings.current.host)
                 }),
+                tls: controller.tls.is_some(),
+                uses_previous_tls_key: (controller.tls.as_ref())
+                    .is_some_and(|peer| self.targets.tls_keys(&peer.host_nqn).first() != Some(&peer.key)),
                 io_queues: controller.io.len() as u16,
                 keep_alive_ms: controller.keep_alive.timeout_ms,
                 connected: controller.connected,

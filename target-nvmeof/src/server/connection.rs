@@ -27,10 +27,12 @@ use super::io_queue::{ConnectionContext, IoQueue, OperationResult, read_bytes};
 use super::message::{Message, Reply, Request};
 use super::split::{self, QueueLiveness};
 use super::stats::IoCounts;
+use super::tls::{Channel, Opening};
 use super::{Accepted, Server};
 use crate::controller_manager::{self, ConnectedQueue, ConnectionId, Endpoints, QueueKind};
 use crate::io::completion;
 use crate::transport::{Admission, Closed, Event, SEND_SLICES_MAX, Slot, Transfer, Transport};
+use crate::view::TlsPeer;
 use crate::wire::sqe::admin;
 use crate::wire::{Cqe, Sqe, Status};
 
@@ -59,6 +61,7 @@ struct Connection<E: Env, V: Volume, M, X, F, G> {
     server: Server<E, V, M, X>,
     peer: SocketAddr,
     local: SocketAddr,
+    tls: Option<Arc<TlsPeer>>,
     transport: Transport,
     id: ConnectionId,
     inbox: Rc<Inbox<Reply>>,
@@ -93,13 +96,30 @@ where
     let NewConnection { id, stream, permit, inbox } = new;
     let (peer, local) = (stream.peer_addr(), stream.local_addr());
     let buffers = env.buffers().for_owner(BufOwner::for_address(peer.ip()));
-    let transport = Transport::new(&server.inner.limits, buffers, env.now());
-    let mut socket = Socket::new(env, stream, server.inner.dispatcher.slice_handle());
+    let mut transport = Transport::new(&server.inner.limits, buffers, env.now());
+    let (dispatcher, mut channel) = (&server.inner.dispatcher, Channel::new(stream));
+    let tls = match server.inner.handshakes.open(&env, &mut channel, &mut transport, &inbox).await {
+        Opening::Plain => None,
+        Opening::Secured(peer) => {
+            dispatcher.stats().add(&IoCounts { tls_handshakes: 1, ..IoCounts::default() });
+            Some(peer)
+        }
+        ended @ (Opening::Refused(_) | Opening::Silent) => {
+            if let Opening::Refused(rejection) = ended {
+                dispatcher.stats().add(&IoCounts { tls_handshake_failures: 1, ..IoCounts::default() });
+                dispatcher.report_rejection(&rejection);
+            }
+            channel.shutdown();
+            return dispatcher.remove(id);
+        }
+    };
+    let mut socket = Socket::new(env, channel, dispatcher.slice_handle());
     let liveness = Rc::new(QueueLiveness::default());
     let mut connection = Connection {
         server: server.clone(),
         peer,
         local,
+        tls,
         transport,
         id,
         inbox,
@@ -300,7 +320,11 @@ where
     G: Fn(&V, Issuer, Operation) -> F,
 {
     /// Runs one time slice. Returns `Ready` when the connection has ended.
-    fn poll(&mut self, cx: &mut Context<'_>, socket: &mut Socket<E, SEND_SLICES_MAX>) -> Poll<()> {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        socket: &mut Socket<E, SEND_SLICES_MAX, Channel<E::Stream>>,
+    ) -> Poll<()> {
         let now = self.server.inner.env.now();
         self.inbox.register(cx);
         self.take_replies(now);
@@ -387,7 +411,7 @@ where
         match &self.stage {
             Stage::Unconnected => {
                 self.stage = Stage::Connecting(slot);
-                let endpoints = Endpoints { local: self.local, peer: self.peer.ip() };
+                let endpoints = Endpoints { local: self.local, peer: self.peer.ip(), tls: self.tls.clone() };
                 self.server.request(Request::Connect { connection, endpoints, sqe, data });
             }
             Stage::Connecting(_) => {
@@ -453,12 +477,15 @@ where
             Err((error, data)) => {
                 let (host, target) = controller_manager::parse_nqns(&data);
                 let (peer, local) = (self.peer, self.local);
+                let tls_error = self.server.inner.handshakes.check(&host, &target, self.tls.as_deref()).err();
+                let tls_error = tls_error.filter(|_| error.status == Status::CONNECT_HOST);
+                self.closing |= tls_error.is_some();
                 self.server.inner.dispatcher.report_rejection(&Rejection {
                     host,
                     target,
                     peer,
                     local,
-                    reason: error.reason(),
+                    reason: tls_error.unwrap_or(error.reason()),
                 });
                 self.transport.complete(slot, Cqe::new(0, error.status, error.dw0, 0), None, now);
             }

@@ -12,6 +12,7 @@ mod io_queue;
 mod manager_task;
 pub mod message;
 mod split;
+mod tls;
 mod usage;
 
 use std::cell::RefCell;
@@ -39,6 +40,7 @@ use exports::Exports;
 use manager_task::ManagerTask;
 use message::{Message, Reply, Request};
 use stats::IoStats;
+use tls::Handshakes;
 
 /// The target on one reactor. Clones share the same state.
 ///
@@ -60,6 +62,7 @@ struct Inner<E: Env, V: Volume, M, X> {
     manager_reactor: ReactorId,
     manager: Option<ManagerTask>,
     exports: Exports<V>,
+    handshakes: Handshakes,
     notice_forwarder: RefCell<Option<NoticeForwarder>>,
 }
 
@@ -95,6 +98,7 @@ where
                 manager_reactor,
                 manager,
                 exports: Exports::new(),
+                handshakes: Handshakes::default(),
                 notice_forwarder: RefCell::default(),
             }),
         };
@@ -124,6 +128,7 @@ where
     /// Applies a configuration. `open` returns this reactor's handle for a volume.
     pub fn set_targets(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
         self.inner.exports.update(targets, open);
+        self.inner.handshakes.set_targets(targets);
         self.with_manager(|manager, now| manager.set_targets(Arc::clone(targets), now));
     }
 

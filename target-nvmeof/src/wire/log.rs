@@ -247,7 +247,7 @@ pub struct DiscoveryRecord {
     pub nqn: [u8; 256],
     /// 512: TRADDR, padded with spaces.
     pub address: [u8; 256],
-    /// 768: TSAS: byte 0 is SECTYPE, 0 none.
+    /// 768: TSAS: byte 0 is SECTYPE, 0 none, 2 TLS 1.3.
     pub transport_specific: [u8; 256],
 }
 

@@ -14,7 +14,7 @@ use zerocopy::little_endian::U32;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::queue::{Data, Queue, QueueOptions, Reply};
-use super::{ClientError, Digests, Result, dial};
+use super::{ClientError, Digests, Result, Socket, TlsKey};
 use super::{DhchapKeys, authentication, fabrics};
 
 /// Entries of the admin queue.
@@ -38,6 +38,8 @@ pub struct HostOptions {
     pub host_id: [u8; 16],
     /// The keys for DH-HMAC-CHAP. With a controller key, a target that does not prove it is refused.
     pub dhchap: Option<DhchapKeys>,
+    /// The pre-shared key for TLS. With a key, the host never connects without TLS.
+    pub tls: Option<TlsKey>,
     /// Digests to request on every queue.
     pub digests: Digests,
     /// HPDA of every queue: 0 to 31.
@@ -61,6 +63,7 @@ impl HostOptions {
             hostnqn: "nqn.2014-08.org.nvmexpress:uuid:a54a7000-10ad-4ad0-8000-000000000001".into(),
             host_id: [0xA5, 0x4A, 0x70, 0, 0x10, 0xAD, 0x4A, 0xD0, 0x80, 0, 0, 0, 0, 0, 0, 1],
             dhchap: None,
+            tls: None,
             digests: Digests::NONE,
             hpda: 0,
             no_flow_control: true,
@@ -102,7 +105,7 @@ impl Controller {
     /// If the connection fails, or the controller rejects a command, violates the protocol or times out.
     pub fn connect(options: &HostOptions) -> Result<Self> {
         let mut admin = Queue::open(
-            dial(&options.addr, options.timeout)?,
+            Socket::connect(options)?,
             QueueOptions {
                 depth: ADMIN_ENTRIES - 1,
                 payload_bytes: ADMIN_IN_CAPSULE_BYTES as usize,
@@ -298,7 +301,7 @@ impl Controller {
         let options = &self.options;
         let entries = self.io_entries(depth)?;
         let mut queue = Queue::open(
-            dial(&options.addr, options.timeout)?,
+            Socket::connect(options)?,
             QueueOptions {
                 depth,
                 payload_bytes: payload_bytes.max(authentication::BUFFER_BYTES as usize),

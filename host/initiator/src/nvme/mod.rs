@@ -14,10 +14,12 @@ pub mod io;
 mod queue;
 pub mod raw;
 mod rx;
+mod socket;
 
-pub use ashlar_nvmeof::view::{DhchapKey, DhchapKeys};
+pub use ashlar_nvmeof::view::{DhchapKey, DhchapKeys, TlsKey};
 pub use controller::{Controller, HostOptions, KeepAliveThread, Namespace};
 pub use queue::{Completion, Data, Queue, QueueOptions, Reply, Shape};
 pub use rx::RX_BYTES;
+pub use socket::Socket;
 
 pub use crate::{ClientError, Digests, Result, dial, wait_readable};

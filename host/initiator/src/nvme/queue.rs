@@ -13,7 +13,7 @@ use zerocopy::{FromZeros, IntoBytes};
 
 use super::fabrics::{sgl_in_capsule, sgl_transport};
 use super::rx::{CARRY_BYTES_MAX, Rx, Sink};
-use super::{ClientError, Digests, Result, wait_readable};
+use super::{ClientError, Digests, Result, Socket, wait_readable};
 use crate::error::protocol;
 use crate::tx::Tx;
 
@@ -95,7 +95,7 @@ pub struct Shape {
 
 /// A queue pair.
 pub struct Queue {
-    stream: TcpStream,
+    stream: Socket,
     rx: Rx,
     carry: [u8; CARRY_BYTES_MAX],
     carry_len: usize,
@@ -138,8 +138,8 @@ impl Queue {
     /// # Errors
     /// If the options are invalid, or the controller violates the protocol or does not respond within
     /// `timeout`.
-    pub fn open(stream: TcpStream, options: QueueOptions, timeout: Duration) -> Result<Self> {
-        let mut queue = Self::new(stream, options)?;
+    pub fn open(stream: impl Into<Socket>, options: QueueOptions, timeout: Duration) -> Result<Self> {
+        let mut queue = Self::new(stream.into(), options)?;
         let mut request = IcReq::new_zeroed();
         request.header = Header { kind: kind::IC_REQ, flags: 0, hlen: 128, pdo: 0, plen: U32::new(128) };
         request.hpda = options.hpda;
@@ -160,19 +160,19 @@ impl Queue {
     /// # Errors
     /// If the options are invalid or the socket cannot be made non-blocking.
     pub fn open_unnegotiated(stream: TcpStream, options: QueueOptions) -> Result<Self> {
-        let mut queue = Self::new(stream, options)?;
+        let mut queue = Self::new(stream.into(), options)?;
         queue.state.shape = Some(Shape { digests: options.digests, h2c_data_bytes_max: u32::MAX });
         Ok(queue)
     }
 
-    fn new(stream: TcpStream, options: QueueOptions) -> Result<Self> {
+    fn new(stream: Socket, options: QueueOptions) -> Result<Self> {
         if options.depth == 0 || options.depth > SLOT_MASK + 1 {
             return Err(ClientError::Setup(format!(
                 "queue depth {} is not between 1 and 4096",
                 options.depth
             )));
         }
-        stream.set_nonblocking(true)?;
+        stream.tcp.set_nonblocking(true)?;
         let depth = usize::from(options.depth);
         let slot = Slot { cid: 0, busy: false, data: Data::None, moved: 0, digest_wrong: false };
         let slots = (0..options.depth).map(|cid| Slot { cid, ..slot }).collect();
@@ -259,7 +259,7 @@ impl Queue {
         if self.state.tx.is_empty() {
             return Ok(true);
         }
-        self.state.tx.flush(&self.stream, &self.state.payloads)
+        self.state.tx.flush(&mut self.stream, &self.state.payloads)
     }
 
     /// Receives once into the scratch space `buffer` and appends completions to `done`. `buffer` needs at
@@ -270,9 +270,19 @@ impl Queue {
     /// If the connection has failed or the controller violated the protocol.
     #[inline]
     pub fn poll(&mut self, buffer: &mut [u8], done: &mut Vec<Completion>) -> Result<usize> {
+        let mut received = self.receive(buffer, done)?;
+        // The caller may wait on the descriptor next.
+        while self.stream.has_input() {
+            received += self.receive(buffer, done)?;
+        }
+        Ok(received)
+    }
+
+    #[inline]
+    fn receive(&mut self, buffer: &mut [u8], done: &mut Vec<Completion>) -> Result<usize> {
         let carried = self.carry_len;
         buffer[..carried].copy_from_slice(&self.carry[..carried]);
-        let received = match (&self.stream).read(&mut buffer[carried..]) {
+        let received = match self.stream.read(&mut buffer[carried..]) {
             Ok(0) => return Err(ClientError::Closed),
             Ok(received) => received,
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
@@ -334,7 +344,7 @@ impl Queue {
 
 impl AsFd for Queue {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.stream.as_fd()
+        self.stream.tcp.as_fd()
     }
 }
 

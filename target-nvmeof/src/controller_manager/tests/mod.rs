@@ -87,7 +87,7 @@ pub fn local() -> SocketAddr {
 }
 
 pub fn endpoints(local: SocketAddr) -> Endpoints {
-    Endpoints { local, peer: [192, 0, 2, 100].into() }
+    Endpoints { local, peer: [192, 0, 2, 100].into(), tls: None }
 }
 
 /// A completion as a host sees it.
