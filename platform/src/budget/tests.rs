@@ -162,7 +162,7 @@ fn reactors_follow_the_cpu_quota_and_the_limits_on_threads_and_locked_memory() {
     let budget = fit("", &threads, 16).unwrap();
     assert_eq!((budget.reactors, budget.ring_workers_max), (4, Some(2)));
 
-    assert_says(&fit("reactors.cores = 8", &threads, 8).unwrap_err(), &["needs 51", "lower reactors.cores"]);
+    assert_says(&fit("reactors.cores = 8", &threads, 8).unwrap_err(), &["needs 52", "lower reactors.cores"]);
     assert_says(&fit("reactors.cores = 8", &quota(2000), 8).unwrap().reduced[0], &["throttled", "200 %"]);
     let spinning = "reactors.cores = 8\nreactors.spin = \"always\"";
     assert_says(&fit(spinning, &quota(2000), 8).unwrap_err(), &["CPU quota", "spin"]);

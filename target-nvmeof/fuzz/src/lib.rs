@@ -3,6 +3,7 @@
 //! An input is a script of records (see [`script`]): bytes from the host, interleaved with other events.
 //! `examples/nvmeof_seeds` writes the corpora.
 
+pub mod authentication;
 #[path = "../../tests/common/bytes.rs"]
 pub mod bytes;
 pub mod connection;

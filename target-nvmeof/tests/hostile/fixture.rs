@@ -15,11 +15,11 @@ use ashlar_env::reservation::{HostId, Notice};
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{InitiatorKey, Issuer, Operation};
 use ashlar_env::{Clock, Env, Volume};
-use ashlar_nvmeof::controller_manager::ManagerConfig;
+use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
 use ashlar_nvmeof::limits::Limits;
 use ashlar_nvmeof::server::Server;
 use ashlar_nvmeof::server::message::Message;
-use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
+use ashlar_nvmeof::view::{Access, AnaState, HostCredentials, Namespace, Port, Subsystem, Targets};
 use ashlar_nvmeof::wire::sqe::io as opcode;
 use ashlar_sim::{Control, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv, SimMesh};
 use ashlar_volume::qos::{self, Limited, Limiter, RateLimit, RateLimits, Throttle};
@@ -110,6 +110,7 @@ pub struct Fixture {
     throttle: Throttle<SimEnv>,
     disks: [DiskId; 2],
     store: Store,
+    credentials: Rc<RefCell<BTreeMap<String, HostCredentials>>>,
     /// Reservation notices forwarded to other protocols.
     forwarded: Rc<RefCell<Vec<Notice>>>,
     /// Name of the current case, for the witnesses' failure messages.
@@ -185,6 +186,7 @@ pub fn run<F: Future<Output = Result<(), String>> + 'static>(
         throttle: Throttle::new(sim.env(target, 0)),
         forwarded: Rc::default(),
         current_case: Rc::default(),
+        credentials: Rc::default(),
         baseline: None,
         store: Store { env: sim.env(target, 0), records: Rc::default() },
         disks: [VOLUME_BYTES, LARGE_VOLUME_BYTES].map(|bytes| {
@@ -403,10 +405,25 @@ impl Fixture {
         let targets = Arc::new(Targets {
             subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into(),
             ports: vec![Port { id: 1, listen: self.address, advertise: None }],
+            hosts: self.credentials.borrow().clone(),
             ..Targets::default()
         });
         let open = |id| self.volumes.iter().find(|volume| volume.info().id == id).cloned();
         self.servers.iter().for_each(|server| server.set_targets(&targets, open));
+    }
+
+    /// Replaces the credentials of host `name`.
+    pub fn set_credentials(&self, name: u8, credentials: HostCredentials) {
+        self.credentials.borrow_mut().insert(identity(name).host_nqn, credentials);
+        self.attach(None);
+    }
+
+    pub fn controllers(&self) -> Vec<ControllerReport> {
+        self.servers[0].controllers()
+    }
+
+    pub fn authentication_failures(&self) -> u64 {
+        self.servers.iter().map(|server| server.stats().snapshot().refused_logins).sum()
     }
 
     /// Limits `host` to 1 IOPS. `None` removes the limit.

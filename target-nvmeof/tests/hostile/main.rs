@@ -6,18 +6,8 @@
 //! host on other connections. They must see no error and no latency above 1 s. After every case the disks
 //! must be unchanged, a host from the same address must be able to connect and read, and the numbers of
 //! connections, controllers, tasks and buffers must be back at their baseline.
-//!
-//! Cases that depend on unimplemented features:
-//!
-//! | Cases | Input | Requires |
-//! |---|---|---|
-//! | N23, N24 | malformed, stale, reflected and unfinished authentication messages | DH-HMAC-CHAP |
-//! | N25 | commands before authentication, queues that skip it | DH-HMAC-CHAP |
-//! | N30 | plaintext, wrong keys and identities, alerts and stalls in the handshake | TLS |
-//!
-//! Until then, authentication commands are rejected (01h), Connect never requests authentication, and the
-//! Discovery log page reports no secure channel. The controller manager's unit tests cover this.
 
+mod authentication;
 #[path = "../common/bytes.rs"]
 mod bytes;
 mod commands;
@@ -72,6 +62,26 @@ fn io_commands() {
 #[test]
 fn connects() {
     fixture::run(8, scenarios::connects);
+}
+
+#[test]
+fn authentication_parameters() {
+    fixture::run(40, authentication::parameters);
+}
+
+#[test]
+fn authentication_messages() {
+    fixture::run(41, authentication::messages);
+}
+
+#[test]
+fn authentication_intruders() {
+    fixture::run(42, authentication::intruders);
+}
+
+#[test]
+fn authentication_key_changes() {
+    fixture::run(43, authentication::key_changes);
 }
 
 #[test]

@@ -22,6 +22,7 @@ fn main() -> io::Result<()> {
         ("transport", transport()),
         ("io_command", io_command()),
         ("connect", connect()),
+        ("authentication", ashlar_nvmeof_fuzz::authentication::seeds()),
         ("admin", admin()),
         ("connection", connection::seeds()),
     ];

@@ -1,5 +1,6 @@
 //! Controller manager tests: a fixture with one subsystem and a few hosts, driven by raw SQEs.
 
+mod authentication;
 mod confirmation;
 mod connect;
 mod discovery;
