@@ -128,6 +128,8 @@ fn requests() -> Seeds {
             force: false,
             identity: Default::default(),
             parent: None,
+            encrypt: false,
+            data_key: None,
         })
     };
     let cut = |text: &str, id: u64| Action::CreateSnapshot {
@@ -165,6 +167,8 @@ fn requests() -> Seeds {
             force: false,
             identity: Default::default(),
             parent: None,
+            encrypt: false,
+            data_key: None,
         }),
         Action::CreateTarget(NewTarget {
             id: uuid(3),

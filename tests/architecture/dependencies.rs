@@ -99,7 +99,7 @@ const TABLE: &[Row] = &[
     ),
     row("ashlar-config", &[], &[], true),
     row("ashlar-console", &[], &[], true),
-    row("ashlar-state", &["ashlar-env"], &[], true),
+    row("ashlar-state", &["ashlar-crypto", "ashlar-env"], &[], true),
     row("ashlar-control", &["ashlar-env", "ashlar-member", "ashlar-state"], &["ashlar-sim"], false),
     row("ashlar-mirror", &["ashlar-control", "ashlar-state"], &[], true),
     row(

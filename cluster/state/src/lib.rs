@@ -24,6 +24,7 @@ mod names;
 mod planner;
 mod protection;
 mod qos;
+mod security;
 mod shared;
 mod storage;
 
@@ -39,6 +40,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
+pub use ashlar_crypto::wrap::MasterKey;
 pub use cluster::identity::{Cluster, PublicKey, SecretHash, SecretKey};
 pub use cluster::join::{JOIN_TOKENS_MAX, JoinError, JoinToken, NewNode};
 pub use cluster::node::{LABELS_MAX, NODES_MAX, Node, NodeChange, NodeId, NodeProfile, NodeRole};
@@ -78,12 +80,14 @@ pub use planner::forecast::{Forecast, NodeForecast, Risk, Scenario};
 pub use planner::{Move, Observations, Observer, PlannerSettings};
 use protection::backup::Backups;
 pub use protection::backup::job::{BackupJob, BackupOutcome, BackupProgress, BackupReport, BackupTask};
-pub use protection::backup::location::{BackupLocation, S3Credentials};
+pub use protection::backup::location::{BackupKey, BackupLocation, S3Credentials};
 pub use protection::backup::{BackupAction, BackupRepository, BackupSchedule, BackupSeries};
 pub use protection::event_log::{EventLog, LogAction, LogEntry, Severity};
 use protection::import::Imports;
 pub use protection::import::{IMPORTS_MAX, Import, ImportAction, ImportPurpose};
-pub use protection::remote::{PairingToken, REMOTE_ADDRESSES_MAX, REMOTES_MAX, Remote, RemoteChange};
+pub use protection::remote::{
+    PairSecret, PairingToken, REMOTE_ADDRESSES_MAX, REMOTES_MAX, Remote, RemoteChange,
+};
 use protection::replication::MirrorState;
 pub use protection::replication::{
     IncomingPoint, MirrorAction, NewReplication, PointLayout, RECOVERY_POINTS_MAX, REPLICATED_VOLUMES_MAX,
@@ -94,6 +98,12 @@ pub use protection::retention::Retention;
 pub use protection::schedule::{Schedule, ScheduleAction};
 pub use protection::time::format_utc;
 pub use qos::{LIMIT_BYTES_MAX, LIMIT_BYTES_MIN, LIMIT_IOPS_MAX, QosChange, QosLimits};
+pub use security::data_key::DataKey;
+pub use security::holders::{Rewrap, SecretHolder};
+pub use security::key_ring::{KeyRing, MASTER_KEYS_MAX, parse_master_keys};
+use security::master_key::MasterKeys;
+pub use security::master_key::{KeyAction, NodeKeys, REWRAPS_MAX};
+pub use security::secret::{KeyId, Secret, SecretValue, Wrapped};
 pub use shared::domain::FailureDomain;
 pub use shared::members::{MEMBERS_MAX, Member, MemberRole, MoveCause};
 pub use shared::usage::{FULL_PERCENT, GroupUsage, NodeLoad, USAGE_REPORTS_MAX, UsageReport};
@@ -173,6 +183,8 @@ pub struct State {
     mirror: MirrorState,
     #[serde(default, skip_serializing_if = "Backups::is_unused")]
     backups: Backups,
+    #[serde(default, skip_serializing_if = "MasterKeys::is_unused")]
+    master_keys: MasterKeys,
     /// Recently deleted targets.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     deleted_targets: Map<Name, DeletedTarget>,
@@ -248,6 +260,7 @@ impl Default for State {
             imports: Imports::default(),
             mirror: MirrorState::default(),
             backups: Backups::default(),
+            master_keys: MasterKeys::default(),
             deleted_targets: Map::default(),
             portals: Map::default(),
             portal_nodes: Map::default(),

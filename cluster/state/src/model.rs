@@ -28,10 +28,11 @@ use super::storage::snapshot::Origin;
 /// | 7 | erasure coding, clones in any group, deduplication |
 /// | 8 | reusable join tokens |
 /// | 9 | imports, snapshot schedules, backup, asynchronous replication, event log |
+/// | 10 | wrapped secrets, data keys, NVMe keys, expiry of tokens |
 ///
 /// Versions 1 to 4 are upgraded to 5 when read. Later ones follow the [cluster version](crate::State::cluster_version).
 /// An earlier release rejects a later version by its number.
-pub const FORMAT_VERSION: u32 = 9;
+pub const FORMAT_VERSION: u32 = 10;
 /// The oldest supported format version.
 pub const FORMAT_VERSION_MIN: u32 = 1;
 

@@ -45,6 +45,8 @@ pub fn new_volume(text: &str) -> NewVolume {
         force: false,
         identity: Default::default(),
         parent: None,
+        encrypt: false,
+        data_key: None,
     }
 }
 
@@ -106,7 +108,7 @@ pub fn new_host(text: &str) -> NewHost {
 /// Returns a host with only an IQN, and one-way CHAP.
 pub fn chap_host(text: &str, secret: &str) -> NewHost {
     let iqn = Iqn::parse(&format!("iqn.1998-01.com.vmware:{text}")).unwrap();
-    let chap = Chap { secret: ChapSecret::parse(secret).unwrap(), mutual: None, user: None };
+    let chap = Chap { secret: ChapSecret::parse(secret).unwrap().into(), mutual: None, user: None };
     NewHost {
         id: id_of(text),
         name: name(text),
@@ -141,7 +143,7 @@ pub fn expect_error(state: &mut State, action: Action) -> ApiError {
 }
 
 pub fn new_cluster(text: &str) -> Cluster {
-    let ca_key = SecretKey::new(SecretHash::of(text.as_bytes()).0);
+    let ca_key = SecretKey::new(SecretHash::of(text.as_bytes()).0).into();
     Cluster { id: id_of(text), ca_certificate: text.into(), ca_key }
 }
 

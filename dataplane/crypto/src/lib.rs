@@ -3,4 +3,5 @@
 pub mod dh;
 pub mod dhchap;
 pub mod interchange;
+pub mod wrap;
 pub mod xts;

@@ -36,7 +36,7 @@ impl Repository {
     pub async fn open(location: &BackupLocation, id: Option<Uuid>) -> Result<Self> {
         let owned = location.clone();
         let store = blocking(move || Store::connect(&owned, false)).await??;
-        let repository = Self::in_store(store, location.key.as_ref(), false).await?;
+        let repository = Self::in_store(store, location.plain_key()?, false).await?;
         if id.is_some_and(|id| id != repository.id) {
             let cause = format!("{} now holds another repository; remove it and add it again", location.url);
             return Err(Error::Refused(ApiErrorKind::Conflict, cause));
@@ -48,7 +48,7 @@ impl Repository {
     pub async fn open_or_create(location: &BackupLocation) -> Result<Self> {
         let owned = location.clone();
         let store = blocking(move || Store::connect(&owned, true)).await??;
-        Self::in_store(store, location.key.as_ref(), true).await
+        Self::in_store(store, location.plain_key()?, true).await
     }
 
     pub(crate) async fn in_store(store: Store, key: Option<&SecretKey>, create: bool) -> Result<Self> {

@@ -172,6 +172,7 @@ fn bucket(location: &BackupLocation) -> Result<Arc<dyn ObjectStore>> {
             ..RetryConfig::default()
         });
     if let Some(credentials) = &location.credentials {
+        let credentials = credentials.supplied()?;
         builder = builder
             .with_access_key_id(&credentials.access_key_id)
             .with_secret_access_key(&credentials.secret_access_key);

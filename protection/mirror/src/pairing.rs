@@ -5,8 +5,8 @@ use ashlar_control::api::{
     AddRemoteRequest, CreatePairingTokenRequest, PairingTokenText, PairingTokenView, RemoteView,
 };
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, MirrorAction, Name, PairingToken, Reason, Remote, RemoteChange,
-    SecretHash, SecretKey, Severity, State,
+    Action, ApiError, ApiErrorKind, MirrorAction, Name, PairSecret, PairingToken, Reason, Remote,
+    RemoteChange, SecretHash, SecretKey, Severity, State,
 };
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -29,7 +29,7 @@ impl Mirror {
         let own = self.describe_cluster(request.addresses).map_err(|reason| reason.into_error(WHAT))?;
         let expires_at_ms = self.runtime.now_ms().saturating_add(TOKEN_LIFETIME_MS);
         let token = PairingToken {
-            hash: SecretHash::of(own.secret.expose()),
+            hash: own.secret.verifier().expect("a pair secret has a verifier"),
             expires_at_ms,
             replace: request.replace,
         };
@@ -46,6 +46,7 @@ impl Mirror {
         let name = parse_name(&request.name, "add a remote")?;
         let fail = |reason: Reason| reason.into_error(format!("add remote {name}"));
         let issuer = decode_token(&request.token.0).map_err(fail)?;
+        issuer.secret.supplied().map_err(fail)?;
         let own = self.describe_cluster(request.addresses).map_err(fail)?;
         self.current_state()
             .await
@@ -98,7 +99,11 @@ impl Mirror {
     fn describe_cluster(&self, addresses: Vec<String>) -> Result<Remote, Reason> {
         let ca_certificate =
             self.control.state().cluster().map(|it| it.ca_certificate.clone()).unwrap_or_default();
-        let own = Remote { addresses, ca_certificate, secret: SecretKey::new(self.runtime.random()) };
+        let own = Remote {
+            addresses,
+            ca_certificate,
+            secret: PairSecret(SecretKey::new(self.runtime.random())).into(),
+        };
         own.check().map(|()| own)
     }
 

@@ -57,10 +57,11 @@ impl Remotes {
         let limit = if is_status { STATUS_TIMEOUT } else { CALL_TIMEOUT };
         let bytes = serde_json::to_vec(&request).expect("a request has no fallible values");
         let (first, count) = (self.preferred(name), remote.addresses.len());
+        let secret = self.control.keys().reveal(&remote.secret)?.0;
         let mut failure = None;
         for index in (first..first + count).map(|index| index % count) {
             let address = &remote.addresses[index];
-            let (ca_certificate, secret) = (remote.ca_certificate.clone(), remote.secret.clone());
+            let (ca_certificate, secret) = (remote.ca_certificate.clone(), secret.clone());
             let to = Endpoint { address: address.clone(), ca_certificate, secret };
             let call = futures_lite::future::or(
                 self.link.call(to, bytes.clone(), limit),

@@ -253,6 +253,8 @@ fn another_file_is_served_as_an_image_only_when_accepted() {
         force: false,
         identity: DiskIdentity::default(),
         parent: None,
+        encrypt: false,
+        data_key: None,
     });
     let init = Action::InitNode { id: uuid::Uuid::new_v4(), name: Name::parse("test").unwrap() };
     let commands = [init, action].map(|action| ashlar_state::Command { time_ms: 0, action });

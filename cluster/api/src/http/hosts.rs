@@ -68,7 +68,7 @@ async fn create(
     let name = parse(Name::parse(&request.name), &what)?;
     let user = optional(request.chap_user.as_deref(), ChapUser::parse, &what)?;
     let chap = match (request.chap_secret, request.mutual_chap_secret) {
-        (Some(secret), mutual) => Some(Chap { secret, mutual, user }),
+        (Some(secret), mutual) => Some(Chap { secret: secret.into(), mutual: mutual.map(Into::into), user }),
         (None, None) if user.is_none() => None,
         (None, mutual) => {
             let field = if mutual.is_some() { "mutual_chap_secret" } else { "chap_user" };
@@ -152,6 +152,7 @@ async fn set_chap(
         let cause = "none of `chap_secret`, `mutual_chap_secret` and `chap_user` was given";
         return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).into());
     }
+    let (secret, mutual) = (secret.map(Into::into), mutual.map(Into::into));
     control.submit(Action::SetChap { host: host.clone(), secret, mutual, user }).await?;
     view(&control, &host, &what).await
 }

@@ -165,7 +165,7 @@ pub(super) fn random_bytes() -> [u8; 32] {
 
 /// Returns the cluster's certificate authority.
 pub(super) fn cluster_ca(cluster: &Cluster) -> io::Result<ClusterCa> {
-    let key = PrivateKey::from_secret_bytes(*cluster.ca_key.expose());
+    let key = PrivateKey::from_secret_bytes(*cluster.ca_key.plain().ok_or(io::ErrorKind::NotFound)?.expose());
     let certificate = Certificate(cluster.ca_certificate.clone());
     ClusterCa::restore(ClusterId(cluster.id.as_u128()), key, certificate).map_err(io::Error::other)
 }

@@ -115,6 +115,8 @@ async fn create(
         force: request.force,
         identity: ashlar_state::DiskIdentity::default(),
         parent: None,
+        encrypt: false,
+        data_key: None,
     };
     let id = new.id;
     let node = node.or(preferred_owner(&control, request.preferred_node.as_deref(), &new).await);

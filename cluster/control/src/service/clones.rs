@@ -55,6 +55,7 @@ impl ControlHandle {
             block_size_bytes: Some(base.block_size_bytes),
             compression: new.compression.or(is_new_group.then_some(inherited)),
             parent: Some(base.id),
+            encrypt: new.encrypt || (is_new_group && state.groups()[group].is_encrypted()),
             ..new
         };
         self.submit_on(Action::CreateVolume(clone), node).await

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::api::Phase;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Event, GroupId, LaneUpdate, LogAction, MoveCause, Name, NodeId,
+    Action, ApiError, ApiErrorKind, Event, GroupId, KeyRing, LaneUpdate, LogAction, MoveCause, Name, NodeId,
     RESERVED_SEGMENTS, Reason, Severity, State, VolumeId,
 };
 
@@ -152,6 +152,7 @@ pub struct ControlHandle {
     changed: Arc<event_listener::Event>,
     ownership: Arc<OwnershipFeed>,
     metrics: ControlMetrics,
+    keys: KeyRing,
     for_startup: bool,
     actor: Option<Name>,
 }
@@ -163,7 +164,7 @@ impl std::fmt::Debug for ControlHandle {
 }
 
 impl ControlHandle {
-    pub(super) fn new(metrics: ControlMetrics, healing: HealingConfig) -> (Self, Queues) {
+    pub(super) fn new(metrics: ControlMetrics, healing: HealingConfig, keys: KeyRing) -> (Self, Queues) {
         let (to_jobs, jobs) = async_channel::bounded(QUEUE_MAX);
         let (to_saves, saves) = async_channel::bounded(QUEUE_MAX);
         let (to_queries, queries) = async_channel::bounded(QUEUE_MAX);
@@ -182,6 +183,7 @@ impl ControlHandle {
             changed: Arc::default(),
             ownership: Arc::default(),
             metrics,
+            keys,
             for_startup: false,
             actor: None,
         };
@@ -371,6 +373,11 @@ impl ControlHandle {
     /// Returns the node's lease and the reassignments of groups, neither of which waits for an action.
     pub fn ownership(&self) -> &OwnershipFeed {
         &self.ownership
+    }
+
+    /// Returns this node's master keys.
+    pub fn keys(&self) -> &KeyRing {
+        &self.keys
     }
 
     /// Returns the control plane's counters.

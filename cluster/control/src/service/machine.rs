@@ -9,8 +9,9 @@ use uuid::Uuid;
 
 use ashlar_member::{Authority, Bytes, ClusterId, Committed, Input, Machine, Notice, StateMachine, Token};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, CLUSTER_VERSIONS, Change, Cluster, Effects, Event, Name, NewNode,
-    NodeChange, NodeId, NodeProfile, NodeRole, Placement, Proposal, PublicKey, SecretHash, SecretKey, State,
+    Action, ApiError, ApiErrorKind, CLUSTER_VERSIONS, Change, Cluster, Effects, Event, KeyRing, Name,
+    NewNode, NodeChange, NodeId, NodeProfile, NodeRole, Placement, Proposal, PublicKey, SecretHash,
+    SecretKey, State,
 };
 
 /// The effect of one log entry.
@@ -40,11 +41,18 @@ pub(crate) struct ControlMachine {
     state: State,
     /// `None` until the first [`ControlMachine::collect`], so that replaying the log retains nothing.
     transitions: Option<Vec<Transition>>,
+    /// The master keys of a founder.
+    keys: KeyRing,
 }
 
 impl ControlMachine {
     pub fn new(state: State) -> Self {
-        Self { state, transitions: None }
+        Self { state, transitions: None, keys: KeyRing::default() }
+    }
+
+    /// Returns the machine of a new cluster, whose secrets `keys` wrap from the start.
+    pub fn with_keys(self, keys: KeyRing) -> Self {
+        Self { keys, ..self }
     }
 
     /// Returns the state as seen from `local`, and the transitions since the previous call. These are `None`
@@ -132,17 +140,19 @@ impl Machine for ControlMachine {
         let cluster = Cluster {
             id: Uuid::from_u128(authority.cluster.0),
             ca_certificate: authority.certificate,
-            ca_key: SecretKey::new(authority.key),
+            ca_key: SecretKey::new(authority.key).into(),
         };
         let node = new_node(founder).expect("the founder is this process, which encoded the details");
         let founded = self.state.found(cluster, node, founder.time_ms);
         founded.expect("the founder's profile was validated, and it replaces a node with its name");
+        self.state.wrap_founder_secrets(&self.keys);
     }
 
     fn authority(&self) -> Option<Authority> {
-        self.state.cluster().map(|cluster| Authority {
+        let cluster = self.state.cluster()?;
+        Some(Authority {
             cluster: ClusterId(cluster.id.as_u128()),
-            key: *cluster.ca_key.expose(),
+            key: *self.keys.reveal(&cluster.ca_key).ok()?.expose(),
             certificate: cluster.ca_certificate.clone(),
         })
     }

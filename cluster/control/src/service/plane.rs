@@ -62,7 +62,7 @@ impl<E: Env> ControlPlane<E> {
         metrics: ControlMetrics,
     ) -> Result<Self, ApiError> {
         let member = start_member(&env, store.into(), &config, startup).await?;
-        let (handle, queues) = ControlHandle::new(metrics, config.healing);
+        let (handle, queues) = ControlHandle::new(metrics, config.healing, config.keys.clone());
         Ok(Self { replica: Replica::new(env, member, handle), queues, config })
     }
 

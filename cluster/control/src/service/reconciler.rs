@@ -384,6 +384,7 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::LaneUpdated { .. }
             | Event::FlattenChanged { .. }
             | Event::BackupsChanged
+            | Event::MasterKeysChanged
             | Event::MirrorChanged
             | Event::ListingConfirmed
             | Event::Logged

@@ -15,7 +15,8 @@ use crate::store::{self, Store};
 use ashlar_env::{Env, Rng};
 use ashlar_member::{JoinToken, Member, Profile, Start, StartError};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, CLUSTER_VERSIONS, Change, Name, NodeChange, NodeProfile, NodeRole,
+    Action, ApiError, ApiErrorKind, CLUSTER_VERSIONS, Change, KeyRing, Name, NodeChange, NodeProfile,
+    NodeRole,
 };
 
 /// The labels that make up a node's failure domain when voters are chosen, outermost first.
@@ -38,6 +39,8 @@ pub struct NodeConfig {
     pub healing: HealingConfig,
     /// The cluster versions that the node supports: [`CLUSTER_VERSIONS`], or fewer to hold back an upgrade.
     pub versions: RangeInclusive<u16>,
+    /// The master keys. The caller keeps them up to date.
+    pub keys: KeyRing,
     /// The peer address, and parameters of Raft and the transport. The profile and details are ignored.
     pub member: ashlar_member::Config,
 }
@@ -54,6 +57,7 @@ impl NodeConfig {
             api_address: None,
             healing,
             versions: CLUSTER_VERSIONS,
+            keys: KeyRing::default(),
             member,
         }
     }
@@ -100,9 +104,10 @@ pub(super) async fn start_member<E: Env>(
         Startup::Restore(_) => "restore the control state".to_owned(),
     };
     let start = match (startup, imported) {
-        (Startup::Normal, imported) => Start::Create(ControlMachine::new(
-            imported.unwrap_or_default().limited_to(*config.versions.end()),
-        )),
+        (Startup::Normal, imported) => Start::Create(
+            ControlMachine::new(imported.unwrap_or_default().limited_to(*config.versions.end()))
+                .with_keys(config.keys.clone()),
+        ),
         // The old file reads as empty, and would be replaced.
         (_, Some(_)) => {
             let cause = format!("{location} holds the control state of a single node of an earlier release");

@@ -10,7 +10,7 @@ use ashlar_env::volume::VolumeInfo;
 use ashlar_iscsi::view::{
     Access, AluaState, Credentials, Host, Portal, RemoteNode, Secret, Target, Targets, Unit,
 };
-use ashlar_state::{self as state, Action, AnaState, Backing, ChapSecret, GroupId, NodeId, State};
+use ashlar_state::{self as state, Action, AnaState, Backing, ChapSecret, GroupId, KeyRing, NodeId, State};
 
 // LUNs have 14 bits (SAM-5, flat space addressing).
 const _: () = assert!(state::NAMESPACES_PER_TARGET_MAX < 1 << 14);
@@ -19,16 +19,17 @@ const _: () = assert!(state::NAMESPACES_PER_TARGET_MAX < 1 << 14);
 /// temporarily unavailable. With `open_to_all`, every target admits any host.
 pub(super) fn targets(
     state: &State,
+    keys: &KeyRing,
     volumes: &BTreeMap<VolumeId, VolumeInfo>,
     offline: &BTreeSet<GroupId>,
     open_to_all: bool,
     portals: &[Portal],
 ) -> Targets {
-    let known = Arc::new(hosts_with_chap(state));
+    let known = Arc::new(hosts_with_chap(state, keys));
     let targets = state.local_targets().map(|target| {
         let access = match open_to_all || target.access.any_host {
             true => Access::AnyHost(Arc::clone(&known)),
-            false => Access::Hosts(listed(state, target)),
+            false => Access::Hosts(listed(state, keys, target)),
         };
         // The control state stores iSCSI names in lower case.
         (target.iqn.to_string(), self::target(state, volumes, offline, target, access))
@@ -141,29 +142,32 @@ fn fold(id: u32) -> u16 {
 }
 
 /// Returns the hosts on the allow list of `target`.
-fn listed(state: &State, target: &state::Target) -> BTreeMap<String, Host> {
-    state.hosts_of(target).filter_map(|host| initiator(host, target.iqn.as_str())).collect()
+fn listed(state: &State, keys: &KeyRing, target: &state::Target) -> BTreeMap<String, Host> {
+    state.hosts_of(target).filter_map(|host| initiator(host, keys, target.iqn.as_str())).collect()
 }
 
 /// Returns the hosts that have CHAP secrets. Some hosts authenticate even to a target that admits any host,
 /// such as ESXi with CHAP configured per adapter.
-fn hosts_with_chap(state: &State) -> BTreeMap<String, Host> {
+fn hosts_with_chap(state: &State, keys: &KeyRing) -> BTreeMap<String, Host> {
     let hosts = state.hosts().values().filter(|host| host.chap.is_some());
-    hosts.filter_map(|host| initiator(host, "")).collect()
+    hosts.filter_map(|host| initiator(host, keys, "")).collect()
 }
 
 /// Returns the IQN of `host` and its credentials for a target with the CHAP name `own_name`.
-fn initiator(host: &state::Host, own_name: &str) -> Option<(String, Host)> {
+/// A host whose secrets cannot be revealed is omitted, and thus refused.
+fn initiator(host: &state::Host, keys: &KeyRing, own_name: &str) -> Option<(String, Host)> {
     let iqn = host.iqn.as_ref()?;
-    let credentials = |name: &str, secret: &ChapSecret| Credentials {
-        user: name.to_owned(),
-        secret: Secret::new(secret.expose().as_bytes()),
+    let credentials = |name: &str, secret: &state::Secret<ChapSecret>| {
+        let secret = Secret::new(keys.reveal(secret).ok()?.expose().as_bytes());
+        Some(Credentials { user: name.to_owned(), secret })
     };
-    let chap = host.chap.as_ref();
-    let required = Host {
-        chap: chap.zip(host.chap_user()).map(|(chap, user)| credentials(user, &chap.secret)),
-        mutual: chap.and_then(|chap| Some(credentials(own_name, chap.mutual.as_ref()?))),
-    };
+    let mut required = Host { chap: None, mutual: None };
+    if let Some(chap) = &host.chap {
+        required.chap = Some(credentials(host.chap_user()?, &chap.secret)?);
+        if let Some(mutual) = &chap.mutual {
+            required.mutual = Some(credentials(own_name, mutual)?);
+        }
+    }
     Some((iqn.to_string(), required))
 }
 
@@ -228,6 +232,8 @@ mod tests {
             force: false,
             identity: Default::default(),
             parent: None,
+            encrypt: false,
+            data_key: None,
         })
     }
 
@@ -244,7 +250,7 @@ mod tests {
     }
 
     fn bench() -> State {
-        let secret = |text: &str| ChapSecret::parse(text).unwrap();
+        let secret = |text: &str| ashlar_state::Secret::from(ChapSecret::parse(text).unwrap());
         let chap =
             Chap { secret: secret("of-the-host-1"), mutual: Some(secret("of-the-target-1")), user: None };
         let attach = |volume: &str, nsid| Action::AttachVolume {
@@ -290,8 +296,14 @@ mod tests {
         let state = bench();
         let listen: SocketAddr = "127.0.0.1:3260".parse().unwrap();
         let iscsi = Iscsi { listen: vec![listen], advertise: Vec::new(), ..Iscsi::default() };
-        let targets =
-            targets(&state, &infos(&state), &BTreeSet::new(), false, &portals(&state, &[listen], &iscsi));
+        let targets = targets(
+            &state,
+            &KeyRing::default(),
+            &infos(&state),
+            &BTreeSet::new(),
+            false,
+            &portals(&state, &[listen], &iscsi),
+        );
         assert_eq!(targets.portals, [Portal { tag: 1, listen, advertise: None }]);
         let target = &targets.targets["iqn.2026-11.io.ashlar:vm"];
         assert_eq!((target.name.as_str(), target.alias.as_str()), ("iqn.2026-11.io.ashlar:vm", "Vm"));
@@ -302,19 +314,27 @@ mod tests {
         assert_eq!(target.port_groups, groups.into());
         // An offline group remains visible, as unavailable.
         let offline = state.groups().values().map(|group| group.id).collect();
-        let gone = self::targets(&state, &infos(&state), &offline, false, &targets.portals);
+        let gone =
+            self::targets(&state, &KeyRing::default(), &infos(&state), &offline, false, &targets.portals);
         let gone = &gone.targets["iqn.2026-11.io.ashlar:vm"];
         assert_eq!(gone.units, target.units);
         assert!(gone.port_groups.values().all(|state| *state == AluaState::Unavailable));
         // A volume that is not open has no logical unit.
-        let none = self::targets(&state, &BTreeMap::new(), &BTreeSet::new(), false, &targets.portals);
+        let none = self::targets(
+            &state,
+            &KeyRing::default(),
+            &BTreeMap::new(),
+            &BTreeSet::new(),
+            false,
+            &targets.portals,
+        );
         assert!(none.targets["iqn.2026-11.io.ashlar:vm"].units.is_empty());
     }
 
     #[test]
     fn ports_and_port_groups_of_a_volume_differ_from_target_to_target() {
         let mut state = bench();
-        let before = targets(&state, &infos(&state), &BTreeSet::new(), false, &[]);
+        let before = targets(&state, &KeyRing::default(), &infos(&state), &BTreeSet::new(), false, &[]);
         // Ids that differ only in their upper half.
         for (text, id) in [("second", 9 | 1 << 64), ("third", 9 | 2 << 64)] {
             let (target, listen) = (name(text), Default::default());
@@ -331,7 +351,7 @@ mod tests {
                 state.apply(&Command { time_ms: 1, action }).unwrap();
             }
         }
-        let after = targets(&state, &infos(&state), &BTreeSet::new(), false, &[]);
+        let after = targets(&state, &KeyRing::default(), &infos(&state), &BTreeSet::new(), false, &[]);
         let vm = "iqn.2026-11.io.ashlar:vm";
         assert_eq!(after.targets[vm], before.targets[vm]);
         let units = after.targets.values().flat_map(|target| target.units.values());
@@ -354,14 +374,14 @@ mod tests {
         assert_eq!(port_group_change(&state, "iqn.2026-11.io.ashlar:no", 10, AluaState::NonOptimized), None);
         let action = change(&state, 10, AluaState::NonOptimized).unwrap();
         state.apply(&Command { time_ms: 0, action }).unwrap();
-        let view = targets(&state, &infos(&state), &BTreeSet::new(), false, &[]);
+        let view = targets(&state, &KeyRing::default(), &infos(&state), &BTreeSet::new(), false, &[]);
         assert_eq!(view.targets[iqn].port_groups[&10], AluaState::NonOptimized);
     }
 
     #[test]
     fn allowed_hosts_have_their_credentials() {
         let state = bench();
-        let view = targets(&state, &BTreeMap::new(), &BTreeSet::new(), false, &[]);
+        let view = targets(&state, &KeyRing::default(), &BTreeMap::new(), &BTreeSet::new(), false, &[]);
         let target = &view.targets["iqn.2026-11.io.ashlar:vm"];
         let Access::Hosts(hosts) = &target.access else { panic!("{:?}", target.access) };
         assert_eq!(
@@ -388,7 +408,7 @@ mod tests {
         let mut state = bench();
         let action = Action::SetAnyHost { target: name("Vm"), any_host: true };
         state.apply(&Command { time_ms: 0, action }).unwrap();
-        let view = targets(&state, &BTreeMap::new(), &BTreeSet::new(), false, &[]);
+        let view = targets(&state, &KeyRing::default(), &BTreeMap::new(), &BTreeSet::new(), false, &[]);
         let target = &view.targets["iqn.2026-11.io.ashlar:vm"];
         assert!(matches!(target.access, Access::AnyHost(_)));
         assert_eq!(target.access.allowed_host("iqn.2014-08.org.example:two"), Some(Host::default()));
@@ -401,7 +421,7 @@ mod tests {
     #[test]
     fn open_to_all_overrides_the_allow_list() {
         let state = bench();
-        let view = targets(&state, &BTreeMap::new(), &BTreeSet::new(), true, &[]);
+        let view = targets(&state, &KeyRing::default(), &BTreeMap::new(), &BTreeSet::new(), true, &[]);
         assert!(view.targets.values().all(|target| matches!(target.access, Access::AnyHost(_))));
     }
 

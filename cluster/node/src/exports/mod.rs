@@ -255,7 +255,14 @@ impl<P: Platform> Exports<P> {
         let (open_to_all, referrals) = (self.settings.open_to_all, &self.settings.config.nvmeof.referrals);
         let nvmeof =
             Arc::new(nvmeof::targets(state, &open, &offline, open_to_all, &self.ports.borrow(), referrals));
-        let iscsi = Arc::new(iscsi::targets(state, &open, &offline, open_to_all, &self.portals.borrow()));
+        let iscsi = Arc::new(iscsi::targets(
+            state,
+            self.control.keys(),
+            &open,
+            &offline,
+            open_to_all,
+            &self.portals.borrow(),
+        ));
         let controllers_max = self.settings.targets.nvmeof.controllers_max;
         let cntlids =
             identifiers::controller_ids(local_slot(state), state.nodes().len() <= 1, controllers_max);

@@ -53,7 +53,7 @@ fn views(state: &State, node: NodeId) -> (ashlar_nvmeof::view::Targets, ashlar_i
     let offline = BTreeSet::new();
     (
         nvmeof::targets(&state, &infos, &offline, false, &[], &[]),
-        iscsi::targets(&state, &infos, &offline, false, &[]),
+        iscsi::targets(&state, &Default::default(), &infos, &offline, false, &[]),
     )
 }
 

@@ -140,6 +140,8 @@ async fn create_idle_group(bed: &Testbed, machine: &Machine, owner: NodeId, numb
         force: false,
         identity: DiskIdentity::default(),
         parent: None,
+        encrypt: false,
+        data_key: None,
     };
     let create = Action::CreateVolume(new);
     let result =

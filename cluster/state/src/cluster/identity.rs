@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
 use crate::machine::apply::Outcome;
-use crate::{ApiErrorKind, Event, Reason, State};
+use crate::{ApiErrorKind, Event, Reason, Secret, SecretValue, State};
 
 /// Maximum size of the CA certificate, in bytes.
 const CERTIFICATE_BYTES_MAX: usize = 8192;
@@ -46,6 +46,10 @@ impl SecretKey {
     }
 }
 
+impl SecretValue for SecretKey {
+    const PURPOSE: &'static str = "CA key";
+}
+
 impl fmt::Debug for SecretKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("(secret)")
@@ -62,7 +66,7 @@ pub struct Cluster {
     #[serde(with = "hex")]
     pub ca_certificate: Vec<u8>,
     /// The authority's key. Its holder can impersonate every node.
-    pub ca_key: SecretKey,
+    pub ca_key: Secret<SecretKey>,
 }
 
 impl fmt::Debug for Cluster {

@@ -55,6 +55,7 @@ impl State {
         self.nodes.remove(&from);
         self.incarnations.remove(&from);
         self.capacities.remove(&from);
+        self.master_keys.nodes.remove(&from);
         self.groups = self.groups.map_values(|it| Group {
             owner: one(it.owner),
             replica_nodes: it.replica_nodes.iter().copied().map(one).collect(),

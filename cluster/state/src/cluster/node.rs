@@ -399,6 +399,7 @@ impl State {
         self.nodes.remove(&node);
         self.generations.remove(&node);
         self.capacities.remove(&node);
+        self.master_keys.nodes.remove(&node);
         self.index.abandoned_nodes.set(node, false);
     }
 

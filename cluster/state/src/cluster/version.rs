@@ -7,6 +7,7 @@
 //! | 3 | 7 | erasure coding, clones in any group, deduplication |
 //! | 4 | 8 | reusable and revocable join tokens |
 //! | 5 | 9 | snapshot schedules, backup, asynchronous replication, event log |
+//! | 6 | 10 | master keys, encryption at rest, NVMe authentication and TLS, expiring tokens |
 //!
 //! A release skips a log entry that it cannot parse. The members therefore agree only if a rule gives the result
 //! of the cluster's version, and if the state has no field of a later one.
@@ -17,7 +18,7 @@ use crate::machine::apply::Outcome;
 use crate::{Action, ApiErrorKind, Event, Map, NewClone, NewVolume, Node, NodeProfile, Reason, State};
 
 /// The cluster versions that this release supports.
-pub const CLUSTER_VERSIONS: RangeInclusive<u16> = 1..=5;
+pub const CLUSTER_VERSIONS: RangeInclusive<u16> = 1..=6;
 /// The format version of a state at cluster version 1. The two rise together.
 pub(crate) const FORMAT_OF_VERSION_1: u32 = 5;
 /// Separates the release from the range of cluster versions in [`NodeProfile::version`]. Version 1 has no field
@@ -44,12 +45,17 @@ const VERSION_3_ACTIONS: &str = "\
     replace_shard";
 /// The labels of the actions that cluster version 4 has added.
 const VERSION_4_ACTIONS: &str = "revoke_join_token";
+/// The labels of the actions that cluster version 5 has added.
+const VERSION_5_ACTIONS: &str = "\
+    backup fail_schedule import log prune_snapshots remote remove_schedule replication replication_step \
+    report_backup set_schedule";
 
 impl Action {
     /// Returns the lowest cluster version at which the action may be applied.
     fn cluster_version(&self) -> u16 {
         let is_in = |labels: &str| labels.split(' ').any(|label| label == self.label());
         match self {
+            _ if matches!(self.without_session(), Self::CreateVolume(NewVolume { encrypt: true, .. })) => 6,
             Self::CreateJoinToken { reusable: true, .. } => 4,
             Self::CreateVolume(NewVolume { parent: Some(_), .. } | NewVolume { dedup: Some(_), .. })
             | Self::CloneVolume(NewClone { is_base: true, .. }) => 3,
@@ -62,7 +68,8 @@ impl Action {
             _ if is_in(VERSION_2_ACTIONS) => 2,
             _ if is_in(VERSION_3_ACTIONS) => 3,
             _ if is_in(VERSION_4_ACTIONS) => 4,
-            _ => 5,
+            _ if is_in(VERSION_5_ACTIONS) => 5,
+            _ => 6,
         }
     }
 }
@@ -107,6 +114,11 @@ impl State {
     /// Returns true if every member supports snapshot schedules, backup, asynchronous replication and the event log.
     pub fn has_protection(&self) -> bool {
         self.cluster_version() >= 5
+    }
+
+    /// Returns true if every member supports master keys, encryption, NVMe keys and expiring tokens.
+    pub fn has_security(&self) -> bool {
+        self.cluster_version() >= 6
     }
 
     /// Returns the state at an earlier cluster `version`. It must not have used the features of a later one.

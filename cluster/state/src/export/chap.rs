@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::machine::apply::Outcome;
 use crate::model::Host;
 use crate::names::object::{IQN_BYTES_MAX, Iqn, NameError, parsed_text, quoted, text_newtype};
-use crate::{ApiErrorKind, Event, Name, Reason, State};
+use crate::{ApiErrorKind, Event, Name, Reason, Secret, SecretValue, State};
 
 /// Minimum secret length in characters: 96 bits, as required by RFC 7143, section 9.2.1.
 pub const CHAP_SECRET_CHARS_MIN: usize = 12;
@@ -73,6 +73,10 @@ impl From<ChapSecret> for String {
     }
 }
 
+impl SecretValue for ChapSecret {
+    const PURPOSE: &'static str = "CHAP secret";
+}
+
 impl fmt::Debug for ChapSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("(secret)")
@@ -105,10 +109,10 @@ impl ChapUser {
 #[serde(deny_unknown_fields)]
 pub struct Chap {
     /// The secret that authenticates the host.
-    pub secret: ChapSecret,
+    pub secret: Secret<ChapSecret>,
     /// The secret that authenticates the target in mutual CHAP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub mutual: Option<ChapSecret>,
+    pub mutual: Option<Secret<ChapSecret>>,
     /// The host's user name, if it is not its IQN.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<ChapUser>,
@@ -144,8 +148,8 @@ impl State {
     pub(crate) fn set_chap(
         &mut self,
         name: &Name,
-        secret: Option<&ChapSecret>,
-        mutual: Option<&ChapSecret>,
+        secret: Option<&Secret<ChapSecret>>,
+        mutual: Option<&Secret<ChapSecret>>,
         user: Option<&ChapUser>,
     ) -> Outcome {
         let host = self.find_host(name)?;
@@ -193,7 +197,7 @@ mod tests {
             let secret = ChapSecret::parse(good).unwrap();
             assert_eq!(secret.expose(), good);
             assert!(!format!("{secret:?}").contains(good));
-            let chap = Chap { secret: secret.clone(), mutual: Some(secret), user: None };
+            let chap = Chap { secret: secret.clone().into(), mutual: Some(secret.into()), user: None };
             assert!(!format!("{chap:?}").contains(good));
         }
         let long = "x".repeat(256);

@@ -120,6 +120,7 @@ impl State {
         let node = match change {
             Change::Submit { action, epoch, placement } => self
                 .check_import_access(action)
+                .and_then(|()| self.check_wrapping(action))
                 .and_then(|()| self.route(proposer, action.without_session(), *epoch, placement)),
             Change::Cancel { intent } => self.find_intent(*intent).map(|intent| intent.node),
             Change::Finish { .. } | Change::ClearTombstones { .. } => Ok(proposer),

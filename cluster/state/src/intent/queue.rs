@@ -147,7 +147,7 @@ impl State {
             && let Some(plan) = self.plan_group(new, origin, Some(self.local_node()), placement)?
         {
             let mut after = self.clone();
-            let created = after.create_shared_group(new.name.group(), new.id, plan);
+            let created = after.create_shared_group(new.name.group(), new, plan);
             let mut events = after.push_intent(origin, action, placement, time_ms)?;
             events.push(created);
             *self = after;

@@ -72,6 +72,7 @@ impl State {
                 self.finish_operation(*operation, failure.as_deref(), time_ms)
             }
             Action::Backup(action) => self.apply_backup(action, time_ms),
+            Action::MasterKey(action) => self.apply_key_action(action),
             Action::Mirror(action) => self.apply_mirror(action, time_ms),
             Action::Import(action) => self.apply_import(action),
             Action::InitCluster(cluster) => self.init_cluster(cluster),

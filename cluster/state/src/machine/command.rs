@@ -19,8 +19,8 @@ use crate::storage::group::{Compression, GroupId};
 use crate::storage::lane::LaneUpdate;
 use crate::storage::location::DiskIdentity;
 use crate::{
-    Cluster, ErasureCode, FailureDomain, LogAction, MoveCause, NewNode, NewToken, NodeChange, NodeId,
-    ScheduleAction, SecretHash, UsageReport,
+    Cluster, DataKey, ErasureCode, FailureDomain, LogAction, MoveCause, NewNode, NewToken, NodeChange,
+    NodeId, ScheduleAction, Secret, SecretHash, UsageReport,
 };
 
 /// An action and its timestamp. A command carries every input that is not in the state, so applying it is
@@ -77,6 +77,12 @@ pub struct NewVolume {
     /// Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dedup: Option<DedupRole>,
+    /// Whether the group must be encrypted. A volume in an encrypted group is encrypted regardless.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub encrypt: bool,
+    /// With `encrypt`, the key for the group if that is new. The control plane fills it in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_key: Option<Secret<DataKey>>,
     /// QoS limits, shared by all hosts.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
@@ -115,6 +121,8 @@ impl NewVolume {
             limits: QosLimits::default(),
             lazy: false,
             parent: None,
+            encrypt: false,
+            data_key: None,
             force: false,
             identity: DiskIdentity::default(),
         }
@@ -371,6 +379,8 @@ pub enum Action {
     Import(ImportAction),
     /// Change a remote, or the replication of a group.
     Mirror(crate::MirrorAction),
+    /// Manage the master keys.
+    MasterKey(crate::KeyAction),
     /// Switch on the features of the next cluster version, which every member must support.
     RaiseClusterVersion {
         /// The new version.
@@ -555,10 +565,10 @@ pub enum Action {
         host: Name,
         /// New secret that authenticates the host.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        secret: Option<ChapSecret>,
+        secret: Option<Secret<ChapSecret>>,
         /// New secret that authenticates the target.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        mutual: Option<ChapSecret>,
+        mutual: Option<Secret<ChapSecret>>,
         /// New user name of the host.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         user: Option<ChapUser>,

@@ -333,6 +333,8 @@ pub enum Event {
     },
     /// A backup repository, schedule or job has changed.
     BackupsChanged,
+    /// The master keys of the cluster or of a node have changed, or secrets were rewrapped.
+    MasterKeysChanged,
     /// A remote or a replication has changed.
     MirrorChanged,
     /// A target was created.

@@ -44,6 +44,7 @@ impl State {
         self.check_mirror()?;
         self.check_imports()?;
         self.check_hosts()?;
+        self.check_master_keys()?;
         self.check_schedules()?;
         self.event_log.check()?;
         self.cluster.as_ref().map_or(Ok(()), crate::Cluster::check).map_err(|reason| reason.cause)?;

@@ -122,6 +122,14 @@ impl Action {
         }
     }
 
+    /// Like [`Action::without_session`], for changing the action.
+    pub fn without_session_mut(&mut self) -> &mut Self {
+        match self {
+            Self::Import(ImportAction::Change { action, .. }) => action,
+            other => other,
+        }
+    }
+
     fn is_allowed_in_import(&self) -> bool {
         match self {
             Self::CreateVolume(new) => new.backing.is_log(),

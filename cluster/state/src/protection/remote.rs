@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::apply::{Outcome, not_found};
 use crate::machine::invariants::ensure;
-use crate::{ApiErrorKind, Event, Name, Reason, SecretHash, SecretKey, State};
+use crate::{ApiErrorKind, Event, Name, Reason, Secret, SecretHash, SecretKey, SecretValue, State};
 
 /// Maximum number of remotes, and of unused pairing tokens.
 pub const REMOTES_MAX: usize = 32;
@@ -12,6 +12,19 @@ pub const REMOTES_MAX: usize = 32;
 pub const REMOTE_ADDRESSES_MAX: usize = 16;
 const HOST_BYTES_MAX: usize = 253;
 const CERTIFICATE_BYTES_MAX: usize = 8192;
+
+/// The random secret of a pair of clusters.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct PairSecret(pub SecretKey);
+
+impl SecretValue for PairSecret {
+    const PURPOSE: &'static str = "pair secret";
+
+    fn verifier(&self) -> Option<SecretHash> {
+        Some(SecretHash::of(self.0.expose()))
+    }
+}
 
 /// How to reach and authenticate another cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +36,7 @@ pub struct Remote {
     #[serde(with = "hex")]
     pub ca_certificate: Vec<u8>,
     /// Authenticates the requests of both clusters to each other.
-    pub secret: SecretKey,
+    pub secret: Secret<PairSecret>,
 }
 
 impl Remote {
@@ -107,7 +120,7 @@ impl State {
     pub fn remote_with_secret(&self, secret: &SecretKey) -> Option<&Name> {
         let hash = SecretHash::of(secret.expose());
         let mut remotes = self.remotes().iter();
-        remotes.find(|(_, remote)| SecretHash::of(remote.secret.expose()) == hash).map(|(name, _)| name)
+        remotes.find(|(_, remote)| remote.secret.verifier() == Some(hash)).map(|(name, _)| name)
     }
 
     /// Returns the name for which the pairing token with `hash` was issued, if it is valid at `time_ms`.
@@ -184,7 +197,7 @@ impl State {
         if self.cluster().is_some_and(|own| own.ca_certificate == remote.ca_certificate) {
             return Err(Reason::new(ApiErrorKind::Invalid, "a cluster cannot be paired with itself"));
         }
-        if self.remote_with_secret(&remote.secret).is_some() {
+        if self.remotes().values().any(|other| other.secret.verifier() == remote.secret.verifier()) {
             return Err(Reason::new(ApiErrorKind::Invalid, "the secret of the pair is not new"));
         }
         self.mirror.remotes.insert(name.clone(), remote.clone());

@@ -29,7 +29,7 @@ const INTERVALS_MS: RangeInclusive<u64> = 1000..=7 * 24 * 3_600_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MirrorState {
-    pub(super) remotes: Map<Name, Remote>,
+    pub remotes: Map<Name, Remote>,
     pub(super) tokens: Map<Name, PairingToken>,
     replications: Map<Name, Replication>,
     last_epoch: u64,

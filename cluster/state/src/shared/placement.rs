@@ -7,7 +7,7 @@ use crate::storage::erasure::requested_replicas;
 use crate::storage::group::{FIRST_EPOCH, REPLICAS_DEFAULT, check_replica_counts, default_min_replicas};
 use crate::{
     Action, ApiErrorKind, Event, FailureDomain, Group, GroupId, MEMBERS_MAX, MemberRole, Name, NewVolume,
-    Node, NodeId, Placement, Policy, Reason, State, Tombstone, VolumeId,
+    Node, NodeId, Placement, Policy, Reason, State, Tombstone,
 };
 
 /// The order of the candidates for a new replica: the replicas in the node's domain, whether it is down, whether it is
@@ -121,7 +121,7 @@ impl State {
         }
         let (compression, lanes) = (new.compression.unwrap_or_default(), new.lanes.unwrap_or(1));
         let policy = Policy { compression, replicas, min_replicas, lanes, erasure_code };
-        let mut group = Group { failure_domain, replica_nodes, ..self.new_group(new.id, policy) };
+        let mut group = Group { failure_domain, replica_nodes, ..self.new_group(new, policy) };
         self.assign_shard_nodes(&mut group, is_up)?;
         let Group { failure_domain, replica_nodes, shard_nodes, .. } = group;
         Ok(Some(Plan { failure_domain, policy, replica_nodes, shard_nodes }))
@@ -224,7 +224,7 @@ impl State {
 
     /// Creates a shared group without volumes, so that its nodes are committed before they store anything. The
     /// caller must queue the intent that creates the volume `first`.
-    pub(crate) fn create_shared_group(&mut self, name: Name, first: VolumeId, plan: Plan) -> Event {
+    pub(crate) fn create_shared_group(&mut self, name: Name, first: &NewVolume, plan: Plan) -> Event {
         let Plan { failure_domain, policy, replica_nodes, shard_nodes } = plan;
         let group = Group {
             // Reports about a group that does not exist have the first epoch.
@@ -244,7 +244,7 @@ impl State {
     /// Deletes a shared group that has no volumes, and orders its nodes to delete their replicas. The caller
     /// must end its intents.
     pub(crate) fn delete_shared_group(&mut self, name: &Name) -> Vec<Event> {
-        let group = self.remove_group(name);
+        let group = self.destroy_group(name);
         self.take_tombstones(group.owner, group.id, []);
         for lane in group.lanes() {
             self.lanes.remove(&lane);

@@ -13,8 +13,8 @@ use crate::model::VolumeId;
 use crate::names::object::{Name, VolumeName};
 use crate::shared::usage::is_default;
 use crate::{
-    ApiErrorKind, Backing, ErasureCode, Event, FailureDomain, GroupUsage, Map, Member, NewVolume, NodeId,
-    Reason, Schedule, State, Volume,
+    ApiErrorKind, Backing, DataKey, ErasureCode, Event, FailureDomain, GroupUsage, Map, Member, NewVolume,
+    NodeId, Reason, Schedule, Secret, State, Volume,
 };
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
@@ -214,6 +214,9 @@ pub struct Group {
     /// Its part in a dedup domain. It never changes once it is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dedup: Option<DedupRole>,
+    /// The key of its data, if it is encrypted. Only its wrapping ever changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_key: Option<Secret<DataKey>>,
     /// Snapshots by the sequence number that the engine assigned. Later snapshots have larger numbers.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     pub snapshots: Map<u64, Snapshot>,
@@ -308,6 +311,7 @@ impl State {
         self.check_replicas(new)?;
         self.check_lanes(new)?;
         self.check_dedup_role(new)?;
+        self.check_encryption(new)?;
         let Some(compression) = new.compression else { return Ok(()) };
         if !new.backing.is_log() {
             return Err(Reason::new(ApiErrorKind::Invalid, "only log-structured volumes can be compressed")
@@ -409,7 +413,7 @@ impl State {
     }
 
     /// Creates the group of the new volume `first` on the local node unless it exists. With `lazy`, its lanes start unwritten.
-    pub(crate) fn join_group(&mut self, name: Name, first: VolumeId, policy: Policy, lazy: bool) {
+    pub(crate) fn join_group(&mut self, name: Name, first: &NewVolume, policy: Policy, lazy: bool) {
         if self.groups.contains_key(&name) {
             return;
         }
@@ -419,9 +423,9 @@ impl State {
     }
 
     /// Returns a group on the local node for the new volume `first`.
-    pub(crate) fn new_group(&self, first: VolumeId, policy: Policy) -> Group {
+    pub(crate) fn new_group(&self, first: &NewVolume, policy: Policy) -> Group {
         Group {
-            id: self.free_group_id(first),
+            id: self.free_group_id(first.id),
             ana_group_id: self.index.group_numbers.lowest_free(),
             owner: self.local_node(),
             epoch: FIRST_EPOCH,
@@ -436,6 +440,7 @@ impl State {
             usage: GroupUsage::default(),
             policy,
             dedup: None,
+            data_key: first.data_key.clone(),
             snapshots: Map::default(),
             schedule: None,
             unwritten_lanes: BTreeSet::new(),

@@ -126,7 +126,7 @@ impl State {
             ..Policy::default()
         };
         let lazy = new.lazy && new.backing == Backing::Log { thick: false } && new.parent.is_none();
-        self.join_group(new.name.group(), new.id, policy, lazy);
+        self.join_group(new.name.group(), new, policy, lazy);
         self.assume_dedup_role(new);
         self.insert_volume(Volume {
             id: new.id,
@@ -266,7 +266,7 @@ impl State {
                 events.extend(self.fail_waiting_intents(&group, "its group was deleted"));
             }
         } else if self.volumes_of(&group).next().is_none() {
-            self.remove_group(&group);
+            self.destroy_group(&group);
         } else if !self.has_log_volume(&group) {
             // The engine drops its lanes, and creates them with the next log-structured volume.
             self.groups.get_mut(&group).expect("a volume's group exists").unwritten_lanes.clear();

@@ -20,7 +20,7 @@ fn cluster_is_initialized_once_and_hides_its_key() {
     assert_eq!(run(&mut state, [init.clone()]), [Event::ClusterInitialized]);
     assert_eq!(run(&mut state, [init.clone()]), []);
     assert_eq!(expect_error(&mut state, Action::InitCluster(new_cluster("two"))).kind, ApiErrorKind::Exists);
-    let key = &state.cluster().unwrap().ca_key;
+    let key = state.cluster().unwrap().ca_key.plain().unwrap();
     let shown = format!("{state:?} {init:?} {key:?}");
     assert!(!shown.contains(&format!("{:?}", key.expose())) && !shown.contains(&hex::encode(key.expose())));
     assert_eq!(State::decode(&state.encode()).unwrap().cluster(), Some(&new_cluster("one")));

@@ -3,8 +3,8 @@
 use crate::testing::*;
 use crate::*;
 
-fn secret(text: &str) -> Option<ChapSecret> {
-    Some(ChapSecret::parse(text).unwrap())
+fn secret(text: &str) -> Option<Secret<ChapSecret>> {
+    Some(ChapSecret::parse(text).unwrap().into())
 }
 
 fn sample() -> State {
@@ -76,11 +76,11 @@ fn golden_state_hashes() {
 #[test]
 fn decode_rejects_unknown_versions() {
     let text = String::from_utf8(sample().encode()).unwrap();
-    let other = text.replacen("\"format_version\":9", "\"format_version\":10", 1);
+    let other = text.replacen("\"format_version\":10", "\"format_version\":11", 1);
     // Only the version is read, so the other fields can be anything.
-    for text in [other.as_str(), "{\"format_version\":10}", "{\"format_version\":10,\"x\":[]}"] {
+    for text in [other.as_str(), "{\"format_version\":11}", "{\"format_version\":11,\"x\":[]}"] {
         let error = State::decode(text.as_bytes()).unwrap_err();
-        assert_eq!(error, DecodeError::Version { found: 10 });
+        assert_eq!(error, DecodeError::Version { found: 11 });
     }
 }
 
@@ -196,7 +196,7 @@ fn earlier_versions_are_upgraded() {
     assert!(State::is_outdated(VERSION_1.as_bytes()) && !State::is_outdated(&state.encode()));
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
     let text = String::from_utf8(sample().encode()).unwrap();
-    let version_2 = text.replacen("\"format_version\":9", "\"format_version\":2", 1);
+    let version_2 = text.replacen("\"format_version\":10", "\"format_version\":2", 1);
     assert!(State::is_outdated(version_2.as_bytes()));
     assert_eq!(State::decode(version_2.as_bytes()).unwrap(), sample().limited_to(1));
     let group = &state.groups()[&name("shop")];

@@ -104,11 +104,11 @@ fn allowed_host_cannot_be_removed() {
     assert_eq!(expect_error(&mut state, delete).kind, ApiErrorKind::NotFound);
 }
 
-fn secret(text: &str) -> Option<ChapSecret> {
-    Some(ChapSecret::parse(text).unwrap())
+fn secret(text: &str) -> Option<Secret<ChapSecret>> {
+    Some(ChapSecret::parse(text).unwrap().into())
 }
 
-fn set(host: &str, incoming: Option<ChapSecret>, mutual: Option<ChapSecret>) -> Action {
+fn set(host: &str, incoming: Option<Secret<ChapSecret>>, mutual: Option<Secret<ChapSecret>>) -> Action {
     Action::SetChap { host: name(host), secret: incoming, mutual, user: None }
 }
 

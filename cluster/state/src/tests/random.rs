@@ -64,6 +64,8 @@ fn new_volumes() -> impl Strategy<Value = Action> {
                 force: false,
                 identity: Default::default(),
                 parent: None,
+                encrypt: false,
+                data_key: None,
             })
         },
     )
@@ -162,8 +164,8 @@ fn new_hosts() -> impl Strategy<Value = Action> {
 }
 
 /// Returns one of 3 secrets, so that the two directions sometimes collide.
-fn secret(pick: u32) -> ChapSecret {
-    ChapSecret::parse(&format!("secret-number-{}", pick % 3)).unwrap()
+fn secret(pick: u32) -> Secret<ChapSecret> {
+    ChapSecret::parse(&format!("secret-number-{}", pick % 3)).unwrap().into()
 }
 
 fn chap_actions() -> impl Strategy<Value = Action> {
@@ -286,6 +288,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             state.operations()[operation].is_running()
                 && !state.operations()[operation].pending.contains(node)
         }
+        Event::MasterKeysChanged => state.has_security(),
         Event::Logged => !state.event_log().is_empty(),
         Event::ScheduleChanged { group } => state.groups().contains_key(group),
         Event::ListingConfirmed => state.cluster().is_some(),

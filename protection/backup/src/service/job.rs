@@ -90,7 +90,7 @@ impl Job {
 
     async fn open(&self) -> Result<Repository> {
         let record = self.control.state().find_backup_repository(&self.record.repository)?.clone();
-        Repository::open(&record.location, Some(record.id)).await
+        Repository::open(&record.location.revealed(self.control.keys())?, Some(record.id)).await
     }
 
     /// Opens the repository to add or delete backups. It may have been copied to another server since its creation.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use ashlar_backup::views::{AddRepositoryRequest, RepositoryList};
 use ashlar_config::Bytes;
-use ashlar_state::{BackupLocation, S3Credentials, SecretKey};
+use ashlar_state::{BackupKey, BackupLocation, S3Credentials, SecretKey};
 use clap::{Args, Subcommand};
 
 use crate::cli::error::{CliError, Exit};
@@ -62,9 +62,10 @@ impl Access {
             url: url.to_owned(),
             endpoint: self.endpoint.clone(),
             region: self.region.clone(),
-            credentials: credentials
-                .map(|(access_key_id, secret_access_key)| S3Credentials { access_key_id, secret_access_key }),
-            key: self.key_file.as_deref().map(read_key).transpose()?,
+            credentials: credentials.map(|(access_key_id, secret_access_key)| {
+                S3Credentials { access_key_id, secret_access_key }.into()
+            }),
+            key: self.key_file.as_deref().map(read_key).transpose()?.map(|key| BackupKey(key).into()),
             bytes_per_second: self.bandwidth.map(Bytes::get),
         })
     }

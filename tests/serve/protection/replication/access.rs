@@ -45,7 +45,7 @@ fn remote_reaches_only_its_own_replications() {
     a.start(&[]);
     let (own, of_b) =
         (state.replications().values().next().unwrap(), state.remotes().values().next().unwrap());
-    let (point, of_b) = (own.progress.points[0].name.as_str(), of_b.secret.expose());
+    let (point, of_b) = (own.progress.points[0].name.as_str(), of_b.secret.plain().unwrap().0.expose());
     let read = |point: &str, volume: &str, length_bytes: u64| {
         let volume = own.volume_key(state.volume(&VolumeName::parse(volume).unwrap()).unwrap().id);
         let extents = json!([{ "offset_bytes": 0, "length_bytes": length_bytes }]);
@@ -59,7 +59,8 @@ fn remote_reaches_only_its_own_replications() {
 
     let token = a.run("remote token c");
     let token = URL_SAFE_NO_PAD.decode(token.trim().strip_prefix("ashlar-pair-").unwrap()).unwrap();
-    let (token, of_c) = (*serde_json::from_slice::<Remote>(&token).unwrap().secret.expose(), [7; 32]);
+    let (token, of_c) =
+        (*serde_json::from_slice::<Remote>(&token).unwrap().secret.plain().unwrap().0.expose(), [7; 32]);
     let pair = json!({ "pair": { "addresses": ["127.0.0.1:1"], "ca_certificate": "00", "secret": hex::encode(of_c) } });
     assert_answer(&a, &of_c, &valid, "HTTP/1.1 401");
     assert_answer(&a, &token, &valid, "not paired");

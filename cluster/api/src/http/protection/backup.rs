@@ -47,10 +47,12 @@ async fn ask_store<T>(
     result.unwrap_or(Err(ashlar_backup::Error::Unavailable(cause))).map_err(|error| error.into_api(what))
 }
 
-async fn open(state: &state::State, name: &Name) -> Result<Repository, ApiError> {
+async fn open(control: &ControlHandle, name: &Name) -> Result<Repository, ApiError> {
+    let state = control.state();
     let what = format!("open backup repository {name}");
     let record = state.find_backup_repository(name).map_err(|reason| reason.into_error(&what))?;
-    ask_store(&what, Repository::open(&record.location, Some(record.id))).await
+    let location = record.location.revealed(control.keys()).map_err(|reason| reason.into_error(&what))?;
+    ask_store(&what, Repository::open(&location, Some(record.id))).await
 }
 
 fn show_repository(state: &state::State, name: &Name, what: &str) -> Result<Json<RepositoryView>, ApiError> {
@@ -133,7 +135,7 @@ async fn backups(
 ) -> Result<Json<BackupList>, HttpError> {
     let what = "list backups";
     let (name, group) = (parse(Name::parse(&name), what)?, optional(group.as_deref(), Name::parse, what)?);
-    let repository = open(&control.state(), &name).await?;
+    let repository = open(&control, &name).await?;
     Ok(Json(ask_store(what, repository.list(group)).await?))
 }
 
@@ -200,7 +202,7 @@ async fn start_job(
 ) -> Result<(StatusCode, Json<BackupJobView>), HttpError> {
     let (state, what) = (control.state(), "start a backup job");
     let repository = parse(Name::parse(&name), what)?;
-    let task = resolve(&state, &open(&state, &repository).await?, request, what).await?;
+    let task = resolve(&state, &open(&control, &repository).await?, request, what).await?;
     let id = Uuid::new_v4();
     let state = control.submit(Action::Backup(BackupAction::Start { id, repository, task })).await?.state;
     let number = state.backup_jobs().iter().rfind(|(_, it)| it.id == id).map_or(0, |(number, _)| *number);

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{ApiErrorKind, Reason, SecretKey};
+use crate::{ApiErrorKind, Reason, Secret, SecretKey, SecretValue};
 
 const TEXT_BYTES_MAX: usize = 1024;
 const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
@@ -24,6 +24,19 @@ impl std::fmt::Debug for S3Credentials {
     }
 }
 
+impl SecretValue for S3Credentials {
+    const PURPOSE: &'static str = "S3 access key";
+}
+
+/// The encryption key of a repository.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct BackupKey(pub SecretKey);
+
+impl SecretValue for BackupKey {
+    const PURPOSE: &'static str = "backup key";
+}
+
 /// How to access a backup repository. The API never returns the credentials or the key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -35,10 +48,11 @@ pub struct BackupLocation {
     /// The region of the bucket; by default `us-east-1`.
     pub region: Option<String>,
     /// The access key, which S3 requires.
-    pub credentials: Option<S3Credentials>,
+    #[schema(value_type = Option<S3Credentials>)]
+    pub credentials: Option<Secret<S3Credentials>>,
     /// The encryption key, as 64 hexadecimal digits.
     #[schema(value_type = Option<String>)]
-    pub key: Option<SecretKey>,
+    pub key: Option<Secret<BackupKey>>,
     /// The bandwidth limit of each job, at least 64 KiB/s.
     pub bytes_per_second: Option<u64>,
 }
@@ -50,6 +64,14 @@ fn consists_of(text: &str, punctuation: &str) -> bool {
 }
 
 impl BackupLocation {
+    /// Returns the encryption key, if there is one.
+    ///
+    /// # Errors
+    /// If it has not been [revealed](BackupLocation::revealed).
+    pub fn plain_key(&self) -> Result<Option<&SecretKey>, Reason> {
+        Ok(self.key.as_ref().map(Secret::supplied).transpose()?.map(|key| &key.0))
+    }
+
     /// Validates the fields. An error never quotes one, because it may contain a misplaced secret.
     pub fn check(&self) -> Result<(), Reason> {
         let require = |holds: bool, rule: &str| match holds {
@@ -84,7 +106,7 @@ impl BackupLocation {
         let is_key =
             |it: &S3Credentials| is_printable(&it.access_key_id) && is_printable(&it.secret_access_key);
         require(
-            self.credentials.as_ref().is_some_and(is_key),
+            self.credentials.as_ref().is_some_and(|it| it.plain().is_none_or(is_key)),
             "S3 needs an access key; the command line reads AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
         )
     }

@@ -82,7 +82,7 @@ impl BackupRepository {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Backups {
-    repositories: Map<Name, BackupRepository>,
+    pub repositories: Map<Name, BackupRepository>,
     jobs: Map<u64, BackupJob>,
     last_job: u64,
 }

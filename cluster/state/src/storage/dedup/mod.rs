@@ -174,6 +174,7 @@ impl State {
             min_replicas: Some(model.policy.min_replicas),
             failure_domain: Some(model.failure_domain.clone()),
             dedup: Some(DedupRole::Store(domain.clone())),
+            encrypt: model.is_encrypted(),
             ..NewVolume::thin(id, name)
         }
     }
@@ -214,6 +215,7 @@ impl State {
             Some(other) => return Err(in_other_domain(name, other)),
             None => self.require_log_volume(name)?,
         }
+        self.check_domain_encryption(domain, self.groups[name].is_encrypted())?;
         self.reindex_group(name, |group| group.dedup = Some(role));
         Ok(vec![Event::DedupDomainJoined { group: name.clone() }])
     }

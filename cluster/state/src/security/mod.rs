@@ -1,0 +1,7 @@
+//! Secrets, and the keys that protect them.
+
+pub(crate) mod data_key;
+pub(crate) mod holders;
+pub(crate) mod key_ring;
+pub(crate) mod master_key;
+pub(crate) mod secret;
