@@ -13,4 +13,7 @@ pub mod io_command;
 pub mod manager;
 pub mod output;
 pub mod script;
+pub mod tls;
 pub mod transport;
+#[path = "../../tests/common/tunnel.rs"]
+pub mod tunnel;

@@ -21,7 +21,7 @@ use ashlar_tls::{Acceptance, HELLO_FIRST_BYTE, Peer, Session};
 
 use super::message::Reply;
 use crate::transport::Transport;
-use crate::view::{DISCOVERY_NQN, Targets, TlsPolicy};
+use crate::view::{DISCOVERY_NQN, HostCredentials, Targets, TlsPolicy};
 
 /// Minimum time between two handshake steps on a reactor. A step computes for a fraction of it.
 const STEP_INTERVAL: Duration = Duration::from_millis(1);
@@ -126,7 +126,7 @@ pub(super) enum Opening {
 #[derive(Default)]
 pub(super) struct Handshakes {
     targets: RefCell<Arc<Targets>>,
-    /// False if no subsystem uses TLS. No input then reaches libssl.
+    /// False if no host has a key and no subsystem requires one. No input then reaches libssl.
     is_enabled: Cell<bool>,
     /// The earliest time that no step has reserved.
     next_step: Cell<Option<Instant>>,
@@ -134,7 +134,10 @@ pub(super) struct Handshakes {
 
 impl Handshakes {
     pub fn set_targets(&self, targets: &Arc<Targets>) {
-        self.is_enabled.set(targets.subsystems.values().any(|subsystem| subsystem.tls != TlsPolicy::Off));
+        self.is_enabled.set(
+            targets.hosts.values().any(HostCredentials::may_have_tls_key)
+                || targets.subsystems.values().any(|subsystem| subsystem.tls == TlsPolicy::Required),
+        );
         self.targets.replace(Arc::clone(targets));
     }
 

@@ -16,6 +16,7 @@ use ashlar_sim::{SimEnv, SimStream};
 use zerocopy::FromBytes;
 
 use super::bytes::{self, Digests, Identity};
+use super::tunnel::Tunnel;
 
 /// Response timeout. The target must meet it regardless of what other hosts do.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,7 +62,10 @@ pub struct Raw {
     env: SimEnv,
     /// The socket, for direct use by tests.
     pub stream: SimStream,
-    unread: Vec<u8>,
+    /// The TLS session, if any. Every write begins a new record.
+    pub tunnel: Option<Tunnel>,
+    /// The received bytes after the last complete PDU.
+    pub unread: Vec<u8>,
     /// The negotiated digests.
     pub digests: Digests,
     /// Sends the first 100 bytes of each write, which cover the headers, in one segment per byte.
@@ -72,13 +76,35 @@ impl Raw {
     /// Opens a TCP connection. Fails if the target refuses it.
     pub async fn open(env: &SimEnv, address: SocketAddr) -> Result<Self, String> {
         let stream = env.connect(address).await.map_err(|error| error.to_string())?;
-        Ok(Self { env: env.clone(), stream, unread: Vec::new(), digests: Digests::NONE, bytewise: false })
+        Ok(Self {
+            env: env.clone(),
+            stream,
+            tunnel: None,
+            unread: Vec::new(),
+            digests: Digests::NONE,
+            bytewise: false,
+        })
+    }
+
+    /// Performs a TLS handshake.
+    pub async fn secure(&mut self, mut tunnel: Tunnel) -> Result<(), String> {
+        self.send(&tunnel.handshake(&[])?).await?;
+        while !tunnel.session.is_established() {
+            let mut chunk = [0; 4096];
+            let received = poll_fn(|cx| self.stream.poll_recv(cx, &mut [IoSliceMut::new(&mut chunk)])).await;
+            let Ok(len @ 1..) = received else { return Err("closed during the TLS handshake".into()) };
+            self.send(&tunnel.handshake(&chunk[..len])?).await?;
+        }
+        self.tunnel = Some(tunnel);
+        Ok(())
     }
 
     /// Sends all of `bytes`. Fails if the target has closed the connection or stopped reading.
     pub async fn send(&mut self, bytes: &[u8]) -> Result<(), String> {
         let (slow, fast) = bytes.split_at(if self.bytewise { bytes.len().min(100) } else { 0 });
         for piece in slow.chunks(1).chain([fast]) {
+            let sealed = self.tunnel.as_mut().map(|tunnel| tunnel.seal(piece));
+            let piece = sealed.as_deref().unwrap_or(piece);
             let mut sent = 0;
             while sent < piece.len() {
                 let mut timer = pin!(self.env.sleep_until(self.env.now().plus(Duration::from_secs(60))));
@@ -107,7 +133,10 @@ impl Raw {
             })
             .await;
             match got {
-                Some(Ok(len @ 1..)) => self.unread.extend(&chunk[..len]),
+                Some(Ok(len @ 1..)) => match &mut self.tunnel {
+                    Some(tunnel) => self.unread.extend(tunnel.open(&chunk[..len])),
+                    None => self.unread.extend(&chunk[..len]),
+                },
                 Some(_) => return Received::Closed,
                 None => return Received::TimedOut,
             }

@@ -19,7 +19,9 @@ use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
 use ashlar_nvmeof::limits::Limits;
 use ashlar_nvmeof::server::Server;
 use ashlar_nvmeof::server::message::Message;
-use ashlar_nvmeof::view::{Access, AnaState, HostCredentials, Namespace, Port, Subsystem, Targets};
+use ashlar_nvmeof::view::{
+    Access, AnaState, HostCredentials, Namespace, Port, Subsystem, Targets, TlsPolicy,
+};
 use ashlar_nvmeof::wire::sqe::io as opcode;
 use ashlar_sim::{Control, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv, SimMesh};
 use ashlar_volume::qos::{self, Limited, Limiter, RateLimit, RateLimits, Throttle};
@@ -33,6 +35,8 @@ use crate::raw::Raw;
 
 /// The subsystem with both volumes, as namespaces 1 and 2.
 pub const SUBSYSTEM: &str = "nqn.2026-11.io.ashlar:hostile";
+/// A second subsystem with the same volumes. It exists only if [`Fixture::tls_policy`] is set.
+pub const TLS_SUBSYSTEM: &str = "nqn.2026-11.io.ashlar:tls";
 /// Cases use this many blocks from LBA 0; the witnesses' blocks follow.
 pub const CASE_BLOCKS: u64 = 1024;
 const VOLUME_BYTES: u64 = 4 << 20;
@@ -104,6 +108,8 @@ pub struct Fixture {
     pub attackers: SimEnv,
     pub control: Control,
     pub address: SocketAddr,
+    /// The policy of [`TLS_SUBSYSTEM`] from the next change of the configuration.
+    pub tls_policy: Rc<Cell<Option<TlsPolicy>>>,
     target: NodeId,
     servers: Rc<Vec<TestServer>>,
     volumes: Rc<Vec<TestVolume>>,
@@ -187,6 +193,7 @@ pub fn run<F: Future<Output = Result<(), String>> + 'static>(
         forwarded: Rc::default(),
         current_case: Rc::default(),
         credentials: Rc::default(),
+        tls_policy: Rc::default(),
         baseline: None,
         store: Store { env: sim.env(target, 0), records: Rc::default() },
         disks: [VOLUME_BYTES, LARGE_VOLUME_BYTES].map(|bytes| {
@@ -402,8 +409,12 @@ impl Fixture {
             remote_ports: Vec::new(),
             tls: Default::default(),
         };
+        let second = self
+            .tls_policy
+            .get()
+            .map(|tls| (TLS_SUBSYSTEM.to_owned(), Subsystem { tls, ..subsystem.clone() }));
         let targets = Arc::new(Targets {
-            subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into(),
+            subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into_iter().chain(second).collect(),
             ports: vec![Port { id: 1, listen: self.address, advertise: None }],
             hosts: self.credentials.borrow().clone(),
             ..Targets::default()
@@ -424,6 +435,12 @@ impl Fixture {
 
     pub fn authentication_failures(&self) -> u64 {
         self.servers.iter().map(|server| server.stats().snapshot().refused_logins).sum()
+    }
+
+    /// Returns the numbers of completed and of failed TLS handshakes.
+    pub fn tls_handshakes(&self) -> (u64, u64) {
+        let counts = || self.servers.iter().map(|server| server.stats().snapshot());
+        (counts().map(|it| it.tls_handshakes).sum(), counts().map(|it| it.tls_handshake_failures).sum())
     }
 
     /// Limits `host` to 1 IOPS. `None` removes the limit.

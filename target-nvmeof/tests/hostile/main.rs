@@ -21,6 +21,9 @@ mod pdus;
 mod raw;
 mod rows;
 mod scenarios;
+mod tls;
+#[path = "../common/tunnel.rs"]
+mod tunnel;
 
 use ashlar_nvmeof::wire::sqe::io as opcode;
 
@@ -82,6 +85,21 @@ fn authentication_intruders() {
 #[test]
 fn authentication_key_changes() {
     fixture::run(43, authentication::key_changes);
+}
+
+#[test]
+fn tls_handshakes() {
+    fixture::run(50, tls::handshakes);
+}
+
+#[test]
+fn tls_records() {
+    fixture::run(51, tls::records);
+}
+
+#[test]
+fn tls_policies() {
+    fixture::run(52, tls::policies);
 }
 
 #[test]

@@ -23,6 +23,7 @@ fn main() -> io::Result<()> {
         ("io_command", io_command()),
         ("connect", connect()),
         ("authentication", ashlar_nvmeof_fuzz::authentication::seeds()),
+        ("tls", ashlar_nvmeof_fuzz::tls::seeds()),
         ("admin", admin()),
         ("connection", connection::seeds()),
     ];
