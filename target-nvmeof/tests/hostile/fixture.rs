@@ -417,7 +417,7 @@ impl Fixture {
             subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into_iter().chain(second).collect(),
             ports: vec![Port { id: 1, listen: self.address, advertise: None }],
             hosts: self.credentials.borrow().clone(),
-            ..Targets::default()
+            referrals: Vec::new(),
         });
         let open = |id| self.volumes.iter().find(|volume| volume.info().id == id).cloned();
         self.servers.iter().for_each(|server| server.set_targets(&targets, open));
