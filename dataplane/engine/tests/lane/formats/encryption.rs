@@ -66,8 +66,7 @@ fn no_data_or_metadata_is_stored_in_the_clear() {
                     .await
                     .unwrap();
             }
-            lane.reclaim_space().await.unwrap();
-            lane.encode_all().await.unwrap();
+            lane.optimize().await.unwrap();
             assert!(lane.replication_status().shards.stripes > 0);
             world.restart(Crash::Power);
             world.replace(0);
