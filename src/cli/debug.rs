@@ -1,6 +1,7 @@
 //! `ashlar debug`: verifies a store and dumps on-disk structures. A running node verifies its own store.
 //! Without a node, both commands access the devices directly and read-only.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -9,13 +10,14 @@ use ashlar_control::api::{CheckRequest, CheckView, CheckedGroupView, OperationSt
 use ashlar_control::store::legacy::abort_marker_path;
 use ashlar_control::store::{FILE_NAME, read_state};
 use ashlar_engine::debug::{self, ControlState, DumpTarget, Finding, StoreCheck};
+use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId};
 use ashlar_engine::log::{CheckpointMin, Decision};
 use ashlar_engine::segment::ReplicaSet;
 use ashlar_runtime::{
     Device, OpenDevice, OpenError, OpenOptions, ReactorEnv, Runtime, RuntimeConfig, Spin, usable_cores,
 };
-use ashlar_state::{LaneRecord, State};
+use ashlar_state::{KeyRing, LaneRecord, State, parse_master_keys};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -25,6 +27,9 @@ use super::{Global, operation, volume};
 
 /// Size of the reading reactor's buffer pool, in bytes.
 const BUFFER_BYTES: usize = 16 << 20;
+
+/// The most that is read from a file of master keys, in bytes.
+const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DebugCommand {
@@ -57,6 +62,9 @@ pub(crate) struct Check {
     /// recover replicated groups after a device was offline. It is not modified
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
+    /// The master keys of a stopped node. Without them, the check skips encrypted groups and exits with 1
+    #[arg(long, value_name = "FILE", requires = "data")]
+    master_key_file: Option<PathBuf>,
 }
 
 #[derive(Args, Debug)]
@@ -205,7 +213,8 @@ impl Check {
         for path in &self.device {
             devices.push((volume::absolute_path(path, "device")?, open(path)?));
         }
-        let known = state.as_ref().map(recovery_metadata).unwrap_or_default();
+        let keys = self.master_key_file.as_deref().map(load_master_keys).transpose()?.unwrap_or_default();
+        let known = state.as_ref().map(|state| recovery_metadata(state, &keys)).unwrap_or_default();
         let checked = on_reactor(move |env| async move {
             let devices = attach(devices, &env)?;
             Ok::<_, std::io::Error>(debug::check_with(&env, devices, known).await)
@@ -268,12 +277,33 @@ fn load_state(dir: &Path) -> Result<State, CliError> {
     read_state(&path).map_err(|error| read_error(std::io::Error::other(error.to_string())))
 }
 
-/// Collects the replica counts and lane recovery metadata from the control state.
-fn recovery_metadata(state: &State) -> ControlState {
+fn load_master_keys(path: &Path) -> Result<KeyRing, CliError> {
+    let mut text = Vec::new();
+    let read =
+        std::fs::File::open(path).and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut text));
+    let keys =
+        read.map_err(|error| error.to_string()).and_then(|_| parse_master_keys(&text)).map_err(|cause| {
+            CliError::new(
+                Exit::Failed,
+                format!("cannot read master keys from {}: {cause}", path.display()),
+                "",
+            )
+        })?;
+    let ring = KeyRing::default();
+    ring.set(Ok(keys));
+    Ok(ring)
+}
+
+/// Collects the replica counts, data keys and lane recovery metadata from the control state.
+fn recovery_metadata(state: &State, keys: &KeyRing) -> ControlState {
     let mut known = ControlState::default();
     for group in state.groups().values() {
         let replicas = group.policy.replicas.into();
         known.replicas.extend(group.lanes().map(|lane| (LaneKey(lane.0), replicas)));
+        // The check reports the encrypted lanes for which it has no key.
+        if let Some(key) = group.data_key.as_ref().and_then(|key| keys.reveal(key).ok()) {
+            known.keys.extend(group.lanes().map(|lane| (LaneKey(lane.0), XtsKey::derive(key.expose()))));
+        }
     }
     for (group, lanes) in state.lanes() {
         for (&lane, record) in lanes {
@@ -344,6 +374,7 @@ fn offline_report_json(report: &StoreCheck) -> Value {
         "healthy": report.is_healthy(),
         "devices": devices.collect::<Vec<_>>(),
         "lanes": lanes.collect::<Vec<_>>(),
+        "locked_lanes": report.locked.iter().copied().map(key_name).collect::<Vec<_>>(),
         "corruptions": report.corruptions.iter().map(found).collect::<Vec<_>>(),
         "notes": report.notes.iter().map(found).collect::<Vec<_>>(),
     })
@@ -377,9 +408,15 @@ fn offline_report_text(report: &StoreCheck) -> String {
             count(lane.replayed, "operation"),
         ));
     }
+    for lane in report.locked.iter().copied().map(key_name) {
+        lines.push(format!(
+            "lane {lane}: encrypted, not checked; pass --data and the right --master-key-file"
+        ));
+    }
     lines.extend(report.notes.iter().map(|found| format!("note: {}", finding_line(found))));
     lines.extend(report.corruptions.iter().map(|found| format!("corrupt: {}", finding_line(found))));
     lines.push(match report.corruptions.len() {
+        0 if !report.locked.is_empty() => "the data that was checked is intact".to_owned(),
         0 => "no corruption found".to_owned(),
         number => format!("{} found", count(number as u64, "corruption")),
     });

@@ -32,12 +32,12 @@ use super::protection::transfer::{Transfers, check_not_rolled_back};
 use super::{CheckedGroup, LocalBoxFuture};
 use crate::api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceView};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, NewClone, NewDevice, NewVolume,
-    OperationKind, Origin, Policy, Reason, State, StateGeneration, Tombstone, Volume, VolumeId,
+    Action, ApiError, ApiErrorKind, DataKey, DiskIdentity, Event, GroupId, NewClone, NewDevice, NewVolume,
+    OperationKind, Origin, Policy, Reason, Secret, State, StateGeneration, Tombstone, Volume, VolumeId,
 };
 
 /// A log-structured volume to be created.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogVolume {
     /// UUID.
     pub volume: VolumeId,
@@ -52,6 +52,8 @@ pub struct LogVolume {
     pub is_lazy: bool,
     /// Whether the group is shared. It is then in the control state already, even if it is new.
     pub is_shared: bool,
+    /// The group's data key, if it is encrypted.
+    pub data_key: Option<Secret<DataKey>>,
     /// The group's epoch.
     pub epoch: u64,
     /// The storage policy, if the group is created.
@@ -428,6 +430,7 @@ fn log_volume(after: &State, id: VolumeId) -> Option<LogVolume> {
         is_new: after.volumes_of(&volume.group()).nth(1).is_none() && group.snapshots.is_empty(),
         is_lazy: !group.unwritten_lanes.is_empty() && after.volumes_of(&volume.group()).nth(1).is_none(),
         is_shared: group.is_shared(),
+        data_key: group.data_key.clone(),
         epoch: group.epoch,
         policy: group.policy,
         size_bytes: volume.size_bytes,

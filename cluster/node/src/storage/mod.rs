@@ -73,7 +73,7 @@ pub use counters::EngineCounters;
 use devices::{Devices, MissingDevices};
 use dispatch::Dispatcher;
 pub use engine::DeviceMessage;
-use engine::SharedInventory;
+use engine::{DataKeys, SharedInventory};
 pub(crate) use engine::{DeviceDisk, Engine, EngineSetup, lane_call_service};
 use free_space::FreeSpace;
 use groups::Groups;
@@ -125,7 +125,9 @@ impl<P: Platform> NodeStorage<P> {
         let env = platform.env().clone();
         let dispatcher = Rc::new(Dispatcher::new(reactors));
         let (missing, inventory) = (MissingDevices::default(), SharedInventory::default());
-        let engine_setup = EngineSetup::new(&dispatcher, settings, control.clone(), inventory.clone());
+        let keys = DataKeys::new(control.clone());
+        let engine_setup =
+            EngineSetup::new(&dispatcher, settings, control.clone(), inventory.clone(), keys.clone());
         let rollback = Rc::new(RollbackDetector::new(env.clone(), dispatcher.clone(), control.clone()));
         let groups = Groups::new(
             dispatcher.clone(),
@@ -151,7 +153,7 @@ impl<P: Platform> NodeStorage<P> {
         let bandwidth = settings.config.repair.bandwidth.map_or(0, ashlar_config::Bytes::get);
         Rc::new(Self {
             replicas: Rc::new(StoredReplicas::new(dispatcher.clone(), rollback.clone(), control.clone())),
-            volumes: LogVolumes::new(dispatcher.clone(), groups.clone(), missing.clone()),
+            volumes: LogVolumes::new(dispatcher.clone(), groups.clone(), missing.clone(), keys),
             lane_limit: LaneLimit::new(dispatcher.clone(), missing.clone()),
             snapshots: Snapshots::new(env.clone(), dispatcher.clone(), groups.clone(), control.clone()),
             transfers: LaneTransfers::new(dispatcher.clone(), control.clone()),
@@ -456,7 +458,7 @@ impl<P: Platform> Storage for NodeStorage<P> {
         // The lanes are closed again, so that the group is opened like any other once the volume is committed.
         Box::pin(async move {
             self.shared.declare(new.group, new.epoch).await?;
-            let created = self.volumes.create(new).await;
+            let created = self.volumes.create(new.clone()).await;
             let _ = self.shared.close(new.group, CloseMode::Abandon).await;
             self.shared.forget(new.group).await;
             created

@@ -15,7 +15,7 @@ use ashlar_engine::ids::LaneKey;
 use ashlar_engine::store::pool::Capacity;
 use ashlar_env::Clock;
 use ashlar_iscsi::scsi::space::Space;
-use ashlar_state::{Action, DeviceState, State};
+use ashlar_state::{Action, DeviceState, KeyId, State};
 use uuid::Uuid;
 
 use super::dispatch::{Dispatcher, call};
@@ -90,6 +90,8 @@ struct ReopenConditions {
     /// Abandoning a missing device releases the groups that waited for it.
     missing_devices: BTreeSet<Uuid>,
     space_generation: u64,
+    /// The generation of the node's master keys, and the keys that encrypted groups may need.
+    master_keys: (u64, Vec<KeyId>),
 }
 
 /// Polls the pool on behalf of the control plane.
@@ -221,6 +223,7 @@ impl<P: Platform> DeviceMonitor<P> {
             writable_devices: seen.pool.writable_devices,
             missing_devices: missing.map(|device| device.id).collect(),
             space_generation: seen.pool.space_generation,
+            master_keys: (self.control.keys().generation(), seen.state.used_master_keys()),
         };
         self.update_commit_failures(&seen.state).await?;
         if conditions == self.reopened_under && self.commit_failures.is_empty() {

@@ -16,7 +16,7 @@ use ashlar_state::{ApiErrorKind, GroupId, Reason};
 
 use super::devices::MissingDevices;
 use super::dispatch::Dispatcher;
-use super::engine::{Engine, code_of, compression_of, snapshot_number};
+use super::engine::{DataKeys, Engine, code_of, compression_of, snapshot_number};
 use super::error::{first_error, growth_reason, reason};
 use super::groups::Groups;
 use super::placement::GroupLane;
@@ -28,6 +28,7 @@ pub(super) struct LogVolumes<P: Platform> {
     dispatcher: Rc<Dispatcher<P>>,
     groups: Rc<Groups<P>>,
     missing_devices: MissingDevices,
+    keys: DataKeys,
 }
 
 impl<P: Platform> LogVolumes<P> {
@@ -35,8 +36,9 @@ impl<P: Platform> LogVolumes<P> {
         dispatcher: Rc<Dispatcher<P>>,
         groups: Rc<Groups<P>>,
         missing_devices: MissingDevices,
+        keys: DataKeys,
     ) -> Self {
-        Self { dispatcher, groups, missing_devices }
+        Self { dispatcher, groups, missing_devices, keys }
     }
 
     /// Creates a volume, and the lanes of its group with the first one.
@@ -47,12 +49,13 @@ impl<P: Platform> LogVolumes<P> {
             return Err(Reason::new(ApiErrorKind::Unavailable, cause)
                 .hint("reconnect the missing device (see `ashlar status`), or choose another group"));
         }
+        let _creation = new.is_first.then(|| self.keys.begin_creation(&new)).transpose()?;
         self.dispatcher.set_lane_count(new.group, new.policy.lanes);
-        let mut created = self.create_parts(new).await;
+        let mut created = self.create_parts(new.clone()).await;
         if new.thick && created.as_ref().is_err_and(|reason| reason.kind == ApiErrorKind::NoSpace) {
             // The engine has reclaimed space only from the lanes on the same reactor.
             self.dispatcher.reclaim_space().await?;
-            created = self.create_parts(new).await;
+            created = self.create_parts(new.clone()).await;
         }
         self.groups.update_placement(new.group).await;
         created
@@ -65,10 +68,10 @@ impl<P: Platform> LogVolumes<P> {
                 return Err(reason(StoreError::NoDevice.into()));
             }
         }
-        let results = self
-            .dispatcher
-            .on_group(new.group, async move |engine, lane| create_part(engine, lane, &new).await);
-        self.undo_if_partial(new.group, VolumeId(new.volume.0), results.await?).await
+        let (group, volume) = (new.group, VolumeId(new.volume.0));
+        let results =
+            self.dispatcher.on_group(group, async move |engine, lane| create_part(engine, lane, &new).await);
+        self.undo_if_partial(group, volume, results.await?).await
     }
 
     /// Creates a clone within the group of its snapshot.
@@ -196,8 +199,13 @@ async fn create_part<P: Platform>(
         return Ok(());
     }
     if !new.is_first && !lanes.is_open(lane.key) {
-        return Err(Reason::new(ApiErrorKind::Unavailable, "its group is offline; no data was changed")
-            .hint("reconnect the missing device; see `ashlar status` for details"));
+        let hint = match new.data_key {
+            Some(_) => "`ashlar status` shows whether a device or the master key is missing",
+            None => "reconnect the missing device; see `ashlar status` for details",
+        };
+        return Err(
+            Reason::new(ApiErrorKind::Unavailable, "its group is offline; no data was changed").hint(hint)
+        );
     }
     let created = if new.thick {
         lanes.create_thick_volume(lane.key, replicas, id, size_bytes, compression).await

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ashlar_control::api::Phase;
 use ashlar_control::service::{ControlHandle, LocalBoxFuture};
+use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
 use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory};
 use ashlar_engine::segment::{ReplicaSet, Sites};
@@ -14,6 +15,7 @@ use ashlar_env::Env;
 use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, LaneRecord, LaneSeal, LaneUpdate, State};
 use futures_lite::future::or;
 
+use super::DataKeys;
 use crate::storage::error::is_transient;
 
 /// Interval between attempts to write the control state, whose disk may be full for a while.
@@ -52,19 +54,22 @@ pub(in crate::storage) struct ControlCoordinator<E> {
     env: E,
     control: ControlHandle,
     inventory: SharedInventory,
+    keys: DataKeys,
     /// The epoch under which a shared group was opened. The control state refuses commits under any other.
     group_epoch: Option<u64>,
 }
 
 impl<E: Env> ControlCoordinator<E> {
     /// Creates the coordinator of the lanes that never leave this node. It issues no epochs.
-    pub fn new(env: E, control: ControlHandle, inventory: SharedInventory) -> Self {
-        Self { env, control, inventory, group_epoch: None }
+    pub fn new(env: E, control: ControlHandle, inventory: SharedInventory, keys: DataKeys) -> Self {
+        Self { env, control, inventory, keys, group_epoch: None }
     }
 
     /// Creates the coordinator for one opening of a shared group under `group_epoch`.
     pub fn shared(env: E, control: ControlHandle, inventory: SharedInventory, group_epoch: u64) -> Self {
-        Self { env, control, inventory, group_epoch: Some(group_epoch) }
+        // A shared group is committed, with its key, before its lanes are created.
+        let keys = DataKeys::new(control.clone());
+        Self { env, control, inventory, keys, group_epoch: Some(group_epoch) }
     }
 
     fn read_record<T>(&self, lane: LaneId, read: impl FnOnce(&LaneRecord) -> T) -> Option<T> {
@@ -215,6 +220,10 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         let site_of = |index: usize| sites.iter().copied().find(|site| site.contains(index as u8));
         let members = std::array::from_fn(|index| site_of(index).unwrap_or(ReplicaSet::EMPTY));
         (!sites.is_empty()).then(|| Sites { members, live: ReplicaSet(state.live_replicas(group)) })
+    }
+
+    fn data_key(&self, lane: LaneId) -> Result<Option<XtsKey>, String> {
+        self.keys.of_lane(lane.key)
     }
 
     fn inventory(&self) -> Inventory {

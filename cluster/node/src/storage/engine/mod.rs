@@ -4,6 +4,7 @@ mod backing;
 mod coordinator;
 mod drivers;
 mod exclusive_space;
+mod keys;
 mod lane_calls;
 mod peers;
 mod pool;
@@ -36,6 +37,7 @@ pub(super) use coordinator::{ControlCoordinator, SharedInventory};
 pub use drivers::DeviceMessage;
 use drivers::{Drivers, PoolDisk};
 use exclusive_space::ExclusiveSpace;
+pub(super) use keys::DataKeys;
 use lane_calls::LaneCalls;
 pub(super) use lane_calls::LaneDirectory;
 pub(crate) use lane_calls::lane_call_service;
@@ -66,6 +68,7 @@ pub(crate) struct EngineSetup<P: Platform> {
     control: ControlHandle,
     inventory: SharedInventory,
     directory: LaneDirectory,
+    keys: DataKeys,
     reactors: Reactors<P>,
 }
 
@@ -76,6 +79,7 @@ impl<P: Platform> Clone for EngineSetup<P> {
             control,
             inventory,
             directory: self.directory.clone(),
+            keys: self.keys.clone(),
             reactors: self.reactors.clone(),
             ..*self
         }
@@ -88,6 +92,7 @@ impl<P: Platform> EngineSetup<P> {
         settings: &Settings,
         control: ControlHandle,
         inventory: SharedInventory,
+        keys: DataKeys,
     ) -> Self {
         let mut config = settings.lanes;
         config.scrub_bytes_per_second = settings.config.scrub.rate.get();
@@ -103,6 +108,7 @@ impl<P: Platform> EngineSetup<P> {
             control,
             inventory,
             directory: dispatcher.directory().clone(),
+            keys,
             reactors: dispatcher.reactors().clone(),
         }
     }
@@ -145,6 +151,7 @@ impl<P: Platform> Engine<P> {
             control,
             inventory,
             directory,
+            keys,
             reactors,
         } = setup;
         let counters = Arc::<StorageCounters>::default();
@@ -180,7 +187,7 @@ impl<P: Platform> Engine<P> {
         lanes.set_peer_pools(clients.clone());
         let lane_calls = LaneCalls::start(env, mesh.local_id(), reactors, control.clone(), directory, peers);
         lanes.set_domains(Rc::new(lane_calls.clone()));
-        lanes.set_coordinator(Rc::new(ControlCoordinator::new(env.clone(), control, inventory)));
+        lanes.set_coordinator(Rc::new(ControlCoordinator::new(env.clone(), control, inventory, keys)));
         let progress = ProgressTable::default();
         Rc::new(Self {
             env: env.clone(),

@@ -51,6 +51,7 @@ fn no_data_or_metadata_is_stored_in_the_clear() {
         world.codes = vec![Code::new(2, 1).unwrap()];
         world.code.set(Some(world.codes[0]));
         world.replicas = 2;
+        world.config.free_share_min = 256;
         world.key = is_encrypted.then(|| key(1));
         control.goal_on(control.node("driver", 1), 0, move |_| async move {
             let lane = world.create(&world.format().await).await;
@@ -67,6 +68,8 @@ fn no_data_or_metadata_is_stored_in_the_clear() {
                     .unwrap();
             }
             lane.optimize().await.unwrap();
+            // Sealing a segment of relocated blocks writes its index.
+            lane.roll().await.unwrap();
             assert!(lane.replication_status().shards.stripes > 0);
             world.restart(Crash::Power);
             world.replace(0);
