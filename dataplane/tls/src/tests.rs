@@ -288,3 +288,18 @@ fn a_read_decrypts_a_bounded_number_of_records() {
     assert_eq!(server.read().unwrap().len(), 32);
     assert!(server.0.has_input());
 }
+
+/// The counter does not see libssl's own allocations.
+#[test]
+fn transfers_reuse_their_buffers() {
+    let (mut client, mut server) = pair();
+    let mut buf = [0; 20_000];
+    let mut transfer = || {
+        for _ in 0..10 {
+            client.write(&buf);
+            while server.0.read(&mut server.1, &mut [IoSliceMut::new(&mut buf)]).is_ok() {}
+        }
+    };
+    transfer();
+    assert_eq!(allocation_counter::measure(transfer).count_total, 0);
+}

@@ -23,8 +23,8 @@ use super::message::Reply;
 use crate::transport::Transport;
 use crate::view::{DISCOVERY_NQN, HostCredentials, Targets, TlsPolicy};
 
-/// Minimum time between two handshake steps on a reactor. A step computes for a fraction of it.
-const STEP_INTERVAL: Duration = Duration::from_millis(1);
+/// Minimum time between two handshake steps on a reactor. A step computes for up to about 1 ms.
+const STEP_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A stream that may be encrypted. After `poll_send` has returned `Pending`, it must be given the same bytes again.
 pub(super) struct Channel<S> {

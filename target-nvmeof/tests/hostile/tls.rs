@@ -165,7 +165,7 @@ pub async fn handshakes(fixture: Fixture) -> Outcome {
             open(fixture, &own(), Some(1)).await?;
             expect_closed(flood).await?;
         }
-        assert!(fixture.env.now().since(start) >= Duration::from_millis(69), "140 steps on two reactors");
+        assert!(fixture.env.now().since(start) >= Duration::from_millis(138), "140 steps on two reactors");
         Ok(())
     };
     fixture.case("a flood of handshakes", flood).await
