@@ -25,9 +25,13 @@ pub use ashlar_consensus::{
     COMMAND_BYTES_MAX, ClusterId, Committed, Incarnation, Input, Lease, LeaseState, Membership,
     MembershipError, NodeId, Notice, Profile, Rejection, StateMachine,
 };
-pub use ashlar_peer::{CallError, ConnectionError, JoinToken, PAYLOAD_BYTES_MAX, Refusal};
+pub use ashlar_peer::{
+    CallError, Certificate, ClusterCa, ConnectionError, JoinToken, NodeId as PeerId, Observer,
+    PAYLOAD_BYTES_MAX, PublicKey, Refusal,
+};
 pub use bytes::Bytes;
 
+pub use self::admission::CaSource;
 pub use self::data_port::DataPort;
 pub use self::driver::{Changed, Status};
 pub use self::error::{Error, Halt, StartError};

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use ashlar_consensus::{ClusterId, Committed, NodeId, StateMachine};
 use ashlar_peer::{Certificate, ClusterCa, PrivateKey, PublicKey, Refusal, TokenRecord};
@@ -21,6 +22,16 @@ pub trait Machine: StateMachine<Output: 'static> + Default + 'static {
 
     /// Returns the authority that [`Self::found`] recorded.
     fn authority(&self) -> Option<Authority>;
+
+    /// Returns the public key with which a member has founded or joined the cluster.
+    fn public_key(&self, node: NodeId) -> Option<[u8; 32]>;
+
+    /// Returns true if every member authenticates its peers by [`Self::public_key`], whatever the expiry of their
+    /// certificates, and can introduce new members to a node that lags.
+    fn pins_keys(&self) -> bool;
+
+    /// Returns false if `node` is not expected to have the authority's key. Join tokens name such nodes last.
+    fn can_certify(&self, node: NodeId) -> bool;
 
     /// Returns the join token with this hash, as it applies to a joiner with `key`. A reusable token counts as
     /// unused unless that key has used it.
@@ -45,22 +56,23 @@ pub trait Machine: StateMachine<Output: 'static> + Default + 'static {
 pub struct Authority {
     /// The cluster.
     pub cluster: ClusterId,
-    /// The secret Ed25519 key. Its holder can impersonate every node.
-    pub key: [u8; 32],
+    /// The secret Ed25519 key, or `None` if the state has it only in wrapped form.
+    pub key: Option<[u8; 32]>,
     /// The self-signed certificate, in DER encoding.
     pub certificate: Vec<u8>,
 }
 
 impl Authority {
     pub(crate) fn of(ca: &ClusterCa) -> Self {
-        let (key, certificate) = (*ca.key().secret_bytes(), ca.certificate().0.clone());
+        let (key, certificate) = (Some(*ca.key().secret_bytes()), ca.certificate().0.clone());
         Self { cluster: ClusterId(ca.cluster().0), key, certificate }
     }
 
-    /// Returns `None` if the parts do not belong together.
-    pub(crate) fn into_ca(self) -> Option<ClusterCa> {
+    /// Returns `None` if the key is missing, or if the parts do not belong together.
+    #[must_use]
+    pub fn into_ca(self) -> Option<ClusterCa> {
         let (cluster, key) =
-            (ashlar_peer::ClusterId(self.cluster.0), PrivateKey::from_secret_bytes(self.key));
+            (ashlar_peer::ClusterId(self.cluster.0), PrivateKey::from_secret_bytes(self.key?));
         ClusterCa::restore(cluster, key, Certificate(self.certificate)).ok()
     }
 }
@@ -105,6 +117,12 @@ pub(crate) fn check_token(machine: &impl Machine, admission: &Admission) -> Resu
     let node =
         TokenRecord { expires_at_ms, used_by }.redeem(PublicKey(admission.key), admission.time_ms, unused)?;
     Ok(NodeId::new(node.0))
+}
+
+/// Returns the expiry of a new member's certificate. A release that does not pin keys would enforce it.
+pub(crate) fn certificate_expiry_ms(machine: &impl Machine, now_ms: u64, lifetime: Duration) -> u64 {
+    let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
+    if machine.pins_keys() { now_ms.saturating_add(lifetime_ms) } else { ashlar_peer::NO_EXPIRY_MS }
 }
 
 pub(crate) fn peer_id(node: NodeId) -> ashlar_peer::NodeId {

@@ -3,19 +3,20 @@
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use ashlar_consensus::{ClusterId, Lease, Membership, Node, NodeId, Profile, Rejection, Reply};
+use ashlar_consensus::{ClusterId, Lease, Membership, Node, NodeId, Profile, Reply};
 use ashlar_env::{Env, Instant};
-use ashlar_peer::{CallError, JoinToken, SERVERS_MAX};
+use ashlar_peer::{CallError, JoinToken, PublicKey, SERVERS_MAX};
 use bytes::Bytes;
 use futures_lite::future::or;
 
-use crate::admission;
+use crate::admission::{self, CaSource, Gate};
 use crate::data_port::DataPort;
 use crate::driver::{Changed, Driver, Status};
 use crate::error::{Error, Halt, StartError};
 use crate::executor::Executor;
 use crate::machine::{Machine, peer_id};
 use crate::peers::{Peers, Request, not_a_peer};
+use crate::records::Roster;
 use crate::start::{self, Config, Prepared, Start};
 
 /// A member of a cluster. Clones share it. It runs until it halts, even if all clones are dropped.
@@ -27,11 +28,17 @@ pub struct Member<E: Env, M: Machine> {
     /// `None` without a listener.
     peers: Option<Rc<Peers<E, M>>>,
     port: Rc<DataPort<E>>,
+    gate: Rc<Gate<E, M>>,
 }
 
 impl<E: Env, M: Machine> Clone for Member<E, M> {
     fn clone(&self) -> Self {
-        Self { driver: Rc::clone(&self.driver), peers: self.peers.clone(), port: Rc::clone(&self.port) }
+        Self {
+            driver: Rc::clone(&self.driver),
+            peers: self.peers.clone(),
+            port: Rc::clone(&self.port),
+            gate: Rc::clone(&self.gate),
+        }
     }
 }
 
@@ -48,6 +55,12 @@ impl<E: Env, M: Machine> Member<E, M> {
         start: Start<M>,
     ) -> Result<Self, StartError> {
         let executor: Rc<dyn Executor> = executor.into();
+        let token_keys = match &start {
+            Start::Join(token) => {
+                token.keys().iter().filter_map(|(node, key)| Some((NodeId::new(node.0)?, key.0))).collect()
+            }
+            _ => Vec::new(),
+        };
         let Prepared { node, identity, contacts, listener } =
             match start::prepare(&env, &*executor, &config, start).await {
                 Ok(prepared) => prepared,
@@ -58,7 +71,8 @@ impl<E: Env, M: Machine> Member<E, M> {
             };
         let driver = Driver::start(env, executor, node, config.consensus.request_timeout);
         let port = Rc::new(DataPort::new(identity, config.transport));
-        let peers = listener.map(|listener| Peers::start(&driver, &port, listener, contacts));
+        let gate = Gate::new(&driver, config.certificate_lifetime, Roster(token_keys));
+        let peers = listener.map(|listener| Peers::start(&driver, &gate, &port, listener, contacts));
         let halted = async { Err(StartError::Halted(driver.halted().await)) };
         let has_state = driver.wait_for(|| (driver.status().applied_index > 0).then_some(Ok(())));
         let timeout = async {
@@ -69,7 +83,13 @@ impl<E: Env, M: Machine> Member<E, M> {
             driver.stop().await;
             return Err(error);
         }
-        Ok(Self { driver, peers, port })
+        Ok(Self { driver, peers, port, gate })
+    }
+
+    /// Lets this node admit joiners while the state has the authority's key only in wrapped form. Later calls
+    /// have no effect.
+    pub fn set_ca_source(&self, source: CaSource) {
+        self.gate.set_ca_source(source);
     }
 
     /// Returns the id of this node.
@@ -221,15 +241,27 @@ impl<E: Env, M: Machine> Member<E, M> {
     /// committed the returned hash as a [`Token`](crate::Token).
     ///
     /// # Errors
-    /// [`Error::NoListener`]; [`Rejection::Unavailable`] if the state has no valid authority.
+    /// [`Error::NoListener`].
     pub fn generate_token(&self) -> Result<(JoinToken, [u8; 32]), Error> {
         let own = (self.id(), self.address().ok_or(Error::NoListener)?);
-        let ca = admission::authority(&self.driver).ok_or(Error::Rejected(Rejection::Unavailable))?;
+        let credentials = self.port.identity().credentials();
         let others =
             admission::contacts(&self.driver, SERVERS_MAX).0.into_iter().filter(|(node, _)| *node != own.0);
         let servers = [own].into_iter().chain(others).take(SERVERS_MAX);
         let servers: Vec<_> = servers.map(|(node, address)| (peer_id(node), address)).collect();
-        let token = JoinToken::generate(self.driver.env(), &ca, &servers).expect("1 to 8 servers");
+        let key_of = |node: ashlar_peer::NodeId| {
+            self.with_machine(|it| {
+                it.public_key(NodeId::new(node.0)?).filter(|_| it.pins_keys()).map(PublicKey)
+            })
+        };
+        let token = JoinToken::generate_pinned(
+            self.driver.env(),
+            credentials.cluster,
+            &credentials.ca_certificate,
+            &servers,
+            key_of,
+        )
+        .expect("1 to 8 servers");
         let hash = token.hash().0;
         Ok((token, hash))
     }

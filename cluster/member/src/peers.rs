@@ -22,11 +22,13 @@ use crate::data_port::DataPort;
 use crate::driver::Driver;
 use crate::error::Halt;
 use crate::machine::{Machine, peer_id};
-use crate::records::{Contacts, Process};
+use crate::records::{Contacts, Process, Roster};
 
 /// The payload is a Raft frame, or empty for a probe.
 const RAFT: ServiceId = ServiceId::new(0).unwrap();
 const CALLS: ServiceId = ServiceId::new(1).unwrap();
+/// The request is empty, and the reply is a [`Roster`].
+const ROSTER: ServiceId = ServiceId::new(2).unwrap();
 const WINDOW_BYTES: u32 = 32 << 20;
 /// The arguments of a reply on [`RAFT`]: the sender's process is the one that the receiver listens to, or not.
 const ACCEPTED: &[u8] = &[0];
@@ -99,6 +101,7 @@ impl<E> Peer<E> {
 
 pub(crate) struct Peers<E, M: Machine> {
     driver: Rc<Driver<E, M>>,
+    gate: Rc<Gate<E, M>>,
     endpoint: Endpoint<E>,
     id: NodeId,
     version_max: u16,
@@ -111,17 +114,21 @@ impl<E: Env, M: Machine> Peers<E, M> {
     /// Serves `listener`, which peers reach at `address`, until the member halts.
     pub fn start(
         driver: &Rc<Driver<E, M>>,
+        gate: &Rc<Gate<E, M>>,
         port: &DataPort<E>,
         (listener, address): (E::Listener, SocketAddr),
         contacts: Contacts,
     ) -> Rc<Self> {
         let env = driver.env();
         let service = |id| Service { id, window_bytes: WINDOW_BYTES, encryption: Encryption::Required };
-        let config =
-            ashlar_peer::Config { services: vec![service(RAFT), service(CALLS)], ..port.transport().clone() };
+        let config = ashlar_peer::Config {
+            services: [RAFT, CALLS, ROSTER].map(service).into(),
+            ..port.transport().clone()
+        };
         let this = Rc::new(Self {
             driver: Rc::clone(driver),
-            endpoint: Endpoint::new(env.clone(), port.identity(), Rc::new(Gate(Rc::clone(driver))), config),
+            endpoint: Endpoint::new(env.clone(), port.identity(), gate.clone(), config),
+            gate: Rc::clone(gate),
             id: driver.with_node(|node| node.id()),
             version_max: *port.transport().versions.end(),
             process: Process { nonce: env.random_u64(), address },
@@ -131,7 +138,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
         let (task, hand_over) = (Rc::clone(&this), port.hand_over());
         env.spawn(async move {
             let frames = or(task.receive_frames(), task.send_frames());
-            let upkeep = or(task.probe_peers(), task.announce_addresses());
+            let upkeep = or(task.probe_peers(), or(task.announce_addresses(), task.serve_roster()));
             let halted = async { _ = task.driver.halted().await };
             or(halted, or(task.endpoint.serve_or_hand_over(listener, hand_over), or(frames, upkeep))).await;
             task.endpoint.close();
@@ -263,6 +270,12 @@ impl<E: Env, M: Machine> Peers<E, M> {
             let members: Vec<_> =
                 self.driver.with_node(|node| node.members().iter().map(|(id, _)| id).collect());
             let known: Vec<_> = self.peers.borrow().keys().chain(self.contacts.keys()).copied().collect();
+            if self.gate.take_has_refused_unknown() {
+                for node in self.peers.borrow().keys().copied() {
+                    let this = Rc::clone(self);
+                    self.driver.spawn(async move { this.fetch_roster(node).await });
+                }
+            }
             for node in members.into_iter().chain(known) {
                 if self.with_peer(node, |peer| std::mem::replace(&mut peer.is_probing, true)) == Some(false) {
                     let this = Rc::clone(self);
@@ -270,6 +283,26 @@ impl<E: Env, M: Machine> Peers<E, M> {
                 }
             }
             self.driver.sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    async fn serve_roster(&self) {
+        loop {
+            let request = Request(self.endpoint.receive(ROSTER).await);
+            request.reply(&self.gate.roster().encode());
+        }
+    }
+
+    /// Asks `node` for the members that have joined after the applied index. One of them may be the leader.
+    async fn fetch_roster(&self, node: NodeId) {
+        let deadline = self.driver.env().now().plus(SEND_TIMEOUT);
+        let outgoing = Outgoing { service: ROSTER, args: &[], payload: &[], deadline };
+        if let Some(call) =
+            self.with_peer(node, |peer| peer.raft.call(outgoing, ReplySpace::UpTo(Roster::BYTES_MAX)))
+            && let Ok(reply) = call.await
+            && let Ok(roster) = Roster::decode(&payload(&reply))
+        {
+            self.gate.introduce(node, roster);
         }
     }
 

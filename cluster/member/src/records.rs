@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use ashlar_consensus::codec::{Put, Reader, Result, require};
-use ashlar_consensus::{DecodeError, NodeId, Profile};
+use ashlar_consensus::{DecodeError, MEMBERS_MAX, NodeId, Profile};
 use ashlar_peer::{Certificate, Credentials};
 
 /// The size of the largest [`Config::details`](crate::Config::details).
@@ -133,6 +133,27 @@ impl Contacts {
     }
 }
 
+/// The public keys of members.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Roster(pub Vec<(NodeId, [u8; 32])>);
+
+impl Roster {
+    /// An upper bound on the size of the encoding.
+    pub const BYTES_MAX: usize = 16 + 48 * MEMBERS_MAX;
+
+    pub fn encode(&self) -> Vec<u8> {
+        encode(|out| {
+            self.0.iter().fold(out.length(self.0.len()), |out, (node, key)| out.node(*node).raw(key))
+        })
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        decode(bytes, |r| {
+            (0..r.length(MEMBERS_MAX)?).map(|_| Ok((r.node()?, r.array()?))).collect::<Result<_>>().map(Self)
+        })
+    }
+}
+
 /// The part of the store that is not replicated.
 #[derive(Clone)]
 pub(crate) struct Local {
@@ -209,6 +230,7 @@ mod tests {
             Application::decode(bytes).is_ok()
         });
         check(include_bytes!("../fuzz/corpus/member/contacts"), |bytes| Contacts::decode(bytes).is_ok());
+        check(include_bytes!("../fuzz/corpus/member/roster"), |bytes| Roster::decode(bytes).is_ok());
         check(include_bytes!("../fuzz/corpus/member/local"), |bytes| Local::decode(bytes).is_ok());
         check(include_bytes!("../fuzz/corpus/member/process"), |bytes| Process::decode(bytes).is_ok());
     }

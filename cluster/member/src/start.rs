@@ -19,7 +19,7 @@ use futures_lite::future::or;
 
 use crate::error::{Halt, StartError, corrupt};
 use crate::executor::{self, Executor};
-use crate::machine::{Authority, Machine, NewNode, Replicated, peer_id};
+use crate::machine::{Authority, Machine, NewNode, Replicated, certificate_expiry_ms, peer_id};
 use crate::records::{Application, Contacts, DETAILS_BYTES_MAX, Local, is_connectable};
 
 /// The pause between attempts to join. A server allows one address 32 failed handshakes per second.
@@ -38,6 +38,8 @@ pub struct Config {
     pub details: Vec<u8>,
     /// The time allowed for a join, and again for receiving the state after it. Default: 30 s.
     pub join_timeout: Duration,
+    /// The lifetime of the certificates that this node issues. Default: 90 days.
+    pub certificate_lifetime: Duration,
     /// The parameters of Raft.
     pub consensus: ashlar_consensus::Config,
     /// The parameters of the connections. The member sets the services.
@@ -52,6 +54,7 @@ impl Default for Config {
             profile: Profile { domain: String::new(), eligible: true },
             details: Vec::new(),
             join_timeout: Duration::from_secs(30),
+            certificate_lifetime: Duration::from_secs(90 * 86_400),
             // Startup replays the log, so a short one keeps it fast.
             consensus: ashlar_consensus::Config { snapshot_interval_bytes: 256 << 10, ..Default::default() },
             transport: ashlar_peer::Config {
@@ -184,9 +187,11 @@ impl<E: Env> Setup<'_, E> {
         let (env, config, address) = (self.env, self.config, self.address);
         let cluster = ClusterId(u128::from(env.random_u64()) << 64 | u128::from(env.random_u64()));
         let ca = ClusterCa::create(ashlar_peer::ClusterId(cluster.0), PrivateKey::generate(env));
+        let mut expires_at_ms = 0;
         let found = |machine: &mut Replicated<M>, id| {
             let (key, details, time_ms) = (key.public_key().0, config.details.clone(), env.wall_ms());
             machine.0.found(Authority::of(&ca), &NewNode { id, key, address, details, time_ms });
+            expires_at_ms = certificate_expiry_ms(&machine.0, time_ms, config.certificate_lifetime);
         };
         let (store, domain) = (&mut self.store, &config.profile.domain);
         let node = match start {
@@ -202,7 +207,7 @@ impl<E: Env> Setup<'_, E> {
             }
             Start::Join(_) => unreachable!("a joiner founds no cluster"),
         };
-        let credentials = Some(ca.issue(peer_id(node), &key.public_key()));
+        let credentials = Some(ca.issue_until(peer_id(node), &key.public_key(), expires_at_ms));
         self.store
             .commit(Local { key: *key.secret_bytes(), credentials, contacts: Contacts::default() })
             .await

@@ -11,7 +11,7 @@ use ashlar_env::Env;
 use ashlar_env::sync::WaitList;
 
 use crate::executor::{Executor, Job};
-use crate::records::{Admission, Application, Contacts, Local, Process};
+use crate::records::{Admission, Application, Contacts, Local, Process, Roster};
 use crate::start::Config;
 
 /// Returns the default settings, with TLS that is reproducible and therefore insecure.
@@ -167,6 +167,7 @@ pub fn fuzz(data: &[u8]) {
         Application::decode(data).map(|value| value.encode()),
         Contacts::decode(data).map(|value| value.encode()),
         Local::decode(data).map(|value| value.encode()),
+        Roster::decode(data).map(|value| value.encode()),
         Process::decode(data).map(|value| value.encode()),
     ];
     encoded.into_iter().flatten().for_each(|encoded| assert_eq!(encoded, data));

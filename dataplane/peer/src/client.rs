@@ -207,11 +207,13 @@ pub(crate) async fn connect<E: Env>(
     client: u64,
     encryption: Encryption,
 ) -> Result<(Link<E::Stream>, Terms), ConnectionError> {
-    let Shared { env, config, tls, .. } = shared;
+    let Shared { env, config, membership, .. } = shared;
     let allows_plaintext = encryption == Encryption::Optional;
     let purpose = Purpose::Connect { node, client, allows_plaintext };
     let hello = Hello { versions: shared.versions(), purpose };
-    let (handshake, answer) = dial(env, config, to, || tls.connect(peer, env.wall_ms()), &hello).await?;
+    let (handshake, answer) =
+        dial(env, config, to, || shared.tls().connect(peer), &|key| membership.is_key_of(peer, key), &hello)
+            .await?;
     let terms = Terms::from_answer(answer, &hello.versions, allows_plaintext)?;
     Ok((handshake.into_link(terms.is_encrypted), terms))
 }

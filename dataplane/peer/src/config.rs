@@ -1,11 +1,14 @@
 //! The settings of an endpoint.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_env::buf::PoolPlan;
 
+use crate::error::ConnectionError;
 use crate::succession::LatestConnections;
 use crate::tls::Crypto;
 
@@ -60,6 +63,12 @@ pub struct Service {
     pub encryption: Encryption,
 }
 
+/// Receives the failures of incoming handshakes, on the reactor of each endpoint.
+pub trait Observer: fmt::Debug + Send + Sync {
+    /// Reports one failure. Anyone who can reach the port can cause this call, so it must be cheap.
+    fn handshake_failed(&self, source: SocketAddr, error: &ConnectionError, wall_ms: u64);
+}
+
 /// The settings of an [`Endpoint`](crate::Endpoint).
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -88,6 +97,8 @@ pub struct Config {
     pub receive_pool: PoolPlan,
     /// The cryptographic primitives.
     pub crypto: Crypto,
+    /// The receiver of failed handshakes.
+    pub observer: Option<Arc<dyn Observer>>,
     /// Shared by clones of this value. A client's requests keep their order when it reconnects to any endpoint
     /// that has the same table.
     pub latest_connections: LatestConnections,
@@ -108,6 +119,7 @@ impl Default for Config {
             connections_per_peer_max: 256,
             receive_pool: PoolPlan::for_bytes(64 << 20),
             crypto: Crypto::default(),
+            observer: None,
             latest_connections: LatestConnections::default(),
         }
     }

@@ -60,6 +60,9 @@ pub(crate) async fn run<E: Env>(
     let mut tick_at = env.now().plus(config.keepalive_interval);
     let mut poll = |cx: &mut Context<'_>| -> Result<(), ConnectionError> {
         shared.authorize(peer)?;
+        if link.peer_key.is_some_and(|key| !shared.membership.is_key_of(peer, &key)) {
+            return Err(ConnectionError::unknown_key());
+        }
         role.register(cx)?;
         let has_more_input = reader.poll(cx, shared, &mut link, role)?.is_ready();
         if link.take_has_received() {

@@ -1,6 +1,6 @@
 //! A reactor's end of the transport: it accepts connections, and creates clients.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -19,7 +19,7 @@ use crate::destination::{Destination, PREAMBLE_BYTES};
 use crate::error::{ConnectionError, Refusal};
 use crate::handshake::{Handshake, read_socket};
 use crate::hello::{Answer, DETAILS_BYTES_MAX, Hello, Purpose, Terms, join_statement};
-use crate::identity::{Credentials, Identity, NodeId};
+use crate::identity::{Credentials, Identity, NodeId, PublicKey};
 use crate::join::{JoinFuture, JoinGrant, JoinRequest};
 use crate::link::Link;
 use crate::session::{Inboxes, Request, Server, Session};
@@ -36,6 +36,10 @@ pub trait Membership: 'static {
     /// every batch of I/O and for every request. From the moment that it returns false, nothing is exchanged
     /// with the node, and its connections close within one keepalive interval.
     fn is_member(&self, node: NodeId) -> bool;
+
+    /// Returns true if `key`, which the CA has certified for `node`, is that node's. A former member may have the
+    /// CA's key, so a certificate alone proves little. Called as often as [`Self::is_member`].
+    fn is_key_of(&self, node: NodeId, key: &PublicKey) -> bool;
 
     /// Returns the oldest protocol version that the cluster still admits. Must be cheap. When it rises, this node's
     /// clients close their connections of older versions.
@@ -75,14 +79,23 @@ pub(crate) struct Shared<E> {
     pub env: E,
     pub config: Config,
     pub node: NodeId,
-    pub tls: Tls,
+    identity: Identity,
+    tls: RefCell<Tls>,
     pub pool: BufPool,
     pub planted: Cell<Option<Planted>>,
-    membership: Rc<dyn Membership>,
+    pub membership: Rc<dyn Membership>,
     is_closed: Cell<bool>,
 }
 
 impl<E> Shared<E> {
+    /// Returns the TLS settings with the node's latest certificate.
+    pub fn tls(&self) -> Ref<'_, Tls> {
+        if self.tls.borrow().certificate != self.identity.certificate() {
+            self.tls.replace(Tls::new(&self.config.crypto, &self.identity));
+        }
+        self.tls.borrow()
+    }
+
     pub fn authorize(&self, peer: NodeId) -> Result<(), ConnectionError> {
         if self.is_closed.get() {
             return Err(ConnectionError::Closed);
@@ -141,7 +154,8 @@ impl<E: Env> Endpoint<E> {
         config.assert_valid();
         let shared = Shared {
             node: identity.credentials().node,
-            tls: Tls::new(&config.crypto, identity),
+            identity: identity.clone(),
+            tls: RefCell::new(Tls::new(&config.crypto, identity)),
             pool: env.pool(config.receive_pool),
             planted: Cell::new(None),
             is_closed: Cell::new(false),
@@ -212,7 +226,7 @@ impl<E: Env> Endpoint<E> {
         let Shared { env, config, .. } = &*self.shared;
         let source = stream.peer_addr();
         let Some(permit) = self.incoming.admission.admit(config, source.ip(), env.now()) else {
-            return self.record_failure(source, ConnectionError::Overloaded);
+            return self.record_failed_handshake(source, ConnectionError::Overloaded);
         };
         let this = self.clone();
         env.spawn(async move { this.serve_connection(stream, &permit, hand_over).await });
@@ -252,7 +266,7 @@ impl<E: Env> Endpoint<E> {
             Box::pin(race(evicted, within(env, config.handshake_timeout, self.greet(stream, hand_over))))
                 .await;
         if let Err(error) = &greeted {
-            self.record_failure(source, error.clone());
+            self.record_failed_handshake(source, error.clone());
             race(permit.evicted(), env.sleep_until(permit.tenure_end)).await;
         }
         self.incoming.admission.release(permit);
@@ -283,7 +297,7 @@ impl<E: Env> Endpoint<E> {
             hand_over(destination, stream);
             return Ok(None);
         }
-        let tls = self.shared.tls.accept(self.shared.env.wall_ms())?;
+        let tls = self.shared.tls().accept()?;
         let mut handshake = Handshake::complete(stream, tls, Some(first)).await?;
         match self.decide(&mut handshake, source).await {
             Ok((answer, registration)) => {
@@ -331,12 +345,17 @@ impl<E: Env> Endpoint<E> {
                 Ok((Answer::Joined { node, certificate, details }, None))
             }
             Purpose::Connect { node, client, allows_plaintext } => {
-                if !shared.tls.is_node(handshake.peer_chain(), node)
+                if !shared.tls().is_node(handshake.peer_chain(), node)
                     && !shared.has_bug(Planted::ClaimUnchecked)
                 {
                     return Err(Refusal::NotAuthenticated.into());
                 }
                 shared.authorize(node).map_err(|_| Refusal::NotMember)?;
+                if !handshake.peer_key().is_some_and(|key| shared.membership.is_key_of(node, &key))
+                    && !shared.has_bug(Planted::ClaimUnchecked)
+                {
+                    return Err(Refusal::NotAuthenticated.into());
+                }
                 let is_encrypted = !allows_plaintext || shared.config.windows(false) == Windows::default();
                 let terms = Terms { version, is_encrypted, windows: shared.config.windows(is_encrypted) };
                 Ok((Answer::Accepted(terms), Some(self.register(node, client, &terms.windows)?)))
@@ -371,6 +390,13 @@ impl<E: Env> Endpoint<E> {
         let session = Session::new(node, incoming.sessions_opened.get(), token, windows);
         sessions.insert(key, Rc::clone(&session));
         Ok(Registration { incoming: Rc::clone(incoming), key, session })
+    }
+
+    fn record_failed_handshake(&self, source: SocketAddr, error: ConnectionError) {
+        if let Some(observer) = &self.shared.config.observer {
+            observer.handshake_failed(source, &error, self.shared.env.wall_ms());
+        }
+        self.record_failure(source, error);
     }
 
     fn record_failure(&self, source: SocketAddr, error: ConnectionError) {

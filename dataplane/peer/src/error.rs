@@ -81,6 +81,12 @@ pub enum ConnectionError {
     Protocol(&'static str),
 }
 
+impl ConnectionError {
+    pub(crate) fn unknown_key() -> Self {
+        Self::Untrusted("the cluster has not recorded its key for that node".into())
+    }
+}
+
 impl From<rustls::Error> for ConnectionError {
     fn from(error: rustls::Error) -> Self {
         match error {

@@ -12,6 +12,7 @@ use crate::config::Config;
 use crate::destination::Destination;
 use crate::error::ConnectionError;
 use crate::hello::{Answer, Hello, put_blob};
+use crate::identity::PublicKey;
 use crate::link::{Link, poll_flush_tls};
 use crate::timer::within;
 
@@ -29,12 +30,14 @@ pub(crate) struct Handshake<S> {
     remaining_bytes: usize,
 }
 
-/// Connects to `address`, and sends `hello` once the server has authenticated itself.
+/// Connects to `address`, and sends `hello` once the server has authenticated itself with a key that
+/// `is_trusted` accepts.
 pub(crate) async fn dial<E: Env>(
     env: &E,
     config: &Config,
     (address, destination): (SocketAddr, Option<Destination>),
     start_tls: impl FnOnce() -> Result<rustls::Connection, rustls::Error>,
+    is_trusted: &dyn Fn(&PublicKey) -> bool,
     hello: &Hello,
 ) -> Result<(Handshake<E::Stream>, Answer), ConnectionError> {
     let stream = within(env, config.connect_timeout, async { Ok(env.connect(address).await?) }).await?;
@@ -43,6 +46,9 @@ pub(crate) async fn dial<E: Env>(
             write_socket(&stream, &destination.encode()).await?;
         }
         let mut handshake = Handshake::complete(stream, start_tls()?, None).await?;
+        if !handshake.peer_key().is_some_and(|key| is_trusted(&key)) {
+            return Err(ConnectionError::unknown_key());
+        }
         handshake.send(&hello.encode()).await?;
         let answer = Answer::decode(&handshake.receive().await?);
         Ok((handshake, answer.ok_or(ConnectionError::Protocol("malformed answer"))?))
@@ -91,6 +97,11 @@ impl<S: Stream> Handshake<S> {
         self.tls.peer_certificates().unwrap_or_default()
     }
 
+    /// Returns the key whose possession the peer has proved.
+    pub fn peer_key(&self) -> Option<PublicKey> {
+        crate::tls::public_key(self.peer_chain().first()?)
+    }
+
     pub async fn send(&mut self, message: &[u8]) -> Result<(), ConnectionError> {
         let mut bytes = Vec::new();
         put_blob(&mut bytes, message);
@@ -111,7 +122,10 @@ impl<S: Stream> Handshake<S> {
     }
 
     pub fn into_link(self, is_encrypted: bool) -> Link<S> {
-        Link::new(self.stream, is_encrypted.then_some(self.tls))
+        let peer_key = self.peer_key();
+        let mut link = Link::new(self.stream, is_encrypted.then_some(self.tls));
+        link.peer_key = peer_key;
+        link
     }
 
     async fn flush(&mut self) -> Result<(), ConnectionError> {

@@ -2,9 +2,11 @@
 //!
 //! All keys are Ed25519, whose signatures are deterministic and of constant size. A node's certificate binds
 //! its key to a DNS name made of the node id and the cluster id, so the standard name check of TLS verifies
-//! both. Certificates do not expire; [`Membership`](crate::Membership) revokes them.
+//! both. Peers ignore a certificate's expiry, because [`Membership`](crate::Membership) pins and revokes keys.
 
 use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use ashlar_env::Rng;
 use rcgen::{
@@ -21,6 +23,12 @@ const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2E, 2, 1, 0, 0x30, 5, 6, 3, 0x2B, 0x65, 
 
 /// The suffix of node names. The top-level domain `invalid` is never assigned (RFC 6761, section 6.4).
 const NODE_DOMAIN: &str = ".ashlar.invalid";
+
+/// The start of the common name of every cluster's authority.
+const CA_NAME_PREFIX: &str = "Ashlar cluster ";
+
+/// The latest expiry of a certificate: 9999-12-31, in milliseconds since 1970.
+pub const NO_EXPIRY_MS: u64 = 253_402_214_400_000;
 
 /// Identifies a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +54,18 @@ pub struct IdentityError(String);
 pub struct Certificate(pub Vec<u8>);
 
 impl Certificate {
+    /// Returns the end of the validity in milliseconds since 1970, or `None` if the certificate is malformed.
+    #[must_use]
+    pub fn expires_at_ms(&self) -> Option<u64> {
+        tls::expires_at_ms(&self.der())
+    }
+
+    /// Returns true if the certificate names the authority of some cluster. Verifies nothing.
+    #[must_use]
+    pub fn names_cluster_ca(&self) -> bool {
+        self.0.windows(CA_NAME_PREFIX.len()).any(|bytes| bytes == CA_NAME_PREFIX.as_bytes())
+    }
+
     pub(crate) fn der(&self) -> CertificateDer<'static> {
         self.0.clone().into()
     }
@@ -175,12 +195,21 @@ impl ClusterCa {
         &self.certificate
     }
 
-    /// Certifies that `key` belongs to `node`. Equal arguments give equal results.
+    /// Certifies that `key` belongs to `node`, without an expiry.
     #[must_use]
     pub fn issue(&self, node: NodeId, key: &PublicKey) -> Credentials {
+        self.issue_until(node, key, NO_EXPIRY_MS)
+    }
+
+    /// Certifies that `key` belongs to `node` until `expires_at_ms`. Equal arguments give equal results.
+    #[must_use]
+    pub fn issue_until(&self, node: NodeId, key: &PublicKey, expires_at_ms: u64) -> Credentials {
         let name = dns_name(self.cluster, node);
-        let mut params =
-            base_params(format!("Ashlar node {:016x}", node.0), &[name.as_bytes(), &key.0].concat());
+        let mut params = leaf_params(
+            format!("Ashlar node {:016x}", node.0),
+            &[name.as_bytes(), &key.0].concat(),
+            expires_at_ms,
+        );
         params.subject_alt_names = vec![rcgen::SanType::DnsName(name.try_into().expect("the name is ASCII"))];
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -201,7 +230,12 @@ impl ClusterCa {
     /// The certificate is no peer identity: it does not permit client authentication, and omits names in the
     /// domain of node names. Wildcards and other invalid names are omitted too.
     #[must_use]
-    pub fn issue_server<'a>(&self, names: impl IntoIterator<Item = &'a str>, key: &PublicKey) -> Certificate {
+    pub fn issue_server<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a str>,
+        key: &PublicKey,
+        expires_at_ms: u64,
+    ) -> Certificate {
         let mut serial_source = key.0.to_vec();
         let alt_name = |name: &str| {
             serial_source.extend(name.bytes().chain([0]));
@@ -213,7 +247,7 @@ impl ClusterCa {
             name.try_into().ok().filter(|_| is_allowed).map(rcgen::SanType::DnsName)
         };
         let alt_names = names.into_iter().filter_map(alt_name).collect();
-        let mut params = base_params("Ashlar API".into(), &serial_source);
+        let mut params = leaf_params("Ashlar API".into(), &serial_source, expires_at_ms);
         params.subject_alt_names = alt_names;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -228,9 +262,16 @@ impl ClusterCa {
 }
 
 fn ca_params(cluster: ClusterId) -> CertificateParams {
-    let mut params = base_params(format!("Ashlar cluster {:032x}", cluster.0), &cluster.0.to_le_bytes());
+    let mut params = base_params(format!("{CA_NAME_PREFIX}{:032x}", cluster.0), &cluster.0.to_le_bytes());
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params
+}
+
+/// The validity starts in 1970, so that a verifier whose clock is behind accepts a new certificate.
+fn leaf_params(common_name: String, serial_source: &[u8], expires_at_ms: u64) -> CertificateParams {
+    let mut params = base_params(common_name, &[serial_source, &expires_at_ms.to_le_bytes()].concat());
+    params.not_after = params.not_before + Duration::from_secs(expires_at_ms.min(NO_EXPIRY_MS) / 1000);
     params
 }
 
@@ -262,6 +303,8 @@ pub struct Credentials {
 pub struct Identity {
     credentials: Credentials,
     key: PrivateKey,
+    /// The certificate that new connections present. Clones share it.
+    current: Arc<Mutex<Certificate>>,
 }
 
 impl Identity {
@@ -271,10 +314,26 @@ impl Identity {
     /// [`IdentityError`] unless the authority signed the certificate for this cluster, node and key.
     pub fn new(credentials: Credentials, key: PrivateKey) -> Result<Self, IdentityError> {
         tls::verify_identity(&credentials, &key).map_err(|error| IdentityError(error.to_string()))?;
-        Ok(Self { credentials, key })
+        Ok(Self { current: Arc::new(Mutex::new(credentials.certificate.clone())), credentials, key })
     }
 
-    /// Returns the public part.
+    /// Makes all endpoints with this identity present `certificate`. Established connections are not affected.
+    ///
+    /// # Errors
+    /// As [`Self::new`]. The previous certificate then stays in use.
+    pub fn renew(&self, certificate: Certificate) -> Result<(), IdentityError> {
+        let renewed = Self::new(Credentials { certificate, ..self.credentials.clone() }, self.key.clone())?;
+        *self.current.lock().expect("no panic while held") = renewed.credentials.certificate;
+        Ok(())
+    }
+
+    /// Returns the certificate that new connections present.
+    #[must_use]
+    pub fn certificate(&self) -> Certificate {
+        self.current.lock().expect("no panic while held").clone()
+    }
+
+    /// Returns the public part, as it was before any renewal.
     #[must_use]
     pub fn credentials(&self) -> &Credentials {
         &self.credentials
@@ -329,6 +388,19 @@ mod tests {
             Credentials { certificate: Certificate(Vec::new()), ..good.clone() },
         ] {
             assert!(Identity::new(bad, key(3)).is_err());
+        }
+    }
+
+    #[test]
+    fn a_renewal_must_certify_the_same_node_and_key() {
+        let ca = ClusterCa::create(ClusterId(1), key(1));
+        let identity = Identity::new(ca.issue(NodeId(7), &key(3).public_key()), key(3)).unwrap();
+        let clone = identity.clone();
+        for (node, byte, expected_ms) in [(8, 3, NO_EXPIRY_MS), (7, 4, NO_EXPIRY_MS), (7, 3, 5000)] {
+            let renewed =
+                identity.renew(ca.issue_until(NodeId(node), &key(byte).public_key(), 5000).certificate);
+            assert_eq!(renewed.is_ok(), expected_ms == 5000);
+            assert_eq!(clone.certificate().expires_at_ms(), Some(expected_ms));
         }
     }
 

@@ -89,8 +89,9 @@ async fn join_through(
     key: &PrivateKey,
     hello: &Hello,
 ) -> Result<Joined, ConnectionError> {
-    let start_tls = || tls::connect_pinned(&config.crypto, token, server, env.wall_ms());
-    let (handshake, answer) = dial(env, config, (address, None), start_tls, hello).await?;
+    let start_tls = || tls::connect_pinned(&config.crypto, token, server);
+    let is_pinned = |key: &PublicKey| token.keys.get(&server).is_none_or(|pinned| pinned == key);
+    let (handshake, answer) = dial(env, config, (address, None), start_tls, &is_pinned, hello).await?;
     let (node, certificate, details) = match answer {
         Answer::Joined { node, certificate, details } => (node, certificate, details),
         Answer::Refused(refusal) => return Err(refusal.into()),

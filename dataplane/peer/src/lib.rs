@@ -35,14 +35,15 @@ mod token;
 
 pub use calls::{Call, Outgoing, ReplySpace};
 pub use client::{Client, ConnectionInfo};
-pub use config::{Config, Encryption, Service, ServiceId};
+pub use config::{Config, Encryption, Observer, Service, ServiceId};
 pub use destination::Destination;
 pub use endpoint::{Endpoint, Membership, Stats};
 pub use error::{CallError, Cause, ConnectionError, Refusal};
 pub use frame::{ARGS_BYTES_MAX, Args, Message, PAYLOAD_BYTES_MAX, Payload};
 pub use hello::DETAILS_BYTES_MAX;
 pub use identity::{
-    Certificate, ClusterCa, ClusterId, Credentials, Identity, IdentityError, NodeId, PrivateKey, PublicKey,
+    Certificate, ClusterCa, ClusterId, Credentials, Identity, IdentityError, NO_EXPIRY_MS, NodeId,
+    PrivateKey, PublicKey,
 };
 pub use join::{JoinFuture, JoinGrant, JoinRequest, Joined, join};
 pub use link::COPY_PATH;

@@ -9,6 +9,7 @@ use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::net::NetError;
 
 use crate::error::ConnectionError;
+use crate::identity::PublicKey;
 
 /// The path under which this crate counts the bytes that it and rustls copy.
 pub const COPY_PATH: CopyPath = CopyPath::Bounce;
@@ -24,6 +25,8 @@ const OVERHEAD_BYTES_MAX: usize = 2 * ((16 << 10) + 256);
 const TLS_RECEIVE_COPIES: usize = 3;
 
 pub(crate) struct Link<S> {
+    /// The key that the peer has proved in the handshake.
+    pub peer_key: Option<PublicKey>,
     stream: S,
     tls: Option<rustls::Connection>,
     staging: Box<[u8]>,
@@ -35,7 +38,7 @@ pub(crate) struct Link<S> {
 impl<S: Stream> Link<S> {
     pub fn new(stream: S, tls: Option<rustls::Connection>) -> Self {
         let staging = vec![0; if tls.is_some() { TLS_READ_BYTES } else { READ_AHEAD_BYTES }].into();
-        Self { stream, tls, staging, staged: 0..0, has_received: false }
+        Self { peer_key: None, stream, tls, staging, staged: 0..0, has_received: false }
     }
 
     /// Returns true if the socket has delivered bytes since the last call.

@@ -125,8 +125,8 @@ pub async fn connect_anonymously(
     let (server, address) = token.servers[0];
     let purpose = Purpose::Connect { node: claim, client: 0, allows_plaintext: false };
     let hello = Hello { versions: config.versions.clone(), purpose };
-    let start_tls = || tls::connect_pinned(&config.crypto, token, server, 0);
-    let (_, answer) = dial(env, config, (address, None), start_tls, &hello).await?;
+    let start_tls = || tls::connect_pinned(&config.crypto, token, server);
+    let (_, answer) = dial(env, config, (address, None), start_tls, &|_| true, &hello).await?;
     Terms::from_answer(answer, &config.versions, false).map(drop)
 }
 
@@ -145,8 +145,8 @@ pub async fn join_as(
     let signature = key.sign(&join_statement(&token.secret, &[]));
     let purpose = Purpose::Join { secret: token.secret.clone(), key: claim, signature, details: Vec::new() };
     let hello = Hello { versions: config.versions.clone(), purpose };
-    let start_tls = || tls::connect_pinned(&config.crypto, token, server, 0);
-    match dial(env, config, (address, None), start_tls, &hello).await?.1 {
+    let start_tls = || tls::connect_pinned(&config.crypto, token, server);
+    match dial(env, config, (address, None), start_tls, &|_| true, &hello).await?.1 {
         Answer::Refused(refusal) => Err(refusal.into()),
         _ => Ok(()),
     }
@@ -210,6 +210,10 @@ pub struct Everyone;
 
 impl Membership for Everyone {
     fn is_member(&self, _: NodeId) -> bool {
+        true
+    }
+
+    fn is_key_of(&self, _: NodeId, _: &PublicKey) -> bool {
         true
     }
 
@@ -322,8 +326,8 @@ pub fn fuzz<E: Env>(endpoint: &Endpoint<E>, data: &[u8]) {
             {
                 assert_eq!(destination.encode(), preamble);
             }
-            let tls = &endpoint.shared.tls;
-            let tls = if piece & 16 == 0 { tls.accept(0) } else { tls.connect(NODE, 0) };
+            let tls = endpoint.shared.tls();
+            let tls = if piece & 16 == 0 { tls.accept() } else { tls.connect(NODE) };
             let handshake =
                 Handshake::complete(Script::new(input, piece_bytes), tls.expect("TLS starts"), None);
             drop(spin(async { handshake.await?.receive().await }, || {}));
@@ -374,7 +378,7 @@ pub fn fuzz_seeds<E: Env>(endpoint: &Endpoint<E>) -> Vec<(&'static str, Vec<u8>)
         [frame(4, 0, 0, [1, 3, 0], b"abcd"), frame(5, 0, 1, [0; 3], b""), frame(4, 0, 3, [0, 1, 0], b"a")];
     let Credentials { certificate, ca_certificate, .. } = IDENTITY.credentials().clone();
     let mut client_hello = Vec::new();
-    let mut tls = endpoint.shared.tls.connect(NODE, 0).expect("TLS starts");
+    let mut tls = endpoint.shared.tls().connect(NODE).expect("TLS starts");
     tls.write_tls(&mut client_hello).expect("a vector is writable");
     let hello = |purpose| Hello { versions: 1..=1, purpose }.encode();
     let (secret, key) = (crate::token::Secret([1; 32]), IDENTITY.key().public_key());

@@ -16,7 +16,9 @@ use rustls::{
     Error, RootCertStore, ServerConfig, ServerConnection, SignatureScheme, WantsVerifier,
 };
 
-use crate::identity::{ClusterId, Credentials, Identity, NodeId, PrivateKey, node_name, sha256};
+use crate::identity::{
+    Certificate, ClusterId, Credentials, Identity, NodeId, PrivateKey, PublicKey, node_name, sha256,
+};
 use crate::token::JoinToken;
 
 /// The cryptographic primitives for TLS. The default is `ring` with the operating system's randomness.
@@ -34,32 +36,39 @@ impl Default for Crypto {
     }
 }
 
-/// The caller's wall-clock time at the start of a handshake, in milliseconds since 1970.
-#[derive(Debug)]
-struct WallTime(u64);
+/// The DER encoding of an Ed25519 SubjectPublicKeyInfo up to the key (RFC 8410, section 4).
+const SPKI_PREFIX: [u8; 12] = [0x30, 0x2A, 0x30, 5, 6, 3, 0x2B, 0x65, 0x70, 3, 0x21, 0];
 
-impl TimeProvider for WallTime {
+/// A clock at which every certificate of the cluster is valid. A node renews its certificate over these
+/// connections, so an expiry or a wrong clock must not prevent them.
+#[derive(Debug)]
+struct Epoch;
+
+impl TimeProvider for Epoch {
     fn current_time(&self) -> Option<UnixTime> {
-        Some(UnixTime::since_unix_epoch(Duration::from_millis(self.0)))
+        Some(UnixTime::since_unix_epoch(Duration::ZERO))
     }
 }
 
 /// The TLS settings of a member.
 pub(crate) struct Tls {
     cluster: ClusterId,
+    pub certificate: Certificate,
     client: ClientConfig,
     server: ServerConfig,
 }
 
 impl Tls {
     pub fn new(crypto: &Crypto, identity: &Identity) -> Self {
-        Self::build(crypto, identity.credentials(), identity.key()).expect("the identity has been verified")
+        let credentials =
+            Credentials { certificate: identity.certificate(), ..identity.credentials().clone() };
+        Self::build(crypto, &credentials, identity.key()).expect("the identity has been verified")
     }
 
     fn build(crypto: &Crypto, credentials: &Credentials, key: &PrivateKey) -> Result<Self, Error> {
         let roots = Arc::new(roots(credentials.ca_certificate.der())?);
         let own = Arc::new(SingleCertAndKey::from(certified_key(crypto, credentials, key)?));
-        let client = client_builder(crypto, 0)
+        let client = client_builder(crypto)
             .with_root_certificates(Arc::clone(&roots))
             .with_client_cert_resolver(own.clone());
         // A joiner has no certificate yet. `is_node` keeps it from doing anything else.
@@ -67,26 +76,29 @@ impl Tls {
             .allow_unauthenticated()
             .build()
             .map_err(|error| Error::General(error.to_string()))?;
-        let mut server = ServerConfig::builder_with_details(Arc::clone(&crypto.0), Arc::new(WallTime(0)))
+        let mut server = ServerConfig::builder_with_details(Arc::clone(&crypto.0), Arc::new(Epoch))
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(own);
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        Ok(Self { cluster: credentials.cluster, client, server })
+        Ok(Self {
+            cluster: credentials.cluster,
+            certificate: credentials.certificate.clone(),
+            client,
+            server,
+        })
     }
 
     /// Starts a handshake that succeeds only with `peer`.
-    pub fn connect(&self, peer: NodeId, wall_ms: u64) -> Result<Connection, Error> {
-        let mut config = self.client.clone();
-        config.time_provider = Arc::new(WallTime(wall_ms));
+    pub fn connect(&self, peer: NodeId) -> Result<Connection, Error> {
+        let config = self.client.clone();
         start_client(config, node_name(self.cluster, peer))
     }
 
     /// Starts a handshake with a member or an anonymous client.
-    pub fn accept(&self, wall_ms: u64) -> Result<Connection, Error> {
-        let mut config = self.server.clone();
-        config.time_provider = Arc::new(WallTime(wall_ms));
+    pub fn accept(&self) -> Result<Connection, Error> {
+        let config = self.server.clone();
         Ok(ServerConnection::new(Arc::new(config))?.into())
     }
 
@@ -102,12 +114,29 @@ pub(crate) fn connect_pinned(
     crypto: &Crypto,
     token: &JoinToken,
     server: NodeId,
-    wall_ms: u64,
 ) -> Result<Connection, Error> {
     let verifier = PinnedCa { pin: token.ca_pin, algorithms: crypto.0.signature_verification_algorithms };
-    let builder = client_builder(crypto, wall_ms).dangerous();
+    let builder = client_builder(crypto).dangerous();
     let config = builder.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
     start_client(config, node_name(token.cluster, server))
+}
+
+/// Returns the key that `certificate` certifies, if it is an Ed25519 key.
+pub(crate) fn public_key(certificate: &CertificateDer<'_>) -> Option<PublicKey> {
+    let info = ParsedCertificate::try_from(certificate).ok()?.subject_public_key_info();
+    info.strip_prefix(&SPKI_PREFIX)?.try_into().ok().map(PublicKey)
+}
+
+/// rustls has no accessor for the validity, but reports it when it rejects an expired certificate.
+pub(crate) fn expires_at_ms(certificate: &CertificateDer<'_>) -> Option<u64> {
+    let parsed = ParsedCertificate::try_from(certificate).ok()?;
+    let end_of_time = UnixTime::since_unix_epoch(Duration::MAX);
+    match verify_server_cert_signed_by_trust_anchor(&parsed, &RootCertStore::empty(), &[], end_of_time, &[]) {
+        Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
+            Some(not_after.as_secs() * 1000)
+        }
+        _ => None,
+    }
 }
 
 pub(crate) fn verify_identity(credentials: &Credentials, key: &PrivateKey) -> Result<(), Error> {
@@ -150,8 +179,8 @@ fn certified_key(
     Ok(CertifiedKey::new(chain, crypto.0.key_provider.load_private_key(key.der())?))
 }
 
-fn client_builder(crypto: &Crypto, wall_ms: u64) -> ConfigBuilder<ClientConfig, WantsVerifier> {
-    ClientConfig::builder_with_details(Arc::clone(&crypto.0), Arc::new(WallTime(wall_ms)))
+fn client_builder(crypto: &Crypto) -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    ClientConfig::builder_with_details(Arc::clone(&crypto.0), Arc::new(Epoch))
         .with_protocol_versions(&[&TLS13])
         .expect("the provider supports TLS 1.3")
 }
@@ -282,8 +311,7 @@ mod tests {
             [(2, Ok(1)), (2000, Err(ConnectionError::Protocol("TLS records without data")))]
         {
             tls.server.send_tls13_tickets = tickets;
-            let [client, mut server] =
-                shake(tls.connect(NodeId(1), 0).unwrap(), tls.accept(0).unwrap()).unwrap();
+            let [client, mut server] = shake(tls.connect(NodeId(1)).unwrap(), tls.accept().unwrap()).unwrap();
             server.set_buffer_limit(None);
             server.writer().write_all(b"a").unwrap();
             let mut bytes = Vec::new();
@@ -307,11 +335,11 @@ mod tests {
         let name = node_name(ClusterId(1), node).to_str().into_owned();
         let wildcard = format!("*.{}", name.split_once('.').unwrap().1);
         for name in [name.to_uppercase(), format!("{name}."), wildcard, name] {
-            let certificate = ca.issue_server(["rack1", &name], &key(3).public_key());
+            let certificate = ca.issue_server(["rack1", &name], &key(3).public_key(), 5000);
             assert!(!honest.is_node(&[certificate.der()], node), "{name}");
             let other = Tls::build(&crypto, &Credentials { certificate, ..real.clone() }, &key(3)).unwrap();
-            assert!(shake(honest.connect(node, 0).unwrap(), other.accept(0).unwrap()).is_err(), "{name}");
-            assert!(shake(other.connect(node, 0).unwrap(), honest.accept(0).unwrap()).is_err(), "{name}");
+            assert!(shake(honest.connect(node).unwrap(), other.accept().unwrap()).is_err(), "{name}");
+            assert!(shake(other.connect(node).unwrap(), honest.accept().unwrap()).is_err(), "{name}");
         }
     }
 
@@ -324,16 +352,22 @@ mod tests {
         let forged = ClusterCa::create(ClusterId(1), key(9)).issue(node, &key(3).public_key());
         let forged = Credentials { ca_certificate: real.ca_certificate.clone(), ..forged };
         let ca_pin = sha256(&ca.certificate().0);
-        let token = JoinToken { cluster: ClusterId(1), ca_pin, secret: Secret([0; 32]), servers: Vec::new() };
+        let token = JoinToken {
+            cluster: ClusterId(1),
+            ca_pin,
+            secret: Secret([0; 32]),
+            servers: Vec::new(),
+            keys: Default::default(),
+        };
         let honest = Tls::build(&crypto, &real, &key(2)).unwrap();
         for (credentials, key, is_genuine) in
             [(&real, key(2), true), (&real, key(3), false), (&forged, key(3), false)]
         {
             let other = Tls::build(&crypto, credentials, &key).unwrap();
             let results = [
-                shake(honest.connect(node, 0).unwrap(), other.accept(0).unwrap()),
-                shake(other.connect(node, 0).unwrap(), honest.accept(0).unwrap()),
-                shake(connect_pinned(&crypto, &token, node, 0).unwrap(), other.accept(0).unwrap()),
+                shake(honest.connect(node).unwrap(), other.accept().unwrap()),
+                shake(other.connect(node).unwrap(), honest.accept().unwrap()),
+                shake(connect_pinned(&crypto, &token, node).unwrap(), other.accept().unwrap()),
             ];
             let expected = if is_genuine { Ok(()) } else { Err(CertificateError::BadSignature.into()) };
             assert_eq!(

@@ -2,8 +2,10 @@
 //!
 //! The text form is `ashlar1-` followed by these fields in hexadecimal: cluster id (16 bytes), SHA-256 of the
 //! CA certificate (32), secret (32), 1 to 8 servers, and a CRC32C (4) that catches copying mistakes. A server
-//! is a node id (8), a port (2), an IP version (1) and an address (4 or 16). Integers are little-endian.
+//! is a node id (8), a port (2), an IP version (1) and an address (4 or 16). If the IP version has
+//! its highest bit set, the server's public key (32) follows. Integers are little-endian.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -13,13 +15,15 @@ use ashlar_env::Rng;
 
 use crate::error::Refusal;
 use crate::hello::Cursor;
-use crate::identity::{ClusterCa, ClusterId, NodeId, PublicKey, random_bytes, sha256};
+use crate::identity::{Certificate, ClusterCa, ClusterId, NodeId, PublicKey, random_bytes, sha256};
 
 const PREFIX: &str = "ashlar1-";
 /// The largest number of servers in a token.
 pub const SERVERS_MAX: usize = 8;
 /// An upper bound on the length of a token's text, in bytes.
-const TEXT_BYTES_MAX: usize = 1024;
+const TEXT_BYTES_MAX: usize = 1280;
+/// Marks the IP version of a server whose key follows.
+const HAS_KEY: u8 = 0x80;
 
 /// Why a token cannot be created or parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -63,6 +67,7 @@ pub struct JoinToken {
     pub(crate) ca_pin: [u8; 32],
     pub(crate) secret: Secret,
     pub(crate) servers: Vec<(NodeId, SocketAddr)>,
+    pub(crate) keys: BTreeMap<NodeId, PublicKey>,
 }
 
 impl JoinToken {
@@ -75,9 +80,29 @@ impl JoinToken {
         ca: &ClusterCa,
         servers: &[(NodeId, SocketAddr)],
     ) -> Result<Self, TokenError> {
+        Self::generate_pinned(rng, ca.cluster(), ca.certificate(), servers, |_| None)
+    }
+
+    /// Generates a token that also pins the keys of its servers, so that the CA's key cannot impersonate them.
+    ///
+    /// # Errors
+    /// [`TokenError::ServerCount`].
+    pub fn generate_pinned(
+        rng: &impl Rng,
+        cluster: ClusterId,
+        ca_certificate: &Certificate,
+        servers: &[(NodeId, SocketAddr)],
+        key_of: impl Fn(NodeId) -> Option<PublicKey>,
+    ) -> Result<Self, TokenError> {
         let secret = Secret(random_bytes(rng));
-        Self { cluster: ca.cluster(), ca_pin: sha256(&ca.certificate().0), secret, servers: servers.into() }
-            .checked()
+        let keys = servers.iter().filter_map(|(node, _)| Some((*node, key_of(*node)?))).collect();
+        Self { cluster, ca_pin: sha256(&ca_certificate.0), secret, servers: servers.into(), keys }.checked()
+    }
+
+    /// Returns the pinned keys of the token's servers.
+    #[must_use]
+    pub fn keys(&self) -> &BTreeMap<NodeId, PublicKey> {
+        &self.keys
     }
 
     /// Returns the cluster that issued the token.
@@ -104,17 +129,21 @@ impl JoinToken {
         let mut cursor = Cursor(fields);
         let cluster = ClusterId(u128::from_le_bytes(cursor.array()?));
         let (ca_pin, secret) = (cursor.array()?, Secret(cursor.array()?));
-        let mut servers = Vec::new();
+        let (mut servers, mut keys) = (Vec::new(), BTreeMap::new());
         while !cursor.0.is_empty() {
             let (node, port) = (NodeId(cursor.u64()?), cursor.u16()?);
-            let ip = match cursor.u8()? {
+            let version = cursor.u8()?;
+            let ip = match version & !HAS_KEY {
                 4 => IpAddr::from(cursor.array::<4>()?),
                 6 => IpAddr::from(cursor.array::<16>()?),
                 _ => return None,
             };
+            if version & HAS_KEY != 0 {
+                keys.insert(node, PublicKey(cursor.array()?));
+            }
             servers.push((node, SocketAddr::new(ip, port)));
         }
-        Some(Self { cluster, ca_pin, secret, servers })
+        Some(Self { cluster, ca_pin, secret, servers, keys })
     }
 }
 
@@ -124,10 +153,13 @@ impl fmt::Display for JoinToken {
         for (node, address) in &self.servers {
             bytes.extend(node.0.to_le_bytes());
             bytes.extend(address.port().to_le_bytes());
+            let key = self.keys.get(node);
+            let flag = if key.is_some() { HAS_KEY } else { 0 };
             match address.ip() {
-                IpAddr::V4(ip) => bytes.extend([4].into_iter().chain(ip.octets())),
-                IpAddr::V6(ip) => bytes.extend([6].into_iter().chain(ip.octets())),
+                IpAddr::V4(ip) => bytes.extend([4 | flag].into_iter().chain(ip.octets())),
+                IpAddr::V6(ip) => bytes.extend([6 | flag].into_iter().chain(ip.octets())),
             }
+            bytes.extend(key.iter().flat_map(|key| key.0));
         }
         bytes.extend(crc32c(&bytes).to_le_bytes());
         write!(f, "{PREFIX}{}", hex::encode(bytes))
@@ -176,7 +208,13 @@ mod tests {
 
     fn token(servers: &[&str]) -> JoinToken {
         let servers = servers.iter().map(|address| (NodeId(3), address.parse().unwrap())).collect();
-        JoinToken { cluster: ClusterId(9), ca_pin: [1; 32], secret: Secret([0xAB; 32]), servers }
+        JoinToken {
+            cluster: ClusterId(9),
+            ca_pin: [1; 32],
+            secret: Secret([0xAB; 32]),
+            servers,
+            keys: [(NodeId(3), PublicKey([2; 32]))].into(),
+        }
     }
 
     #[test]

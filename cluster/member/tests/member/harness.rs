@@ -29,6 +29,7 @@ pub struct Ledger {
     pub values: Vec<u64>,
     pub names: BTreeMap<NodeId, Vec<u8>>,
     addresses: BTreeMap<NodeId, SocketAddr>,
+    keys: BTreeMap<NodeId, [u8; 32]>,
     tokens: BTreeMap<[u8; 32], Token>,
     authority: Option<Authority>,
 }
@@ -52,6 +53,7 @@ impl Ledger {
     }
 
     fn record(&mut self, node: &NewNode) {
+        self.keys.insert(node.id, node.key);
         self.names.insert(node.id, node.details.clone());
         self.addresses.extend(node.address.map(|address| (node.id, address)));
     }
@@ -82,12 +84,14 @@ impl StateMachine for Ledger {
 
     fn snapshot(&self, out: &mut Vec<u8>) {
         let Authority { cluster, key, certificate } = self.authority.as_ref().unwrap();
-        out.cluster(*cluster).raw(key).bytes(certificate).length(self.values.len());
+        out.cluster(*cluster).raw(&key.unwrap()).bytes(certificate).length(self.values.len());
         self.values.iter().for_each(|value| _ = out.u64(*value));
         out.length(self.names.len());
         self.names.iter().for_each(|(node, name)| _ = out.node(*node).bytes(name));
         out.length(self.addresses.len());
         self.addresses.iter().for_each(|(node, at)| _ = out.node(*node).bytes(at.to_string().as_bytes()));
+        out.length(self.keys.len());
+        self.keys.iter().for_each(|(node, key)| _ = out.node(*node).raw(key));
         out.length(self.tokens.len());
         for (hash, token) in &self.tokens {
             let (key, node) = token.used_by.map_or(([0; 32], 0), |(key, node)| (key, node.get()));
@@ -106,12 +110,13 @@ impl StateMachine for Ledger {
             Ok(Self {
                 authority: Some(Authority {
                     cluster: r.cluster()?,
-                    key: r.array()?,
+                    key: Some(r.array()?),
                     certificate: r.bytes(4096)?.into(),
                 }),
                 values: list(r, |r| r.u64())?,
                 names: list(r, |r| Ok((r.node()?, r.bytes(4096)?.into())))?,
                 addresses: list(r, |r| Ok((r.node()?, read_address(r)?)))?,
+                keys: list(r, |r| Ok((r.node()?, r.array()?)))?,
                 tokens: list(r, |r| {
                     let (hash, expires_at_ms, key) = (r.array()?, r.u64()?, r.array()?);
                     Ok((
@@ -134,6 +139,18 @@ impl Machine for Ledger {
 
     fn authority(&self) -> Option<Authority> {
         self.authority.clone()
+    }
+
+    fn public_key(&self, node: NodeId) -> Option<[u8; 32]> {
+        self.keys.get(&node).copied()
+    }
+
+    fn pins_keys(&self) -> bool {
+        true
+    }
+
+    fn can_certify(&self, _: NodeId) -> bool {
+        true
     }
 
     fn token(&self, hash: &[u8; 32], _: &[u8; 32]) -> Option<Token> {
@@ -287,7 +304,13 @@ impl Host {
     /// Starts the member at once. The future must not outlive the process.
     pub fn start(&self, start: Start<Ledger>) -> impl Future<Output = Result<(), StartError>> + use<> {
         let listen = self.port.get().map(|port| (self.machine.ip(0), port).into());
-        let mut config = Config { listen, details: self.name.clone().into(), ..testing::config() };
+        // Nothing renews these certificates, so all tests also show that their expiry does no harm.
+        let mut config = Config {
+            listen,
+            details: self.name.clone().into(),
+            certificate_lifetime: ms(1000),
+            ..testing::config()
+        };
         (config.consensus.snapshot_interval_bytes, config.consensus.retained_entries) = (4096, 4);
         let (env, executor, slot) = (self.env(), self.disk.executor(self.env()), Rc::clone(&self.member));
         let result = self.spawn(async move {

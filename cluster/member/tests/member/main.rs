@@ -3,5 +3,6 @@
 mod harness;
 mod identity;
 mod join;
+mod lockout;
 mod replication;
 mod storage;

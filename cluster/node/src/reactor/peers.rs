@@ -1,9 +1,9 @@
 //! A data reactor's connections to the data reactors of other nodes.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, DataPort};
@@ -25,6 +25,10 @@ const BACKOFF: std::ops::RangeInclusive<Duration> = Duration::from_millis(10)..=
 
 /// The size of each reactor's pool for received payloads.
 const RECEIVE_POOL_BYTES: usize = 64 << 20;
+
+/// The most connections that may wait for one reactor. They are not authenticated yet, and must neither fill its
+/// queue nor exhaust the file descriptors while it is busy.
+const HANDOVERS_MAX: usize = 64;
 
 /// Returns the services that every data reactor offers.
 fn services(encryption: Encryption) -> Vec<Service> {
@@ -54,14 +58,29 @@ impl PeerSetup {
     }
 }
 
-/// The nodes that have left the cluster.
-#[derive(Default)]
-struct Removed(RefCell<BTreeSet<NodeId>>);
+/// Admits only the members that the control state lists, each with its recorded key.
+struct Members {
+    /// The reactor's copy, which needs no lock.
+    state: RefCell<State>,
+    control: ControlHandle,
+}
 
-impl Membership for Removed {
-    /// A certified node that is unknown has joined after the local state.
+impl Members {
+    fn key_of(&self, node: ashlar_peer::NodeId) -> Option<[u8; 32]> {
+        let key_in =
+            |state: &State| Some(state.nodes().get(&NodeId(node.0)).filter(|it| !it.removed)?.public_key?.0);
+        // The copy may not have a node that has just joined.
+        key_in(&self.state.borrow()).or_else(|| key_in(&self.control.state()))
+    }
+}
+
+impl Membership for Members {
     fn is_member(&self, node: ashlar_peer::NodeId) -> bool {
-        !self.0.borrow().contains(&NodeId(node.0))
+        self.key_of(node).is_some()
+    }
+
+    fn is_key_of(&self, node: ashlar_peer::NodeId, key: &ashlar_peer::PublicKey) -> bool {
+        self.key_of(node) == Some(key.0)
     }
 
     fn join(&self, _: JoinRequest) -> JoinFuture<'_> {
@@ -74,7 +93,7 @@ pub(crate) struct Peers<E> {
     endpoint: Option<Endpoint<E>>,
     encryption: Encryption,
     control: ControlHandle,
-    removed: Rc<Removed>,
+    members: Rc<Members>,
     clients: RefCell<Vec<Connected<E>>>,
 }
 
@@ -88,11 +107,11 @@ struct Connected<E> {
 impl<E: Env> Peers<E> {
     /// Creates the endpoint, unless the node has no peer port and `setup` is therefore `None`.
     pub(super) fn new(env: &E, control: ControlHandle, setup: Option<PeerSetup>) -> Rc<Self> {
-        let removed = Rc::<Removed>::default();
+        let members = Rc::new(Members { state: RefCell::default(), control: control.clone() });
         let encryption = setup.as_ref().map_or(Encryption::Required, |setup| setup.encryption);
         let endpoint =
-            setup.map(|setup| Endpoint::new(env.clone(), &setup.identity, removed.clone(), setup.config));
-        Rc::new(Self { endpoint, encryption, control, removed, clients: RefCell::default() })
+            setup.map(|setup| Endpoint::new(env.clone(), &setup.identity, members.clone(), setup.config));
+        Rc::new(Self { endpoint, encryption, control, members, clients: RefCell::default() })
     }
 
     /// Returns the endpoint, or `None` if the node has no peer port.
@@ -111,10 +130,9 @@ impl<E: Env> Peers<E> {
         Some(client)
     }
 
-    /// Applies the removals and the addresses of `state`.
+    /// Applies the members and the addresses of `state`.
     pub(super) fn update(&self, state: &State) {
-        let removed = state.nodes().values().filter(|node| node.removed);
-        self.removed.0.borrow_mut().extend(removed.map(|node| node.node_id));
+        self.members.state.replace(state.clone());
         for connected in self.clients.borrow_mut().iter_mut() {
             let address = address_of(state, connected.node);
             if std::mem::replace(&mut connected.address, address) != address
@@ -146,6 +164,7 @@ pub(crate) async fn open_data_port<P: Platform>(
     // No operation may be forwarded here while a reactor still bypasses the order of a volume's updates.
     reactors.run_on_all(Reactor::set_has_peers).await;
     let next = Cell::new(device_reactor.0);
+    let handovers: Vec<Arc<()>> = (0..reactors.count()).map(|_| Arc::default()).collect();
     port.open(move |destination, stream| {
         let id = match destination {
             // With one device, the hop to another reactor would only add latency.
@@ -153,9 +172,16 @@ pub(crate) async fn open_data_port<P: Platform>(
             Destination::Devices => ReactorId(next.replace((next.get() + 1) % reactors.count())),
             Destination::Reactor(number) => ReactorId(number % reactors.count()),
         };
+        let waiting = &handovers[usize::from(id.0)];
         // After any failure the connection is closed, and the client reconnects.
-        if let Some(accepted) = P::release(stream) {
-            reactors.notify(id, move |reactor| reactor.accept_peer(accepted));
+        if Arc::strong_count(waiting) <= HANDOVERS_MAX
+            && let Some(accepted) = P::release(stream)
+        {
+            let permit = Arc::clone(waiting);
+            reactors.notify(id, move |reactor| {
+                reactor.accept_peer(accepted);
+                drop(permit);
+            });
         }
     });
 }

@@ -100,6 +100,10 @@ impl Membership for Everyone {
         true
     }
 
+    fn is_key_of(&self, _: NodeId, _: &ashlar_peer::PublicKey) -> bool {
+        true
+    }
+
     fn join(&self, _: JoinRequest) -> JoinFuture<'_> {
         Box::pin(async { Err(Refusal::UnknownToken) })
     }

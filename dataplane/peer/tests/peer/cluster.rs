@@ -83,6 +83,10 @@ impl Membership for Directory {
         !self.removed.borrow().contains(&node)
     }
 
+    fn is_key_of(&self, _: NodeId, _: &ashlar_peer::PublicKey) -> bool {
+        true
+    }
+
     fn join(&self, request: JoinRequest) -> JoinFuture<'_> {
         Box::pin(async move {
             self.joins.update(|count| count + 1);

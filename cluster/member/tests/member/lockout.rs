@@ -1,0 +1,131 @@
+//! A former member that has kept the authority's key, and members that have missed a join.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use ashlar_env::{Net, Spawn};
+use ashlar_member::{ClusterCa, ConnectionError, Machine, PeerId, Refusal, Start, StartError, testing};
+use ashlar_peer::testing::{Everyone, RawConnection};
+use ashlar_peer::{
+    Encryption, Endpoint, Identity, JoinFuture, JoinRequest, Membership, PrivateKey, PublicKey,
+};
+use ashlar_sim::{Crash, SimEnv};
+
+use crate::harness::{Host, World, ms, run};
+
+fn steal_ca(host: &Host) -> ClusterCa {
+    host.member().with_machine(Machine::authority).unwrap().into_ca().unwrap()
+}
+
+fn impostor(env: SimEnv, ca: &ClusterCa, node: u64, membership: Rc<dyn Membership>) -> Endpoint<SimEnv> {
+    let key = PrivateKey::from_secret_bytes([66; 32]);
+    let identity = Identity::new(ca.issue(PeerId(node), &key.public_key()), key).unwrap();
+    Endpoint::new(env, &identity, membership, testing::config().transport)
+}
+
+async fn refusal(world: &World, ca: &ClusterCa, claim: u64, server: &Host) -> Option<ConnectionError> {
+    let endpoint = impostor(world.env.clone(), ca, claim, Rc::new(Everyone));
+    let server = (PeerId(server.id().get()), server.member().address().unwrap());
+    RawConnection::open(&endpoint, server, PeerId(claim), Encryption::Required).await.err()
+}
+
+/// Adds a node, and removes it again.
+async fn add_former_member(world: &World, hosts: &[Host]) {
+    let former = world.host("former");
+    former.start(Start::Join(hosts[0].token().await)).await.unwrap();
+    let id = former.id();
+    hosts[0].ask(async move |member| member.remove(id).await).await.unwrap();
+    world.eventually("the removal", || hosts.iter().all(|host| host.member().members().is_removed(id))).await;
+    // A later write makes the commit of the removal durable on every node.
+    for value in 0..2 {
+        world.commit(&hosts[0], value).await;
+    }
+}
+
+#[test]
+fn the_authoritys_key_admits_no_client() {
+    run(async |world| {
+        let hosts = world.cluster::<3>().await;
+        let ca = steal_ca(&hosts[0]);
+        assert_eq!(refusal(&world, &ca, 4, &hosts[0]).await, Some(Refusal::NotAuthenticated.into()));
+        add_former_member(&world, &hosts).await;
+        for is_isolated in [false, true] {
+            world.isolate(&hosts[0], &hosts, is_isolated);
+            world.sleep(ms(5000)).await;
+            for claim in [1, 2, 4, 5, 1000] {
+                let expected = if claim == 4 { Refusal::NotMember } else { Refusal::NotAuthenticated };
+                assert_eq!(refusal(&world, &ca, claim, &hosts[0]).await, Some(expected.into()), "{claim}");
+            }
+        }
+    });
+}
+
+/// Tells every client that it was removed, which would halt it.
+struct Hostile;
+
+impl Membership for Hostile {
+    fn is_member(&self, _: PeerId) -> bool {
+        false
+    }
+
+    fn is_key_of(&self, _: PeerId, _: &PublicKey) -> bool {
+        true
+    }
+
+    fn join(&self, _: JoinRequest) -> JoinFuture<'_> {
+        panic!("the impostor has received a join token")
+    }
+}
+
+/// Stops the member of `host`, and serves its address with a minted certificate.
+fn impersonate(host: &Host) {
+    let (ca, id) = (steal_ca(host), host.id());
+    let address: SocketAddr = host.member().address().unwrap();
+    host.crash(Crash::Process);
+    let env = host.env();
+    host.env().spawn(async move {
+        impostor(env.clone(), &ca, id.get(), Rc::new(Hostile)).serve(env.listen(address).unwrap()).await;
+    });
+}
+
+#[test]
+fn an_impostor_at_a_members_address_halts_no_member() {
+    run(async |world| {
+        let hosts = world.cluster::<3>().await;
+        let id = hosts[2].id();
+        impersonate(&hosts[2]);
+        let is_exposed =
+            || hosts[0].member().reachability(id).is_err_and(|it| it.contains("not recorded its key"));
+        world.eventually("the impostor is refused", is_exposed).await;
+        world.commit(&hosts[0], 1).await;
+    });
+}
+
+#[test]
+fn an_impostor_receives_no_join_token() {
+    run(async |world| {
+        let [founder] = world.cluster().await;
+        let token = founder.token().await;
+        impersonate(&founder);
+        let joined = world.host("joiner").start(Start::Join(token)).await;
+        assert!(matches!(joined, Err(StartError::Join(ConnectionError::Untrusted(_)))), "{joined:?}");
+    });
+}
+
+#[test]
+fn a_node_that_has_missed_a_join_learns_the_key_from_another_member() {
+    run(async |world| {
+        let hosts = world.cluster::<3>().await;
+        add_former_member(&world, &hosts).await;
+        let first = crate::harness::leader(&hosts);
+        let (leader, lagging) = (&hosts[first], &hosts[(first + 1) % 3]);
+        world.control.set_partition(leader.machine, lagging.machine, true);
+        let new = world.host("new");
+        new.start(Start::Join(leader.token().await)).await.unwrap();
+        world.eventually("the introduction", || new.member().is_reachable(lagging.id())).await;
+        assert!(
+            lagging.member().members().get(new.id()).is_none(),
+            "its own state has not admitted the node"
+        );
+    });
+}
