@@ -45,8 +45,11 @@ pub(crate) const TABLES: [Table; 14] = [
             "queue_depth",
         ],
     },
-    Table { path: "api", keys: &["listen", "names"] },
-    Table { path: "cluster", keys: &["listen", "advertise", "encrypt_data", "max_version"] },
+    Table { path: "api", keys: &["listen", "names", "certificate_file", "key_file"] },
+    Table {
+        path: "cluster",
+        keys: &["listen", "advertise", "encrypt_data", "max_version", "certificate_lifetime"],
+    },
     Table { path: "repair", keys: &["automatic", "grace", "bandwidth"] },
     Table { path: "placement", keys: &["rebalance", "follow_hosts", "follow_after"] },
     Table { path: "log", keys: &["format", "level"] },

@@ -115,6 +115,16 @@ fn read_tables<'a>(root: &DeTable<'a>, errors: &Errors<'a>) -> Config {
         api: Api {
             listen: api.read("listen", default.api.listen, value::address(API_PORT)),
             names: api.read("names", default.api.names, value::host_names),
+            certificate_file: api.read(
+                "certificate_file",
+                None,
+                value::pem_file("key_file", api.span("key_file").is_some()),
+            ),
+            key_file: api.read(
+                "key_file",
+                None,
+                value::pem_file("certificate_file", api.span("certificate_file").is_some()),
+            ),
         },
         cluster: read_cluster(&cluster),
         repair: read_repair(&open("repair"), default.repair),
@@ -152,6 +162,11 @@ fn read_cluster(section: &Section<'_, '_>) -> Cluster {
         listen,
         advertise,
         max_version,
+        certificate_lifetime: section.read(
+            "certificate_lifetime",
+            Cluster::default().certificate_lifetime,
+            value::time(Duration::from_secs(10)..=Duration::from_secs(365 * 86_400)),
+        ),
         encrypt_data: section.read("encrypt_data", true, value::boolean),
     }
 }

@@ -54,6 +54,7 @@ fn fixed(old: &Config, new: &Config) -> Vec<Comparison> {
         iscsi.advertise, iscsi.limits.max_connections, iscsi.limits.max_sessions,
         iscsi.limits.max_sessions_per_host, iscsi.limits.max_logins_per_address,
         iscsi.limits.login_timeout, iscsi.limits.queue_depth, api.listen, api.names, cluster.listen,
+        api.certificate_file, api.key_file, cluster.certificate_lifetime,
         cluster.advertise, cluster.encrypt_data, cluster.max_version, placement.follow_hosts,
         placement.follow_after, log.format,
     );

@@ -228,6 +228,10 @@ pub struct Api {
     /// `names`: host names that the API accepts, in addition to IP addresses, `localhost`, the node's name
     /// and the machine's name.
     pub names: Vec<String>,
+    /// `certificate_file`: an operator's certificate chain. Set if and only if `key_file` is.
+    pub certificate_file: Option<PathBuf>,
+    /// `key_file`: the key of that certificate.
+    pub key_file: Option<PathBuf>,
 }
 
 /// `[cluster]`
@@ -243,11 +247,19 @@ pub struct Cluster {
     pub encrypt_data: bool,
     /// `max_version`: the latest cluster version that the node offers. `None` is the latest of its release.
     pub max_version: Option<u16>,
+    /// `certificate_lifetime`: the lifetime of the node's certificates from the cluster's CA.
+    pub certificate_lifetime: Duration,
 }
 
 impl Default for Cluster {
     fn default() -> Self {
-        Self { listen: None, advertise: None, encrypt_data: true, max_version: None }
+        Self {
+            listen: None,
+            advertise: None,
+            encrypt_data: true,
+            max_version: None,
+            certificate_lifetime: Duration::from_secs(90 * 86_400),
+        }
     }
 }
 
@@ -452,7 +464,7 @@ impl Default for IscsiLimits {
 
 impl Default for Api {
     fn default() -> Self {
-        Self { listen: loopback(API_PORT), names: Vec::new() }
+        Self { listen: loopback(API_PORT), names: Vec::new(), certificate_file: None, key_file: None }
     }
 }
 

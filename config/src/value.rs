@@ -431,3 +431,14 @@ fn bad_address(text: &str, port: u16) -> ValueError {
         _ => error("is not a numeric address with a port; host names are not resolved").help(numeric),
     }
 }
+
+/// Returns a parser for the path of a PEM file, which is useless without the key `other`.
+pub(crate) fn pem_file(
+    other: &'static str,
+    has_other: bool,
+) -> impl FnOnce(&Value<'_>) -> Result<Option<PathBuf>, ValueError> {
+    move |value| match has_other {
+        true => path("a file in PEM format", value).map(Some),
+        false => Err(ValueError::must(format!("be set together with `{other}`"))),
+    }
+}

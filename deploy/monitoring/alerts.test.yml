@@ -363,3 +363,16 @@ tests:
             exp_annotations:
               summary: "Group db has diverged from its counterpart in west"
               description: "Decide which site has the valid data, and demote the other."
+  - interval: 1m
+    input_series:
+      - series: ashlar_certificate_warning{certificate="api", instance="a"}
+        values: 0x19 1x20
+    alert_rule_test:
+      - { alertname: AshlarCertificateExpiring, eval_time: 34m }
+      - alertname: AshlarCertificateExpiring
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: { severity: warning, certificate: "api", instance: "a" }
+            exp_annotations:
+              summary: "The api certificate of a expires soon or is unusable"
+              description: "See `ashlar status`."

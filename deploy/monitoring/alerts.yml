@@ -174,3 +174,10 @@ groups:
         annotations:
           summary: "Group {{ $labels.group }} has diverged from its counterpart in {{ $labels.remote }}"
           description: "Decide which site has the valid data, and demote the other."
+      - alert: AshlarCertificateExpiring
+        expr: ashlar_certificate_warning == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires soon or is unusable"
+          description: "See `ashlar status`."

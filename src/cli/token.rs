@@ -1,5 +1,7 @@
 //! `ashlar token`: API tokens.
 
+use std::time::Duration;
+
 use ashlar_control::api::{CreateTokenRequest, Role, TokenList};
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -17,6 +19,9 @@ pub(crate) enum TokenCommand {
         /// manages devices, images, nodes and tokens
         #[arg(long, value_parser = role_parser())]
         role: Role,
+        /// Lifetime of the token, such as 12h or 30d; by default it does not expire
+        #[arg(long, value_name = "DURATION", value_parser = ashlar_config::duration::parse)]
+        expires: Option<Duration>,
     },
     /// List all tokens, without their secrets
     #[command(visible_alias = "ls")]
@@ -37,12 +42,18 @@ fn role_parser() -> impl TypedValueParser<Value = Role> {
 pub(crate) fn run(command: TokenCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
-        TokenCommand::Create { name, role } => {
-            let created = client.create_token(&CreateTokenRequest { name, role })?;
+        TokenCommand::Create { name, role, expires } => {
+            let valid_for_ms = expires.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+            let created = client.create_token(&CreateTokenRequest { name, role, valid_for_ms })?;
             // Standard output has only the token, so that it can be redirected to a token file.
             output::show(global.output, &created, |created| created.token.expose())?;
             if global.output == output::Format::Table {
-                let message = format!("created token {} with the role {}", created.name, role.as_str());
+                let until = created
+                    .expires_at_ms
+                    .map(|ms| format!(", valid until {}", ashlar_state::format_utc(ms)))
+                    .unwrap_or_default();
+                let message =
+                    format!("created token {} with the role {}{until}", created.name, role.as_str());
                 output::print_stderr(&output::printable(message));
             }
             Ok(())
@@ -51,6 +62,13 @@ pub(crate) fn run(command: TokenCommand, global: &Global) -> Result<(), CliError
         TokenCommand::Revoke { name } => {
             output::confirm(global.yes, &format!("Clients that use token {name} will lose their access."))?;
             let revoked = client.revoke_token(&name)?;
+            if !revoked.unconfirmed_nodes.is_empty() {
+                output::print_stderr(&output::printable(format!(
+                    "warning: these nodes have not confirmed the revocation: {}. Until they reach the cluster, \
+                     the token can read their status, events, load and metrics, but can change nothing",
+                    revoked.unconfirmed_nodes.join(", ")
+                )));
+            }
             output::show(global.output, &revoked, |token| format!("revoked token {}", token.name))
         }
     }
@@ -59,7 +77,12 @@ pub(crate) fn run(command: TokenCommand, global: &Global) -> Result<(), CliError
 fn list_table(list: &TokenList) -> String {
     let rows = list.tokens.iter().map(|token| {
         let node = output::or_dash(token.node.clone().unwrap_or_default());
-        [token.name.clone(), token.role.as_str().to_owned(), node, output::time_ago(token.created_ms)]
+        let expiry = match token.expires_at_ms {
+            None => "never".to_owned(),
+            Some(_) if token.expired => "expired".to_owned(),
+            Some(time_ms) => format!("in {}", output::time_until(time_ms)),
+        };
+        [token.name.clone(), token.role.as_str().to_owned(), node, expiry, output::time_ago(token.created_ms)]
     });
-    output::table(["NAME", "ROLE", "NODE", "CREATED"], &[], rows.collect())
+    output::table(["NAME", "ROLE", "NODE", "EXPIRES", "CREATED"], &[], rows.collect())
 }

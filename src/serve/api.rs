@@ -55,9 +55,10 @@ impl ApiServer {
         keyring: Arc<http::Keyring>,
         names: Vec<String>,
         connections_max: usize,
+        certificates: http::CertificateOptions,
     ) -> Result<Self, ApiError> {
         let (trigger, shutdown) = http::shutdown();
-        let options = http::Options { names, connections_max, console: ashlar_console::ASSETS };
+        let options = http::Options { names, connections_max, console: ashlar_console::ASSETS, certificates };
         let serve = move || http::serve(listener, control, Arc::new(diagnostics), keyring, options, shutdown);
         let thread = std::thread::Builder::new().name("api".into()).spawn(serve);
         Ok(Self { trigger, thread: thread.map_err(|error| failed("start the API thread", &error))? })

@@ -21,9 +21,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use ashlar_api::http::Keyring;
+use ashlar_api::http::{CertificateOptions, Keyring};
 use ashlar_config::{Config, Role};
-use ashlar_control::service::{ControlMetrics, HealingConfig, NodeConfig, Startup};
+use ashlar_control::service::{ControlMetrics, HealingConfig, Lifetime, NodeConfig, Startup};
 use ashlar_control::store;
 use ashlar_engine::store::FormatOptions;
 use ashlar_node::{CannotListen, Planted, Settings};
@@ -127,6 +127,10 @@ fn serve(
         keyring.clone(),
         [&config.api.names[..], &[name.to_string(), host_name()]].concat(),
         machine.budget().api_connections,
+        CertificateOptions {
+            lifetime: Lifetime(config.cluster.certificate_lifetime),
+            files: config.api.certificate_file.clone().zip(config.api.key_file.clone()),
+        },
     )?;
 
     let started = node.wait_until_current(&mut signals).then(|| {
@@ -204,6 +208,7 @@ fn control_config(config: &Config, name: &Name, api_address: SocketAddr) -> Resu
     let (min, max) = node.versions.clone().into_inner();
     node.versions = min..=config.cluster.max_version.map_or(max, |limit| limit.clamp(min, max));
     (node.member.listen, node.member.advertise) = (config.cluster.listen, config.cluster.advertise);
+    node.member.certificate_lifetime = config.cluster.certificate_lifetime;
     Ok(node)
 }
 

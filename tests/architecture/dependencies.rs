@@ -198,7 +198,7 @@ const TABLE: &[Row] = &[
             "ashlar-runtime",
             "ashlar-state",
         ],
-        &["ashlar-sim", "ashlar-perf", "ashlar-volume"],
+        &["ashlar-consensus", "ashlar-peer", "ashlar-sim", "ashlar-perf", "ashlar-volume"],
         false,
     ),
 ];

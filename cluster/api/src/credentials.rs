@@ -12,8 +12,8 @@ use rustls::pki_types::pem::PemObject;
 pub const TOKEN_FILE: &str = "admin.token";
 /// Name of the file with the certificate of the cluster's CA, in a node's data directory.
 pub const CA_FILE: &str = "ca.pem";
-/// Bytes of a token or CA file that are read.
-const FILE_BYTES_MAX: u64 = 64 * 1024;
+/// Bytes of a token or CA file that are read. A system's bundle of CAs fits.
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The contents of a file, or the reason why they are not available.
 pub(crate) type Loaded<T> = Result<(PathBuf, T), String>;

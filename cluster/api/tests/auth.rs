@@ -15,7 +15,7 @@ use ashlar_control::api::{ApiErrorKind, CreateTokenRequest, Phase, Role};
 use common::Server;
 
 fn create_token(server: &Server, role: Role) -> String {
-    let request = CreateTokenRequest { name: Some(role.as_str().into()), role };
+    let request = CreateTokenRequest { name: Some(role.as_str().into()), role, valid_for_ms: None };
     server.client().create_token(&request).unwrap().token.expose()
 }
 
@@ -164,7 +164,11 @@ fn tokens_are_valid_until_revoked_and_stored_only_as_hashes() {
     assert!(stored.contains("viewer") && !stored.contains(&viewer[7..]) && !stored.contains(&admin[7..]));
 
     let client = server.client();
-    let again = client.create_token(&CreateTokenRequest { name: Some("viewer".into()), role: Role::Admin });
+    let again = client.create_token(&CreateTokenRequest {
+        name: Some("viewer".into()),
+        role: Role::Admin,
+        valid_for_ms: None,
+    });
     assert_eq!(again.unwrap_err().detail.kind, ApiErrorKind::Exists);
     client.revoke_token("viewer").unwrap();
     assert!(!is_accepted(&server, &viewer));

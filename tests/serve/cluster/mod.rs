@@ -2,6 +2,7 @@
 
 mod backup;
 mod clones;
+mod credentials;
 mod dedup;
 mod erasure;
 mod failover;
@@ -10,6 +11,7 @@ mod fencing;
 mod gateways;
 mod healing;
 mod images;
+mod intruder;
 mod joining;
 mod monitoring;
 mod network;

@@ -13,7 +13,6 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use ureq::http::{Method, Request, Uri, header};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use crate::credentials::Credentials;
 use crate::timeout::client_timeout;
@@ -70,13 +69,9 @@ impl Client {
     /// can take the port of a stopped node, and only HTTPS keeps the token from it.
     pub fn new(address: &str, credentials: Credentials) -> Self {
         let trusted = credentials.ca.iter().flatten().flat_map(|(_, certificates)| certificates);
-        let trusted: Vec<_> = trusted.map(|der| Certificate::from_der(der).to_owned()).collect();
-        let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(crate::crypto_provider())
-            .root_certs(RootCerts::new_with_certs(&trusted))
-            .build();
+        let trusted: Vec<_> = trusted.map(|der| &der[..]).collect();
         let config = ureq::Agent::config_builder()
-            .tls_config(tls)
+            .tls_config(crate::client_tls(&trusted))
             .http_status_as_error(false)
             .timeout_connect(Some(CONNECT_TIMEOUT))
             // Connect directly: API traffic must not pass through a configured web proxy.
@@ -149,7 +144,9 @@ impl Client {
             return Ok(bytes);
         }
         match serde_json::from_slice::<ErrorBody>(&bytes) {
-            Ok(body) if body.error.kind == ApiErrorKind::Unauthenticated => Err(self.unauthenticated()),
+            Ok(body) if body.error.kind == ApiErrorKind::Unauthenticated => {
+                Err(self.unauthenticated(&body.error.cause))
+            }
             Ok(body) => Err(body.error.into()),
             Err(_) => Err(self
                 .invalid_response(path, &format!("the response has status {status} and no error details"))),
@@ -162,8 +159,11 @@ impl Client {
     }
 
     /// Builds the error for a 401 response. Unlike the node, the client knows where its token came from.
-    fn unauthenticated(&self) -> ClientError {
+    fn unauthenticated(&self, reported: &str) -> ClientError {
         let cause = match &self.credentials.token {
+            Ok((path, _)) if reported == crate::TOKEN_EXPIRED => {
+                format!("the token in {} has expired", path.display())
+            }
             Ok((path, _)) => format!("the token in {} is unknown or has been revoked", path.display()),
             Err(cause) => cause.clone(),
         };

@@ -3,8 +3,11 @@
 //! [`authorize`] runs before any handler, and so before a request's body is read. A route that [`POLICY`] does
 //! not list is restricted to admins. A body can only raise the required role; see [`RequestBody`].
 
-use std::net::IpAddr;
+use std::future::poll_fn;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
 
 use ashlar_control::api::{self, Backing, Role, TokenSecret};
 use ashlar_state::{ApiError, ApiErrorKind, Name};
@@ -18,6 +21,10 @@ use utoipa::openapi::{ContentBuilder, OpenApi, Ref, ResponseBuilder};
 use super::error::HttpError;
 use super::keyring::Keyring;
 use super::protection::mirror::link;
+use crate::TOKEN_EXPIRED;
+
+/// The longest time for which a waiting request outlasts its token.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The properties of a connection. Each request carries them as an extension.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,6 +32,8 @@ pub struct Transport {
     /// True if both ends have a loopback address.
     pub is_loopback: bool,
     pub is_tls: bool,
+    /// The client's address.
+    pub source: Option<SocketAddr>,
     /// The address at which the client reached this node.
     pub local_address: Option<IpAddr>,
 }
@@ -234,16 +243,66 @@ pub fn authorize_body(role: Option<Role>, body: &impl RequestBody, what: &str) -
 
 /// Rejects a request unless the policy admits it. Adds the caller's [`Role`] and [`Actor`] as extensions.
 pub async fn authorize(State(keyring): State<Arc<Keyring>>, mut request: Request, next: Next) -> Response {
-    match check(&keyring, &request) {
-        Ok(caller) => {
-            if let Some((role, actor)) = caller {
-                request.extensions_mut().insert(actor);
-                request.extensions_mut().insert(role);
-            }
-            next.run(request).await
+    let source = request.extensions().get::<Transport>().and_then(|transport| transport.source);
+    let route = request.extensions().get::<MatchedPath>().cloned();
+    let (token, what) =
+        (bearer_token(request.headers()), format!("{} {}", request.method(), request.uri().path()));
+    // The log gets the route, because the path is the client's text and may contain a secret.
+    let record = |reason: &'static str, cause: &str| {
+        let route = route.as_ref().map_or("an unknown path", MatchedPath::as_str);
+        let source = source.map(|source| source.to_string()).unwrap_or_default();
+        keyring.record_refusal(reason, &format!("a request for {route} from {source}: {cause}"));
+    };
+    let checked = check(&keyring, &request);
+    let (role, actor) = match checked {
+        Ok(Some(caller)) => caller,
+        Ok(None) => return next.run(request).await,
+        Err(error) => {
+            let reason = match error.kind {
+                ApiErrorKind::Forbidden => "forbidden",
+                ApiErrorKind::Invalid => "plaintext",
+                _ if error.cause == TOKEN_EXPIRED => "expired",
+                _ => "unauthenticated",
+            };
+            record(reason, &error.cause);
+            return HttpError::from(error).into_response();
         }
-        Err(error) => HttpError::from(error).into_response(),
+    };
+    request.extensions_mut().insert(actor);
+    request.extensions_mut().insert(role);
+    // These requests may revoke their own token, and have no body that a client could delay.
+    let may_revoke = request.method() == Method::DELETE
+        && route.as_ref().is_some_and(|it| ["/v1/tokens/{name}", "/v1/nodes/{name}"].contains(&it.as_str()));
+    let Some(token) = token.ok().filter(|_| !may_revoke) else { return next.run(request).await };
+    tokio::select! {
+        // The token is checked before every step of the handler.
+        biased;
+        () = invalidated(&keyring, &token) => {
+            let cause = "the token expired or was revoked during the request";
+            record("interrupted", cause);
+            let error = ApiError::new(ApiErrorKind::Unavailable, what, cause)
+                .impact("a requested change may still be applied; earlier changes are intact")
+                .hint("check the current state with another token");
+            HttpError::from(error).into_response()
+        }
+        response = next.run(request) => {
+            if response.status() == axum::http::StatusCode::FORBIDDEN {
+                record("forbidden", "its body requires a higher role");
+            }
+            response
+        }
     }
+}
+
+/// Completes once `token` is no longer valid.
+async fn invalidated(keyring: &Keyring, token: &TokenSecret) {
+    let mut ticks =
+        tokio::time::interval_at(tokio::time::Instant::now() + RECHECK_INTERVAL, RECHECK_INTERVAL);
+    poll_fn(|cx| {
+        while ticks.poll_tick(cx).is_ready() {}
+        if keyring.identify(token).is_some() { Poll::Pending } else { Poll::Ready(()) }
+    })
+    .await;
 }
 
 /// Returns the caller's role and name, or `None` if the request needs no token.
@@ -273,7 +332,15 @@ fn check(keyring: &Keyring, request: &Request) -> Result<Option<(Role, Actor)>, 
         Access::AtLeast(role) => role,
     };
     let (role, name) = bearer_token(request.headers())
-        .and_then(|token| keyring.identify(&token).ok_or("the token is unknown or has been revoked"))
+        .and_then(|token| {
+            keyring.identify(&token).ok_or_else(|| {
+                if keyring.has_expired(&token) {
+                    TOKEN_EXPIRED
+                } else {
+                    "the token is unknown or has been revoked"
+                }
+            })
+        })
         .map_err(|cause| {
             error(ApiErrorKind::Unauthenticated, cause).hint(
                 "send the header `Authorization: Bearer TOKEN`, with a token from `ashlar token create` or \

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use ashlar_control::api::{Phase, Role, TokenSecret};
 use ashlar_control::service::ControlHandle;
-use ashlar_peer::{Certificate, ClusterCa, ClusterId, PrivateKey};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Cluster, Name, NewToken, NodeId, SecretHash};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Name, NewToken, NodeId, SecretHash};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_lite::future::block_on;
 use subtle::ConstantTimeEq;
 use uuid::Uuid;
 
+use super::healing::now_ms;
 use crate::credentials::{CA_FILE, TOKEN_FILE, read};
 
 /// Interval between checks of the files.
@@ -52,7 +52,7 @@ impl Keyring {
     /// Returns true if `secret` is that of a paired cluster, or of a valid pairing token.
     pub(super) fn is_remote(&self, secret: &ashlar_state::SecretKey) -> bool {
         let (state, hash) = (self.control.state(), SecretHash::of(secret.expose()));
-        state.remote_with_secret(secret).or(state.pairing_token(hash, super::healing::now_ms())).is_some()
+        state.remote_with_secret(secret).or(state.pairing_token(hash, now_ms())).is_some()
     }
 
     /// Returns the role and the name of a valid token. An unregistered one is named after its file.
@@ -66,10 +66,20 @@ impl Keyring {
         let listed = state
             .tokens()
             .values()
-            .filter(|known| matches(&known.hash))
+            .filter(|known| matches(&known.hash) && !known.has_expired(now_ms()))
             .map(|known| (known.role, known.name.clone()));
         let unregistered = || (Role::Admin, Name::parse(TOKEN_FILE).expect("the name is valid"));
         listed.max().or(is_unregistered.then(unregistered))
+    }
+
+    /// Returns true if the token is listed, but has expired.
+    pub(super) fn has_expired(&self, token: &TokenSecret) -> bool {
+        self.control.state().token_by_hash(&token.hash()).is_some_and(|known| known.has_expired(now_ms()))
+    }
+
+    /// Counts and logs a refused request.
+    pub(super) fn record_refusal(&self, reason: &'static str, details: &str) {
+        self.control.metrics().credentials().refuse("api", reason, &details, now_ms());
     }
 
     /// Replaces the admin token if it is missing or revoked, and writes both files. Changes to the control
@@ -120,7 +130,7 @@ impl Keyring {
             }
         };
         if self.control.phase() != Phase::Starting {
-            block_on(self.control.submit(create_token(None, Role::Admin, hash, Some(node)).1))?;
+            block_on(self.control.submit(create_token(None, Role::Admin, hash, Some(node), None).1))?;
             *self.unregistered() = None;
         }
         Ok(())
@@ -150,24 +160,18 @@ pub(super) fn create_token(
     role: Role,
     hash: SecretHash,
     node: Option<NodeId>,
+    expires_at_ms: Option<u64>,
 ) -> (Name, Action) {
     let id = Uuid::new_v4();
     let generated = || format!("{}-{:08x}", role.as_str(), id.as_fields().0);
     let name = name.unwrap_or_else(|| generated().parse().expect("the name is valid"));
-    (name.clone(), Action::CreateToken(NewToken { id, name, role, hash, node }))
+    (name.clone(), Action::CreateToken(NewToken { id, name, role, hash, node, expires_at_ms }))
 }
 
 pub(super) fn random_bytes() -> [u8; 32] {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes).expect("the kernel provides random numbers");
     bytes
-}
-
-/// Returns the cluster's certificate authority.
-pub(super) fn cluster_ca(cluster: &Cluster) -> io::Result<ClusterCa> {
-    let key = PrivateKey::from_secret_bytes(*cluster.ca_key.plain().ok_or(io::ErrorKind::NotFound)?.expose());
-    let certificate = Certificate(cluster.ca_certificate.clone());
-    ClusterCa::restore(ClusterId(cluster.id.as_u128()), key, certificate).map_err(io::Error::other)
 }
 
 /// Encodes a certificate or key as text (RFC 7468). A line of 64 characters holds 48 bytes.

@@ -20,7 +20,6 @@
 //! the `Host` header, which defeats DNS rebinding.
 
 mod auth;
-mod browser_certificate;
 mod checks;
 mod cluster;
 mod console;
@@ -34,11 +33,11 @@ mod health;
 mod hosts;
 mod keyring;
 mod protection;
+mod security;
 mod server;
 mod slots;
 mod snapshots;
 mod targets;
-mod tls;
 mod tokens;
 mod volumes;
 
@@ -62,6 +61,7 @@ pub use console::Assets;
 pub use extract::BODY_BYTES_MAX;
 pub use health::Diagnostics;
 pub use keyring::Keyring;
+pub use security::tls::CertificateOptions;
 pub use server::{CONNECTIONS_MAX, Options, Shutdown, ShutdownTrigger, bind, serve, shutdown};
 
 /// Timeout for a report if the control task hangs. Longer than that task's own timeout for the data plane.

@@ -19,8 +19,8 @@ use tokio::time::{Instant, Sleep};
 
 use super::auth::Transport;
 use super::keyring::Keyring;
+use super::security::tls::{CertificateOptions, HANDSHAKE_RECORD, Tls};
 use super::slots::{Slot, Slots};
-use super::tls::{HANDSHAKE_RECORD, Tls};
 use super::{Assets, Diagnostics, router};
 pub use ashlar_control::api::CONNECTIONS_MAX;
 use ashlar_control::service::ControlHandle;
@@ -108,6 +108,8 @@ pub struct Options {
     pub connections_max: usize,
     /// The files of the web console.
     pub console: Assets,
+    /// The sources of the certificates.
+    pub certificates: CertificateOptions,
 }
 
 /// Serves the API on this thread until `shutdown`.
@@ -126,7 +128,7 @@ pub fn serve(
     options: Options,
     shutdown: Shutdown,
 ) -> io::Result<()> {
-    let Options { names, connections_max, console } = options;
+    let Options { names, connections_max, console, certificates } = options;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let served = runtime.block_on(async {
         listener.set_nonblocking(true)?;
@@ -135,7 +137,8 @@ pub fn serve(
         let listener =
             TcpSocket::from_std_stream(std::net::TcpStream::from(OwnedFd::from(listener))).listen(backlog)?;
         let names: Arc<[String]> = names.into();
-        let tls = Arc::new(Tls::new(control.clone(), Arc::clone(&names), keyring.directory()));
+        let tls =
+            Tls::start(&control, &names, listener.local_addr()?.ip(), certificates, keyring.directory());
         tokio::spawn(super::protection::events::supply_timestamps(control.clone()));
         let _maintenance = Arc::clone(&keyring).maintain()?;
         let mirror = super::protection::mirror::MirrorHandle::start(control.clone())?;
@@ -205,7 +208,15 @@ async fn handshake(stream: TcpStream, tls: &Tls) -> io::Result<(Box<dyn Stream>,
     stream.peek(&mut first).await?;
     let is_tls = first == [HANDSHAKE_RECORD];
     let stream: Box<dyn Stream> = if is_tls { Box::new(tls.accept(stream).await?) } else { Box::new(stream) };
-    Ok((stream, Transport { is_loopback, is_tls, local_address: Some(ends[0].ip().to_canonical()) }))
+    Ok((
+        stream,
+        Transport {
+            is_loopback,
+            is_tls,
+            source: Some(ends[1]),
+            local_address: Some(ends[0].ip().to_canonical()),
+        },
+    ))
 }
 
 /// Serves one connection until either side ends it, or it is evicted.

@@ -10,13 +10,17 @@ use utoipa_axum::routes;
 
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, Caller};
+use super::healing::now_ms;
 use super::keyring::{Keyring, create_token, random_bytes};
 use super::{optional, parse};
 use ashlar_control::api::{
     CallerView, CreateTokenRequest, CreatedTokenView, ErrorBody, Role, TokenList, TokenSecret, TokenView,
 };
 use ashlar_control::service::ControlHandle;
-use ashlar_state::{self as state, Action, ApiToken, Name};
+use ashlar_state::{self as state, Action, ApiError, ApiErrorKind, ApiToken, Name};
+
+/// The permitted lifetimes of a token.
+const VALID_FOR_MS: std::ops::RangeInclusive<u64> = 1000..=3650 * 86_400_000;
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new().routes(routes!(list, create)).routes(routes!(revoke)).routes(routes!(whoami))
@@ -24,7 +28,15 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 
 fn view(state: &state::State, token: &ApiToken) -> TokenView {
     let node = token.node.and_then(|id| state.nodes().get(&id)).map(|node| node.name.to_string());
-    TokenView { name: token.name.to_string(), role: token.role, node, created_ms: token.created_ms }
+    TokenView {
+        name: token.name.to_string(),
+        role: token.role,
+        node,
+        created_ms: token.created_ms,
+        expires_at_ms: token.expires_at_ms,
+        expired: token.has_expired(now_ms()),
+        unconfirmed_nodes: Vec::new(),
+    }
 }
 
 /// Get the role of the request's token
@@ -55,13 +67,18 @@ async fn list(State(control): State<ControlHandle>) -> Json<TokenList> {
 )]
 async fn create(
     Caller(control): Caller,
-    ApiJson(CreateTokenRequest { name, role }): ApiJson<CreateTokenRequest>,
+    ApiJson(CreateTokenRequest { name, role, valid_for_ms }): ApiJson<CreateTokenRequest>,
 ) -> Result<(StatusCode, Json<CreatedTokenView>), HttpError> {
     let name = optional(name.as_deref(), Name::parse, "create a token")?;
+    if valid_for_ms.is_some_and(|time_ms| !VALID_FOR_MS.contains(&time_ms)) {
+        let cause = "its lifetime must be between 1 s and 3650 days";
+        return Err(ApiError::new(ApiErrorKind::Invalid, "create a token", cause).into());
+    }
+    let expires_at_ms = valid_for_ms.map(|time_ms| now_ms() + time_ms);
     let token = TokenSecret::from_random_bytes(random_bytes());
-    let (name, action) = create_token(name, role, token.hash(), None);
+    let (name, action) = create_token(name, role, token.hash(), None, expires_at_ms);
     control.submit(action).await?;
-    Ok((StatusCode::CREATED, Json(CreatedTokenView { name: name.to_string(), role, token })))
+    Ok((StatusCode::CREATED, Json(CreatedTokenView { name: name.to_string(), role, token, expires_at_ms })))
 }
 
 /// Revoke an API token
@@ -86,5 +103,7 @@ async fn revoke(
     control.submit(Action::RevokeToken { token: name }).await?;
     // The caller's next command may read the admin token's file.
     let _ = tokio::task::spawn_blocking(move || keyring.update()).await;
-    Ok(Json(token))
+    let unconfirmed_nodes =
+        control.unconfirmed_nodes().await.into_iter().map(|node| state.node_name(node)).collect();
+    Ok(Json(TokenView { unconfirmed_nodes, ..token }))
 }

@@ -278,7 +278,12 @@ impl Server {
         let (handle, diagnostics, tokens) = (control.clone(), node.clone(), keyring.clone());
         let thread = std::thread::spawn(move || {
             let names = vec!["rack1-a".into()];
-            let options = http::Options { names, connections_max: http::CONNECTIONS_MAX, console: &[] };
+            let options = http::Options {
+                names,
+                connections_max: http::CONNECTIONS_MAX,
+                console: &[],
+                certificates: Default::default(),
+            };
             let served = http::serve(listener, handle, diagnostics, tokens, options, stopped);
             drop(stop_control);
             control_thread.join().unwrap();

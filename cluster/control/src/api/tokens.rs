@@ -79,6 +79,9 @@ pub struct CreateTokenRequest {
     pub name: Option<String>,
     /// The role, which determines the permitted requests.
     pub role: Role,
+    /// Lifetime, from 1 s to 3650 days. By default the token does not expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub valid_for_ms: Option<u64>,
 }
 
 /// An API token, without its secret.
@@ -93,6 +96,16 @@ pub struct TokenView {
     pub node: Option<String>,
     /// Creation time.
     pub created_ms: u64,
+    /// The time from which the token is refused, if it expires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at_ms: Option<u64>,
+    /// True if the token has expired, by the clock of the node that answers.
+    #[serde(default)]
+    pub expired: bool,
+    /// After a revocation, the nodes that have not confirmed it. Until such a node reaches the cluster, the token
+    /// can read its status, events, load and metrics.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unconfirmed_nodes: Vec<String>,
 }
 
 /// The sender of a request.
@@ -119,6 +132,9 @@ pub struct CreatedTokenView {
     /// The secret, to be sent as `Authorization: Bearer TOKEN`.
     #[schema(value_type = String)]
     pub token: TokenSecret,
+    /// The time from which the token is refused, if it expires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at_ms: Option<u64>,
 }
 
 #[cfg(test)]

@@ -608,8 +608,20 @@ impl ControlHandle {
             .await
     }
 
-    async fn ask(&self, node: NodeId, request: Request) -> Result<Response, Reason> {
+    pub(super) async fn ask(&self, node: NodeId, request: Request) -> Result<Response, Reason> {
         self.query(|reply| Query::Ask { control: self.clone(), node, request, reply }).await?
+    }
+
+    /// Queues a [`Request::Probe`], and returns the receiver of its answer.
+    pub(super) async fn start_probe(&self, node: NodeId) -> oneshot::Receiver<Result<Response, Reason>> {
+        let (reply, answer) = oneshot::channel();
+        // If the control task is gone, this drops `reply`.
+        drop(
+            self.queries
+                .send(Query::Ask { control: self.clone(), node, request: Request::Probe, reply })
+                .await,
+        );
+        answer
     }
 
     async fn query<T>(&self, query: impl FnOnce(Reply<T>) -> Query) -> Result<T, Reason> {

@@ -140,7 +140,7 @@ impl Machine for ControlMachine {
         let cluster = Cluster {
             id: Uuid::from_u128(authority.cluster.0),
             ca_certificate: authority.certificate,
-            ca_key: SecretKey::new(authority.key).into(),
+            ca_key: SecretKey::new(authority.key.expect("a new authority has its key")).into(),
         };
         let node = new_node(founder).expect("the founder is this process, which encoded the details");
         let founded = self.state.found(cluster, node, founder.time_ms);
@@ -149,12 +149,23 @@ impl Machine for ControlMachine {
     }
 
     fn authority(&self) -> Option<Authority> {
-        let cluster = self.state.cluster()?;
-        Some(Authority {
+        self.state.cluster().map(|cluster| Authority {
             cluster: ClusterId(cluster.id.as_u128()),
-            key: *self.keys.reveal(&cluster.ca_key).ok()?.expose(),
+            key: cluster.ca_key.plain().map(|key| *key.expose()),
             certificate: cluster.ca_certificate.clone(),
         })
+    }
+
+    fn public_key(&self, node: ashlar_member::NodeId) -> Option<[u8; 32]> {
+        Some(self.state.nodes().get(&node_id(node))?.public_key?.0)
+    }
+
+    fn pins_keys(&self) -> bool {
+        self.state.has_security()
+    }
+
+    fn can_certify(&self, node: ashlar_member::NodeId) -> bool {
+        self.state.cluster().is_some_and(|cluster| self.state.can_reveal(node_id(node), &cluster.ca_key))
     }
 
     fn token(&self, hash: &[u8; 32], key: &[u8; 32]) -> Option<Token> {

@@ -1,11 +1,14 @@
 //! Counters of the control plane.
 
+use std::sync::Arc;
+
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
+use super::CredentialMonitor;
 use ashlar_state::ApiErrorKind;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -33,6 +36,7 @@ pub struct ControlMetrics {
     moves: Family<MoveLabels, Counter>,
     requests: Family<RequestLabels, Counter>,
     quorum: Gauge,
+    credentials: Arc<CredentialMonitor>,
 }
 
 impl ControlMetrics {
@@ -52,7 +56,13 @@ impl ControlMetrics {
         registry.register("ashlar_api_requests", "Requests to the API, by method and status", requests);
         let help = "1 if this node reaches a majority of the voting nodes";
         registry.register("ashlar_cluster_quorum", help, metrics.quorum.clone());
+        metrics.credentials.register(registry);
         metrics
+    }
+
+    /// Returns the monitor of certificates and refusals.
+    pub fn credentials(&self) -> &Arc<CredentialMonitor> {
+        &self.credentials
     }
 
     /// Records the result of the read barrier that precedes a scrape.

@@ -23,6 +23,7 @@ mod protection;
 mod reconciler;
 mod replica;
 mod revocation;
+mod security;
 mod startup;
 mod storage;
 mod storage_views;
@@ -48,6 +49,8 @@ pub use protection::transfer::{
     ChangesQuery, ImportWrite, SnapshotRead, TRANSFER_BYTES_MAX, TRANSFER_EXTENTS_MAX,
     TRANSFER_ZERO_BYTES_MAX, Transfers,
 };
+pub use security::certificates::{Lifetime, Subject};
+pub use security::monitor::CredentialMonitor;
 pub use startup::{HealingConfig, NodeConfig, Startup};
 pub use storage::{
     Diff, DiffQuery, DiskContents, LiveStorage, LogClone, LogVolume, PoolSpace, Progress, SnapshotSpace,

@@ -18,6 +18,7 @@ use super::healer::Healer;
 use super::machine::{member_id, node_id};
 use super::protection::transfer::{self, TRANSFER_BYTES_MAX, Transfer};
 use super::replica::{REACHABILITY_DELAY, Replica, unreachable};
+use super::security::certificates::{self, Lifetime, Subject};
 use super::startup::random_uuid;
 use super::{CheckedGroup, ControlHandle, DataPlane, Diff, DiffQuery, Live, Scope, SnapshotSpace, devices};
 use crate::api::Phase;
@@ -52,6 +53,11 @@ pub(super) enum Request {
         epoch: u64,
     },
     Diff(DiffQuery),
+    /// Issues a certificate, in DER encoding. Needs cluster version 6.
+    Certify {
+        subject: Subject,
+        lifetime: Lifetime,
+    },
     /// Needs cluster version 5.
     Transfer {
         group: GroupId,
@@ -89,7 +95,7 @@ impl Request {
     /// Returns the time limit on a remote node.
     fn timeout(&self) -> Duration {
         match self {
-            Request::Reconcile | Request::Probe | Request::Live(_) => LIVE_TIMEOUT,
+            Request::Reconcile | Request::Probe | Request::Certify { .. } | Request::Live(_) => LIVE_TIMEOUT,
             // These may wait for a checkpoint of several TiB.
             Request::PersistSnapshot { .. } | Request::PrepareRestore { .. } => Duration::from_secs(15 * 60),
             _ => Duration::from_secs(28),
@@ -330,12 +336,16 @@ impl<'a, E: Env> Peers<'a, E> {
                     Reason::new(ApiErrorKind::Unavailable, cause)
                 })?;
                 live.io.retain(|volume, _| scope.has_volume(*volume));
+                live.warnings.extend(control.metrics().credentials().warnings());
                 live.healing = self.healer.report();
                 Response::Live(Box::new(live))
             }
             Request::AwaitGroup { group, epoch } => {
                 self.replica.await_group(storage, group, epoch).await.map(|()| Response::Done)?
             }
+            Request::Certify { subject, lifetime } => Response::Data(
+                certificates::issue(control, &subject, lifetime.expiry_ms(self.replica.env().wall_ms()))?.0,
+            ),
             Request::Diff(query) => Response::Diff(storage.diff(query).await?),
             Request::Transfer { group, transfer } => {
                 transfer::execute(self.replica, storage, group, transfer).await?

@@ -19,6 +19,7 @@ use super::peer::Peers;
 use super::protection::scheduler::run_schedules;
 use super::reconciler::Reconciler;
 use super::replica::{OUTCOME_UNKNOWN, Replica, explain};
+use super::security::certificates::{Lifetime, renew_peer_certificate};
 use super::startup::{recover, start_member};
 use super::submit::Submitter;
 use super::upgrade::raise_version;
@@ -57,12 +58,15 @@ impl<E: Env> ControlPlane<E> {
     pub async fn start(
         env: E,
         store: impl Into<Store>,
-        config: NodeConfig,
+        mut config: NodeConfig,
         startup: Startup,
         metrics: ControlMetrics,
     ) -> Result<Self, ApiError> {
+        config.member.transport.observer = Some(metrics.credentials().clone());
         let member = start_member(&env, store.into(), &config, startup).await?;
         let (handle, queues) = ControlHandle::new(metrics, config.healing, config.keys.clone());
+        let control = handle.clone();
+        member.set_ca_source(Box::new(move || control.cluster_ca().ok()));
         Ok(Self { replica: Replica::new(env, member, handle), queues, config })
     }
 
@@ -129,6 +133,7 @@ impl<E: Env> ControlPlane<E> {
             match reconciler
                 .run()
                 .or(raise_version(replica))
+                .or(renew_peer_certificate(replica, Lifetime(config.member.certificate_lifetime)))
                 .or(run_schedules(replica, data_plane.storage()))
                 .or(maintain_block_stores(replica, data_plane))
                 .await {}

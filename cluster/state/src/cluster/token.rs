@@ -52,6 +52,9 @@ pub struct NewToken {
     pub hash: SecretHash,
     /// The node that stores the secret in its data directory. Its previous token is revoked.
     pub node: Option<NodeId>,
+    /// The time from which it is refused, in milliseconds since 1970 UTC. Needs cluster version 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at_ms: Option<u64>,
 }
 
 /// A credential for the API.
@@ -70,6 +73,16 @@ pub struct ApiToken {
     pub node: Option<NodeId>,
     /// When it was created, in milliseconds since 1970 UTC.
     pub created_ms: u64,
+    /// The time from which it is refused, in milliseconds since 1970 UTC. Needs cluster version 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at_ms: Option<u64>,
+}
+
+impl ApiToken {
+    /// Returns true if the token is refused at `now_ms`. It stays listed until it is revoked.
+    pub fn has_expired(&self, now_ms: u64) -> bool {
+        self.expires_at_ms.is_some_and(|expiry_ms| now_ms >= expiry_ms)
+    }
 }
 
 impl State {
@@ -112,8 +125,8 @@ impl State {
             None => {}
         }
         let mut events = replaced.map_or(Ok(Vec::new()), |name| self.revoke_token(&name))?;
-        let NewToken { id, name, role, hash, node } = new.clone();
-        let token = ApiToken { id, name: name.clone(), role, hash, node, created_ms: time_ms };
+        let NewToken { id, name, role, hash, node, expires_at_ms } = new.clone();
+        let token = ApiToken { id, name: name.clone(), role, hash, node, created_ms: time_ms, expires_at_ms };
         self.index.token(&token, true);
         self.tokens.insert(name.clone(), token);
         events.push(Event::TokenCreated { token: name });

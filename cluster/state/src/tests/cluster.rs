@@ -5,7 +5,14 @@ use crate::*;
 
 fn token(text: &str, secret: &str, node: Option<NodeId>) -> Action {
     let hash = SecretHash::of(secret.as_bytes());
-    Action::CreateToken(NewToken { id: id_of(secret), name: name(text), role: Role::Admin, hash, node })
+    Action::CreateToken(NewToken {
+        id: id_of(secret),
+        name: name(text),
+        role: Role::Admin,
+        hash,
+        node,
+        expires_at_ms: None,
+    })
 }
 
 fn join_token(secret: &str, expires_at_ms: u64) -> Action {

@@ -256,6 +256,7 @@ fn cluster_sample() -> State {
         role: Role::Admin,
         hash: SecretHash([7; 32]),
         node: Some(N2),
+        expires_at_ms: None,
     };
     perform(&mut state, N2, Action::CreateToken(token));
     perform(&mut state, N2, Action::SetPortals { listen: vec!["10.0.0.2:3260".parse().unwrap()] });

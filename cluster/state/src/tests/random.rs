@@ -209,7 +209,7 @@ fn cluster_actions() -> impl Strategy<Value = Action> {
             Action::UpdateNode { node, change: NodeChange { name, roles, ..NodeChange::default() } }
         }),
         2 => tokens.prop_map(|(id, name, node)| {
-            Action::CreateToken(NewToken { id, name, role: Role::Viewer, hash: SecretHash::of(id.as_bytes()), node })
+            Action::CreateToken(NewToken { id, name, role: Role::Viewer, hash: SecretHash::of(id.as_bytes()), node, expires_at_ms: None })
         }),
         1 => host_names().prop_map(|token| Action::RevokeToken { token }),
         1 => groups().prop_map(|group| Action::OptimizeGroup { group }),

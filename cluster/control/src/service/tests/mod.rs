@@ -1,6 +1,7 @@
 //! Tests of the control plane in the simulator.
 
 mod cluster;
+mod credentials;
 mod healing;
 mod model;
 mod schedules;

@@ -234,6 +234,9 @@ pub struct Machine {
 /// The time after which a node that is down counts as lost.
 pub const GRACE: Duration = Duration::from_secs(120);
 
+/// The lifetime of the nodes' certificates.
+pub const CERTIFICATE_LIFETIME_MS: u64 = 30_000;
+
 /// Machines, and the environment of a client on a further one.
 pub struct Cluster {
     pub env: SimEnv,
@@ -305,6 +308,7 @@ impl Cluster {
             let mut config = NodeConfig { member: ashlar_member::testing::config(), ..NodeConfig::new(name) };
             config.versions = 1..=machine.version_max.get();
             config.member.listen = Some((machine.node.ip(0), 7071).into());
+            config.member.certificate_lifetime = Duration::from_millis(CERTIFICATE_LIFETIME_MS);
             config.healing.grace = Some(GRACE);
             // A node that lags by a few commands needs a snapshot.
             (config.member.consensus.snapshot_interval_bytes, config.member.consensus.retained_entries) =

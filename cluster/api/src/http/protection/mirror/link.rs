@@ -12,7 +12,6 @@ use axum::Extension;
 use axum::http::{HeaderMap, header};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::MirrorHandle;
 use crate::http::error::HttpError;
@@ -72,12 +71,8 @@ impl Link for HttpsLink {
 }
 
 fn agent(ca_certificate: &[u8]) -> ureq::Agent {
-    let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(crate::crypto_provider())
-        .root_certs(RootCerts::new_with_certs(&[Certificate::from_der(ca_certificate).to_owned()]))
-        .build();
     let config = ureq::Agent::config_builder()
-        .tls_config(tls)
+        .tls_config(crate::client_tls(&[ca_certificate]))
         .http_status_as_error(false)
         .timeout_connect(Some(CONNECT_TIMEOUT))
         .max_idle_age(IDLE_TIMEOUT)

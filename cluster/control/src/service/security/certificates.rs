@@ -1,0 +1,220 @@
+//! Issues certificates, and renews the one that this node presents to its peers.
+//!
+//! A node that can read the CA's key certifies itself, and the others ask such a node. A renewal changes neither
+//! a key nor the control state, so it needs no quorum and no write. `docs/design/credentials.md` has the design.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::service::ControlHandle;
+use crate::service::peer::{Request, Response, unexpected_response};
+use crate::service::replica::Replica;
+use ashlar_env::Env;
+use ashlar_member::{Authority, Certificate, ClusterCa, ClusterId, PeerId};
+use ashlar_state::{ApiErrorKind, NodeId, PublicKey, Reason, format_utc};
+
+/// The longest lifetime that a node grants to another.
+const LIFETIME_MAX: Duration = Duration::from_secs(365 * 86_400);
+/// Maximum number of names and addresses in a certificate for another node.
+const NAMES_MAX: usize = 256;
+/// The longest interval between checks, which bounds the reaction to a step of the wall clock.
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The delay after a failed renewal.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The lifetime of certificates, and the schedule that follows from it. Times are in milliseconds since 1970.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lifetime(pub Duration);
+
+impl Default for Lifetime {
+    fn default() -> Self {
+        Self(ashlar_member::Config::default().certificate_lifetime)
+    }
+}
+
+impl Lifetime {
+    fn ms(self) -> u64 {
+        self.0.min(LIFETIME_MAX).as_millis() as u64
+    }
+
+    /// Returns the expiry of a certificate that is issued at `now_ms`.
+    pub fn expiry_ms(self, now_ms: u64) -> u64 {
+        now_ms.saturating_add(self.ms())
+    }
+
+    /// Returns true once a third of the lifetime has passed, and for a certificate that lasts too long because
+    /// an earlier release or a wrong clock has issued it.
+    pub fn is_due(self, expires_at_ms: u64, now_ms: u64) -> bool {
+        !(self.ms() / 3 * 2..=self.ms() * 2).contains(&expires_at_ms.saturating_sub(now_ms))
+    }
+
+    /// Returns the interval at which to call [`Self::is_due`].
+    pub fn check_interval(self) -> Duration {
+        (self.0 / 12).min(CHECK_INTERVAL_MAX)
+    }
+
+    /// Returns a warning about `subject` if less than a third of the lifetime is left after an attempt to renew.
+    pub fn warning(
+        self,
+        subject: &str,
+        expires_at_ms: u64,
+        now_ms: u64,
+        failure: Option<&str>,
+    ) -> Option<String> {
+        (expires_at_ms.saturating_sub(now_ms) < self.ms() / 3).then(|| {
+            let verb = if expires_at_ms > now_ms { "expires" } else { "expired" };
+            let cause = failure.unwrap_or("the clocks of this node and of the issuing node differ");
+            format!(
+                "{subject} {verb} at {}, and cannot be renewed: {cause}. Hosts are not affected",
+                format_utc(expires_at_ms)
+            )
+        })
+    }
+}
+
+/// The holder of a certificate.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Subject {
+    /// A member, with the key that the control state has for it.
+    Node(NodeId),
+    /// The API of a node.
+    Api {
+        /// Its host names and IP addresses.
+        names: Vec<String>,
+        /// The key to certify.
+        key: PublicKey,
+    },
+}
+
+impl ControlHandle {
+    /// Returns the cluster's certificate authority.
+    ///
+    /// # Errors
+    /// If its key is wrapped by a master key that this node does not have.
+    pub fn cluster_ca(&self) -> Result<ClusterCa, Reason> {
+        let state = self.state();
+        let invalid = || Reason::new(ApiErrorKind::Failed, "the cluster has no valid CA");
+        let cluster = state.cluster().ok_or_else(invalid)?;
+        let key = Some(*self.keys().reveal(&cluster.ca_key)?.expose());
+        Authority {
+            cluster: ClusterId(cluster.id.as_u128()),
+            key,
+            certificate: cluster.ca_certificate.clone(),
+        }
+        .into_ca()
+        .ok_or_else(invalid)
+    }
+
+    /// Obtains a certificate from this node, or else from a reachable one that has the master key.
+    ///
+    /// # Errors
+    /// If none of them issues it.
+    pub async fn certify(&self, subject: Subject, lifetime: Lifetime) -> Result<Certificate, Reason> {
+        let (state, status) = (self.state(), self.cluster_status().await?);
+        let is_issuer = |node: &NodeId| state.cluster().is_some_and(|it| state.can_reveal(*node, &it.ca_key));
+        let mut issuers: Vec<_> = status.members.keys().copied().filter(is_issuer).collect();
+        issuers.retain(|node| *node != state.local_node() && state.has_security());
+        // A node that has just started has not probed its peers yet.
+        issuers.sort_by_key(|node| status.members[node].unreachable.is_some());
+        let mut failure = unexpected_response();
+        for node in [state.local_node()].into_iter().chain(issuers) {
+            failure = match self.ask(node, Request::Certify { subject: subject.clone(), lifetime }).await {
+                Ok(Response::Data(der)) => return Ok(Certificate(der)),
+                Ok(_) => unexpected_response(),
+                Err(reason) => reason,
+            };
+        }
+        let cause = format!("no node with the master key has issued a certificate ({})", failure.cause);
+        Err(Reason::new(ApiErrorKind::Unavailable, cause))
+    }
+
+    /// Returns the members that do not confirm, within about 2 s, that they have this node's state.
+    pub async fn unconfirmed_nodes(&self) -> Vec<NodeId> {
+        let state = self.state();
+        let others =
+            state.nodes().values().filter(|node| !node.removed && node.node_id != state.local_node());
+        let others: Vec<_> = others.map(|node| node.node_id).collect();
+        let mut probes = Vec::new();
+        for node in others {
+            probes.push((node, self.start_probe(node).await));
+        }
+        let mut unconfirmed = Vec::new();
+        for (node, answer) in probes {
+            if !matches!(answer.await, Ok(Ok(_))) {
+                unconfirmed.push(node);
+            }
+        }
+        unconfirmed
+    }
+}
+
+/// Answers a [`Request::Certify`].
+pub(in crate::service) fn issue(
+    control: &ControlHandle,
+    subject: &Subject,
+    expires_at_ms: u64,
+) -> Result<Certificate, Reason> {
+    let ca = control.cluster_ca()?;
+    match subject {
+        Subject::Node(node) => {
+            let key = control.state().nodes().get(node).filter(|it| !it.removed).and_then(|it| it.public_key);
+            let key = key.ok_or_else(|| Reason::new(ApiErrorKind::NotFound, "the node is not a member"))?;
+            Ok(ca.issue_until(PeerId(node.0), &ashlar_member::PublicKey(key.0), expires_at_ms).certificate)
+        }
+        Subject::Api { names, .. } if names.len() > NAMES_MAX => {
+            Err(Reason::new(ApiErrorKind::Limit, format!("a certificate has at most {NAMES_MAX} names")))
+        }
+        Subject::Api { names, key } => Ok(ca.issue_server(
+            names.iter().map(String::as_str),
+            &ashlar_member::PublicKey(key.0),
+            expires_at_ms,
+        )),
+    }
+}
+
+/// Renews the certificate of the node's peer port whenever that is due.
+pub(in crate::service) async fn renew_peer_certificate<E: Env>(
+    replica: &Replica<E>,
+    lifetime: Lifetime,
+) -> Infallible {
+    let Some(port) = replica.member().data_port() else { return std::future::pending().await };
+    let (control, identity) = (replica.handle(), port.identity());
+    // A node of an earlier release would refuse an expired certificate.
+    control.wait_for_state(|state| state.has_security().then_some(())).await;
+    let expires_at_ms = || identity.certificate().expires_at_ms().unwrap_or(0);
+    loop {
+        let mut failure = None;
+        if lifetime.is_due(expires_at_ms(), replica.env().wall_ms()) {
+            failure = match control.certify(Subject::Node(replica.id()), lifetime).await {
+                Ok(certificate) => identity.renew(certificate).err().map(|error| error.to_string()),
+                Err(reason) => Some(reason.cause),
+            };
+        }
+        let warning = lifetime.warning(
+            "the node certificate",
+            expires_at_ms(),
+            replica.env().wall_ms(),
+            failure.as_deref(),
+        );
+        control.metrics().credentials().set_certificate("node", Some(expires_at_ms()), warning);
+        replica.sleep(if failure.is_some() { RETRY_INTERVAL } else { lifetime.check_interval() }).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_schedule_follows_the_clock_in_both_directions() {
+        let lifetime = Lifetime(Duration::from_millis(90));
+        let at =
+            |now_ms| (lifetime.is_due(1090, now_ms), lifetime.warning("it", 1090, now_ms, None).is_some());
+        assert_eq!([1000, 1030].map(at), [(false, false); 2]);
+        assert_eq!([0, 1031, 1060].map(at), [(true, false); 3]);
+        assert_eq!([1061, 1090, u64::MAX].map(at), [(true, true); 3]);
+    }
+}

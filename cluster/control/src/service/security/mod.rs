@@ -1,0 +1,4 @@
+//! Keys, certificates and tokens.
+
+pub(super) mod certificates;
+pub(super) mod monitor;

@@ -1,0 +1,99 @@
+//! The certificates of a cluster of 3 nodes over several lifetimes.
+
+use super::model::{CERTIFICATE_LIFETIME_MS, Cluster, simulate, simulate_at};
+use super::{sleep_ms, wait_until};
+use crate::service::*;
+use ashlar_env::Clock;
+use ashlar_state::testing::{name, new_host};
+use ashlar_state::{Action, MasterKey, NewToken, NodeChange, NodeId, NodeRole, Role, SecretHash};
+
+fn expires_at_ms(cluster: &Cluster, index: usize) -> u64 {
+    cluster.process(index).control.metrics().credentials().expires_at_ms("node")
+}
+
+fn is_fresh(cluster: &Cluster, index: usize) -> bool {
+    let left_ms = expires_at_ms(cluster, index).saturating_sub(cluster.env.wall_ms());
+    (CERTIFICATE_LIFETIME_MS / 2..=CERTIFICATE_LIFETIME_MS).contains(&left_ms)
+}
+
+async fn wait_until_fresh(cluster: &Cluster) {
+    wait_until(&cluster.env, "all certificates are fresh", || (0..3).all(|index| is_fresh(cluster, index)))
+        .await;
+}
+
+#[test]
+fn certificates_renew_without_a_log_entry_and_after_a_long_outage_of_all_nodes() {
+    simulate(1, async |cluster| {
+        let applied = cluster.converge().await.applied();
+        for _ in 0..20 {
+            sleep_ms(&cluster.env, CERTIFICATE_LIFETIME_MS / 10).await;
+            assert!((0..3).all(|index| is_fresh(&cluster, index)));
+        }
+        assert_eq!(cluster.converge().await.applied(), applied, "no lease was lost either");
+
+        (0..3).for_each(|index| cluster.crash(index));
+        sleep_ms(&cluster.env, 10 * CERTIFICATE_LIFETIME_MS).await;
+        (0..3).for_each(|index| cluster.start(index, Startup::Normal));
+        cluster.converge().await;
+        wait_until_fresh(&cluster).await;
+    });
+}
+
+#[test]
+fn nothing_expires_before_all_nodes_are_upgraded() {
+    simulate_at(2, 5, async |cluster| {
+        let token = Action::CreateToken(NewToken {
+            id: uuid::Uuid::nil(),
+            name: name("t"),
+            role: Role::Viewer,
+            hash: SecretHash([1; 32]),
+            node: None,
+            expires_at_ms: Some(u64::MAX),
+        });
+        for index in 0..3 {
+            assert_eq!(expires_at_ms(&cluster, 0), 0);
+            assert!(cluster.token(0).await.keys().is_empty());
+            let error = cluster.process(0).control.submit(token.clone()).await.unwrap_err();
+            assert!(error.cause.contains("cluster version 6"), "{error}");
+            cluster.crash(index);
+            cluster.machines[index].version_max.set(6);
+            cluster.start(index, Startup::Normal);
+            cluster.converge().await;
+        }
+        wait_until_fresh(&cluster).await;
+        cluster.converge().await;
+        cluster.process(0).control.submit(token).await.unwrap();
+    });
+}
+
+#[test]
+fn nodes_without_the_master_key_outlive_their_certificates_and_then_renew() {
+    simulate(3, async |cluster| {
+        let (holder, keyless) = (cluster.process(0).control, cluster.process(1).control);
+        for node in [NodeId(2), NodeId(3)] {
+            let change = NodeChange {
+                roles: Some([NodeRole::Storage, NodeRole::Control].into()),
+                ..NodeChange::default()
+            };
+            holder.submit(Action::UpdateNode { node, change }).await.unwrap();
+        }
+        holder.keys().set(Ok(vec![MasterKey::new([7; 32])]));
+        wait_until(&cluster.env, "the CA's key is wrapped", || keyless.cluster_ca().is_err()).await;
+        cluster.isolate(0, true);
+        sleep_ms(&cluster.env, CERTIFICATE_LIFETIME_MS + 5000).await;
+        cluster.crash(2);
+        cluster.start(2, Startup::Normal);
+        cluster.ready(2).await.control.submit(Action::CreateHost(new_host("h"))).await.unwrap();
+        let warnings = keyless.live(&keyless.state(), Scope::Summary).await.warnings.join("\n");
+        assert!(warnings.contains("the node certificate expired"), "{warnings}");
+        assert_eq!(keyless.unconfirmed_nodes().await, [NodeId(1)]);
+
+        cluster.start(3, Startup::Join(cluster.token(1).await));
+        sleep_ms(&cluster.env, 5000).await;
+        assert_eq!(keyless.state().nodes().len(), 3, "a node that cannot be certified is not recorded");
+        cluster.isolate(0, false);
+        cluster.ready(3).await;
+        wait_until_fresh(&cluster).await;
+        assert_eq!(keyless.metrics().credentials().warnings(), [""; 0]);
+    });
+}
