@@ -13,7 +13,7 @@ pub(crate) struct Table {
 }
 
 /// The schema, except for `[[device]]`, which repeats, and `node.labels`, whose keys are user-defined.
-pub(crate) const TABLES: [Table; 14] = [
+pub(crate) const TABLES: [Table; 15] = [
     Table { path: "node", keys: &["name", "data", "labels", "roles"] },
     Table { path: "reactors", keys: &["cores", "numa_node", "spin"] },
     Table { path: "memory", keys: &["buffers", "map_cache", "dedup_index"] },
@@ -52,6 +52,7 @@ pub(crate) const TABLES: [Table; 14] = [
     },
     Table { path: "repair", keys: &["automatic", "grace", "bandwidth"] },
     Table { path: "placement", keys: &["rebalance", "follow_hosts", "follow_after"] },
+    Table { path: "security", keys: &["master_key_file", "master_key_command"] },
     Table { path: "log", keys: &["format", "level"] },
 ];
 

@@ -10,10 +10,10 @@ use toml::de::DeTable;
 use crate::device;
 use crate::keys;
 use crate::schema::{API_PORT, CLUSTER_PORT, DISCOVERY_PORT, ISCSI_PORT, NVME_TCP_PORT};
-use crate::section::{Errors, Section};
+use crate::section::{Errors, Section, ValueError};
 use crate::{
     Api, Bytes, Cluster, Config, ConfigError, Iscsi, IscsiLimits, Limits, Log, Memory, Node, Nvmeof,
-    Placement, Reactors, Repair, Scrub, Space, validate, value,
+    Placement, Reactors, Repair, Scrub, Security, Space, validate, value,
 };
 
 /// Maximum file size in bytes. A typical configuration has a few KiB.
@@ -129,6 +129,7 @@ fn read_tables<'a>(root: &DeTable<'a>, errors: &Errors<'a>) -> Config {
         cluster: read_cluster(&cluster),
         repair: read_repair(&open("repair"), default.repair),
         placement: read_placement(&open("placement"), default.placement),
+        security: read_security(&open("security")),
         log: Log {
             format: log.read("format", default.log.format, value::log_format),
             level: log.read("level", default.log.level, value::log_level),
@@ -177,6 +178,15 @@ fn read_repair(section: &Section<'_, '_>, default: Repair) -> Repair {
         grace: section.read("grace", default.grace, value::time(DELAYS)),
         bandwidth: section.read("bandwidth", default.bandwidth, value::bandwidth),
     }
+}
+
+fn read_security(section: &Section<'_, '_>) -> Security {
+    let master_key_file = section.read("master_key_file", None, |value| value::file(value).map(Some));
+    let master_key_command = section.read("master_key_command", Vec::new(), |value| match master_key_file {
+        Some(_) => Err(ValueError::must("not be set together with `master_key_file`")),
+        None => value::command(value),
+    });
+    Security { master_key_file, master_key_command }
 }
 
 fn read_placement(section: &Section<'_, '_>, default: Placement) -> Placement {

@@ -37,7 +37,7 @@ fn changed(keys: Vec<Comparison>) -> Vec<&'static str> {
 fn reloadable(old: &Config, new: &Config) -> Vec<Comparison> {
     let mut keys = compare!(old, new:
         node.labels, node.roles, repair.automatic, repair.grace, repair.bandwidth, placement.rebalance,
-        log.level,
+        security.master_key_file, security.master_key_command, log.level,
     );
     keys.push(("device", old.devices != new.devices));
     keys

@@ -52,6 +52,8 @@ pub struct Config {
     pub repair: Repair,
     /// `[placement]`: automatic moves of healthy groups.
     pub placement: Placement,
+    /// `[security]`: the source of the master keys.
+    pub security: Security,
     /// `[log]`: logging to standard error.
     pub log: Log,
 }
@@ -278,6 +280,15 @@ impl Default for Repair {
     fn default() -> Self {
         Self { automatic: true, grace: Duration::from_secs(600), bandwidth: Some(Bytes::from_mib(256)) }
     }
+}
+
+/// `[security]`. At most one source is set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Security {
+    /// `master_key_file`: the file that has the master keys.
+    pub master_key_file: Option<PathBuf>,
+    /// `master_key_command`: the program that prints them, and its arguments; empty if there is none.
+    pub master_key_command: Vec<String>,
 }
 
 /// `[placement]`

@@ -275,6 +275,18 @@ fn path(what: &str, value: &Value<'_>) -> Result<PathBuf, ValueError> {
     Ok(PathBuf::from(text))
 }
 
+/// `["/usr/bin/program", "argument"]`
+pub(crate) fn command(value: &Value<'_>) -> Result<Vec<String>, ValueError> {
+    const EXPECTED: &str = "a list of a program and its arguments";
+    let words = value.get_ref().as_array().ok_or_else(|| wrong_type(EXPECTED, value))?;
+    let words =
+        words.iter().map(|word| text(EXPECTED, word).map(str::to_owned)).collect::<Result<Vec<_>, _>>()?;
+    if !words.first().is_some_and(|program| program.starts_with('/')) {
+        return Err(ValueError::must("start with the absolute path of a program"));
+    }
+    Ok(words)
+}
+
 /// `{ rack = "1" }`
 pub(crate) fn labels(value: &Value<'_>) -> Result<BTreeMap<String, String>, ValueError> {
     let help = "write labels as { rack = \"1\", zone = \"a\" }";

@@ -6,6 +6,7 @@
 mod budget;
 mod dh_worker;
 mod disks;
+pub mod master_keys;
 mod node;
 mod paths;
 mod placement;

@@ -17,6 +17,7 @@ mod output;
 mod placement;
 mod protection;
 mod qos;
+mod security;
 mod shell;
 mod snapshot;
 mod startup;
@@ -177,6 +178,9 @@ enum Command {
     /// Manage API tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
+    /// Manage the master keys, which wrap data keys and other secrets
+    #[command(subcommand)]
+    MasterKey(security::master_key::MasterKeyCommand),
     /// Save and select the addresses and credentials of clusters
     #[command(subcommand)]
     Context(protection::context::ContextCommand),
@@ -280,6 +284,7 @@ fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         Command::Operation(command) => operation::run(command, &global),
         Command::Target(command) => target::run(command, &global),
         Command::Host(command) => host::run(command, &global),
+        Command::MasterKey(command) => security::master_key::run(command, &global),
         Command::Token(command) => token::run(command, &global),
         Command::DockerPlugin(plugin) => plugin.run(&global),
         Command::Csi(driver) => driver.run(&global),

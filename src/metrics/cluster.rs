@@ -5,6 +5,7 @@ use std::fmt::Error;
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use ashlar_control::api::master_key_problem;
 use ashlar_state::{Node, State};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -38,6 +39,10 @@ fn encode_nodes(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64)
         "member",
         values,
     )?;
+    let values =
+        members().map(|node| (node.name.as_str(), u64::from(master_key_problem(state, node).is_some())));
+    let help = "1 if the node lacks a master key that it needs, or would after a restart";
+    gauges(encoder, "ashlar_master_key_missing", help, "member", values)?;
 
     let down = state.nodes().values().filter(|node| !is_up(node));
     let ownerless = down.flat_map(|node| state.groups_of(node.node_id)).count() as u64;

@@ -8,6 +8,7 @@
 //! | `store` | writes to the control state's file |
 //! | `api` | the HTTP server |
 //! | `backup` | backup jobs and schedules, at a low priority |
+//! | `master-keys` | reads the master keys again, if the node has any |
 //! | `watchdog` | liveness reports to systemd, if that started the node |
 
 mod api;
@@ -27,6 +28,7 @@ use ashlar_control::service::{ControlMetrics, HealingConfig, Lifetime, NodeConfi
 use ashlar_control::store;
 use ashlar_engine::store::FormatOptions;
 use ashlar_node::{CannotListen, Planted, Settings};
+use ashlar_platform::master_keys::KeyReader;
 use ashlar_platform::{ControlSetup, Machine, NodeHandle, NodeSignals, pending_mount};
 use ashlar_runtime::Resources;
 use ashlar_state::{ApiError, ApiErrorKind, Name, NodeRole, State};
@@ -114,6 +116,8 @@ fn serve(
     let control_metrics = ControlMetrics::register(&mut registry);
     let settings = settings(config, &machine, options.config_file.is_none(), options.drop_newer);
     let control_config = control_config(config, &name, api_address)?;
+    let mut key_reader = KeyReader::new(control_config.keys.clone());
+    key_reader.configure(&config.security).map_err(|error| failed("start the master key thread", &error))?;
     let setup = ControlSetup { store, config: control_config, startup, metrics: control_metrics };
     let Some(node) = NodeHandle::spawn(&machine, settings, setup, &mut signals)? else { return Ok(()) };
     let metrics = NodeMetrics::new(registry, node.counters.clone());
@@ -146,7 +150,7 @@ fn serve(
         let (nvme, iscsi) = (&addresses.nvme, &addresses.iscsi);
         tracing::info!(node = %name, data = %data.display(), api = %api_address, ?nvme, ?iscsi, "ready");
         manager.ready("serving");
-        let mut reloader = Reloader::new(config, options, &node, level);
+        let mut reloader = Reloader::new(config, options, &node, key_reader, level);
         let signal = signals.wait(|| {
             manager.reloading();
             manager.ready(&reloader.reload());

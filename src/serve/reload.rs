@@ -4,11 +4,12 @@ use std::fmt::Display;
 
 use ashlar_config::{Config, LoadError};
 use ashlar_platform::NodeHandle;
+use ashlar_platform::master_keys::KeyReader;
 use ashlar_state::{Action, ApiError, NodeChange};
 use futures_lite::future::block_on;
 
 use super::log::LevelHandle;
-use super::{Options, control_config, node_name};
+use super::{Options, control_config, failed, node_name};
 
 /// Tracks the configuration that is in effect.
 pub(super) struct Reloader<'a> {
@@ -18,12 +19,19 @@ pub(super) struct Reloader<'a> {
     current: Config,
     options: &'a Options,
     node: &'a NodeHandle,
+    key_reader: KeyReader,
     level: LevelHandle,
 }
 
 impl<'a> Reloader<'a> {
-    pub fn new(started: &'a Config, options: &'a Options, node: &'a NodeHandle, level: LevelHandle) -> Self {
-        Self { started, current: started.clone(), options, node, level }
+    pub fn new(
+        started: &'a Config,
+        options: &'a Options,
+        node: &'a NodeHandle,
+        key_reader: KeyReader,
+        level: LevelHandle,
+    ) -> Self {
+        Self { started, current: started.clone(), options, node, key_reader, level }
     }
 
     /// Reloads the file and logs the result. Returns a status line for the service manager.
@@ -60,7 +68,7 @@ impl<'a> Reloader<'a> {
     }
 
     /// Applies the reloadable keys. The steps that can fail come first, so that a failure applies none of the rest.
-    fn apply(&self, config: &Config) -> Result<(), ApiError> {
+    fn apply(&mut self, config: &Config) -> Result<(), ApiError> {
         let control = &self.node.control;
         let wanted = control_config(config, &node_name(config)?, config.api.listen)?;
         // Unchanged values need no quorum, and must not undo `ashlar node set`.
@@ -75,6 +83,9 @@ impl<'a> Reloader<'a> {
         if change != NodeChange::default() {
             block_on(control.submit(Action::UpdateNode { node: control.state().local_node(), change }))?;
         }
+        self.key_reader
+            .configure(&config.security)
+            .map_err(|error| failed("start the master key thread", &error))?;
         control.set_healing_config(wanted.healing);
         self.level.set(config.log.level);
         self.node.reload(config.clone());

@@ -65,7 +65,7 @@ impl Write {
     fn is_absent_from(&self, storage: &impl Storage) -> bool {
         let entries = self.changes.iter().filter_map(|change| match change {
             Change::Put(key, value) => Some((stored::entry_index(*key)?, value)),
-            Change::Delete(..) => None,
+            Change::Delete(..) | Change::Purge => None,
         });
         let entries: BTreeMap<u64, &Bytes> = entries.collect();
         let mut is_present = false;
@@ -82,6 +82,8 @@ struct Saving {
     index: u64,
     snapshot: Bytes,
     offset: usize,
+    /// Whether the store is purged once the snapshot has replaced the log.
+    purge: bool,
 }
 
 pub struct Journal {
@@ -189,9 +191,9 @@ impl Journal {
     }
 
     /// Starts to save a local snapshot, whose index is above that of the stored one.
-    pub fn save(&mut self, index: u64, snapshot: Bytes) {
+    pub fn save(&mut self, index: u64, snapshot: Bytes, purge: bool) {
         self.push(stored::delete_chunks(index, u64::MAX));
-        self.saving = Some(Saving { index, snapshot, offset: 0 });
+        self.saving = Some(Saving { index, snapshot, offset: 0, purge });
     }
 
     /// Replaces the stored log with a leader's snapshot, in one batch.
@@ -213,15 +215,18 @@ impl Journal {
         if self.issued > self.durable && !is_retry {
             return None;
         }
-        if let Some(Saving { index, snapshot, offset }) = self.saving.take_if(|_| !is_retry) {
+        if let Some(Saving { index, snapshot, offset, purge }) = self.saving.take_if(|_| !is_retry) {
             let end = snapshot.len().min(offset + self.chunk_bytes);
             self.push(stored::put_chunk(index, offset, snapshot.slice(offset..end)));
             if end < snapshot.len() {
-                self.saving = Some(Saving { index, snapshot, offset: end });
+                self.saving = Some(Saving { index, snapshot, offset: end, purge });
             } else {
                 self.push(stored::put_snapshot_index(index));
                 self.push(stored::delete_chunks(0, index - 1));
                 self.push(stored::delete_entries(0, index));
+                if purge {
+                    self.push(Change::Purge);
+                }
             }
         }
         if self.pending.is_empty() {

@@ -40,6 +40,12 @@ pub trait StateMachine: Sized {
         1
     }
 
+    /// Returns a number that increases when earlier states and commands must not remain in the store, as when a key
+    /// was destroyed. A node then takes a snapshot, and has the store erase everything before it.
+    fn purges(&self) -> u64 {
+        0
+    }
+
     /// Appends the encoded state to `out`.
     fn snapshot(&self, out: &mut Vec<u8>);
 

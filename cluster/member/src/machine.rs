@@ -154,6 +154,10 @@ impl<M: Machine> StateMachine for Replicated<M> {
         self.0.version()
     }
 
+    fn purges(&self) -> u64 {
+        self.0.purges()
+    }
+
     fn snapshot(&self, out: &mut Vec<u8>) {
         self.0.snapshot(out);
     }

@@ -61,7 +61,12 @@ impl Mirror {
             leader = self.control.cluster_status().await.ok().and_then(|status| status.leader);
         }
         let own = state.replications().iter().filter(|(group, it)| {
-            let node = state.groups().get(group).map(|group| group.owner).or(leader);
+            let node = state
+                .groups()
+                .get(group)
+                .map(|group| group.owner)
+                .or(leader)
+                .map(|node| state.key_holder_for(node));
             node == Some(state.local_node()) && !it.is_paused && it.role != ReplicationRole::Suspended
         });
         let work = own.map(|(group, it)| Task::Work { group: group.clone(), revision: it.revision });

@@ -3,6 +3,7 @@
 //! This module sends requests and interprets failures. Its submodules have one method per route.
 
 mod backup;
+mod master_keys;
 mod objects;
 mod replication;
 mod schedules;

@@ -78,6 +78,8 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("DELETE", "/v1/nodes/{name}/drain", ADMIN),
     ("PUT", "/v1/nodes/{name}/maintenance", ADMIN),
     ("DELETE", "/v1/nodes/{name}/maintenance", ADMIN),
+    ("GET", "/v1/master-key", VIEWER),
+    ("POST", "/v1/master-key/rotate", ADMIN),
     ("GET", "/v1/plan", VIEWER),
     ("GET", "/v1/cluster/join-tokens", ADMIN),
     ("POST", "/v1/cluster/join-tokens", ADMIN),

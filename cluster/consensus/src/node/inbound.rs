@@ -197,6 +197,7 @@ impl<M: StateMachine> Node<M> {
             self.barriers.log = self.journal.barrier();
             self.compaction = Compaction::after(id.size_bytes, replica.machine());
             self.replica = replica;
+            self.purge_store();
             self.events.push_back(Event::Restored);
             self.observe_members();
             self.refresh_lease();

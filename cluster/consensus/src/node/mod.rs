@@ -142,11 +142,13 @@ struct Compaction {
     log_bytes: u64,
     /// The [`StateMachine::version`] of the snapshot.
     version: u16,
+    /// Its [`StateMachine::purges`].
+    purges: u64,
 }
 
 impl Compaction {
     fn after(snapshot_bytes: u64, machine: &impl StateMachine) -> Self {
-        Self { snapshot_bytes, log_bytes: 0, version: machine.version() }
+        Self { snapshot_bytes, log_bytes: 0, version: machine.version(), purges: machine.purges() }
     }
 }
 
@@ -192,6 +194,8 @@ impl<M: StateMachine> Node<M> {
             config,
         };
         node.journal.push(stored::put_identity(identity));
+        // The previous process may have ended between a snapshot and its purge.
+        node.purge_store();
         // The replay must precede any lease request: this voter may have reported a lease as expired.
         node.advance();
         node.commit_own_log();
@@ -642,6 +646,18 @@ impl<M: StateMachine> Node<M> {
     fn needs_snapshot(&self) -> bool {
         self.compaction.log_bytes > self.config.snapshot_interval_bytes.max(self.compaction.snapshot_bytes)
             || self.has_new_version()
+            || self.needs_purge()
+    }
+
+    fn needs_purge(&self) -> bool {
+        self.compaction.purges != self.replica.machine().purges()
+    }
+
+    /// Erases the remains of everything before the stored snapshot, if the machine has ever asked for that.
+    fn purge_store(&mut self) {
+        if self.compaction.purges > 0 {
+            self.journal.push(crate::storage::Change::Purge);
+        }
     }
 
     fn has_new_version(&self) -> bool {
@@ -652,13 +668,21 @@ impl<M: StateMachine> Node<M> {
     fn compact(&mut self, rng: &impl Rng) {
         // Encoding blocks the node, and all nodes reach the threshold together. A random delay of about 3 s
         // keeps a majority of the voters responsive.
-        let is_urgent = self.has_new_version() && self.compaction.snapshot_bytes < QUICK_SNAPSHOT_BYTES_MAX;
-        if !self.needs_snapshot() || self.journal.is_saving() || (!is_urgent && rng.random_below(64) != 0) {
+        let purge = self.needs_purge();
+        let is_urgent =
+            (self.has_new_version() || purge) && self.compaction.snapshot_bytes < QUICK_SNAPSHOT_BYTES_MAX;
+        // Purges can be frequent, so their delay grows with their cost.
+        let can_wait =
+            purge && !self.has_new_version() && self.compaction.log_bytes < self.compaction.snapshot_bytes;
+        let ticks =
+            64 * if can_wait { 1 + self.compaction.snapshot_bytes / QUICK_SNAPSHOT_BYTES_MAX } else { 1 };
+        if !self.needs_snapshot() || self.journal.is_saving() || (!is_urgent && rng.random_below(ticks) != 0)
+        {
             return;
         }
         let (index, snapshot) = (self.replica.index(), self.replica.encode(self.identity.cluster));
         self.compaction = Compaction::after(snapshot.len() as u64, self.replica.machine());
-        self.journal.save(index, snapshot);
+        self.journal.save(index, snapshot, purge);
         let needed = self.leader.as_ref().and_then(Leader::oldest_transfer).unwrap_or(u64::MAX);
         self.raw.mut_store().compact(index.saturating_sub(self.config.retained_entries).min(needed));
     }

@@ -30,6 +30,7 @@ impl Storage for MemoryStorage {
         for change in self.staged.drain(..) {
             match change {
                 Change::Put(key, value) => drop(self.durable.insert(key, value)),
+                Change::Purge => {}
                 Change::Delete(first, last) => {
                     self.durable.extract_if(first..=last, |_, _| true).for_each(drop)
                 }

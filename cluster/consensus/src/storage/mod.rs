@@ -20,6 +20,8 @@ pub enum Change {
     Put(Key, Bytes),
     /// Deletes the records from the first key to the second, both included. The first is not the greater.
     Delete(Key, Key),
+    /// Erases the remains of deleted and replaced records. It changes no record, and cannot fail a sync.
+    Purge,
 }
 
 /// A failure of the storage.

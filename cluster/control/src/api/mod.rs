@@ -10,6 +10,7 @@ mod load;
 mod protection;
 mod requests;
 mod scrub;
+mod security;
 mod space;
 mod storage;
 mod tokens;
@@ -38,6 +39,8 @@ pub use requests::{
     UpdateVolumeRequest,
 };
 pub use scrub::ScrubView;
+pub(crate) use security::master_keys::master_key_warnings;
+pub use security::master_keys::{MasterKeyView, NodeKeysView, RotateMasterKeyRequest, master_key_problem};
 pub use space::{DedupDomainView, SpaceView};
 pub use storage::{
     AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,

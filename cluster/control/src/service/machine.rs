@@ -126,6 +126,10 @@ impl StateMachine for ControlMachine {
         if self.state.cluster().is_some() { self.state.cluster_version() } else { *CLUSTER_VERSIONS.start() }
     }
 
+    fn purges(&self) -> u64 {
+        self.state.purges()
+    }
+
     fn snapshot(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.state.encode());
     }

@@ -19,11 +19,12 @@ use super::machine::{member_id, node_id};
 use super::protection::transfer::{self, TRANSFER_BYTES_MAX, Transfer};
 use super::replica::{REACHABILITY_DELAY, Replica, unreachable};
 use super::security::certificates::{self, Lifetime, Subject};
+use super::security::master_keys::wrap;
 use super::startup::random_uuid;
 use super::{CheckedGroup, ControlHandle, DataPlane, Diff, DiffQuery, Live, Scope, SnapshotSpace, devices};
 use crate::api::Phase;
 use ashlar_env::Env;
-use ashlar_state::{ApiError, ApiErrorKind, GroupId, NodeId, Reason};
+use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, NodeId, Reason};
 
 /// Timeout for a data plane's report, after which a response is built without it.
 const LIVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,6 +54,8 @@ pub(super) enum Request {
         epoch: u64,
     },
     Diff(DiffQuery),
+    /// Wraps the secrets of an action for a node without the master key. Needs cluster version 6.
+    Wrap(Box<Action>),
     /// Issues a certificate, in DER encoding. Needs cluster version 6.
     Certify {
         subject: Subject,
@@ -110,6 +113,7 @@ pub(super) enum Response {
     Done,
     Live(Box<Live>),
     Diff(Diff),
+    Wrapped(Box<Action>),
     #[serde(skip)]
     Data(Vec<u8>),
     SnapshotSpace(BTreeMap<u64, SnapshotSpace>),
@@ -320,6 +324,7 @@ impl<'a, E: Env> Peers<'a, E> {
         let storage = self.data_plane.storage();
         Ok(match request {
             Request::Reconcile => Response::Done,
+            Request::Wrap(action) => Response::Wrapped(Box::new(wrap(self.replica, *action).await?)),
             Request::Probe => {
                 let Some(error) = self.replica.member().status().storage_error else {
                     return Ok(Response::Done);

@@ -20,6 +20,7 @@ use super::protection::scheduler::run_schedules;
 use super::reconciler::Reconciler;
 use super::replica::{OUTCOME_UNKNOWN, Replica, explain};
 use super::security::certificates::{Lifetime, renew_peer_certificate};
+use super::security::master_keys::manage_master_keys;
 use super::startup::{recover, start_member};
 use super::submit::Submitter;
 use super::upgrade::raise_version;
@@ -133,6 +134,7 @@ impl<E: Env> ControlPlane<E> {
             match reconciler
                 .run()
                 .or(raise_version(replica))
+                .or(manage_master_keys(replica))
                 .or(renew_peer_certificate(replica, Lifetime(config.member.certificate_lifetime)))
                 .or(run_schedules(replica, data_plane.storage()))
                 .or(maintain_block_stores(replica, data_plane))

@@ -18,7 +18,8 @@ use super::{DataPlane, storage};
 use crate::api::Phase;
 use ashlar_env::{Env, Instant};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, CLEARED_TOMBSTONES_MAX, Change, Event, Intent, Reason, State, Tombstone,
+    Action, ApiError, ApiErrorKind, CLEARED_TOMBSTONES_MAX, Change, Event, Intent, KeyId, KeyRing, Reason,
+    State, Tombstone,
 };
 
 /// Delay before a failed commit is retried.
@@ -48,6 +49,24 @@ struct Prepared {
     expected: Option<State>,
 }
 
+/// Changes when the node may have become able or unable to reveal a secret.
+#[derive(PartialEq)]
+struct KeyVersion {
+    generation: u64,
+    used: Vec<KeyId>,
+    is_rewrapping: bool,
+}
+
+impl KeyVersion {
+    fn new(keys: &KeyRing, state: &State) -> Self {
+        Self {
+            generation: keys.generation(),
+            used: state.used_master_keys(),
+            is_rewrapping: state.is_rewrapping(),
+        }
+    }
+}
+
 pub(super) struct Reconciler<'a, E: Env> {
     replica: &'a Replica<E>,
     data_plane: &'a dyn DataPlane,
@@ -56,6 +75,8 @@ pub(super) struct Reconciler<'a, E: Env> {
     state: Arc<State>,
     /// The state before the first change that the data plane missed, until it is resynchronized.
     missed_since: Option<Arc<State>>,
+    /// The keys with which the data plane was last synchronized.
+    keys: KeyVersion,
     /// Intents from before this process started. They are cancelled, never performed.
     inherited_intents: BTreeSet<u64>,
     /// Whether the node has been ready. Tombstones wait for that, because they need open storage.
@@ -81,6 +102,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
             replica,
             data_plane,
             reports,
+            keys: KeyVersion::new(replica.handle().keys(), &state),
             inherited_intents: own_intents(&state).map(|intent| intent.id).collect(),
             state,
             missed_since: None,
@@ -121,7 +143,9 @@ impl<'a, E: Env> Reconciler<'a, E> {
         let has_work = || {
             let has_tombstones =
                 phase == Phase::Ready && self.retry_at.is_none() && self.tombstones().next().is_some();
-            (self.replica.has_backlog() || self.phase() != phase || has_tombstones).then_some(None)
+            let has_new_keys = self.replica.handle().keys().generation() != self.keys.generation;
+            (self.replica.has_backlog() || has_new_keys || self.phase() != phase || has_tombstones)
+                .then_some(None)
         };
         let retry = async {
             self.replica.env().sleep_until(self.retry_at.unwrap_or(Instant::FAR_FUTURE)).await;
@@ -145,6 +169,11 @@ impl<'a, E: Env> Reconciler<'a, E> {
         self.resync_if_needed().await;
         for transition in backlog.transitions {
             self.apply(&transition).await;
+        }
+        let keys = KeyVersion::new(self.replica.handle().keys(), &self.state);
+        if self.keys != keys {
+            self.keys = keys;
+            self.missed_since.get_or_insert_with(|| self.state.clone());
         }
         self.resync_if_needed().await;
         // A snapshot can replace the transition that ended the intent.

@@ -10,6 +10,7 @@ use uuid::Uuid;
 use super::machine::{ControlMachine, NodeDetails};
 use super::reconciler::{RETRY_INTERVAL, interrupted, own_intents};
 use super::replica::{ProposeError, Replica};
+use super::security::master_keys::report_keys;
 use super::upgrade::check_version;
 use crate::store::{self, Store};
 use ashlar_env::{Env, Rng};
@@ -170,6 +171,8 @@ pub(super) async fn recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -
         }
         replica.sleep(RETRY_INTERVAL).await;
     }
+    // The task that manages the keys retries after a failure.
+    let _ = report_keys(replica).await;
     replica.await_incarnation().await;
     Ok(())
 }

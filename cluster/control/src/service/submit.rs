@@ -13,6 +13,7 @@ use super::peer::{Peers, Request};
 use super::reconciler::{Report, is_for_data_plane};
 use super::replica::{IntentResult, OUTCOME_UNKNOWN, Replica};
 use super::revocation::Revocation;
+use super::security::master_keys::protect;
 use crate::api::Phase;
 use ashlar_env::Env;
 use ashlar_env::join::join;
@@ -200,6 +201,8 @@ impl<'a, E: Env> Submitter<'a, E> {
                 self.replica.await_reachable(responsible).await;
             }
         }
+        let action =
+            protect(self.replica, self.peers, action).await.map_err(|reason| reason.into_error(request))?;
         let change = self.replica.submission(action, node);
         // Invalid and redundant commands stay out of the log, so they are answered on a full disk too.
         if self.replica.preview(&change)?.1.is_empty() {

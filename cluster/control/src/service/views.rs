@@ -328,6 +328,7 @@ fn warnings(state: &State, live: &Live) -> Vec<String> {
     warnings.extend(group_warnings(state, live));
     warnings.extend(dedup_warnings(state));
     warnings.extend(version_warning(state));
+    warnings.extend(crate::api::master_key_warnings(state));
     for target in state.targets().values() {
         let admits_hosts = live.open_to_all || target.access.any_host || !target.access.hosts.is_empty();
         if !target.namespaces.is_empty() && !admits_hosts {

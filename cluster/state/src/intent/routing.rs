@@ -246,6 +246,7 @@ impl State {
         creates_group
             && devices > 0
             && fits_domain
+            && self.can_create(id, new)
             && self.incarnation_of(id).is_some()
             && !self.is_avoided(id)
     }
@@ -276,7 +277,7 @@ impl State {
         let candidates = placement.reachable.iter().copied().chain([proposer]);
         candidates
             .filter(|node| self.is_storage_node(*node) && !self.is_removed(*node))
-            .min_by_key(rank)
+            .min_by_key(|node| (!self.can_create(*node, new), rank(node)))
             .ok_or_else(|| {
                 Reason::new(ApiErrorKind::Unavailable, "no node with the storage role is reachable")
                     .hint("run `ashlar node list` to see the state of the nodes")

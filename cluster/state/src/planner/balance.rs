@@ -111,6 +111,7 @@ impl Pass<'_> {
                 let others = group.replica_nodes.iter().copied().filter(|to| {
                     is_uneven(source.owned, self.node(*to).owned)
                         && self.may_own(*to)
+                        && state.can_open(*to, group)
                         && !self.lacks_data(group, *to)
                 });
                 if let Some(to) = others.min_by_key(|to| self.node(*to).owned)

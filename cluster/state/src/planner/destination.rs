@@ -38,6 +38,8 @@ pub(super) struct Request<'a> {
     pub level_max: u64,
     /// Whether the limit of moves in flight applies.
     pub may_wait: bool,
+    /// Whether the destination must have the master key of the group.
+    pub needs_key: bool,
 }
 
 impl Request<'_> {
@@ -78,6 +80,7 @@ impl<'a> Pass<'a> {
             percent_max,
             level_max: u64::MAX,
             may_wait: true,
+            needs_key: false,
         }
     }
 
@@ -99,7 +102,9 @@ impl<'a> Pass<'a> {
                 continue;
             }
             has_domain = true;
-            if !self.may_join(request, node) {
+            if !self.may_join(request, node)
+                || (request.needs_key && !self.state.can_open(node, request.group))
+            {
                 continue;
             }
             if view.free_bytes(percent_max) < bytes.max(1) || !accepts(view) {

@@ -106,6 +106,7 @@ impl<'a> Pass<'a> {
         };
         pass.view_nodes();
         pass.count_moves_in_flight();
+        pass.follow_keys();
         pass.heal();
         pass.heal_shards();
         pass.swap_back();

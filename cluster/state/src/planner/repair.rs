@@ -78,7 +78,12 @@ impl<'a> Pass<'a> {
         let index = group.replica_index(from).expect("the node is a member");
         // A former member still has most of the data.
         let former = group.draining_nodes(index).find(|node| self.can_take_back(request, *node));
-        let mut search = former.map_or_else(|| self.search(request, |_| true), Search::Found);
+        let needs_key = self.state.needs_key_holder(group, from);
+        let mut search =
+            former.map_or_else(|| self.search(Request { needs_key, ..request }, |_| true), Search::Found);
+        if needs_key && matches!(search, Search::NoDomain | Search::NoSpace) {
+            search = self.search(request, |_| true);
+        }
         if search == Search::NoSpace && cause == MoveCause::Heal {
             search = self.search(Request { percent_max: HEAL_PERCENT, ..request }, |_| true);
         }
@@ -133,9 +138,30 @@ impl<'a> Pass<'a> {
                     break;
                 }
                 let rank = |to: &NodeId| (self.lacks_data(group, *to), self.node(*to).owned);
-                let others = group.replica_nodes.iter().copied().filter(|to| self.node(*to).is_eligible);
+                let others = group
+                    .replica_nodes
+                    .iter()
+                    .copied()
+                    .filter(|to| self.node(*to).is_eligible && state.can_open(*to, group));
                 if let Some(to) = others.min_by_key(rank).filter(|_| self.is_idle(name)) {
                     let reason = format!("node {} is in maintenance", state.node_name(node));
+                    self.move_owner(name, to, MoveCause::Drain, reason);
+                }
+            }
+        }
+    }
+
+    /// Moves the ownership of encrypted groups off the nodes that lack their master key.
+    pub fn follow_keys(&mut self) {
+        let (state, used) = (self.state, self.state.used_master_keys());
+        let lacks_key = |node| used.iter().any(|key| !state.has_master_key(node, Some(*key)));
+        for node in self.nodes_where(|node, view| view.owned > 0 && lacks_key(node)) {
+            for (name, group) in state.groups_of(node).filter(|(_, group)| !state.can_open(node, group)) {
+                if let Some(to) = state.successor(group).filter(|to| state.can_open(*to, group))
+                    && self.node(node).intents < HANDOVERS_MAX
+                    && self.is_idle(name)
+                {
+                    let reason = format!("node {} lacks its master key", state.node_name(node));
                     self.move_owner(name, to, MoveCause::Drain, reason);
                 }
             }
@@ -253,7 +279,11 @@ impl<'a> Pass<'a> {
         let state = self.state;
         for name in state.index.displaced_groups.iter() {
             let group = &state.groups[name];
-            let Some(to) = group.preferred_owner().filter(|to| self.may_own(*to)) else { continue };
+            let Some(to) =
+                group.preferred_owner().filter(|to| self.may_own(*to) && state.can_open(*to, group))
+            else {
+                continue;
+            };
             if !self.may_optimise(name, group)
                 || self.node(group.owner).intents >= self.settings.moves_per_node
             {

@@ -119,6 +119,14 @@ impl Audit<'_> {
                     format!("the cluster version is now {version}"),
                 );
             }
+            Event::MasterKeysChanged if before.is_rewrapping() && !after.is_rewrapping() => {
+                self.push(
+                    Info,
+                    "secrets_rewrapped",
+                    proposer?,
+                    format!("master key {} wraps all secrets", after.master_key()?),
+                );
+            }
             Event::RollbackAccepted => {
                 self.node(
                     Warning,

@@ -11,6 +11,9 @@ use zeroize::Zeroize;
 use super::master_key::SEE_STATUS;
 use crate::{ApiErrorKind, Group, KeyId, Name, NewVolume, NodeId, Reason, SecretValue, State};
 
+/// The number of primaries that should be able to open an encrypted group, so that it can fail over.
+pub(crate) const KEY_HOLDERS_MIN: usize = 2;
+
 /// The random key from which the cipher of a group is derived. `Debug` redacts it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -69,6 +72,18 @@ impl State {
     /// Returns true unless `new` asks for encryption and `node` lacks the master key.
     pub(crate) fn can_create(&self, node: NodeId, new: &NewVolume) -> bool {
         self.has_master_key(node, self.master_key().filter(|_| new.encrypt))
+    }
+
+    /// Returns true if the node that replaces the member `from` of `group` should have the group's master key.
+    pub(crate) fn needs_key_holder(&self, group: &Group, from: NodeId) -> bool {
+        let others = group.replica_nodes.iter().filter(|node| **node != from && self.can_open(**node, group));
+        group.is_encrypted() && group.replica_nodes.contains(&from) && others.count() < KEY_HOLDERS_MIN
+    }
+
+    /// Refuses a change of `group` that takes it from an owner with its master key to one without.
+    pub(crate) fn check_new_owner(&self, group: &Group, after: &Group) -> Result<(), Reason> {
+        let is_lost = self.can_open(group.owner, group) && !self.can_open(after.owner, group);
+        if is_lost { Err(self.lacks_master_key(after.owner)) } else { Ok(()) }
     }
 
     /// Returns the error for an owner that lacks the master key.

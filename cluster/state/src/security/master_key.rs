@@ -125,6 +125,17 @@ impl State {
         self.has_master_key(node, secret.master_key())
     }
 
+    /// Returns the node that does the work of `node` that needs secrets: a live one with the master key if `node`
+    /// lacks it.
+    pub fn key_holder_for(&self, node: NodeId) -> NodeId {
+        let others = self.master_keys.nodes.keys().copied().filter(|it| self.incarnation_of(*it).is_some());
+        [node]
+            .into_iter()
+            .chain(others)
+            .find(|it| self.has_master_key(*it, self.master_key()))
+            .unwrap_or(node)
+    }
+
     /// Returns true if `node` is a member that authenticates hosts or has a key source.
     pub fn needs_master_key(&self, node: &Node) -> bool {
         !node.removed
@@ -135,7 +146,11 @@ impl State {
     pub fn newest_master_key(&self) -> Option<KeyId> {
         let reports = self.master_keys.nodes.iter().filter(|(node, _)| !self.is_removed(**node));
         let used = self.used_master_keys();
-        reports.filter_map(|(_, keys)| keys.listed.last().copied()).min_by_key(|key| used.contains(key))
+        // A source without a key in use may be outdated, and must not bring a retired key back.
+        let rank = |keys: &&NodeKeys| {
+            (!used.iter().all(|key| keys.has(*key)), keys.listed.last().is_none_or(|key| used.contains(key)))
+        };
+        reports.map(|(_, keys)| keys).min_by_key(rank)?.listed.last().copied()
     }
 
     /// Protects a cluster that was just [founded](State::found) with the newest of the founder's `keys`, if it has

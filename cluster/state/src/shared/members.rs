@@ -288,6 +288,15 @@ impl State {
         } else if from == group.owner {
             after.owner = self.successor(&after).expect("the new primary is up");
         }
+        self.check_new_owner(group, &after)?;
+        let is_optional = matches!(cause, MoveCause::Balance | MoveCause::Full | MoveCause::Locality);
+        if is_optional
+            && self.can_open(from, group)
+            && !self.can_open(to, group)
+            && self.needs_key_holder(group, from)
+        {
+            return Err(self.lacks_master_key(to));
+        }
         Ok(after)
     }
 

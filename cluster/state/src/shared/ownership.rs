@@ -72,7 +72,8 @@ impl State {
         self.transition(node, change).expect("the rule does not fail")
     }
 
-    /// Returns the best owner among the live primaries of `group`: one that is in service, then one whose replica is
+    /// Returns the best owner among the live primaries of `group`: one that has its key, then one that is in service,
+    /// then one whose replica is
     /// not known to lack data, so that it reads locally, then the preferred one, then the one with the fewest groups.
     pub(crate) fn successor(&self, group: &Group) -> Option<NodeId> {
         let stale = self.stale_replicas(group) | group.draining_indexes() | group.usage.incomplete;
@@ -81,7 +82,14 @@ impl State {
         let rank = |&(index, &node): &(usize, &NodeId)| {
             let is_unfit = self.is_leaving(node) || self.reported_capacity(node) == Some(0);
             let is_other = group.preferred_owner() != Some(node);
-            (is_unfit, stale >> index & 1, is_other, self.index.groups.count(&node), node)
+            (
+                !self.can_open(node, group),
+                is_unfit,
+                stale >> index & 1,
+                is_other,
+                self.index.groups.count(&node),
+                node,
+            )
         };
         live.min_by_key(rank).map(|(_, node)| *node)
     }
@@ -135,6 +143,9 @@ impl State {
         if self.incarnation_of(to).is_none() {
             return Err(Reason::new(ApiErrorKind::Unavailable, format!("node {node} is down"))
                 .hint("run `ashlar node list` to see the state of the nodes"));
+        }
+        if !self.can_open(to, group) {
+            return Err(self.lacks_master_key(to));
         }
         self.check_created(name)?;
         let mut events = self.fail_waiting_intents(name, &format!("its group has moved to node {node}"));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::machine::invariants::ensure;
+use crate::security::data_key::KEY_HOLDERS_MIN;
 use crate::storage::erasure::requested_replicas;
 use crate::storage::group::{FIRST_EPOCH, REPLICAS_DEFAULT, check_replica_counts, default_min_replicas};
 use crate::{
@@ -105,9 +106,21 @@ impl State {
         if let Some(owner) = owner.filter(|owner| !may_own(*owner)) {
             return Err(self.cannot_own(owner, is_up(owner), &failure_domain));
         }
-        let first =
-            owner.or(Some(proposer).filter(|node| !self.is_avoided(*node))).filter(|node| may_own(*node));
+        let first = owner
+            .or(Some(proposer).filter(|node| !self.is_avoided(*node) && self.can_create(*node, new)))
+            .filter(|node| may_own(*node));
         let mut replica_nodes = Vec::from_iter(first);
+        if new.encrypt {
+            let has_key = |node| is_up(node) && self.can_create(node, new);
+            self.add_replica_nodes(
+                &mut replica_nodes,
+                replicas.min(KEY_HOLDERS_MIN as u8),
+                &failure_domain,
+                None,
+                has_key,
+            )?;
+            replica_nodes.retain(|node| first == Some(*node) || has_key(*node));
+        }
         self.add_replica_nodes(&mut replica_nodes, replicas, &failure_domain, None, is_up)?;
         let up = replica_nodes.iter().filter(|node| is_up(**node)).count();
         if up < usize::from(min_replicas) {
@@ -116,8 +129,17 @@ impl State {
                 .hint("run `ashlar node list` to see the state of the nodes"));
         }
         if first.is_none() {
-            replica_nodes
-                .sort_by_key(|node| (!is_up(*node), self.is_avoided(*node), self.index.groups.count(node)));
+            replica_nodes.sort_by_key(|node| {
+                (
+                    !is_up(*node),
+                    !self.can_create(*node, new),
+                    self.is_avoided(*node),
+                    self.index.groups.count(node),
+                )
+            });
+        }
+        if !self.can_create(replica_nodes[0], new) {
+            return Err(self.lacks_master_key(replica_nodes[0]));
         }
         let (compression, lanes) = (new.compression.unwrap_or_default(), new.lanes.unwrap_or(1));
         let policy = Policy { compression, replicas, min_replicas, lanes, erasure_code };

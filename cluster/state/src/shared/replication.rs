@@ -63,6 +63,7 @@ impl State {
                 Reason::new(ApiErrorKind::Unavailable, "the nodes of the remaining replicas are down")
             })?;
         }
+        self.check_new_owner(group, &after)?;
         let added = group.replica_nodes.len().max(1)..after.replica_nodes.len();
         let mut events = self.commit_members(name, after.clone(), is_intent)?;
         added.for_each(|index| self.mark_stale(&after, index));

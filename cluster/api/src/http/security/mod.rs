@@ -2,6 +2,7 @@
 
 mod browser_certificate;
 mod cluster_certificate;
+pub(super) mod master_keys;
 mod operator_certificate;
 mod served;
 pub(super) mod tls;

@@ -12,6 +12,8 @@
 //!
 //! *Reading is non-destructive.* redb writes to a file when it opens it, so reads use a verified copy in
 //! memory. They also work on a full disk. The file is opened for the first sync, and again after a failure.
+//!
+//! *A purge replaces the file* by a copy of its records, because free pages retain deleted ones.
 
 mod catch_panic;
 mod lock;
@@ -39,12 +41,16 @@ const LAYOUT: u64 = 2;
 const CACHE_BYTES: usize = 4 << 20;
 /// The file contains keys and secrets.
 const MODE: u32 = 0o600;
+/// The number of syncs after which a failed purge is repeated.
+const PURGE_RETRY_SYNCS: u32 = 64;
 
 /// Storage in a redb file, which is locked while this value exists.
 pub struct RedbStorage {
     path: PathBuf,
     state: State,
     staged: Vec<Change>,
+    /// The number of syncs to skip before a pending purge.
+    purge_in: Option<u32>,
     #[cfg(test)]
     faults: tests::Faults,
     _lock: Lock,
@@ -88,6 +94,7 @@ impl RedbStorage {
             path: path.to_owned(),
             state,
             staged: Vec::new(),
+            purge_in: None,
             #[cfg(test)]
             faults: tests::Faults::default(),
             _lock: lock,
@@ -107,6 +114,16 @@ impl RedbStorage {
         #[cfg(test)]
         let backend = tests::FaultyBackend { inner: backend, faults: self.faults.clone() };
         Ok(Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(backend)?)
+    }
+
+    /// Both files have the same records, so a crash or a failure at any point loses nothing.
+    fn purge(&mut self) {
+        let mut records = Vec::new();
+        let scanned = self.scan(&mut |key, value| records.push(Change::Put(key, value.to_vec().into())));
+        self.purge_in = scanned.and_then(|()| self.create(&records)).err().map(|error| {
+            tracing::warn!(%error, "cannot erase former secrets from the control state's file, will retry");
+            PURGE_RETRY_SYNCS
+        });
     }
 
     /// Writes the first records under a temporary name, and renames the file.
@@ -160,6 +177,11 @@ impl Storage for RedbStorage {
         if let Ok(database) = guarded(&self.path, "write to", || seal(&database).map(|()| database)) {
             self.state = State::Open(database);
         }
+        if changes.contains(&Change::Purge) || self.purge_in == Some(0) {
+            self.purge();
+        } else {
+            self.purge_in = self.purge_in.map(|syncs| syncs - 1);
+        }
         Ok(())
     }
 
@@ -188,6 +210,7 @@ fn commit(transaction: redb::WriteTransaction, changes: &[Change]) -> Result<(),
     for change in changes {
         match change {
             Change::Put(key, value) => drop(table.insert(key, &value[..])?),
+            Change::Purge => {}
             Change::Delete(first, last) => table.retain_in(*first..=*last, |_, _| false)?,
         }
     }

@@ -1,4 +1,5 @@
 //! Keys, certificates and tokens.
 
 pub(super) mod certificates;
+pub(super) mod master_keys;
 pub(super) mod monitor;

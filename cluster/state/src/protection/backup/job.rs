@@ -189,10 +189,11 @@ impl State {
                 group.map(|it| it.owner).into_iter().chain([job.node]).chain(self.nodes.keys().copied());
             all.filter(|node| self.check_member(*node).is_ok())
         };
-        candidates()
+        let node = candidates()
             .find(|node| self.incarnation_of(*node).is_some())
             .or_else(|| candidates().next())
-            .unwrap_or(job.node)
+            .unwrap_or(job.node);
+        self.key_holder_for(node)
     }
 
     pub(super) fn start_backup_job(

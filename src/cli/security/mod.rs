@@ -1,0 +1,3 @@
+//! Keys and credentials.
+
+pub(super) mod master_key;
