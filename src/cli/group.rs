@@ -199,6 +199,7 @@ fn list_table(list: &GroupList) -> String {
             bytes_or_dash(group.space.logical_bytes),
             bytes_or_dash(group.space.physical_bytes),
             group.owner.clone(),
+            if group.encrypted { "yes" } else { "no" }.to_owned(),
         ]
     });
     let header = [
@@ -212,6 +213,7 @@ fn list_table(list: &GroupList) -> String {
         "LOGICAL",
         "PHYSICAL",
         "OWNER",
+        "ENCRYPTED",
     ];
     output::table(header, &[1, 2, 3, 7, 8], rows.collect())
 }
@@ -224,6 +226,7 @@ fn show_table(group: &GroupView) -> String {
         ("Size", Bytes::new(group.size_bytes).rounded()),
         ("Snapshots", group.snapshots.to_string()),
         ("Compression", group.compression.as_str().to_owned()),
+        ("Encrypted", if group.encrypted { "yes" } else { "no" }.to_owned()),
         ("Replicas", replication(group)),
         ("Health", group.health.as_str().to_owned()),
         ("Lanes", group.lanes.to_string()),

@@ -28,6 +28,7 @@ fn memory(name: &str) -> CreateVolumeRequest {
         failure_domain: None,
         lanes: None,
         dedup: None,
+        encrypt: false,
         limits: QosLimits::default(),
         force: false,
         node: None,

@@ -23,6 +23,7 @@ fn log(name: &str) -> CreateVolumeRequest {
         failure_domain: None,
         lanes: None,
         dedup: None,
+        encrypt: false,
         limits: QosLimits::default(),
         force: false,
         node: None,

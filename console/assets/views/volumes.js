@@ -45,13 +45,20 @@ function create() {
         [["", "Default"], ["none"], ["lz4"], ["zstd"]],
         "By default that of the group, or none.",
       ),
+      selectField(
+        "Encryption",
+        "encryption",
+        [["", "Default"], ["encrypted"]],
+        "By default that of the group, or none. Needs a master key, and cannot be changed later.",
+      ),
     ],
     confirm: "Create",
-    async submit({ name, redundancy, compression, ...size }) {
+    async submit({ name, redundancy, compression, encryption, ...size }) {
       const policy = redundancy.includes("+")
         ? { erasure_code: redundancy }
         : { replicas: Number(redundancy) || null };
       const body = { name, size_bytes: sizeBytes(size), compression: compression || null, ...policy };
+      if (encryption) body.encrypt = true;
       return `Created ${(await request("POST", "/v1/volumes", body)).name}`;
     },
   });
@@ -210,6 +217,7 @@ export function volumePage(name) {
       Node: volume.node,
       Redundancy: redundancy(volume, group),
       Compression: group?.compression ?? "unknown",
+      Encrypted: volume.encrypted ? "yes" : "no",
       "Block size": bytes(volume.block_size_bytes),
       Access: volume.read_only ? "read-only" : "read and write",
       Targets: attachments(volume),

@@ -8,7 +8,7 @@ use ashlar_state::{Compression, ErasureCode, FailureDomain, Name, REPLICAS_MAX, 
 
 use crate::{Error, ErrorKind, Result};
 
-const KEYS: &str = "size, replicas, ec, compress, dedup, failure-domain, fs, snapshot and transport";
+const KEYS: &str = "size, replicas, ec, compress, dedup, encrypt, failure-domain, fs, snapshot and transport";
 /// Maximum length of a value, in bytes. A volume in a snapshot has the longest name.
 const VALUE_BYTES_MAX: usize = 400;
 
@@ -103,6 +103,8 @@ pub struct VolumeOptions {
     pub compression: Option<Compression>,
     /// The dedup domain.
     pub dedup: Option<String>,
+    /// Whether the volume must be encrypted at rest. A clone of an encrypted volume always is.
+    pub encrypt: bool,
     /// The failure domain.
     pub failure_domain: Option<String>,
     /// The file system. The cluster does not store it.
@@ -151,6 +153,7 @@ impl VolumeOptions {
                     Some(choose("compression", value, &Compression::ALL, |it| it.as_str().into())?);
             }
             "dedup" => self.dedup = text(Name::parse(value).map(String::from))?,
+            "encrypt" => self.encrypt = value.parse().map_err(|_| invalid(&"it must be true or false"))?,
             "failure-domain" => {
                 self.failure_domain = text(FailureDomain::parse(value).map(|_| value.into()))?
             }

@@ -46,18 +46,21 @@ pub enum BackupJobRequest {
         to: Option<String>,
         /// Its replica count; by default that of any new group.
         replicas: Option<u8>,
+        /// Whether it is encrypted at rest; by default like the original group. Only an admin may send false.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        encrypt: Option<bool>,
     },
     /// Download and check a backup.
     Verify {
         /// `group@backup`.
         backup: String,
     },
-    /// Delete a backup.
+    /// Delete a backup. Needs the admin role.
     Delete {
         /// `group@backup`.
         backup: String,
     },
-    /// Delete the backups that a rule does not retain, and all unused objects of the group.
+    /// Delete the backups that a rule does not retain, and all unused objects of the group. Needs the admin role.
     Prune {
         /// The group's name in the repository.
         group: String,
@@ -85,6 +88,9 @@ pub struct RepositoryView {
     pub endpoint: Option<String>,
     /// Whether the backups are encrypted.
     pub encrypted: bool,
+    /// Whether it accepts backups of encrypted groups without encrypting them.
+    #[serde(default)]
+    pub allow_plaintext: bool,
     /// The bandwidth limit of each job.
     pub bytes_per_second: Option<u64>,
     /// The groups of this cluster that are backed up to it.
@@ -248,6 +254,7 @@ pub fn repository_view(state: &State, name: &Name, repository: &BackupRepository
         url,
         endpoint,
         encrypted: key.is_some(),
+        allow_plaintext: key.is_none() && repository.location.allow_plaintext,
         bytes_per_second,
         groups,
     }

@@ -3,8 +3,8 @@
 use ashlar_control::api::{EnableReplicationRequest, ReplicationCommand, ReplicationView, TestFailoverView};
 use ashlar_state::ReplicationRole::{Demoting, HandingOver, Primary, Promoting, Replica, Suspended};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Name, NewReplication, NewVolume, Reason, Replication, ReplicationChange,
-    SnapshotName, SnapshotVolumeName, State, VolumeId, VolumeName, name_in_group,
+    Action, ApiError, ApiErrorKind, Group, Name, NewReplication, NewVolume, Reason, Replication,
+    ReplicationChange, SnapshotName, SnapshotVolumeName, State, VolumeId, VolumeName, name_in_group,
 };
 
 use crate::Mirror;
@@ -34,6 +34,10 @@ impl Mirror {
         let state = self.current_state().await.map_err(fail)?;
         self.remotes.refresh(&remote).await;
         self.remotes.status(&remote).map_err(fail)?;
+        if state.groups().get(&group).is_some_and(Group::is_encrypted) {
+            let hint = "the remote of an encrypted group needs cluster version 6 and a master key of its own";
+            self.remotes.call(&remote, Request::CheckEncryption).await.map_err(|it| fail(it).hint(hint))?;
+        }
         let existing = state.replications().get(&group);
         let change = match existing {
             Some(it) if it.remote == remote && it.role == Primary => {

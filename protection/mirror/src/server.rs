@@ -41,6 +41,9 @@ impl Mirror {
                     state.replications_with(remote?).filter(|(_, it)| id.is_none_or(|id| id == it.id));
                 Ok(Response::Sides(wanted.map(|(group, it)| side_of(&state, group, it)).collect()))
             }
+            Request::CheckEncryption => {
+                remote.and_then(|_| require_master_key(&state)).map(|()| Response::Done)
+            }
             Request::Invite { id, group, interval_ms } => {
                 let remote = remote?;
                 if state.replications_with(remote).all(|(_, it)| it.id != id) {
@@ -81,6 +84,12 @@ impl Mirror {
             }
         }
     }
+}
+
+/// Checks that this cluster can hold the replica of an encrypted group.
+pub(crate) fn require_master_key(state: &State) -> Result<(), Reason> {
+    let cause = "the group is encrypted, but the cluster of the replica has no master key";
+    state.master_key().map(drop).ok_or_else(|| Reason::new(ApiErrorKind::Conflict, cause))
 }
 
 fn side_of(state: &State, group: &Name, replication: &Replication) -> Side {
@@ -150,7 +159,12 @@ impl<'a> Source<'a> {
             }
         });
         let policy = self.group.policy;
-        Ok(PointLayout { volumes: volumes.collect(), compression: policy.compression, lanes: policy.lanes })
+        Ok(PointLayout {
+            volumes: volumes.collect(),
+            compression: policy.compression,
+            lanes: policy.lanes,
+            encrypted: self.group.is_encrypted(),
+        })
     }
 }
 

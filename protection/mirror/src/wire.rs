@@ -33,6 +33,8 @@ pub(crate) enum Request {
     Sides {
         id: Option<Uuid>,
     },
+    /// Fails unless the remote can create encrypted groups.
+    CheckEncryption,
     /// Creates an empty replica.
     Invite {
         id: Uuid,

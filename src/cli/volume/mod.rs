@@ -122,7 +122,7 @@ pub(crate) struct Create {
 }
 
 /// The options that apply only to log-structured volumes.
-const LOG_OPTIONS: [&str; 9] = [
+const LOG_OPTIONS: [&str; 10] = [
     "thick",
     "compress",
     "replicas",
@@ -131,6 +131,7 @@ const LOG_OPTIONS: [&str; 9] = [
     "failure_domain",
     "lanes",
     "dedup",
+    "encrypt",
     "prefer_node",
 ];
 
@@ -171,6 +172,9 @@ struct Settings {
     /// default the domain of the existing group, otherwise none
     #[arg(long, value_name = "DOMAIN")]
     dedup: Option<String>,
+    /// Encrypt the volume's group at rest; needs a master key. Fixed by the group's first volume
+    #[arg(long)]
+    encrypt: bool,
     /// The node that serves the volume at first; by default the owner of its group. A new group goes to the
     /// node that --api names, or to another one if that node lacks the storage role or enough devices
     #[arg(long)]
@@ -212,6 +216,9 @@ pub(crate) struct CloneArgs {
     /// Dedup domain of a new group; by default none
     #[arg(long, value_name = "DOMAIN")]
     dedup: Option<String>,
+    /// Fail unless the source is encrypted; a clone always inherits the encryption of its source
+    #[arg(long)]
+    encrypt: bool,
 }
 
 #[derive(Args, Debug)]
@@ -319,6 +326,7 @@ impl Settings {
             failure_domain: self.failure_domain,
             lanes: self.lanes,
             dedup: self.dedup,
+            encrypt: self.encrypt,
             limits: self.limits.limits(),
             force: false,
             node: self.node,
@@ -338,6 +346,7 @@ impl CloneArgs {
             erasure_code: self.ec,
             failure_domain: self.failure_domain,
             dedup: self.dedup,
+            encrypt: self.encrypt,
             compression: self.compress,
         }
     }
@@ -451,7 +460,7 @@ fn describe(volume: &VolumeView) -> String {
         volume.name,
         Bytes::new(volume.size_bytes).rounded(),
         Bytes::new(volume.block_size_bytes.into()),
-        backing(&volume.backing)
+        backing(volume)
     )
 }
 
@@ -463,14 +472,15 @@ fn rounding_note(volume: &VolumeView) -> String {
     })
 }
 
-fn backing(backing: &Backing) -> String {
-    match backing {
+fn backing(volume: &VolumeView) -> String {
+    let kind = match &volume.backing {
         Backing::Image { path } => format!("image {path}"),
         Backing::Log { thick: false } => "log".to_owned(),
         Backing::Log { thick: true } => "log, thick".to_owned(),
         Backing::Memory => "memory".to_owned(),
         Backing::Null => "null".to_owned(),
-    }
+    };
+    if volume.encrypted { format!("{kind}, encrypted") } else { kind }
 }
 
 /// Returns the volume's attachments as `target:nsid`.
@@ -492,7 +502,7 @@ fn list_table(list: &VolumeList) -> String {
             volume.name.clone(),
             Bytes::new(volume.size_bytes).rounded(),
             volume.block_size_bytes.to_string(),
-            backing(&volume.backing),
+            backing(volume),
             bytes_or_dash(volume.space.logical_bytes),
             bytes_or_dash(volume.space.stored_bytes),
             bytes_or_dash(volume.space.shared_bytes),
@@ -524,7 +534,7 @@ fn show_table(volume: &VolumeView) -> String {
         ("Node", node(volume)),
         ("Size", format!("{} ({} bytes)", Bytes::new(volume.size_bytes).rounded(), volume.size_bytes)),
         ("Block size", Bytes::new(volume.block_size_bytes.into()).to_string()),
-        ("Backing", backing(&volume.backing)),
+        ("Backing", backing(volume)),
         ("State", state(volume).to_owned()),
         ("Attached", or_dash(attached(volume).join("\n"))),
         qos::row(&volume.limits),

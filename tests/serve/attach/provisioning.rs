@@ -9,7 +9,9 @@ fn requests_are_idempotent_and_failures_leak_nothing() {
     let (_dir, node, cluster) = start();
     let create = |name, text| cluster.create(name, &options(text), Some("unknown"));
     assert_eq!(create("db", "size=16MiB replicas=1").unwrap().id, node.client.volume("db").unwrap().id);
-    for other in ["size=17MiB", "replicas=2", "ec=2+1", "compress=lz4", "dedup=d", "snapshot=a@b"] {
+    for other in
+        ["size=17MiB", "replicas=2", "ec=2+1", "compress=lz4", "dedup=d", "encrypt=true", "snapshot=a@b"]
+    {
         assert_eq!(kind(create("db", other)), ErrorKind::Exists, "{other}");
     }
     run(&node, "snapshot create db@s");

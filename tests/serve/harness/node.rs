@@ -325,6 +325,7 @@ pub fn volume(name: &str, backing: Backing, size_bytes: Option<u64>) -> CreateVo
         failure_domain: None,
         lanes: None,
         dedup: None,
+        encrypt: false,
         limits: QosLimits::default(),
         force: false,
         node: None,

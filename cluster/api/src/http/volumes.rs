@@ -115,7 +115,7 @@ async fn create(
         force: request.force,
         identity: ashlar_state::DiskIdentity::default(),
         parent: None,
-        encrypt: false,
+        encrypt: request.encrypt,
         data_key: None,
     };
     let id = new.id;

@@ -55,6 +55,10 @@ pub struct CreateVolumeRequest {
     /// group, otherwise none. It is created with its first group. Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dedup: Option<String>,
+    /// Encrypt the volume's group at rest, which needs a master key. Fixed when the group is created: a volume in an
+    /// encrypted group is always encrypted. Log-structured volumes only.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypt: bool,
     /// QoS limits, shared by all hosts; unlimited by default.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,

@@ -209,6 +209,9 @@ pub struct GroupView {
     /// Whether it stores the shared blocks of its dedup domain. Such a group has no volumes for hosts.
     #[serde(default)]
     pub is_block_store: bool,
+    /// Whether it is encrypted at rest.
+    #[serde(default)]
+    pub encrypted: bool,
     /// Whether its data is accessible and fully replicated.
     pub health: super::Health,
     /// Names of its volumes.
@@ -280,6 +283,9 @@ pub struct CloneVolumeRequest {
     /// Dedup domain of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dedup: Option<String>,
+    /// Fail unless the clone is encrypted. A clone is encrypted if and only if its source is.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypt: bool,
     /// Compression of a new group; by default that of the source. Not for a clone in the snapshot's group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,

@@ -189,6 +189,9 @@ pub struct VolumeView {
     pub backing: Backing,
     /// Whether the volume is read-only for hosts.
     pub read_only: bool,
+    /// Whether it is encrypted at rest.
+    #[serde(default)]
+    pub encrypted: bool,
     /// When it was created, in milliseconds since 1970 UTC.
     pub created_ms: u64,
     /// The snapshot it was cloned from, `group@snapshot`; absent if it is not a clone, or has been flattened.

@@ -49,6 +49,7 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         lanes: group.policy.lanes,
         dedup: group.dedup.as_ref().map(|role| role.domain().to_string()),
         is_block_store: group.is_block_store(),
+        encrypted: group.is_encrypted(),
         health: group_health(state, live, name, group),
         volumes: volumes.iter().map(|volume| volume.name.to_string()).collect(),
         size_bytes: volumes.iter().fold(0, |sum, volume| volume.size_bytes.saturating_add(sum)),

@@ -29,6 +29,7 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
         block_size_bytes: volume.block_size_bytes,
         backing: volume.backing.clone(),
         read_only: volume.read_only,
+        encrypted: group.is_encrypted(),
         created_ms: volume.created_ms,
         origin: state.source_of(volume),
         flatten: volume.flatten.clone(),

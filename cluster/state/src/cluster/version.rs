@@ -57,6 +57,7 @@ impl Action {
         match self {
             _ if matches!(self.without_session(), Self::CreateVolume(NewVolume { encrypt: true, .. })) => 6,
             Self::CreateToken(new) if new.expires_at_ms.is_some() => 6,
+            Self::Backup(action) if action.has_encryption_option() => 6,
             Self::CreateJoinToken { reusable: true, .. } => 4,
             Self::CreateVolume(NewVolume { parent: Some(_), .. } | NewVolume { dedup: Some(_), .. })
             | Self::CloneVolume(NewClone { is_base: true, .. }) => 3,

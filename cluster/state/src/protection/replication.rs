@@ -138,6 +138,9 @@ pub struct PointLayout {
     pub compression: Compression,
     /// The lane count for a new group.
     pub lanes: u8,
+    /// Whether the group must be encrypted. A release without encryption rejects a layout that has this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypted: bool,
 }
 
 /// How much of a transfer is durable.

@@ -182,6 +182,7 @@ impl Creation<'_> {
             erasure_code,
             compression,
             dedup,
+            encrypt,
             failure_domain,
             snapshot,
             ..
@@ -195,6 +196,7 @@ impl Creation<'_> {
                 erasure_code,
                 compression,
                 dedup,
+                encrypt,
                 failure_domain,
                 node: None,
                 preferred_node,
@@ -212,6 +214,7 @@ impl Creation<'_> {
                 failure_domain,
                 lanes: None,
                 dedup,
+                encrypt,
                 limits: QosLimits::default(),
                 force: false,
                 node: None,
@@ -237,6 +240,7 @@ impl Creation<'_> {
             ("erasure code", differs(&options.erasure_code, erasure_code)),
             ("compression", differs(&options.compression, Some(compression))),
             ("dedup domain", differs(&options.dedup, dedup)),
+            ("encryption setting", options.encrypt && !volume.encrypted),
             ("failure domain", differs(&options.failure_domain, Some(failure_domain))),
             ("source", differs(&source, origin)),
         ];

@@ -108,6 +108,9 @@ pub(crate) struct Manifest {
     pub summary: Summary,
     pub group: Name,
     pub compression: Compression,
+    /// Whether the group was encrypted at rest.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypted: bool,
     pub region_blocks: usize,
     pub volumes: Vec<Volume>,
 }

@@ -137,6 +137,7 @@ impl Job {
         let (control, progress, lease) = (&self.control, &self.progress, self.record.id);
         match &self.record.task {
             BackupTask::Create { backup, group, full, scheduled, .. } => {
+                control.state().check_backup_encryption(&self.record.repository, *group)?;
                 let name = self.record.snapshot.as_ref().unwrap_or(&backup.snapshot);
                 let source = SnapshotSource::take(control, *group, name, *full).await?;
                 self.open_for_writing()
@@ -146,8 +147,8 @@ impl Job {
                 let remark = "objects of the previous backup were missing or corrupt. This backup is complete; verify the earlier ones";
                 Ok((progress.lost_objects.get() > 0).then(|| remark.to_owned()))
             }
-            BackupTask::Restore { backup, id, to, replicas } => {
-                let sink = ImportSink::new(control, to, self.record.session, *replicas);
+            BackupTask::Restore { backup, id, to, replicas, encrypt } => {
+                let sink = ImportSink::new(control, to, self.record.session, *replicas, *encrypt);
                 sink.check_session()?;
                 let result = self.open().await?.read(backup, Some(*id), lease, Some(&sink), progress).await;
                 sink.check_session()?;

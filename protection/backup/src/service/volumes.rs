@@ -97,11 +97,12 @@ impl<'a> SnapshotSource<'a> {
             uploaded_bytes: 0,
             regions: 0,
         };
-        let compression = find_group(&state, self.group)?.1.policy.compression;
+        let (_, group) = find_group(&state, self.group)?;
         Ok(Manifest {
             summary,
             group: backup.group.clone(),
-            compression,
+            compression: group.policy.compression,
+            encrypted: group.is_encrypted(),
             region_blocks: REGION_BLOCKS,
             volumes,
         })
@@ -158,13 +159,20 @@ pub(super) struct ImportSink<'a> {
     group: &'a Name,
     session: u64,
     replicas: Option<u8>,
+    encrypt: Option<bool>,
     /// The new volumes, by the UUIDs in the backup.
     volumes: RefCell<BTreeMap<Uuid, (GroupId, VolumeId)>>,
 }
 
 impl<'a> ImportSink<'a> {
-    pub fn new(control: &'a ControlHandle, group: &'a Name, session: u64, replicas: Option<u8>) -> Self {
-        Self { control, group, session, replicas, volumes: RefCell::default() }
+    pub fn new(
+        control: &'a ControlHandle,
+        group: &'a Name,
+        session: u64,
+        replicas: Option<u8>,
+        encrypt: Option<bool>,
+    ) -> Self {
+        Self { control, group, session, replicas, encrypt, volumes: RefCell::default() }
     }
 
     /// Makes a suspended restore wait for the operator, who alone knows whether the group was in use.
@@ -181,6 +189,12 @@ impl<'a> ImportSink<'a> {
 impl Sink for ImportSink<'_> {
     fn prepare<'a>(&'a self, manifest: &'a mut Manifest) -> LocalBoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            let encrypt = self.encrypt.unwrap_or(manifest.encrypted);
+            if manifest.encrypted && encrypt && self.control.state().master_key().is_none() {
+                let cause = "the original group was encrypted, but this cluster has no master key; \
+                             configure one, or restore with --no-encrypt";
+                return Err(Error::Refused(ApiErrorKind::Conflict, cause.into()));
+            }
             for volume in &manifest.volumes {
                 let (state, name) = (self.control.state(), moved(&volume.name, self.group)?);
                 if state.volume(&name).is_none() {
@@ -190,6 +204,7 @@ impl Sink for ImportSink<'_> {
                         block_size_bytes: Some(volume.block_size_bytes),
                         compression: is_first.then_some(manifest.compression),
                         replicas: self.replicas.filter(|_| is_first),
+                        encrypt,
                         ..NewVolume::thin(VolumeId(Uuid::new_v4()), name.clone())
                     };
                     create(self.control, Action::CreateVolume(new).in_import(self.session)).await?;

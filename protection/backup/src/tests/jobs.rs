@@ -72,6 +72,7 @@ fn partial_restore_is_opened_only_after_a_rollback() {
             id: Uuid::nil(),
             to: name(to),
             replicas: None,
+            encrypt: None,
         })
     };
     assert_eq!(apply(&mut state, restore("vm")), Err(ApiErrorKind::Exists));

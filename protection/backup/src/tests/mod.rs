@@ -91,6 +91,7 @@ impl Snapshot {
             summary,
             group: name("vm"),
             compression: Compression::None,
+            encrypted: false,
             region_blocks: self.region_blocks,
             volumes: vec![volume],
         }

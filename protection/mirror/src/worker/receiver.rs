@@ -67,6 +67,9 @@ impl Worker<'_> {
         else {
             return Err(invalid_response());
         };
+        if layout.encrypted {
+            self.check_encryption()?;
+        }
         // No write of an earlier transfer may land from here on.
         self.claim().await?;
         if base.is_some() {
@@ -89,6 +92,16 @@ impl Worker<'_> {
         let incoming = IncomingPoint { name: name.clone(), time_ms, base: base_name, layout, cursor: None };
         self.record(|it| (it.is_dirty, it.incoming) = (true, Some(incoming.clone()))).await?;
         Ok(incoming)
+    }
+
+    /// Checks that this side will encrypt the data that it receives.
+    fn check_encryption(&self) -> Result<(), Reason> {
+        let state = self.mirror.control.state();
+        if state.groups().get(self.group).is_some_and(|group| !group.is_encrypted()) {
+            let cause = "the primary is encrypted, but its replica is not; replicate it to a new group";
+            return Err(Reason::new(ApiErrorKind::Conflict, cause));
+        }
+        crate::server::require_master_key(&state)
     }
 
     fn volumes(&self) -> Vec<Volume> {
@@ -115,6 +128,7 @@ impl Worker<'_> {
                     read_only: wanted.read_only,
                     compression: is_first.then_some(layout.compression),
                     lanes: is_first.then_some(layout.lanes),
+                    encrypt: layout.encrypted,
                     ..NewVolume::thin(id, name)
                 };
                 self.submit(Action::CreateVolume(new)).await?;

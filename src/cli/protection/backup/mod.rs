@@ -130,8 +130,14 @@ pub(crate) struct Restore {
     /// Replica count of the new group
     #[arg(long, value_name = "COUNT")]
     replicas: Option<u8>,
-    /// Create this sparse raw image instead of a group; needs a URL as --repository
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["to", "replicas", "no_wait"])]
+    /// Encrypt the new group at rest, even if the original was not encrypted
+    #[arg(long)]
+    encrypt: bool,
+    /// Do not encrypt the new group, even if the original was encrypted; needs the admin role
+    #[arg(long, conflicts_with = "encrypt")]
+    no_encrypt: bool,
+    /// Create this sparse, unencrypted raw image instead of a group; needs a URL as --repository
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["to", "replicas", "encrypt", "no_encrypt", "no_wait"])]
     image: Option<PathBuf>,
     /// The volume for the image; optional if the backup has only one
     #[arg(long, requires = "image")]
@@ -190,11 +196,12 @@ pub(crate) fn run(command: BackupCommand, global: &Global) -> Result<(), CliErro
 
 impl Restore {
     fn run(self, global: &Global) -> Result<(), CliError> {
-        let Self { backup, to, replicas, image, volume, repository, wait } = self;
+        let Self { backup, to, replicas, encrypt, no_encrypt, image, volume, repository, wait } = self;
+        let encrypt = (encrypt || no_encrypt).then_some(encrypt);
         match (repository.route()?, image) {
             (Route::Cluster(name), None) => wait.start(
                 &name,
-                &BackupJobRequest::Restore { backup: backup.to_string(), to, replicas },
+                &BackupJobRequest::Restore { backup: backup.to_string(), to, replicas, encrypt },
                 global,
             ),
             (Route::Direct(location), image @ Some(_)) => {

@@ -26,6 +26,9 @@ pub(crate) enum RepositoryCommand {
         url: String,
         #[command(flatten)]
         access: Access,
+        /// Accept backups of encrypted groups although the repository is not encrypted
+        #[arg(long, conflicts_with = "key_file")]
+        allow_plaintext: bool,
     },
     /// List all repositories
     #[command(visible_alias = "ls")]
@@ -67,6 +70,7 @@ impl Access {
             }),
             key: self.key_file.as_deref().map(read_key).transpose()?.map(|key| BackupKey(key).into()),
             bytes_per_second: self.bandwidth.map(Bytes::get),
+            allow_plaintext: false,
         })
     }
 }
@@ -131,9 +135,9 @@ impl NamedOrUrl {
 pub(super) fn run(command: RepositoryCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
-        RepositoryCommand::Add { name, url, access } => {
-            let added = client
-                .add_backup_repository(&AddRepositoryRequest { name, location: access.location(&url)? })?;
+        RepositoryCommand::Add { name, url, access, allow_plaintext } => {
+            let location = BackupLocation { allow_plaintext, ..access.location(&url)? };
+            let added = client.add_backup_repository(&AddRepositoryRequest { name, location })?;
             let encryption = if added.encrypted { "encrypted" } else { "not encrypted" };
             output::show(global.output, &added, |it| {
                 format!("added backup repository {} ({encryption})", it.name)
@@ -159,7 +163,12 @@ fn list_table(list: &RepositoryList) -> String {
             it.name.clone(),
             it.url.clone(),
             output::or_dash(it.endpoint.clone().unwrap_or_default()),
-            if it.encrypted { "yes" } else { "no" }.to_owned(),
+            match (it.encrypted, it.allow_plaintext) {
+                (true, _) => "yes",
+                (false, true) => "no, accepts encrypted groups",
+                (false, false) => "no",
+            }
+            .to_owned(),
             output::bytes_or_dash(it.bytes_per_second),
         ]
     });

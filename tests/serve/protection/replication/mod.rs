@@ -1,6 +1,7 @@
 //! Asynchronous replication between two clusters of one node each.
 
 mod access;
+mod encryption;
 mod site;
 
 use ashlar_control::api::Health;

@@ -86,7 +86,7 @@ pub struct Site {
 }
 
 impl Site {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let mut site = Self { node: None, dir: NodeDir::new(), proxy: Proxy::start() };
         site.start(&[]);
         site.run(&format!("device add {} --size 4GiB", site.dir.path("disk").display()));
@@ -94,12 +94,18 @@ impl Site {
         site
     }
 
-    /// Starts the paired sites `a` and `b`, and replicates the two volumes of `vm` from `a`. Only commands cause
-    /// further transfers.
-    pub fn replicated_pair() -> (Self, Self, Contents) {
+    /// Starts the paired sites `a` and `b`.
+    pub fn pair() -> (Self, Self) {
         let (a, b) = (Self::new(), Self::new());
         let token = a.run(&format!("remote token b --address {}", a.proxy.address));
         b.run(&format!("remote add a {token} --address {}", b.proxy.address));
+        (a, b)
+    }
+
+    /// Starts the paired sites `a` and `b`, and replicates the two volumes of `vm` from `a`. Only commands cause
+    /// further transfers.
+    pub fn replicated_pair() -> (Self, Self, Contents) {
+        let (a, b) = Self::pair();
         let mut contents = Contents::new();
         a.create(&mut contents, "data", 16 * MIB);
         a.create(&mut contents, "log", MIB + SECTOR_BYTES);

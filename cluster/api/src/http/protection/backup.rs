@@ -240,10 +240,10 @@ async fn resolve(
             }
             BackupTask::Create { backup, group, snapshot, full, scheduled: false }
         }
-        BackupJobRequest::Restore { backup, to, replicas } => {
+        BackupJobRequest::Restore { backup, to, replicas, encrypt } => {
             let (backup, id) = find(backup).await?;
             let to = optional(to.as_deref(), Name::parse, what)?.unwrap_or_else(|| backup.group.clone());
-            BackupTask::Restore { backup, id, to, replicas }
+            BackupTask::Restore { backup, id, to, replicas, encrypt }
         }
         BackupJobRequest::Verify { backup } => {
             find(backup).await.map(|(backup, id)| BackupTask::Verify { backup, id })?

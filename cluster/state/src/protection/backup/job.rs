@@ -46,6 +46,9 @@ pub enum BackupTask {
         to: Name,
         /// Its replica count; by default that of any new group.
         replicas: Option<u8>,
+        /// Whether it is encrypted; by default like the original group.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        encrypt: Option<bool>,
     },
     /// Download and check a backup.
     Verify {
@@ -238,6 +241,10 @@ impl State {
                         ApiErrorKind::Conflict,
                         "the group was replaced in the meantime",
                     ));
+                }
+                // A scheduled job starts and then fails, so that the status reports the cause.
+                if !is_scheduled {
+                    self.check_backup_encryption(repository, *group)?;
                 }
                 if let Some(snapshot) = snapshot.clone() {
                     self.find_snapshot(&SnapshotName { group: backup.group.clone(), snapshot })?;

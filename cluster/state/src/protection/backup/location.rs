@@ -55,6 +55,9 @@ pub struct BackupLocation {
     pub key: Option<Secret<BackupKey>>,
     /// The bandwidth limit of each job, at least 64 KiB/s.
     pub bytes_per_second: Option<u64>,
+    /// Accept backups of encrypted groups although the repository has no encryption key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_plaintext: bool,
 }
 
 /// Returns true if `text` has a valid length, and only letters, digits and `punctuation`.

@@ -166,6 +166,15 @@ impl BackupAction {
         }
     }
 
+    /// Returns true if the action has a field that cluster version 6 has added.
+    pub(crate) fn has_encryption_option(&self) -> bool {
+        match self {
+            Self::SetRepository { location, .. } => location.allow_plaintext,
+            Self::Start { task: BackupTask::Restore { encrypt, .. }, .. } => encrypt.is_some(),
+            _ => false,
+        }
+    }
+
     pub(crate) fn label(&self) -> &'static str {
         if matches!(self, Self::Report { .. }) { "report_backup" } else { "backup" }
     }
@@ -188,6 +197,21 @@ impl State {
             Reason::new(ApiErrorKind::NotFound, format!("there is no backup repository {name}"))
                 .hint("run `ashlar backup repository list` to see the existing repositories")
         })
+    }
+
+    /// Refuses to back up an encrypted group to an unencrypted repository, unless an admin has allowed that.
+    pub fn check_backup_encryption(&self, repository: &Name, group: GroupId) -> Result<(), Reason> {
+        let location = &self.find_backup_repository(repository)?.location;
+        match self.group_by_id(group) {
+            Some((name, group))
+                if group.is_encrypted() && location.key.is_none() && !location.allow_plaintext =>
+            {
+                let cause = format!("group {name} is encrypted, but repository {repository} is not");
+                Err(Reason::new(ApiErrorKind::Conflict, cause)
+                    .hint("use a repository with a key, or add this one again with --allow-plaintext"))
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn apply_backup(&mut self, action: &BackupAction, time_ms: u64) -> Outcome {
@@ -247,6 +271,9 @@ impl State {
     ) -> Outcome {
         self.find_backup_repository(repository)?;
         let group = self.find_group(group)?.id;
+        if schedule.is_some() {
+            self.check_backup_encryption(repository, group)?;
+        }
         if schedule.is_some_and(|it| !INTERVAL_SECONDS.contains(&it.interval_seconds)) {
             return Err(Reason::new(ApiErrorKind::Invalid, "the interval must be from 1 s to 366 days"));
         }
