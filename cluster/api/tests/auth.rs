@@ -56,8 +56,8 @@ fn required_role(method: &str, path: &str) -> Option<Role> {
             _,
             "volumes" | "clones" | "groups" | "snapshots" | "targets" | "hosts" | "checks" | "operations",
         ) => Some(Role::Operator),
-        (_, "backup") if path.contains("/jobs") || path.contains("/schedules/") => Some(Role::Operator),
-        (_, "replications") => Some(Role::Operator),
+        (_, "backup") if path.contains("/jobs") => Some(Role::Operator),
+        (_, "replications") if path.ends_with("/commands") || path.ends_with("/test") => Some(Role::Operator),
         _ => Some(Role::Admin),
     }
 }
@@ -112,6 +112,24 @@ fn only_an_admin_names_paths() {
     assert_ne!(post(&operator, "/v1/volumes/lab/reopen", "{}"), 403);
     let memory = r#"{"name":"ram","size_bytes":512,"backing":{"type":"memory"}}"#;
     assert_eq!(post(&operator, "/v1/volumes", memory), 201);
+}
+
+#[test]
+fn only_an_admin_deletes_or_decrypts_backups() {
+    let server = Server::start();
+    let (admin, operator) = (server.token(), create_token(&server, Role::Operator));
+    let post =
+        |token: &str, body| status(&server, Some(token), "POST", "/v1/backup/repositories/r/jobs", body);
+    for (body, as_operator) in [
+        (r#"{"type":"delete","backup":"vm@b"}"#, 403),
+        (r#"{"type":"prune","group":"vm"}"#, 403),
+        (r#"{"type":"restore","backup":"vm@b","encrypt":false}"#, 403),
+        (r#"{"type":"restore","backup":"vm@b"}"#, 404),
+        (r#"{"type":"verify","backup":"vm@b"}"#, 404),
+        (r#"{"type":"create","source":"vm"}"#, 404),
+    ] {
+        assert_eq!((post(&operator, body), post(&admin, body)), (as_operator, 404), "{body}");
+    }
 }
 
 #[test]

@@ -115,8 +115,8 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("POST", "/v1/backup/repositories", ADMIN),
     ("DELETE", "/v1/backup/repositories/{name}", ADMIN),
     ("GET", "/v1/backup/repositories/{name}/backups", VIEWER),
-    ("PUT", "/v1/backup/repositories/{name}/schedules/{group}", OPERATOR),
-    ("DELETE", "/v1/backup/repositories/{name}/schedules/{group}", OPERATOR),
+    ("PUT", "/v1/backup/repositories/{name}/schedules/{group}", ADMIN),
+    ("DELETE", "/v1/backup/repositories/{name}/schedules/{group}", ADMIN),
     ("POST", "/v1/backup/repositories/{name}/jobs", OPERATOR),
     ("GET", "/v1/backup/jobs", VIEWER),
     ("GET", "/v1/backup/jobs/{number}", VIEWER),
@@ -154,9 +154,9 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("PATCH", "/v1/remotes/{name}", ADMIN),
     ("DELETE", "/v1/remotes/{name}", ADMIN),
     ("GET", "/v1/replications", VIEWER),
-    ("POST", "/v1/replications", OPERATOR),
+    ("POST", "/v1/replications", ADMIN),
     ("GET", "/v1/replications/{group}", VIEWER),
-    ("DELETE", "/v1/replications/{group}", OPERATOR),
+    ("DELETE", "/v1/replications/{group}", ADMIN),
     ("POST", "/v1/replications/{group}/commands", OPERATOR),
     ("POST", "/v1/replications/{group}/test", OPERATOR),
     ("POST", link::PATH, Access::Remote),
@@ -175,6 +175,11 @@ pub trait RequestBody {
     /// privileges, so only an admin may send such a request.
     fn names_node_path(&self) -> bool {
         false
+    }
+
+    /// Returns the effect of the request that is reserved for admins, if it has one.
+    fn admin_effect(&self) -> Option<&'static str> {
+        self.names_node_path().then_some("name a file or disk of a node")
     }
 }
 
@@ -202,7 +207,17 @@ impl RequestBody for ashlar_backup::views::AddRepositoryRequest {
     }
 }
 
-impl RequestBody for ashlar_backup::views::BackupJobRequest {}
+impl RequestBody for ashlar_backup::views::BackupJobRequest {
+    fn admin_effect(&self) -> Option<&'static str> {
+        match self {
+            // Backups must survive the theft of a token that can delete the volumes.
+            Self::Delete { .. } | Self::Prune { .. } => Some("delete backups"),
+            Self::Restore { encrypt: Some(false), .. } => Some("turn off the encryption of a restored group"),
+            Self::Create { .. } | Self::Restore { .. } | Self::Verify { .. } => None,
+        }
+    }
+}
+
 impl RequestBody for ashlar_state::BackupSchedule {}
 impl RequestBody for api::CreatePairingTokenRequest {}
 impl RequestBody for api::AddRemoteRequest {}
@@ -236,8 +251,8 @@ impl RequestBody for api::UpdateVolumeRequest {}
 
 /// Checks that a caller with `role` may send `body` in the request `what`.
 pub fn authorize_body(role: Option<Role>, body: &impl RequestBody, what: &str) -> Result<(), ApiError> {
-    if body.names_node_path() && role != Some(Role::Admin) {
-        let cause = "only the admin role may name a file or disk of a node";
+    if let Some(effect) = body.admin_effect().filter(|_| role != Some(Role::Admin)) {
+        let cause = format!("only the admin role may {effect}");
         return Err(ApiError::new(ApiErrorKind::Forbidden, what, cause).hint("use an admin token"));
     }
     Ok(())
