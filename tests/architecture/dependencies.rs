@@ -83,6 +83,7 @@ const TABLE: &[Row] = &[
             "ashlar-codec",
             "ashlar-config",
             "ashlar-control",
+            "ashlar-crypto",
             "ashlar-engine",
             "ashlar-env",
             "ashlar-iscsi",

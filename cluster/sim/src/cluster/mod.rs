@@ -11,11 +11,13 @@
 //! [`directed`] has scripted runs that measure how long a fault interrupts I/O, and [`races`] has others that
 //! force rare interleavings. [`lifecycle`] and [`members`] cover planned changes, and [`healing`] changes of the
 //! nodes. [`clones`] adds clones in any group, and [`dedup`] a dedup domain. [`sites`] has two clusters.
+//! [`encryption`] adds encrypted groups and faults of the master keys.
 
 mod admin;
 pub mod clones;
 pub mod dedup;
 pub mod directed;
+pub mod encryption;
 pub mod healing;
 mod history;
 pub mod lifecycle;
@@ -114,8 +116,11 @@ impl<'a> Scenario<'a> {
             (1..).zip(&plan.groups).map(|(index, it)| bed.tenant(&format!("g{index}"), *it, tolerance));
         let tenants = tenants.map(|tenant| if plan.has_clones { tenant.with_clones() } else { tenant });
         let tenants = tenants.map(|tenant| if plan.has_dedup { tenant.with_dedup() } else { tenant });
+        let tenants = tenants.map(|tenant| tenant.with_encryption(plan.encrypts));
         let contest = match plan.reserved_group {
-            Some(group) => Some(bed.in_time("creating a group", Contest::new(bed, group, tolerance)).await),
+            Some(group) => Some(
+                bed.in_time("creating a group", Contest::new(bed, group, tolerance, plan.encrypts)).await,
+            ),
             None => None,
         };
         Self { bed, plan, disks, tenants: tenants.collect(), contest }
@@ -124,6 +129,7 @@ impl<'a> Scenario<'a> {
     async fn audit(mut self) {
         let bed = self.bed;
         self.calm_disks();
+        encryption::check_devices(bed);
         bed.await_health().await;
         self.tenants.iter_mut().for_each(Tenant::expect_current_reads);
         bed.in_time("writing and reading after the faults", join_all(self.tenants.iter().map(Tenant::probe)))
@@ -144,6 +150,7 @@ impl<'a> Scenario<'a> {
             bed.in_time("reading the reservation", contest.audit()).await;
         }
         self.tenants.iter().for_each(|tenant| tenant.operator().verify());
+        encryption::check_devices(bed);
     }
 
     /// Ends slow disk operations, which would leave a replica behind again and again.
@@ -165,6 +172,7 @@ impl<'a> Scenario<'a> {
             };
             let contest = join_all(self.contest.iter().map(|contest| contest.run(&is_calm)));
             let admin = zip(admin(&nemesis, &mut self.disks), dedup::optimize_at_random(bed, plan));
+            let admin = zip(admin, Box::pin(encryption::disturb_keys(bed, plan, &nemesis)));
             zip(zip(tenants, contest), admin).await;
             is_done.set(true);
             std::future::pending().await
@@ -196,8 +204,12 @@ impl<'a> Scenario<'a> {
     async fn cold_start_with_losses(&self) {
         let bed = self.bed;
         let state = bed.state().expect("the cluster is healthy");
-        let spare_replicas =
-            state.groups().values().map(|group| group.policy.replicas - group.policy.min_replicas);
+        let spare_replicas = state.groups().values().map(|group| {
+            // One of the remaining replica nodes must be able to own the group.
+            let keyless =
+                group.replica_nodes.iter().filter(|node| !state.can_open(**node, group)).count() as u8;
+            group.policy.replicas.saturating_sub(group.policy.min_replicas.max(keyless + 1))
+        });
         let spare_gateways = bed.with_role(NodeRole::Gateway).len() - 1;
         let losses =
             usize::from(spare_replicas.min().unwrap_or(0)).min(bed.planned_voters() / 2).min(spare_gateways);

@@ -116,7 +116,8 @@ impl<'a> Nemesis<'a> {
         Duration::from_millis(low + self.random_below(high - low))
     }
 
-    fn groups_of(&self, machine: &Machine) -> usize {
+    /// Returns the number of groups that `machine` owns.
+    pub fn groups_of(&self, machine: &Machine) -> usize {
         let Some(state) = self.bed.state() else { return 0 };
         state.groups().values().filter(|group| state.node_name(group.owner) == machine.name.as_str()).count()
     }
@@ -131,7 +132,7 @@ impl<'a> Nemesis<'a> {
     /// Waits until an operator has just submitted a command, which it does while hosts are busy, or for a
     /// random time, so that faults also hit the recovery from the last one.
     /// If the cluster's nodes change, it mostly waits for a replica to move instead.
-    async fn wait_for_activity(&self) {
+    pub async fn wait_for_activity(&self) {
         let nodes_change = self.bed.machines.iter().any(|it| it.plan.membership != Membership::Permanent);
         if nodes_change && self.random_below(3) > 0 {
             let moving = self.bed.wait_until(|| !self.moving_nodes().is_empty());

@@ -7,6 +7,7 @@ use ashlar_sim::{Prng, Profile, Rate};
 use ashlar_state::Compression;
 use ashlar_state::NodeRole::{self, Control, Gateway, Storage};
 
+use super::encryption::FIRST_KEY;
 use crate::nodes::plan::{GroupPlan, NodePlan};
 
 /// Coverage marks: states that a range of seeds must reach between them.
@@ -75,6 +76,8 @@ pub struct Plan {
     pub has_clones: bool,
     /// Whether the groups of the tenants are in one dedup domain.
     pub has_dedup: bool,
+    /// Whether all groups are encrypted.
+    pub encrypts: bool,
     pub profile: Profile,
 }
 
@@ -126,6 +129,7 @@ impl Plan {
             freezes_clocks: false,
             has_clones: false,
             has_dedup: false,
+            encrypts: false,
             profile: profile(seed, rng),
         }
     }
@@ -148,6 +152,14 @@ impl Plan {
         };
         self.nodes.iter_mut().for_each(|node| node.lanes.dedup = dedup);
         Self { has_dedup: true, ..self }
+    }
+
+    /// Returns the plan with encrypted groups, and with a master key on the nodes that have one of `roles`.
+    pub fn with_encryption(mut self, roles: &[NodeRole]) -> Self {
+        for node in &mut self.nodes {
+            node.master_key = node.roles.iter().any(|role| roles.contains(role)).then_some(FIRST_KEY);
+        }
+        Self { encrypts: true, ..self }
     }
 
     /// Returns the plan without any fault.

@@ -31,8 +31,8 @@ pub struct Contest<'a> {
 
 impl<'a> Contest<'a> {
     /// Creates the group and the hosts. They must be the first hosts of the run, so that their keys are small.
-    pub async fn new(bed: &'a Testbed, plan: GroupPlan, tolerance: Tolerance) -> Self {
-        let mut tenant = bed.tenant("reserved", plan, tolerance);
+    pub async fn new(bed: &'a Testbed, plan: GroupPlan, tolerance: Tolerance, encrypts: bool) -> Self {
+        let mut tenant = bed.tenant("reserved", plan, tolerance).with_encryption(encrypts);
         let volume = tenant.set_up().await;
         let mut hosts = Vec::new();
         for index in 0..HOSTS {

@@ -23,6 +23,7 @@ use ashlar_state::{Name, State};
 use futures_channel::oneshot;
 
 use super::Planted;
+use super::keys::KeySource;
 use super::plan::{Membership, NodePlan, SLOT_BYTES};
 use super::platform::{Bays, SimPlatform};
 use crate::host::Volume;
@@ -65,6 +66,7 @@ pub struct Machine {
     pub name: Name,
     pub plan: NodePlan,
     pub bays: Rc<Bays>,
+    pub keys: KeySource,
     control: Control,
     planted: Planted,
     control_disk: RefCell<MemoryDisk>,
@@ -102,6 +104,7 @@ impl Machine {
             id: control.node(name, plan.reactors + 1),
             name: Name::parse(name).expect("a valid name"),
             is_member: Rc::new(Cell::new(plan.membership != Membership::Spare)),
+            keys: KeySource::new(plan.master_key),
             plan,
             bays: Rc::default(),
             control: control.clone(),
@@ -181,6 +184,7 @@ impl Machine {
                 listen: Some((self.id.ip(0), PEER_PORT).into()),
                 ..ashlar_member::testing::config()
             },
+            keys: self.keys.new_ring(),
             ..NodeConfig::new(self.name.clone())
         };
         let startup = self.join_token.borrow().clone().map_or(Startup::Normal, Startup::Join);

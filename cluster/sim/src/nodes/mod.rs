@@ -8,6 +8,7 @@
 //!    checked, and the nodes verify their own data.
 
 pub(crate) mod disks;
+pub(crate) mod keys;
 pub(crate) mod machine;
 mod nemesis;
 pub(crate) mod operator;

@@ -209,6 +209,12 @@ impl Operator {
                 Some(error) if error.cause.ends_with("is already being created") => {}
                 // A device keeps its UUID in a retry.
                 Some(error) if error.cause.ends_with("is pending deletion") => {}
+                Some(error)
+                    if error.cause.contains("master key")
+                        && self.machines().iter().any(|it| it.keys.has_changed()) =>
+                {
+                    self.env.marks().hit("operator: command failed without a master key");
+                }
                 Some(_) if had_disk_fault => {
                     self.env.marks().hit("operator: command failed on a faulty disk")
                 }

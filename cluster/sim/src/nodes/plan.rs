@@ -64,6 +64,8 @@ pub struct NodePlan {
     /// The name and the value of the node's only label.
     pub label: Option<(&'static str, u8)>,
     pub membership: Membership,
+    /// The number of the master key that the node has at first, if it has a key source.
+    pub master_key: Option<u8>,
     pub repair: Repair,
     pub placement: Placement,
     pub devices: u8,
@@ -158,6 +160,7 @@ impl NodePlan {
             roles: &NodeRole::ALL,
             label: None,
             membership: Membership::Permanent,
+            master_key: None,
             repair: Repair::default(),
             placement: Placement::default(),
             devices: 1,

@@ -30,6 +30,8 @@ const PAGE_BYTES: usize = 4096;
 pub struct Bays {
     by_path: RefCell<BTreeMap<String, Attachment>>,
     last_attachment: Cell<u64>,
+    /// Every disk that has ever been connected.
+    history: RefCell<Vec<DiskId>>,
     /// The flags of removed disks, which live as long as the node has a handle to them.
     removed: RefCell<Vec<Weak<AtomicBool>>>,
     written_bytes: Arc<AtomicU64>,
@@ -58,6 +60,7 @@ impl Bays {
     /// Connects `disk` at the unused `path`.
     pub fn plug(&self, path: &str, disk: DiskId) {
         tracing::info!(path, ?disk, "plug");
+        self.history.borrow_mut().push(disk);
         self.last_attachment.set(self.last_attachment.get() + 1);
         let attachment = Attachment {
             disk,
@@ -88,6 +91,11 @@ impl Bays {
 
     pub fn disks(&self) -> Vec<DiskId> {
         self.by_path.borrow().values().map(|attachment| attachment.disk).collect()
+    }
+
+    /// Returns the connected disks and the removed ones.
+    pub fn all_disks(&self) -> Vec<DiskId> {
+        self.history.borrow().clone()
     }
 
     /// Returns the number of removed disks that the node still has open. A simulated disk reports its removal

@@ -6,6 +6,7 @@
 mod clones;
 mod cluster;
 mod dedup;
+mod encryption;
 mod erasure;
 mod healing;
 mod lifecycle;

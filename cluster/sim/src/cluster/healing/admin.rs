@@ -195,7 +195,10 @@ impl<'a> Admin<'a> {
         let machine = self.any_storage_node();
         let all = [self.bed.members(), self.spares.clone()].concat();
         let disks = machine.bays.disks().len();
-        if disks == 0 || (disks == 1 && !self.suffice(&all, Some(&machine))) {
+        // An encrypted group needs a replica on a node with the master key.
+        let holds_scarce_key = machine.plan.master_key.is_some()
+            && self.bed.with_role(NodeRole::Storage).iter().any(|it| it.plan.master_key.is_none());
+        if disks == 0 || (disks == 1 && (holds_scarce_key || !self.suffice(&all, Some(&machine)))) {
             return;
         }
         self.await_redundancy().await;

@@ -13,7 +13,7 @@ mod admin;
 mod ballast;
 mod checks;
 pub mod erasure;
-mod plan;
+pub(super) mod plan;
 pub mod scripts;
 
 use std::time::Duration;
@@ -70,7 +70,7 @@ pub fn run_with_dedup_and_erasure(seed: u64) -> Result<Report, Failure> {
     simulate_plan("dedup_with_erasure_coding", seed, plan)
 }
 
-fn simulate_plan(test: &str, seed: u64, plan: HealingPlan) -> Result<Report, Failure> {
+pub(super) fn simulate_plan(test: &str, seed: u64, plan: HealingPlan) -> Result<Report, Failure> {
     tracing::info!(seed, ?plan);
     let (profile, nodes) = (plan.cluster.profile, plan.cluster.nodes.clone());
     simulate(test, seed, &profile, nodes, Planted::default(), async move |bed| {
@@ -83,13 +83,15 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
     let mut scenario = Scenario::new(bed, &plan.cluster).await;
     let ballast = join_all((1..).zip(&plan.ballast).map(async |(number, (group, bytes))| {
         let tolerance = Tolerance { path_errors: true, ..Tolerance::default() };
-        let tenant = bed.tenant(&format!("ballast{number}"), *group, tolerance);
+        let tenant =
+            bed.tenant(&format!("ballast{number}"), *group, tolerance).with_encryption(plan.cluster.encrypts);
         let mut tenant =
             if plan.cluster.has_dedup && !plan.codes.is_empty() { tenant.with_dedup() } else { tenant };
         let volume = tenant.set_up().await;
         Ballast::write(bed, &tenant, &volume, *bytes).await
     }));
     let mut ballast = bed.in_time("writing the ballast", ballast).await;
+    super::encryption::check_devices(bed);
     scenario
         .work_under_faults(async |nemesis, disks| {
             let admin = async {

@@ -119,6 +119,20 @@ const SEVEN_NODES: Layout = Layout {
     ],
 };
 
+/// Two nodes that stay and can own encrypted groups, and storage nodes that come and go.
+const KEYLESS_STORAGE: Layout = Layout {
+    name: "keyless storage",
+    label: None,
+    nodes: &[
+        (ALL, 0, Initial),
+        (ALL, 0, Permanent),
+        (&[Storage, Control], 0, Initial),
+        (&[Storage], 0, Initial),
+        (&[Storage], 0, Initial),
+        (&[Storage, Control], 0, Spare),
+    ],
+};
+
 #[derive(Clone, Debug)]
 pub struct HealingPlan {
     pub layout: &'static str,
@@ -135,8 +149,21 @@ impl HealingPlan {
     }
 
     pub fn erasure_coded(seed: u64) -> Self {
-        let rng = &mut Prng::split(seed, "erasure", 0);
         let (layout, codes) = ERASURE_LAYOUTS[(seed % ERASURE_LAYOUTS.len() as u64) as usize];
+        Self::with_codes(seed, layout, codes)
+    }
+
+    /// Returns a plan with encrypted groups, in which only the gateways have a master key.
+    pub fn keyless_storage(seed: u64, is_erasure_coded: bool) -> Self {
+        let plan = match is_erasure_coded {
+            true => Self::with_codes(seed, &KEYLESS_STORAGE, &["2+2"]),
+            false => Self::with_layout(seed, &KEYLESS_STORAGE),
+        };
+        Self { cluster: plan.cluster.with_encryption(&[Gateway]), ..plan }
+    }
+
+    fn with_codes(seed: u64, layout: &Layout, codes: &[&str]) -> Self {
+        let rng = &mut Prng::split(seed, "erasure", 0);
         let mut plan = Self::with_layout(seed, layout);
         plan.codes = codes.iter().map(|text| ErasureCode::parse(text).expect("a valid code")).collect();
         plan.ballast.truncate(1);
@@ -202,6 +229,7 @@ impl HealingPlan {
             freezes_clocks: false,
             has_clones: false,
             has_dedup: false,
+            encrypts: false,
             profile: profile(seed, rng),
         };
         Self { layout: layout.name, cluster, ballast, codes: Vec::new() }

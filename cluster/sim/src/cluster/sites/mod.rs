@@ -85,6 +85,8 @@ struct Plan {
     episodes: Vec<Episode>,
     has_faults: bool,
     bug: Option<PlantedBug>,
+    /// Whether the group is encrypted. The sites have different master keys.
+    encrypts: bool,
 }
 
 /// Runs one seed of random episodes under faults.
@@ -92,10 +94,22 @@ struct Plan {
 /// # Errors
 /// Returns the first checker failure, with the command that reproduces it.
 pub fn run(seed: u64) -> Result<Report, Failure> {
+    run_plan("sites_under_random_faults", seed, random_plan(seed))
+}
+
+/// Runs one seed like [`run`], with an encrypted group. No device of either site may have plaintext.
+///
+/// # Errors
+/// Returns the first checker failure, with the command that reproduces it.
+pub fn run_encrypted(seed: u64) -> Result<Report, Failure> {
+    run_plan("encrypted_replication", seed, Plan { encrypts: true, ..random_plan(seed) })
+}
+
+fn random_plan(seed: u64) -> Plan {
     let rng = &mut Prng::split(seed, "episodes", 0);
     let episodes = (0..3).map(|_| Episode::ALL[rng.index(Episode::ALL.len())]).collect();
     let nodes = [[3, 3], [3, 3], [3, 1], [1, 3]][rng.index(4)];
-    run_plan("sites_under_random_faults", seed, Plan { nodes, episodes, has_faults: true, bug: None })
+    Plan { nodes, episodes, has_faults: true, bug: None, encrypts: false }
 }
 
 /// Runs `episodes` between two single nodes without further faults. No command may then fail, and the lag is bounded.
@@ -108,7 +122,11 @@ pub fn run_script(
     episodes: &[Episode],
     bug: Option<PlantedBug>,
 ) -> Result<Report, Failure> {
-    run_plan(test, seed, Plan { nodes: [1, 1], episodes: episodes.to_vec(), has_faults: false, bug })
+    run_plan(
+        test,
+        seed,
+        Plan { nodes: [1, 1], episodes: episodes.to_vec(), has_faults: false, bug, encrypts: false },
+    )
 }
 
 /// Runs test failovers in a cluster that moves their new groups. None of them may fail.
@@ -119,7 +137,13 @@ pub fn run_drills(test: &str, seed: u64) -> Result<Report, Failure> {
     run_plan(
         test,
         seed,
-        Plan { nodes: [1, 3], episodes: vec![Episode::Steady], has_faults: false, bug: None },
+        Plan {
+            nodes: [1, 3],
+            episodes: vec![Episode::Steady],
+            has_faults: false,
+            bug: None,
+            encrypts: false,
+        },
     )
 }
 
@@ -128,7 +152,10 @@ fn run_plan(test: &str, seed: u64, plan: Plan) -> Result<Report, Failure> {
     let profile = if plan.has_faults { super::plan::profile(seed, rng) } else { Profile::fault_free() };
     let (lanes, batch_bytes) = ([1_u8, 1, 2][rng.index(3)], [4 << 10, 8 << 10][rng.index(2)]);
     let link_fault_percent = if plan.has_faults { [0, 1, 4][rng.index(3)] } else { 0 };
-    let node = |_| NodePlan::without_groups(rng, u16::from(lanes));
+    let node = |index: usize| NodePlan {
+        master_key: plan.encrypts.then_some(1 + u8::from(index >= plan.nodes[0])),
+        ..NodePlan::without_groups(rng, u16::from(lanes))
+    };
     let nodes = (0..plan.nodes[0] + plan.nodes[1]).map(node).collect();
     simulate(test, seed, &profile, nodes, Planted::default(), async move |mut first| {
         let wan = Wan::new(first.env.clone(), &first.machines);
@@ -170,6 +197,7 @@ fn run_plan(test: &str, seed: u64, plan: Plan) -> Result<Report, Failure> {
             for (site, disks) in scenario.sites.iter().zip(&mut disks) {
                 site.bed.await_health().await;
                 site.bed.in_time("the integrity check", disks[0].check()).await;
+                super::encryption::check_devices(site.bed);
             }
         };
         or(script, scenario.observe()).await;

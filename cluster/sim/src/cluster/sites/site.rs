@@ -209,6 +209,7 @@ impl<'a> Site<'a> {
                 size_bytes: Some(size_bytes),
                 block_size_bytes: self.bed.choose([512, 4096, 4096]),
                 lanes: is_first.then_some(lanes),
+                encrypt: is_first && self.bed.has_master_keys(),
                 ..NewVolume::thin(VolumeId(self.operator.new_id()), volume.clone())
             }),
         };

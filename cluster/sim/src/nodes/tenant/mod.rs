@@ -68,6 +68,7 @@ pub struct Tenant {
     tolerance: Tolerance,
     has_clones: bool,
     dedup: Option<DedupRole>,
+    encrypts: bool,
     /// The name of both the first group and the target.
     name: Name,
     /// Numbers the volumes and snapshots. A volume's number is its namespace ID.
@@ -93,6 +94,7 @@ impl Tenant {
             tolerance,
             has_clones: false,
             dedup: None,
+            encrypts: false,
             name: Name::parse(name).expect("a valid name"),
             last_number: 0,
             volumes: BTreeMap::new(),
@@ -105,6 +107,13 @@ impl Tenant {
     #[must_use]
     pub fn with_dedup(self) -> Self {
         Self { dedup: Some(DedupRole::Member(Name::parse("all").expect("a valid name"))), ..self }
+    }
+
+    /// Sets whether the tenant asks for encryption when it creates a volume. It never does so for a clone, which
+    /// must inherit it.
+    #[must_use]
+    pub fn with_encryption(self, encrypts: bool) -> Self {
+        Self { encrypts, ..self }
     }
 
     /// Returns the name of the group.
@@ -340,6 +349,7 @@ impl Tenant {
             block_size_bytes: Some(block_bytes),
             lanes: Some(self.plan.lanes),
             lazy: true,
+            encrypt: self.encrypts,
             ..self.new_volume(&name)
         };
         self.operator.change(Object::Volume(name.clone()), Some(size_bytes), Action::CreateVolume(new)).await;
