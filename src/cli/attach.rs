@@ -7,7 +7,9 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ashlar_attach::{Access, Error, Host, HostId, LinuxHost, Takeover, Transport, Uuid, object_name};
+use ashlar_attach::{
+    Access, Error, Host, HostId, KeyDirectory, LinuxHost, Takeover, Transport, Uuid, object_name,
+};
 use ashlar_config::duration;
 use ashlar_docker::{Plugin, Settings};
 use clap::Args;
@@ -42,12 +44,20 @@ pub(super) struct HostArgs {
     /// Protocol: nvme (NVMe/TCP) or iscsi
     #[arg(long, env = "ASHLAR_TRANSPORT", hide_env_values = true, default_value_t, value_name = "PROTOCOL")]
     pub transport: Transport,
+    /// Directory with this machine's NVMe keys (dhchap.key, dhchap-ctrl.key, tls.key); by default keys/ in the
+    /// state directory, if it exists
+    #[arg(long, env = "ASHLAR_KEY_DIR", hide_env_values = true, value_name = "DIR")]
+    key_dir: Option<PathBuf>,
 }
 
 impl HostArgs {
     /// Returns this machine, with the identity in `state_dir` unless another was specified.
     pub fn host(&self, state_dir: &Path) -> Result<LinuxHost, CliError> {
-        self.identity.host(state_dir)
+        let path = self.key_dir.clone().unwrap_or_else(|| state_dir.join("keys"));
+        Ok(self
+            .identity
+            .host(state_dir)?
+            .with_keys(KeyDirectory { path, is_required: self.key_dir.is_some() }))
     }
 }
 

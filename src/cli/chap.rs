@@ -1,5 +1,6 @@
 //! CHAP secrets on the command line: generated or read locally, sent to the node, and shown once.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Read};
@@ -13,6 +14,7 @@ use serde::Serialize;
 
 use super::error::{CliError, Exit};
 use super::output::{self, Format};
+use super::security::nvme_keys::{NewKeys, warn_about};
 
 /// Alphabet of generated secrets: 64 characters (6 bits each) that need no quoting in a shell or URL.
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._";
@@ -35,9 +37,9 @@ impl FromStr for SecretSource {
 }
 
 impl SecretSource {
-    /// Fails if both secrets would be read from standard input.
-    pub fn check_single_stdin(chap: Option<&Self>, mutual: Option<&Self>) -> Result<(), CliError> {
-        if chap == Some(&Self::Stdin) && mutual == Some(&Self::Stdin) {
+    /// Fails if two secrets would be read from standard input.
+    pub fn check_single_stdin<'a>(sources: impl Iterator<Item = &'a Self>) -> Result<(), CliError> {
+        if sources.filter(|source| **source == Self::Stdin).count() > 1 {
             let why = "cannot read both secrets from standard input";
             return Err(CliError::new(Exit::Usage, why, "pass one of them in a file"));
         }
@@ -183,6 +185,8 @@ struct HostWithSecrets<'a> {
     chap_secret: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     mutual_chap_secret: Option<&'a str>,
+    #[serde(flatten)]
+    nvme_keys: BTreeMap<&'static str, &'a str>,
 }
 
 /// Prints the message `done` for `host`, and the generated secrets. They are never shown again.
@@ -191,12 +195,15 @@ pub(crate) fn show_once(
     host: &HostView,
     done: String,
     secrets: &SecretPair,
+    keys: &NewKeys,
 ) -> Result<(), CliError> {
     let (chap, mutual) = (secrets.chap.generated(), secrets.mutual.generated());
-    let shown = HostWithSecrets { host, chap_secret: chap, mutual_chap_secret: mutual };
+    let shown =
+        HostWithSecrets { host, chap_secret: chap, mutual_chap_secret: mutual, nvme_keys: keys.fields() };
+    warn_about(host);
     output::show(format, &shown, |_| {
         let mut text = done + "\n";
-        if chap.is_some() || mutual.is_some() {
+        if chap.is_some() || mutual.is_some() || !shown.nvme_keys.is_empty() {
             text.push_str("Save these credentials now; they cannot be shown again:\n");
         }
         if let Some(secret) = chap {
@@ -207,7 +214,7 @@ pub(crate) fn show_once(
             text.push_str("  mutual CHAP user    the target's IQN\n");
             text.push_str(&mutual_line(secret));
         }
-        text
+        text + &keys.lines()
     })
 }
 

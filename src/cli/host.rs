@@ -1,5 +1,6 @@
 //! `ashlar host`: initiators that may connect.
 
+use ashlar_api::client::{Client, Reply};
 use ashlar_control::api::{ChapMode, ChapRequest, CreateHostRequest, HostList, HostView, UpdateHostRequest};
 use clap::{ArgGroup, Args, Subcommand};
 
@@ -7,6 +8,7 @@ use super::chap::{SecretPair, SecretSource, show_once};
 use super::error::CliError;
 use super::output::{fields, or_dash, time_ago};
 use super::qos::{self, QosArgs};
+use super::security::nvme_keys::{AlgorithmArgs, KeyArgs, warn_about};
 use super::{Global, output};
 
 #[derive(Debug, Subcommand)]
@@ -21,12 +23,13 @@ pub(crate) enum HostCommand {
         /// The host
         host: String,
     },
-    /// Replace a host's CHAP secrets; the new ones apply from its next login
+    /// Replace a host's CHAP secrets or NVMe keys, without disconnecting it
     ///
-    /// Without options, generates a new secret for each direction that has one.
+    /// Without options, generates a replacement for each secret and key that the host has. CHAP secrets apply from
+    /// the next login. The previous NVMe keys stay valid until --finish.
     Rotate(Rotate),
     /// Change a host's QoS limits (across all volumes, effective immediately), add its missing NQN or IQN, or
-    /// change its CHAP user name
+    /// change its CHAP user name or DH-HMAC-CHAP algorithms
     Set(Set),
     /// Remove a host that no target allows
     #[command(visible_alias = "rm")]
@@ -51,11 +54,13 @@ pub(crate) struct Add {
     #[command(flatten)]
     secrets: SecretArgs,
     #[command(flatten)]
+    keys: KeyArgs,
+    #[command(flatten)]
     limits: QosArgs,
 }
 
 #[derive(Args, Debug)]
-#[command(group(qos::arg_group().args(["nqn", "iqn", "chap_user"])))]
+#[command(group(qos::arg_group().args(["nqn", "iqn", "chap_user", "dhchap_hash", "dhchap_group"])))]
 pub(crate) struct Set {
     /// The host
     host: String,
@@ -69,6 +74,8 @@ pub(crate) struct Set {
     #[arg(long, value_name = "USER")]
     chap_user: Option<String>,
     #[command(flatten)]
+    algorithms: AlgorithmArgs,
+    #[command(flatten)]
     limits: QosArgs,
 }
 
@@ -78,9 +85,33 @@ pub(crate) struct Rotate {
     host: String,
     #[command(flatten)]
     secrets: SecretArgs,
+    #[command(flatten)]
+    keys: KeyArgs,
     /// Disable CHAP
-    #[arg(long, conflicts_with_all = ["chap", "chap_user", "chap_secret_file", "mutual", "mutual_secret_file"])]
+    #[arg(long, group = "removal", conflicts_with_all = new_secret_ids())]
     no_chap: bool,
+    /// Disable DH-HMAC-CHAP
+    #[arg(long, group = "removal", conflicts_with_all = new_secret_ids())]
+    no_dhchap: bool,
+    /// Remove the TLS key, and close the connections that use it
+    #[arg(long, group = "removal", conflicts_with_all = new_secret_ids())]
+    no_tls: bool,
+    /// Revoke the previous NVMe keys, once no connection uses them
+    #[arg(long, group = "removal", conflicts_with_all = new_secret_ids())]
+    finish: bool,
+    /// With --finish: close the connections that still use a previous key
+    #[arg(long, requires = "finish", conflicts_with_all = new_secret_ids())]
+    force: bool,
+    /// Revoke the replaced NVMe keys at once, and close the connections that use them
+    #[arg(long)]
+    compromised: bool,
+}
+
+/// Returns the identifiers of the options that set secrets or keys.
+fn new_secret_ids() -> impl Iterator<Item = &'static str> {
+    ["chap", "chap_user", "chap_secret_file", "mutual", "mutual_secret_file", "compromised"]
+        .into_iter()
+        .chain(KeyArgs::IDS)
 }
 
 /// Options that select CHAP secrets and their sources.
@@ -115,8 +146,10 @@ impl SecretArgs {
     }
 
     /// Generates or reads the secrets for the requested directions.
-    fn resolve(&self, chap: bool, mutual: bool) -> Result<SecretPair, CliError> {
-        SecretSource::check_single_stdin(self.chap_secret_file.as_ref(), self.mutual_secret_file.as_ref())?;
+    fn resolve(&self, chap: bool, mutual: bool, keys: &KeyArgs) -> Result<SecretPair, CliError> {
+        SecretSource::check_single_stdin(
+            self.chap_secret_file.iter().chain(&self.mutual_secret_file).chain(keys.sources()),
+        )?;
         SecretPair::resolve(
             chap.then_some(self.chap_secret_file.as_ref()),
             mutual.then_some(self.mutual_secret_file.as_ref()),
@@ -129,15 +162,25 @@ pub(crate) fn run(command: HostCommand, global: &Global) -> Result<(), CliError>
     match command {
         HostCommand::Add(add) => add.run(global),
         HostCommand::List => output::show(global.output, &client.hosts()?, list_table),
-        HostCommand::Show { host } => output::show(global.output, &client.host(&host)?, show_table),
+        HostCommand::Show { host } => {
+            let host = client.host(&host)?;
+            warn_about(&host);
+            output::show(global.output, &host, show_table)
+        }
         HostCommand::Set(set) => {
-            let names = set.nqn.is_some() || set.iqn.is_some() || set.chap_user.is_some();
+            let algorithms = set.algorithms.request();
+            let names =
+                algorithms.is_some() || set.nqn.is_some() || set.iqn.is_some() || set.chap_user.is_some();
             let request = UpdateHostRequest { limits: set.limits.change(), nqn: set.nqn, iqn: set.iqn };
             let mut host = client.update_host(&set.host, &request)?;
             if set.chap_user.is_some() {
                 let request = ChapRequest { chap_user: set.chap_user, ..ChapRequest::default() };
                 host = client.set_chap(&set.host, &request)?;
             }
+            if let Some(request) = algorithms {
+                host = client.set_nvme_keys(&set.host, &request)?;
+            }
+            warn_about(&host);
             output::show(global.output, &host, |host| {
                 let limits = format!("limits of {}: {}", host.name, qos::summary(&host.limits));
                 if names { show_table(host) } else { limits }
@@ -156,8 +199,9 @@ pub(crate) fn run(command: HostCommand, global: &Global) -> Result<(), CliError>
 impl Add {
     fn run(self, global: &Global) -> Result<(), CliError> {
         let mutual = self.secrets.wants_mutual();
-        let secrets = self.secrets.resolve(self.secrets.wants_chap() || mutual, mutual)?;
-        let host = global.client().create_host(&CreateHostRequest {
+        let secrets = self.secrets.resolve(self.secrets.wants_chap() || mutual, mutual, &self.keys)?;
+        let (client, mut keys) = (global.client(), self.keys.resolve(false)?);
+        let host = client.create_host(&CreateHostRequest {
             name: self.name,
             nqn: self.nqn,
             iqn: self.iqn,
@@ -166,36 +210,98 @@ impl Add {
             chap_user: self.secrets.chap_user,
             limits: self.limits.limits(),
         });
-        let host = host.map_err(|error| secrets.request_error(error))?;
+        let mut host = host.map_err(|error| secrets.request_error(error))?;
+        // No target allows the host yet, so it has no access without its keys.
+        if self.keys.wants_any() {
+            host = keys.submit(&client, &host.name, || drop(client.delete_host(&host.name)))?;
+        }
         let added = format!("added {0}; grant it access with: ashlar target allow TARGET {0}", host.name);
-        show_once(global.output, &host, added, &secrets)
+        show_once(global.output, &host, added, &secrets, &keys)
     }
 }
 
 impl Rotate {
-    fn run(self, global: &Global) -> Result<(), CliError> {
+    fn run(mut self, global: &Global) -> Result<(), CliError> {
+        if self.no_chap || self.no_dhchap || self.no_tls || self.finish {
+            return self.remove(global);
+        }
         let (client, name) = (global.client(), &self.host);
-        if self.no_chap {
-            output::confirm(global.yes, &format!("CHAP will be disabled for host {name}."))?;
-            client.clear_chap(name)?;
-            let host = client.host(name)?;
-            return output::show(global.output, &host, |host| format!("disabled CHAP for {}", host.name));
-        }
         let (mut chap, mut mutual) = (self.secrets.wants_chap(), self.secrets.wants_mutual());
-        if !chap && !mutual {
-            let mode = client.host(name)?.chap;
-            (chap, mutual) = (true, mode == ChapMode::Mutual);
+        if self.keys.wants_any() {
+            let host = client.host(name)?;
+            if host.controllers > 0 && self.keys.adds_a_kind_to(&host) {
+                let effect =
+                    format!("Host {name} will lose its NVMe connections, and must connect with the new key.");
+                output::confirm(global.yes, &effect)?;
+            }
+        } else if !chap && !mutual {
+            let host = client.host(name)?;
+            self.keys.select_all_of(&host);
+            (chap, mutual) =
+                (host.chap != ChapMode::None || !self.keys.wants_any(), host.chap == ChapMode::Mutual);
         }
-        let secrets = self.secrets.resolve(chap, mutual)?;
-        let request = ChapRequest {
-            chap_secret: secrets.chap.value(),
-            mutual_chap_secret: secrets.mutual.value(),
-            chap_user: self.secrets.chap_user,
-        };
-        let host = client.set_chap(name, &request).map_err(|error| secrets.request_error(error))?;
-        let done = format!("{} has new CHAP secrets, effective from its next login", host.name);
-        show_once(global.output, &host, done, &secrets)
+        let secrets = self.secrets.resolve(chap, mutual, &self.keys)?;
+        let mut keys = self.keys.resolve(self.compromised)?;
+        let (mut host, mut done) = (None, Vec::new());
+        if self.keys.wants_any() {
+            host = Some(keys.submit(&client, name, || ())?);
+            done.push(format!("{name} has new NVMe keys"));
+        }
+        if chap || mutual {
+            let request = ChapRequest {
+                chap_secret: secrets.chap.value(),
+                mutual_chap_secret: secrets.mutual.value(),
+                chap_user: self.secrets.chap_user,
+            };
+            host = Some(
+                client.set_chap(name, &request).map_err(|error| keys.rescue(secrets.request_error(error)))?,
+            );
+            done.push(format!("{name} has new CHAP secrets, effective from its next login"));
+        }
+        show_once(
+            global.output,
+            &host.expect("CHAP is selected by default"),
+            done.join("\n"),
+            &secrets,
+            &keys,
+        )
     }
+
+    fn remove(&self, global: &Global) -> Result<(), CliError> {
+        let (client, name) = (global.client(), &self.host);
+        let disable = |method: &str, request: fn(&Client, &str) -> Reply<()>| -> Result<_, CliError> {
+            output::confirm(global.yes, &format!("{method} will be disabled for host {name}."))?;
+            request(&client, name)?;
+            Ok(format!("disabled {method} for {name}"))
+        };
+        let done = match self {
+            Self { no_chap: true, .. } => disable("CHAP", Client::clear_chap)?,
+            Self { no_dhchap: true, .. } => disable("DH-HMAC-CHAP", Client::clear_dhchap)?,
+            Self { no_tls: true, .. } => disable("TLS", Client::clear_tls_key)?,
+            _ => {
+                client.finish_key_rotation(name, self.force)?;
+                format!("only the current NVMe keys of {name} are valid now")
+            }
+        };
+        let host = client.host(name)?;
+        warn_about(&host);
+        output::show(global.output, &host, |_| done.clone())
+    }
+}
+
+fn nvme_keys(host: &HostView) -> &'static str {
+    match (host.dhchap.is_some(), host.tls) {
+        (false, false) => "none",
+        (true, false) => "dhchap",
+        (false, true) => "tls",
+        (true, true) => "dhchap, tls",
+    }
+}
+
+fn dhchap(host: &HostView) -> String {
+    let Some(dhchap) = host.dhchap else { return "none".into() };
+    let direction = if dhchap.bidirectional { "bidirectional" } else { "one-way" };
+    format!("{direction}, {}, {}", dhchap.hash.as_str(), dhchap.group.as_str())
 }
 
 fn list_table(list: &HostList) -> String {
@@ -208,10 +314,11 @@ fn list_table(list: &HostList) -> String {
             or_dash(host.targets.join(", ")),
             host.controllers.to_string(),
             host.sessions.to_string(),
+            nvme_keys(host).to_owned(),
         ]
     });
     output::table(
-        ["NAME", "NQN", "IQN", "CHAP", "TARGETS", "CONTROLLERS", "SESSIONS"],
+        ["NAME", "NQN", "IQN", "CHAP", "TARGETS", "CONTROLLERS", "SESSIONS", "NVME KEYS"],
         &[5, 6],
         rows.collect(),
     )
@@ -224,6 +331,8 @@ fn show_table(host: &HostView) -> String {
         ("IQN", or_dash(host.iqn.clone().unwrap_or_default())),
         ("CHAP", host.chap.as_str().to_owned()),
         ("CHAP user", or_dash(host.chap_user.clone().unwrap_or_default())),
+        ("DH-CHAP", dhchap(host)),
+        ("TLS key", if host.tls { "yes" } else { "none" }.to_owned()),
         qos::row(&host.limits),
         ("Targets", or_dash(host.targets.join("\n"))),
         ("Controllers", host.controllers.to_string()),

@@ -7,11 +7,12 @@ use ashlar_config::Bytes;
 use ashlar_control::api::{
     AnaState, AttachVolumeRequest, CreateTargetRequest, TargetList, TargetView, UpdateTargetRequest,
 };
-use clap::builder::{PossibleValuesParser, TypedValueParser};
+use ashlar_state::TlsPolicy;
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::error::CliError;
 use super::output::{age, fields, or_dash, time_ago};
+use super::security::nvme_keys::{one_of, warn_about};
 use super::{Global, output};
 
 #[derive(Debug, Subcommand)]
@@ -53,6 +54,14 @@ pub(crate) enum TargetCommand {
         #[arg(value_name = "ADDR")]
         addresses: Vec<SocketAddr>,
     },
+    /// Set which connections to a target use TLS, and close the others
+    Tls {
+        /// The target
+        target: String,
+        /// off: none; optional: those of hosts that have a TLS key; required: all, which rules out iSCSI
+        #[arg(value_parser = one_of(&TlsPolicy::ALL, TlsPolicy::as_str))]
+        policy: TlsPolicy,
+    },
     /// List all targets
     #[command(visible_alias = "ls")]
     List,
@@ -82,7 +91,7 @@ pub(crate) enum TargetCommand {
         /// An attached volume; the state applies to all volumes of its group
         volume: String,
         /// The state that hosts see
-        #[arg(value_parser = ana_state_parser())]
+        #[arg(value_parser = one_of(&AnaState::ALL, AnaState::as_str))]
         state: AnaState,
     },
 }
@@ -103,6 +112,9 @@ pub(crate) struct Create {
     /// Allow any host that can reach the target
     #[arg(long)]
     any_host: bool,
+    /// Which connections use TLS; by default optional, which means those of hosts that have a TLS key
+    #[arg(long, value_name = "POLICY", value_parser = one_of(&TlsPolicy::ALL, TlsPolicy::as_str))]
+    tls: Option<TlsPolicy>,
 }
 
 #[derive(Args, Debug)]
@@ -117,18 +129,17 @@ pub(crate) struct Access {
     any_host: bool,
 }
 
-fn ana_state_parser() -> impl TypedValueParser<Value = AnaState> {
-    PossibleValuesParser::new(AnaState::ALL.map(AnaState::as_str)).map(|word| {
-        let state = AnaState::ALL.into_iter().find(|state| state.as_str() == word);
-        state.expect("clap accepts only the listed values")
-    })
-}
-
 pub(crate) fn run(command: TargetCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
         TargetCommand::Create(create) => {
-            let target = client.create_target(&create.request())?;
+            let policy = create.tls;
+            let mut target = client.create_target(&create.request())?;
+            // The target has no volume yet, so nothing is exposed before it has its policy.
+            if let Some(policy) = policy {
+                let changed = client.set_tls_policy(&target.name, policy);
+                target = changed.inspect_err(|_| drop(client.delete_target(&target.name, false)))?;
+            }
             output::show(global.output, &target, |target| {
                 format!("created {}: {}, {}", target.name, target.nqn, target.iqn)
             })
@@ -150,6 +161,7 @@ pub(crate) fn run(command: TargetCommand, global: &Global) -> Result<(), CliErro
             let request = UpdateTargetRequest { any_host: None, listen: Some(addresses) };
             output::show(global.output, &client.update_target(&target, &request)?, listen_message)
         }
+        TargetCommand::Tls { target, policy } => set_tls_policy(&target, policy, global),
         TargetCommand::List => output::show(global.output, &client.targets()?, list_table),
         TargetCommand::Show { target } => output::show(global.output, &client.target(&target)?, show_table),
         TargetCommand::Delete { target, force } => delete(&target, force, global),
@@ -180,7 +192,11 @@ impl Access {
     fn set(self, allow: bool, global: &Global) -> Result<(), CliError> {
         let client = global.client();
         let target = match (&self.host, allow) {
-            (Some(host), true) => client.allow_host(&self.target, host)?,
+            (Some(host), true) => {
+                let target = client.allow_host(&self.target, host)?;
+                client.host(host).iter().for_each(warn_about);
+                target
+            }
             (Some(host), false) => {
                 client.deny_host(&self.target, host)?;
                 client.target(&self.target)?
@@ -197,6 +213,26 @@ impl Access {
             false => format!("{} now allows: {}", target.name, allowed_hosts(target)),
         })
     }
+}
+
+fn set_tls_policy(name: &str, policy: TlsPolicy, global: &Global) -> Result<(), CliError> {
+    let client = global.client();
+    let before = client.target(name)?;
+    let mut hosts = client.hosts()?.hosts;
+    let needs_tls = |nqn: &String| match policy {
+        TlsPolicy::Off => false,
+        TlsPolicy::Optional => hosts.iter().any(|host| host.tls && host.nqn.as_ref() == Some(nqn)),
+        TlsPolicy::Required => true,
+    };
+    if before.controllers.iter().any(|it| it.tls != needs_tls(&it.host_nqn))
+        || (policy == TlsPolicy::Required && !before.sessions.is_empty())
+    {
+        output::confirm(global.yes, &format!("Some hosts of target {name} will be disconnected."))?;
+    }
+    let target = client.set_tls_policy(name, policy)?;
+    hosts = client.hosts().map_or(Vec::new(), |list| list.hosts);
+    hosts.iter().filter(|host| target.hosts.contains(&host.name)).for_each(warn_about);
+    output::show(global.output, &target, |target| format!("TLS is now {} for {name}", target.tls.as_str()))
 }
 
 /// Builds the instructions locally, because nodes of earlier releases lack the route for them.
@@ -273,7 +309,13 @@ fn show_table(target: &TargetView) -> String {
         let host = controller.host.as_deref().unwrap_or(&controller.host_nqn);
         let host = if host.is_empty() { "(empty host NQN)" } else { host };
         let queues = output::count(controller.io_queues.into(), "I/O queue");
-        format!("{}: {host}, {queues}, up {}", controller.controller_id, age(controller.age_ms))
+        let flags = [
+            (controller.authenticated, ", DH-HMAC-CHAP"),
+            (controller.tls, ", TLS"),
+            (controller.uses_previous_key, ", previous key"),
+        ];
+        let flags: String = flags.into_iter().filter_map(|(is_set, text)| is_set.then_some(text)).collect();
+        format!("{}: {host}, {queues}{flags}, up {}", controller.controller_id, age(controller.age_ms))
     });
     let sessions = target.sessions.iter().map(|session| {
         let host = session.host.as_deref().unwrap_or(&session.initiator);
@@ -290,6 +332,7 @@ fn show_table(target: &TargetView) -> String {
         ("NVMe/TCP", lines(addresses(&target.nvme_addresses))),
         ("iSCSI", lines(addresses(&target.iscsi_addresses))),
         ("Hosts", allowed_hosts(target)),
+        ("TLS", target.tls.as_str().to_owned()),
         ("Volumes", lines(namespaces.collect())),
         ("Paths", lines(groups.collect())),
         ("Controllers", lines(controllers.collect())),

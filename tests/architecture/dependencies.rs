@@ -150,7 +150,12 @@ const TABLE: &[Row] = &[
         &[],
         false,
     ),
-    row("ashlar-attach", &["ashlar-api", "ashlar-config", "ashlar-control", "ashlar-state"], &[], false),
+    row(
+        "ashlar-attach",
+        &["ashlar-api", "ashlar-config", "ashlar-control", "ashlar-state", "ashlar-tls"],
+        &[],
+        false,
+    ),
     row("ashlar-csi", &["ashlar-attach", "ashlar-control", "ashlar-state"], &[], false),
     row("ashlar-docker", &["ashlar-attach"], &[], false),
     row(

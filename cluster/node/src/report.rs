@@ -43,6 +43,9 @@ pub(crate) fn add_reactor(
             host_nqn: controller.host_nqn.clone(),
             io_queues: controller.io_queues.into(),
             age_ms: age_ms(controller.connected),
+            authenticated: controller.authenticated,
+            tls: controller.tls,
+            uses_previous_key: controller.uses_previous_key || controller.uses_previous_tls_key,
         });
     }
     for session in &report.sessions {

@@ -103,6 +103,10 @@ pub use security::holders::{Rewrap, SecretHolder};
 pub use security::key_ring::{KeyRing, MASTER_KEYS_MAX, parse_master_keys};
 use security::master_key::MasterKeys;
 pub use security::master_key::{KeyAction, NodeKeys, REWRAPS_MAX};
+pub use security::nvme::{Dhchap, DhchapPair, NvmeKeyChange, NvmeSecurityAction, Rotating};
+pub use security::nvme_keys::{
+    DhchapGroup, DhchapHash, DhchapSecret, NvmeKey, TlsPolicy, TlsSecret, contains_nvme_key,
+};
 pub use security::secret::{KeyId, Secret, SecretValue, Wrapped};
 pub use shared::domain::FailureDomain;
 pub use shared::members::{MEMBERS_MAX, Member, MemberRole, MoveCause};

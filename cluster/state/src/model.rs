@@ -14,6 +14,7 @@ use super::storage::clone::Flatten;
 use super::storage::group::GroupId;
 use super::storage::location::DiskIdentity;
 use super::storage::snapshot::Origin;
+use crate::{Dhchap, Rotating, Secret, TlsPolicy, TlsSecret};
 
 /// Version of the state's serialized form. An unknown version is rejected.
 ///
@@ -252,6 +253,9 @@ pub struct Target {
     pub no_write_cache: bool,
     /// Access control.
     pub access: Access,
+    /// Which connections use TLS.
+    #[serde(default, skip_serializing_if = "TlsPolicy::is_default")]
+    pub tls: TlsPolicy,
     /// Listen addresses; empty means every address the node listens on.
     pub listen: BTreeSet<SocketAddr>,
     /// ANA state by volume group, where it is not [`AnaState::Optimized`].
@@ -296,6 +300,12 @@ pub struct Host {
     /// CHAP credentials for iSCSI login; `None` if no authentication is required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chap: Option<Chap>,
+    /// DH-HMAC-CHAP settings for NVMe/TCP; `None` if it is not required.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dhchap: Option<Dhchap>,
+    /// Pre-shared keys for NVMe/TCP over TLS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls: Option<Rotating<Secret<TlsSecret>>>,
     /// QoS limits of the host, across all volumes.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,

@@ -70,6 +70,11 @@ function allowHost(target) {
 
 const allowed = (target) => (target.any_host ? "any host" : target.hosts.join(", ") || "no host");
 
+function nvmeKeys({ dhchap, tls, rotating }) {
+  const method = dhchap?.bidirectional ? "bidirectional DH-HMAC-CHAP" : "DH-HMAC-CHAP";
+  return [dhchap && method, tls && "TLS", rotating && "rotating"].filter(Boolean).join(", ") || "none";
+}
+
 export function targetsPage() {
   const targetColumns = {
     Name: (target) => link(url`#targets?name=${target.name}`, target.name),
@@ -84,6 +89,7 @@ export function targetsPage() {
     NQN: (host) => code(host.nqn ?? "-"),
     IQN: (host) => code(host.iqn ?? "-"),
     CHAP: (host) => host.chap,
+    "NVMe keys": nvmeKeys,
     Targets: (host) => host.targets.join(", ") || "-",
   };
   return [
@@ -163,7 +169,12 @@ export function targetPage(name) {
   return loaded(use(url`/v1/targets/${name}`), (target) => [
     card(
       "Target",
-      facts({ NQN: code(target.nqn), IQN: code(target.iqn), "Allowed hosts": allowed(target) }),
+      facts({
+        NQN: code(target.nqn),
+        IQN: code(target.iqn),
+        "Allowed hosts": allowed(target),
+        TLS: target.tls,
+      }),
       action("Allow host", () => allowHost(target)),
     ),
     h("div.columns", {}, [

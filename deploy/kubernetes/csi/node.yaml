@@ -15,7 +15,7 @@ spec:
       tolerations: [{ operator: Exists }]
       # The kernel's connections must outlive this pod.
       hostNetwork: true
-      # The image runs the host's modprobe and iscsiadm.
+      # The image runs the host's modprobe, keyctl and iscsiadm.
       hostPID: true
       containers:
         - name: driver
@@ -35,6 +35,7 @@ spec:
             - { name: dev, mountPath: /dev }
             - { name: sys, mountPath: /sys }
             - { name: identity, mountPath: /var/lib/ashlar-csi }
+            - { name: keys, mountPath: /var/lib/ashlar-csi/keys, readOnly: true }
             - { name: credentials, mountPath: /run/secrets/ashlar, readOnly: true }
         - name: registrar
           image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.17.0
@@ -53,3 +54,4 @@ spec:
         - { name: sys, hostPath: { path: /sys } }
         - { name: identity, hostPath: { path: /var/lib/ashlar-csi, type: DirectoryOrCreate } }
         - { name: credentials, secret: { secretName: ashlar-csi } }
+        - { name: keys, secret: { secretName: ashlar-csi-keys, optional: true, defaultMode: 256 } }

@@ -9,7 +9,10 @@ use uuid::Uuid;
 use crate::host::{
     accept_contents, cannot_flush, not_mounted, prepare_mount, remove_mount_point, still_mounted,
 };
-use crate::{Connection, Error, ErrorKind, FileSystem, Host, HostId, Mount, Result, Transport, Usage};
+use crate::{
+    Connection, Error, ErrorKind, FileSystem, Host, HostId, HostKeys, KeyDirectory, Mount, Result, Transport,
+    Usage,
+};
 
 /// The size of a device that has not been grown.
 const DEVICE_BYTES: u64 = 1 << 30;
@@ -19,6 +22,7 @@ const DEVICE_BYTES: u64 = 1 << 30;
 pub struct FakeHost {
     id: HostId,
     state: Mutex<State>,
+    keys: Option<KeyDirectory>,
 }
 
 #[derive(Debug, Default)]
@@ -64,7 +68,13 @@ impl State {
 impl FakeHost {
     /// Creates a host on which all volumes appear blank.
     pub fn new(id: HostId) -> Self {
-        Self { id, state: Mutex::default() }
+        Self { id, state: Mutex::default(), keys: None }
+    }
+
+    /// Returns the host with the NVMe keys in `directory`.
+    #[must_use]
+    pub fn with_keys(self, directory: KeyDirectory) -> Self {
+        Self { keys: Some(directory), ..self }
     }
 
     /// Returns the current connections.
@@ -113,6 +123,10 @@ impl FakeHost {
 impl Host for FakeHost {
     fn id(&self) -> &HostId {
         &self.id
+    }
+
+    fn keys(&self) -> Result<HostKeys> {
+        self.keys.as_ref().map_or(Ok(HostKeys::default()), KeyDirectory::read)
     }
 
     fn connect(&self, connection: &Connection, _: Transport) -> Result<PathBuf> {

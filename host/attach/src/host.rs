@@ -7,12 +7,15 @@ use std::path::{Path, PathBuf};
 
 use uuid::Uuid;
 
-use crate::{Connection, Error, ErrorKind, FileSystem, HostId, Result, Transport};
+use crate::{Connection, Error, ErrorKind, FileSystem, HostId, HostKeys, Result, Transport};
 
 /// A machine that uses volumes. All methods are idempotent. The caller serialises the calls for one volume.
 pub trait Host: Send + Sync {
     /// Returns the identity to which volumes must be published.
     fn id(&self) -> &HostId;
+
+    /// Returns the current NVMe keys of the machine.
+    fn keys(&self) -> Result<HostKeys>;
 
     /// Connects the missing paths, and returns the block device. One working path suffices.
     ///

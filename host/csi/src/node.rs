@@ -53,6 +53,10 @@ impl Node {
     /// Registers the host, so that the controller can distinguish its ID from an unknown one.
     pub(crate) fn node_get_info(&self, _: NodeGetInfoRequest) -> Result<NodeGetInfoResponse> {
         self.cluster.register(self.host.id())?;
+        // The driver must start anyway, so that it can unmount volumes. Staging a volume reports the error.
+        if let Err(error) = self.cluster.enroll(&*self.host) {
+            tracing::warn!("{error}");
+        }
         let topology = topology::of_machine(&self.settings.segments, self.settings.storage_node.as_deref());
         Ok(NodeGetInfoResponse { node_id: self.host.id().to_string(), accessible_topology: Some(topology) })
     }
@@ -170,6 +174,9 @@ impl Node {
             return Err(not_published());
         }
         let was_connected = self.host.device(id)?.is_some();
+        if !was_connected {
+            self.cluster.enroll(&*self.host)?;
+        }
         if !was_connected
             && capability.access == Access::Exclusive
             && let Some(node) = self.cluster.local_node().or_else(|| self.settings.storage_node.clone())

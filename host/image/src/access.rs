@@ -3,11 +3,13 @@
 use std::net::SocketAddr;
 
 use ashlar_api::client::{Client, Reply};
-use ashlar_control::api::{AttachVolumeRequest, CreateHostRequest, CreateTargetRequest, VolumeView};
+use ashlar_control::api::{
+    AttachVolumeRequest, CreateHostRequest, CreateTargetRequest, NvmeKeysRequest, VolumeView,
+};
 use ashlar_initiator::Digests;
-use ashlar_initiator::iscsi::InitiatorOptions;
+use ashlar_initiator::iscsi::{self, InitiatorOptions};
 use ashlar_initiator::nvme::HostOptions;
-use ashlar_state::ApiErrorKind;
+use ashlar_state::{ApiErrorKind, ChapSecret, NvmeKey, TlsSecret};
 use uuid::Uuid;
 
 use crate::Monitor;
@@ -16,6 +18,8 @@ use crate::temporary::{Kind, Temporaries};
 
 /// The namespace ID and LUN of the volume.
 pub(crate) const NSID: u32 = 1;
+/// The first cluster version with NVMe/TCP over TLS.
+const TLS_CLUSTER_VERSION: u16 = 6;
 
 /// The paths to a volume, those through its owner first. Dropping it revokes the access.
 pub(crate) struct Access<'a> {
@@ -34,17 +38,19 @@ impl<'a> Access<'a> {
         monitor: &'a dyn Monitor,
     ) -> Reply<Self> {
         let mut objects = Temporaries::new(client, monitor);
-        // The identity is the only credential, so it must not be derived from the target's name.
-        let id = Uuid::new_v4();
+        // Any viewer can read the host's names, so each protocol needs a secret.
+        let (id, chap) = (Uuid::new_v4(), Uuid::new_v4().to_string());
         let (nqn, iqn) =
             (format!("nqn.2014-08.org.nvmexpress:uuid:{id}"), format!("iqn.2026-11.io.ashlar:{id}"));
         let host = CreateHostRequest {
             name: name.into(),
             nqn: Some(nqn.clone()),
             iqn: Some(iqn.clone()),
+            chap_secret: Some(ChapSecret::parse(&chap).expect("a UUID is a valid secret")),
             ..Default::default()
         };
         objects.create(Kind::Host, name, || client.create_host(&host))?;
+        let tls = add_tls_key(client, name, monitor)?.map(|key| key.0);
         let target = CreateTargetRequest { name: name.into(), ..Default::default() };
         objects.create(Kind::Target, name, || client.create_target(&target))?;
         client.allow_host(name, name)?;
@@ -64,17 +70,34 @@ impl<'a> Access<'a> {
         let nvme = target.nvme_addresses.iter().map(|address| HostOptions {
             hostnqn: nqn.clone(),
             host_id: id.into_bytes(),
+            tls: tls.clone(),
             digests: Digests::BOTH,
             ..HostOptions::new(&resolve(address, client), &target.nqn)
         });
         let iscsi = target.iscsi_addresses.iter().map(|address| InitiatorOptions {
             initiator: iqn.clone(),
             lun: NSID as u16,
+            chap: Some(iscsi::ChapSecret(chap.clone())),
             digests: Digests::BOTH,
             ..InitiatorOptions::new(&resolve(address, client), &target.iqn)
         });
         Ok(Self { nvme: nvme.collect(), iscsi: iscsi.collect(), _objects: objects })
     }
+}
+
+/// Gives `host` a new TLS key, which authenticates both sides. Returns `None` if the cluster is too old for that.
+fn add_tls_key(client: &Client, host: &str, monitor: &dyn Monitor) -> Reply<Option<TlsSecret>> {
+    if client.status()?.cluster_version < TLS_CLUSTER_VERSION {
+        monitor
+            .warn("the transfer is neither authenticated nor encrypted until all nodes are upgraded".into());
+        return Ok(None);
+    }
+    let mut bytes = [0; 32];
+    getrandom::fill(&mut bytes)
+        .map_err(|cause| error(ApiErrorKind::Failed, format!("failed to generate a key: {cause}"), ""))?;
+    let request = NvmeKeysRequest { tls_key: Some(TlsSecret::from_random(&bytes)), ..Default::default() };
+    client.set_nvme_keys(host, &request)?;
+    Ok(request.tls_key)
 }
 
 /// Replaces a wildcard address, which only the responding node reports, with the host of that node's API.

@@ -1,3 +1,4 @@
 //! Keys and credentials.
 
 pub(super) mod master_key;
+pub(super) mod nvme_keys;

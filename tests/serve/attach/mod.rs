@@ -1,6 +1,7 @@
 //! Provisioning, publication and the Docker plugin, against a real node. The guest suite covers the kernel's part.
 
 mod docker;
+mod keys;
 mod provisioning;
 mod publishing;
 

@@ -15,6 +15,7 @@ mod intruder;
 mod joining;
 mod monitoring;
 mod network;
+mod nvme_keys;
 mod operation;
 mod recovery;
 mod reshaping;

@@ -3,5 +3,6 @@
 mod discovery;
 pub mod iscsi;
 mod namespace_utilization;
+pub mod nvme_keys;
 mod sequences;
 mod zero_copy;

@@ -4,6 +4,7 @@
 
 mod backup;
 mod master_keys;
+mod nvme_keys;
 mod objects;
 mod replication;
 mod schedules;

@@ -6,6 +6,7 @@ mod nvme;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use ashlar_control::api::{ChapMode, HostView, TargetView};
+use ashlar_state::TlsPolicy;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -119,7 +120,7 @@ impl ConnectHelp {
             target: target.name.clone(),
             nqn: target.nqn.clone(),
             iqn: target.iqn.clone(),
-            nvme: of(nvme, &|| nvme::systems(&quoted(&target.nqn), nvme)),
+            nvme: of(nvme, &|| nvme::systems(target, nvme, hosts)),
             iscsi: of(iscsi, &|| iscsi::systems(target, iscsi, hosts)),
             notes: notes(access),
         }
@@ -186,6 +187,15 @@ fn notes(access: &TargetAccess<'_>) -> Vec<String> {
              --any-host"
         ));
     }
+    if target.tls == TlsPolicy::Required {
+        notes.push("the target requires TLS, so it admits no host over iSCSI".to_owned());
+    } else if target.any_host && hosts.iter().any(|host| host.dhchap.is_some() || host.tls) {
+        notes.push(format!(
+            "any host is allowed, so an unknown NQN needs no key; to prevent that: ashlar target deny {name} \
+             --any-host"
+        ));
+    }
+    notes.extend(hosts.iter().flat_map(|host| host.warnings.iter().cloned()));
     notes
 }
 
@@ -291,6 +301,23 @@ mod tests {
         assert!(text.contains("volume raw is reachable only through node b"), "{text}");
         assert!(text.contains("parameters/multipath"), "{text}");
         assert!(!help(&["10.0.0.11:4420"], None).text().contains("multipath"));
+    }
+
+    #[test]
+    fn each_host_gets_the_options_for_its_keys() {
+        let plain = HostView { nqn: Some("nqn.2014-08.org.example:a".into()), ..host("a", ChapMode::None) };
+        let dhchap =
+            serde_json::from_str(r#"{"bidirectional":false,"hash":"sha256","group":"null"}"#).unwrap();
+        let hosts = [HostView { name: "b".into(), dhchap, tls: true, ..plain.clone() }, plain];
+        let connect = "nvme connect -t tcp -a 10.0.0.11 -s 4420 -n nqn.2026-11.io.ashlar:vm";
+        let keys = r#"--dhchap-secret "$(cat dhchap.key)" --tls"#;
+        let text = help_with(&["10.0.0.11:4420"], &[], &hosts).text();
+        assert!(text.contains(&format!("# on a\n  {connect}\n  # on b\n  {connect} {keys}\n")), "{text}");
+        let text = help_with(&["10.0.0.11:4420"], &[], &hosts[..1]).text();
+        assert!(
+            text.contains("tlshd") && !text.contains("esxcli") && !text.contains("connect-all"),
+            "{text}"
+        );
     }
 
     #[test]

@@ -148,6 +148,11 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("DELETE", "/v1/hosts/{name}", OPERATOR),
     ("PUT", "/v1/hosts/{name}/chap", OPERATOR),
     ("DELETE", "/v1/hosts/{name}/chap", OPERATOR),
+    ("PATCH", "/v1/hosts/{name}/nvme-keys", OPERATOR),
+    ("DELETE", "/v1/hosts/{name}/nvme-keys/previous", OPERATOR),
+    ("DELETE", "/v1/hosts/{name}/nvme-keys/dhchap", OPERATOR),
+    ("DELETE", "/v1/hosts/{name}/nvme-keys/tls", OPERATOR),
+    ("PUT", "/v1/targets/{name}/tls", OPERATOR),
     ("POST", "/v1/pairing-tokens", ADMIN),
     ("GET", "/v1/remotes", VIEWER),
     ("POST", "/v1/remotes", ADMIN),
@@ -230,6 +235,8 @@ impl RequestBody for api::AllowHostRequest {}
 impl RequestBody for api::AnaStateRequest {}
 impl RequestBody for api::AttachVolumeRequest {}
 impl RequestBody for api::ChapRequest {}
+impl RequestBody for api::NvmeKeysRequest {}
+impl RequestBody for api::TlsPolicyRequest {}
 impl RequestBody for api::CheckRequest {}
 impl RequestBody for api::CloneVolumeRequest {}
 impl RequestBody for api::CreateHostRequest {}

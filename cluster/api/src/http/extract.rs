@@ -13,7 +13,7 @@ use super::auth::{Actor, RequestBody, authorize_body};
 use super::error::HttpError;
 use super::slots::{Sender, Slot};
 use ashlar_control::service::ControlHandle;
-use ashlar_state::{ApiError, ApiErrorKind};
+use ashlar_state::{ApiError, ApiErrorKind, contains_nvme_key};
 
 /// Maximum size of a request body, in bytes.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
@@ -102,7 +102,9 @@ fn cause(error: &dyn std::error::Error) -> String {
     while let Some(source) = innermost.source() {
         innermost = source;
     }
-    innermost.to_string()
+    let message = innermost.to_string();
+    // The parser quotes unexpected names and values.
+    if contains_nvme_key(&message) { "the request has a key in the wrong place".into() } else { message }
 }
 
 /// Returns the `Content-Length` in bytes, if the client sent one.

@@ -21,7 +21,11 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(set_chap, clear_chap))
 }
 
-async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<HostView>, HttpError> {
+pub(super) async fn view(
+    control: &ControlHandle,
+    name: &Name,
+    what: &str,
+) -> Result<Json<HostView>, HttpError> {
     let state = control.state();
     let host = state.find_host(name).map_err(|reason| reason.into_error(what))?;
     let live = report(control, &state, Scope::NONE).await;

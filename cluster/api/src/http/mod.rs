@@ -110,6 +110,7 @@ fn routes() -> OpenApiRouter<ControlHandle> {
         .merge(checks::routes())
         .merge(targets::routes())
         .merge(hosts::routes())
+        .merge(security::nvme::routes())
         .merge(security::master_keys::routes())
         .merge(tokens::routes());
     auth::describe(routes.get_openapi_mut());

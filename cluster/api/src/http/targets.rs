@@ -35,7 +35,11 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 }
 
 /// Returns the current view of a target, or an error for the request `what`.
-async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<TargetView>, HttpError> {
+pub(super) async fn view(
+    control: &ControlHandle,
+    name: &Name,
+    what: &str,
+) -> Result<Json<TargetView>, HttpError> {
     let state = control.state();
     let target = state.find_target(name).map_err(|reason| reason.into_error(what))?;
     let live = report(control, &state, Scope::NONE).await;

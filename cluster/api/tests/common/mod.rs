@@ -127,6 +127,9 @@ impl DataPlane for FakeDataPlane {
                 controller_id: 7,
                 host_nqn: "nqn.2014-08.org.example:esx1".into(),
                 io_queues: 4,
+                authenticated: false,
+                tls: false,
+                uses_previous_key: false,
                 age_ms: 1000,
             };
             let session = LiveSession {

@@ -41,6 +41,7 @@ pub use requests::{
 pub use scrub::ScrubView;
 pub(crate) use security::master_keys::master_key_warnings;
 pub use security::master_keys::{MasterKeyView, NodeKeysView, RotateMasterKeyRequest, master_key_problem};
+pub use security::nvme::{DhchapView, NvmeKeysRequest, TlsPolicyRequest};
 pub use space::{DedupDomainView, SpaceView};
 pub use storage::{
     AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,

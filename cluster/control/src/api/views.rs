@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
+use super::DhchapView;
 use super::{DeviceBackend, MemberView, RebuildView, ScrubView, SpaceView};
-use ashlar_state::{AnaState, ApiError, Backing, QosLimits};
+use ashlar_state::{AnaState, ApiError, Backing, QosLimits, TlsPolicy};
 
 /// Lifecycle phase of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -334,6 +335,9 @@ pub struct TargetView {
     /// Nodes that may be serving hosts but did not report. The lists of controllers and sessions lack theirs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreported_nodes: Vec<String>,
+    /// Which connections use TLS.
+    #[serde(default)]
+    pub tls: TlsPolicy,
 }
 
 /// A volume attached to a target.
@@ -377,6 +381,15 @@ pub struct ControllerView {
     pub io_queues: u32,
     /// Milliseconds since it was created.
     pub age_ms: u64,
+    /// Whether the host has authenticated with DH-HMAC-CHAP.
+    #[serde(default)]
+    pub authenticated: bool,
+    /// Whether its connections use TLS.
+    #[serde(default)]
+    pub tls: bool,
+    /// Whether finishing a key rotation would disconnect it.
+    #[serde(default)]
+    pub uses_previous_key: bool,
 }
 
 /// An iSCSI session.
@@ -459,6 +472,18 @@ pub struct HostView {
     pub sessions: u64,
     /// When it was added, in milliseconds since 1970 UTC.
     pub created_ms: u64,
+    /// DH-HMAC-CHAP settings for NVMe/TCP; null if it has no key.
+    #[serde(default)]
+    pub dhchap: Option<DhchapView>,
+    /// Whether it has a pre-shared key for NVMe/TCP over TLS.
+    #[serde(default)]
+    pub tls: bool,
+    /// Whether previous NVMe keys are still accepted.
+    #[serde(default)]
+    pub rotating: bool,
+    /// Weaknesses of its credentials, one sentence each.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 /// All hosts, in the order of their names.

@@ -41,6 +41,15 @@ pub struct LiveController {
     pub io_queues: u32,
     /// Milliseconds since Connect.
     pub age_ms: u64,
+    /// Whether the host has authenticated with DH-HMAC-CHAP.
+    #[serde(default)]
+    pub authenticated: bool,
+    /// Whether its connections use TLS.
+    #[serde(default)]
+    pub tls: bool,
+    /// Whether finishing a key rotation would disconnect it.
+    #[serde(default)]
+    pub uses_previous_key: bool,
 }
 
 /// An iSCSI session.

@@ -36,6 +36,9 @@ impl Revocation {
             Action::SetChap { host, .. } | Action::SetHostNames { host, .. } => {
                 state.targets_allowing(host).flat_map(volumes_of).collect()
             }
+            Action::NvmeSecurity { step } => {
+                step.affected_targets(state).into_iter().flat_map(volumes_of).collect()
+            }
             _ => return None,
         };
         let groups = volumes.iter().map(|id| &state.groups()[&state.volumes()[id].group()]);

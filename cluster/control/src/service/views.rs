@@ -8,11 +8,14 @@ use super::revocation::stale_access_warning;
 use super::upgrade::version_warning;
 use super::{ClusterStatus, Live, LiveTarget};
 use crate::api::{
-    AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, HostView, LoadView,
-    MemberState, MemberView, NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView, TargetView,
-    VolumeLoadView, VolumeView,
+    AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, DhchapView, HostView,
+    LoadView, MemberState, MemberView, NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView,
+    TargetView, VolumeLoadView, VolumeView,
 };
-use ashlar_state::{DeviceState, Host, Node, NodeLoad, State, Target, Volume};
+use ashlar_state::{DeviceState, Host, Node, NodeLoad, State, Target, TlsPolicy, Volume};
+
+/// Maximum number of warnings about hosts in the status. Each host's view has all of its own.
+const HOST_WARNINGS_MAX: usize = 20;
 
 /// Returns the view of one volume.
 pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
@@ -96,6 +99,7 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
         iscsi_addresses,
         groups: groups.into_values().collect(),
         created_ms: target.created_ms,
+        tls: target.tls,
         connections: here.connections,
         controllers: here.controllers.iter().map(|controller| controller_view(state, controller)).collect(),
         sessions: here.sessions.iter().map(|session| session_view(state, session)).collect(),
@@ -113,6 +117,9 @@ fn target_addresses(state: &State, target: &Target, here: &LiveTarget) -> [Vec<S
         nvme.extend(of(&profile.nvme_addresses));
         iscsi.extend(of(&profile.iscsi_addresses));
     }
+    if target.tls == TlsPolicy::Required {
+        iscsi.clear();
+    }
     [nvme, iscsi]
 }
 
@@ -124,6 +131,9 @@ fn controller_view(state: &State, controller: &super::LiveController) -> Control
         host: host.map(|host| host.name.to_string()),
         io_queues: controller.io_queues,
         age_ms: controller.age_ms,
+        authenticated: controller.authenticated,
+        tls: controller.tls,
+        uses_previous_key: controller.uses_previous_key,
     }
 }
 
@@ -168,6 +178,14 @@ pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
         limits: host.limits,
         sessions: sessions.filter(|session| is_initiator(host, &session.initiator)).count() as u64,
         created_ms: host.created_ms,
+        dhchap: host.dhchap.as_ref().map(|it| DhchapView {
+            bidirectional: it.keys.current.controller.is_some(),
+            hash: it.hash,
+            group: it.group,
+        }),
+        tls: host.tls.is_some(),
+        rotating: host.is_rotating(),
+        warnings: state.host_warnings(host),
     }
 }
 
@@ -327,6 +345,8 @@ fn warnings(state: &State, live: &Live) -> Vec<String> {
         ));
     }
     warnings.extend(group_warnings(state, live));
+    warnings
+        .extend(state.hosts().values().flat_map(|host| state.host_warnings(host)).take(HOST_WARNINGS_MAX));
     warnings.extend(dedup_warnings(state));
     warnings.extend(version_warning(state));
     warnings.extend(crate::api::master_key_warnings(state));

@@ -28,6 +28,8 @@ pub(super) fn targets(
     let known = Arc::new(hosts_with_chap(state, keys));
     let targets = state.local_targets().map(|target| {
         let access = match open_to_all || target.access.any_host {
+            // iSCSI would carry the data in the clear.
+            _ if target.tls == state::TlsPolicy::Required => Access::Hosts(BTreeMap::new()),
             true => Access::AnyHost(Arc::clone(&known)),
             false => Access::Hosts(listed(state, keys, target)),
         };

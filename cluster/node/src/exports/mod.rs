@@ -4,6 +4,7 @@ mod identifiers;
 mod iscsi;
 mod isolation;
 mod listen;
+mod nvme_keys;
 mod nvmeof;
 mod qos;
 #[cfg(test)]
@@ -253,8 +254,15 @@ impl<P: Platform> Exports<P> {
         let info = |id| routed_info(state, state.volumes().get(id)?).or_else(|| self.volumes.info(*id));
         let open: BTreeMap<_, _> = attached.filter_map(|id| Some((VolumeId(id.0), info(id)?))).collect();
         let (open_to_all, referrals) = (self.settings.open_to_all, &self.settings.config.nvmeof.referrals);
-        let nvmeof =
-            Arc::new(nvmeof::targets(state, &open, &offline, open_to_all, &self.ports.borrow(), referrals));
+        let nvmeof = Arc::new(nvmeof::targets(
+            state,
+            self.control.keys(),
+            &open,
+            &offline,
+            open_to_all,
+            &self.ports.borrow(),
+            referrals,
+        ));
         let iscsi = Arc::new(iscsi::targets(
             state,
             self.control.keys(),

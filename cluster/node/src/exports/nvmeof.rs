@@ -7,8 +7,8 @@ use ashlar_config::Nvmeof;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 use ashlar_nvmeof::controller_manager::{ANA_GROUPS_MAX, NAMESPACES_MAX};
-use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, RemotePort, Subsystem, Targets};
-use ashlar_state::{self as state, GroupId, State};
+use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, RemotePort, Subsystem, Targets, TlsPolicy};
+use ashlar_state::{self as state, GroupId, KeyRing, State};
 
 use super::identifiers::port_id;
 
@@ -20,6 +20,7 @@ const _: () = assert!(state::ANA_GROUP_ID_MAX <= ANA_GROUPS_MAX);
 /// temporarily unavailable. With `open_to_all`, every target admits any host.
 pub(super) fn targets(
     state: &State,
+    keys: &KeyRing,
     volumes: &BTreeMap<VolumeId, VolumeInfo>,
     offline: &BTreeSet<GroupId>,
     open_to_all: bool,
@@ -54,7 +55,11 @@ pub(super) fn targets(
             namespaces: namespaces.collect(),
             ana_groups: groups.collect(),
             remote_ports: remote_ports(state, target),
-            tls: Default::default(),
+            tls: match target.tls {
+                state::TlsPolicy::Off => TlsPolicy::Off,
+                state::TlsPolicy::Optional => TlsPolicy::Optional,
+                state::TlsPolicy::Required => TlsPolicy::Required,
+            },
         };
         (target.nqn.to_string(), subsystem)
     });
@@ -62,7 +67,7 @@ pub(super) fn targets(
         subsystems: subsystems.collect(),
         ports: ports.to_vec(),
         referrals: referrals.to_vec(),
-        hosts: BTreeMap::new(),
+        hosts: super::nvme_keys::credentials(state, keys),
     }
 }
 
@@ -126,7 +131,7 @@ mod tests {
 
         let null = ashlar_volume::Null::new(VolumeId(id), BlockSize::B512, 1).unwrap();
         let volumes = BTreeMap::from([(VolumeId(id), ashlar_env::Volume::info(&null))]);
-        let view = targets(&state, &volumes, &BTreeSet::new(), false, &[], &[]);
+        let view = targets(&state, &KeyRing::default(), &volumes, &BTreeSet::new(), false, &[], &[]);
         let subsystem = view.subsystems.values().next().unwrap();
         assert_eq!(subsystem.namespaces[&1].ana_group, ANA_GROUPS_MAX);
         assert_eq!(subsystem.ana_groups, BTreeMap::from([(ANA_GROUPS_MAX, AnaState::Optimized)]));

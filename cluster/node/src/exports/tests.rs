@@ -52,7 +52,7 @@ fn views(state: &State, node: NodeId) -> (ashlar_nvmeof::view::Targets, ashlar_i
     let infos = exported.map(|volume| VolumeId(volume.id.0)).map(|id| (id, null(id))).collect();
     let offline = BTreeSet::new();
     (
-        nvmeof::targets(&state, &infos, &offline, false, &[], &[]),
+        nvmeof::targets(&state, &Default::default(), &infos, &offline, false, &[], &[]),
         iscsi::targets(&state, &Default::default(), &infos, &offline, false, &[]),
     )
 }

@@ -86,6 +86,8 @@ impl State {
                 nqn: new.nqn.clone(),
                 iqn: new.iqn.clone(),
                 chap: new.chap.clone(),
+                dhchap: None,
+                tls: None,
                 limits: new.limits,
                 created_ms: time_ms,
             },
@@ -142,7 +144,7 @@ impl State {
 
     /// Returns the events for an access change. Discovery changes too, because it lists only the targets that
     /// a host may connect to.
-    fn access_changed(&mut self, target: &Name) -> Vec<Event> {
+    pub(crate) fn access_changed(&mut self, target: &Name) -> Vec<Event> {
         vec![Event::AccessChanged { target: target.clone() }, self.discovery_changed()]
     }
 }

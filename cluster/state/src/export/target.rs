@@ -12,7 +12,7 @@ use crate::model::{
     TARGETS_MAX, Target,
 };
 use crate::names::object::{DISCOVERY_NQN, Iqn, Nqn, VolumeName};
-use crate::{ApiErrorKind, Event, Name, NewTarget, Reason, State};
+use crate::{ApiErrorKind, Event, Name, NewTarget, Reason, State, TlsPolicy};
 
 /// Maximum number of deleted targets that are remembered.
 pub(crate) const DELETED_TARGETS_MAX: usize = 1024;
@@ -113,6 +113,7 @@ impl State {
                 last_nsid: before.as_ref().map(|deleted| deleted.last_nsid),
                 no_write_cache: before.is_some_and(|deleted| deleted.no_write_cache),
                 access: Access { any_host: new.any_host, hosts: BTreeSet::new() },
+                tls: TlsPolicy::default(),
                 listen: new.listen.clone(),
                 ana: BTreeMap::new(),
                 ana_group_ids: BTreeMap::new(),

@@ -51,6 +51,7 @@ impl State {
             Action::AttachVolume { target, volume, nsid } => self.attach_volume(target, volume, *nsid),
             Action::AcceptRollback { generation } => self.accept_rollback(*generation),
             Action::ConfirmListed { group } => Ok(self.confirm_listed(*group)),
+            Action::NvmeSecurity { step } => self.apply_nvme_security(step),
             Action::ClearChap { host } => self.clear_chap(host),
             Action::CheckGroups { group } => self.start_check(group.as_ref(), time_ms),
             Action::CloneVolume(new) => self.clone_volume(new, time_ms),

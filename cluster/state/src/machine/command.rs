@@ -238,6 +238,11 @@ pub enum Action {
         /// The group whose volumes and snapshots were compared, or `None` for the lanes of the node's pool.
         group: Option<GroupId>,
     },
+    /// Change the NVMe keys of a host, or the TLS policy of a target.
+    NvmeSecurity {
+        /// The change.
+        step: crate::NvmeSecurityAction,
+    },
     /// Disable CHAP for a host.
     ClearChap {
         /// The host.

@@ -13,6 +13,7 @@ impl Action {
             }
             Action::AcceptRollback { .. } => "discard data that is newer than the control state".to_owned(),
             Action::ConfirmListed { .. } => "confirm that the control state lists the stored data".to_owned(),
+            Action::NvmeSecurity { step } => step.describe(),
             Action::ClearChap { host } => format!("disable CHAP for host {host}"),
             Action::CheckGroups { group: Some(group) } => format!("verify group {group}"),
             Action::CheckGroups { group: None } => "verify all groups".to_owned(),
@@ -121,6 +122,7 @@ impl Action {
             Action::AttachVolume { .. } => "attach_volume",
             Action::AcceptRollback { .. } => "accept_rollback",
             Action::ConfirmListed { .. } => "confirm_listed",
+            Action::NvmeSecurity { step } => step.label(),
             Action::ClearChap { .. } => "clear_chap",
             Action::CheckGroups { .. } => "check_groups",
             Action::CloneVolume(_) => "clone_volume",

@@ -163,7 +163,7 @@ pub enum Event {
         /// The node.
         node: NodeId,
     },
-    /// A host's CHAP credentials changed, or it got an NQN or IQN. Existing sessions stay connected.
+    /// A host's credentials changed, or it got an NQN or IQN. Existing iSCSI sessions stay connected.
     HostChanged {
         /// Its name.
         host: Name,

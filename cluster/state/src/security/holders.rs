@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::secret::{AnySecret, Wrapped, erase, not_plain};
 use crate::{
-    Action, BackupAction, BackupLocation, Chap, GroupId, Host, KeyId, KeyRing, MirrorAction, Name, Reason,
-    RemoteChange, SecretHash, State,
+    Action, BackupAction, BackupLocation, Chap, GroupId, Host, KeyId, KeyRing, MirrorAction, Name,
+    NvmeSecurityAction, Reason, RemoteChange, SecretHash, State,
 };
 
 /// An object with secrets. One master key wraps all of them, so that rules can compare them.
@@ -47,7 +47,11 @@ impl Chap {
 
 impl Host {
     fn secrets_mut(&mut self) -> Secrets<'_> {
-        self.chap.iter_mut().flat_map(Chap::secrets_mut).collect()
+        let pairs = self.dhchap.iter_mut().flat_map(|it| it.keys.accepted_mut());
+        let dhchap =
+            pairs.flat_map(|pair| [&mut pair.host].into_iter().chain(&mut pair.controller)).map(erase);
+        let tls = self.tls.iter_mut().flat_map(|it| it.accepted_mut()).map(erase);
+        self.chap.iter_mut().flat_map(Chap::secrets_mut).chain(dhchap).chain(tls).collect()
     }
 }
 
@@ -78,6 +82,10 @@ impl Action {
                 change: RemoteChange::Add { remote, .. } | RemoteChange::Redeem { remote, .. },
                 ..
             }) => vec![erase(&mut remote.secret)],
+            Self::NvmeSecurity { step: NvmeSecurityAction::SetKeys(_, change) } => {
+                let dhchap = change.dhchap.iter_mut().chain(&mut change.controller).map(erase);
+                dhchap.chain(change.tls.iter_mut().map(erase)).collect()
+            }
             Self::SetChap { secret, mutual, .. } => secret.iter_mut().chain(mutual).map(erase).collect(),
             _ => Vec::new(),
         }
@@ -86,7 +94,10 @@ impl Action {
     /// Returns the existing holders whose secrets the rule of this action compares or combines with new ones.
     pub fn compared_holders(&self) -> Vec<SecretHolder> {
         match self {
-            Self::SetChap { host, .. } => vec![SecretHolder::Host(host.clone())],
+            Self::SetChap { host, .. }
+            | Self::NvmeSecurity { step: NvmeSecurityAction::SetKeys(host, _) } => {
+                vec![SecretHolder::Host(host.clone())]
+            }
             _ => Vec::new(),
         }
     }

@@ -1,5 +1,6 @@
 //! The cluster as the drivers use it, through the API of any of its nodes.
 
+mod enroll;
 mod provision;
 pub mod publish;
 

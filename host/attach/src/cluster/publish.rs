@@ -105,6 +105,7 @@ impl Cluster {
         takeover: Takeover,
         transport: Transport,
     ) -> Result<(Connection, PathBuf)> {
+        self.enroll(host)?;
         let connection = self.publish(name, host.id(), access, takeover)?;
         let device = host.connect(&connection, transport).inspect_err(|_| {
             if let Ok(None) = host.device(connection.volume_id) {
@@ -167,7 +168,7 @@ fn is_registered(client: &Client, host: &HostId) -> Result<bool> {
     Ok(unless(ErrorKind::NotFound, client.host(&host.name()))?.is_some_and(|it| it.nqn == Some(host.nqn())))
 }
 
-fn register(client: &Client, host: &HostId) -> Result<()> {
+pub(super) fn register(client: &Client, host: &HostId) -> Result<()> {
     let request = CreateHostRequest {
         name: host.name(),
         nqn: Some(host.nqn()),

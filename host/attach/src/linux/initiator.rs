@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use uuid::Uuid;
 
 use super::disk::Disk;
-use crate::{HostId, Result};
+use crate::{HostId, HostKeys, Result};
 
 /// One path to a target: an NVMe controller or an iSCSI session.
 pub struct Session {
@@ -29,7 +29,7 @@ pub trait Initiator {
     /// Returns true if several paths are merged into one device.
     fn has_multipath(&self) -> bool;
 
-    fn log_in(&self, host: &HostId, target: &str, address: SocketAddr) -> Result<()>;
+    fn log_in(&self, host: &HostId, keys: &HostKeys, target: &str, address: SocketAddr) -> Result<()>;
 
     /// Returns the volume's device, if `session` is one of its paths.
     fn disk(&self, session: &Session, volume_id: Uuid) -> Result<Option<Disk>>;

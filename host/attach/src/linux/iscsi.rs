@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::disk::Disk;
 use super::initiator::{Initiator, Session, socket_address};
 use super::system::{attribute, command, entries, file_name, run, set_attribute};
-use crate::{Error, ErrorKind, HostId, Result};
+use crate::{Error, ErrorKind, HostId, HostKeys, Result};
 
 /// The seconds for which I/O waits for a session to recover. `multipathd` shortens it for its paths.
 const RECOVERY_TIMEOUT: &str = "86400";
@@ -95,7 +95,7 @@ impl Initiator for Iscsi {
         String::from_utf8_lossy(&sockets).contains("/org/kernel/linux/storage/multipathd")
     }
 
-    fn log_in(&self, host: &HostId, target: &str, address: SocketAddr) -> Result<()> {
+    fn log_in(&self, host: &HostId, _: &HostKeys, target: &str, address: SocketAddr) -> Result<()> {
         let record = ["-m", "node", "-T", target, "-p", &address.to_string(), "-I", &interface(host)];
         iscsiadm(&record, &["-o", "new"])?;
         update(&record, "node.startup", "manual")

@@ -4,6 +4,7 @@ mod disk;
 mod format;
 mod initiator;
 mod iscsi;
+mod keyring;
 mod mounts;
 mod nvme;
 mod system;
@@ -18,7 +19,10 @@ use uuid::Uuid;
 
 use crate::host::{cannot_flush, not_mounted, prepare_mount, remove_mount_point, still_mounted};
 use crate::names::Claim;
-use crate::{Connection, Error, ErrorKind, FileSystem, Host, HostId, Mount, Result, Transport, Usage};
+use crate::{
+    Connection, Error, ErrorKind, FileSystem, Host, HostId, HostKeys, KeyDirectory, Mount, Result, Transport,
+    Usage,
+};
 use disk::{Disk, open_exclusively};
 use initiator::{Initiator, Session};
 use mounts::Entry;
@@ -39,12 +43,19 @@ const INITIATORS: [&dyn Initiator; 2] = [&nvme::Nvme, &iscsi::Iscsi];
 #[derive(Debug)]
 pub struct LinuxHost {
     id: HostId,
+    keys: Option<KeyDirectory>,
 }
 
 impl LinuxHost {
     /// Creates the host. Does not access the system yet.
     pub fn new(id: HostId) -> Self {
-        Self { id }
+        Self { id, keys: None }
+    }
+
+    /// Returns the host with the NVMe keys in `directory`.
+    #[must_use]
+    pub fn with_keys(self, directory: KeyDirectory) -> Self {
+        Self { keys: Some(directory), ..self }
     }
 
     /// Returns the sessions of this identity. Another driver on the same machine has its own.
@@ -67,6 +78,7 @@ impl LinuxHost {
     fn add_paths(
         &self,
         initiator: &dyn Initiator,
+        keys: &HostKeys,
         target: &str,
         addresses: &[SocketAddr],
         present: &[Session],
@@ -78,7 +90,7 @@ impl LinuxHost {
             if has_path && !initiator.has_multipath() {
                 break;
             }
-            match probed.map(|()| initiator.log_in(&self.id, target, address)) {
+            match probed.map(|()| initiator.log_in(&self.id, keys, target, address)) {
                 Ok(Ok(())) => has_path = true,
                 Ok(Err(error)) => failures.push(format!("{address}: {error}")),
                 Err(error) => failures.push(format!("{address}: {error}")),
@@ -87,7 +99,8 @@ impl LinuxHost {
         if !has_path {
             let cause = format!("none of its {} paths works ({})", addresses.len(), failures.join("; "));
             return Err(Error::new(ErrorKind::Unavailable, format!("connect to {target}"), cause).hint(
-                "check that this host reaches the addresses that the gateways listen on or advertise",
+                "check that this host reaches the addresses that the gateways listen on or advertise, and has the \
+                 keys that `ashlar host show` lists; TLS also needs tlshd",
             ));
         }
         if present.is_empty() && !failures.is_empty() {
@@ -166,6 +179,10 @@ impl Host for LinuxHost {
         &self.id
     }
 
+    fn keys(&self) -> Result<HostKeys> {
+        self.keys.as_ref().map_or(Ok(HostKeys::default()), KeyDirectory::read)
+    }
+
     fn connect(&self, connection: &Connection, transport: Transport) -> Result<PathBuf> {
         let volume_id = connection.volume_id;
         remove_stale_sessions(connection)?;
@@ -182,7 +199,19 @@ impl Host for LinuxHost {
         if present.is_empty() {
             initiator.prepare(&self.id, volume_id)?;
         }
-        self.add_paths(initiator, target, addresses, &present)?;
+        let keys = self.keys()?;
+        if is_nvme {
+            nvme::install_keys(&self.id, &keys, target, &present)?;
+        } else if present.is_empty() && !keys.is_empty() {
+            let cause = "this machine has NVMe keys, which iSCSI would bypass";
+            return Err(Error::new(ErrorKind::Invalid, format!("connect to {target}"), cause)
+                .hint("use the transport nvme"));
+        }
+        self.add_paths(initiator, &keys, target, addresses, &present).inspect_err(|_| {
+            if keys.tls.is_some() {
+                let _ = keyring::remove(target);
+            }
+        })?;
         let ready = || match self.disk(volume_id)? {
             Some(disk) => Ok(initiator.merge_paths(disk, volume_id)?.filter(Disk::is_ready)),
             None => Ok(None),

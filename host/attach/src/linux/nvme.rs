@@ -5,12 +5,14 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use ashlar_state::{DhchapSecret, NvmeKey};
 use uuid::Uuid;
 
 use super::disk::Disk;
 use super::initiator::{Initiator, Session, socket_address};
+use super::keyring;
 use super::system::{attribute, command, entries, run, set_attribute};
-use crate::{Error, HostId, Result};
+use crate::{Error, HostId, HostKeys, Result};
 
 const FABRICS: &str = "/dev/nvme-fabrics";
 
@@ -25,6 +27,27 @@ fn open_fabrics() -> Result<File> {
         Error::io("open", Path::new(FABRICS), error)
             .hint("run as root, after `modprobe nvme-tcp`; a container needs the host's /dev")
     })
+}
+
+/// Returns the DH-HMAC-CHAP keys by their names as connect options and sysfs attributes, the host key first.
+fn dhchap_options(keys: &HostKeys) -> impl Iterator<Item = (&'static str, &DhchapSecret)> {
+    let options = [("dhchap_secret", &keys.dhchap), ("dhchap_ctrl_secret", &keys.controller)];
+    options.into_iter().filter_map(|(name, key)| Some((name, key.as_ref()?)))
+}
+
+/// Gives the kernel the current keys for `target`. Those of its `sessions` that have other DH-HMAC-CHAP keys
+/// authenticate again, without a disconnect.
+pub fn install_keys(host: &HostId, keys: &HostKeys, target: &str, sessions: &[Session]) -> Result<()> {
+    for Session { directory, .. } in sessions {
+        for (name, key) in dhchap_options(keys) {
+            // The kernel refuses a key for a controller that was created without one.
+            let installed = attribute(directory, name).and_then(|text| DhchapSecret::parse(&text).ok());
+            if installed.is_some_and(|installed| installed != *key) {
+                set_attribute(directory, name, &key.expose())?;
+            }
+        }
+    }
+    keys.tls.as_ref().map_or(Ok(()), |key| keyring::install(key, &host.nqn(), target))
 }
 
 impl Initiator for Nvme {
@@ -54,9 +77,13 @@ impl Initiator for Nvme {
         attribute(Path::new("/sys/module/nvme_core/parameters"), "multipath").as_deref() == Some("Y")
     }
 
-    fn log_in(&self, host: &HostId, target: &str, address: SocketAddr) -> Result<()> {
+    fn log_in(&self, host: &HostId, keys: &HostKeys, target: &str, address: SocketAddr) -> Result<()> {
         let (ip, port, nqn, id) = (address.ip(), address.port(), host.nqn(), host.uuid());
-        let line = format!("{OPTIONS},nqn={target},traddr={ip},trsvcid={port},hostnqn={nqn},hostid={id}");
+        let mut line = format!("{OPTIONS},nqn={target},traddr={ip},trsvcid={port},hostnqn={nqn},hostid={id}");
+        line.extend(dhchap_options(keys).map(|(name, key)| format!(",{name}={}", key.expose())));
+        if keys.tls.is_some() {
+            line.push_str(",tls");
+        }
         open_fabrics()?
             .write_all(line.as_bytes())
             .map_err(|error| Error::io("write", Path::new(FABRICS), error))
@@ -70,9 +97,17 @@ impl Initiator for Nvme {
     fn log_out(&self, sessions: &[Session], _: Uuid) -> Result<()> {
         // The kernel may have removed a controller meanwhile, and reused its number for another volume.
         let is_current = |it: &&Session| attribute(&it.directory, "subsysnqn").as_ref() == Some(&it.target);
+        let with_tls: Vec<_> = sessions.iter().filter(|it| it.directory.join("tls_key").exists()).collect();
         sessions
             .iter()
             .filter(is_current)
-            .try_for_each(|it| set_attribute(&it.directory, "delete_controller", "1"))
+            .try_for_each(|it| set_attribute(&it.directory, "delete_controller", "1"))?;
+        let remaining = self.sessions()?;
+        for ended in with_tls.into_iter().filter(|ended| remaining.iter().all(|it| it.target != ended.target))
+        {
+            // A leftover key opens nothing, because the name of a publication is never reused.
+            let _ = keyring::remove(&ended.target);
+        }
+        Ok(())
     }
 }

@@ -48,12 +48,17 @@ pub fn command(program: &str) -> Command {
 
 /// Runs a program. The error omits its arguments, because mount options may contain secrets.
 pub fn run(command: &mut Command) -> Result<()> {
+    output_of(command).map(drop)
+}
+
+/// Runs a program like [`run`], and returns its standard output.
+pub fn output_of(command: &mut Command) -> Result<String> {
     let request = format!("run {}", command.get_program().display());
     let failed = |cause: String| Error::new(ErrorKind::Failed, &request, cause);
     let output =
         command.output().map_err(|error| failed(error.to_string()).hint("check that it is installed"))?;
     if output.status.success() {
-        return Ok(());
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let text =
         String::from_utf8_lossy(if output.stderr.is_empty() { &output.stdout } else { &output.stderr });

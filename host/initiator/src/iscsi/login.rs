@@ -1,9 +1,10 @@
-//! Login without authentication (RFC 7143, sections 6 and 11.12). Only the operational stage is used.
+//! Login (RFC 7143, sections 6 and 11.12). The security stage is used only for CHAP.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use sha2::{Digest, Sha256};
 use zerocopy::big_endian::U32;
 use zerocopy::{FromZeros, IntoBytes};
 
@@ -13,6 +14,10 @@ use super::wire::{Request, Response, answer, flags, padding, request};
 use crate::error::protocol;
 use crate::{ClientError, Digests, Result};
 
+/// CSG = 0 (security), NSG = 1 (operational).
+const SECURITY_STAGES: u8 = 1;
+/// The value of CHAP_A for SHA-256.
+const CHAP_SHA256: u8 = 7;
 /// CSG = 1 (operational), NSG = 3 (full feature phase).
 const STAGES: u8 = 1 << 2 | 3;
 /// Maximum number of requests in one login.
@@ -58,8 +63,14 @@ pub(super) fn log_in(
     options: &InitiatorOptions,
     index: u16,
 ) -> Result<(Negotiated, Numbers)> {
-    Login { stream, deadline: Instant::now() + options.timeout, isid: isid(index), exp_stat_sn: 0 }
-        .run(options)
+    Login {
+        stream,
+        deadline: Instant::now() + options.timeout,
+        isid: isid(index),
+        exp_stat_sn: 0,
+        stages: STAGES,
+    }
+    .run(options)
 }
 
 /// Builds a random-format ISID (section 11.12.5) from the process ID, with `index` as the qualifier. A
@@ -75,10 +86,15 @@ struct Login<'a> {
     deadline: Instant,
     isid: [u8; 6],
     exp_stat_sn: u32,
+    /// The current and the next stage.
+    stages: u8,
 }
 
 impl Login<'_> {
     fn run(mut self, options: &InitiatorOptions) -> Result<(Negotiated, Numbers)> {
+        if let Some(secret) = &options.chap {
+            self.authenticate(options, &secret.0)?;
+        }
         let mut to_send = offer(options);
         let mut answers = Vec::new();
         let mut finish = true;
@@ -86,7 +102,7 @@ impl Login<'_> {
             self.send(&to_send, finish)?;
             to_send.clear();
             let (header, text) = self.receive()?;
-            self.check(&header, exchange == 0)?;
+            self.check(&header, exchange == 0 && options.chap.is_none())?;
             answers.extend_from_slice(&text);
             let goes_on = header.flags & flags::CONTINUE != 0;
             if header.flags & flags::FINAL != 0 {
@@ -102,8 +118,35 @@ impl Login<'_> {
         protocol(format!("login not complete after {EXCHANGES_MAX} requests"))
     }
 
+    /// Runs the security stage (section 12.1.3).
+    fn authenticate(&mut self, options: &InitiatorOptions, secret: &str) -> Result<()> {
+        self.stages = SECURITY_STAGES;
+        let mut exchange = |request: &[u8], is_first: bool, is_last: bool| -> Result<String> {
+            self.send(request, is_last)?;
+            let (header, text) = self.receive()?;
+            self.check(&header, is_first)?;
+            Ok(String::from_utf8_lossy(&text).into_owned())
+        };
+        let mut first = names(options);
+        first.put("AuthMethod", "CHAP");
+        exchange(&first.into_bytes(), true, false)?;
+        let text = exchange(format!("CHAP_A={CHAP_SHA256}\0").as_bytes(), false, false)?;
+        let value = |prefix| text.split('\0').find_map(|pair| pair.strip_prefix(prefix));
+        let id = value("CHAP_I=").and_then(|id| id.parse::<u8>().ok());
+        let Some((id, challenge)) = id.zip(value("CHAP_C=0x").and_then(|digits| hex::decode(digits).ok()))
+        else {
+            return protocol("a CHAP challenge that is missing or not hexadecimal");
+        };
+        let response =
+            Sha256::new().chain_update([id]).chain_update(secret).chain_update(challenge).finalize();
+        let last = format!("CHAP_N={}\0CHAP_R=0x{}\0", options.initiator, hex::encode(response));
+        exchange(last.as_bytes(), false, true)?;
+        self.stages = STAGES;
+        Ok(())
+    }
+
     fn send(&mut self, text: &[u8], finish: bool) -> Result<()> {
-        let bits = if finish { flags::FINAL | STAGES } else { STAGES & !3 };
+        let bits = if finish { flags::FINAL | self.stages } else { self.stages & !3 };
         let mut header = Request::new(request::LOGIN | request::IMMEDIATE, bits);
         header.set_data_bytes(text.len() as u32);
         header.lun[..6].copy_from_slice(&self.isid);
@@ -151,14 +194,14 @@ impl Login<'_> {
         let stages = header.flags & 0xF;
         let transits = header.flags & flags::FINAL != 0;
         let goes_on = header.flags & flags::CONTINUE != 0;
-        if stages >> 2 != STAGES >> 2 || (transits && (stages != STAGES || goes_on)) {
+        if stages >> 2 != self.stages >> 2 || (transits && (stages != self.stages || goes_on)) {
             return protocol(format!("a login response with flags {:#04x}", header.flags));
         }
         if header.status != 0 || header.itt.get() != LOGIN_TAG || header.lun[..6] != self.isid {
             return protocol("a login response with another version, ITT or ISID");
         }
         let tsih = u16::from_be_bytes([header.lun[6], header.lun[7]]);
-        if transits && tsih == 0 {
+        if transits && stages == STAGES && tsih == 0 {
             return protocol("a session without a TSIH");
         }
         if !first && header.stat_sn.get() != self.exp_stat_sn {
@@ -186,12 +229,18 @@ fn digest(wanted: bool) -> &'static str {
     if wanted { "CRC32C" } else { "None" }
 }
 
-/// Builds the keys that this initiator offers, all in the first request.
-fn offer(options: &InitiatorOptions) -> Vec<u8> {
+/// Builds the keys that the first request must have.
+fn names(options: &InitiatorOptions) -> Text {
     let mut text = Text::default();
     text.put("InitiatorName", &options.initiator);
     text.put("SessionType", "Normal");
     text.put("TargetName", &options.target);
+    text
+}
+
+/// Builds the keys that this initiator offers, all in the first request of the operational stage.
+fn offer(options: &InitiatorOptions) -> Vec<u8> {
+    let mut text = if options.chap.is_some() { Text::default() } else { names(options) };
     text.put("HeaderDigest", digest(options.digests.header));
     text.put("DataDigest", digest(options.digests.data));
     text.put("InitialR2T", yes(options.initial_r2t));

@@ -52,6 +52,18 @@ pub struct InitiatorOptions {
     pub max_burst_bytes: u32,
     /// Timeout for each setup step.
     pub timeout: Duration,
+    /// The secret for one-way CHAP with SHA-256. The user name is that of the initiator.
+    pub chap: Option<ChapSecret>,
+}
+
+/// A CHAP secret, which `Debug` redacts.
+#[derive(Clone)]
+pub struct ChapSecret(pub String);
+
+impl std::fmt::Debug for ChapSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("(secret)")
+    }
 }
 
 impl InitiatorOptions {
@@ -71,6 +83,7 @@ impl InitiatorOptions {
             first_burst_bytes: 256 << 10,
             max_burst_bytes: (16 << 20) - 1024,
             timeout: Duration::from_secs(10),
+            chap: None,
         }
     }
 }

@@ -1,3 +1,4 @@
 //! Keys and credentials.
 
 pub(super) mod master_keys;
+pub(super) mod nvme;

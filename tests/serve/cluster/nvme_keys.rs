@@ -1,0 +1,37 @@
+//! The NVMe keys of a host on all gateways.
+
+use ashlar_perf::client::HostOptions;
+
+use super::failover::replicated;
+use super::*;
+use crate::attach::writes;
+use crate::protocols::nvme_keys::{is_admitted, rotate};
+
+#[test]
+fn every_gateway_keeps_a_rotated_key_and_drops_a_compromised_one() {
+    let (dirs, nodes) = replicated();
+    let through = |node: &Node, keys: &HostOptions| HostOptions {
+        dhchap: keys.dhchap.clone(),
+        tls: keys.tls.clone(),
+        ..node.host("db")
+    };
+    nodes.iter().for_each(|node| wait_until_exported(node, "db"));
+    run(&nodes[0], &format!("host add host --nqn {}", nodes[0].host("db").hostnqn));
+    let first = rotate(&nodes[1], &dirs[0], "--bidirectional --tls --yes");
+    let mut hosts = nodes.each_ref().map(|node| Host::connect(&through(node, &first)).unwrap());
+    let second = rotate(&nodes[2], &dirs[0], "");
+    for (node, host) in nodes.iter().zip(&mut hosts) {
+        node.wait_until("the old connection writes", || writes(host, 1));
+        node.wait_until("the new keys work", || is_admitted(&through(node, &second)));
+    }
+    assert_fails(&nodes[0], "host rotate host --finish", 4, "still in use");
+
+    let third = rotate(&nodes[1], &dirs[0], "--compromised");
+    for (node, host) in nodes.iter().zip(&mut hosts) {
+        assert!(!writes(host, 2));
+        for keys in [&first, &second, &node.host("db")] {
+            assert!(!is_admitted(&through(node, keys)));
+        }
+        node.wait_until("the replacement works", || is_admitted(&through(node, &third)));
+    }
+}
