@@ -182,9 +182,12 @@ fn read_repair(section: &Section<'_, '_>, default: Repair) -> Repair {
 
 fn read_security(section: &Section<'_, '_>) -> Security {
     let master_key_file = section.read("master_key_file", None, |value| value::file(value).map(Some));
-    let master_key_command = section.read("master_key_command", Vec::new(), |value| match master_key_file {
-        Some(_) => Err(ValueError::must("not be set together with `master_key_file`")),
-        None => value::command(value),
+    let master_key_command = section.read("master_key_command", Vec::new(), |value| {
+        let command = value::command(value)?;
+        if master_key_file.is_some() && !command.is_empty() {
+            return Err(ValueError::must("not be set together with `master_key_file`"));
+        }
+        Ok(command)
     });
     Security { master_key_file, master_key_command }
 }

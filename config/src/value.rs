@@ -281,7 +281,7 @@ pub(crate) fn command(value: &Value<'_>) -> Result<Vec<String>, ValueError> {
     let words = value.get_ref().as_array().ok_or_else(|| wrong_type(EXPECTED, value))?;
     let words =
         words.iter().map(|word| text(EXPECTED, word).map(str::to_owned)).collect::<Result<Vec<_>, _>>()?;
-    if !words.first().is_some_and(|program| program.starts_with('/')) {
+    if words.first().is_some_and(|program| !program.starts_with('/')) {
         return Err(ValueError::must("start with the absolute path of a program"));
     }
     Ok(words)

@@ -51,6 +51,23 @@ tests:
               description: "Check the site and its network. No other alert can fire meanwhile."
   - interval: 1m
     input_series:
+      - series: ashlar_master_key_missing{job="east", member="c", instance="a"}
+        values: 0x19 1x20
+      - series: ashlar_master_key_missing{job="east", member="c", instance="b"}
+        values: 1x40
+      - series: ashlar_cluster_quorum{job="east", instance="a"}
+        values: 1x40
+    alert_rule_test:
+      - { alertname: AshlarMasterKeyMissing, eval_time: 21m }
+      - alertname: AshlarMasterKeyMissing
+        eval_time: 22m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: "east", member: "c" }
+            exp_annotations:
+              summary: "Node c cannot read a master key"
+              description: "Correct its key source before it restarts; see `ashlar master-key status`."
+  - interval: 1m
+    input_series:
       - series: ashlar_cluster_member_up{job="east", member="c", instance="a"}
         values: 0x19 0x20
       - series: ashlar_cluster_member_maintenance{job="east", member="c", instance="a"}

@@ -35,6 +35,13 @@ groups:
         annotations:
           summary: "Node {{ $labels.member }} is down"
           description: "Restart it, or remove it if it is lost for good."
+      - alert: AshlarMasterKeyMissing
+        expr: max by (job, member) (ashlar_master_key_missing and on (job, instance) ashlar_cluster_quorum == 1) == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Node {{ $labels.member }} cannot read a master key"
+          description: "Correct its key source before it restarts; see `ashlar master-key status`."
       - alert: AshlarDataPathDown
         expr: ashlar_data_path_up == 0
         for: 2m

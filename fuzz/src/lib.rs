@@ -18,6 +18,9 @@ use serde_json::Value;
 /// # Panics
 /// If an error message is malformed, or a value does not round-trip.
 pub fn config(data: &[u8]) {
+    if let Ok(keys) = ashlar_state::parse_master_keys(data) {
+        assert!((1..=ashlar_state::MASTER_KEYS_MAX).contains(&keys.len()));
+    }
     let Ok(text) = std::str::from_utf8(data) else { return };
     match Config::parse("node.toml", text) {
         Ok(config) => drop(config.warnings()),

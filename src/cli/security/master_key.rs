@@ -28,7 +28,7 @@ pub(crate) enum MasterKeyCommand {
         #[arg(long, value_name = "FINGERPRINT")]
         to: Option<String>,
         /// Proceed even if some nodes lack the key
-        #[arg(long)]
+        #[arg(long, requires = "to")]
         force: bool,
     },
 }

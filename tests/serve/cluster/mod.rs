@@ -13,6 +13,7 @@ mod healing;
 mod images;
 mod intruder;
 mod joining;
+mod master_keys;
 mod monitoring;
 mod network;
 mod nvme_keys;

@@ -118,6 +118,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
             let phase = self.phase();
             self.retry_at.take_if(|at| *at <= self.replica.env().now());
             self.apply_backlog().await;
+            self.follow_keys().await;
             if phase == Phase::Ready {
                 self.delete_tombstoned().await;
             }
@@ -143,7 +144,8 @@ impl<'a, E: Env> Reconciler<'a, E> {
         let has_work = || {
             let has_tombstones =
                 phase == Phase::Ready && self.retry_at.is_none() && self.tombstones().next().is_some();
-            let has_new_keys = self.replica.handle().keys().generation() != self.keys.generation;
+            let has_new_keys =
+                self.may_follow_keys() && self.replica.handle().keys().generation() != self.keys.generation;
             (self.replica.has_backlog() || has_new_keys || self.phase() != phase || has_tombstones)
                 .then_some(None)
         };
@@ -169,11 +171,6 @@ impl<'a, E: Env> Reconciler<'a, E> {
         self.resync_if_needed().await;
         for transition in backlog.transitions {
             self.apply(&transition).await;
-        }
-        let keys = KeyVersion::new(self.replica.handle().keys(), &self.state);
-        if self.keys != keys {
-            self.keys = keys;
-            self.missed_since.get_or_insert_with(|| self.state.clone());
         }
         self.resync_if_needed().await;
         // A snapshot can replace the transition that ended the intent.
@@ -211,6 +208,20 @@ impl<'a, E: Env> Reconciler<'a, E> {
             {
                 self.abandon(unfinished).await;
             }
+        }
+    }
+
+    /// A resynchronization would close what an unfinished intent has opened.
+    fn may_follow_keys(&self) -> bool {
+        self.phase() == Phase::Ready && self.unfinished.is_none()
+    }
+
+    /// Has the data plane reveal its secrets again if the master keys have changed.
+    async fn follow_keys(&mut self) {
+        let keys = KeyVersion::new(self.replica.handle().keys(), &self.state);
+        if self.may_follow_keys() && self.keys != keys {
+            self.keys = keys;
+            self.data_plane.resync(&self.state).await;
         }
     }
 

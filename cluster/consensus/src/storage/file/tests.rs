@@ -129,6 +129,33 @@ fn a_full_disk_loses_nothing_and_the_storage_recovers() {
 }
 
 #[test]
+fn a_purge_erases_deleted_records_and_outlasts_a_full_disk() {
+    let mut postponed = 0;
+    for writes in (0..64).step_by(4) {
+        let (_directory, path) = directory();
+        let lingers = || fs::read(&path).unwrap().split(|byte| *byte != 7).any(|run| run.len() >= 100);
+        let mut storage = RedbStorage::open(&path).unwrap();
+        storage.write(&[Change::Put((1, 0, 0), vec![7; 100_000].into())]).unwrap();
+        put(&mut storage, 0).unwrap();
+        storage.write(&[Change::Delete((1, 0, 0), (1, 0, 0)), Change::Purge]).unwrap();
+        storage.faults.fill_after(writes);
+        if put(&mut storage, 1).is_err() {
+            continue;
+        }
+        assert_eq!(read_bytes(&fs::read(&path).unwrap()), Ok(vec![0, 1]));
+        storage.faults.fill_after(i64::MAX);
+        postponed += usize::from(lingers());
+        while storage.purge_in.is_some() {
+            storage.sync().unwrap();
+        }
+        assert!(!lingers());
+        put(&mut storage, 2).unwrap();
+        assert_eq!(read_bytes(&fs::read(&path).unwrap()), Ok(vec![0, 1, 2]));
+    }
+    assert!(postponed > 0);
+}
+
+#[test]
 fn a_legacy_file_is_replaced_atomically() {
     let (_directory, path) = directory();
     set_layout(&path, b"1");

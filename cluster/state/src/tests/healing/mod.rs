@@ -1,5 +1,6 @@
 //! Tests of the members of groups, and of the planner.
 
+mod master_keys;
 mod members;
 mod planner;
 mod shards;

@@ -1,0 +1,187 @@
+//! Master keys: their introduction and rotation, missing and wrong keys, and what remains in the control state's file.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use ashlar_control::store::{FILE_NAME, read_state};
+use ashlar_state::{KeyId, KeyRing, MasterKey, Name, State};
+
+use super::failover::{owner_of, run_eventually};
+use super::*;
+use crate::harness::initiator::Initiator;
+
+const CHAP: (&str, &str) = ("iqn.2026-11.com.example:h", "a-chap-secret-1");
+const TARGET: &str = "iqn.2026-11.io.ashlar:guarded";
+
+fn key_id(number: u8) -> String {
+    KeyId::of(&MasterKey::new([number; 32])).to_string()
+}
+
+fn write_keys(dir: &NodeDir, numbers: &[u8]) {
+    let text: String = numbers.iter().map(|number| hex::encode([*number; 32]) + "\n").collect();
+    fs::write(dir.path("draft"), text).unwrap();
+    fs::set_permissions(dir.path("draft"), fs::Permissions::from_mode(0o600)).unwrap();
+    fs::rename(dir.path("draft"), dir.path("keys")).unwrap();
+}
+
+fn set_source(dir: &NodeDir, line: &str) {
+    write_keys(dir, &[1]);
+    let config = fs::read_to_string(dir.config()).unwrap();
+    fs::write(dir.config(), format!("{config}[security]\n{line}\n")).unwrap();
+}
+
+fn member_with_key(name: &str) -> NodeDir {
+    let dir = member(name);
+    set_source(&dir, &format!("master_key_file = {:?}", dir.path("keys")));
+    dir
+}
+
+fn is_stored(dir: &NodeDir, text: &str) -> bool {
+    String::from_utf8_lossy(&fs::read(dir.data().join(FILE_NAME)).unwrap()).contains(text)
+}
+
+fn stored_state(dir: &NodeDir) -> State {
+    read_state(&dir.data().join(FILE_NAME)).unwrap()
+}
+
+fn add_chap_host(node: &Node, dir: &NodeDir) {
+    fs::write(dir.path("chap"), CHAP.1).unwrap();
+    run_eventually(
+        node,
+        &format!("host add h --iqn {} --chap-secret-file {}", CHAP.0, dir.path("chap").display()),
+    );
+    run(node, "target create guarded");
+    run(node, "target allow guarded h");
+}
+
+fn admits_host(node: &Node) -> bool {
+    assert!(Initiator::login(&node.iscsi, CHAP.0, Some(TARGET)).is_err(), "a login without the secret");
+    Initiator::login_chap(&node.iscsi, CHAP, TARGET, None).is_ok()
+}
+
+fn export_encrypted(node: &Node) {
+    run_eventually(node, "volume create db --size 16MiB --encrypt");
+    run(node, "target create db --any-host");
+    run(node, "target attach db db");
+}
+
+fn wait_for_warning(node: &Node, text: &str) {
+    node.wait_until(text, || node.client.status().unwrap().warnings.iter().any(|it| it.contains(text)));
+}
+
+fn wait_until_wrapped(node: &Node, key: u8) {
+    node.wait_until("the key wraps all secrets", || {
+        node.client.master_key().is_ok_and(|view| !view.rotating && view.needed == [key_id(key)])
+    });
+}
+
+#[test]
+fn a_first_master_key_erases_the_plain_secrets() {
+    let dir = member("a");
+    let node = dir.start();
+    add_device(&node, "a", &dir);
+    add_chap_host(&node, &dir);
+    assert_fails(&node, "volume create db --size 16MiB --encrypt", 4, "needs a master key");
+    node.stop();
+    let ca_key = hex::encode(stored_state(&dir).cluster().unwrap().ca_key.plain().unwrap().expose());
+    assert!(is_stored(&dir, CHAP.1) && is_stored(&dir, &ca_key));
+
+    let node = dir.start();
+    set_source(&dir, &format!("master_key_command = [\"/bin/cat\", {:?}]", dir.path("keys")));
+    node.signal("HUP");
+    wait_until_wrapped(&node, 1);
+    node.wait_until("the secrets are erased", || !is_stored(&dir, CHAP.1) && !is_stored(&dir, &ca_key));
+    assert!(admits_host(&node));
+
+    assert_fails(&node, "master-key rotate", 4, "no node has reported a new key");
+    let added = run(&node, &format!("master-key generate {}", dir.path("keys").display()));
+    node.signal("HUP");
+    run_eventually(&node, "master-key rotate");
+    assert!(added.contains(&node.client.master_key().unwrap().current.unwrap()));
+    node.crash();
+    let node = dir.start();
+    node.wait_until("the first key is unused", || node.client.master_key().unwrap().unused == [key_id(1)]);
+    assert!(admits_host(&node));
+}
+
+#[test]
+fn a_node_without_its_key_loses_nothing_and_recovers_online() {
+    let dir = member_with_key("a");
+    let node = dir.start();
+    add_device(&node, "a", &dir);
+    add_chap_host(&node, &dir);
+    write_new_volume(&node, "plain", 1);
+    export_encrypted(&node);
+    write_block(&node, "db", 2);
+    write_keys(&dir, &[9]);
+    wait_for_warning(&node, "only in memory");
+    assert!(admits_host(&node));
+    node.crash();
+
+    let (state, ring) = (stored_state(&dir), KeyRing::default());
+    assert_eq!(state.purges(), 0, "the file has its whole history");
+    ring.set(Ok(vec![MasterKey::new([1; 32])]));
+    let data_key = state.groups()[&Name::parse("db").unwrap()].data_key.clone().unwrap();
+    let ca_key = ring.reveal(&state.cluster().unwrap().ca_key).unwrap();
+    for key in [ring.reveal(&data_key).unwrap().expose(), ca_key.expose(), &[1; 32]] {
+        assert!(!is_stored(&dir, &hex::encode(key)));
+    }
+    let wrapped = serde_json::to_string(&data_key).unwrap();
+    assert!(is_stored(&dir, &wrapped) && !is_stored(&dir, CHAP.1));
+
+    let node = dir.start();
+    wait_for_warning(&node, &format!("lacks master key {}: its source has only other keys", key_id(1)));
+    assert!(node.metrics().contains("ashlar_master_key_missing{member=\"a\"} 1"));
+    assert_ne!(node.client.status().unwrap().health, Health::Ok);
+    assert!(!admits_host(&node));
+    assert_holds(&node, "plain", 1);
+    assert_fails(&node, "master-key rotate", 4, "both that key and the current one");
+    fs::set_permissions(dir.path("keys"), fs::Permissions::from_mode(0o644)).unwrap();
+    wait_for_warning(&node, "other users have access");
+    fs::remove_file(dir.path("keys")).unwrap();
+    node.crash();
+
+    let node = dir.start();
+    wait_for_warning(&node, "No such file");
+    write_keys(&dir, &[1]);
+    node.wait_until("the node has recovered", || {
+        admits_host(&node) && node.client.status().unwrap().health == Health::Ok
+    });
+    assert_holds(&node, "db", 2);
+    run(&node, "target detach db db --yes");
+    run(&node, "volume delete db --yes");
+    node.wait_until("the data key is erased", || !is_stored(&dir, &wrapped));
+}
+
+#[test]
+fn a_cluster_with_a_storage_only_node_rotates_its_key() {
+    let dirs = [member_with_key("a"), member_with_key("b"), member("c")];
+    configure(&dirs[2], "c", "roles = [\"storage\", \"control\"]");
+    let a = dirs[0].start();
+    let (b, c) = (join(&dirs[1], &a), join(&dirs[2], &a));
+    wait_until_healthy(&c);
+    ["a", "b", "c"].into_iter().zip(&dirs).for_each(|(name, dir)| add_device(&c, name, dir));
+    add_chap_host(&c, &dirs[2]);
+    export_encrypted(&c);
+    write_block(&a, "db", 1);
+    assert!(!is_stored(&dirs[2], CHAP.1));
+
+    write_keys(&dirs[0], &[1, 2]);
+    c.wait_until("the key is reported", || c.client.master_key().is_ok_and(|it| it.unused == [key_id(2)]));
+    assert_fails(&c, "master-key rotate", 4, "do not have that key: b");
+    let wrapped = format!("\"master_key\":\"{}\"", key_id(1));
+    assert!(is_stored(&dirs[2], &wrapped));
+    write_keys(&dirs[1], &[1, 2]);
+    run_eventually(&c, &format!("master-key rotate --to {}", key_id(2)));
+    a.crash();
+    wait_until_wrapped(&c, 2);
+    write_block(&b, "db", 2);
+
+    write_keys(&dirs[0], &[2]);
+    let a = dirs[0].start();
+    wait_until_healthy(&a);
+    a.wait_until("nothing is wrapped by the first key", || dirs.iter().all(|dir| !is_stored(dir, &wrapped)));
+    b.crash();
+    assert_holds(&a, "db", 2);
+    a.wait_until("node a serves the group and the host", || owner_of(&c, "db") == "a" && admits_host(&a));
+}
