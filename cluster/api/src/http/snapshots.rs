@@ -309,13 +309,14 @@ async fn clone(
         let cause = "a clone in the snapshot's group has that group's node and storage policy";
         return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).hint("name it GROUP/NAME").into());
     }
-    if request.encrypt
-        && control.state().groups().get(&from.snapshot.group).is_some_and(|it| !it.is_encrypted())
-    {
+    let is_encrypted = control.state().groups().get(&from.snapshot.group).map(Group::is_encrypted);
+    if request.encrypt && is_encrypted == Some(false) {
         let cause = "its source is not encrypted, and a clone shares the blocks of its source";
         let hint = "copy the data with `ashlar volume import --encrypt` or `ashlar backup restore --encrypt`";
         return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).hint(hint).into());
     }
+    // A preferred node without the master key must be passed over.
+    let new = NewVolume { encrypt: request.encrypt || is_encrypted == Some(true), ..new };
     let node = node.or(preferred_owner(&control, request.preferred_node.as_deref(), &new).await);
     let Applied { state, .. } = control.clone_volume(from, new, node).await?;
     let live = report(&control, &state, Scope::volume(id)).await;
