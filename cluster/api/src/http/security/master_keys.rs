@@ -5,11 +5,14 @@ use axum::extract::State;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::http::auth::RequestBody;
 use crate::http::error::HttpError;
 use crate::http::extract::{ApiJson, Caller};
 use ashlar_control::api::{ErrorBody, MasterKeyView, RotateMasterKeyRequest};
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{ApiError, ApiErrorKind, KeyId};
+
+impl RequestBody for RotateMasterKeyRequest {}
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new().routes(routes!(show)).routes(routes!(rotate))
