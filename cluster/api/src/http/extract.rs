@@ -102,8 +102,13 @@ fn cause(error: &dyn std::error::Error) -> String {
     while let Some(source) = innermost.source() {
         innermost = source;
     }
-    let message = innermost.to_string();
-    // The parser quotes unexpected names and values.
+    let mut message = innermost.to_string();
+    // The parser quotes unexpected names and values, which may be secrets.
+    if let Some((before, quoted)) = message.split_once("invalid type: string \"")
+        && let Some((_, expected)) = quoted.rsplit_once("\", expected ")
+    {
+        message = format!("{before}invalid type: string, expected {expected}");
+    }
     if contains_nvme_key(&message) { "the request has a key in the wrong place".into() } else { message }
 }
 

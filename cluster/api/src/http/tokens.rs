@@ -95,9 +95,14 @@ async fn revoke(
     Extension(keyring): Extension<Arc<Keyring>>,
     ApiPath(name): ApiPath<String>,
 ) -> Result<Json<TokenView>, HttpError> {
+    if TokenSecret::parse(name.as_bytes()).is_ok() {
+        let cause = "that is the secret of a token, not its name";
+        let error = ApiError::new(ApiErrorKind::NotFound, "revoke the token", cause);
+        return Err(error.hint("run `ashlar token list` to see the names").into());
+    }
     let what = format!("revoke token {name}");
     let name = parse(Name::parse(&name), &what)?;
-    // The control task logs failed actions, and a secret that was given by mistake is a valid name.
+    // The control task logs failed actions, and a mistyped secret is a valid name.
     let state = control.state();
     let token = view(&state, state.find_token(&name).map_err(|reason| reason.into_error(what))?);
     control.submit(Action::RevokeToken { token: name }).await?;
