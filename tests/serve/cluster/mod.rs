@@ -20,6 +20,7 @@ mod nvme_keys;
 mod operation;
 mod recovery;
 mod reshaping;
+mod secrecy;
 mod testbed;
 mod upgrade;
 
