@@ -185,3 +185,22 @@ fn a_cluster_with_a_storage_only_node_rotates_its_key() {
     assert_holds(&a, "db", 2);
     a.wait_until("node a serves the group and the host", || owner_of(&c, "db") == "a" && admits_host(&a));
 }
+
+#[test]
+fn the_offline_check_of_an_encrypted_group_needs_the_master_key() {
+    let dir = member_with_key("a");
+    let node = dir.start();
+    add_device(&node, "a", &dir);
+    export_encrypted(&node);
+    write_block(&node, "db", 2);
+    node.crash();
+    for (key, code, text) in [(9, 1, "encrypted, not checked"), (1, 0, "0 snapshots, 1 block,")] {
+        write_keys(&dir, &[key]);
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_ashlar"));
+        command.args(["debug", "check", "--data"]).arg(dir.data());
+        let output = command.arg("--master-key-file").arg(dir.path("keys")).output().unwrap();
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.code() == Some(code) && report.contains(text), "{output:?}");
+        assert!(!report.contains("corrupt:"), "{report}");
+    }
+}
