@@ -196,7 +196,7 @@ fn the_offline_check_of_an_encrypted_group_needs_the_master_key() {
     node.crash();
     for (key, code, text) in [(9, 1, "encrypted, not checked"), (1, 0, "0 snapshots, 1 block,")] {
         write_keys(&dir, &[key]);
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_ashlar"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
         command.args(["debug", "check", "--data"]).arg(dir.data());
         let output = command.arg("--master-key-file").arg(dir.path("keys")).output().unwrap();
         let report = String::from_utf8_lossy(&output.stdout);
