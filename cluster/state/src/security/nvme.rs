@@ -398,8 +398,9 @@ mod tests {
 
     #[test]
     fn cluster_version_5_has_no_keys() {
-        let state = &mut state().limited_to(5);
-        assert!(set(state, 1, None, false).unwrap_err().contains("cluster version 6"));
+        let state = state().limited_to(5);
+        let action = Action::NvmeSecurity { step: SetTlsPolicy(name("t"), TlsPolicy::Required) };
+        assert!(state.check_version_of(&action).unwrap_err().cause.contains("cluster version 6"));
         let text = String::from_utf8(state.encode()).unwrap();
         assert!(!text.contains("tls") && !text.contains("dhchap"), "{text}");
     }
