@@ -426,7 +426,7 @@ mod tests {
                 &leaf.der().try_into().unwrap(),
                 &roots,
                 &[intermediate],
-                rustls::pki_types::UnixTime::since_unix_epoch(std::time::Duration::ZERO),
+                rustls::pki_types::UnixTime::since_unix_epoch(Duration::ZERO),
                 tls::Crypto::default().0.signature_verification_algorithms.all,
             )
             .is_ok()
