@@ -322,7 +322,7 @@ impl Subject {
         self.node.signal("HUP");
         self.node.wait_until("the malformed file is reported", || {
             std::thread::sleep(Duration::from_millis(100));
-            self.node.client.status().unwrap().warnings.concat().contains("only in memory")
+            self.node.client.status().unwrap().warnings.concat().contains("is not a key")
         });
         key
     }
