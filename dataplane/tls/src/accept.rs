@@ -7,7 +7,7 @@
 
 use ashlar_crypto::interchange::TlsKey;
 
-use crate::psk::{self, Derivation, Identity};
+use crate::psk::{self, Derivation, Identity, Psk, Suite};
 use crate::{Session, libssl};
 
 /// The first byte of every TLS connection. It is not the type of any NVMe/TCP PDU.
@@ -77,8 +77,7 @@ pub fn accept<'a>(received: &[u8], keys: &dyn Fn(&str, &str) -> &'a [TlsKey]) ->
         for derivation in [Derivation::Standard, Derivation::Legacy] {
             if let Some(psk) = psk::derive(key, host_nqn, subsystem_nqn, version, derivation)
                 && offered.iter().any(|text| text == psk.identity.as_bytes())
-                && let Ok(session) = Session::server(Some(psk), received)
-                && !session.has_failed()
+                && let Some(session) = try_secret(psk, received)
             {
                 let (host_nqn, subsystem_nqn) = (host_nqn.to_owned(), subsystem_nqn.to_owned());
                 return Acceptance::Accepted(
@@ -89,4 +88,11 @@ pub fn accept<'a>(received: &[u8], keys: &dyn Fn(&str, &str) -> &'a [TlsKey]) ->
         }
     }
     refuse(Some(identity), "the host's TLS key is wrong, or it offered no supported cipher suite and group")
+}
+
+/// Returns a session if the hello in `received` was made with `psk`.
+fn try_secret(psk: Psk, received: &[u8]) -> Option<Session> {
+    let fallback = (psk.suite == Suite::Aes256).then(|| Psk { suite: Suite::ChaCha20, ..psk.clone() });
+    let start = |psk| Session::server(Some(psk), received).ok().filter(|session| !session.has_failed());
+    start(psk).or_else(|| start(fallback?))
 }

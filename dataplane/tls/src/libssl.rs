@@ -13,7 +13,7 @@ use openssl::ssl::{
 };
 use openssl_sys::{EVP_MD, SSL, SSL_CIPHER, SSL_CTX, SSL_SESSION, TLS1_3_VERSION};
 
-use crate::psk::Psk;
+use crate::psk::{Psk, Suite};
 
 /// The key exchange groups. The others would occupy a reactor for milliseconds. RFC 8446 requires P-256 of
 /// every peer.
@@ -38,7 +38,7 @@ unsafe extern "C" {
     fn SSL_key_update(ssl: *mut SSL, is_update_requested: c_int) -> c_int;
 }
 
-/// What a connection shares with the callbacks.
+/// The state that a connection shares with the callbacks.
 struct Keys {
     psk: Option<Psk>,
     /// The client's identities, recorded by a server without a PSK.
@@ -74,9 +74,10 @@ fn configure() -> Result<Library, ErrorStack> {
 
 /// Returns the name and the code of the only cipher suite that `psk` may be used with.
 fn suite(psk: &Psk) -> (&'static str, [u8; 2]) {
-    match psk.secret.len() {
-        48 => ("TLS_AES_256_GCM_SHA384", [0x13, 0x02]),
-        _ => ("TLS_AES_128_GCM_SHA256", [0x13, 0x01]),
+    match psk.suite {
+        Suite::Aes128 => ("TLS_AES_128_GCM_SHA256", [0x13, 0x01]),
+        Suite::Aes256 => ("TLS_AES_256_GCM_SHA384", [0x13, 0x02]),
+        Suite::ChaCha20 => ("TLS_CHACHA20_POLY1305_SHA256", [0x13, 0x03]),
     }
 }
 

@@ -22,13 +22,27 @@ pub enum Derivation {
     Legacy,
 }
 
+/// A cipher suite.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Suite {
+    /// AES-128-GCM with SHA-256, for keys of 32 bytes.
+    Aes128,
+    /// AES-256-GCM with SHA-384, for keys of 48 bytes.
+    Aes256,
+    /// ChaCha20-Poly1305 with SHA-256. GnuTLS 3.8.9 binds every PSK to SHA-256, so this is the only usable suite
+    /// that tlshd offers with a key of 48 bytes.
+    ChaCha20,
+}
+
 /// An identity and its secret, valid for one host and one subsystem.
 #[derive(Clone)]
 pub struct Psk {
     /// The identity, which the client sends in the clear.
     pub identity: String,
-    /// The secret. Its length selects the cipher suite: 32 bytes for SHA-256, 48 for SHA-384.
+    /// The secret: 32 or 48 bytes.
     pub secret: Zeroizing<Vec<u8>>,
+    /// The only cipher suite to negotiate.
+    pub suite: Suite,
 }
 
 /// The fields of an identity that select a key.
@@ -76,7 +90,12 @@ pub fn derive(
             (format!("{names} {digest}"), format!("{:02} {digest}", hash as u8))
         }
     };
-    Some(Psk { identity, secret: expand(hash, &retained, "tls13 nvme-tls-psk", &context, derivation)? })
+    let suite = if hash == Hash::Sha384 { Suite::Aes256 } else { Suite::Aes128 };
+    Some(Psk {
+        identity,
+        suite,
+        secret: expand(hash, &retained, "tls13 nvme-tls-psk", &context, derivation)?,
+    })
 }
 
 fn algorithm(hash: Hash) -> hkdf::Algorithm {

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use ashlar_crypto::interchange::{Hash, TlsKey};
 use openssl::ssl::SslVersion;
 
-use crate::psk::{self, Derivation, Psk, Version};
+use crate::psk::{self, Derivation, Psk, Suite, Version};
 use crate::{Acceptance, HELLO_BYTES_MAX, Peer, Session, accept, libssl};
 
 const HOST: &str = "nqn.host";
@@ -141,6 +141,12 @@ fn every_key_is_accepted_in_every_form() {
 }
 
 #[test]
+fn a_long_key_may_be_bound_to_sha_256() {
+    let keys = [key(HASHES[2], 0)];
+    connect(Session::client(Psk { suite: Suite::ChaCha20, ..standard(&keys[0]) }).unwrap(), &keys);
+}
+
+#[test]
 fn the_longest_names_need_version_1() {
     let (keys, name) = ([key(HASHES[2], 0)], "n".repeat(223));
     let derive = |version| psk::derive(&keys[0], &name, &name, version, Derivation::Standard);
@@ -157,19 +163,14 @@ fn a_wrong_key_looks_like_an_unknown_host() {
 #[test]
 fn downgrades_are_refused() {
     let keys = [key(HASHES[2], 0)];
-    let client = |psk| {
-        let mut ssl = libssl::connection(psk).unwrap();
-        ssl.set_connect_state();
-        ssl
-    };
-    let mut old = client(None);
+    let mut old = libssl::connection(None).unwrap();
+    old.set_connect_state();
     old.set_min_proto_version(Some(SslVersion::TLS1_2)).unwrap();
     old.set_max_proto_version(Some(SslVersion::TLS1_2)).unwrap();
     assert_eq!(alert(&hello(&Session::start(old, &[]).unwrap()), &keys)[6], 70, "protocol_version");
 
-    let mut weaker = client(Some(standard(&keys[0])));
-    weaker.set_ciphersuites("TLS_AES_128_GCM_SHA256").unwrap();
-    alert(&hello(&Session::start(weaker, &[]).unwrap()), &keys);
+    let weaker = Psk { suite: Suite::Aes128, ..standard(&keys[0]) };
+    alert(&hello(&Session::client(weaker).unwrap()), &keys);
 }
 
 #[test]

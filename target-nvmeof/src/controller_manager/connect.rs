@@ -93,7 +93,7 @@ pub struct Endpoints {
     pub local: SocketAddr,
     /// The address that the host connected from.
     pub peer: IpAddr,
-    /// What the host has proved in a TLS handshake.
+    /// The identity and the key that the host has proved in a TLS handshake.
     pub tls: Option<Arc<TlsPeer>>,
 }
 
