@@ -16,7 +16,6 @@ use clap::Args;
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
-use tracing_subscriber::EnvFilter;
 
 use super::error::CliError;
 use super::{Global, output};
@@ -197,7 +196,7 @@ impl DockerPlugin {
 }
 
 fn start_log(default_level: &str) {
-    let filter = EnvFilter::try_from_env("ASHLAR_LOG").unwrap_or_else(|_| EnvFilter::new(default_level));
+    let filter = crate::serve::log::filter(default_level);
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).log_internal_errors(false);
     lines.with_writer(io::stderr).init();
 }

@@ -51,12 +51,15 @@ pub(super) struct LevelHandle(reload::Handle<EnvFilter, tracing_subscriber::Regi
 impl LevelHandle {
     /// Sets the level, unless `ASHLAR_LOG` overrides it.
     pub fn set(&self, level: LogLevel) {
-        self.0.reload(filter(level)).expect("the global subscriber is never dropped");
+        self.0.reload(filter(level.as_str())).expect("the global subscriber is never dropped");
     }
 }
 
-fn filter(level: LogLevel) -> EnvFilter {
-    EnvFilter::try_from_env("ASHLAR_LOG").unwrap_or_else(|_| EnvFilter::new(level.as_str()))
+/// Returns the filter that `ASHLAR_LOG` describes, or else the one for `level`.
+pub(crate) fn filter(level: &str) -> EnvFilter {
+    let filter = EnvFilter::try_from_env("ASHLAR_LOG").unwrap_or_else(|_| EnvFilter::new(level));
+    // The HTTP client dumps its traffic there, which has tokens, keys and the data of replicated volumes.
+    filter.add_directive("ureq_proto::util=off".parse().expect("the directive is valid"))
 }
 
 /// Starts the log. The environment variable `ASHLAR_LOG` overrides the level, by module if need be.
@@ -65,7 +68,7 @@ fn filter(level: LogLevel) -> EnvFilter {
 /// The log thread cannot be started.
 pub(super) fn start(log: &Log) -> io::Result<(Arc<Queue>, LevelHandle)> {
     let queue = Queue::start(stderr(), log.format)?;
-    let (filter, level) = reload::Layer::new(filter(log.level));
+    let (filter, level) = reload::Layer::new(filter(log.level.as_str()));
     let subscriber = tracing_subscriber::registry().with(filter);
     let lines = tracing_subscriber::fmt::layer().with_writer(Arc::clone(&queue));
     // Internal errors would go straight to standard error.

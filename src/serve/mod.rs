@@ -12,7 +12,7 @@
 //! | `watchdog` | liveness reports to systemd, if that started the node |
 
 mod api;
-mod log;
+pub(crate) mod log;
 mod reload;
 mod systemd;
 
