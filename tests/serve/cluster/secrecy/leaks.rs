@@ -11,6 +11,7 @@ use ashlar_nvmeof::view::{DhchapKey, DhchapKeys, Hash, TlsKey};
 use ashlar_perf::client::HostOptions;
 use ashlar_state::{KeyRing, MasterKey, Name};
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
+use md5::{Digest, Md5};
 use serde_json::{Value, json};
 
 use super::*;
@@ -20,7 +21,9 @@ use crate::protocols::iscsi::iqn;
 
 /// Returns the patterns that reveal `secret`. They come from its middle, so that they also match a malformed copy.
 fn patterns(secret: &[u8]) -> Vec<Vec<u8>> {
-    let mut patterns = Vec::new();
+    // A hex dump breaks a text into lines of 16 characters, which leaves one of these halves intact.
+    let halves = secret[secret.len() / 6 * 3..][..12].chunks(6);
+    let mut patterns = Vec::from_iter(halves.map(|half| BASE64_URL_SAFE_NO_PAD.encode(half).into_bytes()));
     // The text form of a secret may be encoded once more.
     for form in
         [secret.to_vec(), hex::encode(secret).into_bytes(), BASE64_STANDARD.encode(secret).into_bytes()]
@@ -91,6 +94,10 @@ fn traced(dir: &NodeDir) -> Command {
     command
 }
 
+fn etag(object: &[u8]) -> String {
+    format!("\"{}\"", hex::encode(Md5::digest(object)))
+}
+
 /// Starts an S3 server that is sufficient to create a repository, and denies access to its backups.
 fn start_s3() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -108,12 +115,15 @@ fn start_s3() -> SocketAddr {
             _ if path.contains("/groups/") || path.contains("denied") => (403, Vec::new()),
             ("GET", _) if path.contains('?') => (200, b"<ListBucketResult/>".to_vec()),
             ("GET", Some(object)) => (200, object),
-            ("PUT", Some(_)) => (412, Vec::new()),
-            ("PUT", None) => (200, objects.insert(path.to_owned(), body).unwrap_or_default()),
+            ("PUT", Some(object)) if !head.contains(&format!("if-match: {}", etag(&object))) => {
+                (412, Vec::new())
+            }
+            ("PUT", _) => (200, objects.insert(path.to_owned(), body).unwrap_or_default()),
             ("DELETE", _) => (200, objects.remove(path).unwrap_or_default()),
             _ => (404, Vec::new()),
         };
-        let head = format!("HTTP/1.0 {status} -\r\netag: \"1\"\r\ncontent-length: {}\r\n\r\n", body.len());
+        let tag = etag(objects.get(path).unwrap_or(&body));
+        let head = format!("HTTP/1.0 {status} -\r\netag: {tag}\r\ncontent-length: {}\r\n\r\n", body.len());
         stream.write_all(&[head.into_bytes(), body].concat()).ok()
     };
     std::thread::spawn(move || {
@@ -269,7 +279,11 @@ impl Subject {
         );
         write_private(&self.dir.path("secret"), &wrong);
         self.cli(&format!("{add} other s3://bucket/db --key-file secret"), false);
-        self.cli("backup create db", false);
+        self.cli("backup create db --no-wait", true);
+        self.node.wait_until("the backup is denied", || {
+            let jobs = self.node.client.backup_jobs().unwrap().jobs;
+            jobs.iter().all(|job| format!("{job:?}").contains("denied access"))
+        });
         for (field, secret) in [("key", &key), ("credentials", &secret)] {
             let body = json!({ "name": "other", "location": { "url": "s3://bucket/db", field: null } });
             self.send_malformed("POST /v1/backup/repositories", &body, secret);
