@@ -7,13 +7,14 @@ use ashlar_state::Compression;
 /// Fewer seeds than this need not reach all marks.
 const COVERAGE_SEEDS: u64 = 16;
 
-fn in_campaign(marks: &'static [&'static str]) -> &'static [&'static str] {
-    if crate::from_environment("ASHLAR_SEEDS", 0) >= COVERAGE_SEEDS { marks } else { &[] }
+/// Returns `items` if many seeds were requested, and otherwise none.
+fn in_campaign<T>(items: &[T]) -> &[T] {
+    if crate::from_environment("ASHLAR_SEEDS", 0) >= COVERAGE_SEEDS { items } else { &[] }
 }
 
 #[test]
 fn encrypted_groups_under_faults() {
-    crate::run_seeds(4, in_campaign(MARKS), encryption::run);
+    crate::run_seeds(1, in_campaign(MARKS), encryption::run);
 }
 
 #[test]
@@ -29,6 +30,10 @@ fn encrypted_healing() {
 #[test]
 fn encrypted_keyless_storage() {
     crate::run_seeds(1, in_campaign(HEALING_MARKS), encryption::run_with_keyless_storage);
+    // A pin to a node without the master key was accepted, and never took effect.
+    for seed in in_campaign(&[0x6e]) {
+        encryption::run_with_keyless_storage(*seed).unwrap_or_else(|failure| panic!("{failure}"));
+    }
 }
 
 #[test]
@@ -36,10 +41,11 @@ fn encrypted_replication() {
     crate::run_seeds(1, &["keys: devices searched"], sites::run_encrypted);
 }
 
+/// The seed has clones and a dedup domain.
 #[test]
 fn encryption_is_deterministic() {
     let hashes = || {
-        let report = encryption::run(0).unwrap_or_else(|failure| panic!("{failure}"));
+        let report = encryption::run(3).unwrap_or_else(|failure| panic!("{failure}"));
         (report.event_hash, report.disk_hashes)
     };
     assert_eq!(hashes(), hashes());

@@ -141,7 +141,10 @@ impl State {
             Action::ReleaseShards { group, indexes } => self.release_shards(group, *indexes),
             Action::ReportUsage { capacity_bytes, groups } => self.report_usage(*capacity_bytes, groups),
             Action::FollowHost { group, node } => self.set_preference(group, *node, |it| &mut it.follows),
-            Action::PinGroup { group, node } => self.set_preference(group, *node, |it| &mut it.pinned),
+            Action::PinGroup { group, node } => match *node {
+                Some(to) if !self.can_open(to, self.find_group(group)?) => Err(self.lacks_master_key(to)),
+                _ => self.set_preference(group, *node, |it| &mut it.pinned),
+            },
             Action::DrainNode { node, draining } => self.change_service(*node, |it| it.draining = *draining),
             Action::SetMaintenance { node, until_ms } => {
                 self.change_service(*node, |it| it.maintenance_until_ms = *until_ms)

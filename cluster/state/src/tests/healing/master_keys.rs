@@ -214,7 +214,9 @@ fn encrypted_groups_are_owned_by_nodes_with_the_key() {
     let ((with, without), first) = (replicas(&world), world.group("db").owner);
     assert!(with.len() == 2 && with.contains(&first));
     assert_refused(&mut world.state, Action::MoveGroup { group: name("db"), to: without[0] }, "master key");
-    world.run(Action::PinGroup { group: name("db"), node: Some(without[0]) });
+    let node = Some(without[0]);
+    assert_refused(&mut world.state, Action::PinGroup { group: name("db"), node }, "master key");
+    world.run(Action::FollowHost { group: name("db"), node });
 
     world.stop(first, 86_400_000);
     let second = world.group("db").owner;
