@@ -203,6 +203,11 @@ fn floods_and_stalled_handshakes_leave_the_cluster_working() {
     let count =
         |reason| metric(&a, &format!("ashlar_refusals_total{{interface=\"peer\",reason=\"{reason}\"}}"));
     assert!(count("overloaded") + count("timeout") + count("malformed") >= 140, "{}", a.metrics());
+    let before = count("abandoned");
+    a.wait_until("an abandoned handshake is counted", || {
+        drop(open(0));
+        count("abandoned") > before
+    });
     a.wait_until("a refusal is logged", || a.log().contains("refused a connection from 127.0.0.1"));
     assert!(a.log().matches("refused a connection").count() < 40, "{}", a.log());
 }

@@ -184,9 +184,15 @@ impl Client {
             Some(Err(cause)) => cause.clone(),
             None => "no CA certificate was specified or found".into(),
         };
+        let has_expired = matches!(
+            error,
+            rustls::Error::InvalidCertificate(rustls::CertificateError::ExpiredContext { .. })
+        );
         let error = ApiError::new(ApiErrorKind::Failed, format!("verify the node at {}", self.base), cause);
         let hint = "set --token-file to admin.token in that node's data directory, or --ca-file to a copy of its \
                     ca.pem; a host name must be listed in the node's [api] names";
+        let clocks = "compare the clocks of both machines, and see `ashlar status` on another node";
+        let hint = if has_expired { clocks } else { hint };
         error.impact("nothing was changed, and no token was sent").hint(hint).into()
     }
 

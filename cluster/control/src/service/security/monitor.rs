@@ -82,10 +82,12 @@ impl CredentialMonitor {
 impl Observer for CredentialMonitor {
     fn handshake_failed(&self, source: SocketAddr, error: &ConnectionError, wall_ms: u64) {
         let reason = match error {
-            // Health checks and restarts cause these.
-            ConnectionError::Net(_)
-            | ConnectionError::ClosedByPeer
-            | ConnectionError::Refused(Refusal::Unavailable) => return,
+            // Not logged, because health checks and restarts cause these too.
+            ConnectionError::Net(_) | ConnectionError::ClosedByPeer => {
+                self.refusals.get_or_create(&[("interface", "peer"), ("reason", "abandoned")]).inc();
+                return;
+            }
+            ConnectionError::Refused(Refusal::Unavailable) => return,
             ConnectionError::Untrusted(_) | ConnectionError::Refused(Refusal::NotAuthenticated) => {
                 "unauthenticated"
             }
