@@ -12,8 +12,8 @@ const FILES_MAX: usize = 25;
 /// Files exempt from the length limit, each with the reason.
 const LENGTH_EXEMPTIONS: [(&str, &str); 0] = [];
 
-/// Directories that may use `unsafe`, because they make system calls or call ISA-L.
-const UNSAFE: [&str; 2] = ["dataplane/runtime/", "dataplane/erasure/"];
+/// Paths that may use `unsafe`, because they make system calls, or call ISA-L or libssl.
+const UNSAFE: [&str; 3] = ["dataplane/runtime/", "dataplane/erasure/", "dataplane/tls/src/libssl.rs"];
 
 pub fn may_be_unsafe(path: &str) -> bool {
     UNSAFE.iter().any(|folder| path.starts_with(folder))
@@ -22,9 +22,7 @@ pub fn may_be_unsafe(path: &str) -> bool {
 pub fn check_unsafe(path: &str, text: &str) -> Vec<Violation> {
     let code = scan(text).code;
     let found = words(&code, "unsafe").map(|at| line_of(text, at));
-    found
-        .map(|line| Violation::new(path, line, "`unsafe` outside dataplane/runtime and dataplane/erasure"))
-        .collect()
+    found.map(|line| Violation::new(path, line, format!("`unsafe` outside {UNSAFE:?}"))).collect()
 }
 
 pub fn check_ascii(path: &str, text: &str) -> Vec<Violation> {
