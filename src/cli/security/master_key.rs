@@ -89,9 +89,7 @@ fn describe(view: &MasterKeyView) -> String {
     };
     let unused = match view.unused.join(", ") {
         keys if keys.is_empty() => output::or_dash(keys),
-        keys => format!(
-            "{keys} (can be removed from the nodes; older backups of the control state may need them)"
-        ),
+        keys => format!("{keys} (a retired key can be removed; older backups of the control state need it)"),
     };
     let fields = output::fields(vec![
         ("current", output::or_dash(view.current.clone().unwrap_or_default())),

@@ -167,7 +167,8 @@ impl State {
         let groups = self.groups.values();
         let groups =
             groups.filter_map(|it| Some((SecretHolder::Group(it.id), it.data_key.as_ref()?.master_key())));
-        others.chain(groups).collect()
+        // A rotation begins with the data keys, which cannot be replaced if their master key is lost.
+        groups.chain(others).collect()
     }
 
     /// Wraps the secrets of `holder` with the master key `to`, for [`KeyAction::Rewrap`](crate::KeyAction).
