@@ -11,7 +11,7 @@ use super::reconciler::RETRY_INTERVAL;
 use super::replica::Replica;
 use ashlar_env::Env;
 use ashlar_env::join::join;
-use ashlar_state::{Action, ApiError, ApiErrorKind, NodeId, State, Target};
+use ashlar_state::{Action, ApiError, ApiErrorKind, NodeId, NvmeSecurityAction, State, Target};
 
 /// How long a gateway may take to confirm a revocation or to lose its incarnation.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,6 +38,11 @@ impl Revocation {
             }
             Action::NvmeSecurity { step } => {
                 step.affected_targets(state).into_iter().flat_map(volumes_of).collect()
+            }
+            // No allow list names the host, but its key opens the targets that admit any host over TLS.
+            Action::DeleteHost { host } if state.hosts().get(host).is_some_and(|it| it.tls.is_some()) => {
+                let step = NvmeSecurityAction::ClearTls(host.clone());
+                return Self::of(state, &Action::NvmeSecurity { step });
             }
             _ => return None,
         };
@@ -97,4 +102,24 @@ pub(super) fn stale_access_warning(state: &State, node: NodeId) -> Option<String
             gateway.name
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_state::testing::{name, new_host, run};
+    use ashlar_state::{NvmeKey, NvmeKeyChange, TlsSecret};
+
+    use super::*;
+
+    #[test]
+    fn removing_a_host_with_a_tls_key_is_a_revocation() {
+        let (mut state, remove) = (State::default(), Action::DeleteHost { host: name("h") });
+        run(&mut state, [Action::CreateHost(new_host("h"))]);
+        assert!(Revocation::of(&state, &remove).is_none());
+        let tls = Some(TlsSecret::from_random(&[1; 32]).into());
+        let change = NvmeKeyChange { tls, ..NvmeKeyChange::default() };
+        let step = NvmeSecurityAction::SetKeys(name("h"), change.into());
+        run(&mut state, [Action::NvmeSecurity { step }]);
+        assert!(Revocation::of(&state, &remove).is_some());
+    }
 }
