@@ -171,6 +171,8 @@ impl State {
         let has_changed = match action {
             KeyAction::Report(keys) => self.record_keys(keys)?,
             KeyAction::Rotate { from, to, force } => self.rotate(*from, *to, *force)?,
+            // A secret must not move from a key that survives a restart to one that is only in memory.
+            KeyAction::Rewrap(_) | KeyAction::Finish if !self.is_master_key_listed() => false,
             KeyAction::Rewrap(batch) => {
                 batch.iter().take(REWRAPS_MAX).filter(|rewrap| self.apply_rewrap(rewrap)).count() > 0
             }
@@ -183,6 +185,15 @@ impl State {
             KeyAction::Finish => false,
         };
         Ok(Vec::from_iter(has_changed.then_some(Event::MasterKeysChanged)))
+    }
+
+    /// Returns true if the key source of some member lists the current key.
+    fn is_master_key_listed(&self) -> bool {
+        let Some(key) = self.master_key() else { return false };
+        self.master_keys
+            .nodes
+            .iter()
+            .any(|(node, keys)| !self.is_removed(*node) && keys.listed.contains(&key))
     }
 
     fn record_keys(&mut self, keys: &NodeKeys) -> Result<bool, Reason> {

@@ -158,6 +158,20 @@ fn rotation_neither_reverts_a_change_nor_retires_a_key_in_use() {
 }
 
 #[test]
+fn rotation_pauses_while_the_new_key_is_only_in_memory() {
+    let mut state = storage_cluster_of(1);
+    protect(&mut state, &[N1]);
+    perform(&mut state, N1, encrypted(log_volume("db")));
+    rotate(&mut state, 2, false).unwrap();
+    let reverted = NodeKeys { listed: vec![key_id(1)], retained: vec![key_id(2)], failure: None };
+    perform(&mut state, N1, Action::MasterKey(KeyAction::Report(reverted)));
+    assert!(!finish(&mut state));
+    assert_eq!(state.groups()[&name("db")].master_key(), Some(key_id(1)));
+    report(&mut state, N1, &[1, 2]);
+    assert!(finish(&mut state));
+}
+
+#[test]
 fn encrypted_groups_share_blocks_only_with_each_other_and_keys_outlast_clones() {
     let mut state = storage_cluster_of(1);
     let request = Action::CreateVolume(NewVolume { encrypt: true, ..log_volume("db") });
