@@ -5,14 +5,17 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_consensus::{NodeId, Reply, Request};
+use ashlar_consensus::{MEMBERS_MAX, NodeId, Reply, Request};
 use ashlar_env::Env;
-use ashlar_peer::{ClusterCa, JoinFuture, JoinGrant, JoinRequest, PublicKey, Refusal};
+use ashlar_peer::{ClusterCa, Identity, JoinFuture, JoinGrant, JoinRequest, PublicKey, Refusal};
 
 use crate::driver::Driver;
 use crate::error::Error;
 use crate::machine::{Machine, certificate_expiry_ms, check_token, peer_id};
-use crate::records::{Admission, Application, CONTACTS_MAX, Contacts, Roster, is_connectable};
+use crate::records::{
+    Admission, Application, CONTACTS_MAX, Contacts, Endorsement, Endorsements, Grant, JoinEvidence, Roster,
+    is_connectable,
+};
 
 /// Returns the cluster's authority, if this node can unwrap its key.
 pub type CaSource = Box<dyn Fn() -> Option<ClusterCa>>;
@@ -21,8 +24,10 @@ pub(crate) struct Gate<E, M: Machine> {
     driver: Rc<Driver<E, M>>,
     certificate_lifetime: Duration,
     ca_source: OnceCell<CaSource>,
-    /// The keys in the join token, which count until the node has a state.
-    token_keys: Roster,
+    identity: Identity,
+    evidence: JoinEvidence,
+    /// The verified chains of nodes that have joined after the applied index. Each begins at a listed member.
+    endorsed: RefCell<BTreeMap<NodeId, Vec<Endorsement>>>,
     /// The members that have joined after the applied index, by the member that has reported them.
     introductions: RefCell<BTreeMap<NodeId, Roster>>,
     has_refused_unknown: Cell<bool>,
@@ -42,9 +47,32 @@ impl<E: Env, M: Machine> ashlar_peer::Membership for Gate<E, M> {
         let introduces = |(by, roster): (&NodeId, &Roster)| {
             roster.0.contains(&(node, key.0)) && self.pinned_key(*by).is_some()
         };
-        let is_trusted = self.introductions.borrow().iter().any(introduces) || self.relies_on_ca();
+        let proves = |chain: &Vec<Endorsement>| {
+            chain.last().is_some_and(|last| last.key == key.0) && self.has_no_removed_node(chain)
+        };
+        let is_trusted = self.endorsed.borrow().get(&node).is_some_and(proves)
+            || self.introductions.borrow().iter().any(introduces)
+            || self.relies_on_ca();
         self.has_refused_unknown.update(|earlier| earlier || !is_trusted);
         is_trusted
+    }
+
+    fn endorsements(&self) -> Vec<u8> {
+        self.evidence.endorsements.encode()
+    }
+
+    fn receive_endorsements(&self, endorsements: &[u8]) {
+        let Ok(Endorsements(chain)) = Endorsements::decode(endorsements) else { return };
+        let Some(node) = chain.last().map(|last| last.node).filter(|node| self.pinned_key(*node).is_none())
+        else {
+            return;
+        };
+        let Some(verified) = self.verify(&chain) else { return };
+        let mut endorsed = self.endorsed.borrow_mut();
+        endorsed.retain(|node, chain| self.pinned_key(*node).is_none() && self.has_no_removed_node(chain));
+        if endorsed.len() < MEMBERS_MAX {
+            endorsed.insert(node, verified.to_vec());
+        }
     }
 
     /// A node of an earlier version would skip the log entries that it cannot parse.
@@ -62,20 +90,28 @@ impl<E: Env, M: Machine> ashlar_peer::Membership for Gate<E, M> {
                 .await?;
             let expires_at_ms =
                 self.driver.with_machine(|it| certificate_expiry_ms(it, time_ms, self.certificate_lifetime));
-            let details = contacts(&self.driver, CONTACTS_MAX).encode();
+            let endorsements = self.endorse(node, &request.key);
+            let details = Grant { contacts: contacts(&self.driver, CONTACTS_MAX), endorsements }.encode();
             Ok(JoinGrant { credentials: ca.issue_until(peer_id(node), &request.key, expires_at_ms), details })
         })
     }
 }
 
 impl<E: Env, M: Machine> Gate<E, M> {
-    pub fn new(driver: &Rc<Driver<E, M>>, certificate_lifetime: Duration, token_keys: Roster) -> Rc<Self> {
-        let (ca_source, introductions, has_refused_unknown) = Default::default();
+    pub fn new(
+        driver: &Rc<Driver<E, M>>,
+        identity: &Identity,
+        certificate_lifetime: Duration,
+        evidence: JoinEvidence,
+    ) -> Rc<Self> {
+        let (ca_source, endorsed, introductions, has_refused_unknown) = Default::default();
         Rc::new(Self {
             driver: Rc::clone(driver),
             certificate_lifetime,
             ca_source,
-            token_keys,
+            identity: identity.clone(),
+            evidence,
+            endorsed,
             introductions,
             has_refused_unknown,
         })
@@ -116,25 +152,45 @@ impl<E: Env, M: Machine> Gate<E, M> {
 
     fn pinned_key(&self, node: NodeId) -> Option<[u8; 32]> {
         if !self.has_state() {
-            return self.token_keys.0.iter().find(|(id, _)| *id == node).map(|(_, key)| *key);
+            return self.evidence.token_keys.0.iter().find(|(id, _)| *id == node).map(|(_, key)| *key);
         }
         self.driver.with_node(|own| own.members().get(node).and_then(|_| own.machine().0.public_key(node)))
     }
 
-    /// Returns true if a certificate suffices for an unknown node.
+    /// Returns true if a certificate suffices for an unknown node, because the cluster does not pin keys yet.
     fn relies_on_ca(&self) -> bool {
         if !self.has_state() {
-            return self.token_keys.0.is_empty();
+            return self.evidence.token_keys.0.is_empty();
         }
-        self.driver.with_node(|own| {
-            let members = own.members();
-            // Ids are consecutive, so the first removed one is at most one beyond the count.
-            let mut ids = (1..=members.iter().len() as u64 + 1).filter_map(NodeId::new);
-            let has_former_member = ids.any(|id| members.is_removed(id));
-            // The nodes that could introduce the leader may all be down.
-            let may_lag = own.status().leader.is_none_or(|leader| members.get(leader).is_none());
-            !own.machine().0.pins_keys() || (may_lag && !has_former_member)
-        })
+        !self.driver.with_machine(M::pins_keys)
+    }
+
+    /// Returns the chain for a node that this one has admitted. An earlier release could not parse it.
+    fn endorse(&self, node: NodeId, key: &PublicKey) -> Endorsements {
+        if !self.driver.with_machine(M::pins_keys) {
+            return Endorsements::default();
+        }
+        let (sponsor, signature) =
+            (self.driver.with_node(|own| own.id()), self.identity.endorse(peer_id(node), key));
+        self.evidence.endorsements.extended(Endorsement { sponsor, node, key: key.0, signature })
+    }
+
+    /// Returns the end of `chain` from its last listed sponsor, if that part is valid.
+    fn verify<'a>(&self, chain: &'a [Endorsement]) -> Option<&'a [Endorsement]> {
+        let chain = &chain[chain.iter().rposition(|it| self.pinned_key(it.sponsor).is_some())?..];
+        let cluster = self.identity.credentials().cluster;
+        chain.iter().try_fold(self.pinned_key(chain[0].sponsor)?, |signer, it| {
+            PublicKey(signer)
+                .has_endorsed(cluster, peer_id(it.node), &PublicKey(it.key), &it.signature)
+                .then_some(it.key)
+        })?;
+        self.has_no_removed_node(chain).then_some(chain)
+    }
+
+    /// A genuine join precedes the removal of its sponsor, so a state that has the removal lists the joiner.
+    fn has_no_removed_node(&self, chain: &[Endorsement]) -> bool {
+        let mut nodes = chain.iter().flat_map(|it| [it.sponsor, it.node]);
+        self.driver.with_node(|own| !nodes.any(|node| own.members().is_removed(node)))
     }
 
     fn ca(&self) -> Option<ClusterCa> {

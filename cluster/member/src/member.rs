@@ -16,7 +16,6 @@ use crate::error::{Error, Halt, StartError};
 use crate::executor::Executor;
 use crate::machine::{Machine, peer_id};
 use crate::peers::{Peers, Request, not_a_peer};
-use crate::records::Roster;
 use crate::start::{self, Config, Prepared, Start};
 
 /// A member of a cluster. Clones share it. It runs until it halts, even if all clones are dropped.
@@ -55,13 +54,7 @@ impl<E: Env, M: Machine> Member<E, M> {
         start: Start<M>,
     ) -> Result<Self, StartError> {
         let executor: Rc<dyn Executor> = executor.into();
-        let token_keys = match &start {
-            Start::Join(token) => {
-                token.keys().iter().filter_map(|(node, key)| Some((NodeId::new(node.0)?, key.0))).collect()
-            }
-            _ => Vec::new(),
-        };
-        let Prepared { node, identity, contacts, listener } =
+        let Prepared { node, identity, contacts, evidence, listener } =
             match start::prepare(&env, &*executor, &config, start).await {
                 Ok(prepared) => prepared,
                 Err(error) => {
@@ -71,7 +64,7 @@ impl<E: Env, M: Machine> Member<E, M> {
             };
         let driver = Driver::start(env, executor, node, config.consensus.request_timeout);
         let port = Rc::new(DataPort::new(identity, config.transport));
-        let gate = Gate::new(&driver, config.certificate_lifetime, Roster(token_keys));
+        let gate = Gate::new(&driver, port.identity(), config.certificate_lifetime, evidence);
         let peers = listener.map(|listener| Peers::start(&driver, &gate, &port, listener, contacts));
         let halted = async { Err(StartError::Halted(driver.halted().await)) };
         let has_state = driver.wait_for(|| (driver.status().applied_index > 0).then_some(Ok(())));

@@ -10,6 +10,8 @@ use ashlar_peer::{Certificate, Credentials};
 pub const DETAILS_BYTES_MAX: usize = 2048;
 /// The largest number of [`Contacts`].
 pub(crate) const CONTACTS_MAX: usize = 64;
+/// The largest number of [`Endorsements`]. They must fit into a [`Grant`] with the contacts.
+const ENDORSEMENTS_MAX: usize = 16;
 const CERTIFICATE_BYTES_MAX: usize = 16 << 10;
 const VERSION: u8 = 1;
 
@@ -111,14 +113,6 @@ impl Admission {
 pub(crate) struct Contacts(pub Vec<(NodeId, SocketAddr)>);
 
 impl Contacts {
-    pub fn encode(&self) -> Vec<u8> {
-        encode(|out| self.put(out))
-    }
-
-    pub fn decode(bytes: &[u8]) -> Result<Self> {
-        decode(bytes, Self::read)
-    }
-
     fn put<'a>(&self, out: &'a mut Vec<u8>) -> &'a mut Vec<u8> {
         self.0
             .iter()
@@ -154,6 +148,101 @@ impl Roster {
     }
 }
 
+/// A sponsor's signed statement that it has admitted `node` with `key`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Endorsement {
+    pub sponsor: NodeId,
+    pub node: NodeId,
+    pub key: [u8; 32],
+    pub signature: [u8; 64],
+}
+
+/// A chain in which each node is the sponsor of the next. The last one is the chain's holder.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Endorsements(pub Vec<Endorsement>);
+
+impl Endorsements {
+    /// Returns the chain of a node that the holder has sponsored. A full chain loses its oldest entry.
+    pub fn extended(&self, next: Endorsement) -> Self {
+        let dropped = self.0.len().saturating_sub(ENDORSEMENTS_MAX - 1);
+        Self(self.0[dropped..].iter().cloned().chain([next]).collect())
+    }
+
+    /// An empty chain has no bytes, so that records without one keep the format of earlier releases.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        for it in &self.0 {
+            out.node(it.sponsor).node(it.node).raw(&it.key).raw(&it.signature);
+        }
+        out
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        const ENTRY_BYTES: usize = 8 + 8 + 32 + 64;
+        require(bytes.len() <= ENDORSEMENTS_MAX * ENTRY_BYTES, "too many endorsements")?;
+        let read = |entry| {
+            Reader::all(entry, |r| {
+                Ok(Endorsement {
+                    sponsor: r.node()?,
+                    node: r.node()?,
+                    key: r.array()?,
+                    signature: r.array()?,
+                })
+            })
+        };
+        let chain: Vec<_> = bytes.chunks(ENTRY_BYTES).map(read).collect::<Result<_>>()?;
+        require(chain.windows(2).all(|pair| pair[0].node == pair[1].sponsor), "a broken chain")?;
+        Ok(Self(chain))
+    }
+}
+
+/// The answer to an [`Application`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Grant {
+    pub contacts: Contacts,
+    pub endorsements: Endorsements,
+}
+
+impl Grant {
+    pub fn encode(&self) -> Vec<u8> {
+        encode(|out| self.contacts.put(out).raw(&self.endorsements.encode()))
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        decode(bytes, |r| {
+            Ok(Self { contacts: Contacts::read(r)?, endorsements: Endorsements::decode(r.rest())? })
+        })
+    }
+}
+
+/// The evidence from a node's join. Empty for a founder, and if the cluster did not pin keys yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct JoinEvidence {
+    /// The keys in the join token, which count until the node has a state.
+    pub token_keys: Roster,
+    pub endorsements: Endorsements,
+}
+
+impl JoinEvidence {
+    fn encode(&self) -> Vec<u8> {
+        if *self == Self::default() {
+            return Vec::new();
+        }
+        encode(|out| out.bytes(&self.token_keys.encode()).raw(&self.endorsements.encode()))
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self> {
+        if bytes.is_empty() {
+            return Ok(Self::default());
+        }
+        decode(bytes, |r| {
+            let token_keys = Roster::decode(r.bytes(Roster::BYTES_MAX)?)?;
+            let evidence = Self { token_keys, endorsements: Endorsements::decode(r.rest())? };
+            require(evidence != Self::default(), "empty evidence").map(|()| evidence)
+        })
+    }
+}
+
 /// The part of the store that is not replicated.
 #[derive(Clone)]
 pub(crate) struct Local {
@@ -162,22 +251,28 @@ pub(crate) struct Local {
     /// `None` while a join is unfinished.
     pub credentials: Option<Credentials>,
     pub contacts: Contacts,
+    pub evidence: JoinEvidence,
 }
 
 impl Local {
+    pub fn new(key: [u8; 32], credentials: Option<Credentials>) -> Self {
+        Self { key, credentials, contacts: Contacts::default(), evidence: JoinEvidence::default() }
+    }
+
     pub fn encode(&self) -> Vec<u8> {
         encode(|out| {
             self.contacts.put(out.raw(&self.key)).flag(self.credentials.is_some());
             if let Some(Credentials { cluster, node, certificate, ca_certificate }) = &self.credentials {
                 out.raw(&cluster.0.to_le_bytes()).u64(node.0).bytes(&certificate.0).bytes(&ca_certificate.0);
             }
-            out
+            out.raw(&self.evidence.encode())
         })
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         decode(bytes, |r| {
-            let mut local = Self { key: r.array()?, contacts: Contacts::read(r)?, credentials: None };
+            let mut local = Self::new(r.array()?, None);
+            local.contacts = Contacts::read(r)?;
             if r.flag()? {
                 local.credentials = Some(Credentials {
                     cluster: ashlar_peer::ClusterId(r.cluster()?.0),
@@ -186,6 +281,7 @@ impl Local {
                     ca_certificate: Certificate(r.bytes(CERTIFICATE_BYTES_MAX)?.to_vec()),
                 });
             }
+            local.evidence = JoinEvidence::decode(r.rest())?;
             Ok(local)
         })
     }
@@ -215,6 +311,23 @@ mod tests {
     use crate::testing::fuzz;
 
     #[test]
+    fn the_largest_grant_fits_into_an_answer() {
+        let id = |number| NodeId::new(number).unwrap();
+        let endorsements = (1..40).fold(Endorsements::default(), |chain, number| {
+            chain.extended(Endorsement {
+                sponsor: id(number),
+                node: id(number + 1),
+                key: [1; 32],
+                signature: [2; 64],
+            })
+        });
+        let contacts = Contacts(vec![(id(1), "[::1]:1".parse().unwrap()); CONTACTS_MAX]);
+        let grant = Grant { contacts, endorsements };
+        assert!(grant.encode().len() <= ashlar_peer::DETAILS_BYTES_MAX);
+        assert_eq!(Grant::decode(&grant.encode()), Ok(grant));
+    }
+
+    #[test]
     fn the_corpus_decodes_and_its_truncations_and_edits_cause_no_panic() {
         let check = |bytes: &[u8], is_valid: fn(&[u8]) -> bool| {
             assert!(is_valid(bytes) && !is_valid(&[bytes, &[0]].concat()));
@@ -229,7 +342,7 @@ mod tests {
         check(include_bytes!("../fuzz/corpus/member/application"), |bytes| {
             Application::decode(bytes).is_ok()
         });
-        check(include_bytes!("../fuzz/corpus/member/contacts"), |bytes| Contacts::decode(bytes).is_ok());
+        check(include_bytes!("../fuzz/corpus/member/contacts"), |bytes| Grant::decode(bytes).is_ok());
         check(include_bytes!("../fuzz/corpus/member/roster"), |bytes| Roster::decode(bytes).is_ok());
         check(include_bytes!("../fuzz/corpus/member/local"), |bytes| Local::decode(bytes).is_ok());
         check(include_bytes!("../fuzz/corpus/member/process"), |bytes| Process::decode(bytes).is_ok());

@@ -20,7 +20,9 @@ use futures_lite::future::or;
 use crate::error::{Halt, StartError, corrupt};
 use crate::executor::{self, Executor};
 use crate::machine::{Authority, Machine, NewNode, Replicated, certificate_expiry_ms, peer_id};
-use crate::records::{Application, Contacts, DETAILS_BYTES_MAX, Local, is_connectable};
+use crate::records::{
+    Application, Contacts, DETAILS_BYTES_MAX, Grant, JoinEvidence, Local, Roster, is_connectable,
+};
 
 /// The pause between attempts to join. A server allows one address 32 failed handshakes per second.
 const JOIN_RETRY: Duration = Duration::from_millis(500);
@@ -102,6 +104,7 @@ pub(crate) struct Prepared<E: Env, M: Machine> {
     pub node: Node<Replicated<M>>,
     pub identity: Identity,
     pub contacts: Contacts,
+    pub evidence: JoinEvidence,
     /// With the address that peers connect to.
     pub listener: Option<(E::Listener, SocketAddr)>,
 }
@@ -131,7 +134,7 @@ pub(crate) async fn prepare<E: Env, M: Machine>(
             "this node belongs to a cluster of several, and needs a cluster address",
         ));
     }
-    Ok(Prepared { node, identity, contacts: local.contacts, listener })
+    Ok(Prepared { node, identity, contacts: local.contacts, evidence: local.evidence, listener })
 }
 
 fn listen<E: Env>(env: &E, config: &Config) -> Result<Option<(E::Listener, SocketAddr)>, StartError> {
@@ -208,16 +211,14 @@ impl<E: Env> Setup<'_, E> {
             Start::Join(_) => unreachable!("a joiner founds no cluster"),
         };
         let credentials = Some(ca.issue_until(peer_id(node), &key.public_key(), expires_at_ms));
-        self.store
-            .commit(Local { key: *key.secret_bytes(), credentials, contacts: Contacts::default() })
-            .await
+        self.store.commit(Local::new(*key.secret_bytes(), credentials)).await
     }
 
     async fn join(&mut self, token: &JoinToken, key: &PrivateKey) -> Result<Local, StartError> {
         let address =
             self.address.ok_or_else(|| StartError::invalid("a node needs a cluster address to join"))?;
         // The cluster binds the token to this key, so only this key can retry.
-        let local = Local { key: *key.secret_bytes(), credentials: None, contacts: Contacts::default() };
+        let local = Local::new(*key.secret_bytes(), None);
         let local = self.store.commit(local).await?;
         let Config { profile, details, .. } = self.config;
         let application = Application { address, profile: profile.clone(), details: details.clone() };
@@ -225,10 +226,13 @@ impl<E: Env> Setup<'_, E> {
             self.redeem(token, key, &application.encode()).await.map_err(StartError::Join)?;
         let credentials = identity.credentials().clone();
         let malformed = StartError::Join(ConnectionError::Protocol("malformed answer to a join"));
-        let (node, contacts) =
-            NodeId::new(credentials.node.0).zip(Contacts::decode(&details).ok()).ok_or(malformed)?;
+        let (node, Grant { contacts, endorsements }) =
+            NodeId::new(credentials.node.0).zip(Grant::decode(&details).ok()).ok_or(malformed)?;
         prepare_join(&mut self.store, ClusterId(credentials.cluster.0), node)?;
-        self.store.commit(Local { credentials: Some(credentials), contacts, ..local }).await
+        let keys =
+            token.keys().iter().filter_map(|(node, key)| Some((NodeId::new(node.0)?, key.0))).collect();
+        let evidence = JoinEvidence { token_keys: Roster(keys), endorsements };
+        self.store.commit(Local { credentials: Some(credentials), contacts, evidence, ..local }).await
     }
 
     /// Presents the token until the answer is final or the time is up.

@@ -11,7 +11,7 @@ use ashlar_env::Env;
 use ashlar_env::sync::WaitList;
 
 use crate::executor::{Executor, Job};
-use crate::records::{Admission, Application, Contacts, Local, Process, Roster};
+use crate::records::{Admission, Application, Endorsements, Grant, Local, Process, Roster};
 use crate::start::Config;
 
 /// Returns the default settings, with TLS that is reproducible and therefore insecure.
@@ -165,7 +165,8 @@ pub fn fuzz(data: &[u8]) {
     let encoded = [
         Admission::decode(data).map(|value| value.encode()),
         Application::decode(data).map(|value| value.encode()),
-        Contacts::decode(data).map(|value| value.encode()),
+        Endorsements::decode(data).map(|value| value.encode()),
+        Grant::decode(data).map(|value| value.encode()),
         Local::decode(data).map(|value| value.encode()),
         Roster::decode(data).map(|value| value.encode()),
         Process::decode(data).map(|value| value.encode()),

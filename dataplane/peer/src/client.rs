@@ -209,7 +209,8 @@ pub(crate) async fn connect<E: Env>(
 ) -> Result<(Link<E::Stream>, Terms), ConnectionError> {
     let Shared { env, config, membership, .. } = shared;
     let allows_plaintext = encryption == Encryption::Optional;
-    let purpose = Purpose::Connect { node, client, allows_plaintext };
+    let purpose =
+        Purpose::Connect { node, client, allows_plaintext, endorsements: membership.endorsements() };
     let hello = Hello { versions: shared.versions(), purpose };
     let (handshake, answer) =
         dial(env, config, to, || shared.tls().connect(peer), &|key| membership.is_key_of(peer, key), &hello)

@@ -41,6 +41,15 @@ pub trait Membership: 'static {
     /// CA's key, so a certificate alone proves little. Called as often as [`Self::is_member`].
     fn is_key_of(&self, node: NodeId, key: &PublicKey) -> bool;
 
+    /// Returns evidence of this node's key for servers that have missed its join: at most
+    /// [`DETAILS_BYTES_MAX`] bytes, which the transport does not interpret.
+    fn endorsements(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    /// Receives the unverified [`Self::endorsements`] of a client, before [`Self::is_key_of`] decides on it.
+    fn receive_endorsements(&self, _endorsements: &[u8]) {}
+
     /// Returns the oldest protocol version that the cluster still admits. Must be cheap. When it rises, this node's
     /// clients close their connections of older versions.
     fn version_min(&self) -> u16 {
@@ -344,13 +353,14 @@ impl<E: Env> Endpoint<E> {
                 }
                 Ok((Answer::Joined { node, certificate, details }, None))
             }
-            Purpose::Connect { node, client, allows_plaintext } => {
+            Purpose::Connect { node, client, allows_plaintext, endorsements } => {
                 if !shared.tls().is_node(handshake.peer_chain(), node)
                     && !shared.has_bug(Planted::ClaimUnchecked)
                 {
                     return Err(Refusal::NotAuthenticated.into());
                 }
                 shared.authorize(node).map_err(|_| Refusal::NotMember)?;
+                shared.membership.receive_endorsements(&endorsements);
                 if !handshake.peer_key().is_some_and(|key| shared.membership.is_key_of(node, &key))
                     && !shared.has_bug(Planted::ClaimUnchecked)
                 {

@@ -65,7 +65,13 @@ pub(crate) struct Hello {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// Opens a connection for calls. `client` is the same for all connections of one `Client`.
-    Connect { node: NodeId, client: u64, allows_plaintext: bool },
+    Connect {
+        node: NodeId,
+        client: u64,
+        allows_plaintext: bool,
+        /// See [`Membership::endorsements`](crate::Membership::endorsements). Omitted if empty.
+        endorsements: Vec<u8>,
+    },
     Join {
         secret: Secret,
         key: PublicKey,
@@ -86,11 +92,14 @@ impl Hello {
         out.extend(self.versions.start().to_le_bytes());
         out.extend(self.versions.end().to_le_bytes());
         match &self.purpose {
-            Purpose::Connect { node, client, allows_plaintext } => {
+            Purpose::Connect { node, client, allows_plaintext, endorsements } => {
                 out.push(1);
                 out.extend(node.0.to_le_bytes());
                 out.extend(client.to_le_bytes());
                 out.push((*allows_plaintext).into());
+                if !endorsements.is_empty() {
+                    put_blob(&mut out, endorsements);
+                }
             }
             Purpose::Join { secret, key, signature, details } => {
                 out.push(2);
@@ -127,6 +136,7 @@ impl Purpose {
                 node: NodeId(cursor.u64()?),
                 client: cursor.u64()?,
                 allows_plaintext: cursor.bool()?,
+                endorsements: cursor.blob(DETAILS_BYTES_MAX).unwrap_or_default().into(),
             }),
             2 => Some(Self::Join {
                 secret: Secret(cursor.array()?),
@@ -251,7 +261,8 @@ mod tests {
 
     #[test]
     fn the_encoding_of_a_hello_is_stable() {
-        let purpose = Purpose::Connect { node: NodeId(5), client: 6, allows_plaintext: true };
+        let purpose =
+            Purpose::Connect { node: NodeId(5), client: 6, allows_plaintext: true, endorsements: Vec::new() };
         let hello = Hello { versions: 1..=3, purpose };
         let bytes = hello.encode();
         assert_eq!(bytes, b"ASHP\x01\0\x03\0\x01\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x01");

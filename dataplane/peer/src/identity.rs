@@ -76,6 +76,12 @@ impl Certificate {
 pub struct PublicKey(pub [u8; 32]);
 
 impl PublicKey {
+    /// Returns true if the holder of this key has made `signature` with [`Identity::endorse`].
+    #[must_use]
+    pub fn has_endorsed(&self, cluster: ClusterId, node: NodeId, key: &Self, signature: &[u8; 64]) -> bool {
+        self.has_signed(&endorsement_statement(cluster, node, key), signature)
+    }
+
     pub(crate) fn has_signed(&self, message: &[u8], signature: &[u8; 64]) -> bool {
         UnparsedPublicKey::new(&ED25519, &self.0).verify(message, signature).is_ok()
     }
@@ -339,9 +345,20 @@ impl Identity {
         &self.credentials
     }
 
+    /// Signs, with this node's own key, that `node` has joined its cluster with `key`.
+    #[must_use]
+    pub fn endorse(&self, node: NodeId, key: &PublicKey) -> [u8; 64] {
+        self.key.sign(&endorsement_statement(self.credentials.cluster, node, key))
+    }
+
     pub(crate) fn key(&self) -> &PrivateKey {
         &self.key
     }
+}
+
+/// The prefix distinguishes the statement from everything else that a node's key signs.
+fn endorsement_statement(cluster: ClusterId, node: NodeId, key: &PublicKey) -> Vec<u8> {
+    [&b"ashlar endorsement\0"[..], &cluster.0.to_le_bytes(), &node.0.to_le_bytes(), &key.0].concat()
 }
 
 fn dns_name(cluster: ClusterId, node: NodeId) -> String {

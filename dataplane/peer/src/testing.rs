@@ -123,7 +123,8 @@ pub async fn connect_anonymously(
     claim: NodeId,
 ) -> Result<(), ConnectionError> {
     let (server, address) = token.servers[0];
-    let purpose = Purpose::Connect { node: claim, client: 0, allows_plaintext: false };
+    let purpose =
+        Purpose::Connect { node: claim, client: 0, allows_plaintext: false, endorsements: Vec::new() };
     let hello = Hello { versions: config.versions.clone(), purpose };
     let start_tls = || tls::connect_pinned(&config.crypto, token, server);
     let (_, answer) = dial(env, config, (address, None), start_tls, &|_| true, &hello).await?;
@@ -389,7 +390,16 @@ pub fn fuzz_seeds<E: Env>(endpoint: &Endpoint<E>) -> Vec<(&'static str, Vec<u8>)
         ("replies", [1, 4], replies.concat()),
         ("raw_requests", [2, 9], requests.concat()),
         ("client_hello", [3, 9], client_hello),
-        ("connect", [4, 0], hello(Purpose::Connect { node: NODE, client: 1, allows_plaintext: false })),
+        (
+            "connect",
+            [4, 0],
+            hello(Purpose::Connect {
+                node: NODE,
+                client: 1,
+                allows_plaintext: false,
+                endorsements: Vec::new(),
+            }),
+        ),
         ("join", [4, 0], hello(Purpose::Join { secret, key, signature: [1; 64], details: vec![1; 8] })),
         ("accepted", [5, 0], Answer::Accepted(terms).encode()),
         ("joined", [5, 0], joined.encode()),

@@ -113,7 +113,7 @@ fn an_impostor_receives_no_join_token() {
 }
 
 #[test]
-fn a_node_that_has_missed_a_join_learns_the_key_from_another_member() {
+fn a_node_that_has_missed_a_join_admits_the_new_node() {
     run(async |world| {
         let hosts = world.cluster::<3>().await;
         add_former_member(&world, &hosts).await;
@@ -127,5 +127,83 @@ fn a_node_that_has_missed_a_join_learns_the_key_from_another_member() {
             lagging.member().members().get(new.id()).is_none(),
             "its own state has not admitted the node"
         );
+    });
+}
+
+#[test]
+fn the_authoritys_key_admits_no_client_to_a_node_without_a_leader() {
+    run(async |world| {
+        let hosts = world.cluster::<3>().await;
+        world.isolate(&hosts[0], &hosts, true);
+        world.eventually("no leader", || hosts[0].member().status().leader.is_none()).await;
+        let refused = refusal(&world, &steal_ca(&hosts[0]), 4, &hosts[0]).await;
+        assert_eq!(refused, Some(Refusal::NotAuthenticated.into()));
+    });
+}
+
+#[test]
+fn a_node_that_has_missed_all_joins_forms_a_quorum_with_the_new_nodes() {
+    run(async |world| {
+        let old = world.cluster::<3>().await;
+        add_former_member(&world, &old).await;
+        old[2].crash(Crash::Process);
+        world.commit(&old[0], 2).await;
+        let new = [world.host("child"), world.host("grandchild")];
+        new[0].start(Start::Join(old[0].token().await)).await.unwrap();
+        world.commit(&new[0], 3).await;
+        new[1].start(Start::Join(new[0].token().await)).await.unwrap();
+        let has_five_voters = |host: &Host| host.member().members().voters().count() == 5;
+        world.eventually("five voters", || new.iter().all(has_five_voters)).await;
+        world.commit(&new[1], 4).await;
+        old[..2].iter().chain(&new).for_each(|host| host.crash(Crash::Process));
+        for host in old[2..].iter().chain(&new) {
+            host.restart().await;
+        }
+        world.commit(&new[0], 5).await;
+    });
+}
+
+/// Presents the given endorsements.
+struct Endorsed(Vec<u8>);
+
+impl Membership for Endorsed {
+    fn is_member(&self, _: PeerId) -> bool {
+        true
+    }
+
+    fn is_key_of(&self, _: PeerId, _: &PublicKey) -> bool {
+        true
+    }
+
+    fn endorsements(&self) -> Vec<u8> {
+        self.0.clone()
+    }
+
+    fn join(&self, _: JoinRequest) -> JoinFuture<'_> {
+        unreachable!("it has no listener")
+    }
+}
+
+#[test]
+fn an_endorsement_counts_only_if_a_current_member_has_signed_it() {
+    run(async |world| {
+        let hosts = world.cluster::<3>().await;
+        let (ca, sponsor) = (steal_ca(&hosts[0]), world.host("sponsor"));
+        sponsor.start(Start::Join(hosts[0].token().await)).await.unwrap();
+        let (id, identity) = (sponsor.id(), sponsor.member().data_port().identity().clone());
+        let is_admitted = async |signer: u64, key_byte: u8| {
+            let (node, key) = (PeerId(99), PrivateKey::from_secret_bytes([key_byte; 32]).public_key());
+            let signature = identity.endorse(node, &key);
+            let chain = [&signer.to_le_bytes()[..], &node.0.to_le_bytes(), &key.0, &signature].concat();
+            let endpoint = impostor(world.env.clone(), &ca, node.0, Rc::new(Endorsed(chain)));
+            let server = (PeerId(hosts[0].id().get()), hosts[0].member().address().unwrap());
+            RawConnection::open(&endpoint, server, node, Encryption::Required).await.is_ok()
+        };
+        assert!(!is_admitted(hosts[1].id().get(), 66).await, "another node's signature");
+        assert!(!is_admitted(id.get(), 67).await, "the endorsement of another key");
+        assert!(is_admitted(id.get(), 66).await);
+        hosts[0].ask(async move |member| member.remove(id).await).await.unwrap();
+        world.eventually("the removal", || hosts[0].member().members().is_removed(id)).await;
+        assert!(!is_admitted(id.get(), 66).await, "a removed sponsor");
     });
 }
