@@ -190,7 +190,7 @@ fn an_endorsement_counts_only_if_a_current_member_has_signed_it() {
         let hosts = world.cluster::<3>().await;
         let (ca, sponsor) = (steal_ca(&hosts[0]), world.host("sponsor"));
         sponsor.start(Start::Join(hosts[0].token().await)).await.unwrap();
-        let (id, identity) = (sponsor.id(), sponsor.member().data_port().identity().clone());
+        let (id, identity) = (sponsor.id(), sponsor.member().data_port().unwrap().identity().clone());
         let is_admitted = async |signer: u64, key_byte: u8| {
             let (node, key) = (PeerId(99), PrivateKey::from_secret_bytes([key_byte; 32]).public_key());
             let signature = identity.endorse(node, &key);
