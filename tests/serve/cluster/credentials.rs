@@ -47,8 +47,9 @@ fn tokens_expire_on_every_node_and_a_revocation_names_silent_nodes() {
     let a = dirs[0].start();
     let b = join(&dirs[1], &a);
     assert_fails(&a, "token create --role viewer --expires 0", 2, "between 1 s and");
-    let join_token = run(&a, "cluster join-token --valid-for 3s");
-    let (_, short) = create_token(&a, &dirs[0], "short", "3s");
+    // A join token that expires before it is proposed is not created.
+    let join_token = run(&a, "cluster join-token --valid-for 10s");
+    let (_, short) = create_token(&a, &dirs[0], "short", "10s");
     let (token, long) = create_token(&a, &dirs[0], "long", "30d");
     a.wait_until("the token expires", || a.client.tokens().unwrap().tokens.iter().any(|it| it.expired));
     for node in [&a, &b] {
@@ -105,7 +106,7 @@ fn holder_and_keyless(lifetime: &str) -> ([NodeDir; 2], [Node; 2]) {
 
 #[test]
 fn a_node_without_the_master_key_renews_through_another_even_after_the_expiry() {
-    let (dirs, [a, b]) = holder_and_keyless("10s");
+    let (dirs, [a, b]) = holder_and_keyless("20s");
     let expiries = || [expiry(&a, "node"), expiry(&a, "api"), expiry(&b, "node"), expiry(&b, "api")];
     let latest = expiries().into_iter().max();
     b.wait_until("all certificates are renewed", || expiries().into_iter().min() > latest);
@@ -174,9 +175,10 @@ fn an_operators_certificate_is_validated_and_reloaded_and_the_clusters_ca_still_
     install(&first);
     a.wait_until("it is loaded", || expiry(&a, "operator") == 4_102_444_800);
 
+    // The node reads the file twice, so no chain may be valid with the key of the next case.
     for (files, cause) in [
-        ((second.0.clone(), first.1.clone()), "does not belong"),
         (([second.0[0].clone(), first.0[1].clone()], second.1.clone()), "BadSignature"),
+        ((second.0.clone(), first.1.clone()), "does not belong"),
         (issue_chain(&dir.path("other"), [2020, 2021]), "it expired at 2021"),
         (issue_chain(&dir.path("other"), [2099, 2100]), "not valid yet"),
     ] {
@@ -186,7 +188,7 @@ fn an_operators_certificate_is_validated_and_reloaded_and_the_clusters_ca_still_
     }
     install(&second);
     a.wait_until("it is replaced", || {
-        metric(&a, "ashlar_certificate_warning{certificate=\"operator\"}") == 0
+        metric(&a, "ashlar_certificate_warning{certificate=\"operator\"}") == 0 && is_trusted_by("second")
     });
     assert_eq!(["first", "second", "data/ca.pem"].map(is_trusted_by), [false, true, true]);
 

@@ -202,7 +202,9 @@ fn floods_and_stalled_handshakes_leave_the_cluster_working() {
     b.wait_until("the nodes communicate", || b.client.nodes().is_ok());
     let count =
         |reason| metric(&a, &format!("ashlar_refusals_total{{interface=\"peer\",reason=\"{reason}\"}}"));
-    assert!(count("overloaded") + count("timeout") + count("malformed") >= 140, "{}", a.metrics());
+    a.wait_until("the flood is counted", || {
+        count("overloaded") + count("timeout") + count("malformed") >= 140
+    });
     let before = count("abandoned");
     a.wait_until("an abandoned handshake is counted", || {
         drop(open(0));

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use ashlar_control::store::{FILE_NAME, read_state};
 use ashlar_state::{KeyId, KeyRing, MasterKey, Name, State};
 
-use super::failover::{owner_of, run_eventually};
+use super::failover::run_eventually;
 use super::*;
 use crate::harness::initiator::Initiator;
 
@@ -164,6 +164,7 @@ fn a_cluster_with_a_storage_only_node_rotates_its_key() {
     add_chap_host(&c, &dirs[2]);
     export_encrypted(&c);
     write_block(&a, "db", 1);
+    wait_until_healthy(&c);
     assert!(!is_stored(&dirs[2], CHAP.1));
 
     write_keys(&dirs[0], &[1, 2]);
@@ -179,11 +180,13 @@ fn a_cluster_with_a_storage_only_node_rotates_its_key() {
 
     write_keys(&dirs[0], &[2]);
     let a = dirs[0].start();
-    wait_until_healthy(&a);
     a.wait_until("nothing is wrapped by the first key", || dirs.iter().all(|dir| !is_stored(dir, &wrapped)));
+    wait_until_healthy(&a);
     b.crash();
     assert_holds(&a, "db", 2);
-    a.wait_until("node a serves the group and the host", || owner_of(&c, "db") == "a" && admits_host(&a));
+    a.wait_until("node a serves the group and the host", || {
+        c.client.group("db").is_ok_and(|group| group.owner == "a") && admits_host(&a)
+    });
 }
 
 #[test]

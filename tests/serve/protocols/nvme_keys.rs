@@ -51,6 +51,23 @@ pub fn rotate(node: &Node, dir: &NodeDir, arguments: &str) -> HostOptions {
     with_keys(node.host("db"), &dir.path("keys"))
 }
 
+/// Asks to finish the rotation, and returns the first result that is not due to a gateway's late report.
+fn finish(node: &Node) -> (i32, String) {
+    let mut result = (0, String::new());
+    node.wait_until("the gateways report the keys in use", || {
+        result = node.cli(&["host", "rotate", "host", "--finish"]);
+        !result.1.contains("did not report")
+    });
+    result
+}
+
+/// Asserts that the test host's rotation cannot be finished, because of `cause`.
+#[track_caller]
+pub fn assert_finish_is_refused(node: &Node, cause: &str) {
+    let (code, output) = finish(node);
+    assert!(code == 4 && output.contains(cause), "{code}: {output}");
+}
+
 /// Returns true if a new connection can write.
 pub fn is_admitted(options: &HostOptions) -> bool {
     Host::connect(options).is_ok_and(|mut host| writes(&mut host, 1))
@@ -68,11 +85,12 @@ fn a_rotation_keeps_connections_and_a_finish_waits_for_them() {
     let new = rotate(&node, &dir, "");
     let mut host = Host::connect(&old).unwrap();
     assert!(is_admitted(&new));
-    fails(&node, "host rotate host --finish", "still in use on 1 of");
+    assert_finish_is_refused(&node, "still in use on 1 of");
     fails(&node, &format!("host rotate host --key-dir {}", dir.path("keys").display()), "not finished");
     assert_eq!(with_keys(node.host("db"), &dir.path("keys")).dhchap, new.dhchap);
     host.controller.reauthenticate(new.dhchap.as_ref().unwrap(), &mut [&mut host.queue]).unwrap();
-    run(&node, "host rotate host --finish");
+    let (code, output) = finish(&node);
+    assert_eq!(code, 0, "{output}");
     assert!(writes(&mut host, 2) && !is_admitted(&old));
     assert!(run(&node, "host show host").contains("bidirectional, sha512, ffdhe2048"));
 
