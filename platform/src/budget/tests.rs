@@ -117,7 +117,7 @@ fn hopeless_limits_are_rejected() {
     assert_says(&fit("", &files(64), 2).unwrap_err(), &["open files is 64", "LimitNOFILE"]);
     assert_says(
         &fit("", &Resources { threads: Some(8), ..server() }, 2).unwrap_err(),
-        &["pids.max", "needs 16"],
+        &["pids.max", "needs 17"],
     );
     let locked = Resources { locked_bytes: Some(64 << 10), ..server() };
     assert_says(&fit("", &locked, 2).unwrap_err(), &["locked memory", "64 KiB"]);
