@@ -146,7 +146,7 @@ class Cases:
         self.page.see("h1:focus")
         self.page.press(TAB * 4 + ENTER)
         self.page.see("dialog [name=name]:focus")
-        self.page.press(f"vm/boot{TAB}1{TAB}{TAB}2{TAB}l{TAB}{TAB}{ENTER}")
+        self.page.press(f"vm/boot{TAB}1{TAB}{TAB}2{TAB}l{TAB * 3}{ENTER}")
         self.await_success()
         self.page.see("tr", "vm/boot", "1 GiB", "2 replicas")
         self.page.see("button:focus", "Create volume")
