@@ -80,8 +80,13 @@ fn every_node_is_upgraded_in_turn_under_load() {
     }
     assert_replicas_are_valid(&nodes[0], "db");
 
-    let refused = expect_startup_error(joining(3, nodes.first()), 1);
-    assert!(refused.contains("no common protocol version"), "{refused}");
+    // A release for version 5 cannot parse a token that has the keys of its servers.
+    let (code, cause) = match std::env::var_os("ASHLAR_PREVIOUS") {
+        Some(_) => (2, "the join token is incomplete"),
+        None => (1, "no common protocol version"),
+    };
+    let refused = expect_startup_error(joining(3, nodes.first()), code);
+    assert!(refused.contains(cause), "{refused}");
     nodes.remove(0).stop();
     let refused = expect_startup_error(command(&dirs[0], 0, true), 1);
     assert!(refused.contains("version"), "{refused}");
