@@ -220,7 +220,9 @@ fn control_config(config: &Config, name: &Name, api_address: SocketAddr) -> Resu
 fn settings(config: &Config, machine: &Machine, embedded: bool, drop_newer: bool) -> Settings {
     let budget = machine.budget();
     let mut lanes = budget.lane_config();
-    if let Some(bytes) = std::env::var(CHECKPOINT_BYTES_VARIABLE).ok().and_then(|text| text.parse().ok()) {
+    if let Some(bytes) =
+        ashlar_runtime::test_variable(CHECKPOINT_BYTES_VARIABLE).and_then(|text| text.parse().ok())
+    {
         lanes.checkpoint_bytes = bytes;
     }
     Settings {

@@ -11,6 +11,7 @@ mod documents;
 mod fuzzing;
 mod memcpy;
 mod modules;
+mod release;
 mod scan;
 mod text;
 mod workspace;
@@ -44,6 +45,11 @@ fn assert_no_violations(mut violations: Vec<Violation>) {
 #[test]
 fn crates_have_only_allowed_dependencies() {
     assert_no_violations(dependencies::check(&Workspace::load().packages));
+}
+
+#[test]
+fn release_build_has_no_planted_bugs_and_no_simulator() {
+    assert_no_violations(release::check(&release::PACKAGES));
 }
 
 #[test]

@@ -32,18 +32,18 @@ pub struct Settings {
     pub planted: Planted,
 }
 
-/// Deliberate bugs that the simulation must detect.
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Planted {
-    /// An owner releases results without a valid lease.
-    pub skip_lease_check: bool,
-    /// Releases the parent of a flattened clone although its snapshots still inherit from it.
-    pub release_pin_early: bool,
-    /// A session counts as confirmed without a round trip to its host.
-    pub skip_confirmation: bool,
-    /// Startup deletes the lanes that the local control state does not list, although that may lag.
-    pub delete_on_lagging_state: bool,
+ashlar_env::planted_bugs! {
+    /// Deliberate bugs that the simulation must detect.
+    pub struct Planted {
+        /// An owner releases results without a valid lease.
+        skip_lease_check,
+        /// Releases the parent of a flattened clone although its snapshots still inherit from it.
+        release_pin_early,
+        /// A session counts as confirmed without a round trip to its host.
+        skip_confirmation,
+        /// Startup deletes the lanes that the local control state does not list, although that may lag.
+        delete_on_lagging_state,
+    }
 }
 
 /// The connection and queue limits of both targets.

@@ -35,6 +35,7 @@ pub mod segment;
 pub mod span;
 pub mod store;
 pub mod stripe;
+#[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod testing;
 mod timeout;

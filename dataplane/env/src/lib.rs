@@ -20,6 +20,7 @@ pub mod memcpy;
 pub mod mesh;
 pub mod net;
 pub mod overlay;
+mod planted;
 pub mod rejection;
 pub mod reservation;
 pub mod rng;

@@ -182,6 +182,10 @@ impl Calls {
         Self { planted, ..Self::default() }
     }
 
+    fn has_bug(&self, bug: Planted) -> bool {
+        cfg!(feature = "testing") && self.planted == Some(bug)
+    }
+
     /// Queues a request.
     pub fn submit(
         self: &Rc<Self>,
@@ -242,7 +246,7 @@ impl Calls {
         let is_sent = |slot: &Slot| matches!(slot.phase, Phase::Sent { .. });
         assert!(!state.slots.iter().any(is_sent), "a request is sent on at most one connection");
         for (channel, window) in state.channels.iter_mut().zip(windows) {
-            let is_ignored = self.planted == Some(Planted::WindowIgnored);
+            let is_ignored = self.has_bug(Planted::WindowIgnored);
             channel.credit = Credit::new(if is_ignored { u32::MAX } else { *window });
         }
     }
@@ -252,7 +256,7 @@ impl Calls {
         let state = &mut *self.state.borrow_mut();
         for tag in state.tags() {
             let cause = Cause::Connection(error.clone());
-            if self.planted == Some(Planted::SentReportedAsNotSent) {
+            if self.has_bug(Planted::SentReportedAsNotSent) {
                 self.complete(state.slot(tag), Err(CallError::NotSent(cause.clone())));
             }
             self.abort(state, tag, cause);

@@ -52,3 +52,10 @@ pub use sys::topology::Topology;
 pub use vfio::bind::{BindError, BindStep, Sysfs};
 pub use vfio::controller::{ControllerReport, controllers};
 pub use vfio::{PCI_PREFIX, ParsePciAddressError, PciAddress, PciPath, VfioError};
+
+/// Returns the value of an environment variable that only tests set. Always `None` without the feature `testing`.
+#[inline]
+#[must_use]
+pub fn test_variable(name: &str) -> Option<String> {
+    if cfg!(feature = "testing") { std::env::var(name).ok() } else { None }
+}

@@ -116,10 +116,15 @@ impl Mirror {
         Self { batch_bytes: bytes as u64, ..self }
     }
 
-    /// Plants `bug`. For tests only.
+    /// Plants `bug`.
+    #[cfg(feature = "testing")]
     #[must_use]
     pub fn with_planted_bug(self, bug: PlantedBug) -> Self {
         Self { bug: Some(bug), ..self }
+    }
+
+    fn has_bug(&self, bug: PlantedBug) -> bool {
+        cfg!(feature = "testing") && self.bug == Some(bug)
     }
 
     async fn change(&self, group: &Name, change: ReplicationChange) -> Result<Arc<State>, ApiError> {

@@ -39,7 +39,7 @@ pub(super) fn notify_nvme<P: Platform>(reactors: &Reactors<P>, notices: Vec<Noti
 
 impl<P: Platform> Hosts for NodeHosts<P> {
     fn confirm(&self, session: u64) -> Pin<Box<dyn Future<Output = bool>>> {
-        if self.planted.skip_confirmation {
+        if self.planted.skip_confirmation() {
             return Box::pin(std::future::ready(true));
         }
         let answer = self.reactors.call(MANAGER_REACTOR, move |reactor| async move {

@@ -152,7 +152,7 @@ impl<P: Platform> SharedGroups<P> {
                 self.wake_all();
             }
             if let Some((lease, (_, publisher))) = known.zip(publisher.as_ref()) {
-                publisher.publish(if self.planted.skip_lease_check {
+                publisher.publish(if self.planted.skip_lease_check() {
                     Instant::FAR_FUTURE
                 } else {
                     lease.expires

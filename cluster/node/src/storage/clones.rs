@@ -136,7 +136,7 @@ impl<P: Platform> CloneMonitor<P> {
         if !group.lanes().all(|lane| self.dispatcher.placement().reactor_of(LaneKey(lane.0)).is_some()) {
             return false;
         }
-        let ignores_snapshots = self.planted.release_pin_early;
+        let ignores_snapshots = self.planted.release_pin_early();
         let results = self.dispatcher.on_group(group.id, async move |engine, part| {
             let lane = engine.lanes().lane(part.key).ok_or(LaneError::Closed)?;
             let number = lane.number_of(units::VolumeId(volume.0)).ok_or(LaneError::NoVolume)?;

@@ -282,14 +282,14 @@ impl<P: Platform> Groups<P> {
     async fn discard_unknown(&self, stored: BTreeSet<LaneKey>) {
         // A shared group is committed before its first chunk is created, but this node's state may lag.
         let is_current =
-            async || self.planted.delete_on_lagging_state || self.control.read_barrier().await.is_ok();
+            async || self.planted.delete_on_lagging_state() || self.control.read_barrier().await.is_ok();
         if stored.is_empty() || !is_current().await {
             return;
         }
         let state = self.control.state();
         for key in stored {
             let is_shared = state.group_of_lane(GroupId(key.0)).is_some_and(|(_, group)| group.is_shared());
-            if !is_shared || self.planted.delete_on_lagging_state {
+            if !is_shared || self.planted.delete_on_lagging_state() {
                 self.discard_lane(key).await;
             }
         }

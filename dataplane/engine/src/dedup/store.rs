@@ -196,7 +196,7 @@ impl<D: Disk> BlockStore<D> {
     fn grant(&self, block: u64) -> bool {
         match &mut *self.marks.borrow_mut() {
             Some(marks) if marks.is_complete => return marks.live.contains(block),
-            Some(marks) if !self.planted.ignore_grants => marks.live.insert(block),
+            Some(marks) if !self.planted.ignore_grants() => marks.live.insert(block),
             _ => {}
         }
         true

@@ -112,30 +112,30 @@ impl Default for LaneConfig {
     }
 }
 
-/// Deliberate bugs that the tests must detect.
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Planted {
-    /// Deletes chunks before the checkpoint that frees them is durable.
-    pub delete_early: bool,
-    /// Makes compaction treat blocks that only snapshots reference as dead.
-    pub ignore_snapshots: bool,
-    /// Skips checksum verification on reads.
-    pub skip_checksums: bool,
-    /// Makes compaction treat blocks that only reflinks reference as dead.
-    pub ignore_reflinks: bool,
-    /// Lets a collection free the blocks that the block store has granted since its start.
-    pub ignore_grants: bool,
-    /// Reports a lane's references without waiting for the writes that already have grants.
-    pub ignore_pending_grants: bool,
-    /// Makes background deduplication replace blocks that have been overwritten since it read them.
-    pub replace_blindly: bool,
-    /// Releases the range lock of a dropped operation while its log records are still in flight.
-    pub unlock_early: bool,
-    /// Makes a checkpoint record a log position beyond the operations that it includes.
-    pub position_ahead: bool,
-    /// Reports a replica as complete without its draining members before it has been rebuilt.
-    pub release_early: bool,
-    /// Deletes the replicas of encoded segments although their parity shards are not sealed.
-    pub free_before_parity: bool,
+ashlar_env::planted_bugs! {
+    /// Deliberate bugs that the tests must detect.
+    pub struct Planted {
+        /// Deletes chunks before the checkpoint that frees them is durable.
+        delete_early,
+        /// Makes compaction treat blocks that only snapshots reference as dead.
+        ignore_snapshots,
+        /// Skips checksum verification on reads.
+        skip_checksums,
+        /// Makes compaction treat blocks that only reflinks reference as dead.
+        ignore_reflinks,
+        /// Lets a collection free the blocks that the block store has granted since its start.
+        ignore_grants,
+        /// Reports a lane's references without waiting for the writes that already have grants.
+        ignore_pending_grants,
+        /// Makes background deduplication replace blocks that have been overwritten since it read them.
+        replace_blindly,
+        /// Releases the range lock of a dropped operation while its log records are still in flight.
+        unlock_early,
+        /// Makes a checkpoint record a log position beyond the operations that it includes.
+        position_ahead,
+        /// Reports a replica as complete without its draining members before it has been rebuilt.
+        release_early,
+        /// Deletes the replicas of encoded segments although their parity shards are not sealed.
+        free_before_parity,
+    }
 }

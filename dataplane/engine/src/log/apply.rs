@@ -81,8 +81,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let planted = self.config.planted;
         let at = match state.in_flight.front() {
             Some(first) if first.pending.is_empty() => 0,
-            Some(first) if planted.acknowledge_first && first.pending != first.replica_set => 0,
-            Some(_) if planted.acknowledge_unordered => {
+            Some(first) if planted.acknowledge_first() && first.pending != first.replica_set => 0,
+            Some(_) if planted.acknowledge_unordered() => {
                 state.in_flight.iter().position(|record| record.pending.is_empty())?
             }
             _ => return None,

@@ -61,24 +61,24 @@ impl Default for LogConfig {
     }
 }
 
-/// Bugs planted on purpose: the tests must find them.
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Planted {
-    /// A record is acknowledged when the first replica has it.
-    pub acknowledge_first: bool,
-    /// Records are acknowledged as they complete, not in order.
-    pub acknowledge_unordered: bool,
-    /// A replica is dropped without a commit by the coordinator.
-    pub drop_uncommitted: bool,
-    /// Recovery does not check that a record chains to its predecessor.
-    pub skip_chain: bool,
-    /// Recovery does not verify payloads.
-    pub skip_payload: bool,
-    /// Recovery skips the fence, so stores keep accepting appends from older writers.
-    pub skip_fence: bool,
-    /// A new owner lists a store's chunks before it fences the store.
-    pub list_before_fence: bool,
-    /// Discarding a lane adopts the epoch of a newer writer's fence.
-    pub delete_with_fence_epoch: bool,
+ashlar_env::planted_bugs! {
+    /// Bugs planted on purpose: the tests must find them.
+    pub struct Planted {
+        /// A record is acknowledged when the first replica has it.
+        acknowledge_first,
+        /// Records are acknowledged as they complete, not in order.
+        acknowledge_unordered,
+        /// A replica is dropped without a commit by the coordinator.
+        drop_uncommitted,
+        /// Recovery does not check that a record chains to its predecessor.
+        skip_chain,
+        /// Recovery does not verify payloads.
+        skip_payload,
+        /// Recovery skips the fence, so stores keep accepting appends from older writers.
+        skip_fence,
+        /// A new owner lists a store's chunks before it fences the store.
+        list_before_fence,
+        /// Discarding a lane adopts the epoch of a newer writer's fence.
+        delete_with_fence_epoch,
+    }
 }

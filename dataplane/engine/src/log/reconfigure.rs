@@ -175,7 +175,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     /// Commits the exclusion of `broken`, and continues in `next`.
     async fn continue_without(self: &Rc<Self>, next: OpenSegment<C::Chunk>, broken: ReplicaSet) {
-        if !self.config.planted.drop_uncommitted
+        if !self.config.planted.drop_uncommitted()
             && let Err(error) = self.commit(&next, broken).await
         {
             return self.fail(error);

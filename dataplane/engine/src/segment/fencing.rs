@@ -123,7 +123,7 @@ impl<C: Chunks> Segments<C> {
         let (fencing, key) = (self.fencing(), self.lane().key);
         let fence = |replica_index| async move {
             let store = self.store(replica_index);
-            if fencing.lists_first {
+            if cfg!(feature = "testing") && fencing.lists_first {
                 let inventory = store.refresh_listing(key).await?;
                 return store.fence(key, fencing.epoch).await.map(|()| inventory);
             }

@@ -269,6 +269,6 @@ impl Driver {
     }
 
     fn planted(&self, bug: Planted) -> bool {
-        self.config.planted == Some(bug)
+        self.config.has_bug(bug)
     }
 }

@@ -194,7 +194,7 @@ impl ReadQueue {
             }
             State::Ended => self.end_all(&IoError::Ended(EndReason::Closed), BufferState::Free),
             State::Held => self.end_all(&IoError::Ended(EndReason::Closed), BufferState::Held),
-            State::Closing if self.config.planted == Some(Planted::ReleaseReadQueueEarly) => {
+            State::Closing if self.config.has_bug(Planted::ReleaseReadQueueEarly) => {
                 self.end_all(&IoError::TimedOut(1), BufferState::Free)
             }
             State::Idle | State::ResetRequested | State::Closing => false,

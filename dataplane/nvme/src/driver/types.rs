@@ -28,7 +28,7 @@ pub struct Config {
     pub resets_max: u8,
     /// Interval at which the controller's status is polled.
     pub status_interval: Duration,
-    /// A bug planted to test the test harness. Always `None` in production.
+    /// A bug planted to test the test harness. Ignored without the feature `testing`.
     pub planted: Option<Planted>,
 }
 
@@ -48,6 +48,11 @@ impl Config {
             status_interval: Duration::from_millis(100),
             planted: None,
         }
+    }
+
+    #[inline]
+    pub(super) fn has_bug(&self, bug: Planted) -> bool {
+        cfg!(feature = "testing") && self.planted == Some(bug)
     }
 }
 

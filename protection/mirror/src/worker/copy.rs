@@ -74,7 +74,7 @@ impl Worker<'_> {
             } else {
                 self.copy_window(incoming, volume, &mut extents).await
             };
-            if step.is_ok() || self.mirror.bug == Some(PlantedBug::ResumeSkipsData) {
+            if step.is_ok() || self.mirror.has_bug(PlantedBug::ResumeSkipsData) {
                 cursor.offset_bytes = extents.front().map_or(page_end, |next| next.offset_bytes);
             }
             let copied_bytes = *step.as_ref().unwrap_or(&0);

@@ -217,7 +217,7 @@ impl Worker<'_> {
     /// Makes the group equal to its last complete point. Without one, deletes its volumes.
     async fn roll_back(&mut self) -> Result<(), Reason> {
         self.finish_transfer().await?;
-        if self.own.progress.is_dirty && self.mirror.bug != Some(PlantedBug::PromoteWithoutRollback) {
+        if self.own.progress.is_dirty && !self.mirror.has_bug(PlantedBug::PromoteWithoutRollback) {
             self.restore_point().await?;
             self.delete_unused_snapshots().await?;
             let state = self.mirror.control.state();

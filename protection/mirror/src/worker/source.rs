@@ -141,7 +141,7 @@ impl Mirror {
     ) -> Result<bool, Reason> {
         let volumes: BTreeMap<_, _> =
             state.visible_volumes_of(group).map(|it| (it.id, it.size_bytes)).collect();
-        if volumes.is_empty() || self.bug == Some(PlantedBug::IgnoreSplitBrain) {
+        if volumes.is_empty() || self.has_bug(PlantedBug::IgnoreSplitBrain) {
             return Ok(false);
         }
         let base = base.and_then(|point| state.snapshot_of_point(group, point));

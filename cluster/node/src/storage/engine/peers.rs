@@ -98,7 +98,7 @@ pub(super) fn new_server<E: Env, D: Disk>(
     planted: Planted,
 ) -> Server<E, D> {
     // A state that is current acts as a second fence, which would hide the planted bug.
-    let issued = move |epoch| if planted.list_before_fence { Epoch(0) } else { epoch };
+    let issued = move |epoch| if planted.list_before_fence() { Epoch(0) } else { epoch };
     Server::new(env, pool, move |key| epoch_min(&control.state(), key).map(issued))
 }
 

@@ -120,7 +120,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     fn freeze(&self, mut position: Position) -> Frozen {
-        if self.config.planted.position_ahead {
+        if self.config.planted.position_ahead() {
             position.sequence += 1;
         }
         let mut state = self.state();

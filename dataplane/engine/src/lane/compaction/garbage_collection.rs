@@ -317,7 +317,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             activity.relocated_again += u64::from(relocated && !live.is_empty());
         });
         self.state().record_relocation(victim, moves);
-        if self.config.planted.delete_early {
+        if self.config.planted.delete_early() {
             self.state().dead.retain(|segment| *segment != victim);
             self.segments.delete(victim, self.epoch).await?;
         }
@@ -397,7 +397,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if self.is_referenced(item, versions).await? {
                 return Ok(true);
             }
-            if self.state().table.reflinks.has_reflinks(item.address) && !self.config.planted.ignore_reflinks
+            if self.state().table.reflinks.has_reflinks(item.address)
+                && !self.config.planted.ignore_reflinks()
             {
                 self.activity.update(|activity| activity.relocated_for_reflinks += 1);
                 return Ok(true);
@@ -412,7 +413,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns true if one of the versions that exist at the time of the call references `item`.
     async fn is_referenced(&self, item: &Item, versions: &mut Versions) -> Result<bool, LaneError> {
-        let candidates = self.state().candidates(item, self.config.planted.ignore_snapshots);
+        let candidates = self.state().candidates(item, self.config.planted.ignore_snapshots());
         for candidate in candidates {
             match candidate {
                 Candidate::Head => loop {

@@ -100,7 +100,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Serves one step of walk `id`.
     pub(super) async fn report_references(&self, id: u64, step: u64) -> Result<Reply, CallError> {
         let position = if step == 0 {
-            if !self.config.planted.ignore_pending_grants {
+            if !self.config.planted.ignore_pending_grants() {
                 self.dedup.grants.drain().await;
             }
             // An operation that has failed or was dropped may still be in the log's queue.

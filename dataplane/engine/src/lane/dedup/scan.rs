@@ -133,7 +133,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut unchanged = Vec::new();
         for (entry, reference) in replacements {
             match self.lookup(volume, reference.block, 1).await {
-                Ok(now) if now[0] == *entry || self.config.planted.replace_blindly => {
+                Ok(now) if now[0] == *entry || self.config.planted.replace_blindly() => {
                     unchanged.push(*reference)
                 }
                 Ok(_) | Err(LaneError::NoVolume | LaneError::OutOfRange) => {}

@@ -125,7 +125,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return Ok(false);
         };
         let sealed =
-            if self.config.planted.free_before_parity { &chunks[..code.data()] } else { &chunks[..] };
+            if self.config.planted.free_before_parity() { &chunks[..code.data()] } else { &chunks[..] };
         self.on_shards(sealed.iter().map(|chunk| chunk.seal(self.epoch, Seal { length, next: None })))
             .await?;
         // Compaction may have freed some members meanwhile.

@@ -151,7 +151,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns true if the active members of `replica_index` have a valid replica of every segment, including
     /// the open ones and those with checkpoints.
     pub(super) fn is_complete_without_draining(&self, replica_index: u8) -> bool {
-        if self.config.planted.release_early {
+        if self.config.planted.release_early() {
             return true;
         }
         let segments = &self.segments;

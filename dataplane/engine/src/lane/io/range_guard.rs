@@ -84,7 +84,7 @@ impl<E: Env, C: Chunks> RangeGuard<E, C> {
 impl<E: Env, C: Chunks> Drop for RangeGuard<E, C> {
     fn drop(&mut self) {
         let inner = &self.inner;
-        if self.ended || inner.check().is_err() || inner.config.planted.unlock_early {
+        if self.ended || inner.check().is_err() || inner.config.planted.unlock_early() {
             return inner.range_locks.table.release(self.ticket);
         }
         // The operation's log records may still be applied, and a later read-modify-write must see them.

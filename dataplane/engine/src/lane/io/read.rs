@@ -376,7 +376,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     fn skips_checksums(&self) -> bool {
-        self.config.planted.skip_checksums
+        self.config.planted.skip_checksums()
     }
 
     /// Groups the local `entries` into physically contiguous runs. Returns `None` if an address does not

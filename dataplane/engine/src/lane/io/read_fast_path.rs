@@ -60,7 +60,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Option<FastRead<C::Chunk>> {
         let state = self.shared.state.borrow();
         let tree = &state.volumes.get(&volume)?.tree;
-        let skip_checksums = self.config.planted.skip_checksums;
+        let skip_checksums = self.config.planted.skip_checksums();
         let first = start >> BLOCK_SHIFT;
         let mut contiguous = None::<(Address, PooledVec<u32>)>;
         for (block, out) in (first..).zip(out.as_chunks_mut::<BLOCK_BYTES>().0) {

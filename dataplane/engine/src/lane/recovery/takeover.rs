@@ -49,7 +49,7 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
     let Some(epoch) = issue_epoch(&**coordinator, lane, newest_epoch(segments)).await? else {
         return Ok(None);
     };
-    segments.share(epoch, reserve_from(coordinator, lane, epoch), config.log.planted.list_before_fence);
+    segments.share(epoch, reserve_from(coordinator, lane, epoch), config.log.planted.list_before_fence());
     let source = Rc::clone(coordinator);
     segments.set_sites(move || source.sites(lane));
     let lag = pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
@@ -160,7 +160,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         segments.share(epoch, Box::new(|_| unreachable!("no segment is created")), false);
         let deadline = fence_deadline(&env, &config);
         let mut listings = match segments.fence(segments.all(), FenceMode::List, pending(), deadline).await {
-            Err(StoreError::Fenced { fence }) if config.log.planted.delete_with_fence_epoch => {
+            Err(StoreError::Fenced { fence }) if config.log.planted.delete_with_fence_epoch() => {
                 return Box::pin(Self::discard(env, stores, id, Epoch(fence), config)).await;
             }
             fenced => fenced?,

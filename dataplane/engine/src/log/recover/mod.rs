@@ -166,7 +166,7 @@ pub async fn recover<E: Env, C: Chunks>(
 ) -> Result<Recovered<C::Chunk>, RecoverError> {
     let planted = config.planted;
     let deadline = pause_tolerant_sleep(env.clone(), config.response_timeout);
-    let reachable = match planted.skip_fence || segments.is_shared() {
+    let reachable = match planted.skip_fence() || segments.is_shared() {
         // The new owner of a shared lane has fenced the stores already, and has listed only those.
         true => segments.visible(),
         false => fence(segments, epoch, deadline).await?,

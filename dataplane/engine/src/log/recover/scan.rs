@@ -46,12 +46,12 @@ impl Chain {
         };
         header.lane == self.lane
             && header.segment == self.segment
-            && (chained || self.planted.skip_chain)
+            && (chained || self.planted.skip_chain())
             && self.epoch.is_none_or(|epoch| epoch == header.epoch)
             && header.epoch <= self.epoch_max
             && header.align_shift == self.align_shift
             && record.total_bytes() <= (self.limit - self.offset) as usize
-            && (self.planted.skip_payload || verify_payload(record, bytes).is_ok())
+            && (self.planted.skip_payload() || verify_payload(record, bytes).is_ok())
     }
 
     /// Advances the chain past `record`.

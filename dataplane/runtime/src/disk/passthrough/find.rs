@@ -67,7 +67,7 @@ fn disk_named(generic: &Path) -> Option<PathBuf> {
 /// Opens the generic device of the namespace behind `block`, or returns why passthrough is unusable. Blocks.
 pub(in crate::disk) fn find(block: &Arc<Shared>) -> Result<OpenGeneric, Unsuitable> {
     let release = text("/proc/sys/kernel/osrelease".into()).unwrap_or_default();
-    if has_command_reuse_bug(&release) && std::env::var_os(ANY_KERNEL).is_none() {
+    if has_command_reuse_bug(&release) && crate::test_variable(ANY_KERNEL).is_none() {
         return Err(Unsuitable::Reason(format!(
             "passthrough is unsafe on Linux {release} (CVE-2025-21837); use 6.14 or later"
         )));

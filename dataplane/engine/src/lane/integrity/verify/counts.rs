@@ -14,7 +14,7 @@ use crate::chunks::Chunks;
 use crate::ids::{SegmentId, SnapshotNumber};
 use crate::lane::background::Request;
 use crate::lane::state::{LaneState, VolumeNumber};
-use crate::lane::{Inner, Lane, LaneError};
+use crate::lane::{Inner, LaneError};
 use crate::map::Entry;
 
 use super::{Pass, Reference};
@@ -112,7 +112,8 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     }
 }
 
-impl<E: Env, C: Chunks> Lane<E, C> {
+#[cfg(feature = "testing")]
+impl<E: Env, C: Chunks> crate::lane::Lane<E, C> {
     /// Plants a bug: adds `granules` to the live count of a sealed segment. Returns that segment, or `None`
     /// if no segment is sealed.
     #[doc(hidden)]
