@@ -219,16 +219,14 @@ fn requests() -> Seeds {
     for action in commands {
         let command = Command { time_ms: 1_767_225_600_000, action };
         state.apply(&command).expect("a valid command");
-        lines.extend(serde_json::to_vec(&command).expect("JSON"));
+        lines.extend(command.encode());
         lines.push(b'\n');
     }
     seeds.push(("commands".into(), lines));
     seeds.push(("state".into(), [vec![8], state.encode()].concat()));
-    let version_1 = include_bytes!("../../cluster/state/src/tests/version1.json");
-    seeds.push(("state-1".into(), [&[8], version_1.as_slice()].concat()));
-    let cluster = include_bytes!("../../cluster/state/src/tests/version4.json");
+    let cluster = include_bytes!("../../cluster/state/src/tests/state.json");
     seeds.push(("state-cluster".into(), [&[8], cluster.as_slice()].concat()));
-    let proposals = include_bytes!("../../cluster/state/src/tests/version4-log.txt");
+    let proposals = include_bytes!("../../cluster/state/src/tests/proposals.txt");
     seeds.push(("proposals".into(), [&[9], proposals.as_slice()].concat()));
     seeds
 }

@@ -150,7 +150,7 @@ fn commands(body: &[u8]) {
     let mut state = State::default();
     for line in body.split(|byte| *byte == b'\n').take(100) {
         let before = state.clone();
-        let is_applied = if let Ok(command) = serde_json::from_slice::<Command>(line) {
+        let is_applied = if let Ok(command) = Command::decode(line) {
             state.apply(&command).is_ok()
         } else if let Some((proposer, bytes)) = line.split_first()
             && let Ok(proposal) = Proposal::decode(bytes)

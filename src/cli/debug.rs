@@ -7,7 +7,6 @@ use std::process::ExitCode;
 
 use ashlar_config::Bytes;
 use ashlar_control::api::{CheckRequest, CheckView, CheckedGroupView, OperationState};
-use ashlar_control::store::legacy::abort_marker_path;
 use ashlar_control::store::{FILE_NAME, read_state};
 use ashlar_engine::debug::{self, ControlState, DumpTarget, Finding, StoreCheck};
 use ashlar_engine::encryption::XtsKey;
@@ -272,8 +271,6 @@ fn load_state(dir: &Path) -> Result<State, CliError> {
     let copy = tempfile::tempdir().map_err(read_error)?;
     let path = copy.path().join(FILE_NAME);
     std::fs::copy(&file, &path).map_err(read_error)?;
-    // Only a file that has not been imported yet has an abort marker.
-    let _ = std::fs::copy(abort_marker_path(&file), abort_marker_path(&path));
     read_state(&path).map_err(|error| read_error(std::io::Error::other(error.to_string())))
 }
 

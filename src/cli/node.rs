@@ -173,7 +173,6 @@ fn remove(name: &str, watch: bool, force: bool, global: &Global) -> Result<(), C
         false => "",
     };
     output::confirm(global.yes, &format!("Node {name} will be removed from the cluster for good{loss}."))?;
-    // An earlier release cannot list its tokens, and has no reusable ones.
     let revokes = client.join_tokens().is_ok_and(|list| list.tokens.iter().any(|token| token.reusable));
     match client.remove_node(name, force) {
         // All other refusals come first, so that a node is not drained in vain.

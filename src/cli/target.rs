@@ -235,7 +235,7 @@ fn set_tls_policy(name: &str, policy: TlsPolicy, global: &Global) -> Result<(), 
     output::show(global.output, &target, |target| format!("TLS is now {} for {name}", target.tls.as_str()))
 }
 
-/// Builds the instructions locally, because nodes of earlier releases lack the route for them.
+/// Prints the instructions, with the address by which this client reaches the API in place of a wildcard.
 fn connect_help(target: &TargetView, global: &Global) -> Result<(), CliError> {
     let mut hosts = Vec::new();
     if !target.hosts.is_empty() {

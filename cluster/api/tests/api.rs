@@ -9,7 +9,6 @@ use ashlar_api::http;
 use ashlar_control::api::*;
 use ashlar_control::service::Startup;
 use ashlar_control::store::FILE_NAME;
-use ashlar_control::store::legacy::write_for_test;
 use ashlar_state::testing::{command, new_volume};
 use ashlar_state::{Action, ChapSecret, State, VolumeId};
 use common::{Server, block_on};
@@ -678,21 +677,6 @@ fn check_references(document: &serde_json::Value, node: &serde_json::Value) {
 
 fn volume_names(server: &Server) -> Vec<String> {
     server.client().volumes().unwrap().volumes.into_iter().map(|volume| volume.name).collect()
-}
-
-#[test]
-fn a_legacy_store_is_imported_once() {
-    let directory = tempfile::tempdir().unwrap();
-    let create = command(Action::CreateVolume(new_volume("old")));
-    write_for_test(&directory.path().join(FILE_NAME), &State::default().encode(), &[create]);
-    let server = Server::start_in(directory);
-    let (node, volume) =
-        (server.client().status().unwrap().node.id, server.client().volume("old").unwrap().id);
-    server.client().create_volume(&memory("new")).unwrap();
-    let server = server.restart();
-    assert_eq!(volume_names(&server), ["new", "old"]);
-    assert_eq!(server.client().status().unwrap().node.id, node);
-    assert_eq!(server.client().volume("old").unwrap().id, volume);
 }
 
 #[test]

@@ -51,8 +51,7 @@ impl<E: Env, M: Machine> ashlar_peer::Membership for Gate<E, M> {
             chain.last().is_some_and(|last| last.key == key.0) && self.has_no_removed_node(chain)
         };
         let is_trusted = self.endorsed.borrow().get(&node).is_some_and(proves)
-            || self.introductions.borrow().iter().any(introduces)
-            || self.relies_on_ca();
+            || self.introductions.borrow().iter().any(introduces);
         self.has_refused_unknown.update(|earlier| earlier || !is_trusted);
         is_trusted
     }
@@ -75,7 +74,7 @@ impl<E: Env, M: Machine> ashlar_peer::Membership for Gate<E, M> {
         }
     }
 
-    /// A node of an earlier version would skip the log entries that it cannot parse.
+    /// A node of an earlier version could not decode the log.
     fn version_min(&self) -> u16 {
         self.driver.with_machine(M::version)
     }
@@ -88,8 +87,7 @@ impl<E: Env, M: Machine> ashlar_peer::Membership for Gate<E, M> {
             let (node, ca) = self
                 .admit(&Admission { token: request.token.0, key: request.key.0, time_ms, application })
                 .await?;
-            let expires_at_ms =
-                self.driver.with_machine(|it| certificate_expiry_ms(it, time_ms, self.certificate_lifetime));
+            let expires_at_ms = certificate_expiry_ms(time_ms, self.certificate_lifetime);
             let endorsements = self.endorse(node, &request.key);
             let details = Grant { contacts: contacts(&self.driver, CONTACTS_MAX), endorsements }.encode();
             Ok(JoinGrant { credentials: ca.issue_until(peer_id(node), &request.key, expires_at_ms), details })
@@ -157,19 +155,8 @@ impl<E: Env, M: Machine> Gate<E, M> {
         self.driver.with_node(|own| own.members().get(node).and_then(|_| own.machine().0.public_key(node)))
     }
 
-    /// Returns true if a certificate suffices for an unknown node, because the cluster does not pin keys yet.
-    fn relies_on_ca(&self) -> bool {
-        if !self.has_state() {
-            return self.evidence.token_keys.0.is_empty();
-        }
-        !self.driver.with_machine(M::pins_keys)
-    }
-
-    /// Returns the chain for a node that this one has admitted. An earlier release could not parse it.
+    /// Returns the chain for a node that this one has admitted.
     fn endorse(&self, node: NodeId, key: &PublicKey) -> Endorsements {
-        if !self.driver.with_machine(M::pins_keys) {
-            return Endorsements::default();
-        }
         let (sponsor, signature) =
             (self.driver.with_node(|own| own.id()), self.identity.endorse(peer_id(node), key));
         self.evidence.endorsements.extended(Endorsement { sponsor, node, key: key.0, signature })

@@ -26,10 +26,6 @@ pub trait Machine: StateMachine<Output: 'static> + Default + 'static {
     /// Returns the public key with which a member has founded or joined the cluster.
     fn public_key(&self, node: NodeId) -> Option<[u8; 32]>;
 
-    /// Returns true if every member authenticates its peers by [`Self::public_key`], whatever the expiry of their
-    /// certificates, and can introduce new members to a node that lags.
-    fn pins_keys(&self) -> bool;
-
     /// Returns false if `node` is not expected to have the authority's key. Join tokens name such nodes last.
     fn can_certify(&self, node: NodeId) -> bool;
 
@@ -119,10 +115,9 @@ pub(crate) fn check_token(machine: &impl Machine, admission: &Admission) -> Resu
     Ok(NodeId::new(node.0))
 }
 
-/// Returns the expiry of a new member's certificate. A release that does not pin keys would enforce it.
-pub(crate) fn certificate_expiry_ms(machine: &impl Machine, now_ms: u64, lifetime: Duration) -> u64 {
-    let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
-    if machine.pins_keys() { now_ms.saturating_add(lifetime_ms) } else { ashlar_peer::NO_EXPIRY_MS }
+/// Returns the expiry of a new member's certificate.
+pub(crate) fn certificate_expiry_ms(now_ms: u64, lifetime: Duration) -> u64 {
+    now_ms.saturating_add(u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX))
 }
 
 pub(crate) fn peer_id(node: NodeId) -> ashlar_peer::NodeId {

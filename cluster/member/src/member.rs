@@ -243,11 +243,9 @@ impl<E: Env, M: Machine> Member<E, M> {
         let servers = [own].into_iter().chain(others).take(SERVERS_MAX);
         let servers: Vec<_> = servers.map(|(node, address)| (peer_id(node), address)).collect();
         let key_of = |node: ashlar_peer::NodeId| {
-            self.with_machine(|it| {
-                it.public_key(NodeId::new(node.0)?).filter(|_| it.pins_keys()).map(PublicKey)
-            })
+            self.with_machine(|it| it.public_key(NodeId::new(node.0)?).map(PublicKey))
         };
-        let token = JoinToken::generate_pinned(
+        let token = JoinToken::generate(
             self.driver.env(),
             credentials.cluster,
             &credentials.ca_certificate,

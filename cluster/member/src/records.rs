@@ -168,7 +168,6 @@ impl Endorsements {
         Self(self.0[dropped..].iter().cloned().chain([next]).collect())
     }
 
-    /// An empty chain has no bytes, so that records without one keep the format of earlier releases.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for it in &self.0 {
@@ -215,7 +214,7 @@ impl Grant {
     }
 }
 
-/// The evidence from a node's join. Empty for a founder, and if the cluster did not pin keys yet.
+/// The evidence from a node's join. Empty for a founder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct JoinEvidence {
     /// The keys in the join token, which count until the node has a state.

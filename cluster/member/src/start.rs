@@ -190,11 +190,10 @@ impl<E: Env> Setup<'_, E> {
         let (env, config, address) = (self.env, self.config, self.address);
         let cluster = ClusterId(u128::from(env.random_u64()) << 64 | u128::from(env.random_u64()));
         let ca = ClusterCa::create(ashlar_peer::ClusterId(cluster.0), PrivateKey::generate(env));
-        let mut expires_at_ms = 0;
+        let expires_at_ms = certificate_expiry_ms(env.wall_ms(), config.certificate_lifetime);
         let found = |machine: &mut Replicated<M>, id| {
             let (key, details, time_ms) = (key.public_key().0, config.details.clone(), env.wall_ms());
             machine.0.found(Authority::of(&ca), &NewNode { id, key, address, details, time_ms });
-            expires_at_ms = certificate_expiry_ms(&machine.0, time_ms, config.certificate_lifetime);
         };
         let (store, domain) = (&mut self.store, &config.profile.domain);
         let node = match start {

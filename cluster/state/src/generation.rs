@@ -19,10 +19,8 @@ pub struct StateGeneration {
     /// Advances when a log-structured volume, snapshot or device is added, or such a volume is resized or
     /// restored, on every node that stores it. Also advances when the node becomes a replica node of a group,
     /// and when an import ends.
-    #[serde(rename = "all")]
     pub current: u64,
     /// The value of `current` when the last device was added.
-    #[serde(rename = "devices")]
     pub at_last_device: u64,
 }
 
@@ -62,8 +60,6 @@ impl State {
     }
 
     pub(crate) fn advance_generation_of(&mut self, node: NodeId) {
-        // Earlier releases had no generation. Basing it on the command count also detects a rollback to one
-        // of their states.
         let applied = self.applied;
         self.generations.update(node, |it| it.current = applied.max(it.current.saturating_add(1)));
     }

@@ -7,11 +7,9 @@
 //!
 //! In a cluster, [`State::apply_proposal`] applies the entries of the replicated log instead. It uses the same
 //! rules, but checks who may submit an action, and queues an [`Intent`] where a node has work to do.
-//!
-//! The serialized forms of [`State`], [`Command`] and [`Proposal`] are stored and hashed. A `#[serde(rename)]` in this
-//! module preserves a stored name and must not be removed.
 
 mod cluster;
+mod codec;
 mod error;
 mod export;
 mod generation;
@@ -45,8 +43,8 @@ pub use cluster::identity::{Cluster, PublicKey, SecretHash, SecretKey};
 pub use cluster::join::{JOIN_TOKENS_MAX, JoinError, JoinToken, NewNode};
 pub use cluster::node::{LABELS_MAX, NODES_MAX, Node, NodeChange, NodeId, NodeProfile, NodeRole};
 pub use cluster::token::{ApiToken, NewToken, Role, TOKENS_MAX};
-pub use cluster::version::CLUSTER_VERSIONS;
-use cluster::version::FORMAT_OF_VERSION_1;
+pub use cluster::version::{CLUSTER_VERSION, CLUSTER_VERSIONS};
+pub use codec::DecodeError;
 pub use error::{ApiError, ApiErrorKind, Reason};
 pub use export::ana::ANA_GROUP_ID_MAX;
 pub use export::chap::{
@@ -67,9 +65,9 @@ pub use machine::event::Event;
 pub use map::Map;
 use map::MultiMap;
 pub use model::{
-    Access, AnaState, Backing, FORMAT_VERSION, FORMAT_VERSION_MIN, HOSTS_MAX, Host, IMAGE_PATH_BYTES_MAX,
-    LISTEN_PER_TARGET_MAX, NAMESPACES_PER_TARGET_MAX, RESERVATION_BYTES_MAX, Reservation, SERIAL_CHARS,
-    TARGETS_MAX, Target, VOLUME_BYTES_MAX, VOLUMES_MAX, Volume, VolumeId,
+    Access, AnaState, Backing, HOSTS_MAX, Host, IMAGE_PATH_BYTES_MAX, LISTEN_PER_TARGET_MAX,
+    NAMESPACES_PER_TARGET_MAX, RESERVATION_BYTES_MAX, Reservation, SERIAL_CHARS, TARGETS_MAX, Target,
+    VOLUME_BYTES_MAX, VOLUMES_MAX, Volume, VolumeId,
 };
 pub use names::object::{
     DISCOVERY_NQN, IQN_BYTES_MAX, IQN_PREFIX, Iqn, NAME_CHARS_MAX, NQN_BYTES_MAX, NQN_PREFIX, Name,
@@ -143,23 +141,20 @@ impl std::fmt::Display for StateHash {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct State {
-    format_version: u32,
+    /// The [cluster version](State::cluster_version).
+    format_version: u16,
     applied: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cluster: Option<Cluster>,
-    #[serde(default)]
     nodes: Map<NodeId, Node>,
     volumes: Map<VolumeId, Volume>,
     groups: Map<Name, Group>,
     targets: Map<Name, Target>,
     hosts: Map<Name, Host>,
     discovery_generation: u64,
-    #[serde(default)]
     devices: Map<Uuid, Device>,
-    #[serde(default)]
     operations: Map<u64, Operation>,
     /// The number of the most recently started operation.
-    #[serde(default)]
     last_operation: u64,
     /// The state generation of each node, for rollback detection.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
@@ -179,7 +174,6 @@ pub struct State {
     /// The live data that the working devices of each node can hold, in bytes, if the node has reported it.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     capacities: Map<NodeId, u64>,
-    #[serde(default)]
     assignment_version: u64,
     #[serde(default, skip_serializing_if = "Imports::is_unused")]
     imports: Imports,
@@ -207,16 +201,9 @@ pub struct State {
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     intents: Map<u64, Intent>,
     /// The number of the most recently queued intent.
-    #[serde(default)]
     last_intent: u64,
     #[serde(default, skip_serializing_if = "MultiMap::is_empty")]
     tombstones: MultiMap<NodeId, Tombstone>,
-    /// The only node of format versions 1 to 3. The upgrade moves it to `nodes`.
-    #[serde(rename = "node", default, skip_serializing)]
-    legacy_node: Option<Node>,
-    /// The only generation of format version 3. The upgrade moves it to `generations`.
-    #[serde(rename = "growth", default, skip_serializing)]
-    legacy_generation: Option<StateGeneration>,
     #[serde(skip)]
     index: Index,
     #[serde(skip)]
@@ -242,7 +229,7 @@ impl PartialEq for LocalNode {
 impl Default for State {
     fn default() -> Self {
         State {
-            format_version: FORMAT_VERSION,
+            format_version: *CLUSTER_VERSIONS.end(),
             applied: 0,
             cluster: None,
             nodes: Map::default(),
@@ -274,31 +261,10 @@ impl Default for State {
             intents: Map::default(),
             last_intent: 0,
             tombstones: MultiMap::default(),
-            legacy_node: None,
-            legacy_generation: None,
             index: Index::default(),
             local: LocalNode::default(),
         }
     }
-}
-
-/// Error from decoding a serialized state.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum DecodeError {
-    /// It was written by another release.
-    #[error(
-        "it has format version {found}, but this release reads versions {FORMAT_VERSION_MIN} to {FORMAT_VERSION}"
-    )]
-    Version {
-        /// The version found.
-        found: u64,
-    },
-    /// The bytes are corrupt or are not a serialized state.
-    #[error("it cannot be parsed: {0}")]
-    Malformed(String),
-    /// The state can be parsed but violates an invariant.
-    #[error("it is inconsistent: {0}")]
-    Inconsistent(String),
 }
 
 impl State {
@@ -392,72 +358,8 @@ impl State {
         targets.map(|(target, nsid)| (target, *nsid)).collect()
     }
 
-    /// Returns the canonical serialized form: JSON with fields and keys in a fixed order.
-    pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("the state has string keys and no fallible values")
-    }
-
-    /// Decodes the output of [`State::encode`] and checks every invariant. Upgrades a state of an earlier
-    /// format version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let malformed = |e: serde_json::Error| DecodeError::Malformed(e.to_string());
-        let format_version = version_of(bytes).map_err(malformed)?;
-        if !(u64::from(FORMAT_VERSION_MIN)..=u64::from(FORMAT_VERSION)).contains(&format_version) {
-            return Err(DecodeError::Version { found: format_version });
-        }
-        let mut state: State = serde_json::from_slice(bytes).map_err(malformed)?;
-        // Lookups through the indexes rely on the keys.
-        state.check_keys().map_err(DecodeError::Inconsistent)?;
-        state.index = Index::build(&state);
-        state.upgrade();
-        state.check_objects().map_err(DecodeError::Inconsistent)?;
-        Ok(state)
-    }
-
-    /// Converts a state of format versions 1 to 4.
-    fn upgrade(&mut self) {
-        if self.format_version == 1 {
-            self.assign_group_ids();
-            self.index = Index::build(self);
-        }
-        self.allocate_missing_ana_group_ids();
-        if let Some(node) = self.legacy_node.take() {
-            self.nodes.insert(NodeId::FIRST, node);
-        }
-        if let Some(generation) = self.legacy_generation.take() {
-            self.generations.insert(NodeId::FIRST, generation);
-        }
-        if self.format_version < 4 {
-            self.portal_nodes = self.portals.keys().map(|tag| (*tag, NodeId::FIRST)).collect();
-            for (id, operation) in self.operations.clone().iter().filter(|(_, it)| it.is_running()) {
-                self.operations.insert(*id, Operation { pending: NodeId::only_first(), ..operation.clone() });
-            }
-        }
-        if self.format_version < 5 {
-            for (slot, node) in (0..).zip(self.nodes.clone().values()) {
-                self.nodes.insert(node.node_id, Node { slot, ..node.clone() });
-            }
-        }
-        // Only the cluster as a whole goes further.
-        self.format_version = self.format_version.max(FORMAT_OF_VERSION_1);
-    }
-
-    /// Returns true if `bytes`, which must be decodable, have a format version that decoding upgrades.
-    pub fn is_outdated(bytes: &[u8]) -> bool {
-        version_of(bytes).is_ok_and(|version| version < u64::from(FORMAT_OF_VERSION_1))
-    }
-
     /// Returns a hash that is equal for equal states on every machine and in every process.
     pub fn hash(&self) -> StateHash {
         StateHash(Sha256::digest(self.encode()).into())
     }
-}
-
-/// Returns the format version of a serialized state, ignoring all other fields.
-fn version_of(bytes: &[u8]) -> serde_json::Result<u64> {
-    #[derive(Deserialize)]
-    struct Versioned {
-        format_version: u64,
-    }
-    serde_json::from_slice::<Versioned>(bytes).map(|versioned| versioned.format_version)
 }

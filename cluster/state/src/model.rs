@@ -16,27 +16,6 @@ use super::storage::location::DiskIdentity;
 use super::storage::snapshot::Origin;
 use crate::{Dhchap, Rotating, Secret, TlsPolicy, TlsSecret};
 
-/// Version of the state's serialized form. An unknown version is rejected.
-///
-/// | Version | Change |
-/// |---|---|
-/// | 1 | first form |
-/// | 2 | devices, operations; identity, policy and snapshots of groups; origin of volumes; CHAP of hosts |
-/// | 3 | state generation; deleted targets |
-/// | 4 | cluster, nodes and tokens; the node of each device, group, operation, portal and generation; intents |
-/// | 5 | failure domain, replica nodes and minimum replica count of groups; incarnations; lane writers; node slots |
-/// | 6 | self-healing |
-/// | 7 | erasure coding, clones in any group, deduplication |
-/// | 8 | reusable join tokens |
-/// | 9 | imports, snapshot schedules, backup, asynchronous replication, event log |
-/// | 10 | wrapped secrets, data keys, NVMe keys, expiry of tokens |
-///
-/// Versions 1 to 4 are upgraded to 5 when read. Later ones follow the [cluster version](crate::State::cluster_version).
-/// An earlier release rejects a later version by its number.
-pub const FORMAT_VERSION: u32 = 10;
-/// The oldest supported format version.
-pub const FORMAT_VERSION_MIN: u32 = 1;
-
 /// Maximum number of volumes in a cluster.
 pub const VOLUMES_MAX: usize = 1_000_000;
 /// Maximum number of targets in a cluster.
@@ -245,11 +224,11 @@ pub struct Target {
     /// Attached volumes by namespace id and LUN, from 1.
     pub namespaces: BTreeMap<u32, VolumeId>,
     /// The most recently assigned namespace id, if it is not the highest in use.
-    #[serde(rename = "last_number", default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_nsid: Option<u32>,
     /// True once hosts were told that there is no volatile write cache, so they may never flush. See
     /// [`State::has_volatile_cache`](super::State::has_volatile_cache).
-    #[serde(rename = "unflushed", default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_write_cache: bool,
     /// Access control.
     pub access: Access,
@@ -259,13 +238,12 @@ pub struct Target {
     /// Listen addresses; empty means every address the node listens on.
     pub listen: BTreeSet<SocketAddr>,
     /// ANA state by volume group, where it is not [`AnaState::Optimized`].
-    #[serde(default)]
     pub ana: BTreeMap<Name, AnaState>,
     /// ANA group ids that differ from the group's number; read them by [`Target::ana_group_id`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) ana_group_ids: BTreeMap<GroupId, u32>,
     /// SCSI port identifiers, assigned once the node has recorded its listen addresses.
-    #[serde(rename = "numbers", default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port_ids: Option<ScsiPortIds>,
     /// When it was created, in milliseconds since 1970 UTC.
     pub created_ms: u64,

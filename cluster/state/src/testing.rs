@@ -4,8 +4,8 @@
 
 use super::*;
 
-/// A state written by a release that supported only format version 1.
-pub const VERSION_1: &str = include_str!("tests/version1.json");
+/// The cluster version that only test builds support.
+pub const NEXT_VERSION: u16 = *CLUSTER_VERSIONS.end();
 
 pub const TIME_MS: u64 = 1_790_000_000_000;
 pub const N1: NodeId = NodeId(1);

@@ -90,7 +90,7 @@ async fn join_through(
     hello: &Hello,
 ) -> Result<Joined, ConnectionError> {
     let start_tls = || tls::connect_pinned(&config.crypto, token, server);
-    let is_pinned = |key: &PublicKey| token.keys.get(&server).is_none_or(|pinned| pinned == key);
+    let is_pinned = |key: &PublicKey| token.keys.get(&server) == Some(key);
     let (handshake, answer) = dial(env, config, (address, None), start_tls, &is_pinned, hello).await?;
     let (node, certificate, details) = match answer {
         Answer::Joined { node, certificate, details } => (node, certificate, details),

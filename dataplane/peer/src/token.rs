@@ -2,8 +2,8 @@
 //!
 //! The text form is `ashlar1-` followed by these fields in hexadecimal: cluster id (16 bytes), SHA-256 of the
 //! CA certificate (32), secret (32), 1 to 8 servers, and a CRC32C (4) that catches copying mistakes. A server
-//! is a node id (8), a port (2), an IP version (1) and an address (4 or 16). If the IP version has
-//! its highest bit set, the server's public key (32) follows. Integers are little-endian.
+//! is a node id (8), a port (2), an address family (1), an address (4 or 16) and its public key (32).
+//! Integers are little-endian.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,15 +15,16 @@ use ashlar_env::Rng;
 
 use crate::error::Refusal;
 use crate::hello::Cursor;
-use crate::identity::{Certificate, ClusterCa, ClusterId, NodeId, PublicKey, random_bytes, sha256};
+use crate::identity::{Certificate, ClusterId, NodeId, PublicKey, random_bytes, sha256};
 
 const PREFIX: &str = "ashlar1-";
 /// The largest number of servers in a token.
 pub const SERVERS_MAX: usize = 8;
 /// An upper bound on the length of a token's text, in bytes.
 const TEXT_BYTES_MAX: usize = 1280;
-/// Marks the IP version of a server whose key follows.
-const HAS_KEY: u8 = 0x80;
+/// The codes of the address families.
+const IPV4: u8 = 0x84;
+const IPV6: u8 = 0x86;
 
 /// Why a token cannot be created or parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -71,23 +72,12 @@ pub struct JoinToken {
 }
 
 impl JoinToken {
-    /// Generates a token. The joiner presents it only to `servers`, in order. IPv6 scope ids are not kept.
+    /// Generates a token that pins the keys of its servers, so that the CA's key cannot impersonate them. The joiner
+    /// presents it only to those of `servers` that have a key, in order. IPv6 scope ids are not kept.
     ///
     /// # Errors
     /// [`TokenError::ServerCount`].
     pub fn generate(
-        rng: &impl Rng,
-        ca: &ClusterCa,
-        servers: &[(NodeId, SocketAddr)],
-    ) -> Result<Self, TokenError> {
-        Self::generate_pinned(rng, ca.cluster(), ca.certificate(), servers, |_| None)
-    }
-
-    /// Generates a token that also pins the keys of its servers, so that the CA's key cannot impersonate them.
-    ///
-    /// # Errors
-    /// [`TokenError::ServerCount`].
-    pub fn generate_pinned(
         rng: &impl Rng,
         cluster: ClusterId,
         ca_certificate: &Certificate,
@@ -95,8 +85,10 @@ impl JoinToken {
         key_of: impl Fn(NodeId) -> Option<PublicKey>,
     ) -> Result<Self, TokenError> {
         let secret = Secret(random_bytes(rng));
-        let keys = servers.iter().filter_map(|(node, _)| Some((*node, key_of(*node)?))).collect();
-        Self { cluster, ca_pin: sha256(&ca_certificate.0), secret, servers: servers.into(), keys }.checked()
+        let keys: BTreeMap<_, _> =
+            servers.iter().filter_map(|(node, _)| Some((*node, key_of(*node)?))).collect();
+        let servers = servers.iter().copied().filter(|(node, _)| keys.contains_key(node)).collect();
+        Self { cluster, ca_pin: sha256(&ca_certificate.0), secret, servers, keys }.checked()
     }
 
     /// Returns the pinned keys of the token's servers.
@@ -132,15 +124,12 @@ impl JoinToken {
         let (mut servers, mut keys) = (Vec::new(), BTreeMap::new());
         while !cursor.0.is_empty() {
             let (node, port) = (NodeId(cursor.u64()?), cursor.u16()?);
-            let version = cursor.u8()?;
-            let ip = match version & !HAS_KEY {
-                4 => IpAddr::from(cursor.array::<4>()?),
-                6 => IpAddr::from(cursor.array::<16>()?),
+            let ip = match cursor.u8()? {
+                IPV4 => IpAddr::from(cursor.array::<4>()?),
+                IPV6 => IpAddr::from(cursor.array::<16>()?),
                 _ => return None,
             };
-            if version & HAS_KEY != 0 {
-                keys.insert(node, PublicKey(cursor.array()?));
-            }
+            keys.insert(node, PublicKey(cursor.array()?));
             servers.push((node, SocketAddr::new(ip, port)));
         }
         Some(Self { cluster, ca_pin, secret, servers, keys })
@@ -153,13 +142,11 @@ impl fmt::Display for JoinToken {
         for (node, address) in &self.servers {
             bytes.extend(node.0.to_le_bytes());
             bytes.extend(address.port().to_le_bytes());
-            let key = self.keys.get(node);
-            let flag = if key.is_some() { HAS_KEY } else { 0 };
             match address.ip() {
-                IpAddr::V4(ip) => bytes.extend([4 | flag].into_iter().chain(ip.octets())),
-                IpAddr::V6(ip) => bytes.extend([6 | flag].into_iter().chain(ip.octets())),
+                IpAddr::V4(ip) => bytes.extend([IPV4].into_iter().chain(ip.octets())),
+                IpAddr::V6(ip) => bytes.extend([IPV6].into_iter().chain(ip.octets())),
             }
-            bytes.extend(key.iter().flat_map(|key| key.0));
+            bytes.extend(self.keys[node].0);
         }
         bytes.extend(crc32c(&bytes).to_le_bytes());
         write!(f, "{PREFIX}{}", hex::encode(bytes))

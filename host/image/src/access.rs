@@ -18,8 +18,6 @@ use crate::temporary::{Kind, Temporaries};
 
 /// The namespace ID and LUN of the volume.
 pub(crate) const NSID: u32 = 1;
-/// The first cluster version with NVMe/TCP over TLS.
-const TLS_CLUSTER_VERSION: u16 = 6;
 
 /// The paths to a volume, those through its owner first. Dropping it revokes the access.
 pub(crate) struct Access<'a> {
@@ -50,7 +48,7 @@ impl<'a> Access<'a> {
             ..Default::default()
         };
         objects.create(Kind::Host, name, || client.create_host(&host))?;
-        let tls = add_tls_key(client, name, monitor)?.map(|key| key.0);
+        let tls = add_tls_key(client, name)?.0;
         let target = CreateTargetRequest { name: name.into(), ..Default::default() };
         objects.create(Kind::Target, name, || client.create_target(&target))?;
         client.allow_host(name, name)?;
@@ -70,7 +68,7 @@ impl<'a> Access<'a> {
         let nvme = target.nvme_addresses.iter().map(|address| HostOptions {
             hostnqn: nqn.clone(),
             host_id: id.into_bytes(),
-            tls: tls.clone(),
+            tls: Some(tls.clone()),
             digests: Digests::BOTH,
             ..HostOptions::new(&resolve(address, client), &target.nqn)
         });
@@ -85,19 +83,15 @@ impl<'a> Access<'a> {
     }
 }
 
-/// Gives `host` a new TLS key, which authenticates both sides. Returns `None` if the cluster is too old for that.
-fn add_tls_key(client: &Client, host: &str, monitor: &dyn Monitor) -> Reply<Option<TlsSecret>> {
-    if client.status()?.cluster_version < TLS_CLUSTER_VERSION {
-        monitor
-            .warn("the transfer is neither authenticated nor encrypted until all nodes are upgraded".into());
-        return Ok(None);
-    }
+/// Gives `host` a new TLS key, which authenticates both sides.
+fn add_tls_key(client: &Client, host: &str) -> Reply<TlsSecret> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes)
         .map_err(|cause| error(ApiErrorKind::Failed, format!("failed to generate a key: {cause}"), ""))?;
-    let request = NvmeKeysRequest { tls_key: Some(TlsSecret::from_random(&bytes)), ..Default::default() };
+    let key = TlsSecret::from_random(&bytes);
+    let request = NvmeKeysRequest { tls_key: Some(key.clone()), ..Default::default() };
     client.set_nvme_keys(host, &request)?;
-    Ok(request.tls_key)
+    Ok(key)
 }
 
 /// Replaces a wildcard address, which only the responding node reports, with the host of that node's API.

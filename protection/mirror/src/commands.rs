@@ -35,7 +35,7 @@ impl Mirror {
         self.remotes.refresh(&remote).await;
         self.remotes.status(&remote).map_err(fail)?;
         if state.groups().get(&group).is_some_and(Group::is_encrypted) {
-            let hint = "the remote of an encrypted group needs cluster version 6 and a master key of its own";
+            let hint = "the remote of an encrypted group needs a master key of its own";
             self.remotes.call(&remote, Request::CheckEncryption).await.map_err(|it| fail(it).hint(hint))?;
         }
         let existing = state.replications().get(&group);

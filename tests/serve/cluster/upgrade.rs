@@ -1,7 +1,9 @@
-//! A rolling upgrade under load. `ASHLAR_PREVIOUS` names the binary of the previous release. By default, this build
-//! stands in for it, limited to the previous cluster version.
+//! A rolling upgrade under load, to the next cluster version of test builds. The same binary stands in for the
+//! previous release, limited by `max_version`.
 
-use ashlar_state::CLUSTER_VERSIONS;
+use ashlar_control::api::CreateTargetRequest;
+use ashlar_state::CLUSTER_VERSION;
+use ashlar_state::testing::NEXT_VERSION;
 
 use super::failover::{owner_of, run_eventually};
 use super::*;
@@ -14,21 +16,12 @@ fn command(dir: &NodeDir, index: usize, is_previous: bool) -> Command {
     let [.., high, low] = std::process::id().to_be_bytes();
     let fixed = |port: u16| format!("127.{high}.{low}.{}:{port}", 100 + index);
     configure_at(dir, NAMES[index], "", &[fixed(14_420), fixed(13_260), "127.0.0.1:0".into(), fixed(17_071)]);
-    let current = dir.command();
-    if !is_previous {
-        return current;
+    if is_previous {
+        let limit = format!("[cluster]\nmax_version = {CLUSTER_VERSION}\n");
+        let config = std::fs::read_to_string(dir.config()).unwrap().replace("[cluster]\n", &limit);
+        std::fs::write(dir.config(), config).unwrap();
     }
-    // The previous release may not know these tables. Without them, `[cluster]` is the last one.
-    let config = std::fs::read_to_string(dir.config()).unwrap().replace(NO_AUTOMATIC_MOVES, "");
-    let Some(binary) = std::env::var_os("ASHLAR_PREVIOUS") else {
-        let limit = format!("max_version = {}\n", CLUSTER_VERSIONS.end() - 1);
-        std::fs::write(dir.config(), config + &limit).unwrap();
-        return current;
-    };
-    std::fs::write(dir.config(), config).unwrap();
-    let mut previous = Command::new(binary);
-    previous.args(current.get_args()).env_remove("ASHLAR_LOG");
-    previous
+    dir.command()
 }
 
 #[test]
@@ -49,12 +42,15 @@ fn every_node_is_upgraded_in_turn_under_load() {
     export_replicated(&nodes[0], "db");
     let load = start_load(&nodes.iter().collect::<Vec<_>>(), "db", 1);
     let version = |node: &Node| node.client.status().unwrap().cluster_version;
+    let new_feature = CreateTargetRequest { name: "next-version".into(), ..Default::default() };
 
     // Node a is downgraded again, which is possible until the last node has been upgraded.
     for (step, (index, is_previous)) in
         [(0, false), (0, true), (0, false), (1, false), (2, false)].into_iter().enumerate()
     {
-        assert!(nodes.iter().all(|node| version(node) == CLUSTER_VERSIONS.end() - 1));
+        assert!(nodes.iter().all(|node| version(node) == CLUSTER_VERSION));
+        let refused = nodes[0].client.create_target(&new_feature).unwrap_err().detail;
+        assert!(refused.cause.contains("does not support"), "{refused:?}");
         nodes.remove(index).stop();
         load.wait_for_hosts(20, TIMEOUT).unwrap();
         nodes.insert(index, dirs[index].start_with(command(&dirs[index], index, is_previous)));
@@ -67,7 +63,6 @@ fn every_node_is_upgraded_in_turn_under_load() {
         }
         wait_until_rebuilt(&nodes[index], &load);
         load.verify_all(TIMEOUT).unwrap();
-        // A node that had skipped a log entry would count fewer.
         nodes[0].wait_until("all nodes have applied the same changes", || {
             let changes: Vec<_> =
                 nodes.iter().map(|node| node.client.status().unwrap().node.changes).collect();
@@ -76,17 +71,13 @@ fn every_node_is_upgraded_in_turn_under_load() {
         });
     }
     for node in &nodes {
-        node.wait_until("the cluster version has risen", || version(node) == *CLUSTER_VERSIONS.end());
+        node.wait_until("the cluster version has risen", || version(node) == NEXT_VERSION);
     }
+    run_eventually(&nodes[0], "target create next-version");
     assert_replicas_are_valid(&nodes[0], "db");
 
-    // A release for version 5 cannot parse a token that has the keys of its servers.
-    let (code, cause) = match std::env::var_os("ASHLAR_PREVIOUS") {
-        Some(_) => (2, "the join token is incomplete"),
-        None => (1, "no common protocol version"),
-    };
-    let refused = expect_startup_error(joining(3, nodes.first()), code);
-    assert!(refused.contains(cause), "{refused}");
+    let refused = expect_startup_error(joining(3, nodes.first()), 1);
+    assert!(refused.contains("no common protocol version"), "{refused}");
     nodes.remove(0).stop();
     let refused = expect_startup_error(command(&dirs[0], 0, true), 1);
     assert!(refused.contains("version"), "{refused}");

@@ -10,7 +10,6 @@ use ashlar_api::client::Client;
 use ashlar_api::credentials::Credentials;
 use ashlar_control::api::{Backing, Phase};
 use ashlar_nvmeof::wire::Status;
-use ashlar_state::{Action, DiskIdentity, Name, NewVolume, QosLimits, VolumeId, VolumeName};
 
 use super::faults::LoopDevice;
 use crate::harness::node::{Node, NodeDir, cli_ok, overwrite, volume};
@@ -227,43 +226,12 @@ fn missing_device_rejoins_despite_a_replacement_at_its_path() {
     assert_eq!(node.client.devices().unwrap().devices.len(), 2);
 }
 
-/// The volume is created as an earlier release did, without an identity.
 #[test]
 fn another_file_is_served_as_an_image_only_when_accepted() {
     let dir = NodeDir::new();
     let (image, moved) = (dir.image("image", MIB), dir.path("away"));
-    fs::create_dir(dir.data()).unwrap();
-    let file = dir.data().join("control.redb");
-    let action = Action::CreateVolume(NewVolume {
-        id: VolumeId(uuid::Uuid::new_v4()),
-        name: VolumeName::parse("lab").unwrap(),
-        backing: Backing::Image { path: text(&image).into() },
-        size_bytes: Some(MIB),
-        block_size_bytes: Some(4096),
-        read_only: false,
-        compression: None,
-        replicas: None,
-        erasure_code: None,
-        min_replicas: None,
-        failure_domain: None,
-        lanes: None,
-        dedup: None,
-        limits: QosLimits::default(),
-        lazy: false,
-        force: false,
-        identity: DiskIdentity::default(),
-        parent: None,
-        encrypt: false,
-        data_key: None,
-    });
-    let init = Action::InitNode { id: uuid::Uuid::new_v4(), name: Name::parse("test").unwrap() };
-    let commands = [init, action].map(|action| ashlar_state::Command { time_ms: 0, action });
-    ashlar_control::store::legacy::write_for_test(&file, &ashlar_state::State::default().encode(), &commands);
-    // Children forked by other tests share the file lock until they exec. A copy of the file has no lock.
-    copy(&file, &moved);
-    fs::rename(&moved, &file).unwrap();
-
     let node = dir.start();
+    cli_ok(&node, &["volume", "create", "lab", "--image", text(&image), "--block-size", "4096"]);
     fill(&node, &["lab"]);
     node.stop();
     fs::rename(&image, &moved).unwrap();

@@ -64,7 +64,6 @@ pub struct MemberView {
     /// Software version at its last startup.
     pub version: String,
     /// The latest cluster version that it supported at its last startup.
-    #[serde(default = "super::first_cluster_version")]
     pub max_cluster_version: u16,
     /// The address at which other nodes reach it; null if it does not listen for them.
     #[schema(value_type = Option<String>)]

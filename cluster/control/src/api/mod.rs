@@ -65,8 +65,3 @@ pub use ashlar_state::{
 
 /// Maximum number of concurrent connections, given enough file descriptors and memory.
 pub const CONNECTIONS_MAX: usize = 256;
-
-/// Returns the cluster version of a node whose responses do not state one.
-fn first_cluster_version() -> u16 {
-    1
-}

@@ -66,7 +66,6 @@ pub struct StatusView {
     #[serde(default)]
     pub leader: Option<String>,
     /// The version whose features the cluster uses. It rises once all nodes support the next one.
-    #[serde(default = "super::first_cluster_version")]
     pub cluster_version: u16,
     /// All nodes, in the order of their names.
     #[serde(default)]

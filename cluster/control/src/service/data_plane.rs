@@ -42,13 +42,10 @@ pub struct LiveController {
     /// Milliseconds since Connect.
     pub age_ms: u64,
     /// Whether the host has authenticated with DH-HMAC-CHAP.
-    #[serde(default)]
     pub authenticated: bool,
     /// Whether its connections use TLS.
-    #[serde(default)]
     pub tls: bool,
     /// Whether finishing a key rotation would disconnect it.
-    #[serde(default)]
     pub uses_previous_key: bool,
 }
 
@@ -179,7 +176,6 @@ pub struct Live {
     /// Other warnings, one sentence each.
     pub warnings: Vec<String>,
     /// The leader's report, if it has answered. Filled in by the control plane.
-    #[serde(default)]
     pub healing: Option<HealingReport>,
 }
 

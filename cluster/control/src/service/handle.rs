@@ -338,13 +338,11 @@ impl ControlHandle {
         Self { actor: None, ..self.clone() }
     }
 
-    /// Appends an entry to the event log, if the cluster has one and can commit it. `message` must have no secret.
+    /// Appends an entry to the event log, if the cluster can commit it. `message` must have no secret.
     pub async fn log_event(&self, severity: Severity, kind: &str, message: String) {
-        if self.state().has_protection() {
-            let entry = LogAction::Append { severity, kind: kind.into(), actor: self.actor.clone(), message };
-            // The submitter writes a failure to the node's own log.
-            let _ = self.submit(Action::Log(entry)).await;
-        }
+        let entry = LogAction::Append { severity, kind: kind.into(), actor: self.actor.clone(), message };
+        // The submitter writes a failure to the node's own log.
+        let _ = self.submit(Action::Log(entry)).await;
     }
 
     /// Logs a request of this handle's actor that succeeded without an action of this handle.
@@ -399,8 +397,7 @@ impl ControlHandle {
     /// owner, or else another that the failure domains permit; the data follows in the background.
     pub async fn move_group(&self, group: &Name, to: NodeId) -> Result<Applied, ApiError> {
         let (state, action) = (self.state(), Action::MoveGroup { group: group.clone(), to });
-        let Some(current) = state.groups().get(group).filter(|it| it.is_shared() && state.has_self_healing())
-        else {
+        let Some(current) = state.groups().get(group).filter(|it| it.is_shared()) else {
             return self.submit(action).await;
         };
         if let Some(pinned) = current.pinned.filter(|pinned| *pinned != to) {

@@ -40,7 +40,6 @@ const LINGER: Duration = Duration::from_secs(3);
 
 /// The knowledge of the leader that is not in the state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct HealingReport {
     /// For each node that is down, the milliseconds until it counts as lost. Empty if healing is disabled.
     pub(super) lost_in_ms: BTreeMap<NodeId, u64>,
@@ -159,7 +158,7 @@ impl<'a, E: Env> Healer<'a, E> {
     fn plan(&self) -> Vec<Move> {
         let (state, env) = (self.replica.state(), self.replica.env());
         let mut term = self.term.borrow_mut();
-        let leading = self.leading_term().filter(|_| state.has_self_healing());
+        let leading = self.leading_term();
         term.take_if(|term| Some(term.number) != leading);
         let Some(number) = leading else { return Vec::new() };
         let term = term.get_or_insert_with(|| Term { number, ..Term::default() });

@@ -164,10 +164,6 @@ impl Machine for ControlMachine {
         Some(self.state.nodes().get(&node_id(node))?.public_key?.0)
     }
 
-    fn pins_keys(&self) -> bool {
-        self.state.has_security()
-    }
-
     fn can_certify(&self, node: ashlar_member::NodeId) -> bool {
         self.state.cluster().is_some_and(|cluster| self.state.can_reveal(node_id(node), &cluster.ca_key))
     }

@@ -54,14 +54,13 @@ pub(super) enum Request {
         epoch: u64,
     },
     Diff(DiffQuery),
-    /// Wraps the secrets of an action for a node without the master key. Needs cluster version 6.
-    Wrap(Box<Action>),
-    /// Issues a certificate, in DER encoding. Needs cluster version 6.
+    /// Wraps the secrets of an action for a node without the master key.
+    Wrap(#[serde(with = "encoded_action")] Box<Action>),
+    /// Issues a certificate, in DER encoding.
     Certify {
         subject: Subject,
         lifetime: Lifetime,
     },
-    /// Needs cluster version 5.
     Transfer {
         group: GroupId,
         transfer: Transfer,
@@ -113,7 +112,7 @@ pub(super) enum Response {
     Done,
     Live(Box<Live>),
     Diff(Diff),
-    Wrapped(Box<Action>),
+    Wrapped(#[serde(with = "encoded_action")] Box<Action>),
     #[serde(skip)]
     Data(Vec<u8>),
     SnapshotSpace(BTreeMap<u64, SnapshotSpace>),
@@ -133,6 +132,20 @@ enum Call {
     NextPage {
         ticket: u64,
     },
+}
+
+/// Embeds an action as a string, so that its serde code is not compiled again in this crate.
+mod encoded_action {
+    use ashlar_state::Action;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(action: &Action, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(&String::from_utf8_lossy(&action.encode()))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Box<Action>, D::Error> {
+        Action::decode(String::deserialize(from)?.as_bytes()).map(Box::new).map_err(serde::de::Error::custom)
+    }
 }
 
 impl Call {

@@ -37,7 +37,7 @@ pub(super) const OUTCOME_UNKNOWN: &str = "the change may still be applied; earli
 /// The reason why a proposal did not succeed.
 #[derive(Debug)]
 pub(super) enum ProposeError {
-    /// It was committed, and the state machine rejected it.
+    /// The state machine rejected it.
     Rejected(ApiError),
     /// It was not committed and never will be.
     NotCommitted(ApiError),
@@ -261,8 +261,9 @@ impl<E: Env> Replica<E> {
         change: Change,
         request: &str,
     ) -> Result<Transition, ProposeError> {
-        // A member of an earlier version would skip a proposal with this field.
-        let actor = actor.filter(|_| self.state().has_protection());
+        self.state()
+            .check_version_of(&change)
+            .map_err(|reason| ProposeError::Rejected(reason.into_error(request)))?;
         let proposal = Proposal { time_ms: self.env.wall_ms(), actor, change };
         let output = self.member.propose(proposal.encode().into()).await;
         self.refresh();

@@ -17,7 +17,7 @@ use ashlar_env::{Env, Rng};
 use ashlar_member::{JoinToken, Member, Profile, Start, StartError};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, CLUSTER_VERSIONS, Change, KeyRing, Name, NodeChange, NodeProfile,
-    NodeRole,
+    NodeRole, State,
 };
 
 /// The labels that make up a node's failure domain when voters are chosen, outermost first.
@@ -97,27 +97,21 @@ pub(super) async fn start_member<E: Env>(
     config: &NodeConfig,
     startup: Startup,
 ) -> Result<Member<E, ControlMachine>, ApiError> {
-    let Store { executor, imported, location } = store;
+    let Store { executor, location } = store;
     let request = match startup {
         Startup::Normal => format!("open the control state in {location}"),
         Startup::Join(_) => "join the cluster".to_owned(),
         Startup::Rebuild => "rebuild the quorum".to_owned(),
         Startup::Restore(_) => "restore the control state".to_owned(),
     };
-    let start = match (startup, imported) {
-        (Startup::Normal, imported) => Start::Create(
-            ControlMachine::new(imported.unwrap_or_default().limited_to(*config.versions.end()))
+    let start = match startup {
+        Startup::Normal => Start::Create(
+            ControlMachine::new(State::default().limited_to(*config.versions.end()))
                 .with_keys(config.keys.clone()),
         ),
-        // The old file reads as empty, and would be replaced.
-        (_, Some(_)) => {
-            let cause = format!("{location} holds the control state of a single node of an earlier release");
-            return Err(ApiError::new(ApiErrorKind::Conflict, request, cause)
-                .hint("start the node without this option, or use an empty data directory"));
-        }
-        (Startup::Join(token), None) => Start::Join(token),
-        (Startup::Rebuild, None) => Start::Rebuild,
-        (Startup::Restore(backup), None) => Start::Restore(backup.into()),
+        Startup::Join(token) => Start::Join(token),
+        Startup::Rebuild => Start::Rebuild,
+        Startup::Restore(backup) => Start::Restore(backup.into()),
     };
     let roles = config.roles.clone().unwrap_or_else(|| NodeProfile::default().roles);
     let profile =
@@ -218,7 +212,8 @@ async fn try_recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Resul
         api_address: config.api_address,
         roles: config.roles.clone(),
         labels: config.labels.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect(),
-        version: Some(NodeProfile::version_text(env!("CARGO_PKG_VERSION"), &config.versions)),
+        version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+        cluster_versions: Some(config.versions.clone()),
         ..NodeChange::default()
     };
     match submit(Action::UpdateNode { node: replica.id(), change }).await {

@@ -169,19 +169,14 @@ pub struct LiveStorage {
     /// Free space available to hosts, in percent, if it is low.
     pub low_space_percent: Option<u8>,
     /// The space of the pool with the smallest free share.
-    #[serde(default)]
     pub tightest_pool: Option<PoolSpace>,
     /// Bytes that have all their replicas, but one of them on a draining member, by group.
-    #[serde(default)]
     pub moving: BTreeMap<GroupId, u64>,
     /// Stripes that await conversion to the group's erasure code or to replicas, by group.
-    #[serde(default)]
     pub outdated_stripes: BTreeMap<GroupId, u64>,
     /// The progress of each group whose rebuild is running or queued.
-    #[serde(default)]
     pub rebuilds: BTreeMap<GroupId, Progress>,
     /// Bytes that rebuilds and moves have copied since startup.
-    #[serde(default)]
     pub rebuilt_bytes: u64,
 }
 

@@ -145,10 +145,6 @@ impl Machine for Ledger {
         self.keys.get(&node).copied()
     }
 
-    fn pins_keys(&self) -> bool {
-        true
-    }
-
     fn can_certify(&self, _: NodeId) -> bool {
         true
     }

@@ -190,7 +190,7 @@ impl<'a> RecordedDisk<'a> {
     /// Returns why `probe`, at the recorded path, is not the disk; `None` if that is not known.
     fn mismatch(self, probe: &Probe) -> Option<String> {
         let found = match (self, probe.contents) {
-            // An earlier release recorded no identity. It is recorded once the image is open.
+            // An image that could not be examined has no identity until it is open.
             (Self::Image(volume, _), _) if volume.identity.is_unknown() => return None,
             (Self::Image(..), _) => {
                 return Some(image_mismatch(self.path(), self.identity(), &probe.disk.identity));
@@ -552,9 +552,9 @@ mod tests {
             assert_needs_device_add(&locate(&device(recorded, ""), found, "", 1));
             assert_eq!(locate(&device(recorded, ""), recorded, "", 1), format!("at {recorded}"));
         }
-        // An earlier release recorded no identity.
-        let upgraded = Device { identity: DiskIdentity::default(), ..device("/dev/ng0n1", "") };
-        assert_eq!(locate(&upgraded, "/dev/nvme1n1", "A", 1), "at /dev/ng1n1");
+        // A disk that could not be examined has no recorded identity.
+        let unknown = Device { identity: DiskIdentity::default(), ..device("/dev/ng0n1", "") };
+        assert_eq!(locate(&unknown, "/dev/nvme1n1", "A", 1), "at /dev/ng1n1");
     }
 
     #[test]

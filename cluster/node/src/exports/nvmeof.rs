@@ -104,30 +104,21 @@ fn ana_state(state: state::AnaState) -> AnaState {
 #[cfg(test)]
 mod tests {
     use ashlar_env::units::BlockSize;
-    use serde_json::{from_value, json};
-    use uuid::Uuid;
+    use ashlar_state::testing::{name, new_target, new_volume, run, volume_name};
 
     use super::*;
 
     #[test]
     fn the_2100th_group_of_a_node_has_an_ana_group_id_that_hosts_accept() {
-        let apply = |state: &mut State, action| {
-            state.apply(&state::Command { time_ms: 0, action: from_value(action).unwrap() }).unwrap();
-        };
-        let (id, mut state) = (Uuid::max(), State::default());
-        let volume = json!({
-            "do": "create_volume", "id": id, "name": "v", "backing": { "type": "null" }, "size_bytes": 512,
-            "read_only": false,
-        });
-        apply(&mut state, volume);
+        let (volume, mut state) = (new_volume("v"), State::default());
+        let id = volume.id.0;
+        run(&mut state, [state::Action::CreateVolume(volume)]);
         let text = String::from_utf8(state.encode()).unwrap();
         let text = text.replace("\"ana_group_id\":1", "\"ana_group_id\":2100");
         let mut state = State::decode(text.as_bytes()).unwrap();
-        apply(
-            &mut state,
-            json!({ "do": "create_target", "id": id, "name": "t", "listen": [], "any_host": true }),
-        );
-        apply(&mut state, json!({ "do": "attach_volume", "target": "t", "volume": "v" }));
+        let target = state::Action::CreateTarget(state::NewTarget { any_host: true, ..new_target("t") });
+        let attach = state::Action::AttachVolume { target: name("t"), volume: volume_name("v"), nsid: None };
+        run(&mut state, [target, attach]);
 
         let null = ashlar_volume::Null::new(VolumeId(id), BlockSize::B512, 1).unwrap();
         let volumes = BTreeMap::from([(VolumeId(id), ashlar_env::Volume::info(&null))]);

@@ -113,7 +113,7 @@ impl<P: Platform> SharedGroups<P> {
                 }
                 let has_storage = |node| state.node_load(node).capacity_bytes > 0;
                 let node = tracker.verdict(group.owner, group.follows, has_storage);
-                if node != group.follows && state.has_self_healing() && self.host.may_reassign() {
+                if node != group.follows && self.host.may_reassign() {
                     // The control plane logs a failure. Another attempt takes another streak.
                     let result = control.submit(Action::FollowHost { group: name.clone(), node }).await;
                     *tracker = if result.is_ok() { Tracker::contested() } else { Tracker::default() };

@@ -387,7 +387,6 @@ impl<P: Platform> Groups<P> {
     async fn delete_orphans(&self, state: &State, name: &Name, group: &Group) {
         let volumes: BTreeSet<_> = state.volumes_of(name).map(|volume| VolumeId(volume.id.0)).collect();
         let snapshots: BTreeSet<_> = group.snapshots.values().map(|snapshot| snapshot.id).collect();
-        let may_retain = state.has_data_reduction();
         let deleted = self.dispatcher.on_group(group.id, async move |engine, GroupLane { key, .. }| {
             let Some(lane) = engine.lanes().lane(key) else { return Ok(()) };
             let report = lane.report();
@@ -396,7 +395,7 @@ impl<P: Platform> Groups<P> {
             }
             for snapshot in &report.snapshots {
                 if !snapshot.deleted && !snapshots.contains(&u64::from(snapshot.number)) {
-                    super::snapshots::delete_from::<P>(&lane, snapshot.number, may_retain).await?;
+                    lane.retire_snapshot(snapshot.number).await?;
                 }
             }
             Ok(())

@@ -83,9 +83,8 @@ mod tests {
     #[test]
     fn only_the_first_log_volume_of_a_group_adds_lanes() {
         let mut state = State::default();
-        let device =
-            json!({ "do": "add_device", "id": Uuid::max(), "path": "/d", "size_bytes": 1_u64 << 40 });
-        state.apply(&Command { time_ms: 0, action: from_value(device).unwrap() }).unwrap();
+        let action = Action::AddDevice(ashlar_state::testing::new_device("/d"));
+        state.apply(&Command { time_ms: 0, action }).unwrap();
         let volumes = [
             ("a/1", "log", Some(16), Some(16)),
             ("a/2", "log", None, None),

@@ -367,9 +367,7 @@ async fn delete_orphans<P: Platform>(
     // A snapshot retains its volumes, and a clone its snapshot, so an orphan may have to wait for the next call.
     let mut result = Ok(true);
     for snapshot in snapshots {
-        result = super::snapshots::delete_from::<P>(lane, snapshot.number, state.has_data_reduction())
-            .await
-            .and(result);
+        result = lane.retire_snapshot(snapshot.number).await.and(result);
     }
     for volume in volumes {
         result = lane.delete_volume(volume.number).await.and(result);

@@ -63,10 +63,9 @@ impl<P: Platform> Snapshots<P> {
 
     /// Deletes a snapshot from the lanes that have it.
     pub async fn delete(&self, group: GroupId, snapshot: u64) {
-        let may_retain = self.control.state().has_data_reduction();
         let deleted = self.dispatcher.on_group(group, async move |engine, lane| {
             let Some(lane) = engine.lanes().lane(lane.key) else { return Ok(()) };
-            match delete_from::<P>(&lane, snapshot_number(snapshot), may_retain).await {
+            match lane.retire_snapshot(snapshot_number(snapshot)).await {
                 Err(LaneError::NoSnapshot) => Ok(()),
                 result => result,
             }
@@ -126,16 +125,6 @@ impl<P: Platform> Snapshots<P> {
     pub async fn restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
         let number = snapshot_number(snapshot);
         self.drain_writers(group).await?;
-        if !self.control.state().has_data_reduction() {
-            // A later orphan would make the snapshot a branch point, which earlier releases cannot read.
-            let check = async move |lane: &Lane<P>| {
-                let later = lane.report().snapshots.into_iter().find(|it| it.number > number && !it.deleted);
-                later.map_or(Ok(()), |it| {
-                    Err(LaneError::InUse(format!("the later snapshot {} awaits deletion", it.number)))
-                })
-            };
-            self.on_lanes(group, check).await?;
-        }
         if self.is_striped(group) {
             return self.restore_striped(group, number).await;
         }
@@ -197,16 +186,6 @@ impl<P: Platform> Snapshots<P> {
         });
         results.await?.into_iter().collect::<Result<(), _>>().map_err(reason)
     }
-}
-
-/// Deletes a snapshot that the control state does not list. Only the formats of cluster version 3 allow the engine
-/// to retain it for its clones.
-pub(super) async fn delete_from<P: Platform>(
-    lane: &Lane<P>,
-    number: SnapshotNumber,
-    may_retain: bool,
-) -> Result<(), LaneError> {
-    if may_retain { lane.retire_snapshot(number).await } else { lane.delete_snapshot(number).await }
 }
 
 async fn lane_space<P: Platform>(

@@ -3,6 +3,7 @@
 use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -26,16 +27,8 @@ const ADDRESSES_MAX: usize = 256;
 pub struct NodeId(pub u64);
 
 impl NodeId {
-    /// The node that founds a cluster. It owns everything in states of format versions 1 to 3.
+    /// The node that founds a cluster.
     pub const FIRST: Self = Self(1);
-
-    pub(crate) fn first() -> Self {
-        Self::FIRST
-    }
-
-    pub(crate) fn only_first() -> BTreeSet<Self> {
-        [Self::FIRST].into()
-    }
 }
 
 impl fmt::Display for NodeId {
@@ -86,6 +79,9 @@ pub struct NodeProfile {
     pub labels: BTreeMap<Name, String>,
     /// The release that it runs; empty if unknown.
     pub version: String,
+    /// The cluster versions that it supported at its last startup, once it has recorded them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_versions: Option<RangeInclusive<u16>>,
     /// The addresses at which it accepts NVMe hosts; at most 256.
     pub nvme_addresses: Vec<SocketAddr>,
     /// The addresses at which it accepts iSCSI hosts; at most 256.
@@ -103,6 +99,7 @@ impl Default for NodeProfile {
             roles: NodeRole::ALL.into(),
             labels: BTreeMap::new(),
             version: String::new(),
+            cluster_versions: None,
             nvme_addresses: Vec::new(),
             iscsi_addresses: Vec::new(),
             portal_tags: Vec::new(),
@@ -142,12 +139,11 @@ impl NodeProfile {
     }
 }
 
-/// A member of the cluster. The defaults are for format versions 1 to 3.
+/// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Node {
     /// Its number in the cluster.
-    #[serde(default = "NodeId::first")]
     pub node_id: NodeId,
     /// UUID; also stored on its devices. Never changes.
     pub id: Uuid,
@@ -156,10 +152,8 @@ pub struct Node {
     /// When it was first started or joined, in milliseconds since 1970 UTC.
     pub created_ms: u64,
     /// The key with which it authenticates to other nodes. Once set, it never changes.
-    #[serde(default)]
     pub public_key: Option<PublicKey>,
     /// Addresses, roles, labels and version.
-    #[serde(default)]
     pub profile: NodeProfile,
     /// True if it has left the cluster. Its groups and devices stay listed, but are unavailable.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
@@ -176,7 +170,6 @@ pub struct Node {
     pub maintenance_until_ms: Option<u64>,
     /// A number below [`NODES_MAX`] that no other node has and that never changes. Unlike its id, it is reused
     /// after the node's record is deleted.
-    #[serde(default)]
     pub slot: u16,
 }
 
@@ -198,6 +191,9 @@ pub struct NodeChange {
     pub labels: BTreeMap<Name, Option<String>>,
     /// New version.
     pub version: Option<String>,
+    /// New range of cluster versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_versions: Option<RangeInclusive<u16>>,
     /// New list of NVMe addresses.
     pub nvme_addresses: Option<Vec<SocketAddr>>,
     /// New list of iSCSI addresses.
@@ -233,6 +229,7 @@ impl Node {
             roles,
             mut labels,
             version,
+            cluster_versions,
             nvme_addresses,
             iscsi_addresses,
             portal_tags,
@@ -249,6 +246,7 @@ impl Node {
             roles: change.roles.unwrap_or(roles),
             labels,
             version: change.version.unwrap_or(version),
+            cluster_versions: change.cluster_versions.or(cluster_versions),
             nvme_addresses: change.nvme_addresses.unwrap_or(nvme_addresses),
             iscsi_addresses: change.iscsi_addresses.unwrap_or(iscsi_addresses),
             portal_tags: change.portal_tags.unwrap_or(portal_tags),

@@ -52,7 +52,7 @@ pub struct NewToken {
     pub hash: SecretHash,
     /// The node that stores the secret in its data directory. Its previous token is revoked.
     pub node: Option<NodeId>,
-    /// The time from which it is refused, in milliseconds since 1970 UTC. Needs cluster version 6.
+    /// The time from which it is refused, in milliseconds since 1970 UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
 }
@@ -73,7 +73,7 @@ pub struct ApiToken {
     pub node: Option<NodeId>,
     /// When it was created, in milliseconds since 1970 UTC.
     pub created_ms: u64,
-    /// The time from which it is refused, in milliseconds since 1970 UTC. Needs cluster version 6.
+    /// The time from which it is refused, in milliseconds since 1970 UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
 }

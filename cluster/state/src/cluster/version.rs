@@ -1,147 +1,72 @@
 //! The cluster version, which keeps the features of a release off until every member has them.
 //!
-//! | Cluster version | State format | Features |
-//! |---|---|---|
-//! | 1 | 5 | replication, failover and forwarding |
-//! | 2 | 6 | self-healing and rebalancing |
-//! | 3 | 7 | erasure coding, clones in any group, deduplication |
-//! | 4 | 8 | reusable and revocable join tokens |
-//! | 5 | 9 | snapshot schedules, backup, asynchronous replication, event log |
-//! | 6 | 10 | master keys, encryption at rest, NVMe authentication and TLS, expiring tokens |
+//! One number covers the rules, the serialized forms of the state and the log, and the peer protocol. A node halts on
+//! a log entry that it cannot decode, so no entry and no field of a later version may appear before the rise.
 //!
-//! A release skips a log entry that it cannot parse. The members therefore agree only if a rule gives the result
-//! of the cluster's version, and if the state has no field of a later one.
+//! Test builds also support a next version, which exists only to test rolling upgrades. It adds `Action::Announce`,
+//! and, for the clients of the API, a target with the name `next-version`.
 
 use std::ops::RangeInclusive;
 
 use crate::machine::apply::Outcome;
-use crate::{Action, ApiErrorKind, Event, Map, NewClone, NewVolume, Node, NodeProfile, Reason, State};
+use crate::{Action, ApiErrorKind, Change, Event, Map, Node, NodeProfile, Proposal, Reason, State};
 
-/// The cluster versions that this release supports.
-pub const CLUSTER_VERSIONS: RangeInclusive<u16> = 1..=6;
-/// The format version of a state at cluster version 1. The two rise together.
-pub(crate) const FORMAT_OF_VERSION_1: u32 = 5;
-/// Separates the release from the range of cluster versions in [`NodeProfile::version`]. Version 1 has no field
-/// for the range, and rejects unknown fields.
-const RANGE_MARK: &str = "+cluster.";
-
-/// The [labels](Action::label) of the actions of cluster version 1.
-const VERSION_1_ACTIONS: &str = "\
-    accept_rollback add_device allow_host attach_volume check_groups clear_chap clone_volume \
-    confirm_listed create_host create_join_token create_snapshot create_target create_token \
-    create_volume delete_host delete_snapshot delete_target delete_volume deny_host detach_volume \
-    displace_disk drain_device fail_device finish_operation grow_device init_cluster init_node join_node \
-    locate_disk lose_device lose_volume move_group rebuild_replicas remove_device rename_node \
-    rename_volume reopen_device reopen_volume replace_node resize_volume restore_snapshot revoke_token \
-    set_ana_state set_any_host set_chap set_group_policy set_host_limits set_host_names set_listen \
-    set_portals set_reservation set_volume_limits stop_check update_lane update_node";
-/// The labels of the actions that cluster version 2 has added.
-const VERSION_2_ACTIONS: &str = "\
-    drain_node extend_replica follow_host pin_group release_draining replace_member report_usage \
-    set_maintenance";
-/// The labels of the actions that cluster version 3 has added.
-const VERSION_3_ACTIONS: &str = "\
-    finish_flatten flatten_volume join_dedup_domain optimize_group release_shards rename_group \
-    replace_shard";
-/// The labels of the actions that cluster version 4 has added.
-const VERSION_4_ACTIONS: &str = "revoke_join_token";
-/// The labels of the actions that cluster version 5 has added.
-const VERSION_5_ACTIONS: &str = "\
-    backup fail_schedule import log prune_snapshots remote remove_schedule replication replication_step \
-    report_backup set_schedule";
+/// The cluster version of this release. Development builds have used the lower numbers, and are refused by them.
+pub const CLUSTER_VERSION: u16 = 11;
+/// The cluster versions that this build supports.
+pub const CLUSTER_VERSIONS: RangeInclusive<u16> = CLUSTER_VERSION..=LATEST_VERSION;
+const LATEST_VERSION: u16 =
+    if cfg!(any(test, feature = "testing")) { CLUSTER_VERSION + 1 } else { CLUSTER_VERSION };
 
 impl Action {
-    /// Returns the lowest cluster version at which the action may be applied.
+    /// Returns the lowest cluster version at which the action may be proposed.
     fn cluster_version(&self) -> u16 {
-        let is_in = |labels: &str| labels.split(' ').any(|label| label == self.label());
         match self {
-            _ if matches!(self.without_session(), Self::CreateVolume(NewVolume { encrypt: true, .. })) => 6,
-            Self::CreateToken(new) if new.expires_at_ms.is_some() => 6,
-            Self::Backup(action) if action.has_encryption_option() => 6,
-            Self::CreateJoinToken { reusable: true, .. } => 4,
-            Self::CreateVolume(NewVolume { parent: Some(_), .. } | NewVolume { dedup: Some(_), .. })
-            | Self::CloneVolume(NewClone { is_base: true, .. }) => 3,
-            Self::CreateVolume(NewVolume { erasure_code: Some(_), .. })
-            | Self::SetGroupPolicy { erasure_code: Some(_), .. } => 3,
-            Self::CreateVolume(NewVolume { replicas: Some(4), .. })
-            | Self::SetGroupPolicy { replicas: Some(4), .. } => 2,
-            Self::RaiseClusterVersion { .. } => 1,
-            _ if is_in(VERSION_1_ACTIONS) => 1,
-            _ if is_in(VERSION_2_ACTIONS) => 2,
-            _ if is_in(VERSION_3_ACTIONS) => 3,
-            _ if is_in(VERSION_4_ACTIONS) => 4,
-            _ if is_in(VERSION_5_ACTIONS) => 5,
-            _ => 6,
+            #[cfg(any(test, feature = "testing"))]
+            Self::Announce { .. } => LATEST_VERSION,
+            #[cfg(any(test, feature = "testing"))]
+            Self::CreateTarget(new) if new.name.as_str() == "next-version" => LATEST_VERSION,
+            Self::Import(crate::ImportAction::Change { action, .. }) => action.cluster_version(),
+            _ => CLUSTER_VERSION,
         }
     }
 }
 
 impl NodeProfile {
-    /// Returns the value of [`NodeProfile::version`] for a `release` that supports `versions`.
-    pub fn version_text(release: &str, versions: &RangeInclusive<u16>) -> String {
-        format!("{release}{RANGE_MARK}{}-{}", versions.start(), versions.end())
-    }
-
-    /// Returns the release that the node ran at its last startup; empty if unknown.
-    pub fn release(&self) -> &str {
-        self.version.split_once(RANGE_MARK).map_or(self.version.as_str(), |(release, _)| release)
-    }
-
-    /// Returns the cluster versions that the node supports. A node that has recorded none supports version 1.
-    pub fn cluster_versions(&self) -> RangeInclusive<u16> {
-        let parse = || {
-            let (min, max) = self.version.split_once(RANGE_MARK)?.1.split_once('-')?;
-            Some(min.parse().ok()?..=max.parse().ok()?)
-        };
-        parse().unwrap_or(1..=1)
+    /// Returns the cluster versions that the node supports; only the oldest until it has recorded them.
+    pub fn supported_versions(&self) -> RangeInclusive<u16> {
+        self.cluster_versions.clone().unwrap_or(CLUSTER_VERSION..=CLUSTER_VERSION)
     }
 }
 
 impl State {
     /// Returns the version whose rules and formats the cluster uses. A new state has the latest.
     pub fn cluster_version(&self) -> u16 {
-        u16::try_from(self.format_version.saturating_sub(FORMAT_OF_VERSION_1) + 1).unwrap_or(u16::MAX)
-    }
-
-    /// Returns true if every member can heal and move replicas.
-    pub fn has_self_healing(&self) -> bool {
-        self.cluster_version() >= 2
-    }
-
-    /// Returns true if every member supports erasure coding, clones in any group and deduplication.
-    pub fn has_data_reduction(&self) -> bool {
-        self.cluster_version() >= 3
-    }
-
-    /// Returns true if every member supports snapshot schedules, backup, asynchronous replication and the event log.
-    pub fn has_protection(&self) -> bool {
-        self.cluster_version() >= 5
-    }
-
-    /// Returns true if every member supports master keys, encryption, NVMe keys and expiring tokens.
-    pub fn has_security(&self) -> bool {
-        self.cluster_version() >= 6
+        self.format_version
     }
 
     /// Returns the state at an earlier cluster `version`. It must not have used the features of a later one.
     #[must_use]
     pub fn limited_to(self, version: u16) -> Self {
-        let format_version = FORMAT_OF_VERSION_1 + u32::from(version.saturating_sub(1));
-        Self { format_version: format_version.min(self.format_version), ..self }
+        Self { format_version: version.min(self.format_version), ..self }
     }
 
     /// Returns the members that do not support cluster `version`.
     pub fn nodes_without_version(&self, version: u16) -> impl Iterator<Item = &Node> {
-        let lacks = move |node: &&Node| !node.removed && !node.profile.cluster_versions().contains(&version);
+        let lacks =
+            move |node: &&Node| !node.removed && !node.profile.supported_versions().contains(&version);
         self.nodes.values().filter(lacks)
     }
 
-    /// Checks that the cluster has reached `version`.
+    /// Checks that the cluster has reached the version that `change` needs.
     ///
     /// # Errors
     /// If it has not. The error names a node that must be upgraded.
-    pub fn require_cluster_version(&self, version: u16) -> Result<(), Reason> {
-        let current = self.cluster_version();
+    pub fn check_version_of(&self, change: &Change) -> Result<(), Reason> {
+        let (Change::Submit { action, .. } | Change::Finish { result: Ok(action), .. }) = change else {
+            return Ok(());
+        };
+        let (version, current) = (action.cluster_version(), self.cluster_version());
         if current >= version {
             return Ok(());
         }
@@ -150,12 +75,12 @@ impl State {
         Err(Reason::new(ApiErrorKind::Conflict, cause).hint("retry in a few seconds"))
     }
 
-    /// Refuses an action that some member may not know.
-    pub(crate) fn check_version_of(&self, action: &Action) -> Result<(), Reason> {
-        if self.cluster_version() == *CLUSTER_VERSIONS.end() {
-            return Ok(());
-        }
-        self.require_cluster_version(action.cluster_version())
+    /// Returns true if `bytes` are a proposal that every member can decode, including those of an older release.
+    pub fn can_all_members_decode(&self, bytes: &[u8]) -> bool {
+        let Ok(proposal) = Proposal::decode(bytes) else { return false };
+        // Decoding hides a newer field that has its default value, but an older member would reject it.
+        self.cluster_version() == LATEST_VERSION
+            || (self.check_version_of(&proposal.change).is_ok() && proposal.encode() == bytes)
     }
 
     fn check_support(&self, version: u16) -> Result<(), Reason> {
@@ -184,32 +109,62 @@ impl State {
 mod tests {
     use super::*;
     use crate::testing::*;
-    use crate::{NodeChange, NodeId};
+    use crate::{NodeChange, NodeId, Placement};
 
-    fn record(state: &mut State, node: NodeId, version: &str) {
-        let change = NodeChange { version: Some(version.to_owned()), ..NodeChange::default() };
+    fn record(state: &mut State, node: NodeId, versions: RangeInclusive<u16>) {
+        let change = NodeChange { cluster_versions: Some(versions), ..NodeChange::default() };
         perform(state, node, Action::UpdateNode { node, change });
+    }
+
+    fn announce() -> Action {
+        Action::Announce { message: "hello".into() }
     }
 
     #[test]
     fn version_rises_once_every_member_supports_it() {
-        let mut state = storage_cluster_of(3).limited_to(1);
-        let (raise, new) =
-            (Action::RaiseClusterVersion { to: 2 }, NodeProfile::version_text("0.2.0", &(1..=2)));
-        record(&mut state, N1, &new);
-        record(&mut state, N2, &new);
-        for old in ["", "0.1.0", "0.2.0+cluster.1-1", "9.0.0+cluster.3-4", "0.2.0+cluster.x"] {
-            record(&mut state, N3, &new);
-            record(&mut state, N3, old);
-            let error = submit(&mut state, N1, raise.clone()).unwrap_err();
-            assert!(error.cause.contains("node n3 does not support"), "{old}: {}", error.cause);
+        let mut state = storage_cluster_of(3).limited_to(CLUSTER_VERSION);
+        let raise = Action::RaiseClusterVersion { to: NEXT_VERSION };
+        record(&mut state, N1, CLUSTER_VERSIONS);
+        record(&mut state, N2, CLUSTER_VERSIONS);
+        assert!(submit(&mut state, N1, raise.clone()).is_err(), "n3 has recorded nothing");
+        for other in [CLUSTER_VERSION, NEXT_VERSION + 1] {
+            record(&mut state, N3, other..=other);
+            for action in [raise.clone(), announce()] {
+                let error = submit(&mut state, N1, action).unwrap_err();
+                assert!(error.cause.contains("node n3 does not support"), "{other}: {}", error.cause);
+            }
         }
-        assert!(state.encode().starts_with(br#"{"format_version":5,"#) && !state.has_self_healing());
         state.remove_node(N3, TIME_MS);
-        assert!(submit(&mut state, N1, Action::RaiseClusterVersion { to: 3 }).is_err());
+        assert!(submit(&mut state, N1, announce()).is_err());
+        assert!(submit(&mut state, N1, Action::RaiseClusterVersion { to: NEXT_VERSION + 1 }).is_err());
+        assert_eq!(State::decode(&state.encode()).unwrap().cluster_version(), CLUSTER_VERSION);
         perform(&mut state, N1, raise);
-        assert_eq!((state.format_version, state.nodes()[&N1].profile.release()), (6, "0.2.0"));
-        assert!(State::decode(&state.encode()).unwrap().has_self_healing());
+        assert_eq!(perform(&mut state, N1, announce()), [Event::Logged]);
+        assert_eq!(State::decode(&state.encode()).unwrap().cluster_version(), NEXT_VERSION);
+    }
+
+    #[test]
+    fn proposal_of_the_next_version_is_undecodable_until_the_rise() {
+        let (before, after) = (cluster_of(1).limited_to(CLUSTER_VERSION), cluster_of(1));
+        let encode = |action| {
+            let change = Change::Submit { action, epoch: 1, placement: Placement::default() };
+            String::from_utf8(Proposal { time_ms: TIME_MS, actor: None, change }.encode()).unwrap()
+        };
+        let current = encode(Action::CreateHost(new_host("h")));
+        for (text, expected) in [
+            (current.clone(), [true, true]),
+            (encode(announce()), [false, true]),
+            (encode(announce().in_import(1).in_import(1)), [false, true]),
+            (current.replacen('{', r#"{"actor":null,"#, 1), [false, true]),
+            (current.replace("create_host", "create_ghost"), [false, false]),
+            (String::new(), [false, false]),
+        ] {
+            assert_eq!(
+                [&before, &after].map(|it| it.can_all_members_decode(text.as_bytes())),
+                expected,
+                "{text}"
+            );
+        }
     }
 
     #[test]

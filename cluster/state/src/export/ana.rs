@@ -1,9 +1,8 @@
 //! ANA group ids. Each target has its own, from 1 to [`ANA_GROUP_ID_MAX`].
 //!
 //! A group gets an id when its first volume is attached to a target, and has that id until its last volume is
-//! detached. The id is the group's node-wide number where that is in range and free in the target: hosts know
-//! these ids from earlier releases, which used the number in every target. A target stores only the
-//! exceptions.
+//! detached. The id is the group's node-wide number where that is in range and free in the target. A target
+//! stores only the exceptions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,20 +43,6 @@ impl State {
         if !ids.contains_key(&group) && (number > ANA_GROUP_ID_MAX || taken.contains(&number)) {
             let id = free_id(&taken).expect("a target has fewer namespaces than ids");
             self.target_mut(target).ana_group_ids.insert(group, id);
-        }
-    }
-
-    /// Gives ids to the groups that earlier releases attached with a number out of range, invisible to hosts.
-    pub(crate) fn allocate_missing_ana_group_ids(&mut self) {
-        for name in self.targets.keys().cloned().collect::<Vec<_>>() {
-            let ids = self.ana_group_ids(&self.targets[&name]);
-            let mut taken: BTreeSet<u32> = ids.values().copied().collect();
-            for (group, _) in ids.into_iter().filter(|(_, id)| *id > ANA_GROUP_ID_MAX) {
-                // Only a corrupt state has no free id, and `check` refuses it.
-                let Some(id) = free_id(&taken) else { break };
-                taken.insert(id);
-                self.target_mut(&name).ana_group_ids.entry(group).or_insert(id);
-            }
         }
     }
 
@@ -123,12 +108,10 @@ mod tests {
     }
 
     #[test]
-    fn upgrade_preserves_ids_and_assigns_missing_ones() {
+    fn id_out_of_range_is_inconsistent() {
         let mut state = bench(&[7, 2048, 2100]);
         run(&mut state, ["g7/a", "g2048/a", "g2100/a"].map(|name| attach("t", name)));
         state.target_mut(&name("t")).ana_group_ids.clear();
         assert!(state.check().unwrap_err().contains("2100 is out of range"));
-        let state = State::decode(&state.encode()).unwrap();
-        assert_eq!(["g7", "g2048", "g2100"].map(|group| id(&state, "t", group)), [7, 2048, 2047]);
     }
 }

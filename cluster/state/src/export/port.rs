@@ -32,7 +32,6 @@ pub struct ScsiPortIds {
     /// Offset added to a volume group's number to form its target port group id. It differs per target,
     /// because hosts treat a volume as one logical unit across all targets, and assume that port groups with
     /// the same id have the same state.
-    #[serde(rename = "groups_behind")]
     pub port_group_offset: u16,
     /// The offsets on the nodes that have joined the cluster, by node id. `port_group_offset` is the founder's.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -139,8 +138,7 @@ impl State {
             self.portals.insert(tag, *address);
             self.portal_nodes.insert(tag, self.local_node());
         }
-        // Oldest first, so that states of earlier releases get the identifiers that those releases computed at
-        // every startup.
+        // The oldest target wins if several prefer the same identifier.
         let mut targets: Vec<_> =
             self.targets.values().map(|target| (target.created_ms, target.id, target.name.clone())).collect();
         targets.sort_unstable();

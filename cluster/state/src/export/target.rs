@@ -23,10 +23,8 @@ pub(crate) const DELETED_TARGETS_MAX: usize = 1024;
 #[serde(deny_unknown_fields)]
 pub(crate) struct DeletedTarget {
     /// The most recently assigned namespace id.
-    #[serde(rename = "last_number")]
     pub last_nsid: u32,
     /// True if hosts may never send flushes. See [`State::has_volatile_cache`].
-    #[serde(rename = "unflushed")]
     pub no_write_cache: bool,
     /// Number of commands applied before the deletion.
     pub applied: u64,
@@ -79,7 +77,7 @@ impl State {
             ));
         }
         let nqn = new.nqn.clone().unwrap_or_else(|| Nqn::of_target(&new.name));
-        let iqn = new.iqn.clone().unwrap_or_else(|| Iqn::legacy_of_target(&new.name));
+        let iqn = new.iqn.clone().unwrap_or_else(|| Iqn::of_target(&new.name));
         if nqn.as_str() == DISCOVERY_NQN {
             return Err(Reason::new(ApiErrorKind::Invalid, "that NQN is reserved for discovery"));
         }

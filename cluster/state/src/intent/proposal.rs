@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::apply::Outcome;
-use crate::{
-    Action, ApiError, DecodeError, Event, Name, NodeId, Placement, Reason, State, Target, Tombstone,
-};
+use crate::{Action, ApiError, Event, Name, NodeId, Placement, Reason, State, Target, Tombstone};
 
 /// A change and its timestamp. With its proposer, it carries every input that is not in the state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,26 +13,11 @@ use crate::{
 pub struct Proposal {
     /// The proposer's clock, in milliseconds since 1970 UTC.
     pub time_ms: u64,
-    /// The name of the API token that requested it. Always `None` before cluster version 5.
+    /// The name of the API token that requested it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub actor: Option<Name>,
     /// The change to apply.
     pub change: Change,
-}
-
-impl Proposal {
-    /// Returns the serialized form: JSON.
-    pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("a proposal has string keys and no fallible values")
-    }
-
-    /// Decodes the output of [`Proposal::encode`].
-    ///
-    /// # Errors
-    /// [`DecodeError::Malformed`].
-    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        serde_json::from_slice(bytes).map_err(|error| DecodeError::Malformed(error.to_string()))
-    }
 }
 
 /// A change that a node proposes.
@@ -113,9 +96,7 @@ impl State {
         if !matches!(change, Change::Submit { action: Action::JoinNode { .. }, .. }) {
             self.check_member(proposer).map_err(to_error)?;
         }
-        if let Change::Submit { action, .. } | Change::Finish { result: Ok(action), .. } = change {
-            self.check_version_of(action).map_err(to_error)?;
-        }
+        self.check_version_of(change).map_err(to_error)?;
         let applied = self.applied;
         let node = match change {
             Change::Submit { action, epoch, placement } => self

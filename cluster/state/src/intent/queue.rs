@@ -35,7 +35,7 @@ pub struct Intent {
     pub action: Action,
     /// When it was submitted, in milliseconds since 1970 UTC.
     pub created_ms: u64,
-    /// The name of the API token that requested it. Always `None` before cluster version 5.
+    /// The name of the API token that requested it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub actor: Option<Name>,
 }
@@ -210,7 +210,7 @@ impl State {
             let cause = format!("an object with the UUID {id} is already being created");
             return Err(Reason::new(ApiErrorKind::Exists, cause));
         }
-        if serde_json::to_vec(action).is_ok_and(|bytes| bytes.len() > ACTION_BYTES_MAX) {
+        if action.encode().len() > ACTION_BYTES_MAX {
             let cause = format!("the request is larger than {ACTION_BYTES_MAX} bytes");
             return Err(Reason::new(ApiErrorKind::Invalid, cause));
         }

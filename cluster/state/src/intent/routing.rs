@@ -21,7 +21,7 @@ pub struct Placement {
     /// The nodes that the proposer can reach, apart from itself.
     pub reachable: BTreeSet<NodeId>,
     /// Whether the default failure domain of a new group is the node, once several nodes have devices.
-    /// Otherwise, as in the logs of earlier releases, it is the device.
+    /// Otherwise it is the device.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub spread: bool,
 }

@@ -1,7 +1,4 @@
 //! Limits of the data path that new requests must respect.
-//!
-//! They are not rules of [`State::apply`], because the command log of an earlier release may exceed them and
-//! must still replay.
 
 use crate::{Action, ApiErrorKind, Reason, State};
 

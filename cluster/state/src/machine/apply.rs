@@ -77,6 +77,11 @@ impl State {
             Action::Mirror(action) => self.apply_mirror(action, time_ms),
             Action::Import(action) => self.apply_import(action),
             Action::InitCluster(cluster) => self.init_cluster(cluster),
+            #[cfg(any(test, feature = "testing"))]
+            Action::Announce { message } => {
+                self.log_as(None, crate::Severity::Info, "announcement", message.clone(), time_ms);
+                Ok(vec![Event::Logged])
+            }
             Action::RaiseClusterVersion { to } => self.raise_cluster_version(*to),
             Action::InitNode { id, name } => self.init_node(*id, name, time_ms),
             Action::CreateJoinToken { hash, expires_at_ms, reusable } => {

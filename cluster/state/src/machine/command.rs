@@ -56,7 +56,7 @@ pub struct NewVolume {
     pub compression: Option<Compression>,
     /// Replica count of the group; by default that of the existing group. A new shared group gets one per failure
     /// domain, up to 3, and any other 1. Log-structured volumes only.
-    #[serde(rename = "copies", default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u8>,
     /// Erasure code of the group, in place of a replica count. Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -86,8 +86,7 @@ pub struct NewVolume {
     /// QoS limits, shared by all hosts.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
-    /// If the volume is thin and the first of its group, the group takes no space until it is written. False
-    /// in the logged commands of earlier releases, whose groups are all on the devices.
+    /// If the volume is thin and the first of its group, the group takes no space until it is written.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lazy: bool,
     /// The base whose contents the volume inherits, which makes it a clone in any group.
@@ -156,7 +155,6 @@ pub struct NewDevice {
     /// this size. `apply` rejects `None`.
     pub size_bytes: Option<u64>,
     /// Whether existing data on the disk may be overwritten. Used only by the node.
-    #[serde(default)]
     pub force: bool,
     /// Distinguishes the disk from a block-level copy of it. Filled in by the node.
     #[serde(default, skip_serializing_if = "DiskIdentity::is_unknown")]
@@ -173,8 +171,7 @@ pub struct NewTarget {
     pub name: Name,
     /// Subsystem NQN; by default `nqn.2026-11.io.ashlar:NAME`.
     pub nqn: Option<Nqn>,
-    /// iSCSI target name. The API fills in [`Iqn::of_target`] by default. Commands of earlier releases have
-    /// none, which means `iqn.2026-11.io.ashlar:NAME` in lower case.
+    /// iSCSI target name; by default [`Iqn::of_target`].
     pub iqn: Option<Iqn>,
     /// Listen addresses; empty means every address the node listens on.
     pub listen: BTreeSet<SocketAddr>,
@@ -204,7 +201,7 @@ pub struct NewHost {
 
 /// One change of the control state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "do", rename_all = "snake_case", deny_unknown_fields)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Action {
     /// Add a disk.
     AddDevice(NewDevice),
@@ -221,16 +218,13 @@ pub enum Action {
         target: Name,
         /// The volume.
         volume: VolumeName,
-        /// Namespace id and LUN, from 1. The control task defaults it to
-        /// [`Target::next_nsid`](crate::Target::next_nsid). In the logs of earlier releases it can be
-        /// `None`, which means the lowest free number.
+        /// Namespace id and LUN, from 1. A proposal defaults it to
+        /// [`Target::next_nsid`](crate::Target::next_nsid), and a [`Command`] to the lowest free number.
         nsid: Option<u32>,
     },
     /// Accept a state restored from a backup as current, and abandon newer data on the devices.
-    #[serde(rename = "catch_up")]
     AcceptRollback {
         /// The state generation recorded on the devices.
-        #[serde(rename = "growth")]
         generation: StateGeneration,
     },
     /// Report that the state lists all stored data, after the loss of a quorum.
@@ -269,7 +263,7 @@ pub enum Action {
         /// The host.
         host: Name,
     },
-    /// Delete a snapshot. Before cluster version 3, it must have no clones.
+    /// Delete a snapshot.
     DeleteSnapshot {
         /// The snapshot.
         snapshot: SnapshotName,
@@ -325,7 +319,6 @@ pub enum Action {
         /// The device.
         device: Uuid,
         /// Human-readable cause.
-        #[serde(rename = "why")]
         cause: String,
     },
     /// Record the new size of a device that has grown. Submitted by the node.
@@ -355,7 +348,6 @@ pub enum Action {
         /// The device.
         device: Uuid,
         /// Whether a failed device becomes active again.
-        #[serde(rename = "again", default)]
         clear_failure: bool,
     },
     /// Bring a pass-through volume back online after hot removal or failure. Submitted by the node, or by an
@@ -386,6 +378,12 @@ pub enum Action {
     Mirror(crate::MirrorAction),
     /// Manage the master keys.
     MasterKey(crate::KeyAction),
+    /// Append a message to the event log. Needs the next cluster version, which only test builds have.
+    #[cfg(any(test, feature = "testing"))]
+    Announce {
+        /// The message.
+        message: String,
+    },
     /// Switch on the features of the next cluster version, which every member must support.
     RaiseClusterVersion {
         /// The new version.
@@ -435,18 +433,15 @@ pub enum Action {
         name: Name,
     },
     /// Persist recovery metadata of a lane for the storage engine. Submitted by the node.
-    #[serde(rename = "note_lane")]
     UpdateLane {
         /// The group.
         group: GroupId,
         /// The lane's index in the group.
         lane: u16,
         /// The update.
-        #[serde(rename = "note")]
         update: LaneUpdate,
     },
     /// Record the node's iSCSI listen addresses, and number new portals and ports. Submitted by the node.
-    #[serde(rename = "note_portals")]
     SetPortals {
         /// The configured addresses.
         listen: Vec<SocketAddr>,
@@ -469,7 +464,6 @@ pub enum Action {
         domain: Name,
     },
     /// Start rebuilding missing replicas. Submitted by the node.
-    #[serde(rename = "rebuild_copies")]
     RebuildReplicas,
     /// Remove the record of an empty device. With `force`, remove a failed device and abandon data that has
     /// no other replica.
@@ -480,7 +474,6 @@ pub enum Action {
         force: bool,
     },
     /// Add a host's missing NQN or IQN.
-    #[serde(rename = "name_host")]
     SetHostNames {
         /// The host.
         host: Name,

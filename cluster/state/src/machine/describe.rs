@@ -38,6 +38,8 @@ impl Action {
             Action::FailDevice { device, .. } => format!("mark device {device} as failed"),
             Action::FinishOperation { operation, .. } => format!("end operation {operation}"),
             Action::StopCheck { operation } => format!("stop operation {operation}"),
+            #[cfg(any(test, feature = "testing"))]
+            Action::Announce { .. } => "make an announcement".to_owned(),
             Action::RaiseClusterVersion { to } => format!("raise the cluster version to {to}"),
             Action::Backup(action) => action.describe(),
             Action::Mirror(action) => action.describe(),
@@ -144,6 +146,8 @@ impl Action {
             Action::FailDevice { .. } => "fail_device",
             Action::FinishOperation { .. } => "finish_operation",
             Action::StopCheck { .. } => "stop_check",
+            #[cfg(any(test, feature = "testing"))]
+            Action::Announce { .. } => "announce",
             Action::RaiseClusterVersion { .. } => "raise_cluster_version",
             Action::Backup(action) => action.label(),
             Action::Mirror(action) => action.label(),

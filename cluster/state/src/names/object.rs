@@ -240,11 +240,6 @@ impl Iqn {
             format!("{IQN_PREFIX}{valid}:{changed:x}")
         })
     }
-
-    /// Returns the default IQN of earlier releases, for replaying their commands: hosts use that name.
-    pub(crate) fn legacy_of_target(name: &Name) -> Self {
-        Iqn(format!("{IQN_PREFIX}{}", name.as_str().to_ascii_lowercase()))
-    }
 }
 
 #[cfg(test)]

@@ -86,7 +86,6 @@ impl State {
     /// # Errors
     /// If the scenario names an unknown node or describes an invalid one.
     pub fn forecast_with(&self, scenario: &Scenario, settings: &PlannerSettings) -> Result<Forecast, Reason> {
-        self.require_cluster_version(2)?;
         let (mut state, mut forecast) = (self.clone(), Forecast::default());
         state.complete_pending_work();
         let mut risks = BTreeMap::new();

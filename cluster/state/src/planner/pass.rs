@@ -89,7 +89,7 @@ pub(super) struct Pass<'a> {
 impl<'a> Pass<'a> {
     pub fn run(state: &'a State, seen: &'a Observations, settings: &'a PlannerSettings) -> Proposed {
         let is_unconfirmed = state.unconfirmed_pool.is_some_and(|node| state.check_member(node).is_ok());
-        if is_unconfirmed || !state.has_self_healing() {
+        if is_unconfirmed {
             return Proposed::default();
         }
         let (nodes, by_level, unsatisfiable, chosen, proposed) = Default::default();

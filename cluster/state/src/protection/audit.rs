@@ -15,7 +15,7 @@ impl State {
     /// Logs the `events` that led from `before` to this state. `cause` is the proposal and its proposer, or `None`
     /// for a change that consensus has decided.
     pub fn audit(&mut self, before: &State, cause: Option<(NodeId, &Proposal)>, events: &[Event]) {
-        if events.is_empty() || !self.has_protection() {
+        if events.is_empty() {
             return;
         }
         let time_ms = cause.map(|(_, proposal)| proposal.time_ms);
@@ -282,14 +282,5 @@ mod tests {
         );
         assert_eq!(kinds(&state), ["device_failed", "failover", "node_down"]);
         assert!(state.event_log().before(u64::MAX).all(|(_, entry)| entry.time_ms == Some(TIME_MS)));
-    }
-
-    #[test]
-    fn nothing_is_logged_before_cluster_version_5() {
-        let mut state = storage_cluster_of(2).limited_to(4);
-        request(&mut state, Some("alice"), Action::CreateVolume(log_volume("a")));
-        lose(&mut state, N2);
-        let text = String::from_utf8(state.encode()).unwrap();
-        assert!(!text.contains("event_log") && !text.contains("actor"), "{text}");
     }
 }

@@ -66,7 +66,7 @@ pub struct LogEntry {
 
 /// A change of the event log alone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "step", rename_all = "snake_case", deny_unknown_fields)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum LogAction {
     /// Append an entry about something that no other action records.
     Append {
@@ -167,7 +167,7 @@ pub(super) fn sanitized(text: &str) -> String {
 }
 
 impl State {
-    /// Returns the event log. It is empty before cluster version 5.
+    /// Returns the event log.
     pub fn event_log(&self) -> &EventLog {
         &self.event_log
     }
@@ -177,7 +177,14 @@ impl State {
         self.log_as(None, severity, kind, message, time_ms);
     }
 
-    fn log_as(&mut self, actor: Option<Name>, severity: Severity, kind: &str, message: String, time_ms: u64) {
+    pub(crate) fn log_as(
+        &mut self,
+        actor: Option<Name>,
+        severity: Severity,
+        kind: &str,
+        message: String,
+        time_ms: u64,
+    ) {
         let node = self.node_name(self.local_node());
         self.event_log.append(LogEntry {
             time_ms: Some(time_ms),

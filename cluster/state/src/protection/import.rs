@@ -54,7 +54,7 @@ impl Imports {
 
 /// A change of an import, or of an importing group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "step", rename_all = "snake_case", deny_unknown_fields)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum ImportAction {
     /// Close a group to hosts and operators, and start the first session.
     Begin {
@@ -256,7 +256,6 @@ impl State {
 
     /// Implements [`ImportAction::Begin`].
     pub(crate) fn begin_import(&mut self, group: &Name, purpose: ImportPurpose) -> Outcome {
-        self.require_cluster_version(5)?;
         self.check_not_importing(group)?;
         if self.imports.groups.len() >= IMPORTS_MAX {
             let cause = format!("the limit of {IMPORTS_MAX} replicas and restores has been reached");
@@ -322,9 +321,6 @@ impl State {
     }
 
     pub(crate) fn check_imports(&self) -> Result<(), String> {
-        ensure(self.has_protection() || self.imports.is_unused(), || {
-            "imports need cluster version 5".into()
-        })?;
         for (group, import) in &self.imports.groups {
             ensure((1..=self.imports.last_session).contains(&import.session), || {
                 format!("the import into group {group} has an invalid session")

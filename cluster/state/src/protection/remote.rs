@@ -131,7 +131,6 @@ impl State {
 
     /// Checks that a cluster can be paired under `name`. It would get access to the replications of that name.
     pub fn check_pairing(&self, name: &Name, replace: bool) -> Result<(), Reason> {
-        self.require_cluster_version(5)?;
         let exists = self.remotes().contains_key(name);
         if !replace && (exists || self.replications_with(name).next().is_some()) {
             return Err(Reason::new(

@@ -316,7 +316,7 @@ pub enum ReplicationChange {
 
 /// A change of a remote or of a replication.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "of", rename_all = "snake_case", deny_unknown_fields)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum MirrorAction {
     /// Change a remote.
     Remote {
@@ -428,7 +428,6 @@ impl State {
     }
 
     pub(crate) fn apply_mirror(&mut self, action: &MirrorAction, time_ms: u64) -> Outcome {
-        self.require_cluster_version(5)?;
         match action {
             MirrorAction::Remote { name, change } => self.change_remote(name, change, time_ms),
             MirrorAction::Replication { group, change } => self.change_replication(group, change),
@@ -587,7 +586,6 @@ impl State {
     }
 
     pub(crate) fn check_mirror(&self) -> Result<(), String> {
-        ensure(self.has_protection() || self.mirror.is_unused(), || "remotes need cluster version 5".into())?;
         for (group, it) in self.replications() {
             let is_valid = it.revision <= it.epoch && it.epoch <= self.mirror.last_epoch;
             ensure(is_valid, || format!("the replication of group {group} has an invalid epoch"))?;

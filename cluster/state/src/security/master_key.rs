@@ -156,7 +156,7 @@ impl State {
     /// Protects a cluster that was just [founded](State::found) with the newest of the founder's `keys`, if it has
     /// any, so that the key of its authority is never stored plain.
     pub fn wrap_founder_secrets(&mut self, keys: &KeyRing) {
-        let newest = keys.report().listed.last().copied().filter(|_| self.has_security());
+        let newest = keys.report().listed.last().copied();
         let Some(key) = self.master_key().or(newest) else { return };
         self.master_keys.current = Some(key);
         // Without the key, a later rewrap does this.
@@ -167,7 +167,6 @@ impl State {
     }
 
     pub(crate) fn apply_key_action(&mut self, action: &KeyAction) -> Outcome {
-        self.require_cluster_version(6)?;
         let has_changed = match action {
             KeyAction::Report(keys) => self.record_keys(keys)?,
             KeyAction::Rotate { from, to, force } => self.rotate(*from, *to, *force)?,
@@ -262,9 +261,6 @@ impl State {
     }
 
     pub(crate) fn check_master_keys(&self) -> Result<(), String> {
-        ensure(self.has_security() || self.master_keys.is_unused(), || {
-            "master keys need cluster version 6".into()
-        })?;
         let used = self.used_master_keys();
         self.secret_holders().into_iter().try_for_each(|(holder, key)| {
             ensure(key.is_none_or(|key| used.contains(&key)), || {

@@ -268,9 +268,6 @@ impl State {
 
     /// Returns the ways in which the secrets of `host` can be bypassed, and the obstacles to its access.
     pub fn host_warnings(&self, host: &Host) -> Vec<String> {
-        if !self.has_security() {
-            return Vec::new();
-        }
         let (name, mut warnings) = (&host.name, Vec::new());
         let find = |policies: &[TlsPolicy]| {
             self.targets_allowing(name).find(|it| policies.contains(&it.tls)).map(|it| it.name.clone())
@@ -394,14 +391,5 @@ mod tests {
         assert_eq!(warnings(state), "");
         apply(state, SetTlsPolicy(name("t"), TlsPolicy::Off)).unwrap();
         assert!(warnings(state).contains("over NVMe/TCP"));
-    }
-
-    #[test]
-    fn cluster_version_5_has_no_keys() {
-        let state = state().limited_to(5);
-        let action = Action::NvmeSecurity { step: SetTlsPolicy(name("t"), TlsPolicy::Required) };
-        assert!(state.check_version_of(&action).unwrap_err().cause.contains("cluster version 6"));
-        let text = String::from_utf8(state.encode()).unwrap();
-        assert!(!text.contains("tls") && !text.contains("dhchap"), "{text}");
     }
 }

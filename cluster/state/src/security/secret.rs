@@ -91,7 +91,7 @@ impl Wrapped {
 pub enum Secret<T> {
     /// Not wrapped, or not yet. It is serialized like the value itself.
     Plain(T),
-    /// Wrapped. Needs cluster version 6.
+    /// Wrapped.
     Wrapped(Box<Wrapped>),
 }
 

@@ -60,7 +60,6 @@ impl State {
 
     /// Returns true if `node` gets a new group only for lack of an alternative: it is draining, in maintenance or full.
     pub(crate) fn is_avoided(&self, node: NodeId) -> bool {
-        // Earlier releases, whose logs must replay, report no capacity and know no full nodes.
         let is_full = |bytes| bytes == 0 || self.node_load(node).is_full();
         self.is_leaving(node) || self.reported_capacity(node).is_some_and(is_full)
     }

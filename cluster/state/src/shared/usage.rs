@@ -29,7 +29,7 @@ pub struct GroupUsage {
     #[serde(skip_serializing_if = "is_default")]
     pub rebuild_bytes: u64,
     /// The part of `bytes` that is on each extension. The primary has the rest.
-    #[serde(with = "pairs", skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub extension_bytes: BTreeMap<NodeId, u64>,
     /// The space that the shards with one index need after compaction, in bytes. It is not part of `bytes`.
     #[serde(skip_serializing_if = "is_default")]
@@ -41,19 +41,6 @@ pub struct GroupUsage {
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
-}
-
-/// Serializes a map as a list of pairs. Numeric keys cannot be decoded inside an internally tagged enum.
-mod pairs {
-    use super::{BTreeMap, Deserialize, NodeId};
-
-    pub fn serialize<S: serde::Serializer>(map: &BTreeMap<NodeId, u64>, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(map)
-    }
-
-    pub fn deserialize<'de, D: serde::Deserializer<'de>>(from: D) -> Result<BTreeMap<NodeId, u64>, D::Error> {
-        Ok(Vec::deserialize(from)?.into_iter().collect())
-    }
 }
 
 impl GroupUsage {

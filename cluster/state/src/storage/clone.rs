@@ -194,9 +194,9 @@ impl State {
         for volume in self.volumes.values() {
             let (name, is_clone) = (&volume.name, volume.origin.is_some() || volume.parent.is_some());
             let snapshots = &self.groups[&volume.group()].snapshots;
-            let has_source = |origin: Origin| match snapshots.get(&origin.snapshot) {
-                Some(snapshot) => snapshot.volumes.contains_key(&origin.volume),
-                None => self.has_data_reduction(),
+            // A clone may outlive its snapshot.
+            let has_source = |origin: Origin| {
+                snapshots.get(&origin.snapshot).is_none_or(|it| it.volumes.contains_key(&origin.volume))
             };
             ensure(volume.origin.is_none_or(has_source) && (!is_clone || volume.backing.is_log()), || {
                 format!("volume {name} is a clone whose origin does not exist")

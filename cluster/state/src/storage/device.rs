@@ -51,7 +51,6 @@ pub struct Device {
     /// UUID; also stored on the disk itself.
     pub id: Uuid,
     /// The node that has the disk.
-    #[serde(default = "NodeId::first")]
     pub node: NodeId,
     /// Absolute path on the node: a block device or a file; or `pci:` and the address of an NVMe controller.
     pub path: String,

@@ -77,10 +77,9 @@ impl Compression {
 #[serde(deny_unknown_fields)]
 pub struct Policy {
     /// How blocks are compressed.
-    #[serde(default)]
     pub compression: Compression,
     /// Number of replicas, 1 to [`REPLICAS_MAX`].
-    #[serde(rename = "copies", default = "one", skip_serializing_if = "is_one")]
+    #[serde(default = "one", skip_serializing_if = "is_one")]
     pub replicas: u8,
     /// Writes wait while fewer replicas than this accept them. From 1 to `replicas`.
     #[serde(default = "one", skip_serializing_if = "is_one")]
@@ -111,10 +110,6 @@ pub const LANES_MAX: u8 = PARTS_MAX as u8;
 
 /// The epoch of a new group.
 pub(crate) const FIRST_EPOCH: u64 = 1;
-
-fn first_epoch() -> u64 {
-    FIRST_EPOCH
-}
 
 fn one() -> u8 {
     1
@@ -154,36 +149,20 @@ pub(crate) fn check_replica_counts(replicas: u8, min_replicas: u8) -> Result<(),
     Err(Reason::new(ApiErrorKind::Invalid, cause))
 }
 
-/// A field of an earlier format version whose value is not needed.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Obsolete;
-
-impl<'de> Deserialize<'de> for Obsolete {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        serde::de::IgnoredAny::deserialize(deserializer).map(|_| Self)
-    }
-}
-
 /// A volume group. It is created with its first volume and deleted with its last. A shared group already
 /// exists while the creation of its first volume is an intent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Group {
     /// The id of the group in the storage engine.
-    #[serde(default = "placeholder_id")]
     pub id: GroupId,
     /// Its cluster-wide number, from 1. ALUA target port groups derive from it, and it is the preferred ANA
     /// group id in each target: see [`Target::ana_group_id`](crate::Target::ana_group_id).
     pub ana_group_id: u32,
     /// The node that serves its volumes.
-    #[serde(default = "NodeId::first")]
     pub owner: NodeId,
     /// Identifies the owner's tenure, from 1. Reports from another epoch are refused.
-    #[serde(default = "first_epoch")]
     pub epoch: u64,
-    /// The node set of format version 4, which had only the owner.
-    #[serde(rename = "nodes", default, skip_serializing)]
-    pub(crate) legacy_nodes: Obsolete,
     /// The unit of failure that no two replicas have in common.
     #[serde(default, skip_serializing_if = "FailureDomain::is_device")]
     pub failure_domain: FailureDomain,
@@ -209,7 +188,6 @@ pub struct Group {
     #[serde(default, skip_serializing_if = "is_default")]
     pub usage: GroupUsage,
     /// Storage policy.
-    #[serde(default)]
     pub policy: Policy,
     /// Its part in a dedup domain. It never changes once it is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -246,11 +224,6 @@ impl Group {
         let first = self.id.0;
         (0..u64::from(self.policy.lanes)).map(move |lane| GroupId(first + lane))
     }
-}
-
-/// Returns the placeholder id for groups in version 1 states. The upgrade assigns real ids.
-fn placeholder_id() -> GroupId {
-    GroupId(0)
 }
 
 impl State {
@@ -429,7 +402,6 @@ impl State {
             ana_group_id: self.index.group_numbers.lowest_free(),
             owner: self.local_node(),
             epoch: FIRST_EPOCH,
-            legacy_nodes: Obsolete,
             failure_domain: FailureDomain::Device,
             replica_nodes: Vec::new(),
             members: Vec::new(),
@@ -462,20 +434,6 @@ impl State {
             id.0 = id.0.wrapping_add(apart);
         }
         id
-    }
-
-    /// Assigns an id to every group of a version 1 state. The caller must rebuild the indexes.
-    pub(crate) fn assign_group_ids(&mut self) {
-        let names: Vec<Name> = self.groups.keys().cloned().collect();
-        for name in names {
-            // A group without volumes violates an invariant, which the subsequent check reports.
-            let first = self.volumes_of(&name).map(|volume| volume.id).min();
-            if let Some(first) = first {
-                let id = self.free_group_id(first);
-                self.groups.get_mut(&name).expect("it was listed").id = id;
-                self.index.group_names.insert(id, name);
-            }
-        }
     }
 
     /// Renames a group with its volumes.

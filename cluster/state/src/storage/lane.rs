@@ -47,12 +47,10 @@ pub struct LaneSeal {
     /// Length of the segment in bytes.
     pub length: u32,
     /// Bit mask of the stale replicas.
-    #[serde(rename = "without")]
     pub stale_replicas: u8,
     /// The segment in which the log continues.
     pub next: u32,
     /// Bit mask of the next segment's replicas.
-    #[serde(rename = "next_shards")]
     pub next_replicas: u8,
 }
 
@@ -65,16 +63,14 @@ pub struct LaneRecord {
     /// The oldest valid checkpoint. Checkpoints with lower numbers are obsolete.
     pub checkpoint: u64,
     /// The segment at which recovery from that checkpoint begins.
-    #[serde(rename = "begins")]
     pub start_segment: u32,
     /// Seal records from that segment on, by segment.
-    #[serde(default)]
     pub seals: BTreeMap<u32, LaneSeal>,
 }
 
 /// An update of a lane's recovery metadata, submitted by the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum LaneUpdate {
     /// A segment was sealed. The latest record for a segment wins.
     Seal {
@@ -90,7 +86,6 @@ pub enum LaneUpdate {
         /// The checkpoint's number.
         checkpoint: u64,
         /// The segment at which recovery from it begins.
-        #[serde(rename = "begins")]
         start_segment: u32,
     },
     /// Issue an epoch to a new writer of a shared lane, and refuse older writers from now on. The result is
@@ -109,7 +104,6 @@ pub enum LaneUpdate {
     /// The lane is on the devices and about to be written for the first time.
     Written,
     /// The lane was permanently deleted.
-    #[serde(rename = "forget")]
     Deleted,
 }
 
@@ -257,9 +251,7 @@ mod tests {
     fn only_lazy_lanes_start_unwritten() {
         let mut state = State::default();
         let new = NewVolume { lazy: true, lanes: Some(2), size_bytes: Some(1 << 30), ..log_volume("new") };
-        let old = serde_json::to_string(&log_volume("old")).unwrap();
-        assert!(!old.contains("lazy"));
-        let old = serde_json::from_str(&old).unwrap();
+        let old = log_volume("old");
         run(
             &mut state,
             [Action::AddDevice(new_device("/d")), Action::CreateVolume(new), Action::CreateVolume(old)],

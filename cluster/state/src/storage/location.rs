@@ -28,7 +28,7 @@ pub struct DiskIdentity {
 }
 
 impl DiskIdentity {
-    /// Returns true if nothing is recorded, as in a state that an earlier release wrote.
+    /// Returns true if nothing is recorded, as for a PCI controller that has not been opened yet.
     pub fn is_unknown(&self) -> bool {
         *self == Self::default()
     }

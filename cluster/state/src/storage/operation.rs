@@ -14,7 +14,7 @@ pub const OPERATIONS_ENDED_MAX: usize = 100;
 
 /// The type of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum OperationKind {
     /// Migrates a device's data to other devices.
     DrainDevice {
@@ -24,7 +24,6 @@ pub enum OperationKind {
         path: String,
     },
     /// Rebuilds missing replicas.
-    #[serde(rename = "rebuild_copies")]
     RebuildReplicas {},
     /// Reads and verifies the data of groups.
     CheckGroups {
@@ -64,10 +63,8 @@ pub struct Operation {
     /// Its type.
     pub kind: OperationKind,
     /// The nodes that perform it. Only a check of all groups can have several.
-    #[serde(default = "NodeId::only_first")]
     pub nodes: BTreeSet<NodeId>,
     /// The nodes that have yet to report the end of their part.
-    #[serde(default)]
     pub pending: BTreeSet<NodeId>,
     /// When it began, in milliseconds since 1970 UTC.
     pub started_ms: u64,

@@ -171,36 +171,13 @@ impl State {
         let (group, snapshot) = self.find_snapshot(name)?;
         self.check_not_held(&name.group, snapshot)?;
         let (group_id, id) = (group.id, snapshot.id);
-        let clones = (!self.has_data_reduction()).then(|| self.clones_of(&name.group, id));
-        let clones: Vec<String> =
-            clones.into_iter().flatten().map(|volume| volume.name.to_string()).collect();
-        if let Some(first) = clones.first() {
-            let hint = format!("delete the clones first: ashlar volume delete {first}");
-            return Err(
-                Reason::new(ApiErrorKind::InUse, format!("it has clones: {}", list_names(clones))).hint(hint)
-            );
-        }
         self.update_group(&name.group, |group| drop(group.snapshots.remove(&id)));
         Ok(vec![Event::SnapshotDeleted { group: name.group.clone(), group_id, snapshot: id }])
     }
 
     pub(crate) fn restore_snapshot(&mut self, name: &SnapshotName, force: bool) -> Outcome {
-        let (group, snapshot) = self.find_snapshot(name)?;
+        let (_, snapshot) = self.find_snapshot(name)?;
         let (id, volumes) = (snapshot.id, snapshot.volumes.clone());
-        let later: Vec<String> = group
-            .snapshots
-            .range(id..)
-            .skip(1)
-            .take_while(|_| !self.has_data_reduction())
-            .map(|(_, later)| format!("{}@{}", name.group, later.name))
-            .collect();
-        if !later.is_empty() {
-            return Err(Reason::new(
-                ApiErrorKind::Conflict,
-                format!("newer snapshots exist: {}", list_names(later)),
-            )
-            .hint(format!("delete them first, or clone volumes: ashlar volume clone {name}/VOLUME NAME")));
-        }
         let attached = volumes.keys().find_map(|volume| {
             let (target, _) = *self.attachments(*volume).first()?;
             Some((&self.volumes[volume].name, target))

@@ -112,15 +112,6 @@ fn reusable_token_admits_distinct_nodes_until_it_expires() {
 }
 
 #[test]
-fn reusable_and_revoked_tokens_need_cluster_version_4() {
-    let mut state = cluster_of(1).limited_to(3);
-    for action in [reusable_token(), Action::RevokeJoinToken { hash: REUSABLE }] {
-        assert!(submit(&mut state, N1, action).unwrap_err().cause.contains("cluster version 4"));
-    }
-    perform(&mut state, N1, join_token("once", TIME_MS + 10));
-}
-
-#[test]
 fn join_tokens_are_bounded_and_expired_ones_are_dropped() {
     let mut state = State::default();
     assert_eq!(expect_error(&mut state, join_token("old", TIME_MS)).kind, ApiErrorKind::Invalid);

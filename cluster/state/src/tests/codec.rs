@@ -61,11 +61,11 @@ fn state_round_trips() {
     }
 }
 
-/// Golden hashes: the on-disk form must not change without a new format version.
+/// Golden hashes: the on-disk form must not change by accident.
 #[test]
 fn golden_state_hashes() {
     assert_eq!(
-        [sample(), sample_with_chap()].map(|state| state.limited_to(1).hash().to_string()),
+        [sample(), sample_with_chap()].map(|state| state.limited_to(CLUSTER_VERSION).hash().to_string()),
         [
             "c620885a5571a5512d2735cbdc6f0675ad7b499bbe7b948503237b9242b37ce5",
             "783e81379c7e574d3ebbf49719ef56be8b8ce9101cb84113c420b361af4de5b0",
@@ -74,14 +74,22 @@ fn golden_state_hashes() {
 }
 
 #[test]
-fn decode_rejects_unknown_versions() {
-    let text = String::from_utf8(sample().encode()).unwrap();
-    let other = text.replacen("\"format_version\":10", "\"format_version\":11", 1);
-    // Only the version is read, so the other fields can be anything.
-    for text in [other.as_str(), "{\"format_version\":11}", "{\"format_version\":11,\"x\":[]}"] {
-        let error = State::decode(text.as_bytes()).unwrap_err();
-        assert_eq!(error, DecodeError::Version { found: 11 });
+fn decode_rejects_other_versions_by_their_number_alone() {
+    let decode =
+        |found: u16| State::decode(format!(r#"{{"format_version":{found},"x":[]}}"#).as_bytes()).unwrap_err();
+    // Development builds wrote these.
+    for found in 1..=10 {
+        assert_eq!(decode(found), DecodeError::Older { found });
+        assert!(decode(found).to_string().contains("ashlar backup create"));
     }
+    assert_eq!(decode(NEXT_VERSION + 1), DecodeError::Newer { found: NEXT_VERSION + 1 });
+}
+
+#[test]
+fn decode_rejects_a_volume_with_a_mismatched_key() {
+    let text = String::from_utf8(sample().encode()).unwrap();
+    let changed = text.replacen(&id_of("shop/db").to_string(), &Uuid::nil().to_string(), 1);
+    assert!(matches!(State::decode(changed.as_bytes()), Err(DecodeError::Inconsistent(_))));
 }
 
 #[test]
@@ -164,8 +172,7 @@ fn commands_round_trip() {
         Action::FinishOperation { operation: 7, failure: Some("stopped".into()) },
     ] {
         let command = command(action);
-        let bytes = serde_json::to_vec(&command).unwrap();
-        assert_eq!(serde_json::from_slice::<Command>(&bytes).unwrap(), command);
+        assert_eq!(Command::decode(&command.encode()).unwrap(), command);
     }
 }
 
@@ -181,73 +188,7 @@ fn reservation_blobs_are_stored_as_lower_case_hex() {
     }
 }
 
-#[test]
-fn decode_rejects_a_version_1_volume_with_a_mismatched_key() {
-    let id = id_of("shop/db").to_string();
-    let other = Uuid::nil().to_string();
-    let changed = VERSION_1.replacen(&id, &other, 1);
-    assert_ne!(changed, VERSION_1);
-    assert!(matches!(State::decode(changed.as_bytes()), Err(DecodeError::Inconsistent(_))));
-}
-
-#[test]
-fn earlier_versions_are_upgraded() {
-    let state = State::decode(VERSION_1.as_bytes()).unwrap();
-    assert!(State::is_outdated(VERSION_1.as_bytes()) && !State::is_outdated(&state.encode()));
-    assert_eq!(State::decode(&state.encode()).unwrap(), state);
-    let text = String::from_utf8(sample().encode()).unwrap();
-    let version_2 = text.replacen("\"format_version\":10", "\"format_version\":2", 1);
-    assert!(State::is_outdated(version_2.as_bytes()));
-    assert_eq!(State::decode(version_2.as_bytes()).unwrap(), sample().limited_to(1));
-    let group = &state.groups()[&name("shop")];
-    assert_eq!((group.ana_group_id, group.policy), (1, Policy::default()));
-    assert!(group.snapshots.is_empty() && state.devices().is_empty() && state.operations().is_empty());
-    let volume = state.volume(&volume_name("shop/db")).unwrap();
-    assert_eq!(volume.origin, None);
-    // The id must equal the one that this release would have assigned.
-    let mut made = State::default();
-    run(&mut made, [Action::CreateVolume(new_volume("shop/db"))]);
-    assert_eq!(made.groups()[&name("shop")].id, group.id);
-}
-
-/// The store hashes serialized commands, so old commands must serialize to the same bytes as before.
-#[test]
-fn version_1_commands_encode_unchanged() {
-    for text in [
-        r#"{"time_ms":1790000000000,"action":{"do":"create_volume","id":"c2e5b92a-5ac4-540e-a804-8109c876bf45","name":"db","backing":{"type":"memory"},"size_bytes":1048576,"block_size_bytes":null,"read_only":false}}"#,
-        r#"{"time_ms":1790000000000,"action":{"do":"create_host","id":"89121da0-2e55-5d5f-a79a-2cb81e4676f3","name":"esx1","nqn":"nqn.2014-08.org.example:esx1","iqn":null}}"#,
-        r#"{"time_ms":1790000000000,"action":{"do":"create_volume","id":"9cfb3b4b-4565-537a-acc9-eaaa3d589ede","name":"shop/img","backing":{"type":"image","path":"/srv/a.raw"},"size_bytes":1048576,"block_size_bytes":null,"read_only":false}}"#,
-    ] {
-        let command: Command = serde_json::from_str(text).unwrap();
-        assert_eq!(serde_json::to_string(&command).unwrap(), text);
-    }
-}
-
-/// Several fields and actions are stored under other names than they have in the code and the API. The
-/// fixtures use all of these names.
-#[test]
-fn stored_names_of_version_3_do_not_change() {
-    let mut state = State::default().limited_to(1);
-    for line in include_str!("version3-log.jsonl").lines() {
-        let command: Command = serde_json::from_str(line).unwrap();
-        assert_eq!(serde_json::to_string(&command).unwrap(), line);
-        state.apply(&command).unwrap();
-    }
-    let stored = include_str!("version3.json").trim_end();
-    assert_eq!(State::decode(stored.as_bytes()).unwrap(), state);
-}
-
-#[test]
-fn version_3_assigns_everything_to_the_first_node() {
-    let state = State::decode(include_bytes!("version3.json")).unwrap();
-    assert_eq!(state.generation(), StateGeneration { current: 30, at_last_device: 2 });
-    assert_eq!((state.local_groups().count(), state.local_devices().count()), (2, 2));
-    assert_eq!((state.local_operations().count(), state.portal_nodes()[&1]), (1, N1));
-    assert_eq!(state.seen_from(N2).usage(), Usage::default());
-    assert_eq!(State::decode(VERSION_1.as_bytes()).unwrap().nodes()[&N1].name, name("rack1-a"));
-}
-
-/// Returns a cluster with a value in every field that format version 4 has added.
+/// Returns a cluster with a token, a portal, an operation, a tombstone and an intent.
 fn cluster_sample() -> State {
     let mut state = cluster_with_volumes();
     let token = NewToken {
@@ -266,14 +207,9 @@ fn cluster_sample() -> State {
     state
 }
 
-#[test]
-fn version_4_is_upgraded() {
-    assert_eq!(State::decode(include_bytes!("version4.json")).unwrap(), cluster_sample().limited_to(1));
-}
-
-/// Returns a cluster with a value in every field that format version 5 has added.
+/// Returns a cluster with a shared group and an abandoned node.
 fn shared_sample() -> State {
-    let mut state = storage_cluster_of(3).limited_to(1);
+    let mut state = storage_cluster_of(3).limited_to(CLUSTER_VERSION);
     for text in ["db", "old"] {
         perform(&mut state, N2, Action::CreateVolume(volume_in_domain(text, "node")));
     }
@@ -286,8 +222,8 @@ fn shared_sample() -> State {
 }
 
 #[test]
-fn stored_form_of_version_5_does_not_change() {
-    let stored = include_str!("version5.json").trim_end();
+fn stored_form_does_not_change() {
+    let stored = include_str!("state.json").trim_end();
     assert_eq!(String::from_utf8(shared_sample().encode()).unwrap(), stored);
     assert_eq!(State::decode(stored.as_bytes()).unwrap(), shared_sample());
     for (from, to, cause) in [
@@ -328,9 +264,9 @@ fn decode_rejects_inconsistent_clusters() {
 
 /// Each line has the id of the proposer, and a proposal.
 #[test]
-fn stored_proposals_of_version_4_replay() {
-    let mut state = State::default().limited_to(1);
-    for line in include_str!("version4-log.txt").lines() {
+fn stored_proposals_replay() {
+    let mut state = State::default().limited_to(CLUSTER_VERSION);
+    for line in include_str!("proposals.txt").lines() {
         let (proposer, text) = line.split_at(1);
         let proposal = Proposal::decode(text.as_bytes()).unwrap();
         assert_eq!(String::from_utf8(proposal.encode()).unwrap(), text);

@@ -91,7 +91,6 @@ fn replica_count_is_fixed_at_creation_and_needs_enough_devices() {
     assert_eq!(expect_error(&mut state, Action::CreateVolume(memory)).kind, ApiErrorKind::Invalid);
     run(&mut state, [Action::CreateVolume(log_volume("one"))]);
     assert_eq!(state.groups()[&name("one")].policy, Policy::default());
-    assert!(!String::from_utf8(serde_json::to_vec(&Policy::default()).unwrap()).unwrap().contains("copies"));
 }
 
 #[test]

@@ -55,8 +55,8 @@ fn only_the_current_session_changes_an_importing_group() {
     ] {
         assert_eq!(refusal(&mut state, action.clone()), ApiErrorKind::InUse, "{action:?}");
         assert_eq!(refusal(&mut state, action.clone().in_import(1)), ApiErrorKind::Conflict);
-        let action = serde_json::to_vec(&action.in_import(2)).unwrap();
-        assert_ne!(perform(&mut state, N2, serde_json::from_slice(&action).unwrap()), []);
+        let action = action.in_import(2).encode();
+        assert_ne!(perform(&mut state, N2, Action::decode(&action).unwrap()), []);
     }
     for stale in [renew(1), end(1), snapshot("v2@a").in_import(2)] {
         assert_eq!(refusal(&mut state, stale), ApiErrorKind::Conflict);
@@ -92,9 +92,6 @@ fn import_reserves_the_name_of_its_group() {
     let mut state = storage_cluster_of(3);
     perform(&mut state, N1, Action::CreateVolume(log_volume("other")));
     assert!(!String::from_utf8(state.encode()).unwrap().contains("imports"));
-    assert!(
-        submit(&mut state.clone().limited_to(4), N1, begin("db")).unwrap_err().cause.contains("version 5")
-    );
     perform(&mut state, N1, begin("db"));
     let create = Action::CreateVolume(volume_in_domain("db", "node"));
     for action in

@@ -17,5 +17,4 @@ mod scale;
 mod shared;
 mod snapshots;
 mod targets;
-mod version1_rules;
 mod volumes;

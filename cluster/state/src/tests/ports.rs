@@ -1,4 +1,4 @@
-//! Port and port group identifiers are assigned once, as in earlier releases, and then persist.
+//! Port and port group identifiers are assigned once and then persist.
 
 use core::net::SocketAddr;
 
@@ -31,7 +31,7 @@ fn numbers(state: &State, text: &str) -> (Vec<(u8, u16)>, u16) {
 }
 
 #[test]
-fn upgrade_assigns_the_port_ids_of_earlier_releases() {
+fn first_portals_give_port_ids_to_existing_targets() {
     for (portals, from_first_volume, of_second) in [
         (&[1, 2][..], &[(1, 37), (2, 38)][..], &[(1, 41), (2, 42)][..]),
         (
@@ -45,7 +45,7 @@ fn upgrade_assigns_the_port_ids_of_earlier_releases() {
         run(&mut state, [create("gone", like_9(0)), create("z", like_9(1)), create("a", like_9(2))]);
         run(&mut state, [Action::DeleteTarget { target: name("gone"), force: false }]);
         let text = String::from_utf8(state.encode()).unwrap();
-        assert!(!text.contains("portals") && !text.contains("numbers"), "{text}");
+        assert!(!text.contains("portals") && !text.contains("port_ids"), "{text}");
         let mut state = State::decode(text.as_bytes()).unwrap();
         assert_eq!(run(&mut state, [listen(portals)]), [Event::PortalsChanged]);
         assert_eq!(numbers(&state, "z"), (from_first_volume.to_vec(), 9));

@@ -288,7 +288,6 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             state.operations()[operation].is_running()
                 && !state.operations()[operation].pending.contains(node)
         }
-        Event::MasterKeysChanged => state.has_security(),
         Event::Logged => !state.event_log().is_empty(),
         Event::ScheduleChanged { group } => state.groups().contains_key(group),
         Event::ListingConfirmed => state.cluster().is_some(),
@@ -359,7 +358,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             state.volumes()[volume].reservation.as_ref().unwrap().generation == *generation
         }
         Event::TargetDeleted { target: name, .. } => target(name).is_none(),
-        Event::BackupsChanged | Event::MirrorChanged => state.has_protection(),
+        Event::BackupsChanged | Event::MirrorChanged | Event::MasterKeysChanged => true,
         Event::ImportChanged { group } => state.import(group).is_some(),
         Event::ImportEnded { group } => state.import(group).is_none(),
         Event::VolumeCreated { volume } | Event::FlattenChanged { volume } => {

@@ -168,8 +168,8 @@ fn volume_in_a_snapshot_cannot_be_deleted() {
 }
 
 #[test]
-fn only_the_latest_snapshot_is_restored_before_version_3() {
-    let mut state = volumes().limited_to(2);
+fn restore_resets_the_volumes_of_the_snapshot() {
+    let mut state = volumes();
     run(&mut state, [create_snapshot("vm@a", 1), resize("vm/data", 2 << 20), resize("vm/boot", 4 << 20)]);
     run(&mut state, [Action::CreateVolume(log_volume("vm/later")), resize("vm/later", 8 << 20)]);
     let events = run(&mut state, [restore("vm@a", false)]);
@@ -180,18 +180,8 @@ fn only_the_latest_snapshot_is_restored_before_version_3() {
     assert!(volumes.iter().all(|volume| state.volumes()[volume].size_bytes == 1 << 20));
     assert_eq!(state.volumes()[&id("vm/later")].size_bytes, 8 << 20, "it is not in the snapshot");
 
-    for (number, text) in (2..).zip(["vm@b", "vm@c", "vm@d", "vm@e", "vm@f", "vm@g"]) {
-        run(&mut state, [create_snapshot(text, number)]);
-    }
-    assert_fails(
-        &mut state,
-        restore("vm@a", true),
-        ApiErrorKind::Conflict,
-        "newer snapshots exist: vm@b, vm@c, vm@d, vm@e, vm@f and 1 more",
-        "ashlar volume clone vm@a/VOLUME",
-    );
     assert_fails(&mut state, restore("vm@x", true), ApiErrorKind::NotFound, "no snapshot vm@x", "");
-    run(&mut state, [restore("vm@g", false)]);
+    run(&mut state, [create_snapshot("vm@b", 2), restore("vm@a", false)]);
 }
 
 #[test]
@@ -214,8 +204,8 @@ fn restoring_attached_volumes_requires_force() {
 }
 
 #[test]
-fn clone_stays_in_its_group_and_pins_its_snapshot_before_version_3() {
-    let mut state = volumes().limited_to(2);
+fn clone_stays_in_its_group() {
+    let mut state = volumes();
     run(&mut state, [create_snapshot("vm@a", 1), resize("vm/boot", 4 << 20)]);
     let events = run(&mut state, [clone("vm@a/boot", "vm/test")]);
     assert_eq!(events, [Event::VolumeCreated { volume: id("vm/test") }]);
@@ -230,13 +220,6 @@ fn clone_stays_in_its_group_and_pins_its_snapshot_before_version_3() {
     assert_fails(&mut state, clone("vm@a/none", "vm/x"), NotFound, "no such volume", "it contains ");
     assert_fails(&mut state, clone("vm@a", "vm/x"), Invalid, "contains 2 volumes", "vm@a/boot");
     assert_fails(&mut state, clone("vm@b/boot", "vm/x"), NotFound, "no snapshot vm@b", "vm@a");
-    assert_fails(
-        &mut state,
-        delete_snapshot("vm@a"),
-        InUse,
-        "it has clones: vm/test",
-        "ashlar volume delete vm/test",
-    );
     // A clone is an ordinary volume: it is part of its group's snapshots and can be cloned.
     run(&mut state, [create_snapshot("vm@b", 2), clone("vm@b/test", "vm/again")]);
     run(
@@ -360,12 +343,13 @@ fn a_group_is_renamed_with_its_volumes_snapshots_and_bases() {
 
 #[test]
 fn decode_rejects_inconsistent_snapshots() {
-    let mut state = volumes().limited_to(2);
+    let mut state = volumes();
     run(&mut state, [create_snapshot("vm@a", 1), clone("vm@a/boot", "vm/test")]);
+    let [boot, none] = ["vm/boot", "vm/none"].map(|it| format!(r#""volume":"{}""#, id_of(it)));
     let text = String::from_utf8(state.encode()).unwrap();
     for (from, to, cause) in [
         ("\"snapshots\":{\"1\":{\"id\":1", "\"snapshots\":{\"1\":{\"id\":2", "is stored under the key 1"),
-        ("\"origin\":{\"snapshot\":1", "\"origin\":{\"snapshot\":2", "origin does not exist"),
+        (boot.as_str(), none.as_str(), "origin does not exist"),
         ("\"state\":\"active\"", "\"state\":\"draining\"", "wrong number of drain operations"),
         ("\"state\":\"active\"", "\"state\":\"failed\"", "failure recorded: false"),
         ("\"path\":\"/d\"", "\"path\":\"d\"", "absolute"),

@@ -78,21 +78,11 @@ fn target_names_and_ids_are_unique() {
     ] {
         assert_eq!(expect_error(&mut state, action).kind, ApiErrorKind::Exists);
     }
-    // Names that differ only in case give the same IQN, because IQNs are case-insensitive.
-    run(&mut state, [create("Lab")]);
-    assert_eq!(expect_error(&mut state, create("lab")).kind, ApiErrorKind::Exists);
+    // IQNs are case-insensitive, but names that differ only in case get distinct ones.
+    run(&mut state, [create("Lab"), create("lab")]);
     let discovery = with("d", |new| new.nqn = Some(Nqn::parse(DISCOVERY_NQN).unwrap()));
     assert_eq!(expect_error(&mut state, discovery).kind, ApiErrorKind::Invalid);
     assert_eq!(expect_error(&mut state, with("d", |new| new.id = Uuid::nil())).kind, ApiErrorKind::Invalid);
-}
-
-#[test]
-fn a_target_of_an_earlier_release_keeps_its_iqn() {
-    let mut state = State::default();
-    // Those releases logged the command without an IQN.
-    run(&mut state, [with("My_Pool", |new| new.iqn = None)]);
-    let state = State::decode(&state.encode()).unwrap();
-    assert_eq!(state.targets()[&name("My_Pool")].iqn.as_str(), "iqn.2026-11.io.ashlar:my_pool");
 }
 
 #[test]

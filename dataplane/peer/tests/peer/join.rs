@@ -8,9 +8,15 @@ use ashlar_sim::{Profile, Rate, SimEnv};
 
 use crate::cluster::*;
 
+fn generate(cluster: &Cluster, env: &SimEnv, servers: &[(NodeId, SocketAddr)]) -> JoinToken {
+    let ca = &cluster.directory.ca;
+    JoinToken::generate(env, ca.cluster(), ca.certificate(), servers, |node| Some(key(node.0).public_key()))
+        .unwrap()
+}
+
 /// Issues a token that expires an hour after the start, and passes it through its text form.
 pub fn issue(cluster: &Cluster, env: &SimEnv, servers: &[(NodeId, SocketAddr)]) -> JoinToken {
-    let token = JoinToken::generate(env, &cluster.directory.ca, servers).unwrap();
+    let token = generate(cluster, env, servers);
     let record = TokenRecord { expires_at_ms: 3_600_000, used_by: None };
     cluster.directory.tokens.borrow_mut().insert(token.hash(), record);
     token.to_string().parse().unwrap()
@@ -73,7 +79,7 @@ fn wrong_and_expired_tokens_and_unknown_versions_are_refused() {
     run(async |cluster, env| {
         let server = cluster.node(1);
         let attempt = async |token, config| join(&env, &config, token, &key(50), &[]).await.unwrap_err();
-        let wrong = JoinToken::generate(&env, &cluster.directory.ca, &[server.contact()]).unwrap();
+        let wrong = generate(&cluster, &env, &[server.contact()]);
         assert_eq!(attempt(&wrong, config()).await, Refused(Refusal::UnknownToken));
         let token = issue(&cluster, &env, &[server.contact()]);
         let newer = Config { versions: 2..=2, ..config() };

@@ -86,7 +86,6 @@ async fn add_repository(
 ) -> Result<Json<RepositoryView>, HttpError> {
     let name = parse(Name::parse(&name), "add a backup repository")?;
     let (state, what) = (control.state(), format!("add backup repository {name}"));
-    state.require_cluster_version(5).map_err(|reason| reason.into_error(&what))?;
     let id = match state.backup_repositories().contains_key(&name) {
         true => ask_store(&format!("change backup repository {name}"), Repository::open(&location, None))
             .await?

@@ -78,7 +78,7 @@ impl BrowserCertificate {
     }
 }
 
-/// Returns true for a generated certificate that expires soon, or that an earlier release or a wrong clock has dated.
+/// Returns true for a generated certificate that expires soon, or that a wrong clock has dated.
 fn is_due(served: &Served, now_ms: u64) -> bool {
     served.chain[0].windows(NAME_PREFIX.len()).any(|bytes| bytes == NAME_PREFIX.as_bytes())
         && !(RENEWAL_MS..=LIFETIME_MS + DAY_MS).contains(&served.expires_at_ms.saturating_sub(now_ms))

@@ -4,7 +4,6 @@
 //! |---|---|
 //! | `raft` | the records |
 //! | `meta` | `format`: the version of this layout, as decimal text; `seal`: see below |
-//! | `log` | empty; releases with layout 1 open it before they check the version |
 //!
 //! *Two commits per sync.* redb retains two commits, and falls back to the older one if the newer is torn. A
 //! newer commit that was corrupted at rest looks the same, and its loss would retract a vote or an
@@ -33,10 +32,8 @@ use super::{Change, Key, Storage, StorageError, StorageErrorKind};
 
 const RECORDS: TableDefinition<'_, Key, &[u8]> = TableDefinition::new("raft");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
-const LEGACY_LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-/// The layout of the single-node store that preceded Raft.
-const LEGACY_LAYOUT: u64 = 1;
-const LAYOUT: u64 = 2;
+/// Development builds have used 1 and 2.
+const LAYOUT: u64 = 3;
 /// Records are read only at startup, so a cache is of little use. The default is 1 GiB.
 const CACHE_BYTES: usize = 4 << 20;
 /// The file contains keys and secrets.
@@ -57,10 +54,8 @@ pub struct RedbStorage {
 }
 
 enum State {
-    /// There are no records. The first sync creates the file, or replaces one of the legacy layout.
-    Empty {
-        is_legacy: bool,
-    },
+    /// There are no records. The first sync creates the file.
+    Empty,
     /// The file has not been opened for writing. Holds its verified copy.
     Verified(Database),
     Open(Database),
@@ -77,18 +72,20 @@ impl RedbStorage {
     pub fn open(path: &Path) -> Result<Self, StorageError> {
         let lock = Lock::acquire(path)?;
         let state = if path.try_exists().map_err(|error| io_error(path, "look for", &error))? {
-            restrict_permissions(path);
             match read_copy(path)? {
-                (copy, LAYOUT) => State::Verified(copy),
-                (_, LEGACY_LAYOUT) => State::Empty { is_legacy: true },
+                (copy, LAYOUT) => {
+                    restrict_permissions(path);
+                    State::Verified(copy)
+                }
                 (_, layout) => {
-                    let cause =
-                        format!("it has layout version {layout}, but this release reads up to {LAYOUT}");
+                    let cause = format!(
+                        "it has layout version {layout}, but this release reads only version {LAYOUT}"
+                    );
                     return Err(incompatible(path, &cause));
                 }
             }
         } else {
-            State::Empty { is_legacy: false }
+            State::Empty
         };
         Ok(Self {
             path: path.to_owned(),
@@ -99,13 +96,6 @@ impl RedbStorage {
             faults: tests::Faults::default(),
             _lock: lock,
         })
-    }
-
-    /// Returns true if the file is a single-node store of an earlier release. It reads as empty, and the first
-    /// sync atomically replaces it, so import its state with that sync.
-    #[must_use]
-    pub fn is_legacy(&self) -> bool {
-        matches!(self.state, State::Empty { is_legacy: true })
     }
 
     fn open_database(&self, path: &Path, create: bool) -> Result<Database, redb::Error> {
@@ -135,7 +125,6 @@ impl RedbStorage {
             let database = self.open_database(&draft, true)?;
             let transaction = database.begin_write()?;
             transaction.open_table(META)?.insert("format", LAYOUT.to_string().as_bytes())?;
-            transaction.open_table(LEGACY_LOG)?;
             commit(transaction, changes)?;
             seal(&database)?;
             fs::rename(&draft, &path)?;
@@ -158,7 +147,7 @@ impl Storage for RedbStorage {
 
     fn sync(&mut self) -> Result<(), StorageError> {
         let changes = std::mem::take(&mut self.staged);
-        if matches!(self.state, State::Empty { .. }) {
+        if matches!(self.state, State::Empty) {
             return self.create(&changes);
         }
         let state = std::mem::replace(&mut self.state, State::Failed);
@@ -188,7 +177,7 @@ impl Storage for RedbStorage {
     fn scan(&self, visit: &mut dyn FnMut(Key, &[u8])) -> Result<(), StorageError> {
         let copy;
         let database = match &self.state {
-            State::Empty { .. } => return Ok(()),
+            State::Empty => return Ok(()),
             State::Verified(database) | State::Open(database) => database,
             State::Failed => {
                 copy = read_copy(&self.path)?.0;
@@ -251,7 +240,7 @@ fn verify(bytes: Vec<u8>) -> Result<(Database, u64), redb::Error> {
     Ok((copy, layout.ok_or_else(|| io::Error::other("the layout version is missing"))?))
 }
 
-/// Restricts a file that an earlier release created, or that was restored from a backup.
+/// Restricts a file that was restored from a backup.
 fn restrict_permissions(path: &Path) {
     if fs::metadata(path).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o077 != 0)
         && let Err(error) = fs::set_permissions(path, Permissions::from_mode(MODE))

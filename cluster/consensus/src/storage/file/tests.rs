@@ -156,33 +156,31 @@ fn a_purge_erases_deleted_records_and_outlasts_a_full_disk() {
 }
 
 #[test]
-fn a_legacy_file_is_replaced_atomically() {
+fn the_file_is_created_atomically() {
     let (_directory, path) = directory();
-    set_layout(&path, b"1");
-    let legacy = fs::read(&path).unwrap();
     let mut storage = RedbStorage::open(&path).unwrap();
-    assert_eq!(numbers(&storage), Ok(vec![]));
     for writes in (0..).step_by(3) {
-        assert!(storage.is_legacy() && fs::read(&path).unwrap() == legacy);
+        assert!(!path.exists());
         storage.faults.fill_after(writes);
         if put(&mut storage, 1).is_ok() {
             break;
         }
     }
-    drop(storage);
-    let storage = RedbStorage::open(&path).unwrap();
-    assert_eq!((storage.is_legacy(), numbers(&storage)), (false, Ok(vec![1])));
+    assert_eq!(read_bytes(&fs::read(&path).unwrap()), Ok(vec![1]));
 }
 
 #[test]
-fn foreign_files_and_later_versions_are_rejected() {
+fn foreign_files_and_other_versions_are_rejected() {
     for bytes in [&b""[..], b"x", &[0; 4096], &[0xff; 100_000]] {
         assert_eq!(read_bytes(bytes).unwrap_err().kind, StorageErrorKind::Corrupt);
     }
     let (directory, path) = directory();
-    set_layout(&path, b"7");
-    let error = read_bytes(&fs::read(&path).unwrap()).unwrap_err();
-    assert!(error.kind == StorageErrorKind::Version && error.message.contains("version 7"), "{error}");
+    for layout in [1, 2, LAYOUT + 1] {
+        set_layout(&path, layout.to_string().as_bytes());
+        let error = read_bytes(&fs::read(&path).unwrap()).unwrap_err();
+        assert_eq!(error.kind, StorageErrorKind::Version);
+        assert!(error.message.contains(&format!("layout version {layout}")), "{error}");
+    }
     let error = RedbStorage::open(&directory.path().join("none/control.redb")).err().unwrap();
     assert_eq!(error.kind, StorageErrorKind::Io);
 }

@@ -178,7 +178,6 @@ impl ControlHandle {
     }
 
     async fn transfer(&self, group: GroupId, transfer: Transfer) -> Result<Response, Reason> {
-        self.state().require_cluster_version(5)?;
         self.ask_owner(group, Request::Transfer { group, transfer }).await
     }
 }

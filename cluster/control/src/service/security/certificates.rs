@@ -45,7 +45,7 @@ impl Lifetime {
     }
 
     /// Returns true once a third of the lifetime has passed, and for a certificate that lasts too long because
-    /// an earlier release or a wrong clock has issued it.
+    /// a wrong clock has issued it.
     pub fn is_due(self, expires_at_ms: u64, now_ms: u64) -> bool {
         !(self.ms() / 3 * 2..=self.ms() * 2).contains(&expires_at_ms.saturating_sub(now_ms))
     }
@@ -116,7 +116,7 @@ impl ControlHandle {
         let (state, status) = (self.state(), self.cluster_status().await?);
         let is_issuer = |node: &NodeId| state.cluster().is_some_and(|it| state.can_reveal(*node, &it.ca_key));
         let mut issuers: Vec<_> = status.members.keys().copied().filter(is_issuer).collect();
-        issuers.retain(|node| *node != state.local_node() && state.has_security());
+        issuers.retain(|node| *node != state.local_node());
         // A node that has just started has not probed its peers yet.
         issuers.sort_by_key(|node| status.members[node].unreachable.is_some());
         let mut failure = unexpected_response();
@@ -182,8 +182,6 @@ pub(in crate::service) async fn renew_peer_certificate<E: Env>(
 ) -> Infallible {
     let Some(port) = replica.member().data_port() else { return std::future::pending().await };
     let (control, identity) = (replica.handle(), port.identity());
-    // A node of an earlier release would refuse an expired certificate.
-    control.wait_for_state(|state| state.has_security().then_some(())).await;
     let expires_at_ms = || identity.certificate().expires_at_ms().unwrap_or(0);
     loop {
         let mut failure = None;

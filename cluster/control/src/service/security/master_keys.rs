@@ -31,7 +31,6 @@ impl ControlHandle {
     /// Without `force`, if a node that needs the key lacks it.
     pub async fn rotate_master_key(&self, to: Option<KeyId>, force: bool) -> Result<Applied, ApiError> {
         let (state, request) = (self.state(), "rotate the master key");
-        state.require_cluster_version(6).map_err(|reason| reason.into_error(request))?;
         let from = state.master_key();
         let newest = state.newest_master_key().filter(|key| !state.used_master_keys().contains(key));
         let to = to.or(newest).ok_or_else(|| {
@@ -114,9 +113,6 @@ async fn rewrap<E: Env>(replica: &Replica<E>, holders: &[SecretHolder], to: KeyI
 /// Records this node's keys, and gives the cluster its first master key once every node that needs it has it.
 pub(in crate::service) async fn report_keys<E: Env>(replica: &Replica<E>) -> Result<(), ApiError> {
     let (state, keys) = (replica.state(), replica.handle().keys());
-    if !state.has_security() {
-        return Ok(());
-    }
     keys.forget_unused(&state.used_master_keys());
     let report = keys.report();
     let first = report.listed.last().copied().filter(|_| state.master_key().is_none());

@@ -1,11 +1,11 @@
 //! The certificates of a cluster of 3 nodes over several lifetimes.
 
-use super::model::{CERTIFICATE_LIFETIME_MS, Cluster, simulate, simulate_at};
+use super::model::{CERTIFICATE_LIFETIME_MS, Cluster, simulate};
 use super::{sleep_ms, wait_until};
 use crate::service::*;
 use ashlar_env::Clock;
-use ashlar_state::testing::{name, new_host};
-use ashlar_state::{Action, MasterKey, NewToken, NodeChange, NodeId, NodeRole, Role, SecretHash};
+use ashlar_state::testing::new_host;
+use ashlar_state::{Action, MasterKey, NodeChange, NodeId, NodeRole};
 
 fn expires_at_ms(cluster: &Cluster, index: usize) -> u64 {
     cluster.process(index).control.metrics().credentials().expires_at_ms("node")
@@ -36,33 +36,6 @@ fn certificates_renew_without_a_log_entry_and_after_a_long_outage_of_all_nodes()
         (0..3).for_each(|index| cluster.start(index, Startup::Normal));
         cluster.converge().await;
         wait_until_fresh(&cluster).await;
-    });
-}
-
-#[test]
-fn nothing_expires_before_all_nodes_are_upgraded() {
-    simulate_at(2, 5, async |cluster| {
-        let token = Action::CreateToken(NewToken {
-            id: uuid::Uuid::nil(),
-            name: name("t"),
-            role: Role::Viewer,
-            hash: SecretHash([1; 32]),
-            node: None,
-            expires_at_ms: Some(u64::MAX),
-        });
-        for index in 0..3 {
-            assert_eq!(expires_at_ms(&cluster, 0), 0);
-            assert!(cluster.token(0).await.keys().is_empty());
-            let error = cluster.process(0).control.submit(token.clone()).await.unwrap_err();
-            assert!(error.cause.contains("cluster version 6"), "{error}");
-            cluster.crash(index);
-            cluster.machines[index].version_max.set(6);
-            cluster.start(index, Startup::Normal);
-            cluster.converge().await;
-        }
-        wait_until_fresh(&cluster).await;
-        cluster.converge().await;
-        cluster.process(0).control.submit(token).await.unwrap();
     });
 }
 

@@ -306,7 +306,7 @@ impl Cluster {
         }
         self.sim.spawn_on(machine.node, 0, |env| async move {
             let mut config = NodeConfig { member: ashlar_member::testing::config(), ..NodeConfig::new(name) };
-            config.versions = 1..=machine.version_max.get();
+            config.versions = ashlar_state::CLUSTER_VERSION..=machine.version_max.get();
             config.member.listen = Some((machine.node.ip(0), 7071).into());
             config.member.certificate_lifetime = Duration::from_millis(CERTIFICATE_LIFETIME_MS);
             config.healing.grace = Some(GRACE);

@@ -1,7 +1,7 @@
 //! Snapshot schedules and the event log in a cluster of 3 nodes.
 
 use super::cluster::{node_id, snapshot};
-use super::model::{Cluster, simulate, simulate_at};
+use super::model::{Cluster, simulate};
 use super::{sleep_ms, wait_until};
 use crate::service::*;
 use ashlar_state::testing::{id_of, log_volume, name, snapshot_name};
@@ -132,15 +132,5 @@ fn held_snapshot_expires_only_after_its_release() {
         wait_until(env, "a later one is pruned", || periods(&control) == [first, first + 2, first + 3]).await;
         submit(BackupAction::Cancel { job: 1 }).await;
         wait_until(env, "it is pruned", || periods(&control) == [first + 2, first + 3]).await;
-    });
-}
-
-#[test]
-fn cluster_of_version_4_has_neither_schedules_nor_events() {
-    simulate_at(1, 4, async |cluster| {
-        let control = cluster.process(0).control.acting_as(name("alice"));
-        control.submit(Action::CreateVolume(log_volume("db"))).await.unwrap();
-        assert!(control.submit(schedule(1)).await.unwrap_err().cause.contains("version 5"));
-        assert!(cluster.converge().await.event_log().is_empty());
     });
 }

@@ -4,8 +4,8 @@ use super::model::{Cluster, simulate_at};
 use super::{sleep_ms, wait_until};
 use crate::api::Phase;
 use crate::service::*;
-use ashlar_state::Action;
-use ashlar_state::testing::new_host;
+use ashlar_state::testing::{NEXT_VERSION, new_host};
+use ashlar_state::{Action, CLUSTER_VERSION};
 
 fn restart(cluster: &Cluster, index: usize, version_max: u16) {
     cluster.crash(index);
@@ -14,29 +14,41 @@ fn restart(cluster: &Cluster, index: usize, version_max: u16) {
 }
 
 async fn upgrade(cluster: &Cluster, index: usize) {
-    restart(cluster, index, 2);
+    restart(cluster, index, NEXT_VERSION);
     cluster.ready(index).await;
     sleep_ms(&cluster.env, 3000).await;
 }
 
 #[test]
 fn version_rises_with_the_last_node_and_then_keeps_older_ones_out() {
-    simulate_at(1, 1, async |cluster| {
+    simulate_at(1, CLUSTER_VERSION, async |cluster| {
         for index in 0..2 {
             upgrade(&cluster, index).await;
         }
         let control = cluster.process(0).control;
         let state = control.state();
         let status = status_view(&state, &control.live(&state, Scope::Summary).await, None, Phase::Ready);
-        assert!(status.cluster_version == 1 && status.warnings[0].ends_with(": c"), "{status:?}");
+        assert!(
+            status.cluster_version == CLUSTER_VERSION && status.warnings[0].ends_with(": c"),
+            "{status:?}"
+        );
+        let announce = Action::Announce { message: "hello".into() };
+        let error = control.submit(announce.clone()).await.unwrap_err();
+        assert!(error.cause.contains("node c does not support"), "{error:?}");
         upgrade(&cluster, 2).await;
-        assert_eq!(cluster.converge().await.cluster_version(), 2);
+        assert_eq!(cluster.converge().await.cluster_version(), NEXT_VERSION);
+        control.submit(announce).await.unwrap();
+        let state = cluster.converge().await;
+        assert_eq!(
+            state.event_log().before(u64::MAX).filter(|(_, entry)| entry.message == "hello").count(),
+            1
+        );
 
         cluster.start(3, Startup::Join(cluster.token(0).await));
         let error = cluster.error(3).await;
         assert!(error.cause.contains("no common protocol version"), "{error:?}");
         assert_eq!(control.state().nodes().len(), 3);
-        restart(&cluster, 2, 1);
+        restart(&cluster, 2, CLUSTER_VERSION);
         let error = cluster.error(2).await;
         assert!(error.cause.contains("version"), "{error:?}");
     });
@@ -44,7 +56,7 @@ fn version_rises_with_the_last_node_and_then_keeps_older_ones_out() {
 
 #[test]
 fn node_that_missed_the_rise_cannot_return_with_the_old_version() {
-    simulate_at(2, 1, async |cluster| {
+    simulate_at(2, CLUSTER_VERSION, async |cluster| {
         for index in [2, 1] {
             upgrade(&cluster, index).await;
         }
@@ -54,10 +66,13 @@ fn node_that_missed_the_rise_cannot_return_with_the_old_version() {
         cluster.crash(3);
         upgrade(&cluster, 0).await;
         let control = cluster.process(0).control;
-        wait_until(&cluster.env, "the version has risen", || control.state().has_self_healing()).await;
+        wait_until(&cluster.env, "the version has risen", || {
+            control.state().cluster_version() == NEXT_VERSION
+        })
+        .await;
         control.submit(Action::CreateHost(new_host("h"))).await.unwrap();
 
-        cluster.machines[3].version_max.set(1);
+        cluster.machines[3].version_max.set(CLUSTER_VERSION);
         cluster.start(3, Startup::Normal);
         assert!(cluster.error(3).await.cause.contains("later version than this node supports"));
         assert!(cluster.process(3).control.state().hosts().is_empty(), "it has received no entry");

@@ -123,8 +123,7 @@ impl<P: Platform> ReplicaMonitor<P> {
                 }
             });
         }
-        if state.has_self_healing() && self.control.phase() == Phase::Ready && self.shared.is_state_trusted()
-        {
+        if self.control.phase() == Phase::Ready && self.shared.is_state_trusted() {
             self.releases.propose(env, &self.control, &survey);
             self.usage.report(env, &self.control, &self.dispatcher, &survey).await?;
         }

@@ -95,7 +95,7 @@ impl Backups {
 
 /// A change of a backup repository, schedule or job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "step", rename_all = "snake_case", deny_unknown_fields)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum BackupAction {
     /// Add a repository, or change how it is accessed.
     SetRepository {
@@ -166,15 +166,6 @@ impl BackupAction {
         }
     }
 
-    /// Returns true if the action has a field that cluster version 6 has added.
-    pub(crate) fn has_encryption_option(&self) -> bool {
-        match self {
-            Self::SetRepository { location, .. } => location.allow_plaintext,
-            Self::Start { task: BackupTask::Restore { encrypt, .. }, .. } => encrypt.is_some(),
-            _ => false,
-        }
-    }
-
     pub(crate) fn label(&self) -> &'static str {
         if matches!(self, Self::Report { .. }) { "report_backup" } else { "backup" }
     }
@@ -215,7 +206,6 @@ impl State {
     }
 
     pub(crate) fn apply_backup(&mut self, action: &BackupAction, time_ms: u64) -> Outcome {
-        self.require_cluster_version(5)?;
         match action {
             BackupAction::SetRepository { repository, id, location } => {
                 self.set_backup_repository(repository, *id, location)
@@ -304,9 +294,6 @@ impl State {
     }
 
     pub(crate) fn check_backups(&self) -> Result<(), String> {
-        ensure(self.has_protection() || self.backups.is_unused(), || {
-            "backups need cluster version 5".into()
-        })?;
         for (name, repository) in &self.backups.repositories {
             let mut schedules = repository.series.values().filter_map(|series| series.schedule);
             let is_valid = repository.location.check().is_ok()

@@ -158,20 +158,6 @@ fn a_group_can_join_a_domain_but_not_change_it() {
 }
 
 #[test]
-fn deduplication_needs_cluster_version_3() {
-    let mut state = storage_cluster_of(3);
-    create(&mut state, log_volume("a"));
-    let actions = [
-        Action::CreateVolume(member("b", 3)),
-        Action::JoinDedupDomain { group: name("a"), domain: name("vms") },
-        Action::OptimizeGroup { group: name("a") },
-    ];
-    for action in actions {
-        assert!(refusal(&mut state.clone().limited_to(2), action).cause.contains("version 3"));
-    }
-}
-
-#[test]
 fn a_group_has_one_optimization_at_a_time_which_can_be_stopped() {
     let mut state = cluster_with_volumes();
     let optimize = || Action::OptimizeGroup { group: name("v2") };

@@ -175,7 +175,6 @@ fn rotation_pauses_while_the_new_key_is_only_in_memory() {
 fn encrypted_groups_share_blocks_only_with_each_other_and_keys_outlast_clones() {
     let mut state = storage_cluster_of(1);
     let request = Action::CreateVolume(NewVolume { encrypt: true, ..log_volume("db") });
-    assert_refused(&mut state.clone().limited_to(5), request.clone(), "cluster version 6");
     assert_refused(&mut state, request, "needs a master key");
     protect(&mut state, &[N1]);
     let member = |text: &str| NewVolume { dedup: Some(DedupRole::Member(name("vms"))), ..log_volume(text) };

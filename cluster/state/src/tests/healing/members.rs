@@ -145,15 +145,12 @@ fn thick_volumes_and_local_groups_count_for_the_load() {
 }
 
 #[test]
-fn four_replicas_need_cluster_version_2_and_two_sites() {
+fn four_replicas_need_two_sites() {
     let create = || Action::CreateVolume(NewVolume { replicas: Some(4), ..volume_in_domain("db", "site") });
     let mut world = World::of(&[100; 4]);
     world.label("aaab");
     assert!(refusal(&mut world, create()).contains("at most 2 may have the same site"));
     world.label("aabb");
-    assert!(
-        submit(&mut world.state.clone().limited_to(1), N1, create()).unwrap_err().cause.contains("version 2")
-    );
     world.run(create());
     assert_eq!(world.group("db").policy.min_replicas, 2);
     let change = NodeChange { labels: [(name("site"), Some("c".into()))].into(), ..NodeChange::default() };

@@ -52,15 +52,6 @@ fn a_code_that_cannot_be_placed_is_refused_with_what_it_needs() {
 }
 
 #[test]
-fn erasure_coding_needs_cluster_version_3() {
-    let mut world = World::of(&[100; 3]);
-    world.state = world.state.limited_to(2);
-    assert!(refusal(&mut world, create("2+1", "node")).contains("cluster version 3"));
-    world.create(N1, "db", ("node", 3), GIB);
-    assert!(refusal(&mut world, convert(None, code("2+1"))).contains("cluster version 3"));
-}
-
-#[test]
 fn a_conversion_keeps_the_homes_and_drains_the_surplus() {
     let mut world = filled(&[100; 6]);
     let wide = world.group("db").clone();

@@ -1,9 +1,4 @@
 //! The control state on disk: the Raft log and snapshot of `ashlar-member`, in one redb file.
-//!
-//! A file of the single-node releases is imported when it is first opened. The first write replaces it by a
-//! rename, so a crash leaves either the old file or the complete new one.
-
-pub mod legacy;
 
 use std::path::Path;
 
@@ -20,8 +15,6 @@ pub(crate) const NOT_MODIFIED: &str = "the file was not modified";
 /// The storage of a [`ControlPlane`](crate::service::ControlPlane).
 pub struct Store {
     pub(crate) executor: Box<dyn Executor>,
-    /// The state of a legacy file.
-    pub(crate) imported: Option<State>,
     /// The place of the store, for messages.
     pub(crate) location: String,
 }
@@ -29,20 +22,19 @@ pub struct Store {
 impl Store {
     /// Wraps a simulated disk.
     pub fn in_memory(executor: Box<dyn Executor>) -> Self {
-        Self { executor, imported: None, location: "memory".to_owned() }
+        Self { executor, location: "memory".to_owned() }
     }
 }
 
 /// A locked and verified file. Unlike a [`Store`], it can be sent to the control reactor.
 pub struct StoreFile {
     executor: ThreadExecutor,
-    imported: Option<State>,
     location: String,
 }
 
 impl From<StoreFile> for Store {
-    fn from(StoreFile { executor, imported, location }: StoreFile) -> Self {
-        Self { executor: Box::new(executor), imported, location }
+    fn from(StoreFile { executor, location }: StoreFile) -> Self {
+        Self { executor: Box::new(executor), location }
     }
 }
 
@@ -51,17 +43,16 @@ impl From<StoreFile> for Store {
 ///
 /// # Errors
 ///
-/// Fails if the file is inaccessible, corrupt, of a later release, or open in another process.
+/// Fails if the file is inaccessible, corrupt, of another format version, or open in another process.
 pub fn open(path: &Path) -> Result<(StoreFile, State), ApiError> {
     let location = path.display().to_string();
     let request = format!("open the control state in {location}");
     let (storage, state) = load(path).map_err(|error| to_api_error(&error, &request).impact(NOT_MODIFIED))?;
-    let imported = storage.is_legacy().then(|| state.clone());
     let executor = ThreadExecutor::spawn(storage).map_err(|error| {
         ApiError::new(ApiErrorKind::Failed, request, format!("cannot start a thread: {error}"))
             .hint("check pids.max and `ulimit -a`")
     })?;
-    Ok((StoreFile { executor, imported, location }, state))
+    Ok((StoreFile { executor, location }, state))
 }
 
 /// Returns the state with which a node would start from the file at `path`. Locks the file while it reads.
@@ -75,12 +66,8 @@ pub fn read_state(path: &Path) -> Result<State, StorageError> {
 
 fn load(path: &Path) -> Result<(RedbStorage, State), StorageError> {
     let storage = RedbStorage::open(path)?;
-    let state = if storage.is_legacy() {
-        legacy::read(path)?
-    } else {
-        let stored = ashlar_member::read_machine::<ControlMachine>(&storage)?;
-        stored.map_or_else(State::default, |(id, mut machine)| machine.collect(node_id(id)).0)
-    };
+    let stored = ashlar_member::read_machine::<ControlMachine>(&storage)?;
+    let state = stored.map_or_else(State::default, |(id, mut machine)| machine.collect(node_id(id)).0);
     Ok((storage, state))
 }
 
@@ -100,12 +87,10 @@ pub(crate) fn to_api_error(error: &StorageError, request: impl Into<String>) -> 
         ),
         StorageErrorKind::Version => (
             ApiErrorKind::Failed,
-            "start the release that wrote it, or a later one; the volumes on the devices depend on this file",
+            "start the build that wrote it; the volumes on the devices depend on this file. To move them to this \
+             release, back them up with that build (`ashlar backup create`), and restore them into a new cluster",
         ),
         StorageErrorKind::Io => (ApiErrorKind::Failed, "check the disk and the permissions, then try again"),
     };
     ApiError::new(kind, request, error.to_string()).hint(hint)
 }
-
-#[cfg(test)]
-mod tests;
