@@ -48,7 +48,7 @@ pub use membership::{
 };
 pub use node::{Event, Node, ReceiveError, Status, Transmit};
 pub use recovery::{bootstrap, prepare_join, rebuild_from_backup, rebuild_from_survivor};
-pub use replica::{Committed, Input, Reply, StateMachine};
+pub use replica::{Committed, Input, Reply, StateMachine, UndecodableEntry};
 pub use requests::{Outcome, PENDING_MAX, Rejection};
 pub use stored::{StoreError, Stored, local_record, put_local_record};
 pub use wire::FRAME_BYTES_MAX;

@@ -6,6 +6,7 @@
 
 use raft::eraftpb::HardState;
 
+use crate::codec;
 use crate::config::Planted;
 use crate::ids::{ClusterId, NodeId};
 use crate::membership::Profile;
@@ -63,7 +64,9 @@ pub fn rebuild_from_survivor<M: StateMachine>(
     require_new(stored.identity.cluster, cluster)?;
     let mut replica = restore::<M>(&stored, Planted::default())?
         .ok_or(StoreError::Invalid("this node never received the cluster's state; use another node"))?;
-    replica.apply(&stored.entries, Planted::default());
+    if let Some(entry) = replica.apply(&stored.entries, Planted::default()).undecodable {
+        return Err(StoreError::Undecodable(entry.to_string()));
+    }
     let member = replica.members().get(stored.identity.node);
     let member =
         member.ok_or(StoreError::Invalid("this node was removed from the cluster; use another node"))?;
@@ -98,7 +101,12 @@ pub fn restore<M: StateMachine>(stored: &Stored, planted: Planted) -> Result<Opt
     if stored.snapshot_index == 0 {
         return Ok(None);
     }
-    let (cluster, replica) = Replica::<M>::decode(&stored.snapshot, planted).map_err(StoreError::Corrupt)?;
+    let (cluster, replica) = Replica::<M>::decode(&stored.snapshot, planted).map_err(|cause| {
+        match codec::unseal(&stored.snapshot) {
+            Ok(_) => StoreError::Undecodable(cause),
+            Err(_) => StoreError::Corrupt(cause),
+        }
+    })?;
     let position_matches =
         replica.index() == stored.snapshot_index && replica.term() <= stored.hard_state.term;
     if cluster != stored.identity.cluster || !position_matches {

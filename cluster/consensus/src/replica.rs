@@ -21,8 +21,31 @@ pub trait StateMachine: Sized {
     type Output;
 
     /// Applies `batch` in order, and returns one output for each [`Input::Command`]. Batch boundaries differ
-    /// between nodes and must not affect the state. An invalid command must yield an output, never a panic.
+    /// between nodes and must not affect the state. Each command has passed [`Self::check_command`], and must yield an
+    /// output even if it is invalid.
     fn apply(&mut self, batch: &[Committed]) -> Vec<Self::Output>;
+
+    /// Checks that this release can decode a command. A node halts at a committed one that fails, because other
+    /// nodes may have applied it.
+    ///
+    /// # Errors
+    /// A description of the problem.
+    fn check_command(_data: &[u8]) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Checks that this release can decode the data of a [`Request::Admit`]; see [`Self::check_command`].
+    ///
+    /// # Errors
+    /// A description of the problem.
+    fn check_admission(_data: &[u8]) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Returns true if every member can decode a command, now and in all later states. No other enters the log.
+    fn can_all_members_decode(&self, command: &[u8]) -> bool {
+        Self::check_command(command).is_ok()
+    }
 
     /// Decides a [`Request::Admit`] in log order. On success, `node` becomes a member, and [`Notice::Joined`]
     /// follows.
@@ -90,6 +113,16 @@ pub enum Reply<T> {
     Declined(String),
 }
 
+/// A log entry that the state machine cannot decode.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("log entry {index}: {cause}")]
+pub struct UndecodableEntry {
+    /// The log index.
+    pub index: u64,
+    /// The state machine's description of the problem.
+    pub cause: String,
+}
+
 /// The proposals of one process that were applied and may still be retried.
 #[derive(Default)]
 struct Session {
@@ -123,6 +156,8 @@ pub struct Applied<T> {
     pub roles: Vec<(NodeId, Option<bool>)>,
     /// False if all entries were commands.
     pub changed_members: bool,
+    /// The entry at which applying stopped. Neither it nor a later one had any effect.
+    pub undecodable: Option<UndecodableEntry>,
 }
 
 /// The state that results from the log up to an index.
@@ -164,14 +199,37 @@ impl<M: StateMachine> Replica<M> {
         self.machine
     }
 
+    /// Returns true if no member would halt at `request`.
+    pub fn can_all_members_decode(&self, request: &Request) -> bool {
+        match request {
+            Request::Command(data) => self.machine.can_all_members_decode(data),
+            other => Self::check_encoding(other).is_ok(),
+        }
+    }
+
+    fn check_encoding(request: &Request) -> Result<(), String> {
+        match request {
+            Request::Command(data) => M::check_command(data),
+            Request::Admit(_, data) => M::check_admission(data),
+            Request::Join(_) | Request::SetProfile(..) | Request::Remove(_) => Ok(()),
+        }
+    }
+
     /// Applies the entries that follow the applied index, in as few batches as possible.
     pub fn apply(&mut self, entries: &[Entry], planted: Planted) -> Applied<M::Output> {
-        let mut applied = Applied { replies: Vec::new(), roles: Vec::new(), changed_members: false };
+        let mut applied =
+            Applied { replies: Vec::new(), roles: Vec::new(), changed_members: false, undecodable: None };
         let (mut batch, mut origins) = (Vec::new(), Vec::new());
         for entry in entries {
             assert_eq!(entry.index, self.index + 1, "entries are applied in order");
-            (self.index, self.term) = (entry.index, entry.term);
             let operation = Operation::of(entry);
+            if let Operation::Request(_, request) = &operation
+                && let Err(cause) = Self::check_encoding(request)
+            {
+                applied.undecodable = Some(UndecodableEntry { index: entry.index, cause });
+                break;
+            }
+            (self.index, self.term) = (entry.index, entry.term);
             applied.changed_members |= !matches!(operation, Operation::Request(_, Request::Command(_)));
             let input = match operation {
                 Operation::Request(origin, _) if !self.admit(origin) && !planted.is(Bug::NoDeduplication) => {

@@ -26,6 +26,9 @@ pub enum Rejection {
     /// A command or the name of a failure domain exceeds its limit.
     #[error("the request is too large; nothing was changed")]
     TooLarge,
+    /// Some member could not decode the request.
+    #[error("not every member could decode the request; nothing was changed")]
+    Undecodable,
     /// Too many requests are pending.
     #[error("too many requests are pending on this node; nothing was changed, try again")]
     Busy,

@@ -46,6 +46,9 @@ pub enum StoreError {
     /// A record, a snapshot or a backup is invalid.
     #[error("the Raft store or backup is corrupt, or from a newer version: {0}")]
     Corrupt(String),
+    /// A log entry or the snapshot is intact, but this release cannot decode it. The store was not changed.
+    #[error("this release cannot decode the Raft store: {0}")]
+    Undecodable(String),
     /// An argument is unsuitable. The store was not changed.
     #[error("cannot create the quorum: {0}")]
     Invalid(&'static str),

@@ -221,8 +221,13 @@ impl<E: Env, M: Machine> Driver<E, M> {
             return Ok(());
         }
         let result = self.input(|node, now| node.receive(now, from, frame));
-        if result == Err(ReceiveError::EntriesLost) {
-            self.halt(Halt::RolledBack);
+        match &result {
+            Err(ReceiveError::EntriesLost) => self.halt(Halt::RolledBack),
+            Err(error @ ReceiveError::UndecodableSnapshot(_)) => {
+                tracing::error!("{error}");
+                self.halt(Halt::UndecodableSnapshot);
+            }
+            _ => {}
         }
         result
     }
@@ -271,6 +276,10 @@ impl<E: Env, M: Machine> Driver<E, M> {
         while let Some(event) = self.poll_event() {
             self.deliver(event);
         }
+        if let Some(entry) = self.with_node(|node| node.undecodable_entry().cloned()) {
+            tracing::error!("cannot decode {entry}");
+            self.halt(Halt::UndecodableEntry(entry.index));
+        }
         if self.with_node(|node| node.members().is_removed(node.id())) {
             self.halt(Halt::Removed);
         }
@@ -302,7 +311,8 @@ impl<E: Env, M: Machine> Driver<E, M> {
     }
 
     async fn run_timer(&self) {
-        let needs_ticks = || !self.is_write_failing() && !self.with_node(Node::is_idle);
+        let needs_ticks =
+            || self.halt.get().is_none() && !self.is_write_failing() && !self.with_node(Node::is_idle);
         loop {
             self.activity.wait_until(needs_ticks).await;
             self.env.sleep_until(self.with_node(Node::next_tick)).await;

@@ -67,6 +67,18 @@ pub enum Halt {
         "the cluster has a later version than this node supports; upgrade the node, or raise cluster.max_version"
     )]
     Outdated,
+    /// The committed log entry with this index cannot be decoded.
+    #[error(
+        "this release cannot decode entry {0} of the cluster's log, and has applied only the entries before it; \
+         install the release that the other nodes run, and restart the node"
+    )]
+    UndecodableEntry(u64),
+    /// The leader's snapshot cannot be decoded.
+    #[error(
+        "this release cannot decode the cluster's state, and has not replaced its own; install the release that the \
+         other nodes run, and restart the node"
+    )]
+    UndecodableSnapshot,
     /// The executor dropped a write.
     #[error("the thread that writes the control state has ended; restart the node")]
     StorageLost,
@@ -116,11 +128,18 @@ pub(crate) fn corrupt(cause: impl std::fmt::Display) -> StorageError {
     StorageError { kind: StorageErrorKind::Corrupt, message }
 }
 
+/// Returns the error for intact records that this release cannot decode.
+pub(crate) fn undecodable(cause: &str) -> StorageError {
+    let message = format!("this release cannot decode the control state: {cause}");
+    StorageError { kind: StorageErrorKind::Version, message }
+}
+
 impl From<StoreError> for StartError {
     fn from(error: StoreError) -> Self {
         match error {
             StoreError::Storage(error) => Self::Storage(error),
             StoreError::Corrupt(cause) => corrupt(cause).into(),
+            StoreError::Undecodable(cause) => undecodable(&cause).into(),
             // The identity is written atomically with the first records of Raft.
             StoreError::Empty | StoreError::NotEmpty => corrupt("a record is missing").into(),
             StoreError::Config(_) | StoreError::Invalid(_) => Self::Invalid(error.to_string()),

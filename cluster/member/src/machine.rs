@@ -135,6 +135,18 @@ impl<M: Machine> StateMachine for Replicated<M> {
         self.0.apply(batch)
     }
 
+    fn check_command(data: &[u8]) -> Result<(), String> {
+        M::check_command(data)
+    }
+
+    fn check_admission(data: &[u8]) -> Result<(), String> {
+        Admission::decode(data).map(drop).map_err(|error| error.to_string())
+    }
+
+    fn can_all_members_decode(&self, command: &[u8]) -> bool {
+        self.0.can_all_members_decode(command)
+    }
+
     fn admit(&mut self, id: NodeId, data: &[u8]) -> Result<(), String> {
         let admission = Admission::decode(data).map_err(|error| error.to_string())?;
         if check_token(&self.0, &admission) != Ok(None) {

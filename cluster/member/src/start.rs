@@ -17,7 +17,7 @@ use ashlar_peer::{ClusterCa, ConnectionError, Identity, JoinToken, Joined, Priva
 use bytes::Bytes;
 use futures_lite::future::or;
 
-use crate::error::{Halt, StartError, corrupt};
+use crate::error::{Halt, StartError, corrupt, undecodable};
 use crate::executor::{self, Executor};
 use crate::machine::{Authority, Machine, NewNode, Replicated, certificate_expiry_ms, peer_id};
 use crate::records::{
@@ -95,6 +95,7 @@ pub fn read_machine<M: Machine>(storage: &impl Storage) -> Result<Option<(NodeId
         Err(StoreError::Empty) => Ok(None),
         Err(StoreError::Storage(error)) => Err(error),
         Err(StoreError::Corrupt(cause)) => Err(corrupt(cause)),
+        Err(StoreError::Undecodable(cause)) => Err(undecodable(&cause)),
         Err(other) => Err(corrupt(other)),
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use raft::eraftpb::{self, MessageType};
 
 use super::{Compaction, Event, Node};
-use crate::codec::DecodeError;
+use crate::codec::{self, DecodeError};
 use crate::config::Bug;
 use crate::entry::Operation;
 use crate::ids::{Incarnation, NodeId};
@@ -38,9 +38,15 @@ pub enum ReceiveError {
     /// The leader holds an acknowledgement from this node for entries that its log lacks.
     #[error("this node lacks entries that it has acknowledged; its data directory was cloned or rolled back")]
     EntriesLost,
-    /// A leader's snapshot is invalid or too large.
+    /// A leader's snapshot is corrupt or too large.
     #[error("cannot install the leader's snapshot: {0}")]
     Snapshot(String),
+    /// A leader's snapshot is intact, but this release cannot decode it. The node cannot catch up.
+    #[error("cannot decode the leader's snapshot: {0}")]
+    UndecodableSnapshot(String),
+    /// A peer has proposed a request at which some member would halt.
+    #[error("the sender has proposed a request that not every member could decode")]
+    UndecodableProposal,
 }
 
 fn require(valid: bool, violation: &'static str) -> Result<(), ReceiveError> {
@@ -54,6 +60,9 @@ impl<M: StateMachine> Node<M> {
     /// If the frame is invalid, or its sender is not entitled to send it. Late and duplicate frames are not
     /// errors.
     pub fn receive(&mut self, now: Instant, from: NodeId, frame: &[u8]) -> Result<(), ReceiveError> {
+        if self.undecodable.is_some() {
+            return Ok(());
+        }
         let Frame { cluster, to, message } = Frame::decode(frame)?;
         if cluster != self.cluster() {
             return Err(ReceiveError::WrongCluster);
@@ -87,6 +96,13 @@ impl<M: StateMachine> Node<M> {
                     _ => None,
                 };
                 require(proposer == Some(from), "an operation that the sender may not propose")?;
+                // `propose` has checked this node's own requests.
+                if let Operation::Request(_, request) = &operation
+                    && from != self.id()
+                    && !self.replica.can_all_members_decode(request)
+                {
+                    return Err(ReceiveError::UndecodableProposal);
+                }
                 self.append(&operation);
             }
             Message::ReadRequest(mark) => self.handle_read_request(from, mark),
@@ -183,7 +199,10 @@ impl<M: StateMachine> Node<M> {
         snapshot: &Bytes,
     ) -> Result<(), ReceiveError> {
         let (cluster, replica) =
-            Replica::<M>::decode(snapshot, self.planted).map_err(ReceiveError::Snapshot)?;
+            Replica::<M>::decode(snapshot, self.planted).map_err(|cause| match codec::unseal(snapshot) {
+                Ok(_) => ReceiveError::UndecodableSnapshot(cause),
+                Err(_) => ReceiveError::Snapshot(cause),
+            })?;
         let matches = cluster == self.cluster() && replica.index() == id.index && replica.term() <= id.term;
         require(matches && replica.members().get(self.id()).is_some(), "a snapshot for another node")?;
         message.msg_type = MessageType::MsgSnapshot;

@@ -26,7 +26,7 @@ use crate::lease::{Grantor, Holder, Lease};
 use crate::log::Log;
 use crate::membership::{LeaseState, Membership};
 use crate::recovery;
-use crate::replica::{Replica, StateMachine};
+use crate::replica::{Replica, StateMachine, UndecodableEntry};
 use crate::requests::{Outcome, Proposals, Reads, Rejection};
 use crate::stored::{self, Identity, StoreError, Stored};
 use crate::transfer::Receiver;
@@ -95,6 +95,7 @@ pub struct Node<M: StateMachine> {
     identity: Identity,
     raw: RawNode<Log>,
     replica: Replica<M>,
+    undecodable: Option<UndecodableEntry>,
     /// Present while this node is the leader.
     leader: Option<Leader>,
     timer: Timer,
@@ -157,7 +158,7 @@ impl<M: StateMachine> Node<M> {
     /// state until it receives a snapshot.
     ///
     /// # Errors
-    /// If `config` is invalid, or the snapshot is corrupt.
+    /// If `config` is invalid, the snapshot is corrupt, or the snapshot or a committed entry cannot be decoded.
     pub fn new(config: Config, stored: Stored, now: Instant) -> Result<Self, StoreError>
     where
         M: Default,
@@ -180,6 +181,7 @@ impl<M: StateMachine> Node<M> {
             grantor: Grantor::new(now, replica.members(), planted),
             compaction: Compaction::after(snapshot.len() as u64, replica.machine()),
             replica,
+            undecodable: None,
             leader: None,
             timer: Timer { now, next_tick: now, ticks: 0, jitter: None },
             journal: Journal::new(identity.boot, config.chunk_bytes),
@@ -199,6 +201,9 @@ impl<M: StateMachine> Node<M> {
         // The replay must precede any lease request: this voter may have reported a lease as expired.
         node.advance();
         node.commit_own_log();
+        if let Some(entry) = &node.undecodable {
+            return Err(StoreError::Undecodable(entry.to_string()));
+        }
         node.grantor.observe(now, node.replica.members());
         Ok(node)
     }
@@ -206,7 +211,10 @@ impl<M: StateMachine> Node<M> {
     /// Commits the stored entries if this node is the only voter, up to the next change of voters. Every leader
     /// needs this node's vote, so none can replace them. The state is then current without any write.
     fn commit_own_log(&mut self) {
-        while self.is_sole_voter() && self.replica.index() < self.raw.raft.raft_log.last_index() {
+        while self.undecodable.is_none()
+            && self.is_sole_voter()
+            && self.replica.index() < self.raw.raft.raft_log.last_index()
+        {
             let last_index = self.raw.raft.raft_log.last_index();
             let change = (self.raw.mut_store().after_mut(self.replica.index()))
                 .find(|entry| entry.entry_type != EntryType::EntryNormal)
@@ -214,6 +222,12 @@ impl<M: StateMachine> Node<M> {
             self.raw.raft.raft_log.commit_to(change.unwrap_or(last_index));
             self.advance();
         }
+    }
+
+    /// Returns the committed entry at which this node has halted, if any. The node then ignores frames and ticks,
+    /// has no lease, and ends no further request.
+    pub fn undecodable_entry(&self) -> Option<&UndecodableEntry> {
+        self.undecodable.as_ref()
     }
 
     /// Returns the id of this node.
@@ -269,7 +283,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Renews the lease at once if this node is the only member, which needs neither a frame nor a write.
     pub fn renew_lease(&mut self, now: Instant) {
-        if self.is_sole_member() && self.holder.lease().is_some() {
+        if self.undecodable.is_none() && self.is_sole_member() && self.holder.lease().is_some() {
             self.set_time(now);
             self.request_lease();
             self.advance();
@@ -279,7 +293,7 @@ impl<M: StateMachine> Node<M> {
     /// Returns the latest lease of this process, which may have expired. An expired lease may be renewed
     /// under the same incarnation, in which case no other node has taken over.
     pub fn lease(&self) -> Option<Lease> {
-        self.holder.lease().filter(|lease| lease.expires > Instant(0))
+        self.holder.lease().filter(|lease| lease.expires > Instant(0) && self.undecodable.is_none())
     }
 
     /// Returns the progress of this node.
@@ -305,9 +319,12 @@ impl<M: StateMachine> Node<M> {
     /// Proposes a request. It ends with an [`Event::Proposal`]. Concurrent proposals may apply in any order.
     ///
     /// # Errors
-    /// If the request is too large, too many are pending, or this node was removed.
+    /// If the request is too large or undecodable, too many are pending, or this node was removed.
     pub fn propose(&mut self, now: Instant, request: Request) -> Result<ProposalId, Rejection> {
         let deadline = self.admit(now)?;
+        if !self.replica.can_all_members_decode(&request) {
+            return Err(Rejection::Undecodable);
+        }
         let id = self.proposals.add(request, deadline)?;
         self.send_requests(id);
         self.advance();
@@ -334,7 +351,7 @@ impl<M: StateMachine> Node<M> {
     /// Runs the timers if they are due. Missed ticks are skipped.
     pub fn tick(&mut self, now: Instant, rng: &impl Rng) {
         let now = self.set_time(now);
-        if now < self.timer.next_tick {
+        if now < self.timer.next_tick || self.undecodable.is_some() {
             return;
         }
         if now.since(self.timer.next_tick) >= PAUSE {
@@ -534,7 +551,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Processes Raft's output and this node's messages to itself until none are left.
     fn advance(&mut self) {
-        loop {
+        while self.undecodable.is_none() {
             while let Some((_, ready)) =
                 self.barriers.readies.pop_front_if(|(b, _)| self.journal.is_durable(*b))
             {
@@ -609,6 +626,7 @@ impl<M: StateMachine> Node<M> {
     fn apply(&mut self, entries: &[Entry]) {
         self.compaction.log_bytes += entries.iter().map(entry::size_bytes).sum::<u64>();
         let applied = self.replica.apply(entries, self.planted);
+        self.undecodable = applied.undecodable;
         for &(node, voter) in &applied.roles {
             let change_type = match voter {
                 Some(true) => ConfChangeType::AddNode,

@@ -7,6 +7,7 @@ mod hostile;
 mod recovery;
 mod scenarios;
 mod storage;
+mod undecodable;
 mod world;
 
 use std::ops::Range;

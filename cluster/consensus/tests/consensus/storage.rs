@@ -115,7 +115,7 @@ impl StateMachine for Blob {
     }
 }
 
-struct Constant;
+pub struct Constant;
 
 impl Rng for Constant {
     fn random_u64(&self) -> u64 {
@@ -177,7 +177,7 @@ impl StateMachine for Incompatible {
     }
 }
 
-fn persist_all<M: StateMachine>(node: &mut Node<M>, storage: &mut MemoryStorage, now: Instant) {
+pub fn persist_all<M: StateMachine>(node: &mut Node<M>, storage: &mut MemoryStorage, now: Instant) {
     while let Some(write) = node.poll_write() {
         node.persisted(now, write.persist(storage).unwrap());
     }

@@ -9,9 +9,8 @@ use uuid::Uuid;
 
 use ashlar_member::{Authority, Bytes, ClusterId, Committed, Input, Machine, Notice, StateMachine, Token};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, CLUSTER_VERSIONS, Change, Cluster, Effects, Event, KeyRing, Name,
-    NewNode, NodeChange, NodeId, NodeProfile, NodeRole, Placement, Proposal, PublicKey, SecretHash,
-    SecretKey, State,
+    Action, ApiError, CLUSTER_VERSIONS, Change, Cluster, Effects, Event, KeyRing, Name, NewNode, NodeChange,
+    NodeId, NodeProfile, NodeRole, Placement, Proposal, PublicKey, SecretHash, SecretKey, State,
 };
 
 /// The effect of one log entry.
@@ -96,10 +95,8 @@ impl StateMachine for ControlMachine {
         for committed in batch {
             match &committed.input {
                 Input::Command { proposer, data } => {
-                    let proposal = Proposal::decode(data).map_err(|error| {
-                        ApiError::new(ApiErrorKind::Invalid, "apply a command", error.to_string())
-                    });
-                    outputs.push(proposal.and_then(|proposal| self.propose(node_id(*proposer), &proposal)));
+                    let proposal = Proposal::decode(data).expect("the command has passed `check_command`");
+                    outputs.push(self.propose(node_id(*proposer), &proposal));
                 }
                 Input::Notice(Notice::Removed(node)) => {
                     // A notice has no timestamp, so the node's operations end at the latest known time.
@@ -121,6 +118,14 @@ impl StateMachine for ControlMachine {
         outputs
     }
 
+    fn check_command(data: &[u8]) -> Result<(), String> {
+        Proposal::decode(data).map(drop).map_err(|error| error.to_string())
+    }
+
+    fn can_all_members_decode(&self, command: &[u8]) -> bool {
+        self.state.can_all_members_decode(command)
+    }
+
     fn version(&self) -> u16 {
         // A joiner learns the version from its first snapshot.
         if self.state.cluster().is_some() { self.state.cluster_version() } else { *CLUSTER_VERSIONS.start() }
@@ -135,7 +140,7 @@ impl StateMachine for ControlMachine {
     }
 
     fn restore(bytes: &[u8]) -> Result<Self, String> {
-        State::decode(bytes).map(Self::new).map_err(|error| format!("the snapshot is invalid: {error}"))
+        State::decode(bytes).map(Self::new).map_err(|error| format!("the snapshot cannot be used: {error}"))
     }
 }
 
@@ -213,4 +218,18 @@ pub(crate) fn node_id(member: ashlar_member::NodeId) -> NodeId {
 /// Converts the id of a node to the id of its Raft member.
 pub(crate) fn member_id(node: NodeId) -> ashlar_member::NodeId {
     ashlar_member::NodeId::new(node.0).expect("the state has no node 0")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn undecodable_command_is_neither_proposed_nor_applied() {
+        for (change, is_known) in [("cancel", true), ("postpone", false)] {
+            let text = r#"{"time_ms":1,"change":{"NAME":{"intent":1}}}"#.replace("NAME", change);
+            assert_eq!(ControlMachine::check_command(text.as_bytes()).is_ok(), is_known);
+            assert_eq!(ControlMachine::default().can_all_members_decode(text.as_bytes()), is_known);
+        }
+    }
 }

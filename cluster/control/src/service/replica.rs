@@ -269,6 +269,10 @@ impl<E: Env> Replica<E> {
         self.refresh();
         match output {
             Ok(output) => output.map_err(ProposeError::Rejected),
+            // Repeating it cannot help.
+            Err(error @ Error::Rejected(Rejection::Undecodable)) => {
+                Err(ProposeError::Rejected(explain(&error, request)))
+            }
             Err(error) if error.is_outcome_known() => {
                 Err(ProposeError::NotCommitted(explain(&error, request)))
             }
@@ -346,6 +350,9 @@ pub(super) fn explain(error: &Error, request: &str) -> ApiError {
             .hint("check the disk of its data directory, then retry"),
         Error::Rejected(Rejection::TooLarge) => {
             ApiError::new(ApiErrorKind::Limit, request, "the request is too large")
+        }
+        Error::Rejected(Rejection::Undecodable) => {
+            ApiError::new(ApiErrorKind::Invalid, request, "not every node could decode the request")
         }
         Error::Rejected(Rejection::Removed) => {
             unavailable("this node was removed from the cluster").hint("use another node")

@@ -22,6 +22,10 @@ pub type Member = ashlar_member::Member<SimEnv, Ledger>;
 const APPEND: u8 = 0;
 const SET_ADDRESS: u8 = 1;
 const ADD_TOKEN: u8 = 2;
+/// A command that no member can decode, but that a leader appends like a faulty one.
+pub const UNDECODABLE_COMMAND: &[u8] = &[3];
+/// A value that makes a snapshot undecodable.
+pub const UNDECODABLE_VALUE: u64 = u64::MAX;
 
 /// A list of numbers, and the cluster's records. A node's details are its name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -82,6 +86,14 @@ impl StateMachine for Ledger {
         outputs
     }
 
+    fn check_command(data: &[u8]) -> Result<(), String> {
+        if data == UNDECODABLE_COMMAND { Err("unknown command".to_owned()) } else { Ok(()) }
+    }
+
+    fn can_all_members_decode(&self, _: &[u8]) -> bool {
+        true
+    }
+
     fn snapshot(&self, out: &mut Vec<u8>) {
         let Authority { cluster, key, certificate } = self.authority.as_ref().unwrap();
         out.cluster(*cluster).raw(&key.unwrap()).bytes(certificate).length(self.values.len());
@@ -126,7 +138,8 @@ impl StateMachine for Ledger {
                 })?,
             })
         });
-        ledger.map_err(|error| error.to_string())
+        let ledger = ledger.map_err(|error| error.to_string())?;
+        if ledger.values.contains(&UNDECODABLE_VALUE) { Err("unknown value".to_owned()) } else { Ok(ledger) }
     }
 }
 

@@ -2,10 +2,10 @@
 
 use ashlar_env::Clock;
 use ashlar_member::testing::Fault;
-use ashlar_member::{Error, Start, StorageErrorKind};
+use ashlar_member::{Error, Halt, Start, StartError, StorageErrorKind};
 use ashlar_sim::{Crash, Profile};
 
-use crate::harness::{Host, Ledger, leader, ms, run, run_with};
+use crate::harness::{Host, Ledger, UNDECODABLE_COMMAND, UNDECODABLE_VALUE, leader, ms, run, run_with};
 
 const FULL: Option<Fault> = Some(Fault { kind: StorageErrorKind::NoSpace, is_durable: false });
 
@@ -142,5 +142,32 @@ fn a_leader_with_a_full_disk_is_replaced_and_returns() {
         world.eventually("the lease lapses", || !has_lease(full)).await;
         full.disk.set_fault(None);
         world.eventually("it catches up", || full.values() == [1, 3] && has_lease(full)).await;
+    });
+}
+
+#[test]
+fn a_member_halts_at_an_undecodable_entry_and_does_not_restart() {
+    run(async |world| {
+        let [host] = world.cluster().await;
+        host.append(1).await.unwrap();
+        let result = host.ask(async |member| member.propose(UNDECODABLE_COMMAND.into()).await).await;
+        assert_eq!(result, Err(Error::Unknown));
+        let halt = Halt::UndecodableEntry(host.member().status().applied_index + 1);
+        assert_eq!(host.append(2).await, Err(Error::Halted(halt)));
+        assert!(host.values() == [1] && !has_lease(&host));
+        host.crash(Crash::Process);
+        let syncs = host.disk.syncs();
+        assert_eq!(host.create().await.unwrap_err().storage().unwrap().kind, StorageErrorKind::Version);
+        assert_eq!(host.disk.syncs(), syncs);
+    });
+}
+
+#[test]
+fn a_member_halts_at_an_undecodable_snapshot() {
+    run(async |world| {
+        let ([host], joiner) = (world.cluster().await, world.host("joiner"));
+        host.append(UNDECODABLE_VALUE).await.unwrap();
+        let started = joiner.start(Start::Join(host.token().await)).await;
+        assert_eq!(started, Err(StartError::Halted(Halt::UndecodableSnapshot)));
     });
 }
