@@ -71,7 +71,7 @@ fn warnings(node: &Node) -> String {
 }
 
 #[track_caller]
-fn assert_rejected(node: &Node, arguments: &[&str], cause: &str) {
+pub(super) fn assert_rejected(node: &Node, arguments: &[&str], cause: &str) {
     let (code, output) = node.cli(arguments);
     assert!(code != 0 && output.contains(cause), "{arguments:?}: {code}: {output}");
 }

@@ -2,4 +2,5 @@
 
 mod faults;
 mod identity;
+mod older_formats;
 mod prerequisites;

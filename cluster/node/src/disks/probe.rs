@@ -47,7 +47,7 @@ pub(super) enum Contents {
     Unread,
     /// The superblock of the pool device with this id.
     Device(Uuid),
-    /// Superblocks that are corrupt, or of a later release.
+    /// Superblocks that are corrupt, or of another format version.
     UnusableSuperblock,
     /// An image or archive of the named format.
     Container(&'static str),

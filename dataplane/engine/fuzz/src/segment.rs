@@ -167,8 +167,7 @@ fn relocated(tail: &[u8]) {
     }
 }
 
-/// Round-trips the first checkpoint. Compares decoded values, because older versions are re-encoded as the
-/// newest.
+/// Round-trips the first checkpoint. Compares decoded values, because decoding ignores unknown flags.
 fn checkpoint(bytes: &[u8]) {
     let Some(state) = Checkpoint::decode(bytes) else { return };
     assert_eq!(Checkpoint::decode(&state.encode()).as_ref(), Some(&state));

@@ -1,5 +1,5 @@
 //! The checkpoint record: all metadata other than map pages that recovery needs before it replays the log.
-//! `FORMATS.md` specifies its fields and version history.
+//! `FORMATS.md` specifies its fields.
 //!
 //! Lists that are too long for one record are first written as parts (`checkpoint_parts`). An
 //! incremental checkpoint lists only the segments that changed since its base, which is one of its parts.
@@ -24,19 +24,7 @@ use crate::segment::ReplicaSet;
 pub const HEADER_BYTES: usize = 32;
 
 const MAGIC: [u8; 8] = *b"ASHLchk\n";
-const VERSION: u32 = 8;
-/// The version of records that have their volume and snapshot lists in parts, and need nothing newer.
-const VERSION_WITHOUT_LISTS: u32 = 7;
-/// The version of records that contain their volume and snapshot lists inline.
-const VERSION_WITH_LISTS: u32 = 6;
-/// The last version without parts.
-const VERSION_BEFORE_PARTS: u32 = 5;
-/// The first version, which has no reflinks.
-const VERSION_FIRST: u32 = 1;
-/// The last version without thick volumes.
-const VERSION_BEFORE_THICK: u32 = 2;
-/// The last version without metadata deltas.
-const VERSION_BEFORE_DELTAS: u32 = 3;
+const VERSION: u32 = 9;
 const CRC_AT: usize = 24;
 const DUPLICATE_AT: usize = 28;
 const FLAGS_AT: usize = 29;
@@ -90,8 +78,6 @@ pub struct Checkpoint {
     pub birth: Birth,
     /// The number of the next segment.
     pub next_segment: u32,
-    /// Durable bytes of the open map segment. Used by older format versions only; superseded by `open`.
-    pub pages_bytes: u32,
     /// The number of the next volume.
     pub next_volume: u32,
     /// The compression method for new blocks.
@@ -255,16 +241,11 @@ impl Checkpoint {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Writer(Vec::with_capacity(256 + self.segments.len() * 32 + self.delta.len()));
         let bit = |is_set, bit| if is_set { bit } else { 0 };
-        let version = match (self.needs_version_8(), self.lists_in_parts) {
-            (true, _) => VERSION,
-            (false, true) => VERSION_WITHOUT_LISTS,
-            (false, false) => VERSION_WITH_LISTS,
-        };
         let flags = bit(self.restoring, RESTORING)
             | bit(self.is_part, PART)
             | bit(!self.lineage.is_empty(), LINEAGE)
-            | bit(self.lists_in_parts && version == VERSION, LISTS_IN_PARTS);
-        out.bytes(&MAGIC).u32(version).u32(0).u64(self.sequence).u32(0);
+            | bit(self.lists_in_parts, LISTS_IN_PARTS);
+        out.bytes(&MAGIC).u32(VERSION).u32(0).u64(self.sequence).u32(0);
         out.u8(u8::from(self.has_duplicate)).u8(flags).bytes(&self.lost.to_le_bytes());
         out.u64(self.lane.key.0).u32(u32::from(self.lane.index)).u32(self.segment.0).u64(self.epoch.0);
         let position = &self.position;
@@ -275,7 +256,6 @@ impl Checkpoint {
             .u8(position.replica_set.0);
         out.u32(self.birth.0)
             .u32(self.next_segment)
-            .u32(self.pages_bytes)
             .u32(self.next_volume)
             .u8(self.compression.code())
             .u8(self.fanout_bits);
@@ -333,7 +313,9 @@ impl Checkpoint {
                 out.u32(removed_segments.0)
             });
         out.u32(self.delta.len() as u32).bytes(&self.delta);
-        if version == VERSION {
+        if self.deduplicated_counts().all(|count| count == 0) {
+            out.u32(0);
+        } else {
             out.u32(self.deduplicated_counts().count() as u32);
             self.deduplicated_counts().fold(&mut out, |out, count| out.u64(count as u64));
         }
@@ -348,25 +330,18 @@ impl Checkpoint {
         bytes
     }
 
-    /// Returns true if the record has contents that earlier versions cannot express.
-    fn needs_version_8(&self) -> bool {
-        self.deduplicated_counts().any(|count| count != 0)
-            || !self.lineage.is_empty()
-            || self.segments.iter().any(|segment| segment.stripe.is_some())
-    }
-
     /// Returns the number of deduplicated blocks of each volume, and then of each volume in each snapshot.
     pub fn deduplicated_counts(&self) -> impl Iterator<Item = i64> {
         let members = self.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
         self.volumes.iter().map(|volume| volume.deduplicated).chain(members.map(|member| member.deduplicated))
     }
 
-    /// Reads the list of [`Self::deduplicated_counts`].
+    /// Reads the list of [`Self::deduplicated_counts`], which is empty if all are 0.
     fn read_deduplicated_counts(&mut self, fields: &mut Reader<'_>) -> Option<()> {
-        fields.count(8).filter(|count| *count == self.deduplicated_counts().count())?;
+        let len = fields.count(8).filter(|len| *len == 0 || *len == self.deduplicated_counts().count())?;
         let volumes = self.volumes.iter_mut().map(|volume| &mut volume.deduplicated);
         let members = self.snapshots.iter_mut().flat_map(|snapshot| &mut snapshot.volumes);
-        for count in volumes.chain(members.map(|member| &mut member.deduplicated)) {
+        for count in volumes.chain(members.map(|member| &mut member.deduplicated)).take(len) {
             *count = fields.u64()? as i64;
         }
         Some(())
@@ -377,7 +352,7 @@ impl Checkpoint {
     #[must_use]
     pub fn length(bytes: &[u8]) -> Option<usize> {
         let mut fields = Reader(bytes.get(..HEADER_BYTES)?);
-        let is_valid = fields.array()? == MAGIC && fields.u32()? >= VERSION_FIRST;
+        let is_valid = fields.array()? == MAGIC && fields.u32()? != 0;
         let len = fields.u32()? as usize;
         (is_valid && len >= HEADER_BYTES).then_some(len)
     }
@@ -388,10 +363,10 @@ impl Checkpoint {
         fields.array() != Some(MAGIC) && (fields.u32() > Some(0xFF) || fields.u32() > Some(16 << 20))
     }
 
-    /// Returns true if `bytes` starts with an intact checkpoint in a format newer than this release supports.
+    /// Returns true if `bytes` starts with an intact checkpoint of a version that this release does not read.
     #[must_use]
-    pub fn is_newer(bytes: &[u8]) -> bool {
-        verified(bytes).is_some_and(|(version, _)| version > VERSION)
+    pub fn has_other_version(bytes: &[u8]) -> bool {
+        verified(bytes).is_some_and(|(version, _)| version != VERSION)
     }
 
     /// Returns the sequence number in a record's header, without verifying the checksum.
@@ -409,54 +384,36 @@ impl Checkpoint {
         Some((lane, SegmentId(fields.u32()?)))
     }
 
-    /// Decodes the record at the start of `bytes`. Returns `None` if it is absent, corrupt or too new.
+    /// Decodes the record at the start of `bytes`. Returns `None` if it is absent, corrupt or of another version.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (version, bytes) =
-            verified(bytes).filter(|(version, _)| (VERSION_FIRST..=VERSION).contains(version))?;
+        let (_, bytes) = verified(bytes).filter(|(version, _)| *version == VERSION)?;
         let sequence = u64::from_le_bytes(bytes[16..24].try_into().ok()?);
         let mut fields = Reader(&bytes[HEADER_BYTES..]);
-        let mut record = Self::fields(&mut fields, sequence, version)?;
+        let mut record = Self::fields(&mut fields, sequence)?;
         record.has_duplicate = bytes[DUPLICATE_AT] == 1;
         record.restoring = bytes[FLAGS_AT] & RESTORING != 0;
         record.is_part = bytes[FLAGS_AT] & PART != 0;
         record.lost = u16::from_le_bytes([bytes[LOST_AT], bytes[LOST_AT + 1]]);
-        if version > VERSION_FIRST {
-            record.reflinks = list(&mut fields, 14, reflinks)?;
-        }
-        if version > VERSION_BEFORE_THICK {
-            record.thick = list(&mut fields, 4, |fields| fields.u32())?;
-        }
-        if version > VERSION_BEFORE_DELTAS {
-            let place = |fields: &mut Reader<'_>| Some((SegmentId(fields.u32()?), fields.u32()?));
-            record.open = list(&mut fields, 8, place)?;
-            record.earlier_deltas = list(&mut fields, 8, place)?;
-            if version > VERSION_BEFORE_PARTS {
-                record.parts = list(&mut fields, 8, place)?;
-                record.removed_segments = list(&mut fields, 4, |fields| fields.u32().map(SegmentId))?;
-            }
-            let len = fields.count(1)?;
-            let (delta, rest) = fields.0.split_at(len);
-            (record.delta, fields.0) = (delta.into(), rest);
-        }
-        if version > VERSION_WITHOUT_LISTS {
-            record.lists_in_parts = bytes[FLAGS_AT] & LISTS_IN_PARTS != 0;
-            record.read_deduplicated_counts(&mut fields)?;
-            if bytes[FLAGS_AT] & LINEAGE != 0 {
-                record.lineage = Lineage::decode(&mut fields)?;
-            }
+        record.lists_in_parts = bytes[FLAGS_AT] & LISTS_IN_PARTS != 0;
+        let len = fields.count(1)?;
+        let (delta, rest) = fields.0.split_at(len);
+        (record.delta, fields.0) = (delta.into(), rest);
+        record.read_deduplicated_counts(&mut fields)?;
+        if bytes[FLAGS_AT] & LINEAGE != 0 {
+            record.lineage = Lineage::decode(&mut fields)?;
         }
         fields.is_empty().then_some(record)
     }
 
-    fn fields(fields: &mut Reader<'_>, sequence: u64, version: u32) -> Option<Self> {
+    fn fields(fields: &mut Reader<'_>, sequence: u64) -> Option<Self> {
         let key = LaneKey(fields.u64()?);
         let lane = LaneId { key, index: u16::try_from(fields.u32()?).ok()? };
         Some(Self {
             lane,
             segment: SegmentId(fields.u32()?),
             is_part: false,
-            lists_in_parts: version == VERSION_WITHOUT_LISTS,
+            lists_in_parts: false,
             has_duplicate: false,
             lost: 0,
             sequence,
@@ -470,7 +427,6 @@ impl Checkpoint {
             },
             birth: Birth(fields.u32()?),
             next_segment: fields.u32()?,
-            pages_bytes: fields.u32()?,
             next_volume: fields.u32()?,
             compression: Compression::from_code(fields.u8()?)?,
             restoring: false,
@@ -478,13 +434,13 @@ impl Checkpoint {
             volumes: list(fields, VOLUME_BYTES, volume)?,
             snapshots: list(fields, SNAPSHOT_BYTES, snapshot)?,
             discarded: list(fields, 29, discarded)?,
-            segments: list(fields, SEGMENT_BYTES, |fields| segment(fields, version))?,
-            reflinks: Vec::new(),
-            thick: Vec::new(),
-            open: Vec::new(),
-            earlier_deltas: Vec::new(),
-            parts: Vec::new(),
-            removed_segments: Vec::new(),
+            segments: list(fields, SEGMENT_BYTES, segment)?,
+            reflinks: list(fields, 14, reflinks)?,
+            thick: list(fields, 4, |fields| fields.u32())?,
+            open: list(fields, 8, segment_offset)?,
+            earlier_deltas: list(fields, 8, segment_offset)?,
+            parts: list(fields, 8, segment_offset)?,
+            removed_segments: list(fields, 4, |fields| fields.u32().map(SegmentId))?,
             delta: Vec::new(),
             lineage: Lineage::default(),
         })
@@ -507,6 +463,10 @@ fn list<T>(
 ) -> Option<Vec<T>> {
     let count = fields.count(each)?;
     (0..count).map(|_| read(fields)).collect()
+}
+
+fn segment_offset(fields: &mut Reader<'_>) -> Option<(SegmentId, u32)> {
+    Some((SegmentId(fields.u32()?), fields.u32()?))
 }
 
 fn put_root(out: &mut Writer, root: Root) {
@@ -562,19 +522,16 @@ fn discarded(fields: &mut Reader<'_>) -> Option<DiscardedVersionRecord> {
     Some(DiscardedVersionRecord { volume, floor, birth, root: root(fields)? })
 }
 
-fn segment(fields: &mut Reader<'_>, version: u32) -> Option<SegmentRecord> {
+fn segment(fields: &mut Reader<'_>) -> Option<SegmentRecord> {
     let id = SegmentId(fields.u32()?);
     let kind = SegmentKind::from_code(fields.u8()?).filter(|kind| *kind != SegmentKind::Shard)?;
     let target = |fields: &mut Reader<'_>| fields.u32().map(SegmentId);
     let mut stripe = None;
     let targets = match fields.u8()? {
         0 => None,
-        ENCODED if version > VERSION_WITHOUT_LISTS => {
+        ENCODED => {
             stripe = Some(StripeMember::decode(fields)?);
             None
-        }
-        count if version <= VERSION_BEFORE_PARTS => {
-            Some((1..count).map(|_| target(fields)).collect::<Option<_>>()?)
         }
         _ => Some(list(fields, 4, target)?),
     };
@@ -632,7 +589,6 @@ pub(crate) mod tests {
             },
             birth: Birth(3),
             next_segment: 8,
-            pages_bytes: 8192,
             next_volume: 3,
             compression: Compression::Zstd,
             restoring: true,
@@ -723,7 +679,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_lineage_round_trips_in_version_8() {
+    fn a_lineage_round_trips() {
         let lineage = Lineage {
             bases: [2].into(),
             branch_points: [(SnapshotNumber(1), Birth(3))].into(),
@@ -732,13 +688,12 @@ pub(crate) mod tests {
         };
         for lists_in_parts in [false, true] {
             let record = Checkpoint { lists_in_parts, lineage: lineage.clone(), ..sample() };
-            assert_eq!(record.encode()[8], 8);
             assert_eq!(Checkpoint::decode(&record.encode()), Some(record));
         }
     }
 
     #[test]
-    fn an_encoded_segment_round_trips_in_version_8() {
+    fn an_encoded_segment_round_trips() {
         let code = ashlar_erasure::Code::new(2, 1).unwrap();
         let stripe = crate::format::stripe::StripeRecord {
             number: SegmentId(9),
@@ -749,7 +704,6 @@ pub(crate) mod tests {
         let member = StripeMember { stripe: stripe.into(), index: 1 };
         let mut record = sample();
         record.segments[1].stripe = Some(member.clone());
-        assert_eq!(verified(&record.encode()).unwrap().0, VERSION);
         assert_eq!(Checkpoint::decode(&record.encode()), Some(record.clone()));
         record.segments[1].stripe = Some(StripeMember { index: 2, ..member });
         assert_eq!(Checkpoint::decode(&record.encode()), None, "a parity shard stores no segment");
@@ -778,7 +732,7 @@ pub(crate) mod tests {
         #[test]
         fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let _ = Checkpoint::decode(&bytes);
-            let _ = Checkpoint::fields(&mut Reader(&bytes), 1, VERSION);
+            let _ = Checkpoint::fields(&mut Reader(&bytes), 1);
             let _ = Lineage::decode(&mut Reader(&bytes));
         }
     }

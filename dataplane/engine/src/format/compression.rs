@@ -37,11 +37,4 @@ impl Compression {
             Self::Zstd => "zstd",
         }
     }
-
-    /// Returns true if the first releases do not support the method. They must not mistake its blocks for
-    /// corrupt ones.
-    #[must_use]
-    pub const fn is_newer_than_lz4(self) -> bool {
-        self.code() > Self::Lz4.code()
-    }
 }

@@ -87,8 +87,7 @@ pub enum Control {
     },
     /// Code 8: sets the compression method for future writes.
     Compress {
-        /// Encoded as [`Compression::code`]. Methods newer than LZ4 use operation code 12, so that releases
-        /// without them reject the log.
+        /// Encoded as [`Compression::code`].
         method: Compression,
     },
     /// Code 9: maps blocks to existing data by reference (reflink).
@@ -163,9 +162,7 @@ impl Control {
             Self::Snapshot { number } => out.u8(5).u32(number.0),
             Self::DeleteSnapshot { number } => out.u8(6).u32(number.0),
             Self::Restore { number } => out.u8(7).u32(number.0),
-            Self::Compress { method } => {
-                out.u8(if method.is_newer_than_lz4() { 12 } else { 8 }).u8(method.code())
-            }
+            Self::Compress { method } => out.u8(8).u8(method.code()),
             Self::Deduplicate { volume, ref references } => {
                 out.u8(20).u32(volume).u32(references.len() as u32);
                 references.iter().fold(&mut out, |out, it| out.u64(it.block).u64(it.store_block).u32(it.crc))
@@ -209,7 +206,7 @@ impl Control {
             5 => Self::Snapshot { number: SnapshotNumber(fields.u32()?) },
             6 => Self::DeleteSnapshot { number: SnapshotNumber(fields.u32()?) },
             7 => Self::Restore { number: SnapshotNumber(fields.u32()?) },
-            8 | 12 => Self::Compress { method: Compression::from_code(fields.u8()?)? },
+            8 => Self::Compress { method: Compression::from_code(fields.u8()?)? },
             9 => {
                 let (volume, first) = (fields.u32()?, fields.u64()?);
                 let count = fields.count(ENTRY_BYTES).filter(|count| is_range(first, *count as u64))?;

@@ -87,10 +87,19 @@ pub enum OpenError {
         /// The expected UUID.
         wanted: Uuid,
     },
+    /// The device has a format version that is no longer read.
+    #[error(
+        "the device has format version {found}, which this release no longer reads. Nothing was changed; back up \
+         its volumes with the build that wrote it (`ashlar backup create`), and restore them into a new cluster"
+    )]
+    Older {
+        /// The device's format version.
+        found: u16,
+    },
     /// The device has a newer format version.
     #[error(
-        "the device has format version {found}, but this release supports versions up to {known}. Nothing \
-         was changed; open it with the Ashlar release that wrote it, or a newer one", known = VERSION as u16
+        "the device has format version {found}, but this release reads only version {known}. Nothing \
+         was changed; open it with the Ashlar release that wrote it, or a newer one", known = VERSION
     )]
     Newer {
         /// The device's format version.

@@ -212,6 +212,9 @@ fn choose(first: SuperblockRead, second: SuperblockRead) -> Result<(Superblock, 
         (&Bad(DecodeError::Newer(found)), _) | (_, &Bad(DecodeError::Newer(found))) => {
             Err(OpenError::Newer { found })
         }
+        (&Bad(DecodeError::Older(found)), _) | (_, &Bad(DecodeError::Older(found))) => {
+            Err(OpenError::Older { found })
+        }
         (&Bad(DecodeError::Features(bits)), _) | (_, &Bad(DecodeError::Features(bits))) => {
             Err(OpenError::UnknownFeatures { bits })
         }

@@ -84,6 +84,7 @@ fn each_open_failure_has_its_own_error() {
     };
     assert_open_fails(move |env, disk| both(env, disk, beyond), OpenError::Foreign);
     assert_open_fails(|env, disk| both(env, disk, |b| resealed(b, 12, 9)), OpenError::Newer { found: 9 });
+    assert_open_fails(|env, disk| both(env, disk, |b| resealed(b, 12, 1)), OpenError::Older { found: 1 });
     assert_open_fails(
         |env, disk| both(env, disk, |b| resealed(b, 17, 1)),
         OpenError::UnknownFeatures { bits: 0x100 },

@@ -217,7 +217,6 @@ fn checkpoint() -> Checkpoint {
         },
         birth: Birth(2),
         next_segment: 8,
-        pages_bytes: 8192,
         next_volume: 6,
         compression: Compression::Lz4,
         restoring: false,

@@ -16,8 +16,7 @@
 //!
 //! The superblock is written last when a device is formatted, and rewritten only when the device has grown.
 //!
-//! **Versions.** Only the superblock has a version and feature flags. They apply to the whole device; see
-//! [`Version`].
+//! **Versions.** Only the superblock has a version and feature flags. They apply to the whole device.
 
 mod bytes;
 mod fence;
@@ -35,16 +34,8 @@ pub const PAGE_BYTES: u32 = 4096;
 /// Bytes that precede the data of a slot: the two copies of its header.
 pub const SLOT_HEADERS_BYTES: u32 = 2 * PAGE_BYTES;
 
-/// The format versions and their changes. A store writes the newest and reads all of them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u16)]
-pub enum Version {
-    /// The initial format.
-    V1 = 1,
-}
-
-/// The version that is written.
-pub const VERSION: Version = Version::V1;
+/// The only version that is written and read. Development builds have used 1.
+pub const VERSION: u16 = 2;
 
 /// Known incompatible feature flags (none so far). A device with any other incompatible flag cannot be read.
 pub const INCOMPATIBLE_KNOWN: u64 = 0;
@@ -64,6 +55,9 @@ pub enum DecodeError {
     /// The magic number matches, but the checksum does not.
     #[error("checksum mismatch")]
     Checksum,
+    /// The structure has a format version that is no longer read.
+    #[error("obsolete version {0}")]
+    Older(u16),
     /// The structure has a newer format version.
     #[error("unsupported version {0}")]
     Newer(u16),

@@ -141,7 +141,7 @@ impl Superblock {
         let geometry = &self.geometry;
         let mut bytes = [0; SUPERBLOCK_BYTES];
         put(&mut bytes, 0, MAGIC);
-        put(&mut bytes, 12, (VERSION as u16).to_le_bytes());
+        put(&mut bytes, 12, VERSION.to_le_bytes());
         put(&mut bytes, 16, INCOMPATIBLE_KNOWN.to_le_bytes());
         put(&mut bytes, 24, self.compatible.to_le_bytes());
         put(&mut bytes, 32, self.device.into_bytes());
@@ -165,10 +165,12 @@ impl Superblock {
     pub fn decode(bytes: &[u8; SUPERBLOCK_BYTES]) -> Result<Self, DecodeError> {
         check(bytes, MAGIC)?;
         let version = u16_at(bytes, 12);
-        if version > VERSION as u16 {
+        if version > VERSION {
             return Err(DecodeError::Newer(version));
         }
-        valid(version > 0, "version")?;
+        if version < VERSION {
+            return Err(DecodeError::Older(version));
+        }
         let unknown = u64_at(bytes, 16) & !INCOMPATIBLE_KNOWN;
         if unknown != 0 {
             return Err(DecodeError::Features(unknown));
@@ -229,7 +231,8 @@ mod tests {
 
     #[test]
     fn each_defect_has_its_own_error() {
-        assert_eq!(with(|b| b[12] = 2), Err(DecodeError::Newer(2)));
+        assert_eq!(with(|b| b[12] = 1), Err(DecodeError::Older(1)));
+        assert_eq!(with(|b| b[12] = 3), Err(DecodeError::Newer(3)));
         assert_eq!(with(|b| b[16] = 4), Err(DecodeError::Features(4)));
         assert_eq!(with(|b| b[200] = 1), Err(DecodeError::Field("reserved range")));
         assert_eq!(with(|b| b[14] = 1), Err(DecodeError::Field("reserved range")));
@@ -285,7 +288,7 @@ mod tests {
         ) {
             bytes[..8].copy_from_slice(&MAGIC);
             bytes[12..32].fill(0);
-            bytes[12] = 1;
+            bytes[12..14].copy_from_slice(&VERSION.to_le_bytes());
             bytes[104..].fill(0);
             seal(&mut bytes);
             let bytes: [u8; 512] = bytes.try_into().unwrap();

@@ -304,7 +304,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             position: interim.position,
             birth: frozen.birth,
             next_segment: self.segments.next_number(),
-            pages_bytes: 0,
             next_volume: frozen.next_volume,
             compression: frozen.compression,
             restoring: frozen.restoring,

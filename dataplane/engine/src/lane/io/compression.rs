@@ -254,7 +254,7 @@ mod tests {
 
     /// The on-disk format must stay readable in all future releases.
     #[test]
-    fn blocks_of_earlier_releases_are_read() {
+    fn stored_form_of_blocks_is_stable() {
         let block: Vec<u8> = (0..BLOCK_BYTES).map(|at| b"ashlar "[at % 7]).collect();
         let lz4 = *b"\x21\x00\x7fashlar \x07\x00\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xef`hlar a";
         let zstd = *b"\x13\x80\x00\x10u\x00\x008ashlar \x01\x00\xf6\x97_\x8c";

@@ -37,7 +37,7 @@ const UNREACHABLE: StoreError = StoreError::Disk(DiskError::Gone);
 /// Why the search for a checkpoint failed.
 enum FindError {
     Store(StoreError),
-    Newer,
+    OtherVersion,
 }
 
 impl From<StoreError> for FindError {
@@ -50,8 +50,8 @@ impl From<FindError> for LaneError {
     fn from(find_error: FindError) -> Self {
         match find_error {
             FindError::Store(error) => error.into(),
-            FindError::Newer => Self::Corrupt(
-                "the checkpoint was written by a newer version of Ashlar; run that version".into(),
+            FindError::OtherVersion => Self::Corrupt(
+                "the checkpoint was written by another version of Ashlar; run that version".into(),
             ),
         }
     }
@@ -365,8 +365,8 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
             let end = at + len * (1 + usize::from(record.has_duplicate));
             return Ok(Probe::Valid(Box::new(record), end));
         }
-        if matches!(first, Err(FindError::Newer)) {
-            return Err(FindError::Newer);
+        if matches!(first, Err(FindError::OtherVersion)) {
+            return Err(FindError::OtherVersion);
         }
         if !self.is_only_copy {
             return first.map(|_| Probe::Empty);
@@ -413,7 +413,7 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
                     match self.checkpoint_at(start).await {
                         Ok(Some((record, len))) => return Ok(Probe::Valid(Box::new(record), start + len)),
                         // The record is intact, so an older checkpoint must not be used in its place.
-                        Err(FindError::Newer) => return Err(FindError::Newer),
+                        Err(FindError::OtherVersion) => return Err(FindError::OtherVersion),
                         _ => {}
                     }
                 }
@@ -440,8 +440,8 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
         if !self.is_own(&bytes) {
             return Ok(None);
         }
-        if Checkpoint::is_newer(&bytes) {
-            return Err(FindError::Newer);
+        if Checkpoint::has_other_version(&bytes) {
+            return Err(FindError::OtherVersion);
         }
         Ok(Checkpoint::decode(&bytes).map(|record| (record, len)))
     }

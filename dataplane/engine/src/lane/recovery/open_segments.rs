@@ -25,7 +25,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         };
         for segment in record.segments.iter().filter(open) {
             let durable = durable(segment.id);
-            let length_min = durable.unwrap_or(record.pages_bytes);
+            let length_min = durable.unwrap_or(0);
             self.seal_batches(segment.id, segment.kind, durable, length_min, inventory).await?;
         }
         Ok(())

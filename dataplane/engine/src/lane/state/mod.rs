@@ -524,7 +524,7 @@ impl LaneState {
 
     /// Returns true if snapshot `number` was logged after a higher-numbered one and can alias its successor.
     ///
-    /// Earlier releases assigned the number before a snapshot waited for its turn, so a later request could
+    /// A snapshot keeps its number while its append waits for space and retries, so a later request can
     /// be logged first. Aliasing is correct because the snapshot was requested before its successor, and so
     /// need not contain the writes between the two log records.
     #[must_use]

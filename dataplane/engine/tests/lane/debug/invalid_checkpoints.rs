@@ -104,7 +104,7 @@ fn inconsistent_checkpoint_is_reported_as_corrupt() {
     });
 }
 
-/// Earlier versions could take concurrently requested snapshots out of order.
+/// Concurrently requested snapshots can be logged out of order.
 #[test]
 fn lane_with_out_of_order_snapshots_opens() {
     run(|world| async move {

@@ -10,8 +10,8 @@ pub struct Document {
     /// Code tables by name. Each maps a code to the fields that follow it.
     codes: BTreeMap<String, BTreeMap<u8, Vec<Field>>>,
     magics: BTreeMap<String, Vec<u8>>,
-    /// The oldest and newest readable version of each versioned structure.
-    versions: BTreeMap<String, (u128, u128)>,
+    /// The version of each versioned structure.
+    versions: BTreeMap<String, u128>,
 }
 
 #[derive(Clone, Debug)]
@@ -21,8 +21,6 @@ struct Field {
     size: Size,
     /// The field is present only if the named earlier field has this value or, if none is given, is nonzero.
     only_if: Option<(String, Option<u128>)>,
-    /// The format version that introduced the field.
-    since: u128,
 }
 
 #[derive(Clone, Debug)]
@@ -125,11 +123,8 @@ impl Document {
                     let hex = |byte: &str| u8::from_str_radix(byte, 16).expect("a byte in hexadecimal");
                     let magic = |row: &Vec<&str>| row[1].trim_matches('`').split(' ').map(hex).collect();
                     magics.extend(rows.iter().map(|row| (row[0].to_owned(), magic(row))));
-                    for row in rows.iter().filter(|row| !row[3].is_empty()) {
-                        let mut numbers =
-                            row[3].split(" to ").map(|number| number.parse().expect("a version"));
-                        let first = numbers.next().expect("there is one");
-                        versions.insert(row[0].to_owned(), (first, numbers.next().unwrap_or(first)));
+                    for row in rows.iter().filter(|row| !row[2].is_empty()) {
+                        versions.insert(row[0].to_owned(), row[2].parse().expect("a version"));
                     }
                 }
                 _ => {}
@@ -152,24 +147,9 @@ impl Document {
         Some((*code, self.fields(self.codes[name].get(code)?, &[], bytes)?))
     }
 
-    /// Converts `bytes`, an encoded structure `name`, to the layout of an earlier `version`.
-    pub fn as_of(&self, name: &str, version: u128, mut bytes: &[u8]) -> Vec<u8> {
-        let mut older = Vec::new();
-        for field in &self.structures[name] {
-            let before = bytes;
-            let single = Field { offset: None, since: 0, ..field.clone() };
-            self.fields(&[single], &self.magics[name], &mut bytes).expect("the bytes are a valid structure");
-            if field.since <= version {
-                older.extend_from_slice(&before[..before.len() - bytes.len()]);
-            }
-        }
-        older
-    }
-
-    /// Returns the readable versions of structure `name`.
-    pub fn versions(&self, name: &str) -> std::ops::RangeInclusive<u128> {
-        let (first, last) = self.versions[name];
-        first..=last
+    /// Returns the version of structure `name`.
+    pub fn version(&self, name: &str) -> u128 {
+        self.versions[name]
     }
 
     /// Returns the codes that table `name` defines.
@@ -185,8 +165,7 @@ impl Document {
                 Some((other, None)) => values.wide(other) != 0,
                 None => true,
             };
-            let has_version = field.since == 0 || values.wide("version") >= field.since;
-            if !is_present || !has_version {
+            if !is_present {
                 continue;
             }
             let at = total_bytes - bytes.len();
@@ -236,7 +215,7 @@ fn tables() -> Vec<Vec<Vec<&'static str>>> {
 
 impl Field {
     fn of_row(row: &[&str]) -> Self {
-        let [offset, size, name, meaning] = row else { panic!("{row:?} is not a field") };
+        let [offset, size, name, _] = row else { panic!("{row:?} is not a field") };
         let (size, only_if) = match size.split_once(" if ") {
             Some((size, condition)) => (size, Some(condition)),
             None => (*size, None),
@@ -245,13 +224,11 @@ impl Field {
             Some((name, value)) if value.parse::<u128>().is_ok() => (name.into(), value.parse().ok()),
             _ => (condition.into(), None),
         });
-        let since = meaning.strip_prefix("since version ").and_then(|rest| rest.split(':').next());
         Self {
             name: (*name).to_owned(),
             offset: (!offset.is_empty()).then(|| offset.parse().expect("an offset")),
             size: size_of(size),
             only_if,
-            since: since.map_or(0, |version| version.parse().expect("a version")),
         }
     }
 }
@@ -282,7 +259,7 @@ fn fields(text: &str) -> Vec<Field> {
             None => (comma, rest[..comma].rfind(' ').expect("a size follows the name") + 1),
         };
         let (name, size) = (rest[..at].trim_end().to_owned(), size_of(&rest[at..end]));
-        all.push(Field { name, offset: None, size, only_if: None, since: 0 });
+        all.push(Field { name, offset: None, size, only_if: None });
         rest = rest[end..].trim_start_matches(", ");
     }
     all

@@ -170,7 +170,7 @@ fn volumes_can_be_read_using_only_the_document() {
             *coverage.entry(what).or_default() += times;
         }
     }
-    for what in ["LZ4", "control", "delta", "relocated", "page", "part", "record", "version 7", "zstd"] {
+    for what in ["LZ4", "control", "delta", "relocated", "page", "part", "record", "lists in parts", "zstd"] {
         assert!(
             coverage.get(what).is_some_and(|times| *times > 0),
             "{what} was never encountered; {coverage:?}"

@@ -171,7 +171,7 @@ impl<'a> Reader<'a> {
         let parts = newest.list("parts").iter().map(|part| at(part).expect("a part"));
         let all: Vec<_> = parts.chain([newest.clone()]).collect();
         self.fanout_bits = newest.get("fan-out");
-        let lists_in_parts = newest.get("version") == 7;
+        let lists_in_parts = newest.get("flags") & 8 != 0;
         let mut segments = BTreeMap::new();
         for part in &all {
             segments.extend(part.list("segments").iter().map(|segment| (segment.get("number"), segment)));
@@ -205,7 +205,7 @@ impl<'a> Reader<'a> {
         self.open =
             newest.list("open").iter().map(|of| (of.get("segment"), of.get("length") as usize)).collect();
         (0..all.len() - 1).for_each(|_| self.cover("part"));
-        (0..usize::from(lists_in_parts)).for_each(|_| self.cover("version 7"));
+        (0..usize::from(lists_in_parts)).for_each(|_| self.cover("lists in parts"));
     }
 
     fn apply_deltas(&mut self, newest: &Values) {

@@ -61,7 +61,7 @@ fn superblock_and_fence_page() {
     let bytes = superblock.encode();
     let expected = [
         ("crc", crc(&[&bytes[..8], &bytes[12..]])),
-        ("version", *Document::load().versions("superblock").end()),
+        ("version", Document::load().version("superblock")),
         ("incompatible", 0),
         ("compatible", 5),
         ("device", uuid(DEVICE)),
@@ -151,7 +151,7 @@ fn a_record_with_all_kinds_of_extents() {
         named.map(move |(name, number)| (format!("extents {nth} {name}"), number)).collect::<Vec<_>>()
     };
     let head = [
-        ("version", *Document::load().versions("record").end()),
+        ("version", Document::load().version("record")),
         ("alignment", 9),
         ("header length", bytes.len() as u128),
         ("lane key", KEY),
@@ -214,7 +214,6 @@ fn control_operations() {
         (Control::Reflink { volume: 1, first: 2, entries: [entry].into() }, copied),
         (Control::Noop, Vec::new()),
         (create(true), created.clone()),
-        (Control::Compress { method: Compression::Zstd }, vec![("method", 2)]),
         (Control::RestoreIntent, Vec::new()),
         (Control::CreateInherited { volume: 1, id, size_bytes: 2 }, created),
         (Control::Clone { volume: 1, id, snapshot: SnapshotNumber(3), of: 4, is_base: true }, cloned),
@@ -309,7 +308,7 @@ fn a_batch_and_its_items() {
     let (fixed, items) = batch::encode(&header, &[item]);
     let sum = crc(&[&fixed[..40], &[0; 4], &fixed[44..], &items]);
     let expected = [
-        ("version", *Document::load().versions("batch").end()),
+        ("version", Document::load().version("batch")),
         ("items", 1),
         ("lane key", KEY),
         ("lane index", 3),
@@ -468,7 +467,6 @@ fn checkpoint() -> Checkpoint {
         },
         birth: Birth(18),
         next_segment: 19,
-        pages_bytes: 20,
         next_volume: 21,
         compression: Compression::Zstd,
         restoring: true,
@@ -506,7 +504,7 @@ fn checkpoint_with_every_field() {
     let state = checkpoint();
     let bytes = state.encode();
     let expected = [
-        ("version", 6),
+        ("version", Document::load().version("checkpoint")),
         ("length", bytes.len() as u128),
         ("sequence", 12),
         ("crc", crc(&[&bytes[..24], &[0; 4], &bytes[28..]])),
@@ -524,7 +522,6 @@ fn checkpoint_with_every_field() {
         ("log replicas", 5),
         ("birth", 18),
         ("next segment", 19),
-        ("pages length", 20),
         ("next volume", 21),
         ("compression", 2),
         ("fan-out", 9),
@@ -596,7 +593,7 @@ fn lineage_follows_the_checkpoint() {
     let bytes = Checkpoint { lineage, lists_in_parts: true, ..checkpoint() }.encode();
     let mut rest = &bytes[..];
     let header = Document::load().read("checkpoint", &mut rest).expect("it is a checkpoint");
-    assert_eq!((header.get("version"), header.get("flags")), (8, 2 | 4 | 8 | 32));
+    assert_eq!(header.get("flags"), 2 | 4 | 8 | 32);
     let expected = [
         ("bases 0 volume", 1),
         ("retained 0 snapshot", 2),
@@ -619,47 +616,21 @@ fn finished(mut bytes: Vec<u8>, version: u128) -> Vec<u8> {
 }
 
 #[test]
-fn exactly_the_documented_checkpoint_versions_are_decoded() {
-    let (document, full) = (Document::load(), checkpoint());
-    let versions = document.versions("checkpoint");
-    let mut newest = full.clone();
-    newest.snapshots[0].volumes[0].deduplicated = 84;
-    for version in versions.clone() {
-        let mut bytes = document.as_of("checkpoint", version, &newest.encode());
-        if version < 6 {
-            // Older versions store one byte, the number of relocation targets plus 1, before the targets.
-            let targets = packed(&[(1, 1), (2, 4), (62, 4), (63, 4)]);
-            let at = bytes
-                .windows(targets.len())
-                .position(|part| part == targets)
-                .expect("the segment has targets");
-            bytes.splice(at..at + 5, [3]);
-        }
-        let mut expected = Checkpoint { lists_in_parts: version == 7, ..full.clone() };
-        if version == 8 {
-            expected = newest.clone();
-        }
-        if version < 6 {
-            (expected.parts, expected.removed_segments) = (Vec::new(), Vec::new());
-        }
-        if version < 4 {
-            (expected.open, expected.earlier_deltas, expected.delta) = (Vec::new(), Vec::new(), Vec::new());
-        }
-        if version < 3 {
-            expected.thick = Vec::new();
-        }
-        if version < 2 {
-            expected.reflinks = Vec::new();
-        }
-        assert_eq!(Checkpoint::decode(&finished(bytes, version)), Some(expected), "version {version}");
+fn only_the_documented_checkpoint_version_is_decoded() {
+    let documented = Document::load().version("checkpoint");
+    for version in 1..=documented + 1 {
+        let bytes = finished(checkpoint().encode(), version);
+        assert_eq!(Checkpoint::decode(&bytes), (version == documented).then(checkpoint));
+        assert_eq!(Checkpoint::has_other_version(&bytes), version != documented);
     }
-    let is_newer = |version| Checkpoint::is_newer(&finished(full.encode(), version));
-    assert!(!is_newer(*versions.end()) && is_newer(versions.end() + 1));
-    let multipart = Checkpoint { lists_in_parts: true, ..full };
-    assert_eq!(read("checkpoint", &multipart.encode()).wide("version"), 7);
-    let multipart = read("checkpoint", &Checkpoint { lists_in_parts: true, ..newest }.encode());
-    assert_eq!((multipart.wide("version"), multipart.get("flags")), (*versions.end(), 2 | 4 | 8));
-    let counts = multipart.list("deduplicated").iter().map(|count| count.get("blocks"));
+}
+
+#[test]
+fn deduplicated_counts_of_a_checkpoint() {
+    let mut record = checkpoint();
+    record.snapshots[0].volumes[0].deduplicated = 84;
+    let values = read("checkpoint", &record.encode());
+    let counts = values.list("deduplicated").iter().map(|count| count.get("blocks"));
     assert_eq!(counts.collect::<Vec<_>>(), [0, 84]);
 }
 
@@ -672,7 +643,7 @@ fn stripe_of_a_segment() {
     record.segments[1].sealed = Some(90);
     let values = read("checkpoint", &record.encode());
     let member = &values.list("segments")[1];
-    assert_eq!([values.get("version"), member.get("relocated"), member.get("length")], [8, 2, 90]);
+    assert_eq!([member.get("relocated"), member.get("length")], [2, 90]);
     let expected = [
         ("number", 91),
         ("data", 2),

@@ -173,7 +173,7 @@ fn checkpoint_from_a_newer_release_prevents_opening() {
         // delete the newer checkpoint's data.
         for _ in 0..2 {
             match world.open().await {
-                Err(LaneError::Corrupt(why)) => assert!(why.contains("newer version"), "{why}"),
+                Err(LaneError::Corrupt(why)) => assert!(why.contains("another version"), "{why}"),
                 Err(other) => panic!("{other}"),
                 Ok(_) => panic!("it was opened"),
             }

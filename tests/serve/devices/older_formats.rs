@@ -1,0 +1,57 @@
+//! Data directories and devices of development builds are refused with advice, and are not changed.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+
+use ashlar_codec::crc32c;
+use ashlar_control::store::FILE_NAME;
+use ashlar_engine::format::store::{Geometry, Superblock};
+use ashlar_state::DEVICE_BYTES_MIN;
+use uuid::Uuid;
+
+use super::identity::assert_rejected;
+use crate::harness::node::NodeDir;
+
+const ADVICE: &str = "ashlar backup create";
+
+#[test]
+fn an_older_data_directory_is_refused_unchanged() {
+    for layout in ["1", "2"] {
+        let dir = NodeDir::new();
+        fs::create_dir(dir.data()).unwrap();
+        let file = dir.data().join(FILE_NAME);
+        let database = redb::Database::create(&file).unwrap();
+        let transaction = database.begin_write().unwrap();
+        let meta = redb::TableDefinition::<&str, &[u8]>::new("meta");
+        transaction.open_table(meta).unwrap().insert("format", layout.as_bytes()).unwrap();
+        transaction.commit().unwrap();
+        drop(database);
+        let before = fs::read(&file).unwrap();
+        let error = dir.expect_startup_error(1);
+        assert!(error.contains(&format!("layout version {layout}")), "{error}");
+        assert!(error.contains(ADVICE) && !error.contains("corrupt"), "{error}");
+        assert!(fs::read(&file).unwrap() == before, "the file was modified");
+    }
+}
+
+#[test]
+fn an_older_device_is_refused_unchanged() {
+    let geometry = Geometry::plan(DEVICE_BYTES_MIN, 1 << 20, 4096, 16).unwrap();
+    let mut superblock =
+        Superblock { device: Uuid::max(), cluster: Uuid::nil(), compatible: 0, geometry }.encode();
+    // Version 1 has the same fields.
+    superblock[12] = 1;
+    let crc = crc32c(&[&superblock[..8], &superblock[12..]].concat());
+    superblock[8..12].copy_from_slice(&crc.to_le_bytes());
+    let dir = NodeDir::new();
+    let device = dir.image("device", DEVICE_BYTES_MIN);
+    for offset in [0, Geometry::second_superblock(DEVICE_BYTES_MIN).unwrap()] {
+        fs::File::options().write(true).open(&device).unwrap().write_all_at(&superblock, offset).unwrap();
+    }
+    let before = fs::read(&device).unwrap();
+    let (node, path) = (dir.start(), device.to_str().unwrap());
+    assert_rejected(&node, &["device", "add", path], ADVICE);
+    assert_rejected(&node, &["volume", "create", "v", "--image", path], "pool device");
+    node.stop();
+    assert!(fs::read(&device).unwrap() == before, "the device was modified");
+}
