@@ -8,9 +8,7 @@ use ashlar_api::client::{ClientError, EXIT_NO_NODE};
 use ashlar_api::http;
 use ashlar_control::api::*;
 use ashlar_control::service::Startup;
-use ashlar_control::store::FILE_NAME;
-use ashlar_state::testing::{command, new_volume};
-use ashlar_state::{Action, ChapSecret, State, VolumeId};
+use ashlar_state::{Action, ChapSecret, VolumeId};
 use common::{Server, block_on};
 
 fn memory(name: &str) -> CreateVolumeRequest {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use ashlar_codec::crc32c;
 use ashlar_control::store::FILE_NAME;
@@ -34,6 +35,18 @@ fn an_older_data_directory_is_refused_unchanged() {
     }
 }
 
+/// Returns the CRC of each MiB of a device, which is too large to compare in memory.
+fn checksums(device: &Path) -> Vec<u32> {
+    let (file, mut bytes) = (fs::File::open(device).unwrap(), vec![0; 1 << 20]);
+    let offsets = (0..file.metadata().unwrap().len()).step_by(bytes.len());
+    offsets
+        .map(|offset| {
+            file.read_exact_at(&mut bytes, offset).unwrap();
+            crc32c(&bytes)
+        })
+        .collect()
+}
+
 #[test]
 fn an_older_device_is_refused_unchanged() {
     let geometry = Geometry::plan(DEVICE_BYTES_MIN, 1 << 20, 4096, 16).unwrap();
@@ -48,10 +61,10 @@ fn an_older_device_is_refused_unchanged() {
     for offset in [0, Geometry::second_superblock(DEVICE_BYTES_MIN).unwrap()] {
         fs::File::options().write(true).open(&device).unwrap().write_all_at(&superblock, offset).unwrap();
     }
-    let before = fs::read(&device).unwrap();
+    let before = checksums(&device);
     let (node, path) = (dir.start(), device.to_str().unwrap());
     assert_rejected(&node, &["device", "add", path], ADVICE);
     assert_rejected(&node, &["volume", "create", "v", "--image", path], "pool device");
     node.stop();
-    assert!(fs::read(&device).unwrap() == before, "the device was modified");
+    assert!(checksums(&device) == before, "the device was modified");
 }
