@@ -508,12 +508,6 @@ impl LaneState {
             })
         };
         let mut all = vec![first_from(item.birth)];
-        if matches!(item.kind, ItemKind::Page(_)) {
-            // After out-of-order snapshots (see `is_out_of_order`), earlier releases gave subsequent writes
-            // the birth of a snapshot that does not contain them. The log has the right birth for blocks;
-            // pages are few, so check the next version as well.
-            all.push(first_from(Birth(item.birth.0.saturating_add(1))));
-        }
         let discarded = self.reclaimer.versions().enumerate().filter(|(_, (of, _))| *of == volume);
         let discarded = discarded.map(|(at, (_, tree))| Candidate::Version((volume, None, at), tree.clone()));
         all.extend(discarded);

@@ -449,12 +449,7 @@ fn segments_of<E: Env, C: Chunks>(
 /// Builds the in-memory state from a checkpoint.
 fn state_from_checkpoint(record: &Checkpoint, shape: Shape) -> LaneState {
     let mut state = LaneState::new(shape);
-    // The last snapshot taken may not have the highest number (see `LaneState::is_out_of_order`). New writes
-    // must be born after all of them.
-    state.birth = record
-        .snapshots
-        .iter()
-        .fold(record.birth, |birth, snapshot| birth.max(snapshot.number.next().birth()));
+    state.birth = record.birth;
     state.next_snapshot = state.birth.first_snapshot();
     state.next_volume = record.next_volume;
     state.compression = record.compression;

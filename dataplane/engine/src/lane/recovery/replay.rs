@@ -178,6 +178,8 @@ pub(super) fn check_numbers(record: &Checkpoint, epoch: Epoch) -> Result<(), Lan
         .chain(record.segments.iter().map(|segment| segment.live));
     let what = if last > NUMBER_MAX {
         format!("number {last}")
+    } else if let Some(snapshot) = record.snapshots.iter().find(|it| it.number.birth() >= record.birth) {
+        format!("snapshot {} at birth {}", snapshot.number, record.birth.0)
     } else if epoch.0 >= 1 << 31 || record.sequence >= 1 << 63 {
         format!("epoch {}, sequence number {}", epoch.0, record.sequence)
     } else if let Some(count) = counts.find(|count| count.unsigned_abs() >= COUNT_END) {

@@ -1,7 +1,7 @@
 //! Checkpoints with valid checksums but impossible contents. Recovery reports corruption and modifies
 //! nothing.
 
-use ashlar_engine::format::checkpoint::{Checkpoint, SnapshotRecord};
+use ashlar_engine::format::checkpoint::Checkpoint;
 use ashlar_engine::format::control::Control;
 use ashlar_engine::ids::{Birth, SnapshotNumber};
 use ashlar_engine::lane::{LaneConfig, LaneError};
@@ -11,7 +11,7 @@ use ashlar_env::Env;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_sim::{SimDisk, SimEnv};
 
-use super::{CLUSTER, KEY, SIZE_BYTES, World, run, volume};
+use super::{CLUSTER, KEY, SIZE_BYTES, World, run};
 
 const ALIGN: usize = 512;
 
@@ -90,6 +90,7 @@ fn inconsistent_checkpoint_is_reported_as_corrupt() {
                 "a number after the last",
                 delta(control(&Control::Snapshot { number: SnapshotNumber(u32::MAX) })),
             ),
+            ("a snapshot that contains future writes", Checkpoint { birth: Birth(1), ..state.clone() }),
             ("a map that is too small", short),
             ("a map that is too large", high),
         ] {
@@ -129,65 +130,5 @@ fn lane_with_out_of_order_snapshots_opens() {
             lane.delete_snapshot(SnapshotNumber(number)).await.unwrap();
             assert!(lane.check().await.unwrap().is_valid(), "without {number}");
         }
-    });
-}
-
-/// A block far from all others, so that its map page is not rewritten.
-const ISOLATED_BLOCK: u64 = 600;
-
-/// Returns a lane whose checkpoint has snapshot 2 taken before snapshot 1, so that the current birth does
-/// not exceed the highest snapshot number.
-async fn open_with_reordered_snapshots(world: &World) -> LaneSet<SimEnv, SimDisk> {
-    world.fill(true).await;
-    let lane_set = world.opened().await.unwrap();
-    let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
-    // Rewrite all blocks exclusive to the volume, so that they are newer than both snapshots.
-    for block in 20..60 {
-        disk.write(block * 4096, world.block(100 + block as u8), Durability::Fua).await.unwrap();
-    }
-    disk.write(ISOLATED_BLOCK * 4096, world.block(98), Durability::Fua).await.unwrap();
-    lane_set.close().await;
-    let (at, mut state) = world.checkpoint();
-    let later = SnapshotRecord { number: SnapshotNumber(2), ..state.snapshots[0].clone() };
-    state.snapshots.push(later);
-    assert_eq!(state.birth, Birth(2));
-    world.put(at, &state).await;
-    world.opened().await.unwrap()
-}
-
-#[test]
-fn deleting_out_of_order_snapshots_keeps_referenced_blocks() {
-    run(|world| async move {
-        let lane_set = open_with_reordered_snapshots(&world).await;
-        let lane = lane_set.lane(KEY).unwrap();
-        for number in [1, 2] {
-            lane.delete_snapshot(SnapshotNumber(number)).await.unwrap();
-            let report = lane.check().await.unwrap();
-            assert!(report.is_valid(), "without {number}: {report:?}");
-        }
-        assert_eq!(lane.snapshot().await, Ok(SnapshotNumber(3)));
-    });
-}
-
-/// The highest-numbered snapshot holds neither the blocks written after the last snapshot nor those written
-/// now.
-#[test]
-fn compaction_keeps_blocks_written_after_out_of_order_snapshots() {
-    run(|world| async move {
-        let lane_set = open_with_reordered_snapshots(&world).await;
-        let (lane, disk) = (lane_set.lane(KEY).unwrap(), lane_set.disk(KEY, volume(), 4096).unwrap());
-        for _ in 0..2 {
-            world.fragment_and_compact(&lane_set).await;
-            world.churn(&lane_set).await;
-            for block in (21..60).step_by(2) {
-                assert!(
-                    world.read(&disk, block).await == world.block(100 + block as u8)[..],
-                    "block {block}"
-                );
-            }
-        }
-        assert!(world.read(&disk, ISOLATED_BLOCK).await == world.block(98)[..], "its page was compacted");
-        let report = lane.check().await.unwrap();
-        assert!(report.corruptions.is_empty() && report.corrupt_blocks.is_empty(), "{report:?}");
     });
 }
