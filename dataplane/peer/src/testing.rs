@@ -403,7 +403,7 @@ pub fn fuzz_seeds<E: Env>(endpoint: &Endpoint<E>) -> Vec<(&'static str, Vec<u8>)
         ("join", [4, 0], hello(Purpose::Join { secret, key, signature: [1; 64], details: vec![1; 8] })),
         ("accepted", [5, 0], Answer::Accepted(terms).encode()),
         ("joined", [5, 0], joined.encode()),
-        ("token", [6, 0], vec![4; 95]),
+        ("token", [6, 0], vec![0x84; 127]),
         ("certificate", [7, 0], certificate.0),
         ("ca_certificate", [7, 16], ca_certificate.0),
     ];
