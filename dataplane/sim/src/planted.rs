@@ -1,6 +1,6 @@
 //! Deliberate bugs that test the simulator and its checkers.
 //!
-//! The checkers must detect each within a stated number of seeds (`tests/planted.rs`). The bugs are switches
+//! The checkers must detect each within a stated number of seeds (`tests/simulator/`). The bugs are switches
 //! in the simulated world, so production code does not contain them.
 
 /// The set of enabled bugs.

@@ -2,9 +2,9 @@
 
 use ashlar_sim::no_alloc::NoAllocEnv;
 
+use super::host::{Host, Kind};
 use super::{BLOCKS, null, serve};
 use crate::bytes::Digests;
-use crate::host::{Host, Kind};
 
 /// The number of commands in the flood, all sent at once.
 const FLOOD: usize = 128;

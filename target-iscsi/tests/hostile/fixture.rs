@@ -24,8 +24,8 @@ use ashlar_sim::{
 };
 use ashlar_volume::{NoStore, PassThrough, Reservations, Settings, scratch_pool};
 
+use super::raw::Raw;
 use crate::bytes::Digests;
-use crate::raw::Raw;
 
 /// The target that any host may use, with a unit for each volume.
 pub const TARGET: &str = "iqn.2026-11.io.ashlar:hostile";
@@ -117,7 +117,7 @@ pub fn run<F: Future<Output = Result<(), String>> + 'static>(
     body: impl FnOnce(Fixture) -> F + 'static,
 ) {
     let profile = Profile { pool: POOL, ..Profile::fault_free() };
-    let sim = Sim::new(seed, profile).reproduce_by("cargo test -p ashlar-iscsi --test hostile");
+    let sim = Sim::new(seed, profile).reproduce_by("cargo test -p ashlar-iscsi --test iscsi hostile::");
     let target = sim.node("target", REACTORS);
     let fixture = Fixture {
         env: sim.env(sim.node("case", 1), 0),

@@ -8,13 +8,13 @@ use ashlar_iscsi::wire::request::function;
 use ashlar_iscsi::wire::response::R2t;
 use ashlar_sim::conformance::join_all;
 
+use super::disconnects::End;
+use super::fixture::{ATTACHED_UNIT, ATTACKER, Fixture, RESET_UNIT, TARGET};
+use super::raw::{Incoming, RESPONSE_TIMEOUT, Raw, describe};
+use super::requests::{self, Ctx};
+use super::rows::{Given, names, prepare, rounds};
+use super::scenarios::Outcome;
 use crate::bytes::{self, Digests};
-use crate::disconnects::End;
-use crate::fixture::{ATTACHED_UNIT, ATTACKER, Fixture, RESET_UNIT, TARGET};
-use crate::raw::{Incoming, RESPONSE_TIMEOUT, Raw, describe};
-use crate::requests::{self, Ctx};
-use crate::rows::{Given, names, prepare, rounds};
-use crate::scenarios::Outcome;
 
 /// The number of concurrent logins for one session; below the per-address limit on unauthenticated
 /// connections.

@@ -4,12 +4,12 @@ use ashlar_iscsi::wire::bhs::{CONTINUE, FINAL};
 use ashlar_iscsi::wire::request::{ScsiCommand, function};
 use ashlar_iscsi::wire::{NO_TAG, opcode};
 
+use super::fixture::{RESET_UNIT, limits};
+use super::requests::{self, Ctx};
+use super::rows::Expect::{self, Closed, Good, Ignored, K, M, O, Out, R, Rc};
+use super::rows::Given::{self, Discovery, Full, R2t};
+use super::rows::{R2T_BYTES, Row, row};
 use crate::bytes;
-use crate::fixture::{RESET_UNIT, limits};
-use crate::requests::{self, Ctx};
-use crate::rows::Expect::{self, Closed, Good, Ignored, K, M, O, Out, R, Rc};
-use crate::rows::Given::{self, Discovery, Full, R2t};
-use crate::rows::{R2T_BYTES, Row, row};
 
 const SESSIONS: &[Given] = &[Discovery, Full, R2t];
 /// The number of bytes that the first R2T requests.

@@ -14,9 +14,9 @@ use ashlar_iscsi::wire::{NO_TAG, opcode};
 use ashlar_sim::conformance::{send_all, within};
 use ashlar_sim::{SimEnv, SimStream};
 
+use super::fixture::{TARGET, UNITS};
+use super::requests::{self, Ctx};
 use crate::bytes::{self, Digests, Received};
-use crate::fixture::{TARGET, UNITS};
-use crate::requests::{self, Ctx};
 
 /// The target's maximum response latency, which no other host's behaviour may cause it to exceed.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);

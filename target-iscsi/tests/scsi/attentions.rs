@@ -4,7 +4,7 @@ use ashlar_iscsi::scsi::sense::Asc;
 use ashlar_iscsi::scsi::space::Space;
 use ashlar_iscsi::scsi::{Request, Status};
 
-use crate::fixture::{Fixture, TARGET, cdb_16, sense};
+use super::fixture::{Fixture, TARGET, cdb_16, sense};
 
 const READY: [u8; 6] = [0; 6];
 

@@ -9,7 +9,7 @@ use ashlar_env::volume::{Issuer, Operation};
 use ashlar_env::{Volume, VolumeError};
 use ashlar_iscsi::scsi::{Data, Request, Status, Step};
 
-use crate::fixture::{Fixture, cdb_10, cdb_12, cdb_16, info, wait};
+use super::fixture::{Fixture, cdb_10, cdb_12, cdb_16, info, wait};
 
 const LBA_RANGE: (u8, u8, u8) = (5, 0x21, 0);
 const CDB_FIELD: (u8, u8, u8) = (5, 0x24, 0);
@@ -133,7 +133,7 @@ fn large_transfers_are_split_and_oversized_ones_rejected() {
     assert_eq!(information as usize, MAX_BYTES + 5);
     for opcode in [0x88, 0x8A, 0x8B, 0x8E] {
         let completion = fixture.run(&cdb_16(opcode, 0, 2049), &[0; 512]);
-        assert_eq!(crate::fixture::sense(&completion), CDB_FIELD, "{opcode:#x}");
+        assert_eq!(super::fixture::sense(&completion), CDB_FIELD, "{opcode:#x}");
     }
 }
 
@@ -182,7 +182,7 @@ fn verify_checks_the_medium_or_compares() {
         let mut wrong = [7; 2048];
         wrong[1500] = 8;
         let completion = fixture.run(&with(1), &wrong);
-        assert_eq!(crate::fixture::sense(&completion), MISCOMPARE);
+        assert_eq!(super::fixture::sense(&completion), MISCOMPARE);
         assert_eq!(completion.sense.unwrap()[..7], [0xF0, 0, 0xE, 0, 0, 5, 0xDC]);
         assert_eq!(fixture.sense(&with(3), &[8; 512]), MISCOMPARE);
         fixture.memory.seen();
@@ -256,7 +256,7 @@ fn compare_and_write_is_exact_about_its_data() {
     let mut wrong = [&[1; 1024][..], &[2; 1024]].concat();
     wrong[700] = 0;
     let completion = fixture.run(&caw(5, 2), &wrong);
-    assert_eq!(crate::fixture::sense(&completion), MISCOMPARE);
+    assert_eq!(super::fixture::sense(&completion), MISCOMPARE);
     assert_eq!(completion.sense.unwrap()[..7], [0xF0, 0, 0xE, 0, 0, 2, 0xBC]);
     assert_eq!(fixture.memory.bytes()[5 * 512..7 * 512], [1; 1024]);
     for len in [0, 512, 1024, 3072] {

@@ -4,7 +4,7 @@ use ashlar_env::units::BlockSize;
 use ashlar_iscsi::scsi::Status;
 use proptest::prelude::*;
 
-use crate::fixture::{Fixture, cdb_16, info};
+use super::fixture::{Fixture, cdb_16, info};
 
 const BLOCKS: u64 = 64;
 

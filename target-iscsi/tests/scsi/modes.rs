@@ -2,7 +2,7 @@
 
 use ashlar_iscsi::scsi::Status;
 
-use crate::fixture::{Fixture, cdb_16, sense};
+use super::fixture::{Fixture, cdb_16, sense};
 
 const CONTROL: u8 = 0x0A;
 

@@ -8,7 +8,7 @@ use ashlar_iscsi::scsi::{Attribute, Cdb, Request, Status, lun};
 use ashlar_volume::check::check;
 use proptest::prelude::*;
 
-use crate::fixture::{Fixture, info};
+use super::fixture::{Fixture, info};
 
 /// Generates arbitrary CDBs, mostly with a supported operation code and an LBA near either extreme.
 fn cdbs() -> impl Strategy<Value = Vec<u8>> {

@@ -4,7 +4,7 @@ use ashlar_env::units::BlockSize;
 use ashlar_env::volume::Operation;
 use ashlar_iscsi::scsi::Status;
 
-use crate::fixture::{Fixture, cdb_10, cdb_16, info, sense};
+use super::fixture::{Fixture, cdb_10, cdb_16, info, sense};
 
 const CDB_FIELD: (u8, u8, u8) = (5, 0x24, 0);
 const INFORMATION_UNIT: (u8, u8, u8) = (5, 0x0E, 3);

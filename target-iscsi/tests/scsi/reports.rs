@@ -8,7 +8,7 @@ use ashlar_iscsi::scsi::units::GroupChange;
 use ashlar_iscsi::scsi::{Cdb, Request, Status, lun};
 use ashlar_iscsi::view::{Access, AluaState, Target};
 
-use crate::fixture::{Fixture, TARGET, info, sense};
+use super::fixture::{Fixture, TARGET, info, sense};
 
 fn vpd(page: u8) -> [u8; 6] {
     [0x12, 1, page, 1, 0, 0]

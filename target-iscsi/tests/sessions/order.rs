@@ -5,8 +5,8 @@ use ashlar_iscsi::wire::opcode;
 use ashlar_iscsi::wire::request::{ScsiCommand, function};
 use ashlar_iscsi::wire::response::R2t;
 
-use crate::raw::Raw;
-use crate::run;
+use super::raw::Raw;
+use super::run;
 
 const SIMPLE: u8 = 1;
 const ORDERED: u8 = 2;

@@ -15,8 +15,8 @@ use ashlar_sim::{SimEnv, SimStream};
 use zerocopy::big_endian::{U16, U32, U64};
 use zerocopy::{FromZeros, Immutable, IntoBytes};
 
+use super::node::TARGET;
 use crate::bytes::{self, Digests, Received};
-use crate::node::TARGET;
 
 pub struct Raw {
     env: SimEnv,

@@ -11,8 +11,8 @@ use ashlar_iscsi::wire::response::R2t;
 use ashlar_sim::conformance::sleep;
 use ashlar_volume::qos::{RateLimit, RateLimits};
 
-use crate::raw::Raw;
-use crate::run;
+use super::raw::Raw;
+use super::run;
 
 /// Sends a token command with list identifier 1. Returns its status, and its ASC and ASCQ.
 async fn send(raw: &mut Raw, action: u8, list: &[u8]) -> (u8, u16) {

@@ -3,9 +3,9 @@
 use ashlar_nvmeof::wire::sqe::io;
 use ashlar_sim::no_alloc::NoAllocEnv;
 
+use super::host::Host;
 use super::{BLOCKS, null, serve};
 use crate::bytes::Digests;
-use crate::host::Host;
 
 /// Number of commands in the flood, all submitted at once.
 const FLOOD: u16 = 128;

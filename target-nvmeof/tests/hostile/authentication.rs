@@ -10,10 +10,10 @@ use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, admin, fabrics, io as opcode};
 use ashlar_nvmeof::wire::{Sqe, Status};
 use ashlar_sim::SimEnv;
 
+use super::fixture::{Fixture, SUBSYSTEM, admin_queue, identity, limits};
+use super::scenarios::Outcome;
 use crate::bytes::{self, Digests};
-use crate::fixture::{Fixture, SUBSYSTEM, admin_queue, identity, limits};
 use crate::raw::{RESPONSE_TIMEOUT, Raw};
-use crate::scenarios::Outcome;
 
 /// The host that has keys. The subsystem allows any host.
 const HOST: u8 = 0xE1;

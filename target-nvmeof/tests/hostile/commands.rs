@@ -3,10 +3,10 @@
 use ashlar_nvmeof::wire::Sqe;
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, admin, io as opcode};
 
+use super::rows::Expect::{S, T};
+use super::rows::Given::{Admin, Disabled, Discovery, Io};
+use super::rows::{Ctx, Row, row};
 use crate::bytes;
-use crate::rows::Expect::{S, T};
-use crate::rows::Given::{Admin, Disabled, Discovery, Io};
-use crate::rows::{Ctx, Row, row};
 
 fn capsule(c: &Ctx, sqe: &Sqe) -> Vec<u8> {
     bytes::capsule(c.digests, sqe, &[])

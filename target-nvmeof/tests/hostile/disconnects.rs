@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, admin, io as opcode};
 
+use super::fixture::{ATTACKER, Fixture, identity};
+use super::rows::{Ctx, Given, R2T_BLOCKS, check_sibling, prepare, sibling};
+use super::scenarios::Outcome;
 use crate::bytes::{self, Digests};
-use crate::fixture::{ATTACKER, Fixture, identity};
-use crate::rows::{Ctx, Given, R2T_BLOCKS, check_sibling, prepare, sibling};
-use crate::scenarios::Outcome;
 
 /// How the host disconnects.
 #[derive(Clone, Copy, Debug)]

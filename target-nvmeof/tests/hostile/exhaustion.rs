@@ -8,10 +8,10 @@ use ashlar_nvmeof::wire::log::lid;
 use ashlar_nvmeof::wire::sqe::admin;
 use ashlar_sim::conformance::within;
 
+use super::fixture::{Fixture, admin_queue, identity, io_queue, limits};
+use super::scenarios::Outcome;
 use crate::bytes::{self, Digests, Identity};
-use crate::fixture::{Fixture, admin_queue, identity, io_queue, limits};
 use crate::raw::Raw;
-use crate::scenarios::Outcome;
 
 /// Number of controllers of the host, each with the maximum number of queues, split evenly between the
 /// reactors.

@@ -179,7 +179,7 @@ pub fn run<F: Future<Output = Result<(), String>> + 'static>(
     body: impl FnOnce(Fixture) -> F + 'static,
 ) {
     let profile = Profile { pool: POOL, ..Profile::fault_free() };
-    let sim = Sim::new(seed, profile).reproduce_by("cargo test -p ashlar-nvmeof --test hostile");
+    let sim = Sim::new(seed, profile).reproduce_by("cargo test -p ashlar-nvmeof --test nvmeof hostile::");
     let target = sim.node("target", REACTORS);
     let fixture = Fixture {
         env: sim.env(sim.node("case", 1), 0),

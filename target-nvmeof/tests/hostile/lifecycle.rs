@@ -9,13 +9,13 @@ use ashlar_nvmeof::wire::Sqe;
 use ashlar_nvmeof::wire::pdu::R2t;
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, admin, io as opcode};
 
-use crate::bytes::{self, Digests, Identity};
-use crate::fixture::{
+use super::fixture::{
     ATTACHED, ATTACKER, Fixture, Host, LARGE_VOLUME_BLOCKS, admin_queue, identity, io_queue, limits,
 };
+use super::rows::{Given, prepare};
+use super::scenarios::{Outcome, expect_status};
+use crate::bytes::{self, Digests, Identity};
 use crate::raw::{Done, Raw, Received, read};
-use crate::rows::{Given, prepare};
-use crate::scenarios::{Outcome, expect_status};
 
 /// CC with shutdown (SHN = 01b) and enable.
 const SHUTDOWN: u32 = 0x46_4001;

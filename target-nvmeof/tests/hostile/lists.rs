@@ -11,11 +11,11 @@ use ashlar_volume::reservation::REGISTRANTS_MAX;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::{U16, U32, U64};
 
+use super::fixture::{Fixture, STORE_LATENCY, SUBSYSTEM, admin_queue, io_queue, volume_of};
+use super::rows::{Given, prepare};
+use super::scenarios::{Outcome, expect_status};
 use crate::bytes::{self, Digests, Identity};
-use crate::fixture::{Fixture, STORE_LATENCY, SUBSYSTEM, admin_queue, io_queue, volume_of};
 use crate::raw::{Done, Raw, Received, read as read_pdu};
-use crate::rows::{Given, prepare};
-use crate::scenarios::{Outcome, expect_status};
 
 const BLOCK: usize = 512;
 

@@ -4,10 +4,10 @@ use ashlar_nvmeof::limits::MAX_H2C_DATA_BYTES;
 use ashlar_nvmeof::wire::pdu::{flags, kind};
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, io as opcode};
 
+use super::rows::Expect::{At, Closed, Retry, S, T};
+use super::rows::Given::{Admin, Initialized, Io, R2t, Tcp};
+use super::rows::{Ctx, Given, R2T_BLOCKS, Row, row, row_with};
 use crate::bytes::{self, Digests};
-use crate::rows::Expect::{At, Closed, Retry, S, T};
-use crate::rows::Given::{Admin, Initialized, Io, R2t, Tcp};
-use crate::rows::{Ctx, Given, R2T_BLOCKS, Row, row, row_with};
 
 const QUEUES: &[Given] = &[Initialized, Admin, Io];
 const TRANSFER: usize = R2T_BLOCKS as usize * 512;
@@ -181,7 +181,7 @@ pub const DIGESTS: &[Row] = &[
         |d| d.data,
         &[Retry(0, 0x22), Retry(0, 4)],
         |c| {
-            let data = bytes::connect_data(&crate::fixture::identity(crate::fixture::ATTACKER), 0xFFFF);
+            let data = bytes::connect_data(&super::fixture::identity(super::fixture::ATTACKER), 0xFFFF);
             flip_last(bytes::capsule(c.digests, &bytes::connect(c.cid, 0, 31, 0), &data))
         },
     ),

@@ -8,8 +8,8 @@ use ashlar_nvmeof::wire::Status;
 use ashlar_nvmeof::wire::pdu::{CapsuleResp, DataPdu, R2t, TermReq, kind};
 use ashlar_nvmeof::wire::sqe::{admin, io as opcode};
 
+use super::fixture::{ATTACKER, Fixture, admin_queue, identity, io_queue};
 use crate::bytes::{self, Digests, Identity};
-use crate::fixture::{ATTACKER, Fixture, admin_queue, identity, io_queue};
 use crate::raw::{Done, RESPONSE_TIMEOUT, Raw, Received, describe, read};
 
 /// The connection's state before the bytes are sent.

@@ -9,10 +9,10 @@ use ashlar_nvmeof::wire::Status;
 use ashlar_nvmeof::wire::pdu::{CapsuleResp, TermReq, kind};
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, admin, io as opcode};
 
+use super::fixture::{ATTACKER, CASE_BLOCKS, Fixture, admin_queue, identity, io_queue, limits};
+use super::rows::{Given, R2T_BLOCKS, prepare};
 use crate::bytes::{self, Digests, Identity};
-use crate::fixture::{ATTACKER, CASE_BLOCKS, Fixture, admin_queue, identity, io_queue, limits};
 use crate::raw::{Done, Raw, Received, describe, read};
-use crate::rows::{Given, R2T_BLOCKS, prepare};
 
 pub type Outcome = Result<(), String>;
 

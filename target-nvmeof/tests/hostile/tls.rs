@@ -9,8 +9,8 @@ use ashlar_nvmeof::wire::sqe::io as opcode;
 use ashlar_tls::Session;
 use ashlar_tls::psk::{self, Derivation, Version};
 
+use super::fixture::{self, Fixture, SUBSYSTEM, TLS_SUBSYSTEM};
 use crate::bytes::{self, Digests, Identity};
-use crate::fixture::{self, Fixture, SUBSYSTEM, TLS_SUBSYSTEM};
 use crate::raw::{RESPONSE_TIMEOUT, Raw, Received};
 use crate::tunnel::Tunnel;
 

@@ -11,9 +11,9 @@ use ashlar_sim::SimEnv;
 use ashlar_sim::conformance::sleep;
 use zerocopy::little_endian::U32;
 
+use super::node::{NodePlan, subsystem_nqn};
+use super::queue::{CID_LIMIT, Lost, Queue, QueueConfig, Reply};
 use crate::bytes::{self, Identity};
-use crate::node::{NodePlan, subsystem_nqn};
-use crate::queue::{CID_LIMIT, Lost, Queue, QueueConfig, Reply};
 
 const ADMIN_ENTRIES: u16 = 32;
 /// CC with EN, IOSQES 6 and IOCQES 4.

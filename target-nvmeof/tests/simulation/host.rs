@@ -9,11 +9,11 @@ use ashlar_env::{Rng, Spawn};
 use ashlar_sim::SimEnv;
 use ashlar_sim::conformance::{join_all, sleep};
 
-use crate::controller::{Controller, ControllerConfig, host_nqn};
-use crate::model::Model;
-use crate::node::{NodePlan, Shared};
-use crate::queue::Lost;
-use crate::workload::{Access, Blocks, Compared};
+use super::controller::{Controller, ControllerConfig, host_nqn};
+use super::model::Model;
+use super::node::{NodePlan, Shared};
+use super::queue::Lost;
+use super::workload::{Access, Blocks, Compared};
 
 /// Number of blocks at the end of each volume that each worker owns exclusively.
 pub const PRIVATE_BLOCKS: u64 = 2;
@@ -182,7 +182,7 @@ impl Host {
 
     /// Returns the total number of private blocks of all hosts.
     fn private_blocks(&self) -> u64 {
-        crate::scenario::HOSTS_MAX * WORKERS_MAX * PRIVATE_BLOCKS
+        super::scenario::HOSTS_MAX * WORKERS_MAX * PRIVATE_BLOCKS
     }
 
     async fn step(&self, access: &Access<'_>, worker: u64) -> Result<(), Lost> {

@@ -9,7 +9,7 @@ use ashlar_sim::check::volume::{
 };
 use ashlar_sim::{Crash, SimEnv};
 
-use crate::node::NodePlan;
+use super::node::NodePlan;
 
 /// Identifies an in-flight write.
 pub type WriteId = u64;
@@ -37,7 +37,7 @@ struct VolumeModel {
 
 impl Model {
     pub fn new(plan: &NodePlan) -> Self {
-        let volume = |(number, volume): (usize, &crate::node::VolumePlan)| VolumeModel {
+        let volume = |(number, volume): (usize, &super::node::VolumePlan)| VolumeModel {
             checker: VolumeChecker::new(number as u64 + 1, volume.block.bytes(), volume.volatile_cache),
             block_bytes: volume.block.bytes() as usize,
             writes: BTreeMap::new(),

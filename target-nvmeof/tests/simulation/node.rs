@@ -21,7 +21,7 @@ use ashlar_sim::{Control, DiskId, NodeId, SimAccepted, SimDisk, SimEnv, SimMesh}
 use ashlar_volume::remote::{self, Exchange};
 use ashlar_volume::{AnyVolume, NoStore, PassThrough, Reservations, Settings, VolumeMessage, scratch_pool};
 
-use crate::bugs::{Bug, BuggyVolume};
+use super::bugs::{Bug, BuggyVolume};
 
 pub const PORT: u16 = 4420;
 /// The reactor that accepts connections and runs the controller manager.

@@ -1,8 +1,8 @@
 //! Tests of the simulation itself: the expected check must find each planted bug within a given number of
 //! seeds.
 
-use crate::bugs::Bug;
-use crate::scenario;
+use super::bugs::Bug;
+use super::scenario;
 
 /// Runs seeds until one detects `bug`, which must be through one of `checks`.
 fn assert_detected(bug: Bug, seeds: u64, checks: &[&str]) {

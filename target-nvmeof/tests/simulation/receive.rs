@@ -6,8 +6,8 @@ use ashlar_nvmeof::wire::Status;
 use ashlar_nvmeof::wire::pdu::{CapsuleResp, DataPdu, Header, R2t, flags, kind};
 use zerocopy::FromBytes;
 
+use super::queue::{Inner, Pending, Reply, State};
 use crate::bytes::{self, Digests};
-use crate::queue::{Inner, Pending, Reply, State};
 
 /// Upper bound on the size of a target PDU, in bytes.
 const PDU_BYTES_MAX: usize = (1 << 20) + 256;

@@ -9,13 +9,13 @@ use ashlar_env::units::BlockSize;
 use ashlar_sim::conformance::{sleep, within};
 use ashlar_sim::{Control, Crash, DiskGeometry, Failure, NodeId, Prng, Profile, Rate, Report, Sim, SimEnv};
 
-use crate::bugs::Bug;
+use super::bugs::Bug;
+use super::controller::ControllerConfig;
+use super::host::{Host, PRIVATE_BLOCKS, WORKERS_MAX};
+use super::model::Model;
+use super::node::{NodePlan, PORT, Shared, SubsystemPlan, VolumePlan};
+use super::queue::QueueConfig;
 use crate::bytes::Digests;
-use crate::controller::ControllerConfig;
-use crate::host::{Host, PRIVATE_BLOCKS, WORKERS_MAX};
-use crate::model::Model;
-use crate::node::{NodePlan, PORT, Shared, SubsystemPlan, VolumePlan};
-use crate::queue::QueueConfig;
 
 /// Maximum number of hosts in a run.
 pub const HOSTS_MAX: u64 = 3;
@@ -51,8 +51,8 @@ pub const MARKS: &[&str] = &[
 ];
 
 /// The command that reproduces a seed.
-const REPRODUCE: &str = "ASHLAR_SEED={seed} cargo test --profile sim -p ashlar-nvmeof --test simulation -- \
-                         --ignored --exact one_seed --nocapture";
+const REPRODUCE: &str = "ASHLAR_SEED={seed} cargo test --profile sim -p ashlar-nvmeof --test nvmeof -- \
+                         --ignored --exact simulation::one_seed --nocapture";
 
 /// State of the task that injects faults and runs the final checks.
 struct Nemesis {

@@ -8,9 +8,9 @@ use ashlar_sim::check::Value;
 use ashlar_sim::check::volume::WriteEnd;
 use zerocopy::little_endian::U32;
 
+use super::host::Host;
+use super::queue::{Lost, Queue, Reply};
 use crate::bytes;
-use crate::host::Host;
-use crate::queue::{Lost, Queue, Reply};
 
 const FUA: u32 = 1 << 30;
 const DEALLOCATE: u32 = 1 << 25;

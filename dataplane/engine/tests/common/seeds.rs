@@ -20,9 +20,8 @@ fn number(name: &str) -> Option<u64> {
 pub fn reproducible(sim: Sim) -> Sim {
     let thread = std::thread::current();
     let test = thread.name().expect("each test runs on a thread named after it");
-    let program = module_path!().split("::").next().expect("the path starts with the test program");
     sim.reproduce_by(&format!(
-        "ASHLAR_SEEDS=1 ASHLAR_FIRST_SEED={{seed}} cargo test -p ashlar-engine --test {program} -- --exact {test}"
+        "ASHLAR_SEEDS=1 ASHLAR_FIRST_SEED={{seed}} cargo test -p ashlar-engine --test engine -- --exact {test}"
     ))
 }
 

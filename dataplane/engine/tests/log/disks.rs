@@ -12,8 +12,8 @@ use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv};
 use uuid::Uuid;
 
+use super::support::{LANE, Model, RecordingSink, expect, operation};
 use crate::seeds::{reproducible, seeds};
-use crate::support::{LANE, Model, RecordingSink, expect, operation};
 
 type Store = ChunkStore<SimEnv, SimDisk>;
 

@@ -22,8 +22,8 @@ use ashlar_env::{Buf, BufMut, BufPool, Clock};
 use ashlar_sim::{Profile, Sim, SimEnv};
 use smallvec::SmallVec;
 
+use super::support::LANE;
 use crate::seeds::reproducible;
-use crate::support::LANE;
 
 /// The applied operations and the opened segments, in order.
 #[derive(Clone, Default)]

@@ -19,11 +19,11 @@ use ashlar_engine::testing::Medium;
 use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, Failure, Marks, NodeId, Profile, Sim, SimEnv, sometimes};
 
-use crate::seeds::{reproducible, seeds};
-use crate::support::{
+use super::support::{
     LANE, Model, Recording, RecordingSink, SlowCoordinator, Store, check_data, check_replicas, expect,
     operation,
 };
+use crate::seeds::{reproducible, seeds};
 
 const WRITERS: u64 = 5;
 const SEGMENT_BYTES: u32 = 64 << 10;

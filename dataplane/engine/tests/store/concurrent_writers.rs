@@ -13,10 +13,10 @@ use ashlar_engine::ids::{ChunkId, Epoch};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
 
-use crate::faulty_disk::{Counters, FaultyDisk};
-use crate::model::{Model, id};
-use crate::recorder::{Handle, Recorder, Store};
-use crate::{SLOT_BYTES, geometry, options};
+use super::faulty_disk::{Counters, FaultyDisk};
+use super::model::{Model, id};
+use super::recorder::{Handle, Recorder, Store};
+use super::{SLOT_BYTES, geometry, options};
 
 const WRITERS: u64 = 3;
 const STEPS: usize = 40;
@@ -215,7 +215,7 @@ async fn through_crashes(bench: Bench, env: SimEnv) {
 fn run(seed: u64) -> u64 {
     let profile = Profile { pool: Profile::fault_free().pool, ..Profile::swarm(seed) };
     let sim = Sim::new(seed, profile)
-        .reproduce_by("cargo test -p ashlar-engine --test store concurrent_writers (seed {seed})");
+        .reproduce_by("cargo test -p ashlar-engine --test engine concurrent_writers (seed {seed})");
     let geometry = DiskGeometry {
         volatile_cache: !seed.is_multiple_of(4),
         discard_zeroes: seed.is_multiple_of(2),

@@ -13,9 +13,9 @@ use ashlar_env::{DiskError, Env};
 use ashlar_sim::{DiskGeometry, DiskId, Profile, Sim, SimDisk, SimEnv};
 use uuid::Uuid;
 
-use crate::faulty_disk::{Counters, FaultyDisk};
-use crate::model::id;
-use crate::{SLOTS, fault_free, geometry, options};
+use super::faulty_disk::{Counters, FaultyDisk};
+use super::model::id;
+use super::{SLOTS, fault_free, geometry, options};
 
 type Store = ChunkStore<SimEnv, SimDisk>;
 

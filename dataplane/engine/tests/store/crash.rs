@@ -10,10 +10,10 @@ use ashlar_engine::store::ChunkStore;
 use ashlar_env::Clock;
 use ashlar_sim::{Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
 
-use crate::faulty_disk::{Counters, FaultyDisk, InjectedFault};
-use crate::model::{Model, id};
-use crate::recorder::{Recorder, Store};
-use crate::{geometry, options};
+use super::faulty_disk::{Counters, FaultyDisk, InjectedFault};
+use super::model::{Model, id};
+use super::recorder::{Recorder, Store};
+use super::{geometry, options};
 
 impl Recorder {
     /// Exercises each operation, with slot reuse and concurrent appends. `base` is the first segment number.

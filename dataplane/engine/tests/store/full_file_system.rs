@@ -11,8 +11,8 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Disk, DiskError};
 use ashlar_sim::{Allocator, Profile, Sim, SimDisk, SimEnv};
 
-use crate::model::id;
-use crate::{Boxed, geometry_of, join, options};
+use super::model::id;
+use super::{Boxed, geometry_of, join, options};
 
 type Store = ChunkStore<SimEnv, SimDisk>;
 

@@ -13,9 +13,9 @@ use ashlar_env::disk::Durability;
 use ashlar_env::{Clock, Disk, Env};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimDisk, SimEnv};
 
-use crate::faulty_disk::{Counters, FaultyDisk, InjectedFault};
-use crate::model::id;
-use crate::{SLOT_BYTES, SLOTS, fault_free, geometry, options};
+use super::faulty_disk::{Counters, FaultyDisk, InjectedFault};
+use super::model::id;
+use super::{SLOT_BYTES, SLOTS, fault_free, geometry, options};
 
 type Store = ChunkStore<SimEnv, SimDisk>;
 

@@ -14,9 +14,9 @@ use ashlar_env::{Clock, Env, Spawn};
 use ashlar_sim::{DiskId, Profile, Sim, SimEnv};
 use uuid::Uuid;
 
-use crate::delaying_disk::DelayingDisk;
-use crate::model::id;
-use crate::{SLOTS, fault_free, geometry, options};
+use super::delaying_disk::DelayingDisk;
+use super::model::id;
+use super::{SLOTS, fault_free, geometry, options};
 
 type Store = ChunkStore<SimEnv, DelayingDisk>;
 

@@ -13,9 +13,9 @@ use ashlar_env::{Clock, Env, Spawn};
 use ashlar_sim::{Control, Crash, DiskFaults, DiskGeometry, DiskId, NodeId, Profile, Rate, Sim, SimEnv};
 use uuid::Uuid;
 
-use crate::faulty_disk::{Counters, FaultyDisk, InjectedFault};
-use crate::model::{fill, id};
-use crate::{SLOTS, geometry, options};
+use super::faulty_disk::{Counters, FaultyDisk, InjectedFault};
+use super::model::{fill, id};
+use super::{SLOTS, geometry, options};
 
 type Store = ChunkStore<SimEnv, FaultyDisk>;
 type TestPool = Pool<SimEnv, FaultyDisk>;
@@ -150,7 +150,7 @@ fn replicas_are_on_different_devices_and_space_is_used_evenly() {
             // Request both replicas concurrently, as a writer does.
             let (a, b) =
                 (pool.create(chunk_id(segment, 0), Epoch(1)), pool.create(chunk_id(segment, 1), Epoch(1)));
-            let both = crate::join(vec![Box::pin(a) as crate::Boxed<_>, Box::pin(b)]).await;
+            let both = super::join(vec![Box::pin(a) as super::Boxed<_>, Box::pin(b)]).await;
             let devices: Vec<_> = both.into_iter().map(|chunk| chunk.unwrap().device()).collect();
             assert_ne!(devices[0], devices[1]);
         }
@@ -316,7 +316,7 @@ fn drain_fails_if_the_device_is_removed() {
             taken.remove(device(0), true)?;
             taken.add(first).await.map(drop)
         };
-        let both = crate::join(vec![Box::pin(drain) as crate::Boxed<_>, Box::pin(remove_device)]).await;
+        let both = super::join(vec![Box::pin(drain) as super::Boxed<_>, Box::pin(remove_device)]).await;
         assert_eq!(both, [Err(PoolError::Unknown { device: device(0) }), Ok(())]);
         assert_eq!(stores[0].list(None), held);
         // The aborted drain leaves nothing that blocks the next one.
@@ -588,7 +588,7 @@ fn rebuild_moves_to_another_device_if_its_target_is_removed() {
             assert_eq!(taken.remove(device(0), true), Ok(vec![]));
             device(0)
         };
-        let both = crate::join(vec![Box::pin(create) as crate::Boxed<_>, Box::pin(remove_device)]).await;
+        let both = super::join(vec![Box::pin(create) as super::Boxed<_>, Box::pin(remove_device)]).await;
         assert_eq!(both, [device(1), device(0)]);
         assert_eq!(pool.drain(device(1), |_| ()).await.unwrap().open, [again]);
     });

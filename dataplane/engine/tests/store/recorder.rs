@@ -10,9 +10,9 @@ use ashlar_env::Env;
 use ashlar_env::buf::Buf;
 use ashlar_sim::SimEnv;
 
-use crate::faulty_disk::FaultyDisk;
-use crate::model::{Model, fill};
-use crate::{Boxed, join};
+use super::faulty_disk::FaultyDisk;
+use super::model::{Model, fill};
+use super::{Boxed, join};
 
 pub type Store = ChunkStore<SimEnv, FaultyDisk>;
 pub type Handle = LocalChunk<SimEnv, FaultyDisk>;

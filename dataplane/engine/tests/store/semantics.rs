@@ -9,8 +9,8 @@ use ashlar_env::buf::Buf;
 use ashlar_env::{Clock, Env};
 use ashlar_sim::{SimDisk, SimEnv};
 
-use crate::model::id;
-use crate::{Boxed, SLOT_BYTES, SLOTS, fault_free, fault_free_on, geometry_of, join, options};
+use super::model::id;
+use super::{Boxed, SLOT_BYTES, SLOTS, fault_free, fault_free_on, geometry_of, join, options};
 
 type Store = ChunkStore<SimEnv, SimDisk>;
 

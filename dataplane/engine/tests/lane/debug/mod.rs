@@ -23,7 +23,7 @@ use ashlar_env::{Clock, Env};
 use ashlar_sim::{Control, DiskGeometry, DiskId, Profile, Sim, SimDisk, SimEnv};
 use uuid::Uuid;
 
-use super::seeds::reproducible;
+use crate::seeds::reproducible;
 
 const KEY: LaneKey = LaneKey(0xABCD);
 const CLUSTER: Uuid = Uuid::from_u128(2);

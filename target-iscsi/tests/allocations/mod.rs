@@ -3,15 +3,13 @@
 //! initiator's PDUs are encoded in advance. `fairness.rs` uses the same setup to check time slicing between
 //! connections.
 
-#[allow(dead_code, reason = "each test uses a part")]
-#[path = "../common/bytes.rs"]
-mod bytes;
 mod fairness;
 mod host;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::bytes::Digests;
 use ashlar_env::Volume;
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_iscsi::limits::Limits;
@@ -21,7 +19,6 @@ use ashlar_iscsi::server::message::Message;
 use ashlar_iscsi::view::{Access, Portal, Target, Targets, Unit};
 use ashlar_sim::no_alloc::{ADDRESS, NoAllocDisk, NoAllocEnv, SingleReactorMesh};
 use ashlar_volume::{NoStore, Null, PassThrough, Reservations, Settings, scratch_pool};
-use bytes::Digests;
 use host::{Host, Kind};
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));

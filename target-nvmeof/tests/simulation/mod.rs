@@ -10,9 +10,6 @@
 //! must be reached.
 
 mod bugs;
-#[allow(dead_code, reason = "the fuzz targets use the rest")]
-#[path = "../common/bytes.rs"]
-mod bytes;
 mod controller;
 mod host;
 mod model;
@@ -107,7 +104,7 @@ fn one_seed() {
 /// Runs `seed` in a child process and returns its summary line.
 fn run_in_child_process(seed: u64) -> String {
     let output = Command::new(std::env::current_exe().expect("the test binary has a path"))
-        .args(["--ignored", "--exact", "one_seed", "--nocapture"])
+        .args(["--ignored", "--exact", "simulation::one_seed", "--nocapture"])
         .env("ASHLAR_SEED", seed.to_string())
         .output()
         .expect("the test binary can be executed");

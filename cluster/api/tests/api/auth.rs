@@ -1,7 +1,5 @@
 //! Tokens, roles and HTTPS.
 
-mod common;
-
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -12,7 +10,8 @@ use std::time::{Duration, Instant};
 use ashlar_api::client::Client;
 use ashlar_api::credentials::{CA_FILE, Credentials, TOKEN_FILE};
 use ashlar_control::api::{ApiErrorKind, CreateTokenRequest, Phase, Role};
-use common::Server;
+
+use crate::common::Server;
 
 fn create_token(server: &Server, role: Role) -> String {
     let request = CreateTokenRequest { name: Some(role.as_str().into()), role, valid_for_ms: None };

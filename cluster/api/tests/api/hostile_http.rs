@@ -1,13 +1,12 @@
 //! Tests that broken or malicious API clients are rejected and do not affect other clients.
 
-mod common;
-
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
 use ashlar_api::http::{BODY_BYTES_MAX, CONNECTIONS_MAX};
 use ashlar_control::api::ErrorBody;
-use common::Server;
+
+use crate::common::Server;
 
 /// The first bytes of a TLS handshake.
 const TLS_PREFIX: &str = "\x16\x03\x01";

@@ -1,7 +1,5 @@
 //! TCP between a reactor and its peer, observed from both sides.
 
-mod common;
-
 use std::future::poll_fn;
 use std::io::{IoSlice, IoSliceMut, Read, Write};
 use std::net::{SocketAddr, TcpStream as StdStream};
@@ -10,7 +8,8 @@ use std::time::{Duration, Instant};
 use ashlar_env::net::NetError;
 use ashlar_env::{Listener, Mesh, Net, ReactorId, Spawn, Stream};
 use ashlar_runtime::{Accepted, ReactorEnv, Runtime, Spin, TcpStream};
-use common::{SHORT, runtime};
+
+use crate::common::{SHORT, runtime};
 
 const ANY: &str = "127.0.0.1:0";
 

@@ -1,7 +1,5 @@
 //! Tests of the API through its client: every request, the exit code of every error, and restarts.
 
-mod common;
-
 use std::time::{Duration, Instant};
 
 use ashlar_api::client::{ClientError, EXIT_NO_NODE};
@@ -9,7 +7,8 @@ use ashlar_api::http;
 use ashlar_control::api::*;
 use ashlar_control::service::Startup;
 use ashlar_state::{Action, ChapSecret, VolumeId};
-use common::{Server, block_on};
+
+use crate::common::{Server, block_on};
 
 fn memory(name: &str) -> CreateVolumeRequest {
     CreateVolumeRequest {

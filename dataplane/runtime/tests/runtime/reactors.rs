@@ -1,7 +1,5 @@
 //! Reactors: time, tasks, links, sleep and wake-up, start and end.
 
-mod common;
-
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, mpsc};
@@ -11,7 +9,8 @@ use std::time::{Duration, Instant};
 use ashlar_env::spawn::yield_now;
 use ashlar_env::{Clock, Env, Mesh, ReactorId, Rng, Spawn};
 use ashlar_runtime::{MeshEnd, NoReply, Runtime, RuntimeConfig, Spin, StartError};
-use common::{SHORT, runtime};
+
+use crate::common::{SHORT, runtime};
 
 async fn recv<M: Send + 'static>(mesh: &MeshEnd<M>) -> (ReactorId, M) {
     poll_fn(|cx| mesh.poll_recv(cx)).await

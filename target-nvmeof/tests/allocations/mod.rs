@@ -2,15 +2,13 @@
 //! server, the transport and a volume. Everything runs on the test thread, and the host's PDUs are prebuilt.
 //! `fairness.rs` uses the same setup to check the time slices of connections.
 
-#[allow(dead_code, reason = "each test uses a subset")]
-#[path = "../common/bytes.rs"]
-mod bytes;
 mod fairness;
 mod host;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::bytes::Digests;
 use ashlar_env::Volume;
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_nvmeof::controller_manager::ManagerConfig;
@@ -21,7 +19,6 @@ use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets}
 use ashlar_nvmeof::wire::sqe::io;
 use ashlar_sim::no_alloc::{ADDRESS, NoAllocDisk, NoAllocEnv, SingleReactorMesh};
 use ashlar_volume::{NoStore, Null, PassThrough, Reservations, Settings, scratch_pool};
-use bytes::Digests;
 use host::Host;
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));

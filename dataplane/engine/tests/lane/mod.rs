@@ -3,17 +3,13 @@
 
 mod debug;
 mod dedup;
-mod devices;
-#[path = "../common/epochs.rs"]
-mod epochs;
+pub mod devices;
 mod erasure;
 mod formats;
-mod harness;
+pub mod harness;
 mod recovery;
-mod replication;
-#[path = "../common/seeds.rs"]
-mod seeds;
+pub mod replication;
 mod snapshots;
-mod space;
+pub mod space;
 mod volumes;
-mod workload;
+pub mod workload;

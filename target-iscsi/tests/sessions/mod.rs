@@ -1,9 +1,6 @@
 //! Interactions between sessions, with the whole server on two simulated reactors. Tests of hostile inputs
 //! carry their row number in their name.
 
-#[allow(dead_code, reason = "other tests need more of it")]
-#[path = "../common/bytes.rs"]
-mod bytes;
 mod node;
 mod order;
 mod raw;

@@ -3,8 +3,6 @@
 //! The parent runs this test program as a child, which creates volumes and prints each acknowledgement. Every
 //! change acknowledged before the kill must exist afterwards.
 
-mod common;
-
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command as Process, Stdio};
@@ -13,7 +11,8 @@ use std::time::Duration;
 use ashlar_control::store::{FILE_NAME, read_state};
 use ashlar_state::Action;
 use ashlar_state::testing::new_volume;
-use common::{Server, block_on};
+
+use crate::common::{Server, block_on};
 
 const DIRECTORY_OF_CHILD: &str = "ASHLAR_TEST_KILL_DIRECTORY";
 
@@ -47,7 +46,7 @@ fn acknowledged_commands_survive_kills() {
     let mut total = 0;
     for round in 0..8u64 {
         let mut child = Process::new(std::env::current_exe().unwrap())
-            .args(["--exact", "child", "--nocapture", "--test-threads=1"])
+            .args(["--exact", "kill::child", "--nocapture", "--test-threads=1"])
             .env(DIRECTORY_OF_CHILD, directory.path())
             .stdout(Stdio::piped())
             .spawn()

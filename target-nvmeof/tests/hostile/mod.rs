@@ -8,8 +8,6 @@
 //! connections, controllers, tasks and buffers must be back at their baseline.
 
 mod authentication;
-#[path = "../common/bytes.rs"]
-mod bytes;
 mod commands;
 mod disconnects;
 mod exhaustion;
@@ -17,13 +15,9 @@ mod fixture;
 mod lifecycle;
 mod lists;
 mod pdus;
-#[path = "../common/raw.rs"]
-mod raw;
 mod rows;
 mod scenarios;
 mod tls;
-#[path = "../common/tunnel.rs"]
-mod tunnel;
 
 use ashlar_nvmeof::wire::sqe::io as opcode;
 

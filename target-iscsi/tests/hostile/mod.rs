@@ -12,8 +12,6 @@
 //! Further cases that need no connection are among the unit tests of the session, the login and the device
 //! server (`hostile` and `tests` in `src`).
 
-#[path = "../common/bytes.rs"]
-mod bytes;
 mod commands;
 mod disconnects;
 mod exhaustion;

@@ -1,13 +1,12 @@
 //! The conformance suite, the same that the simulator passes, on Linux.
 
-mod common;
-
 use std::net::SocketAddr;
 
 use ashlar_env::{Disk, Mesh};
 use ashlar_runtime::{Device, OpenDevice, OpenOptions, ReactorEnv, Runtime, RuntimeConfig, Spin};
 use ashlar_sim::conformance::{buffers, clock, disk, mesh, net, spawn};
-use common::{SHORT, runtime};
+
+use crate::common::{SHORT, runtime};
 
 /// Runs `test` on a new reactor twice: once without spinning, and once with a short spin.
 fn on_reactor<F: Future<Output = ()> + 'static>(test: impl FnOnce(ReactorEnv) -> F + Copy + Send + 'static) {

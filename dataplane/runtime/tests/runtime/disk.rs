@@ -1,7 +1,5 @@
 //! Devices: files direct and cached, block devices, memory and null; their limits and their failures.
 
-mod common;
-
 use std::future::poll_fn;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,7 +13,8 @@ use ashlar_env::{Env, Spawn};
 use ashlar_runtime::{
     BufferRegistration, Device, OpenDevice, OpenError, OpenOptions, ReactorEnv, Runtime, RuntimeConfig, Spin,
 };
-use common::{SHORT, runtime};
+
+use crate::common::{SHORT, runtime};
 
 const MIB: u64 = 1 << 20;
 const CACHED: OpenOptions =

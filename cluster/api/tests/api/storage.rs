@@ -1,11 +1,10 @@
 //! Tests of devices, groups, snapshots, clones and operations through the API, with a fake engine.
 
-mod common;
-
 use ashlar_api::client::{Client, ClientError};
 use ashlar_control::api::*;
 use ashlar_state::{Action, GroupId};
-use common::Server;
+
+use crate::common::{Server, block_on};
 
 const DISK: &str = "/dev/nvme1n1";
 
@@ -110,7 +109,7 @@ fn devices_from_addition_to_removal() {
 
     // The engine has migrated all data.
     let finish = Action::FinishOperation { operation: 1, failure: None };
-    common::block_on(server.control.submit(finish)).unwrap();
+    block_on(server.control.submit(finish)).unwrap();
     let ended = client.operations().unwrap().operations;
     assert_eq!((ended.len(), ended[0].state), (1, OperationState::Done));
     assert_eq!(client.device(DISK).unwrap().state, DeviceState::Removed);
@@ -131,7 +130,7 @@ fn failed_device_raises_a_warning() {
     client.create_volume(&log("db")).unwrap();
     let id = client.device(DISK).unwrap().id;
     let fail = Action::FailDevice { device: id, cause: "a write failed".into() };
-    common::block_on(server.control.submit(fail)).unwrap();
+    block_on(server.control.submit(fail)).unwrap();
     let device = client.device(DISK).unwrap();
     assert_eq!((device.state, device.fault.as_deref()), (DeviceState::Failed, Some("a write failed")));
     let warnings = client.status().unwrap().warnings;

@@ -1,0 +1,8 @@
+//! Integration tests of the API server and its client.
+
+mod auth;
+mod common;
+mod hostile_http;
+mod kill;
+mod requests;
+mod storage;

@@ -1,0 +1,8 @@
+//! Integration tests of the simulator.
+
+mod conformance;
+mod determinism;
+mod disks;
+mod executor;
+mod network;
+mod planted;
