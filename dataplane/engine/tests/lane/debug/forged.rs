@@ -17,17 +17,18 @@ use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::units::{ByteRange, VolumeId};
-use ashlar_sim::{DiskGeometry, DiskImage, Failure, Prng, Profile, Sim, SimDisk, SimEnv};
+use ashlar_sim::{DiskGeometry, DiskImage, Failure, Prng, Profile, Sim, SimEnv};
 use uuid::Uuid;
 
 use super::{CLUSTER, KEY, SIZE_BYTES, SLOT_BYTES, World, volume};
+use crate::harness::faulty_disk::TestDisk;
 use crate::seeds::{reproducible, seeds};
 
 const OTHER: LaneKey = LaneKey(0xBEEF);
 const BLOCKS: u64 = 256;
 const FANOUT: usize = 512;
 
-type SimLaneSet = LaneSet<SimEnv, SimDisk>;
+type SimLaneSet = LaneSet<SimEnv, TestDisk>;
 
 /// Runs `body` on a disk initialized from `image`, or on a blank disk. Returns the resulting image.
 fn on<F: Future<Output = ()> + 'static>(
@@ -42,7 +43,7 @@ fn on<F: Future<Output = ()> + 'static>(
         Some(image) => control.disk_from("disk", geometry, image),
         None => control.disk("disk", geometry),
     };
-    control.clone().goal_on(node, 0, move |env| body(World { control, env, disk }));
+    control.clone().goal_on(node, 0, move |env| body(World { control, node, env, disk }));
     sim.run()?;
     Ok(sim.control().image(disk))
 }

@@ -9,9 +9,10 @@ use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::Env;
 use ashlar_env::disk::{Disk, Durability};
-use ashlar_sim::{SimDisk, SimEnv};
+use ashlar_sim::SimEnv;
 
 use super::{CLUSTER, KEY, SIZE_BYTES, World, run};
+use crate::harness::faulty_disk::TestDisk;
 
 const ALIGN: usize = 512;
 
@@ -52,7 +53,7 @@ impl World {
         Ok(())
     }
 
-    pub async fn opened(&self) -> Result<LaneSet<SimEnv, SimDisk>, LaneError> {
+    pub async fn opened(&self) -> Result<LaneSet<SimEnv, TestDisk>, LaneError> {
         let store = ChunkStore::open(self.env.clone(), self.open()).await.unwrap();
         let lane_set = LaneSet::new(self.env.clone(), CLUSTER, LaneConfig::default());
         lane_set.add(store).await.unwrap();

@@ -9,6 +9,7 @@ mod unreadable_map;
 mod verify;
 
 use std::future::Future;
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::debug::{DumpTarget, Finding, StoreCheck, check, dump};
@@ -20,9 +21,10 @@ use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::units::{ByteRange, VolumeId};
 use ashlar_env::{Clock, Env};
-use ashlar_sim::{Control, DiskGeometry, DiskId, Profile, Sim, SimDisk, SimEnv};
+use ashlar_sim::{Control, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
 use uuid::Uuid;
 
+use crate::harness::faulty_disk::TestDisk;
 use crate::seeds::reproducible;
 
 const KEY: LaneKey = LaneKey(0xABCD);
@@ -38,6 +40,7 @@ const fn volume() -> VolumeId {
 #[derive(Clone)]
 struct World {
     control: Control,
+    node: NodeId,
     env: SimEnv,
     disk: DiskId,
 }
@@ -47,13 +50,21 @@ fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F + 'static
     let control = sim.control();
     let node = control.node("node", 1);
     let disk = control.disk("disk", DiskGeometry::of_bytes(SIZE_BYTES));
-    control.clone().goal_on(node, 0, move |env| body(World { control, env, disk }));
+    control.clone().goal_on(node, 0, move |env| body(World { control, node, env, disk }));
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 impl World {
-    fn open(&self) -> SimDisk {
-        self.env.open_disk(self.disk)
+    /// Injects no faults. With a plain `SimDisk`, the whole engine would be compiled once more.
+    fn open(&self) -> TestDisk {
+        TestDisk {
+            disk: self.env.open_disk(self.disk),
+            control: self.control.clone(),
+            node: self.node,
+            env: self.env.clone(),
+            fault_schedule: Rc::default(),
+            disk_state: Rc::default(),
+        }
     }
 
     fn hash(&self) -> u64 {
@@ -61,7 +72,7 @@ impl World {
     }
 
     /// Formats the disk and returns a `LaneSet` that uses it.
-    async fn format(&self, config: LaneConfig) -> LaneSet<SimEnv, SimDisk> {
+    async fn format(&self, config: LaneConfig) -> LaneSet<SimEnv, TestDisk> {
         let options = FormatOptions {
             slot_bytes: SLOT_BYTES,
             fence_entries: 4,
@@ -105,7 +116,7 @@ impl World {
 
     /// Overwrites every other block of those that [`Self::fill`] wrote last, then compacts the remaining
     /// ones.
-    async fn fragment_and_compact(&self, lane_set: &LaneSet<SimEnv, SimDisk>) {
+    async fn fragment_and_compact(&self, lane_set: &LaneSet<SimEnv, TestDisk>) {
         let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
         for block in (20..60).step_by(2) {
             disk.write(block * 4096, self.block(99), Durability::Fua).await.unwrap();
@@ -114,7 +125,7 @@ impl World {
     }
 
     /// Overwrites blocks 64 to 191 with several times the device capacity, then verifies them.
-    async fn churn(&self, lane_set: &LaneSet<SimEnv, SimDisk>) {
+    async fn churn(&self, lane_set: &LaneSet<SimEnv, TestDisk>) {
         let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
         let data = |round, block| self.block((round + block) as u8 & 0x7F);
         for round in 0..60 {

@@ -8,11 +8,12 @@ use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{Clock, Env};
-use ashlar_sim::{SimDisk, SimEnv};
+use ashlar_sim::SimEnv;
 
 use super::{CLUSTER, KEY, SLOT_BYTES, World, run, volume};
+use crate::harness::faulty_disk::TestDisk;
 
-type SimLaneSet = LaneSet<SimEnv, SimDisk>;
+type SimLaneSet = LaneSet<SimEnv, TestDisk>;
 
 /// An effectively unlimited rate, in bytes per second.
 const FAST: u64 = 1 << 40;

@@ -12,21 +12,22 @@ use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::Clock;
 use ashlar_env::disk::{Disk, Durability};
-use ashlar_sim::{SimDisk, SimEnv};
+use ashlar_sim::SimEnv;
 
 use super::{CLUSTER, KEY, World, run, volume};
+use crate::harness::faulty_disk::TestDisk;
 
 /// An effectively unlimited rate, in bytes per second.
 const FAST: u64 = 1 << 40;
 
-async fn open(world: &World) -> LaneSet<SimEnv, SimDisk> {
+async fn open(world: &World) -> LaneSet<SimEnv, TestDisk> {
     let lane_set = LaneSet::new(world.env.clone(), CLUSTER, LaneConfig::default());
     lane_set.add(ChunkStore::open(world.env.clone(), world.open()).await.unwrap()).await.unwrap();
     lane_set.open(KEY).await.unwrap();
     lane_set
 }
 
-async fn verified(lane_set: &LaneSet<SimEnv, SimDisk>) -> VerifyReport {
+async fn verified(lane_set: &LaneSet<SimEnv, TestDisk>) -> VerifyReport {
     let report = RefCell::default();
     lane_set.lane(KEY).unwrap().verify(FAST, &report).await.unwrap();
     report.into_inner()

@@ -139,7 +139,7 @@ fn the_offline_check_needs_the_key_and_reports_no_corruption_without_it() {
         drop(world.open().await.unwrap());
         world.restart(Crash::Power);
         let check = async |keys| {
-            let disks = vec![("disk".to_owned(), world.env().open_disk(world.disks[0]))];
+            let disks = vec![("disk".to_owned(), world.disk(0))];
             check_with(&world.env(), disks, ControlState { keys, ..ControlState::default() }).await
         };
         let report = check(BTreeMap::new()).await;

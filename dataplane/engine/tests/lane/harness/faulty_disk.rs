@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::disk::{Disk, DiskError, DiskInfo, DiskProbe, Durability};
+use ashlar_env::overlay::Overlaid;
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Instant, Rng};
 use ashlar_sim::{Control, Crash, NodeId, SimDisk, SimEnv};
@@ -130,6 +131,12 @@ impl TestDisk {
             delay(&env, &disk_state).await;
             if matches!(injected, Some(InjectedFault::Fail { .. })) { Err(failure) } else { outcome }
         })
+    }
+}
+
+impl Overlaid for TestDisk {
+    fn overlaid(&self) -> Self {
+        Self { disk: self.disk.overlaid(), ..self.clone() }
     }
 }
 

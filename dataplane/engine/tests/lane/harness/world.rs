@@ -262,7 +262,7 @@ impl World {
         Self { reactor, ..self.clone() }
     }
 
-    fn disk(&self, at: usize) -> TestDisk {
+    pub fn disk(&self, at: usize) -> TestDisk {
         self.disk_on(at, self.disk_env())
     }
 
