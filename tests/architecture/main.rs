@@ -113,6 +113,12 @@ fn every_source_file_is_reached_from_a_target() {
 }
 
 #[test]
+fn every_test_is_in_a_tested_target() {
+    let workspace = Workspace::load();
+    assert_no_violations(modules::check_tests_run(&workspace.tested_targets, &workspace.rust_texts()));
+}
+
+#[test]
 fn every_fuzz_target_is_listed_and_has_a_corpus() {
     let workspace = Workspace::load();
     let mut found = Vec::new();

@@ -9,6 +9,29 @@ use crate::scan::{line_of, scan, words};
 /// Reports unreachable and missing files. `files` maps the path of every Rust file to its text, and `targets`
 /// lists the root files of the Cargo targets.
 pub fn check(targets: &[String], files: &BTreeMap<String, String>) -> Vec<Violation> {
+    let (reached, mut found) = reach(targets, files);
+    let lost = files.keys().filter(|path| !reached.contains(*path));
+    found.extend(lost.map(|path| Violation::new(path, 0, "no `mod` declares this file")));
+    found
+}
+
+/// Reports tests that never run. `tested` lists the root files of the targets that Cargo builds as tests.
+pub fn check_tests_run(tested: &[String], files: &BTreeMap<String, String>) -> Vec<Violation> {
+    let (reached, _) = reach(tested, files);
+    let first_test = |(path, text): (&String, &String)| {
+        let code = scan(text).code;
+        let at = code.find("#[test]").or_else(|| code.find("#[tokio::test"))?;
+        Some(Violation::new(
+            path,
+            line_of(text, at),
+            "this test never runs: set `test = true` for its target",
+        ))
+    };
+    files.iter().filter(|(path, _)| !reached.contains(*path)).filter_map(first_test).collect()
+}
+
+/// Returns the files that are part of `targets`, and a violation for each declared module without a file.
+fn reach(targets: &[String], files: &BTreeMap<String, String>) -> (BTreeSet<String>, Vec<Violation>) {
     let mut found = Vec::new();
     let mut reached = BTreeSet::new();
     let mut ahead: Vec<(String, bool)> = targets.iter().map(|target| (target.clone(), true)).collect();
@@ -25,9 +48,7 @@ pub fn check(targets: &[String], files: &BTreeMap<String, String>) -> Vec<Violat
             }
         }
     }
-    let lost = files.keys().filter(|path| !reached.contains(*path));
-    found.extend(lost.map(|path| Violation::new(path, 0, "no `mod` declares this file")));
-    found
+    (reached, found)
 }
 
 struct Declared {
@@ -104,6 +125,14 @@ mod tests {
             ("x/y.rs", ""),
         ];
         assert_eq!(violations(&files), [""; 0]);
+    }
+
+    #[test]
+    fn tests_outside_tested_targets_are_reported() {
+        let files = [("a/lib.rs", "mod b; // #[test]"), ("a/b.rs", "#[test]\nfn t() {}")];
+        let files = BTreeMap::from(files.map(|(path, text)| (path.to_owned(), text.to_owned())));
+        assert!(check_tests_run(&["a/lib.rs".to_owned()], &files).is_empty());
+        assert_eq!(check_tests_run(&[], &files).len(), 1);
     }
 
     #[test]

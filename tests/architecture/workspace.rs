@@ -30,6 +30,8 @@ pub struct Workspace {
     pub packages: Vec<Package>,
     /// The root source files of the Cargo targets.
     pub targets: Vec<String>,
+    /// Those of `targets` that Cargo builds as tests.
+    pub tested_targets: Vec<String>,
     pub files: Vec<File>,
     /// The paths of all files, including fuzz corpora.
     names: Vec<String>,
@@ -57,8 +59,8 @@ impl Workspace {
             File { path: path.clone(), text: String::from_utf8_lossy(&text).into_owned() }
         };
         let files: Vec<File> = names.iter().filter(is_text).map(read).collect();
-        let (packages, targets) = metadata(root);
-        Self { packages, targets, files, names }
+        let (packages, targets, tested_targets) = metadata(root);
+        Self { packages, targets, tested_targets, files, names }
     }
 
     pub fn sources(&self) -> impl Iterator<Item = &File> {
@@ -95,8 +97,8 @@ fn list(root: &Path, folder: &Path, names: &mut Vec<String>) {
     }
 }
 
-/// Returns the crates and the root files of their targets, from `cargo metadata`.
-fn metadata(root: &Path) -> (Vec<Package>, Vec<String>) {
+/// Returns the crates, the root files of their targets and those of the tested ones, from `cargo metadata`.
+fn metadata(root: &Path) -> (Vec<Package>, Vec<String>, Vec<String>) {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
         .current_dir(root)
@@ -110,9 +112,12 @@ fn metadata(root: &Path) -> (Vec<Package>, Vec<String>) {
     };
     let all = metadata["packages"].as_array().expect("packages");
     let mut targets = Vec::new();
+    let mut tested_targets = Vec::new();
     let mut packages = Vec::new();
     for package in all {
         let own = package["targets"].as_array().expect("targets").iter();
+        let tested = own.clone().filter(|target| target["test"] == true);
+        tested_targets.extend(tested.map(|target| relative(&target["src_path"])));
         targets.extend(own.map(|target| relative(&target["src_path"])));
         let name = package["name"].as_str().expect("a name").to_owned();
         // Fuzz crates may depend on any crate that they test.
@@ -134,5 +139,5 @@ fn metadata(root: &Path) -> (Vec<Package>, Vec<String>) {
                 .collect(),
         });
     }
-    (packages, targets)
+    (packages, targets, tested_targets)
 }
