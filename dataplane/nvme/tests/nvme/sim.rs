@@ -26,7 +26,9 @@ fn all_checks_pass_under_faults_with_full_coverage() {
         operations += report.operations;
     }
     let missing: Vec<_> = MARKS.iter().filter(|mark| !marks.contains(*mark)).collect();
-    assert!(missing.is_empty(), "never reached: {missing:?}");
+    // Other selections of seeds need not reach every mark.
+    let includes_usual = seeds(150).start == 0 && seeds(150).end >= 150;
+    assert!(!includes_usual || missing.is_empty(), "never reached: {missing:?}");
     println!("{operations} operations");
 }
 

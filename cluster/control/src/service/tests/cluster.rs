@@ -382,12 +382,13 @@ async fn inject_faults(cluster: &Cluster) {
     }
 }
 
-/// `ASHLAR_SEEDS` sets the number of seeds.
+/// `ASHLAR_SEEDS` sets the number of seeds, and `ASHLAR_FIRST_SEED` the first.
 #[test]
 fn answers_hold_and_data_planes_converge_under_random_faults() {
-    let seeds = std::env::var("ASHLAR_SEEDS").map_or(3, |text| text.parse().unwrap());
+    let first: u64 = std::env::var("ASHLAR_FIRST_SEED").map_or(0, |text| text.parse().unwrap());
+    let seeds: u64 = std::env::var("ASHLAR_SEEDS").map_or(3, |text| text.parse().unwrap());
     let acknowledged = Rc::new(Cell::new(0));
-    for seed in 0..seeds {
+    for seed in first..first + seeds {
         let acknowledged = acknowledged.clone();
         simulate(seed, async move |cluster| {
             cluster
