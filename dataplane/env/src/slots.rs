@@ -43,7 +43,15 @@ impl SlotId {
 /// assert_eq!(slots.poll_next(&mut cx), Poll::Ready(None));
 /// ```
 pub struct Slots<F> {
-    entries: Vec<Slot<F>>,
+    /// Indexed like the slots of `table`.
+    futures: Vec<Pin<Box<Option<F>>>>,
+    table: SlotTable,
+}
+
+/// The slots that are in use, and their wakeups. It is not generic, so that it is compiled once and not for each
+/// type of future.
+pub(crate) struct SlotTable {
+    entries: Vec<Slot>,
     /// Allocated but unused slots. LIFO, because the last one is most likely still cached.
     free: Vec<u32>,
     capacity: usize,
@@ -57,10 +65,10 @@ pub struct Slots<F> {
     shared: Arc<Shared>,
 }
 
-struct Slot<F> {
-    future: Pin<Box<Option<F>>>,
+struct Slot {
     waker: Waker,
     generation: u32,
+    is_used: bool,
 }
 
 struct Shared {
@@ -77,11 +85,13 @@ struct SlotWaker {
 
 impl Shared {
     /// Marks the slot as ready. Returns true if it was not marked before.
+    #[inline]
     fn mark(&self, at: usize) -> bool {
         let bit = 1 << (at % WORD_BITS);
         self.ready[at / WORD_BITS].fetch_or(bit, Ordering::AcqRel) & bit == 0
     }
 
+    #[inline]
     fn unmark(&self, at: usize) {
         if self.is_marked(at) {
             self.ready[at / WORD_BITS].fetch_and(!(1 << (at % WORD_BITS)), Ordering::AcqRel);
@@ -92,6 +102,7 @@ impl Shared {
         self.ready.iter().any(|word| word.load(Ordering::Acquire) != 0)
     }
 
+    #[inline]
     fn is_marked(&self, at: usize) -> bool {
         self.ready[at / WORD_BITS].load(Ordering::Acquire) & (1 << (at % WORD_BITS)) != 0
     }
@@ -116,6 +127,106 @@ impl<F: Future> Slots<F> {
     /// If `capacity` is above 2^32 - 1.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
+        Self { futures: Vec::new(), table: SlotTable::new(capacity) }
+    }
+
+    /// Returns the number of futures in flight.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.table.len
+    }
+
+    /// Returns true if no future is in flight.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.table.len == 0
+    }
+
+    /// Returns the maximum number of futures in flight.
+    #[must_use]
+    pub fn capacity(&self) -> usize {
+        self.table.capacity
+    }
+
+    /// Returns true if all slots are in use.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.table.len == self.table.capacity
+    }
+
+    /// Inserts `future` without polling it. The caller must follow up with [`Self::poll_one`] or
+    /// [`Self::poll_next`].
+    ///
+    /// # Errors
+    /// Returns the future if all slots are in use.
+    pub fn insert(&mut self, future: F) -> Result<SlotId, F> {
+        let Some(id) = self.table.occupy() else { return Err(future) };
+        if id.index() == self.futures.len() {
+            self.futures.push(Box::pin(None));
+        }
+        self.futures[id.index()].set(Some(future));
+        Ok(id)
+    }
+
+    /// Polls one future and frees its slot if it is ready. Called right after [`Self::insert`], it lets an
+    /// operation that need not wait complete inline.
+    ///
+    /// # Panics
+    /// If the future has completed or was cancelled.
+    pub fn poll_one(&mut self, id: SlotId, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let output = poll_and_drop(self.futures[id.index()].as_mut(), self.table.begin_poll(id));
+        match output {
+            Poll::Ready(_) => self.table.vacate(id.index()),
+            Poll::Pending => self.table.await_wakeup(id, cx),
+        }
+        output
+    }
+
+    /// Polls the woken futures round robin and returns the next that completes, or `None` if the set is
+    /// empty. Call it until it returns `Pending`: only then is the task's waker registered.
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<(SlotId, F::Output)>> {
+        if self.is_empty() {
+            return Poll::Ready(None);
+        }
+        let mut words_read = 0;
+        while let Some((id, waker)) = self.table.next_woken(&mut words_read, cx) {
+            if let Poll::Ready(output) = poll_and_drop(self.futures[id.index()].as_mut(), waker) {
+                self.table.vacate(id.index());
+                return Poll::Ready(Some((id, output)));
+            }
+        }
+        Poll::Pending
+    }
+
+    /// Drops the future if it is still in flight. Returns true if it was.
+    pub fn cancel(&mut self, id: SlotId) -> bool {
+        let held = self.contains(id);
+        if held {
+            self.futures[id.index()].set(None);
+            self.table.vacate(id.index());
+        }
+        held
+    }
+
+    /// Returns true if the future is in flight.
+    #[must_use]
+    pub fn contains(&self, id: SlotId) -> bool {
+        self.table.contains(id)
+    }
+}
+
+/// Polls the future in `slot`, and drops it if it has completed.
+fn poll_and_drop<F: Future>(mut slot: Pin<&mut Option<F>>, waker: &Waker) -> Poll<F::Output> {
+    let future = slot.as_mut().as_pin_mut().expect("the slot is in use");
+    let output = future.poll(&mut Context::from_waker(waker));
+    if output.is_ready() {
+        slot.set(None);
+    }
+    output
+}
+
+impl SlotTable {
+    fn new(capacity: usize) -> Self {
         assert!(u32::try_from(capacity).is_ok(), "slot indexes fit in 32 bits");
         let words = capacity.div_ceil(WORD_BITS);
         let ready = (0..words).map(|_| AtomicU64::new(0)).collect();
@@ -131,104 +242,79 @@ impl<F: Future> Slots<F> {
         }
     }
 
-    /// Returns the number of futures in flight.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.len
+    /// Creates a table whose `count` slots are all in use and woken.
+    pub(crate) fn full(count: usize) -> Self {
+        let mut table = Self::new(count);
+        while table.occupy().is_some() {}
+        table
     }
 
-    /// Returns true if no future is in flight.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
-    /// Returns the maximum number of futures in flight.
-    #[must_use]
-    pub fn capacity(&self) -> usize {
-        self.capacity
-    }
-
-    /// Returns true if all slots are in use.
-    #[must_use]
-    pub fn is_full(&self) -> bool {
-        self.len == self.capacity
-    }
-
-    /// Inserts `future` without polling it. The caller must follow up with [`Self::poll_one`] or
-    /// [`Self::poll_next`].
-    ///
-    /// # Errors
-    /// Returns the future if all slots are in use.
-    pub fn insert(&mut self, future: F) -> Result<SlotId, F> {
+    /// Takes a free slot, which counts as woken.
+    #[inline]
+    fn occupy(&mut self) -> Option<SlotId> {
         let at = match self.free.pop() {
             Some(at) => at,
             None if self.entries.len() < self.capacity => self.add_slot(),
-            None => return Err(future),
+            None => return None,
         };
         let slot = &mut self.entries[at as usize];
-        slot.future.as_mut().set(Some(future));
+        slot.is_used = true;
         self.len += 1;
         if let Some(earlier) = self.unpolled.replace(at) {
             self.shared.mark(earlier as usize);
         }
-        Ok(SlotId { at, generation: slot.generation })
+        Some(SlotId { at, generation: slot.generation })
     }
 
     fn add_slot(&mut self) -> u32 {
         let at = self.entries.len() as u32;
         let waker = Waker::from(Arc::new(SlotWaker { shared: Arc::clone(&self.shared), at }));
-        self.entries.push(Slot { future: Box::pin(None), waker, generation: 0 });
+        self.entries.push(Slot { waker, generation: 0, is_used: false });
         // Reserve space for every slot, so that no later push allocates.
         self.free.reserve(self.entries.len());
         at
     }
 
-    /// Polls one future and frees its slot if it is ready. Called right after [`Self::insert`], it lets an
-    /// operation that need not wait complete inline.
-    ///
-    /// # Panics
-    /// If the future has completed or was cancelled.
-    pub fn poll_one(&mut self, id: SlotId, cx: &mut Context<'_>) -> Poll<F::Output> {
+    #[inline]
+    fn contains(&self, id: SlotId) -> bool {
+        self.entries.get(id.index()).is_some_and(|slot| slot.generation == id.generation && slot.is_used)
+    }
+
+    /// Clears the wakeup of a slot, and returns its waker.
+    #[inline]
+    fn begin_poll(&mut self, id: SlotId) -> &Waker {
         assert!(self.contains(id), "the future has not completed or been cancelled");
-        let at = id.index();
         if self.unpolled == Some(id.at) {
             self.unpolled = None;
         }
-        self.shared.unmark(at);
-        if let Poll::Ready(output) = self.poll_slot(at) {
-            return Poll::Ready(output);
-        }
-        // A wakeup before the registration did not reach the task, so check for one.
-        self.shared.task.register(cx.waker());
-        if self.shared.is_marked(at) {
-            cx.waker().wake_by_ref();
-        }
-        Poll::Pending
+        self.shared.unmark(id.index());
+        &self.entries[id.index()].waker
     }
 
-    /// Polls the woken futures round robin and returns the next that completes, or `None` if the set is
-    /// empty. Call it until it returns `Pending`: only then is the task's waker registered.
-    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<(SlotId, F::Output)>> {
-        if self.len == 0 {
-            return Poll::Ready(None);
+    fn await_wakeup(&self, id: SlotId, cx: &Context<'_>) {
+        // A wakeup before the registration did not reach the task, so check for one.
+        self.shared.task.register(cx.waker());
+        if self.shared.is_marked(id.index()) {
+            cx.waker().wake_by_ref();
         }
+    }
+
+    /// Returns the next woken slot of one pass over the table, whose progress `words_read` counts from 0. At the
+    /// end of the pass, registers the task's waker and returns `None`. The table must not be empty.
+    fn next_woken(&mut self, words_read: &mut usize, cx: &Context<'_>) -> Option<(SlotId, &Waker)> {
         if let Some(at) = self.unpolled.take() {
             self.shared.mark(at as usize);
         }
-        // One full pass, plus the rest of the word at which the last call stopped.
-        for _ in 0..=self.shared.ready.len() {
+        // One full pass, plus the rest of the word at which the last pass stopped.
+        while *words_read <= self.shared.ready.len() {
             while self.taken != 0 {
                 let at = self.word * WORD_BITS + self.taken.trailing_zeros() as usize;
                 self.taken &= self.taken - 1;
-                let Some(slot) = self.entries.get(at).filter(|slot| slot.future.is_some()) else {
-                    continue;
-                };
-                let id = SlotId { at: at as u32, generation: slot.generation };
-                if let Poll::Ready(output) = self.poll_slot(at) {
-                    return Poll::Ready(Some((id, output)));
+                if let Some(slot) = self.entries.get(at).filter(|slot| slot.is_used) {
+                    return Some((SlotId { at: at as u32, generation: slot.generation }, &slot.waker));
                 }
             }
+            *words_read += 1;
             self.word = if self.word + 1 < self.shared.ready.len() { self.word + 1 } else { 0 };
             let ready = &self.shared.ready[self.word];
             if ready.load(Ordering::Acquire) != 0 {
@@ -241,40 +327,33 @@ impl<F: Future> Slots<F> {
             // first.
             cx.waker().wake_by_ref();
         }
-        Poll::Pending
+        None
     }
 
-    /// Drops the future if it is still in flight. Returns true if it was.
-    pub fn cancel(&mut self, id: SlotId) -> bool {
-        let held = self.contains(id);
-        if held {
-            self.vacate(id.index());
+    /// Calls `poll` with the index of each woken slot, and frees those that are ready. Returns the number of slots
+    /// that remain in use.
+    pub(crate) fn poll_woken(
+        &mut self,
+        cx: &Context<'_>,
+        poll: &mut dyn FnMut(usize, &mut Context<'_>) -> Poll<()>,
+    ) -> usize {
+        let mut words_read = 0;
+        while self.len > 0
+            && let Some((id, waker)) = self.next_woken(&mut words_read, cx)
+        {
+            if poll(id.index(), &mut Context::from_waker(waker)).is_ready() {
+                self.vacate(id.index());
+                words_read = 0;
+            }
         }
-        held
+        self.len
     }
 
-    /// Returns true if the future is in flight.
-    #[must_use]
-    pub fn contains(&self, id: SlotId) -> bool {
-        self.entries
-            .get(id.index())
-            .is_some_and(|slot| slot.generation == id.generation && slot.future.is_some())
-    }
-
-    fn poll_slot(&mut self, at: usize) -> Poll<F::Output> {
-        let slot = &mut self.entries[at];
-        let future = slot.future.as_mut().as_pin_mut().expect("the slot is in use");
-        let output = future.poll(&mut Context::from_waker(&slot.waker));
-        if output.is_ready() {
-            self.vacate(at);
-        }
-        output
-    }
-
+    #[inline]
     fn vacate(&mut self, at: usize) {
         let slot = &mut self.entries[at];
         slot.generation = slot.generation.wrapping_add(1);
-        slot.future.as_mut().set(None);
+        slot.is_used = false;
         self.free.push(at as u32);
         self.len -= 1;
     }
