@@ -4,7 +4,6 @@
 //! state, which is reachable in no other way.
 
 use std::future::{Future, poll_fn};
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -117,11 +116,7 @@ impl<P: Platform> Reactors<P> {
         let job: Job<P> = Box::new(move |reactor| {
             let env = reactor.env().clone();
             let task = task(reactor);
-            // Calls are rare but have many types. Boxing them avoids compiling the executor for each.
-            let task: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
-                let _ = reply.send(task.await);
-            });
-            env.spawn(task);
+            env.spawn(async move { drop(reply.send(task.await)) });
         });
         let sent = self.clone().send(id, job);
         async move {

@@ -11,7 +11,7 @@
 
 use std::cell::{Cell, RefCell, UnsafeCell};
 use std::future::{Future, poll_fn};
-use std::pin::pin;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -224,13 +224,17 @@ impl Tasks {
 /// Spawns a task on the current executor, which belongs to `reactor`. It first runs after the spawning task
 /// yields.
 pub(crate) fn spawn(reactor: &Rc<Reactor>, task: impl Future<Output = ()> + 'static) {
+    // Without the box, glommio's task machinery would be compiled for each of over 100 types of task.
+    spawn_boxed(reactor, Box::pin(task));
+}
+
+fn spawn_boxed(reactor: &Rc<Reactor>, mut task: Pin<Box<dyn Future<Output = ()>>>) {
     if reactor.tasks.cancelled.get() {
         return;
     }
     let this = Registration::new(reactor);
     let wrapper = async move {
         let waker = Waker::from(Arc::clone(&this.waker));
-        let mut task = pin!(task);
         poll_fn(|cx| {
             this.waker.on_poll(cx.waker());
             let tasks = &this.reactor.tasks;
