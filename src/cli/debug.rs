@@ -8,14 +8,13 @@ use std::process::ExitCode;
 use ashlar_config::Bytes;
 use ashlar_control::api::{CheckRequest, CheckView, CheckedGroupView, OperationState};
 use ashlar_control::store::{FILE_NAME, read_state};
-use ashlar_engine::debug::{self, ControlState, DumpTarget, Finding, StoreCheck};
+use ashlar_engine::debug::{ControlState, DumpError, DumpTarget, Finding, StoreCheck};
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId};
 use ashlar_engine::log::{CheckpointMin, Decision};
 use ashlar_engine::segment::ReplicaSet;
-use ashlar_runtime::{
-    Device, OpenDevice, OpenError, OpenOptions, ReactorEnv, Runtime, RuntimeConfig, Spin, usable_cores,
-};
+use ashlar_platform::offline;
+use ashlar_runtime::{OpenDevice, OpenError, OpenOptions};
 use ashlar_state::{KeyRing, LaneRecord, State, parse_master_keys};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -23,9 +22,6 @@ use serde_json::{Value, json};
 use super::error::{CliError, Exit};
 use super::output::{self, count};
 use super::{Global, operation, volume};
-
-/// Size of the reading reactor's buffer pool, in bytes.
-const BUFFER_BYTES: usize = 16 << 20;
 
 /// The most that is read from a file of master keys, in bytes.
 const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
@@ -175,28 +171,6 @@ fn open(path: &Path) -> Result<OpenDevice, CliError> {
     })
 }
 
-/// Runs `task` on a reactor of its own.
-fn on_reactor<T: Send + 'static, F: Future<Output = T> + 'static>(
-    task: impl FnOnce(ReactorEnv) -> F + Send + 'static,
-) -> Result<T, CliError> {
-    let failed = |error: String| CliError::new(Exit::Failed, error, "");
-    let core = usable_cores().first().copied().unwrap_or(0);
-    let config = RuntimeConfig {
-        cores: vec![core],
-        spin: Spin::NEVER,
-        buffer_bytes: BUFFER_BYTES,
-        ..RuntimeConfig::default()
-    };
-    let runtime = Runtime::<()>::start(config).map_err(|error| failed(error.to_string()))?;
-    let done = runtime.reactors()[0].call(move |env, _| task(env)).wait();
-    done.map_err(|error| failed(error.to_string()))
-}
-
-/// Attaches the devices to the reactor.
-fn attach(devices: Vec<(String, OpenDevice)>, env: &ReactorEnv) -> std::io::Result<Vec<(String, Device)>> {
-    devices.into_iter().map(|(path, device)| Ok((path, device.attach(env)?))).collect()
-}
-
 impl Check {
     fn run(mut self, global: &Global) -> Result<ExitCode, CliError> {
         if self.device.is_empty() && self.data.is_none() {
@@ -214,11 +188,8 @@ impl Check {
         }
         let keys = self.master_key_file.as_deref().map(load_master_keys).transpose()?.unwrap_or_default();
         let known = state.as_ref().map(|state| recovery_metadata(state, &keys)).unwrap_or_default();
-        let checked = on_reactor(move |env| async move {
-            let devices = attach(devices, &env)?;
-            Ok::<_, std::io::Error>(debug::check_with(&env, devices, known).await)
-        })?;
-        let report = checked.map_err(|error| CliError::new(Exit::Failed, error, ""))?;
+        let report =
+            offline::check(devices, known).map_err(|error| CliError::new(Exit::Failed, error, ""))?;
         output::show(global.output, &offline_report_json(&report), |_| offline_report_text(&report))?;
         Ok(if report.is_healthy() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
@@ -331,18 +302,12 @@ fn add_lane_record(lane: LaneId, record: &LaneRecord, known: &mut ControlState) 
 impl Dump {
     fn run(self) -> Result<(), CliError> {
         let device = open(&self.device)?;
-        let what = DumpTarget::from(self.structure);
-        let dumped = on_reactor(move |env| async move {
-            let device = device.attach(&env).map_err(|error| (Exit::Failed, error.to_string()))?;
-            debug::dump(&device, what).await.map_err(|error| {
-                let exit = match &error {
-                    debug::DumpError::NotFound(_) => Exit::NotFound,
-                    _ => Exit::Failed,
-                };
-                (exit, error.to_string())
-            })
-        })?;
-        output::print(&dumped.map_err(|(exit, why)| CliError::new(exit, why, ""))?)
+        match offline::dump(device, self.structure.into()) {
+            Ok(Ok(text)) => output::print(&text),
+            Ok(Err(error @ DumpError::NotFound(_))) => Err(CliError::new(Exit::NotFound, error, "")),
+            Ok(Err(error)) => Err(CliError::new(Exit::Failed, error, "")),
+            Err(error) => Err(CliError::new(Exit::Failed, error, "")),
+        }
     }
 }
 

@@ -36,4 +36,4 @@ pub use node::Node;
 pub use platform::Platform;
 pub use reactor::Message;
 pub use settings::{Planted, Settings, TargetLimits};
-pub use storage::EngineCounters;
+pub use storage::{EngineCounters, check_offline};

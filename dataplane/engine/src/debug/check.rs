@@ -140,10 +140,20 @@ pub async fn check_with<E: Env, D: Overlaid>(
     disks: Vec<(String, D)>,
     known: ControlState,
 ) -> StoreCheck {
+    check_overlays(env, disks.into_iter().map(|(path, disk)| (path, disk.overlaid())).collect(), known).await
+}
+
+/// Verifies the store on `overlays` using the control state in `known`. Recovery writes to them, so each must be
+/// a result of [`Overlaid::overlaid`] or wrap one.
+pub async fn check_overlays<E: Env, D: Disk>(
+    env: &E,
+    overlays: Vec<(String, D)>,
+    known: ControlState,
+) -> StoreCheck {
     let mut report = StoreCheck::default();
     let mut stores: Stores<E, D> = Vec::new();
-    for (path, disk) in disks {
-        match ChunkStore::open(env.clone(), disk.overlaid()).await {
+    for (path, disk) in overlays {
+        match ChunkStore::open(env.clone(), disk).await {
             Ok(store) => {
                 add_open_findings(&path, store.report(), &mut report);
                 stores.push((path, store));

@@ -13,5 +13,7 @@ pub mod dump;
 pub mod scan;
 pub mod text;
 
-pub use check::{ControlState, DeviceCheck, Finding, LaneCheck, StoreCheck, check, check_with};
+pub use check::{
+    ControlState, DeviceCheck, Finding, LaneCheck, StoreCheck, check, check_overlays, check_with,
+};
 pub use dump::{DumpError, DumpTarget, dump};

@@ -17,8 +17,10 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use ashlar_control::api::DeviceBackend;
+use ashlar_engine::debug::{ControlState, StoreCheck, check_overlays};
 use ashlar_engine::remote::{RequestQueue, Sender, spawn_sender};
 use ashlar_env::disk::{DiskError, DiskProbe, Durability};
+use ashlar_env::overlay::Overlaid;
 use ashlar_env::sync::{Call, CallId, CallTable};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, BufMut, Disk, DiskInfo, Mesh, ReactorId, Spawn};
@@ -225,6 +227,18 @@ pub(crate) struct PoolDisk<D>(Kind<D>);
 enum Kind<D> {
     Local(D, Arc<StorageCounters>),
     Remote(Rc<Remote<D>>),
+}
+
+/// Verifies the store of a stopped node on `disks`, each given with a display name, without modifying them.
+///
+/// Uses the disk type of a running node, so that a program with both compiles the engine once.
+pub async fn check_offline<E: ashlar_env::Env, D: Overlaid>(
+    env: &E,
+    disks: Vec<(String, D)>,
+    known: ControlState,
+) -> StoreCheck {
+    let overlay = |(name, disk): (String, D)| (name, PoolDisk(Kind::Local(disk.overlaid(), Arc::default())));
+    check_overlays(env, disks.into_iter().map(overlay).collect(), known).await
 }
 
 /// A disk that another reactor drives.

@@ -34,7 +34,7 @@ use crate::platform::{DiskAccess, OpenDisk, Platform};
 use crate::reactor::{Peers, Reactors};
 use crate::settings::Settings;
 pub(super) use coordinator::{ControlCoordinator, SharedInventory};
-pub use drivers::DeviceMessage;
+pub use drivers::{DeviceMessage, check_offline};
 use drivers::{Drivers, PoolDisk};
 use exclusive_space::ExclusiveSpace;
 pub(super) use keys::DataKeys;
