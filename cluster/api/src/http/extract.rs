@@ -42,58 +42,67 @@ pub struct ApiJson<T>(pub T);
 impl<S: Send + Sync, T: DeserializeOwned + RequestBody> FromRequest<S> for ApiJson<T> {
     type Rejection = HttpError;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, HttpError> {
+    async fn from_request(request: Request, _: &S) -> Result<Self, HttpError> {
         let what = format!("{} {}", request.method(), request.uri().path());
-        let bad = |status, cause: String| {
-            let error =
-                ApiError::new(ApiErrorKind::Invalid, what.clone(), cause).hint("see /v1/openapi.json");
-            Err(HttpError::with_status(status, error))
-        };
-        // CSRF protection: a web page can send other content types to this port without a CORS preflight.
-        if !is_json(request.headers()) {
-            let cause = "the body must be sent with the header `content-type: application/json`";
-            return bad(StatusCode::UNSUPPORTED_MEDIA_TYPE, cause.into());
-        }
-        let too_large = || format!("the body is larger than {BODY_BYTES_MAX} bytes");
-        if content_length(request.headers()).is_some_and(|bytes| bytes > BODY_BYTES_MAX as u64) {
-            return bad(StatusCode::PAYLOAD_TOO_LARGE, too_large());
-        }
-        // A client that withholds its body must be as evictable as an idle one.
-        let (slot, uri) = (request.extensions().get::<Arc<Slot>>().cloned(), request.uri().clone());
-        if let Some(slot) = &slot {
-            slot.await_client();
-        }
         let role = request.extensions().get().copied();
-        let read = tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, state)).await;
-        let bytes = match read {
-            Ok(Ok(bytes)) => bytes,
-            Ok(Err(rejection)) => {
-                let status = rejection.status();
-                let cause = match status {
-                    StatusCode::PAYLOAD_TOO_LARGE => {
-                        format!("the body is larger than {BODY_BYTES_MAX} bytes")
-                    }
-                    _ => format!("the body cannot be read: {}", rejection.body_text()),
-                };
-                return bad(status, cause);
-            }
-            Err(_) => {
-                let cause = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
-                return bad(StatusCode::REQUEST_TIMEOUT, cause);
-            }
-        };
-        if let Some(slot) = &slot {
-            slot.begin_work(&what, uri.path(), Sender::Authenticated)?;
-        }
-        match axum::Json::<T>::from_bytes(&bytes) {
-            Ok(axum::Json(value)) => {
-                authorize_body(role, &value, &what)?;
-                Ok(ApiJson(value))
-            }
-            Err(JsonRejection::JsonDataError(e)) => bad(StatusCode::BAD_REQUEST, cause(&e)),
-            Err(e) => bad(StatusCode::BAD_REQUEST, format!("the body is not valid JSON: {}", cause(&e))),
-        }
+        let bytes = read_json_body(request, &what).await?;
+        let axum::Json(value) =
+            axum::Json::from_bytes(&bytes).map_err(|error| malformed_body(&what, &error))?;
+        authorize_body(role, &value, &what)?;
+        Ok(ApiJson(value))
     }
+}
+
+/// Receives the body of the request `what`, within the limits on its size and time.
+async fn read_json_body(request: Request, what: &str) -> Result<Bytes, HttpError> {
+    let bad = |status, cause| Err(invalid_body(status, what, cause));
+    // CSRF protection: a web page can send other content types to this port without a CORS preflight.
+    if !is_json(request.headers()) {
+        let cause = "the body must be sent with the header `content-type: application/json`";
+        return bad(StatusCode::UNSUPPORTED_MEDIA_TYPE, cause.into());
+    }
+    let too_large = || format!("the body is larger than {BODY_BYTES_MAX} bytes");
+    if content_length(request.headers()).is_some_and(|bytes| bytes > BODY_BYTES_MAX as u64) {
+        return bad(StatusCode::PAYLOAD_TOO_LARGE, too_large());
+    }
+    // A client that withholds its body must be as evictable as an idle one.
+    let (slot, uri) = (request.extensions().get::<Arc<Slot>>().cloned(), request.uri().clone());
+    if let Some(slot) = &slot {
+        slot.await_client();
+    }
+    let read = tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await;
+    let bytes = match read {
+        Ok(Ok(bytes)) => bytes,
+        Ok(Err(rejection)) => {
+            let status = rejection.status();
+            let cause = match status {
+                StatusCode::PAYLOAD_TOO_LARGE => {
+                    format!("the body is larger than {BODY_BYTES_MAX} bytes")
+                }
+                _ => format!("the body cannot be read: {}", rejection.body_text()),
+            };
+            return bad(status, cause);
+        }
+        Err(_) => {
+            let cause = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
+            return bad(StatusCode::REQUEST_TIMEOUT, cause);
+        }
+    };
+    if let Some(slot) = &slot {
+        slot.begin_work(what, uri.path(), Sender::Authenticated)?;
+    }
+    Ok(bytes)
+}
+
+fn malformed_body(what: &str, error: &JsonRejection) -> HttpError {
+    let prefix =
+        if matches!(error, JsonRejection::JsonDataError(_)) { "" } else { "the body is not valid JSON: " };
+    invalid_body(StatusCode::BAD_REQUEST, what, format!("{prefix}{}", cause(error)))
+}
+
+fn invalid_body(status: StatusCode, what: &str, cause: String) -> HttpError {
+    let error = ApiError::new(ApiErrorKind::Invalid, what, cause);
+    HttpError::with_status(status, error.hint("see /v1/openapi.json"))
 }
 
 /// Returns the innermost cause, which is the JSON parser's message.
