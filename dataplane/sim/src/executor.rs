@@ -114,7 +114,7 @@ impl Sim {
     /// Creates a simulation like [`Self::new`], with the `planted` bugs enabled.
     #[must_use]
     pub fn with_bugs(seed: u64, profile: Profile, planted: Planted) -> Self {
-        let reproduce = format!("cargo run --profile sim -p ashlar-sim -- --seed {seed:#x}");
+        let reproduce = format!("cargo run -p ashlar-sim -- --seed {seed:#x}");
         Self { control: Control { world: World::new(seed, profile, planted) }, reproduce }
     }
 

@@ -51,7 +51,7 @@ pub const MARKS: &[&str] = &[
 ];
 
 /// The command that reproduces a seed.
-const REPRODUCE: &str = "ASHLAR_SEED={seed} cargo test --profile sim -p ashlar-nvmeof --test nvmeof -- \
+const REPRODUCE: &str = "ASHLAR_SEED={seed} cargo test -p ashlar-nvmeof --test nvmeof -- \
                          --ignored --exact simulation::one_seed --nocapture";
 
 /// State of the task that injects faults and runs the final checks.

@@ -50,7 +50,7 @@ pub fn simulate(
     scenario: impl AsyncFnOnce(Testbed) + 'static,
 ) -> Result<Report, Failure> {
     let sim = Sim::with_bugs(seed, *profile, planted.world).reproduce_by(&format!(
-        "ASHLAR_FIRST_SEED={{seed}} ASHLAR_SEEDS=1 cargo test --profile sim -p ashlar-cluster-sim cluster::{test}"
+        "ASHLAR_FIRST_SEED={{seed}} ASHLAR_SEEDS=1 cargo test -p ashlar-cluster-sim cluster::{test}"
     ));
     let (control, disk_faults) = (sim.control(), profile.disk);
     let _log = crate::log::attach(&control);

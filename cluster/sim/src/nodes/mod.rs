@@ -68,7 +68,7 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     profile.net.window_bytes = profile.net.window_bytes.max(4096);
     tracing::info!(seed, ?plan, ?profile);
     let sim = Sim::with_bugs(seed, profile, planted.world).reproduce_by(
-        "ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test --profile sim -p ashlar-cluster-sim nodes::nodes",
+        "ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test -p ashlar-cluster-sim nodes::nodes",
     );
     let control = sim.control();
     let _log = crate::log::attach(&control);

@@ -38,7 +38,7 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     // Each connection holds buffers for its lifetime, so a pool that is too small makes no progress.
     profile.pool = Profile::fault_free().pool;
     let sim = Sim::with_bugs(seed, profile, planted).reproduce_by(
-        "ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test --profile sim -p ashlar-cluster-sim targets::hosts",
+        "ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test -p ashlar-cluster-sim targets::hosts",
     );
     let service = Service {
         node: sim.node("node", plan.reactors),

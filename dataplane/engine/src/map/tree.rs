@@ -167,7 +167,8 @@ impl Tree {
     /// # Errors
     /// The page to load and [`Self::install`] first.
     pub fn find(&self, block: u64) -> Result<Entry, Missing> {
-        debug_assert!(block < self.shape.span(self.level), "the caller checks the size");
+        #[cfg(feature = "testing")]
+        assert!(block < self.shape.span(self.level), "the caller checks the size");
         self.find_below(&self.root, self.level, block)
     }
 
@@ -238,7 +239,7 @@ impl Tree {
         generation: Generation,
         accounting: &mut impl MapAccounting,
     ) -> Result<u64, Missing> {
-        debug_assert!(
+        assert!(
             self.shape.index(0, block) + entries.len() <= self.shape.fanout(),
             "the entries span several leaves"
         );

@@ -465,6 +465,6 @@ impl Driver {
         for slot in self.queues[queue].in_flight() {
             self.retry(queue, slot, now, None);
         }
-        debug_assert!(self.queues[queue].slots.iter().all(|slot| !matches!(slot.stage, Stage::Running(_))));
+        assert!(self.queues[queue].slots.iter().all(|slot| !matches!(slot.stage, Stage::Running(_))));
     }
 }

@@ -1,7 +1,7 @@
 //! Simulation of the driver against the controller model: a range of seeds must pass all checks, reach every
 //! coverage mark, and detect each planted bug.
 //!
-//! `ASHLAR_SEEDS=10000 cargo test --profile sim -p ashlar-nvme --test nvme` runs more seeds, and
+//! `ASHLAR_SEEDS=10000 cargo test -p ashlar-nvme --test nvme` runs more seeds, and
 //! `ASHLAR_FIRST_SEED` sets the first.
 
 use std::collections::BTreeSet;

@@ -96,7 +96,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         data: Option<&[u8]>,
         durability: Durability,
     ) -> Result<(), VolumeError> {
-        debug_assert!(data.is_none_or(|data| data.len() as u64 == range.len));
+        assert!(data.is_none_or(|data| data.len() as u64 == range.len));
         for window in windows(range, self.disk_block) {
             let mut buf = self.scratch.alloc(window.len).await;
             if !window.is_covered() {
