@@ -284,12 +284,6 @@ impl Host {
         }
     }
 
-    /// Returns true if the host may now issue an update of `blocks` blocks at `lba`.
-    fn may_update(&self, lba: u64, blocks: u64, is_compare: bool) -> bool {
-        !self.volume.tolerance.get().resent_writes
-            || !self.volume.updates.borrow().conflicts(&(lba..lba + blocks), is_compare)
-    }
-
     fn random_below(&self, bound: u64) -> u64 {
         self.env.random_below(bound)
     }
@@ -304,15 +298,6 @@ impl Host {
 
     /// Returns the next command to retry, or else a new one, unless the host has issued all.
     fn next_command(&self) -> Option<Command> {
-        let command = self.choose_command()?;
-        let is_update = matches!(command.kind, Kind::Write | Kind::WriteZeroes | Kind::Deallocate);
-        if is_update && !self.may_update(command.lba, command.blocks, false) {
-            return Some(Command { kind: Kind::Read, ..command });
-        }
-        Some(command)
-    }
-
-    fn choose_command(&self) -> Option<Command> {
         if let Some(command) = self.retries.borrow_mut().pop_front() {
             self.env.marks().hit("host: command retried");
             return Some(command);
@@ -426,7 +411,15 @@ impl Host {
 
     /// Begins a write at `lba`, and fills `data` with its payload.
     fn begin_write(&self, lba: u64, data: &mut [u8], is_durable: bool) -> WriteTicket {
-        self.begin_stamped(lba, data, is_durable, false)
+        self.resendable(self.begin_stamped(lba, data, is_durable))
+    }
+
+    /// Tells the checker if a gateway may resend `write`.
+    fn resendable(&self, write: WriteTicket) -> WriteTicket {
+        if self.volume.tolerance.get().resent_writes {
+            self.volume.checker().allow_resending(&write.ticket);
+        }
+        write
     }
 
     /// Begins both halves of a compare-and-write of one block, and fills `data` with its payload.
@@ -436,23 +429,22 @@ impl Host {
         data: &mut [u8],
         is_durable: bool,
     ) -> (ReadTicket, WriteTicket) {
-        (self.begin_read(lba, 1), self.begin_stamped(lba, data, is_durable, true))
+        (self.begin_read(lba, 1), self.begin_stamped(lba, data, is_durable))
     }
 
-    fn begin_stamped(&self, lba: u64, data: &mut [u8], is_durable: bool, is_compare: bool) -> WriteTicket {
+    fn begin_stamped(&self, lba: u64, data: &mut [u8], is_durable: bool) -> WriteTicket {
         let ticket = self.volume.checker().begin_write(self.number, lba, data, is_durable);
         let value = Stamp::parse(&data[..SECTOR_BYTES]).expect("the checker has stamped it").0.value();
         let blocks = lba..lba + (data.len() / self.bytes_of(1)) as u64;
-        let began =
-            self.volume.updates.borrow_mut().begin(Update { host: self.number, blocks, value, is_compare });
+        let began = self.volume.updates.borrow_mut().begin(Update { host: self.number, blocks, value });
         WriteTicket { ticket, began }
     }
 
     fn begin_zeroes(&self, lba: u64, blocks: u64, is_durable: bool) -> WriteTicket {
         let ticket = self.volume.checker().begin_zeroes(lba, blocks, is_durable);
-        let update =
-            Update { host: self.number, blocks: lba..lba + blocks, value: Value::ZERO, is_compare: false };
-        WriteTicket { ticket, began: self.volume.updates.borrow_mut().begin(update) }
+        let update = Update { host: self.number, blocks: lba..lba + blocks, value: Value::ZERO };
+        let began = self.volume.updates.borrow_mut().begin(update);
+        self.resendable(WriteTicket { ticket, began })
     }
 
     /// Records the end of an update. Without a reply, the host must close the session before its next await.

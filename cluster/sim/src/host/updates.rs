@@ -18,7 +18,6 @@ pub struct Update {
     pub host: u32,
     pub blocks: Range<u64>,
     pub value: Value,
-    pub is_compare: bool,
 }
 
 #[derive(Default)]
@@ -36,12 +35,6 @@ impl Updates {
     pub fn tick(&mut self) -> Tick {
         self.now += 1;
         self.now
-    }
-
-    /// Returns true if an update of `blocks` would overlap one in flight, other than 2 compare-and-writes.
-    pub fn conflicts(&self, blocks: &Range<u64>, is_compare: bool) -> bool {
-        let overlaps = |other: &Update| other.blocks.start < blocks.end && blocks.start < other.blocks.end;
-        self.live.values().any(|other| overlaps(other) && !(is_compare && other.is_compare))
     }
 
     pub fn begin(&mut self, update: Update) -> Tick {
@@ -87,7 +80,7 @@ mod tests {
 
     #[test]
     fn only_a_later_write_of_the_same_host_supersedes() {
-        let write = |host, blocks, value| Update { host, blocks, value: Value(value), is_compare: false };
+        let write = |host, blocks, value| Update { host, blocks, value: Value(value) };
         let mut updates = Updates::default();
         let old = updates.begin(write(1, 0..4, 1));
         let concurrent = updates.begin(write(1, 0..1, 2));

@@ -51,8 +51,7 @@ impl Export {
 pub struct Tolerance {
     /// Commands may end with a path error.
     pub path_errors: bool,
-    /// A gateway may resend a write, which then takes effect twice. Only an overlapping update that is in
-    /// flight at the same time could reveal that, so hosts issue none.
+    /// A gateway may resend a write, which then takes effect again. It never resends a compare-and-write.
     pub resent_writes: bool,
     /// Reads may be stale, and are not checked.
     pub stale_reads: bool,

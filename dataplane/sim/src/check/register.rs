@@ -15,6 +15,9 @@
 //! A fenced write that was never read retires when some u has `f(u) < L` and `s(u) > T`. A late reply to a
 //! retired write is not a violation.
 //!
+//! **Resent writes** take effect any number of times between their start and their end. A read that overlaps
+//! such a write may have seen an execution of its own, so it gets a separate entry. Later reads see the last one.
+//!
 //! **Zeros** may be written many times. A read of zeros is a violation if no write of zeros can explain it.
 //! If several can, the read is accepted and adds no constraint.
 
@@ -59,6 +62,18 @@ struct Entry {
     /// When the write was fenced off, `Time::MAX` if it was not.
     fenced: Time,
     read: bool,
+    role: Role,
+}
+
+/// What an [`Entry`] stands for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Role {
+    /// A write that takes effect at most once.
+    Single,
+    /// The last execution of a write that may be resent.
+    Resendable,
+    /// The execution of such a write that one read has seen.
+    Seen,
 }
 
 /// Number of retired values that a register remembers.
@@ -82,8 +97,17 @@ impl Checker {
             earliest_finish: Time::MAX,
             fenced: Time::MAX,
             read: false,
+            role: Role::Single,
         });
         id
+    }
+
+    /// Sets whether a write in flight may still take effect more than once.
+    pub fn set_resendable(&mut self, id: OperationId, is_resendable: bool) {
+        let Some(&unit) = self.units.get(&id) else { return };
+        if let Some(entry) = self.register(unit).live.iter_mut().find(|e| e.write == Some(id)) {
+            entry.role = if is_resendable { Role::Resendable } else { Role::Single };
+        }
     }
 
     /// Records the submission of a read of `unit`.
@@ -188,6 +212,7 @@ impl Checker {
             earliest_finish: Time::MAX,
             fenced: at,
             read: false,
+            role: Role::Single,
         };
         let live: Vec<Entry> = allowed.iter().map(entry).collect();
         self.registers.insert(unit, Register { live, reads: Vec::new(), retired: VecDeque::new() });
@@ -238,6 +263,7 @@ impl Checker {
                 earliest_finish: 0,
                 fenced: Time::MAX,
                 read: false,
+                role: Role::Single,
             }],
             reads: Vec::new(),
             retired: VecDeque::new(),
@@ -248,6 +274,9 @@ impl Checker {
 impl Entry {
     /// Returns this entry as updated by a read from `began` to `ended` that returned its value.
     fn after_read(mut self, began: Time, ended: Time) -> Self {
+        if self.role == Role::Resendable && began < self.earliest_finish.min(self.fenced) {
+            (self.role, self.write, self.latest_start) = (Role::Seen, None, self.began);
+        }
         self.read = true;
         self.latest_start = self.latest_start.max(began);
         self.earliest_finish = self.earliest_finish.min(ended).min(self.fenced);
@@ -268,7 +297,7 @@ impl Register {
             Violation::Phantom { value }
         };
         for (index, entry) in self.live.iter().enumerate() {
-            if entry.value != value || entry.began > ended {
+            if entry.value != value || entry.began > ended || entry.role == Role::Seen {
                 continue;
             }
             let after = entry.after_read(began, ended);
@@ -280,6 +309,12 @@ impl Register {
         }
         match possible[..] {
             [] => Err(violation),
+            [(index, after)] if after.role == Role::Seen => {
+                let write = &mut self.live[index];
+                (write.read, write.earliest_finish) = (true, write.earliest_finish.min(write.fenced));
+                self.live.push(after);
+                Ok(())
+            }
             [(index, after)] => {
                 self.live[index] = after;
                 Ok(())
@@ -372,6 +407,27 @@ mod tests {
         assert_eq!(read(&mut fenced.clone(), 7, 8, A), Ok(()), "it took effect before the fence");
         assert_eq!(read(&mut fenced, 7, 8, B), Ok(()));
         assert!(read(&mut fenced, 9, 10, A).is_err(), "the write took effect after its fence");
+    }
+
+    #[test]
+    fn a_resent_write_takes_effect_again_only_until_it_ends() {
+        let mut checker = Checker::new();
+        let resent = checker.begin_write(0, A, 1);
+        let mut single = checker.clone();
+        checker.set_resendable(resent, true);
+        for checker in [&mut checker, &mut single] {
+            assert_eq!(read(checker, 2, 3, A), Ok(()));
+            assert!(read(&mut checker.clone(), 4, 5, Value::ZERO).is_err());
+            write(checker, 4, 5, B);
+        }
+        assert!(read(&mut single, 6, 7, A).is_err());
+        let mut ended = checker.clone();
+        assert_eq!(read(&mut checker, 6, 7, A), Ok(()));
+        assert!(read(&mut checker, 8, 9, B).is_err(), "the other write has ended");
+        ended.end_write(resent, 6);
+        assert_eq!(read(&mut ended.clone(), 7, 8, A), Ok(()));
+        assert_eq!(read(&mut ended, 7, 8, B), Ok(()));
+        assert!(read(&mut ended, 9, 10, A).is_err(), "the write took effect after its end");
     }
 
     #[test]

@@ -226,6 +226,11 @@ impl VolumeChecker {
         WriteTicket { fua, ids, atomic }
     }
 
+    /// Lets a write take effect several times until it ends. If it stays unanswered, it may do so once more.
+    pub fn allow_resending(&mut self, ticket: &WriteTicket) {
+        ticket.ids.iter().for_each(|(write, _)| self.checker.set_resendable(*write, true));
+    }
+
     /// Records the outcome of a write.
     ///
     /// # Errors
@@ -252,7 +257,7 @@ impl VolumeChecker {
                     result = result.and(self.checker.reject_write(write, at));
                     self.oracle.reject_write(oracle);
                 }
-                WriteEnd::Unknown => {}
+                WriteEnd::Unknown => self.checker.set_resendable(write, false),
             }
         }
         result

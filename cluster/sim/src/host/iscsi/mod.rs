@@ -198,15 +198,13 @@ impl<'a> IscsiInitiator<'a> {
                 Kind::WriteZeroes => self.write_same(session, lba, blocks).await,
                 Kind::Deallocate => self.unmap(session, lba, blocks).await,
                 Kind::Flush => self.flush(session).await,
-                Kind::Compare => {
-                    match last_read.take().filter(|(lba, _)| self.host.may_update(*lba, 1, true)) {
-                        Some((lba, data)) => self.compare_and_write(session, lba, data).await,
-                        None => {
-                            sleep(self.env, Duration::from_micros(self.random_below(3000))).await;
-                            true
-                        }
+                Kind::Compare => match last_read.take() {
+                    Some((lba, data)) => self.compare_and_write(session, lba, data).await,
+                    None => {
+                        sleep(self.env, Duration::from_micros(self.random_below(3000))).await;
+                        true
                     }
-                }
+                },
             };
             if !completed {
                 self.host.retry(command);

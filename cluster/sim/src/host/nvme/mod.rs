@@ -343,18 +343,16 @@ impl<'a> NvmeInitiator<'a> {
                 Kind::WriteZeroes => self.write_zeroes(association, lba, blocks).await,
                 Kind::Deallocate => self.deallocate(association, lba, blocks).await,
                 Kind::Flush => self.flush(association).await,
-                Kind::Compare => {
-                    match last_read.take().filter(|(lba, _)| self.host.may_update(*lba, 1, true)) {
-                        Some((lba, data)) if self.random_below(3) == 0 => {
-                            self.compare(association, lba, data).await
-                        }
-                        Some((lba, data)) => self.compare_and_write(association, lba, data).await,
-                        None => {
-                            sleep(self.env, Duration::from_micros(self.random_below(3000))).await;
-                            true
-                        }
+                Kind::Compare => match last_read.take() {
+                    Some((lba, data)) if self.random_below(3) == 0 => {
+                        self.compare(association, lba, data).await
                     }
-                }
+                    Some((lba, data)) => self.compare_and_write(association, lba, data).await,
+                    None => {
+                        sleep(self.env, Duration::from_micros(self.random_below(3000))).await;
+                        true
+                    }
+                },
             };
             if !completed {
                 self.host.retry(command);
