@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ashlar_env::Rng;
 use ashlar_sim::check::stamp::{SECTOR_BYTES, Stamp};
-use ashlar_sim::conformance::{join_all, within};
+use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, Failure, Prng, Report};
 use ashlar_state::NodeRole::{Gateway, Storage};
 use ashlar_state::{Compression, KeyId};
@@ -175,10 +175,11 @@ async fn rotate(bed: &Testbed, old: u8, may_force: bool) {
 
 /// Restarts a node with a faulty key source, and later repairs the source without a restart.
 async fn restart_without_key(bed: &Testbed, nemesis: &Nemesis<'_>, machine: &Rc<Machine>) {
-    // A node that leaves the cluster stays reserved.
-    if within(&bed.env, Duration::from_secs(5), nemesis.reserve(machine)).await.is_none() {
-        return;
+    nemesis.reserve(machine).await;
+    if !machine.is_member() {
+        return nemesis.release(machine);
     }
+    let _disruption = bed.disrupt();
     let fault = bed.choose([KeyFault::Missing, KeyFault::Wrong]).expect("there are faults");
     machine.log(format_args!("key source: {fault:?}"));
     machine.keys.set_fault(Some(fault));

@@ -43,7 +43,7 @@ use ashlar_sim::{Crash, DiskFaults, Failure, Rate, Report};
 use ashlar_state::NodeRole;
 use futures_lite::future::{or, zip};
 
-use crate::host::Tolerance;
+use crate::host::{Disruption, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::disks::DiskAdmin;
 use crate::nodes::tenant::Tenant;
@@ -97,6 +97,8 @@ struct Scenario<'a> {
     disks: Vec<DiskAdmin>,
     tenants: Vec<Tenant>,
     contest: Option<Contest<'a>>,
+    /// Present while the profile's network faults last, if it has any.
+    lossy_network: Option<Disruption>,
 }
 
 impl<'a> Scenario<'a> {
@@ -106,6 +108,8 @@ impl<'a> Scenario<'a> {
         ashlar_sim::sometimes!(marks, plan.nodes.len() == 5, "cluster: 5 nodes");
         let has_separate_roles = plan.nodes.iter().any(|node| node.roles != NodeRole::ALL);
         ashlar_sim::sometimes!(marks, has_separate_roles, "cluster: separate roles");
+        let net = plan.profile.net;
+        let lossy_network = ([net.loss, net.reset, net.stall] != [Rate::NEVER; 3]).then(|| bed.disrupt());
         let has_faults = !plan.faults.is_empty();
         let tolerance = Tolerance {
             path_errors: has_faults,
@@ -123,7 +127,7 @@ impl<'a> Scenario<'a> {
             ),
             None => None,
         };
-        Self { bed, plan, disks, tenants: tenants.collect(), contest }
+        Self { bed, plan, disks, tenants: tenants.collect(), contest, lossy_network }
     }
 
     async fn audit(mut self) {
@@ -183,6 +187,7 @@ impl<'a> Scenario<'a> {
             within(&bed.env, Duration::from_secs(3), bed.wait_until(|| is_idle.get())).await;
             tracing::info!("the faults stop");
             bed.control.heal_network();
+            self.lossy_network = None;
             is_calm.set(true);
             within(&bed.env, WORK_TIMEOUT, bed.wait_until(|| is_done.get())).await;
         };
@@ -220,6 +225,7 @@ impl<'a> Scenario<'a> {
                 bed.env.marks().hit("audit: owner lost");
             }
         }
+        let _disruption = bed.disrupt();
         bed.members().iter().for_each(|machine| machine.crash(Crash::Power));
         join_all(survivors.iter().map(async |machine| {
             bed.sleep_below(Duration::from_millis(500)).await;

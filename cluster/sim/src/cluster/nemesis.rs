@@ -1,7 +1,7 @@
 //! Process, clock and network faults in a cluster.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use ashlar_sim::{Crash, NodeId};
 use ashlar_state::State;
 
 use super::testbed::{Cut, SERVICE_TIMEOUT, Testbed};
+use crate::host::Disruption;
 use crate::nodes::machine::Machine;
 use crate::nodes::operator::Operator;
 use crate::nodes::plan::Membership;
@@ -27,7 +28,7 @@ pub struct Nemesis<'a> {
     operators: Vec<Rc<Operator>>,
     freezes_clocks: bool,
     /// The machines that a fault currently affects.
-    taken: RefCell<BTreeSet<NodeId>>,
+    taken: RefCell<BTreeMap<NodeId, Disruption>>,
 }
 
 impl<'a> Nemesis<'a> {
@@ -88,13 +89,14 @@ impl<'a> Nemesis<'a> {
             if self.groups_of(victim) < owned {
                 self.hit("nemesis: failover");
             }
-            self.taken.borrow_mut().retain(|id| victims.iter().all(|victim| victim.id != *id));
+            self.taken.borrow_mut().retain(|id, _| victims.iter().all(|victim| victim.id != *id));
         }
     }
 
     /// Waits until no fault affects `machine`, and spares it until [`Self::release`].
     pub async fn reserve(&self, machine: &Machine) {
-        self.bed.wait_until(|| self.taken.borrow_mut().insert(machine.id)).await;
+        self.bed.wait_until(|| !self.taken.borrow().contains_key(&machine.id)).await;
+        self.taken.borrow_mut().insert(machine.id, self.bed.disrupt());
     }
 
     pub fn release(&self, machine: &Machine) {
@@ -155,8 +157,9 @@ impl<'a> Nemesis<'a> {
     async fn take_victim(&self) -> Option<Rc<Machine>> {
         let leader = self.bed.leader().await;
         let mut taken = self.taken.borrow_mut();
-        let free =
-            || self.bed.machines.iter().filter(|machine| machine.is_member() && !taken.contains(&machine.id));
+        let free = || {
+            self.bed.machines.iter().filter(|machine| machine.is_member() && !taken.contains_key(&machine.id))
+        };
         let is_leader = |machine: &Machine| leader.as_ref().is_some_and(|leader| leader.id == machine.id);
         let preferred = match self.random_below(5) {
             0 | 1 => self.bed.choose(free().filter(|machine| self.groups_of(machine) > 0)),
@@ -170,7 +173,7 @@ impl<'a> Nemesis<'a> {
         if self.moving_nodes().contains(&victim.id) {
             self.hit("nemesis: member of a moving group hit");
         }
-        taken.insert(victim.id);
+        taken.insert(victim.id, self.bed.disrupt());
         Some(victim)
     }
 

@@ -178,6 +178,7 @@ pub fn takeover_from_active_owner(test: &str, seed: u64, planted: Planted) -> Re
         let message =
             format!("recovery was repeated although no store failed: epochs {before:?}, then {after:?}");
         script.ensure("integrity", is_first_attempt, message).await;
+        drop(bed.disrupt());
         script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
     })
 }
@@ -198,6 +199,7 @@ pub fn restart_on_lagging_state(test: &str, seed: u64, planted: Planted) -> Resu
         let mut tenant = Tenant::new(operator, Rc::clone(&bed.clients), "g", group_plan(1, 1, 1), tolerance);
         bed.in_time("creating the group", tenant.set_up()).await;
         bed.in_time("writing", tenant.probe()).await;
+        let _disruption = bed.disrupt();
         lagging.hang_control_store();
         // The node keeps its lease for about 1 s, and receives its replica meanwhile.
         let raise = set_replicas(tenant.name(), 2, 1);

@@ -11,7 +11,7 @@ use ashlar_sim::conformance::{join_all, sleep, within};
 use ashlar_sim::{Control, DiskFaults, Failure, Profile, Report, Sim, SimEnv};
 use ashlar_state::{Action, ApiError, Group, Name, NodeId, NodeRole, State};
 
-use crate::host::Tolerance;
+use crate::host::{Disruption, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::disks::DiskAdmin;
 use crate::nodes::machine::{Machine, form_cluster};
@@ -201,6 +201,11 @@ impl Testbed {
             }
             self.sleep(3 * POLL_INTERVAL).await;
         }
+    }
+
+    /// Records a fault, during which hosts may get path errors.
+    pub fn disrupt(&self) -> Disruption {
+        self.clients.disruptions.begin(&self.env)
     }
 
     /// Cuts `inside` off from the other nodes, or heals that partition. Hosts still reach all nodes.

@@ -8,6 +8,7 @@
 #[allow(dead_code, reason = "shared with tests that use more of it")]
 #[path = "../../../../target-iscsi/tests/common/bytes.rs"]
 mod bytes;
+mod disruptions;
 mod iscsi;
 mod link;
 mod nvme;
@@ -27,6 +28,7 @@ use ashlar_sim::check::volume::WriteEnd;
 use ashlar_sim::check::{self, Value};
 use ashlar_sim::conformance::sleep;
 
+pub use disruptions::{Disruption, Disruptions};
 pub use iscsi::PORT as ISCSI_PORT;
 pub use link::{Answer, Link, Request};
 pub use nvme::PORT as NVME_PORT;
@@ -341,10 +343,12 @@ impl Host {
 
     /// Handles a status that tells the host to try another path.
     fn check_path_error(&self, error: String) {
-        if self.volume.tolerance.get().path_errors {
-            self.env.marks().hit("host: path error");
-        } else {
-            self.check_error(error);
+        if !self.volume.tolerance.get().path_errors {
+            return self.check_error(error);
+        }
+        match self.volume.disruptions.objection(self.env.true_time()) {
+            None => self.env.marks().hit("host: path error"),
+            Some(when) => self.check_error(format!("a path error {when}: {error}")),
         }
     }
 

@@ -3,12 +3,14 @@
 use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::Instant;
 use ashlar_sim::NodeId;
 use ashlar_sim::check::volume::VolumeChecker;
 
+use super::Disruptions;
 use super::updates::Updates;
 use crate::counter::Counter;
 
@@ -49,7 +51,7 @@ impl Export {
 /// The ways in which a cluster under faults may differ from a single node. By default there are none.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tolerance {
-    /// Commands may end with a path error.
+    /// Commands may end with a path error during the [`Disruptions`], and briefly afterwards.
     pub path_errors: bool,
     /// A gateway may resend a write, which then takes effect again. It never resends a compare-and-write.
     pub resent_writes: bool,
@@ -66,6 +68,7 @@ pub struct Volume {
     /// Counts the commands that hosts issue.
     pub commands: Counter,
     pub tolerance: Cell<Tolerance>,
+    pub disruptions: Rc<Disruptions>,
     pub(super) updates: RefCell<Updates>,
     checker: RefCell<VolumeChecker>,
     /// The ranges of blocks that hosts access. They are small, so that commands overlap.
@@ -92,6 +95,7 @@ impl Volume {
             volatile_cache,
             commands: Counter::default(),
             tolerance: Cell::default(),
+            disruptions: Rc::default(),
             updates: RefCell::default(),
             checker: RefCell::new(checker),
             extents: RefCell::new(extents),

@@ -122,6 +122,7 @@ impl Scenario {
         self.in_time("writing and reading after the faults", join_all(self.tenants().map(Tenant::probe)))
             .await;
         for operator in &self.operators {
+            let _disruption = self.clients.disruptions.begin(&self.env);
             operator.machine().crash(Crash::Power);
             operator.machine().start();
         }
@@ -156,7 +157,9 @@ impl Scenario {
             std::future::pending().await
         };
         let supervise = async {
+            let disruption = self.clients.disruptions.begin(&self.env);
             nemesis.run(faults, &is_done).await;
+            drop(disruption);
             let finished = async {
                 while !is_done.get() {
                     sleep(&self.env, Duration::from_millis(500)).await;

@@ -9,8 +9,8 @@ use ashlar_env::Rng;
 use ashlar_sim::SimEnv;
 use ashlar_sim::conformance::sleep;
 use ashlar_state::{
-    Action, ApiErrorKind, Name, NewClone, NewVolume, SnapshotName, SnapshotVolumeName, State, VolumeId,
-    VolumeName,
+    Action, ApiError, ApiErrorKind, Name, NewClone, NewVolume, SnapshotName, SnapshotVolumeName, State,
+    VolumeId, VolumeName,
 };
 use uuid::Uuid;
 
@@ -61,6 +61,17 @@ fn catalog_of(state: &State) -> Catalog {
             .extend(target.access.hosts.iter().map(|host| (Object::Access(name.clone(), host.clone()), 0)));
     }
     catalog
+}
+
+/// Returns true if `error` reports a disk that is missing, slow or failing. None of these explains corruption, a lack
+/// of space or an unknown object.
+fn is_disk_error(error: &ApiError) -> bool {
+    let causes: &[&str] = match error.kind {
+        ApiErrorKind::Conflict => &["usable device"],
+        ApiErrorKind::Failed => &["write failed", "flush failed", "timed out", "every replica has failed"],
+        _ => &[],
+    };
+    causes.iter().any(|cause| error.cause.contains(cause))
 }
 
 /// Where an operator's commands go, and where the groups that it creates are stored.
@@ -157,7 +168,7 @@ impl Operator {
 
     /// Submits `action` until it is acknowledged or `is_done`. With a `source`, the volume that it creates is a clone.
     ///
-    /// The node may refuse only while it is starting, stopping or without a quorum, or while one of its disks is faulty.
+    /// The node may refuse only while it is starting, stopping or without a quorum, or because of a faulty disk.
     async fn submit(
         &self,
         effects: Vec<(Object, Option<u64>)>,
@@ -215,7 +226,7 @@ impl Operator {
                 {
                     self.env.marks().hit("operator: command failed without a master key");
                 }
-                Some(_) if had_disk_fault => {
+                Some(error) if had_disk_fault && is_disk_error(&error) => {
                     self.env.marks().hit("operator: command failed on a faulty disk")
                 }
                 Some(error) => {

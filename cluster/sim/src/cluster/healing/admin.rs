@@ -184,6 +184,14 @@ impl<'a> Admin<'a> {
             remove(self.bed, &machine, true).await;
             self.hit("healing: node declared lost");
         }
+        // A group at its minimum takes no writes until the replica has a new node.
+        self.await_state(|state| {
+            let node = id_in(state, &machine);
+            let mut groups = state.groups().values();
+            groups.all(|group| node.is_none_or(|node| !group.replica_nodes.contains(&node))).then_some(())
+        })
+        .await;
+        self.nemesis.release(&machine);
     }
 
     fn retire(&mut self, machine: &Machine) {
@@ -299,6 +307,7 @@ impl<'a> Admin<'a> {
         self.retire(&machine);
         remove(self.bed, &machine, false).await;
         machine.crash(Crash::Process);
+        self.nemesis.release(&machine);
         self.hit("healing: node removed");
     }
 

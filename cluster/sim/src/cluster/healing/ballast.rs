@@ -97,6 +97,10 @@ impl<'a> Ballast<'a> {
             if let Some(connected) = link {
                 match connected.send(request).await {
                     answer @ (Answer::Done | Answer::Data(_)) => return answer,
+                    Answer::PathError => {
+                        connected.check_failure(&Answer::PathError);
+                        *link = None;
+                    }
                     _ if self.volume.tolerance.get().path_errors => *link = None,
                     answer => return self.bed.fail("status", format!("the ballast: {answer:?}")).await,
                 }

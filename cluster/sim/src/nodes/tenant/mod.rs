@@ -22,7 +22,7 @@ use ashlar_state::{
 
 use super::operator::{Object, Operator};
 use super::plan::{GroupPlan, Membership};
-use crate::host::{self, Export, Host, Multipath, Path, Protocol, Tolerance, Volume};
+use crate::host::{self, Disruptions, Export, Host, Multipath, Path, Protocol, Tolerance, Volume};
 
 const HOSTS_MAX: usize = 4;
 const VOLUMES_MAX: usize = 3;
@@ -33,13 +33,14 @@ pub const HOST_TIMEOUT: Duration = Duration::from_secs(4);
 /// The machines on which hosts run.
 pub struct Clients {
     pub envs: Vec<SimEnv>,
+    pub disruptions: Rc<Disruptions>,
     /// The last host number. No number is used twice, so that the data of a write identifies it everywhere.
     last_host: Cell<u32>,
 }
 
 impl Clients {
     pub fn new(envs: Vec<SimEnv>) -> Rc<Self> {
-        Rc::new(Self { envs, last_host: Cell::new(0) })
+        Rc::new(Self { envs, disruptions: Rc::default(), last_host: Cell::new(0) })
     }
 }
 
@@ -383,7 +384,9 @@ impl Tenant {
             nsid,
             paths: gateways.flat_map(|machine| Path::all_to(machine.id)).collect(),
         };
-        let model = Rc::new(Volume::new(export, block_bytes, false, checker, extents));
+        let mut model = Volume::new(export, block_bytes, false, checker, extents);
+        model.disruptions = Rc::clone(&self.clients.disruptions);
+        let model = Rc::new(model);
         model.tolerance.set(self.tolerance);
         // The other replicas of a shared group may be on nodes that are down.
         let replicas = if self.operator.is_shared() { 1 } else { self.plan.replicas };
