@@ -9,6 +9,7 @@
 //! hosts of both protocols, including COMPARE AND WRITE racing with fused commands, and every PDU is checked
 //! against its specification. `docs/design/simulation.md` describes the design.
 
+mod agenda;
 pub mod cluster;
 mod counter;
 mod host;

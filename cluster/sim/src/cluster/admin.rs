@@ -10,48 +10,65 @@ use ashlar_state::{Action, Group, Name, NodeRole, REPLICAS_MAX};
 
 use super::plan::Plan;
 use super::testbed::Testbed;
+use crate::agenda::turns;
 use crate::nodes::disks::DiskAdmin;
 
-/// Performs the planned number of events. A move or a change of policy may fail, unless the plan has no faults.
+/// Something that the administrator does.
+#[derive(Clone, Copy, Debug)]
+pub enum Event {
+    Disk,
+    Move,
+    ReplicaCount,
+}
+
+/// Performs the planned events. A random move or change of policy may fail, unless the plan has no faults. A scripted
+/// one is repeated until it succeeds.
 pub async fn run(bed: &Testbed, plan: &Plan, disks: &mut [DiskAdmin]) {
-    for _ in 0..plan.admin_events {
-        bed.sleep_below(Duration::from_secs(3)).await;
-        let Some(state) = bed.state() else { continue };
-        let groups = state.groups().iter().filter(|(name, _)| state.volumes_of(name).next().is_some());
-        let Some((name, group)) = bed.choose(groups) else { continue };
-        let (action, mark) = match bed.env.random_below(6) {
-            0..3 if plan.has_disk_events => {
-                while bed.problem().await.is_some() {
-                    bed.sleep(Duration::from_millis(500)).await;
-                }
-                bed.choose(disks.iter_mut()).expect("there is a storage node").run_event().await;
-                bed.env.marks().hit("admin: disk event");
-                continue;
-            }
-            1 | 3 | 4 => {
-                let Some(to) = bed.choose(group.replica_nodes.iter().filter(|node| **node != group.owner))
-                else {
-                    continue;
-                };
-                (Action::MoveGroup { group: name.clone(), to: *to }, "admin: group moved")
-            }
-            _ => {
-                let Some(change) = change_replicas(bed, name, group) else { continue };
-                change
-            }
-        };
-        if plan.faults.is_empty() {
-            bed.await_health().await;
-        }
-        match bed.submit(action).await {
-            Some(Ok(())) => bed.env.marks().hit(mark),
-            // A tenant with clones deletes groups.
-            result if plan.faults.is_empty() && !plan.has_clones => {
-                bed.env.fail("command", format!("{result:?}"))
-            }
-            _ => bed.env.marks().hit("admin: command failed"),
+    for scripted in turns(plan.agenda.admin, plan.admin_events) {
+        let event = scripted.unwrap_or_else(|| match bed.env.random_below(6) {
+            0..3 if plan.has_disk_events => Event::Disk,
+            1 | 3 | 4 => Event::Move,
+            _ => Event::ReplicaCount,
+        });
+        while perform(bed, plan, disks, event).await.is_none() && scripted.is_some() {
+            // The replica count cannot fall while the last replica node is the owner.
+            perform(bed, plan, disks, Event::Move).await;
         }
     }
+}
+
+/// Returns `None` if the event is impossible at present, or fails.
+async fn perform(bed: &Testbed, plan: &Plan, disks: &mut [DiskAdmin], event: Event) -> Option<()> {
+    bed.sleep_below(Duration::from_secs(3)).await;
+    let state = bed.state()?;
+    let groups = state.groups().iter().filter(|(name, _)| state.volumes_of(name).next().is_some());
+    let (name, group) = bed.choose(groups)?;
+    let (action, mark) = match event {
+        Event::Disk => {
+            while bed.problem().await.is_some() {
+                bed.sleep(Duration::from_millis(500)).await;
+            }
+            bed.choose(disks.iter_mut()).expect("there is a storage node").run_event(None).await;
+            bed.env.marks().hit("admin: disk event");
+            return Some(());
+        }
+        Event::Move => {
+            let to = *bed.choose(group.replica_nodes.iter().filter(|node| **node != group.owner))?;
+            (Action::MoveGroup { group: name.clone(), to }, "admin: group moved")
+        }
+        Event::ReplicaCount => change_replicas(bed, name, group)?,
+    };
+    if plan.faults.is_empty() {
+        bed.await_health().await;
+    }
+    let result = bed.submit(action).await;
+    match result {
+        Some(Ok(())) => bed.env.marks().hit(mark),
+        // A tenant with clones deletes groups.
+        _ if plan.faults.is_empty() && !plan.has_clones => bed.env.fail("command", format!("{result:?}")),
+        _ => bed.env.marks().hit("admin: command failed"),
+    }
+    result?.ok()
 }
 
 fn change_replicas(bed: &Testbed, name: &Name, group: &Group) -> Option<(Action, &'static str)> {

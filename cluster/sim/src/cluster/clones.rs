@@ -33,7 +33,7 @@ pub const MARKS: &[&str] = &[
 /// # Errors
 /// Returns the first checker failure, with the command that reproduces it.
 pub fn run(seed: u64) -> Result<Report, Failure> {
-    run_plan("clones_under_random_faults", seed, Plan::random(seed).with_clones(), Planted::default())
+    run_plan("clones_under_random_faults", seed, Plan::with_tour(seed).with_clones(), Planted::default())
 }
 
 /// Runs one seed without faults, in which hosts accept no error.
@@ -88,7 +88,7 @@ impl Scenario<'_> {
             bed.in_time("flattening again", self.tenants[0].flatten(&volume.name)).await;
         }
         self.await_none("flattening and deleting bases", is_unsettled).await;
-        if bed.env.random_below(2) == 0 {
+        if self.plan.agenda.is_tour || bed.env.random_below(2) == 0 {
             bed.in_time("the integrity check", self.disks[0].check()).await;
             let released = join_all(self.tenants.iter_mut().map(Tenant::release_origins));
             bed.in_time("deleting all snapshots", released).await;

@@ -31,7 +31,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the plan of `seed`. Every third one has clones in any group.
 fn plan_of(seed: u64) -> Plan {
-    let plan = Plan::random(seed);
+    let plan = Plan::with_tour(seed);
     if seed % 3 == 2 { plan.with_clones() } else { plan }.with_dedup(seed)
 }
 
@@ -53,7 +53,8 @@ pub fn run_without_faults(seed: u64) -> Result<Report, Failure> {
 
 /// Optimizes a few groups at random times, if the plan has a domain. That may fail.
 pub(super) async fn optimize_at_random(bed: &Testbed, plan: &Plan) {
-    for _ in 0..if plan.has_dedup { bed.env.random_below(4) } else { 0 } {
+    let count = if plan.agenda.is_tour { 3 } else { bed.env.random_below(4) };
+    for _ in 0..if plan.has_dedup { count } else { 0 } {
         bed.sleep_below(Duration::from_secs(4)).await;
         let Some(group) = bed.state().and_then(|state| bed.choose(state.groups().keys().cloned())) else {
             continue;

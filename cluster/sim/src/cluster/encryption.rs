@@ -15,12 +15,14 @@ use ashlar_state::NodeRole::{Gateway, Storage};
 use ashlar_state::{Compression, KeyId};
 use futures_lite::future::zip;
 
+use super::healing::admin::Event;
 use super::healing::plan::HealingPlan;
 use super::healing::simulate_plan;
 use super::nemesis::Nemesis;
 use super::plan::Plan;
 use super::run_plan;
 use super::testbed::Testbed;
+use crate::agenda::{Agenda, row_of};
 use crate::nodes::Planted;
 use crate::nodes::keys::{KeyFault, master_key};
 use crate::nodes::machine::Machine;
@@ -46,6 +48,9 @@ pub const HEALING_MARKS: &[&str] = &[
     "move: Heal",
 ];
 
+const HEALING_AGENDAS: [Agenda; 1] =
+    [Agenda { healing: &[Event::Outage { is_long: false }], ..Agenda::NONE }];
+
 /// The number of a cluster's first master key.
 pub(super) const FIRST_KEY: u8 = 1;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -62,7 +67,8 @@ fn with_data_reduction(mut plan: Plan, seed: u64) -> Plan {
 }
 
 fn cluster_plan(seed: u64) -> Plan {
-    with_data_reduction(Plan::random(seed), seed).with_encryption(&[Gateway, Storage])
+    // Seed 0 has both clones and a dedup domain.
+    with_data_reduction(Plan::with_tour(seed), !seed).with_encryption(&[Gateway, Storage])
 }
 
 /// Runs one seed of the cluster scenario.
@@ -78,7 +84,12 @@ pub fn run(seed: u64) -> Result<Report, Failure> {
 /// # Errors
 /// Returns the first checker failure.
 pub fn run_without_faults(seed: u64) -> Result<Report, Failure> {
-    run_plan("encrypted_groups_without_faults", seed, cluster_plan(seed).without_faults(), Planted::default())
+    run_plan(
+        "encrypted_groups_without_faults",
+        seed,
+        cluster_plan(!seed).without_faults(),
+        Planted::default(),
+    )
 }
 
 /// Runs one seed of the healing scenario. In 2 of 3 seeds, the groups are erasure-coded.
@@ -87,6 +98,7 @@ pub fn run_without_faults(seed: u64) -> Result<Report, Failure> {
 /// Returns the first checker failure, with the command that reproduces it.
 pub fn run_healing(seed: u64) -> Result<Report, Failure> {
     let mut plan = if seed % 3 == 2 { HealingPlan::random(seed) } else { HealingPlan::erasure_coded(seed) };
+    plan.cluster.agenda = row_of(&HEALING_AGENDAS, seed);
     // The lowest bit already selects disk faults. Seed 0 has a dedup domain.
     plan.cluster = with_data_reduction(plan.cluster, seed / 2 + 1).with_encryption(&[Gateway, Storage]);
     simulate_plan("encrypted_healing", seed, plan)
@@ -97,8 +109,9 @@ pub fn run_healing(seed: u64) -> Result<Report, Failure> {
 /// # Errors
 /// Returns the first checker failure, with the command that reproduces it.
 pub fn run_with_keyless_storage(seed: u64) -> Result<Report, Failure> {
-    let mut plan = HealingPlan::keyless_storage(seed, seed % 3 == 2);
-    plan.cluster = with_data_reduction(plan.cluster, seed / 2);
+    let mut plan = HealingPlan::keyless_storage(seed, seed.is_multiple_of(3));
+    plan.cluster.agenda = row_of(&HEALING_AGENDAS, seed);
+    plan.cluster = with_data_reduction(plan.cluster, seed / 2 + 1);
     simulate_plan("encrypted_keyless_storage", seed, plan)
 }
 
@@ -107,7 +120,7 @@ pub fn run_with_keyless_storage(seed: u64) -> Result<Report, Failure> {
 /// # Errors
 /// Always, because the search must find the stamped sectors.
 pub fn run_unencrypted(compression: Compression) -> Result<Report, Failure> {
-    let mut plan = Plan { encrypts: false, reserved_group: None, ..cluster_plan(0).without_faults() };
+    let mut plan = Plan { encrypts: false, reserved_group: None, ..cluster_plan(3).without_faults() };
     plan.groups.iter_mut().for_each(|group| (group.compression, group.steps) = (compression, 1));
     run_plan("plaintext_is_found", 0, plan, Planted::default())
 }
@@ -135,11 +148,14 @@ pub(super) async fn disturb_keys(bed: &Testbed, plan: &Plan, nemesis: &Nemesis<'
         }
     };
     let faults = async {
-        for _ in 0..if plan.faults.is_empty() { 0 } else { bed.env.random_below(4) } {
+        let is_tour = plan.agenda.is_tour;
+        let count = if is_tour { 1 } else { bed.env.random_below(4) };
+        for _ in 0..if plan.faults.is_empty() { 0 } else { count } {
+            bed.wait_until(|| !is_tour || bed.state().is_some_and(|state| !state.groups().is_empty())).await;
             bed.sleep_below(Duration::from_secs(4)).await;
             let mut victims = bed.members();
             victims.retain(|machine| machine.plan.master_key.is_some());
-            match bed.env.random_below(4) {
+            match bed.env.random_below(if is_tour { 1 } else { 4 }) {
                 0 => bed.env.marks().hit("keys: fault on all nodes"),
                 1 => victims = Vec::from_iter(bed.choose(victims)),
                 _ => {
@@ -147,7 +163,9 @@ pub(super) async fn disturb_keys(bed: &Testbed, plan: &Plan, nemesis: &Nemesis<'
                         Vec::from_iter(bed.choose(victims.into_iter().filter(|it| nemesis.groups_of(it) > 0)))
                 }
             }
-            join_all(victims.iter().map(|machine| restart_without_key(bed, nemesis, machine))).await;
+            let faults = [KeyFault::Missing, KeyFault::Wrong].into_iter().cycle();
+            let faults = victims.iter().zip(faults.skip(bed.env.random_below(2) as usize));
+            join_all(faults.map(|(machine, fault)| restart_without_key(bed, nemesis, machine, fault))).await;
         }
     };
     zip(rotations, faults).await;
@@ -174,13 +192,12 @@ async fn rotate(bed: &Testbed, old: u8, may_force: bool) {
 }
 
 /// Restarts a node with a faulty key source, and later repairs the source without a restart.
-async fn restart_without_key(bed: &Testbed, nemesis: &Nemesis<'_>, machine: &Rc<Machine>) {
+async fn restart_without_key(bed: &Testbed, nemesis: &Nemesis<'_>, machine: &Rc<Machine>, fault: KeyFault) {
     nemesis.reserve(machine).await;
     if !machine.is_member() {
         return nemesis.release(machine);
     }
     let _disruption = bed.disrupt();
-    let fault = bed.choose([KeyFault::Missing, KeyFault::Wrong]).expect("there are faults");
     machine.log(format_args!("key source: {fault:?}"));
     machine.keys.set_fault(Some(fault));
     bed.sleep_below(Duration::from_secs(1)).await;

@@ -13,7 +13,7 @@
 //! nodes. [`clones`] adds clones in any group, and [`dedup`] a dedup domain. [`sites`] has two clusters.
 //! [`encryption`] adds encrypted groups and faults of the master keys.
 
-mod admin;
+pub(crate) mod admin;
 pub mod clones;
 pub mod dedup;
 pub mod directed;
@@ -23,7 +23,7 @@ mod history;
 pub mod lifecycle;
 pub mod many_groups;
 pub mod members;
-mod nemesis;
+pub(crate) mod nemesis;
 pub mod paths;
 mod plan;
 mod probe;
@@ -43,11 +43,13 @@ use ashlar_sim::{Crash, DiskFaults, Failure, Rate, Report};
 use ashlar_state::NodeRole;
 use futures_lite::future::{or, zip};
 
+use crate::agenda::{Agenda, row_of};
 use crate::host::{Disruption, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::disks::DiskAdmin;
+use crate::nodes::machine::Machine;
 use crate::nodes::tenant::Tenant;
-use nemesis::Nemesis;
+use nemesis::{Fault, Nemesis};
 pub use plan::MARKS;
 use plan::Plan;
 use reservations::Contest;
@@ -61,7 +63,7 @@ const WORK_TIMEOUT: Duration = Duration::from_secs(200);
 /// # Errors
 /// Returns the first checker failure, with the command that reproduces it.
 pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
-    run_plan("random_faults", seed, Plan::random(seed), planted)
+    run_plan("random_faults", seed, Plan::with_opening(seed), planted)
 }
 
 /// Runs one seed without faults. Hosts then accept no error, and their writes overlap.
@@ -77,7 +79,8 @@ pub fn run_without_faults(seed: u64) -> Result<Report, Failure> {
 /// # Errors
 /// Returns the first checker failure.
 pub fn run_with_frozen_clocks(seed: u64) -> Result<Report, Failure> {
-    let plan = Plan { freezes_clocks: true, reserved_group: None, ..Plan::random(seed) };
+    let agenda = row_of(&[Agenda { faults: &[Fault::FrozenClock], ..Agenda::NONE }], seed);
+    let plan = Plan { freezes_clocks: true, agenda, reserved_group: None, ..Plan::random(seed) };
     run_plan("frozen_clocks", seed, plan, Planted::default())
 }
 
@@ -120,7 +123,8 @@ impl<'a> Scenario<'a> {
             (1..).zip(&plan.groups).map(|(index, it)| bed.tenant(&format!("g{index}"), *it, tolerance));
         let tenants = tenants.map(|tenant| if plan.has_clones { tenant.with_clones() } else { tenant });
         let tenants = tenants.map(|tenant| if plan.has_dedup { tenant.with_dedup() } else { tenant });
-        let tenants = tenants.map(|tenant| tenant.with_encryption(plan.encrypts));
+        let tenants =
+            tenants.map(|tenant| tenant.with_encryption(plan.encrypts).with_tour(plan.agenda.is_tour));
         let contest = match plan.reserved_group {
             Some(group) => Some(
                 bed.in_time("creating a group", Contest::new(bed, group, tolerance, plan.encrypts)).await,
@@ -182,7 +186,8 @@ impl<'a> Scenario<'a> {
             std::future::pending().await
         };
         let supervise = async {
-            join_all(plan.faults.iter().map(|faults| nemesis.run(*faults, &is_idle))).await;
+            let sequences = plan.faults.iter().zip([plan.agenda.faults, &[]]);
+            join_all(sequences.map(|(faults, scripted)| nemesis.run(scripted, *faults, &is_idle))).await;
             // The profile's network faults continue for a while.
             within(&bed.env, Duration::from_secs(3), bed.wait_until(|| is_idle.get())).await;
             tracing::info!("the faults stop");
@@ -218,10 +223,14 @@ impl<'a> Scenario<'a> {
         let spare_gateways = bed.with_role(NodeRole::Gateway).len() - 1;
         let losses =
             usize::from(spare_replicas.min().unwrap_or(0)).min(bed.planned_voters() / 2).min(spare_gateways);
+        let is_owner = |it: &Machine| {
+            state.groups().values().any(|group| state.node_name(group.owner) == it.name.as_str())
+        };
         let mut survivors = bed.members();
         for _ in 0..losses {
-            let lost = survivors.swap_remove(bed.env.random_below(survivors.len() as u64) as usize);
-            if state.groups().values().any(|group| state.node_name(group.owner) == lost.name.as_str()) {
+            let owner = survivors.iter().position(|it| is_owner(it)).filter(|_| self.plan.agenda.is_tour);
+            let index = owner.unwrap_or_else(|| bed.env.random_below(survivors.len() as u64) as usize);
+            if is_owner(&survivors.swap_remove(index)) {
                 bed.env.marks().hit("audit: owner lost");
             }
         }

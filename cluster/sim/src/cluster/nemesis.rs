@@ -12,6 +12,7 @@ use ashlar_sim::{Crash, NodeId};
 use ashlar_state::State;
 
 use super::testbed::{Cut, SERVICE_TIMEOUT, Testbed};
+use crate::agenda::turns;
 use crate::host::Disruption;
 use crate::nodes::machine::Machine;
 use crate::nodes::operator::Operator;
@@ -19,8 +20,29 @@ use crate::nodes::plan::Membership;
 
 /// The time after which a node that does not respond has lost its lease.
 const LEASE_END: Duration = Duration::from_millis(1500);
+/// Longer than the 10 s for which a gateway retries a command.
+const NO_QUORUM_TIME: Duration = Duration::from_secs(13);
 /// Time limit for a shutdown, which may have to wait for a slow disk or for a quorum.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A kind of fault. A scripted one hits an owner, and outlasts its lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    ColdStart,
+    /// Cuts off one node.
+    Partition(Cut),
+    /// Cuts off as many nodes as the quorum tolerates.
+    Split(Cut),
+    /// Cuts off all nodes from each other, for longer than a gateway retries a command. It is never drawn.
+    NoQuorum,
+    FrozenClock,
+    Crash,
+    PowerFailure,
+    Pause,
+    CleanRestart,
+    BrokenLink,
+    Reset,
+}
 
 pub struct Nemesis<'a> {
     bed: &'a Testbed,
@@ -36,10 +58,10 @@ impl<'a> Nemesis<'a> {
         Self { bed, operators, freezes_clocks, taken: RefCell::default() }
     }
 
-    /// Injects up to `faults` faults, one after the other, until `is_done` is set. Several calls may run
-    /// concurrently. When all have returned, all nodes are running.
-    pub async fn run(&self, faults: u64, is_done: &Cell<bool>) {
-        if self.random_below(5) > 0 {
+    /// Injects the `scripted` faults, and then random ones, up to `faults` in all or until `is_done` is set. Several
+    /// calls may run concurrently. When all have returned, all nodes are running.
+    pub async fn run(&self, scripted: &[Fault], faults: u64, is_done: &Cell<bool>) {
+        if !scripted.is_empty() || self.random_below(5) > 0 {
             let is_in_service =
                 |state: Arc<State>| state.targets().values().any(|it| !it.namespaces.is_empty());
             within(
@@ -49,38 +71,45 @@ impl<'a> Nemesis<'a> {
             )
             .await;
         }
-        self.inject(faults, is_done).await;
+        self.inject(scripted, faults, is_done).await;
     }
 
     /// Injects faults like [`Self::run`], without waiting for a volume to be attached.
-    pub async fn inject(&self, faults: u64, is_done: &Cell<bool>) {
-        for _ in 0..faults {
+    pub async fn inject(&self, scripted: &[Fault], faults: u64, is_done: &Cell<bool>) {
+        for scripted in turns(scripted, faults) {
             self.wait_for_activity().await;
-            if is_done.get() {
+            if scripted.is_none() && is_done.get() {
                 break;
             }
-            let kind = self.random_below(16);
-            let mut victims = vec![];
-            victims.extend(self.take_victim().await);
-            let count = match kind {
-                0 => self.bed.members().len(),
-                1 | 2 => self.bed.members().len() / 2,
+            let (fault, time) = match scripted {
+                Some(fault) => (fault, 2 * LEASE_END),
+                None => (self.any_fault(), self.duration()),
+            };
+            let count = match fault {
+                Fault::ColdStart | Fault::NoQuorum => self.bed.members().len(),
+                Fault::Split(_) => (self.bed.members().len() / 2).max(1),
                 _ => 1,
             };
-            for _ in 1..count {
-                victims.extend(self.take_victim().await);
+            let mut victims = vec![];
+            for _ in 0..count {
+                victims.extend(self.take_victim(scripted.is_some()).await);
             }
             let Some(victim) = victims.first() else { continue };
             let owned = self.groups_of(victim);
-            match kind {
-                0 => self.cold_start(&victims).await,
-                1..5 => self.partition(&victims).await,
-                _ if self.freezes_clocks && kind < 12 => self.freeze(&victims).await,
-                5..9 => self.crash(victim).await,
-                9..12 => self.pause(victim).await,
-                12 => self.restart_cleanly(victim).await,
-                13 => self.cut_link(victim).await,
-                _ => {
+            match fault {
+                Fault::ColdStart => self.cold_start(&victims).await,
+                Fault::Partition(cut) | Fault::Split(cut) => self.partition(&victims, cut, time).await,
+                Fault::NoQuorum => {
+                    join_all(victims.chunks(1).map(|one| self.partition(one, Cut::Both, NO_QUORUM_TIME)))
+                        .await;
+                }
+                Fault::FrozenClock => self.freeze(&victims).await,
+                Fault::Crash => self.crash(victim, Crash::Process, time).await,
+                Fault::PowerFailure => self.crash(victim, Crash::Power, time).await,
+                Fault::Pause => self.pause(victim, time).await,
+                Fault::CleanRestart => self.restart_cleanly(victim).await,
+                Fault::BrokenLink => self.cut_link(victim).await,
+                Fault::Reset => {
                     self.hit("nemesis: connections reset");
                     victim.log("reset connections");
                     self.bed.control.reset_connections(victim.id);
@@ -90,6 +119,22 @@ impl<'a> Nemesis<'a> {
                 self.hit("nemesis: failover");
             }
             self.taken.borrow_mut().retain(|id, _| victims.iter().all(|victim| victim.id != *id));
+        }
+    }
+
+    fn any_fault(&self) -> Fault {
+        let cut = [Cut::Both, Cut::Both, Cut::Inbound, Cut::Outbound][self.random_below(4) as usize];
+        match self.random_below(16) {
+            0 => Fault::ColdStart,
+            1 | 2 => Fault::Split(cut),
+            3 | 4 => Fault::Partition(cut),
+            5..12 if self.freezes_clocks => Fault::FrozenClock,
+            5 | 6 => Fault::Crash,
+            7 | 8 => Fault::PowerFailure,
+            9..12 => Fault::Pause,
+            12 => Fault::CleanRestart,
+            13 => Fault::BrokenLink,
+            _ => Fault::Reset,
         }
     }
 
@@ -154,14 +199,14 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Chooses a machine that no other fault affects, preferably an owner or the Raft leader.
-    async fn take_victim(&self) -> Option<Rc<Machine>> {
+    async fn take_victim(&self, wants_owner: bool) -> Option<Rc<Machine>> {
         let leader = self.bed.leader().await;
         let mut taken = self.taken.borrow_mut();
         let free = || {
             self.bed.machines.iter().filter(|machine| machine.is_member() && !taken.contains_key(&machine.id))
         };
         let is_leader = |machine: &Machine| leader.as_ref().is_some_and(|leader| leader.id == machine.id);
-        let preferred = match self.random_below(5) {
+        let preferred = match self.random_below(if wants_owner { 1 } else { 5 }) {
             0 | 1 => self.bed.choose(free().filter(|machine| self.groups_of(machine) > 0)),
             2 => free().find(|machine| is_leader(machine)),
             _ => None,
@@ -177,22 +222,21 @@ impl<'a> Nemesis<'a> {
         Some(victim)
     }
 
-    async fn crash(&self, machine: &Rc<Machine>) {
-        let how = if self.random_below(2) == 0 { Crash::Power } else { Crash::Process };
+    async fn crash(&self, machine: &Rc<Machine>, how: Crash, time: Duration) {
         self.hit(if how == Crash::Power { "nemesis: power failure" } else { "nemesis: crash" });
-        self.reboot(machine, how).await;
+        self.reboot(machine, how, time).await;
     }
 
-    async fn reboot(&self, machine: &Rc<Machine>, how: Crash) {
+    async fn reboot(&self, machine: &Rc<Machine>, how: Crash, time: Duration) {
         machine.crash(how);
-        self.bed.sleep(self.duration()).await;
+        self.bed.sleep(time).await;
         machine.start();
     }
 
     /// Cuts the power of `machines` at the same instant, and starts them in any order.
     async fn cold_start(&self, machines: &[Rc<Machine>]) {
         self.hit("nemesis: cold start");
-        join_all(machines.iter().map(|machine| self.reboot(machine, Crash::Power))).await;
+        join_all(machines.iter().map(|machine| self.reboot(machine, Crash::Power, self.duration()))).await;
     }
 
     async fn restart_cleanly(&self, machine: &Rc<Machine>) {
@@ -200,11 +244,10 @@ impl<'a> Nemesis<'a> {
             self.bed.env.fail("liveness", format!("{} did not shut down", machine.name));
         }
         self.hit("nemesis: clean restart");
-        self.reboot(machine, Crash::Process).await;
+        self.reboot(machine, Crash::Process, self.duration()).await;
     }
 
-    async fn pause(&self, machine: &Machine) {
-        let time = self.duration();
+    async fn pause(&self, machine: &Machine, time: Duration) {
         if time > LEASE_END {
             self.hit("nemesis: pause past the lease");
         }
@@ -227,11 +270,10 @@ impl<'a> Nemesis<'a> {
         self.bed.set_cut(victims, None);
     }
 
-    async fn partition(&self, inside: &[Rc<Machine>]) {
-        let cut = [Cut::Both, Cut::Both, Cut::Inbound, Cut::Outbound][self.random_below(4) as usize];
+    async fn partition(&self, inside: &[Rc<Machine>], cut: Cut, time: Duration) {
         self.hit(if cut == Cut::Both { "nemesis: partition" } else { "nemesis: one-way partition" });
         self.bed.set_cut(inside, Some(cut));
-        self.bed.sleep(self.duration()).await;
+        self.bed.sleep(time).await;
         self.bed.set_cut(inside, None);
     }
 

@@ -7,7 +7,11 @@ use ashlar_sim::{Prng, Profile, Rate};
 use ashlar_state::Compression;
 use ashlar_state::NodeRole::{self, Control, Gateway, Storage};
 
+use super::admin::Event::{Disk, Move, ReplicaCount};
 use super::encryption::FIRST_KEY;
+use super::nemesis::Fault::{CleanRestart, ColdStart, Crash, NoQuorum, Partition, Pause, Reset};
+use super::testbed::Cut;
+use crate::agenda::{Agenda, row_of};
 use crate::nodes::plan::{GroupPlan, NodePlan};
 
 /// Coverage marks: states that a range of seeds must reach between them.
@@ -57,9 +61,32 @@ const SEPARATE_ROLES: [&[&[NodeRole]]; 4] = [
     &[ALL, &[Storage, Control], ALL, &[Gateway, Control], ALL],
 ];
 
+/// The parts of a plan that its seed does not choose.
+#[derive(Clone, Copy, Default)]
+struct Opening {
+    agenda: Agenda,
+    /// The roles of the nodes. With them, groups have 3 replicas of which writes need 2.
+    roles: Option<&'static [&'static [NodeRole]]>,
+    has_contest: bool,
+}
+
+const fn opening(roles: &'static [&'static [NodeRole]], has_contest: bool, agenda: Agenda) -> Opening {
+    Opening { agenda, roles: Some(roles), has_contest }
+}
+
+const OPENINGS: [Opening; 6] = [
+    opening(&[ALL; 3], false, Agenda::TOUR),
+    opening(&[ALL; 3], true, Agenda { faults: &[Pause, Crash], admin: &[Move], ..Agenda::NONE }),
+    opening(&[ALL; 3], false, Agenda { faults: &[Reset], admin: &[ReplicaCount; 2], ..Agenda::NONE }),
+    opening(&[ALL; 5], false, Agenda { faults: &[Partition(Cut::Inbound), CleanRestart], ..Agenda::NONE }),
+    opening(SEPARATE_ROLES[1], true, Agenda { faults: &[ColdStart], admin: &[Disk], ..Agenda::NONE }),
+    opening(&[ALL; 3], true, Agenda { faults: &[NoQuorum], ..Agenda::NONE }),
+];
+
 /// The size and shape of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
+    pub agenda: Agenda,
     pub nodes: Vec<NodePlan>,
     /// The groups of the tenants.
     pub groups: Vec<GroupPlan>,
@@ -83,17 +110,32 @@ pub struct Plan {
 
 impl Plan {
     pub fn random(seed: u64) -> Self {
+        Self::new(seed, Opening::default())
+    }
+
+    /// Returns a plan in which the first seeds have all kinds of faults and clusters between them.
+    pub fn with_opening(seed: u64) -> Self {
+        Self::new(seed, row_of(&OPENINGS, seed))
+    }
+
+    /// Returns a plan that is a tour for the first seed.
+    pub fn with_tour(seed: u64) -> Self {
+        Self::new(seed, row_of(&OPENINGS[..1], seed))
+    }
+
+    fn new(seed: u64, opening: Opening) -> Self {
         let rng = &mut Prng::split(seed, "plan", 0);
         let roles = match rng.below(20) {
             0..12 => &[ALL; 3][..],
             12..15 => &[ALL; 5],
             _ => SEPARATE_ROLES[rng.index(SEPARATE_ROLES.len())],
         };
+        let roles = opening.roles.unwrap_or(roles);
         let storage_nodes = roles.iter().filter(|roles| roles.contains(&Storage)).count() as u8;
-        let reactors_min = rng.between(1, 2);
+        let reactors_min = rng.between(1 + u64::from(opening.agenda.is_tour), 2);
         let group = |rng: &mut Prng| {
-            let (replicas, min_replicas) =
-                [(3, 2), (3, 2), (3, 2), (3, 2), (3, 2), (3, 1), (2, 1), (2, 2)][rng.index(8)];
+            let policies = [(3, 2), (3, 2), (3, 2), (3, 2), (3, 2), (3, 1), (2, 1), (2, 2)];
+            let (replicas, min_replicas) = policies[rng.index(if opening.roles.is_some() { 1 } else { 8 })];
             GroupPlan {
                 replicas: storage_nodes.min(replicas),
                 min_replicas: if storage_nodes < replicas { 1 } else { min_replicas },
@@ -107,7 +149,9 @@ impl Plan {
             }
         };
         let groups: Vec<_> = (0..1 + u8::from(rng.hits(Rate::percent(25)))).map(|_| group(rng)).collect();
-        let reserved_group = rng.hits(Rate::percent(40)).then(|| GroupPlan { any_host: true, ..group(rng) });
+        let is_drawn = rng.hits(Rate::percent(40)) && opening.roles.is_none();
+        let reserved_group =
+            (is_drawn || opening.has_contest).then(|| GroupPlan { any_host: true, ..group(rng) });
         // With a minimum of 1, a write may be on one device only.
         let redundancy = groups.iter().chain(&reserved_group).all(|group| group.min_replicas > 1).into();
         let node = |roles: &&'static [NodeRole]| {
@@ -120,6 +164,7 @@ impl Plan {
             }
         };
         Self {
+            agenda: opening.agenda,
             nodes: roles.iter().map(node).collect(),
             groups,
             reserved_group,

@@ -56,6 +56,9 @@ impl<'a> Contest<'a> {
         join_all(self.hosts.iter().map(async |(host, multipath)| {
             let mut link = None;
             let mut call = Call::Register;
+            // Every host tries to become the holder, so that the others are fenced from the start.
+            let next = &self.hosts[host.number() as usize % HOSTS].0;
+            let mut opening = [Call::Reserve, Call::Preempt(next.number().into())].into_iter();
             while goes_on() {
                 if link.is_none() {
                     link = self.connect(host, multipath).await;
@@ -66,7 +69,7 @@ impl<'a> Contest<'a> {
                 } else if self.bed.env.random_below(3) > 0 {
                     self.bed.sleep_below(Duration::from_millis(1_500)).await;
                 }
-                call = self.any_call(host);
+                call = opening.next().unwrap_or_else(|| self.any_call(host));
             }
         }))
         .await;

@@ -17,10 +17,22 @@ use uuid::Uuid;
 
 use super::machine::Machine;
 use super::operator::{Object, Operator};
+use crate::agenda::turns;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of times that the drain of one device may fail, such as while a rebuild competes with it.
 const DRAIN_FAILURES_MAX: usize = 3;
+
+/// A disk fault with its repair, or a maintenance task.
+#[derive(Clone, Copy, Debug)]
+pub enum DiskEvent {
+    Loss,
+    Absence { changes_path: bool },
+    Slowness,
+    WriteErrors(Rate),
+    Replacement,
+    Check,
+}
 
 pub struct DiskAdmin {
     control: Control,
@@ -64,24 +76,38 @@ impl DiskAdmin {
     }
 
     /// Injects the planned number of faults and maintenance tasks, one after the other.
-    pub async fn run(&mut self) {
-        for _ in 0..self.machine.plan.disk_events {
+    pub async fn run(&mut self, scripted: &[DiskEvent]) {
+        for event in turns(scripted, self.machine.plan.disk_events) {
+            while event.is_some() && self.machine.state().is_none_or(|state| state.volumes().is_empty()) {
+                sleep(&self.env, POLL_INTERVAL / 10).await;
+            }
             let commands = self.operator.commands.wait(2 + self.env.random_below(8));
             within(&self.env, Duration::from_secs(2), commands).await;
             self.pause(Duration::from_millis(5)).await;
-            self.run_event().await;
+            self.run_event(event).await;
         }
     }
 
-    /// Injects one fault and repairs it, or performs one maintenance task.
-    pub async fn run_event(&mut self) {
+    /// Performs `event`, or a random one.
+    pub async fn run_event(&mut self, event: Option<DiskEvent>) {
+        match event.unwrap_or_else(|| self.any_event()) {
+            DiskEvent::Loss => self.destroy().await,
+            DiskEvent::Absence { changes_path } => self.unplug(changes_path).await,
+            DiskEvent::Slowness => self.slow_down().await,
+            DiskEvent::WriteErrors(rate) => self.fail_writes(rate).await,
+            DiskEvent::Replacement => self.replace(self.any_device()).await,
+            DiskEvent::Check => self.check().await,
+        }
+    }
+
+    fn any_event(&self) -> DiskEvent {
         match self.env.random_below(8) {
-            0 if self.machine.plan.redundancy > 0 => self.destroy().await,
-            0..3 => self.unplug().await,
-            3 => self.slow_down().await,
-            4 | 5 => self.fail_writes().await,
-            6 => self.replace(self.any_device()).await,
-            _ => self.check().await,
+            0 if self.machine.plan.redundancy > 0 => DiskEvent::Loss,
+            0..3 => DiskEvent::Absence { changes_path: self.env.random_below(3) == 0 },
+            3 => DiskEvent::Slowness,
+            4 | 5 => DiskEvent::WriteErrors(Rate::percent(20)),
+            6 => DiskEvent::Replacement,
+            _ => DiskEvent::Check,
         }
     }
 
@@ -116,7 +142,7 @@ impl DiskAdmin {
 
     /// Hot-removes disks for a while. They may return at other paths. A group without a replica elsewhere
     /// becomes unavailable, but must lose nothing.
-    async fn unplug(&mut self) {
+    async fn unplug(&mut self, changes_path: bool) {
         let mut disks = vec![self.devices[&self.any_device()]];
         if self.machine.plan.redundancy > 1 {
             disks.push(self.devices[&self.any_device()]);
@@ -126,7 +152,7 @@ impl DiskAdmin {
         let paths: Vec<_> = disks.iter().map(|&disk| self.machine.bays.unplug(&self.control, disk)).collect();
         self.pause(Duration::from_secs(6)).await;
         for (disk, mut path) in disks.into_iter().zip(paths) {
-            if self.env.random_below(3) == 0 {
+            if changes_path {
                 self.env.marks().hit("disks: returned at another path");
                 path = self.new_path();
             }
@@ -179,8 +205,7 @@ impl DiskAdmin {
         self.env.marks().hit("disks: recovered from a slow disk");
     }
 
-    async fn fail_writes(&mut self) {
-        let rate = Rate::percent(20);
+    async fn fail_writes(&mut self, rate: Rate) {
         self.inject(DiskFaults { write_error: rate, flush_error: rate, ..self.normal }).await;
     }
 

@@ -60,7 +60,7 @@ pub struct Planted {
 /// Returns the first checker failure, with the command that reproduces it.
 pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     let mut rng = Prng::split(seed, "plan", 0);
-    let plan = Plan::random(&mut rng);
+    let plan = Plan::random(seed, &mut rng);
     let mut profile = Profile::swarm(seed);
     // Each connection holds buffers for its lifetime, so a pool that is too small makes no progress.
     profile.pool = Profile::fault_free().pool;
@@ -73,7 +73,7 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     let control = sim.control();
     let _log = crate::log::attach(&control);
     sim.goal_on(sim.node("operator", 1), 0, |env| async move {
-        Scenario::new(env, control, &plan, profile.disk, planted).run(rng, plan.faults).await;
+        Scenario::new(env, control, &plan, profile.disk, planted).run(rng, &plan).await;
     });
     sim.run()
 }
@@ -94,6 +94,7 @@ impl Scenario {
         // In a cluster, a write fails with a path error if its session cannot be confirmed in time.
         let tolerance = Tolerance { path_errors: plan.nodes.len() > 1, ..Tolerance::default() };
         let (mut operators, mut users) = (Vec::new(), Vec::new());
+        let is_tour = plan.opening.is_some_and(|it| it.disk_events.is_empty());
         for (number, plan) in (1..).zip(&plan.nodes) {
             let machine = Machine::new(&control, &format!("node{number}"), plan.clone(), planted);
             let operator = Operator::new(env.clone(), Site::Node(machine));
@@ -105,6 +106,7 @@ impl Scenario {
                     *group,
                     tolerance,
                 )
+                .with_tour(is_tour)
             });
             users.push((
                 DiskAdmin::new(control.clone(), Rc::clone(&operator), disk_faults),
@@ -115,10 +117,10 @@ impl Scenario {
         Self { env, control, clients, operators, users }
     }
 
-    async fn run(mut self, rng: Prng, faults: u64) {
+    async fn run(mut self, rng: Prng, plan: &Plan) {
         let machines: Vec<_> = self.operators.iter().map(|operator| Rc::clone(operator.machine())).collect();
         self.in_time("forming the cluster", form_cluster(&self.env, &machines)).await;
-        self.work_under_faults(rng, faults).await;
+        self.work_under_faults(rng, plan).await;
         self.in_time("writing and reading after the faults", join_all(self.tenants().map(Tenant::probe)))
             .await;
         for operator in &self.operators {
@@ -138,7 +140,8 @@ impl Scenario {
         self.users.iter().flat_map(|(_, tenants)| tenants)
     }
 
-    async fn work_under_faults(&mut self, rng: Prng, faults: u64) {
+    async fn work_under_faults(&mut self, rng: Prng, plan: &Plan) {
+        let (faults, disk_events) = plan.opening.map(|it| (it.faults, it.disk_events)).unwrap_or_default();
         let nemesis = Nemesis {
             env: self.env.clone(),
             control: self.control.clone(),
@@ -149,7 +152,7 @@ impl Scenario {
         let is_done = Cell::new(false);
         let work = join_all(self.users.iter_mut().map(async |(admin, tenants)| {
             admin.add_initial_devices().await;
-            zip(admin.run(), join_all(tenants.iter_mut().map(Tenant::run))).await;
+            zip(admin.run(disk_events), join_all(tenants.iter_mut().map(Tenant::run))).await;
         }));
         let work = async {
             work.await;
@@ -158,7 +161,7 @@ impl Scenario {
         };
         let supervise = async {
             let disruption = self.clients.disruptions.begin(&self.env);
-            nemesis.run(faults, &is_done).await;
+            nemesis.run(faults, plan.faults, &is_done).await;
             drop(disruption);
             let finished = async {
                 while !is_done.get() {

@@ -9,9 +9,23 @@ use ashlar_sim::{Control, Crash, NodeId, Prng, Rate, SimEnv};
 
 use super::machine::Machine;
 use super::operator::Operator;
+use crate::agenda::turns;
 
 /// Time limit for a shutdown, which may have to wait for a slow disk.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A kind of fault.
+#[derive(Clone, Copy, Debug)]
+pub enum Fault {
+    Crash(Crash),
+    /// A power failure, and another during the startup. It is never drawn.
+    DoubleCrash,
+    CleanRestart,
+    Pause,
+    Reset,
+    Isolation,
+    Partition,
+}
 
 pub struct Nemesis {
     pub env: SimEnv,
@@ -23,28 +37,34 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    /// Injects up to `faults` faults until `is_done` is set. Leaves all nodes running and the network healed.
-    pub async fn run(mut self, faults: u64, is_done: &Cell<bool>) {
-        for _ in 0..faults {
+    /// Injects the `scripted` faults, and then random ones, up to `faults` in all or until `is_done` is set. Leaves all
+    /// nodes running and the network healed.
+    pub async fn run(mut self, scripted: &[Fault], faults: u64, is_done: &Cell<bool>) {
+        for fault in turns(scripted, faults) {
             let operator = Rc::clone(&self.operators[self.rng.index(self.operators.len())]);
             self.wait_for_activity(&operator).await;
-            if is_done.get() {
+            if fault.is_none() && is_done.get() {
                 break;
             }
             let machine = operator.machine();
-            match self.rng.below(12) {
-                0..5 => self.crash(machine).await,
-                5 | 6 => self.restart_cleanly(machine).await,
-                7 | 8 => {
+            match fault.unwrap_or_else(|| self.any_fault()) {
+                Fault::Crash(how) => self.crash(machine, how).await,
+                Fault::DoubleCrash => {
+                    self.crash(machine, Crash::Power).await;
+                    self.pause(200).await;
+                    self.crash(machine, Crash::Power).await;
+                }
+                Fault::CleanRestart => self.restart_cleanly(machine).await,
+                Fault::Pause => {
                     let time = Duration::from_micros(self.rng.tail(2_000_000));
                     self.control.marks().hit("node: paused");
                     machine.log(format_args!("pause for {time:?}"));
                     self.control.pause(machine.id, time);
                     sleep(&self.env, time).await;
                 }
-                9 => self.control.reset_connections(machine.id),
-                10 if self.operators.len() > 1 => self.isolate(machine).await,
-                _ => self.partition(machine.id).await,
+                Fault::Reset => self.control.reset_connections(machine.id),
+                Fault::Isolation => self.isolate(machine).await,
+                Fault::Partition => self.partition(machine.id).await,
             }
         }
         // The profile's network faults continue for a while, even in a run without other faults.
@@ -54,6 +74,17 @@ impl Nemesis {
             }
         }
         self.control.heal_network();
+    }
+
+    fn any_fault(&mut self) -> Fault {
+        match self.rng.below(12) {
+            0..5 => Fault::Crash(self.any_crash()),
+            5 | 6 => Fault::CleanRestart,
+            7 | 8 => Fault::Pause,
+            9 => Fault::Reset,
+            10 if self.operators.len() > 1 => Fault::Isolation,
+            _ => Fault::Partition,
+        }
     }
 
     /// Usually waits until the operator has just submitted a command, which it does while hosts are busy.
@@ -77,8 +108,7 @@ impl Nemesis {
         sleep(&self.env, Duration::from_micros(self.rng.tail(scale_us))).await;
     }
 
-    async fn crash(&mut self, machine: &Rc<Machine>) {
-        let how = self.any_crash();
+    async fn crash(&mut self, machine: &Rc<Machine>, how: Crash) {
         let marks = self.control.marks();
         marks.hit(if how == Crash::Power { "node: power failure" } else { "node: process crash" });
         if !machine.is_ready() {

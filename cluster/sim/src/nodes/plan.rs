@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use ashlar_config::{Placement, Repair};
 use ashlar_engine::lane::LaneConfig;
-use ashlar_sim::{DiskGeometry, Prng, Rate};
+use ashlar_sim::{Crash, DiskGeometry, Prng, Rate};
 use ashlar_state::{Compression, ErasureCode, NodeRole};
+
+use super::disks::DiskEvent::{self, Absence, Loss, Replacement, Slowness, WriteErrors};
+use super::nemesis::Fault;
 
 /// Coverage marks: states that a range of seeds must reach between them.
 pub const MARKS: &[&str] = &[
@@ -47,9 +50,43 @@ pub const MARKS: &[&str] = &[
 pub const SLOT_BYTES: u32 = 256 << 10;
 const DISK_SLOTS: u64 = 256;
 
+/// The [scripted part](crate::agenda) of a run.
+#[derive(Clone, Copy, Debug)]
+pub struct Opening {
+    nodes: usize,
+    /// The number of replicas of each group, and of devices of each node.
+    replicas: u8,
+    pub faults: &'static [Fault],
+    pub disk_events: &'static [DiskEvent],
+}
+
+const OPENINGS: [Opening; 5] = [
+    Opening { nodes: 1, replicas: 2, faults: &[Fault::DoubleCrash; 3], disk_events: &[Loss] },
+    Opening {
+        nodes: 1,
+        replicas: 1,
+        faults: &[Fault::Pause],
+        disk_events: &[Absence { changes_path: true }],
+    },
+    Opening {
+        nodes: 1,
+        replicas: 2,
+        faults: &[Fault::CleanRestart],
+        disk_events: &[WriteErrors(Rate::percent(100))],
+    },
+    Opening {
+        nodes: 1,
+        replicas: 3,
+        faults: &[Fault::Crash(Crash::Process); 3],
+        disk_events: &[Slowness, Replacement],
+    },
+    Opening { nodes: 3, replicas: 1, faults: &[Fault::Isolation], disk_events: &[] },
+];
+
 /// The size and shape of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
+    pub opening: Option<Opening>,
     /// The nodes of the cluster.
     pub nodes: Vec<NodePlan>,
     /// Maximum number of process and network faults.
@@ -108,9 +145,18 @@ pub struct GroupPlan {
 }
 
 impl Plan {
-    pub fn random(rng: &mut Prng) -> Self {
-        let nodes = if rng.hits(Rate::percent(25)) { 3 } else { 1 };
-        Self { nodes: (0..nodes).map(|_| NodePlan::random(rng)).collect(), faults: rng.below(10) }
+    pub fn random(seed: u64, rng: &mut Prng) -> Self {
+        let opening = OPENINGS.get(seed as usize).copied();
+        let count = if rng.hits(Rate::percent(25)) { 3 } else { 1 };
+        let mut nodes: Vec<_> =
+            (0..opening.map_or(count, |it| it.nodes)).map(|_| NodePlan::random(rng)).collect();
+        if let Some(Opening { replicas, .. }) = opening {
+            for node in &mut nodes {
+                (node.devices, node.redundancy) = (replicas, replicas - 1);
+                node.groups.iter_mut().for_each(|group| group.replicas = replicas);
+            }
+        }
+        Self { opening, nodes, faults: rng.below(10) }
     }
 }
 

@@ -18,6 +18,7 @@ use ashlar_sim::check::volume::VolumeChecker;
 use ashlar_sim::conformance::{sleep, within};
 use ashlar_sim::{Control, Crash, Failure, NodeId, Planted, Prng, Profile, Rate, Report, Sim, SimEnv};
 
+use crate::agenda::row_of;
 use crate::host::{Export, Host, ISCSI_PORT, Path, Protocol, Volume};
 use node::{Reactor, SUBSYSTEM, Service, TARGET};
 pub use plan::MARKS;
@@ -27,16 +28,24 @@ use plan::Plan;
 /// target drops a vanished host.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1200);
 
+/// The crashes with which the first seeds begin. These seeds also have both protocols, a cache and network faults.
+const OPENINGS: [&[Crash]; 2] = [&[Crash::Power, Crash::Process], &[Crash::Process, Crash::Power]];
+
 /// Runs one seed, with the `planted` bugs enabled in the simulated disk and network.
 ///
 /// # Errors
 /// Returns the first checker failure, with the command that reproduces it.
 pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     let mut rng = Prng::split(seed, "plan", 0);
-    let plan = Plan::random(&mut rng);
+    let mut plan = Plan::random(&mut rng);
     let mut profile = Profile::swarm(seed);
     // Each connection holds buffers for its lifetime, so a pool that is too small makes no progress.
     profile.pool = Profile::fault_free().pool;
+    let crashes = row_of(&OPENINGS, seed);
+    if !crashes.is_empty() {
+        (plan.nvme_hosts, plan.iscsi_hosts, plan.commands, plan.volatile_cache) = (2, 2, 150, true);
+        (profile.net.reset, profile.net.stall) = (Rate(500), Rate(500));
+    }
     let sim = Sim::with_bugs(seed, profile, planted).reproduce_by(
         "ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test -p ashlar-cluster-sim targets::hosts",
     );
@@ -65,7 +74,7 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     let control = sim.control();
     sim.goal_on(nemesis, 0, |env| {
         Nemesis { env, control, rng, service, plan, volume, hosts_left, reactors, restarts: 0 }
-            .inject_faults()
+            .inject_faults(crashes)
     });
     sim.run()
 }
@@ -85,11 +94,19 @@ struct Nemesis {
 }
 
 impl Nemesis {
-    async fn inject_faults(mut self) {
+    async fn inject_faults(mut self, crashes: &[Crash]) {
+        for how in crashes {
+            self.volume.commands.wait(50).await;
+            self.crash_and_restart(*how).await;
+            self.move_target();
+        }
         while self.hosts_left.get() > 0 {
             self.pause(60_000).await;
             match self.rng.below(16) {
-                0..2 if self.restarts < self.plan.crashes => self.crash_and_restart().await,
+                0..2 if self.restarts < self.plan.crashes => {
+                    let how = if self.rng.hits(Rate::percent(60)) { Crash::Power } else { Crash::Process };
+                    self.crash_and_restart(how).await;
+                }
                 2 => {
                     let time = Duration::from_micros(self.rng.tail(500_000));
                     self.control.pause(self.service.node, time);
@@ -108,8 +125,7 @@ impl Nemesis {
         sleep(&self.env, Duration::from_micros(self.rng.tail(scale_us))).await;
     }
 
-    async fn crash_and_restart(&mut self) {
-        let how = if self.rng.hits(Rate::percent(60)) { Crash::Power } else { Crash::Process };
+    async fn crash_and_restart(&mut self, how: Crash) {
         self.reactors.clear();
         self.control.crash(self.service.node, how);
         match how {

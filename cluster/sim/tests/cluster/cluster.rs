@@ -9,7 +9,7 @@ use ashlar_cluster_sim::nodes::Planted;
 use ashlar_sim::{Failure, Report};
 
 /// Default number of seeds.
-const SEEDS: u64 = 40;
+const SEEDS: u64 = 8;
 /// Default number of seeds of a directed run. Each way to lose a node gets one.
 const DIRECTED_SEEDS: u64 = 4;
 /// Number of seeds within which a race must detect its planted bug.

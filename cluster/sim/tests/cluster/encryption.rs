@@ -4,17 +4,9 @@ use ashlar_cluster_sim::cluster::encryption::{self, HEALING_MARKS, MARKS};
 use ashlar_cluster_sim::cluster::sites;
 use ashlar_state::Compression;
 
-/// Fewer seeds than this need not reach all marks.
-const COVERAGE_SEEDS: u64 = 16;
-
-/// Returns `items` if many seeds were requested, and otherwise none.
-fn in_campaign<T>(items: &[T]) -> &[T] {
-    if crate::from_environment("ASHLAR_SEEDS", 0) >= COVERAGE_SEEDS { items } else { &[] }
-}
-
 #[test]
 fn encrypted_groups_under_faults() {
-    crate::run_seeds(1, in_campaign(MARKS), encryption::run);
+    crate::run_seeds(1, MARKS, encryption::run);
 }
 
 #[test]
@@ -24,16 +16,12 @@ fn encrypted_groups_without_faults() {
 
 #[test]
 fn encrypted_healing() {
-    crate::run_seeds(1, in_campaign(HEALING_MARKS), encryption::run_healing);
+    crate::run_seeds(1, HEALING_MARKS, encryption::run_healing);
 }
 
 #[test]
 fn encrypted_keyless_storage() {
-    crate::run_seeds(1, in_campaign(HEALING_MARKS), encryption::run_with_keyless_storage);
-    // A pin to a node without the master key was accepted, and never took effect.
-    for seed in in_campaign(&[0x6e]) {
-        encryption::run_with_keyless_storage(*seed).unwrap_or_else(|failure| panic!("{failure}"));
-    }
+    crate::run_seeds(1, HEALING_MARKS, encryption::run_with_keyless_storage);
 }
 
 #[test]
@@ -45,7 +33,7 @@ fn encrypted_replication() {
 #[test]
 fn encryption_is_deterministic() {
     let hashes = || {
-        let report = encryption::run(3).unwrap_or_else(|failure| panic!("{failure}"));
+        let report = encryption::run(0).unwrap_or_else(|failure| panic!("{failure}"));
         (report.event_hash, report.disk_hashes)
     };
     assert_eq!(hashes(), hashes());

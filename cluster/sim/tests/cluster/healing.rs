@@ -11,7 +11,7 @@ pub const DATA_LOSS: &[&str] = &["register", "status", "liveness"];
 
 #[test]
 fn healing_at_random() {
-    crate::run_seeds(20, MARKS, run);
+    crate::run_seeds(8, MARKS, run);
 }
 
 /// Two left a checkpoint chunk behind. In three, a node without groups missed the loss of a device. In one, a

@@ -1,7 +1,7 @@
 //! Runs seeds of all scenarios, and checks that their checkers detect planted bugs.
 //!
-//! `ASHLAR_FIRST_SEED` and `ASHLAR_SEEDS` select the seeds. With at least a scenario's default number of seeds,
-//! each of its coverage marks must be reached. `ASHLAR_LOG=info` prints the faults and the nodes' logs.
+//! `ASHLAR_FIRST_SEED` and `ASHLAR_SEEDS` select the seeds. Without them, each of a scenario's coverage marks must be
+//! reached. `ASHLAR_LOG=info` prints the faults and the nodes' logs.
 
 mod clones;
 mod cluster;
@@ -23,6 +23,11 @@ use ashlar_sim::{Failure, Marks, Report, parse_seed};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
+/// The number of seeds that may follow the default ones, for the marks that depend on a race.
+const EXTRA_SEEDS_MAX: u64 = 16;
+/// The number of explicitly selected seeds from which they must reach all marks.
+const COVERAGE_SEEDS: u64 = 200;
+
 fn from_environment(name: &str, default: u64) -> u64 {
     let Ok(text) = std::env::var(name) else { return default };
     parse_seed(&text).unwrap_or_else(|| panic!("{name}={text} is not a number"))
@@ -37,18 +42,26 @@ impl FormatTime for VirtualTime {
     }
 }
 
-/// Runs the selected seeds, by default the first `default_count`, or `ASHLAR_CLUSTER_SEEDS_MAX` if that is less.
+/// Runs the selected seeds, by default the first `default_count`.
 fn run_seeds(default_count: u64, wanted_marks: &[&str], run: impl Fn(u64) -> Result<Report, Failure>) {
     if let Ok(filter) = std::env::var("ASHLAR_LOG") {
         let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_timer(VirtualTime);
         let _ = subscriber.with_ansi(false).with_test_writer().try_init();
     }
     let first = from_environment("ASHLAR_FIRST_SEED", 0);
-    let count_max = from_environment("ASHLAR_CLUSTER_SEEDS_MAX", u64::MAX);
-    let count = from_environment("ASHLAR_SEEDS", default_count.min(count_max));
+    let planned = from_environment("ASHLAR_SEEDS", default_count);
+    let is_default = first == 0 && std::env::var("ASHLAR_SEEDS").is_err();
     let (marks, mut failures, mut steps, mut time) = (Marks::default(), Vec::new(), 0, Duration::ZERO);
-    for seed in first..first + count {
-        match run(seed) {
+    let mut count = 0;
+    while count < planned + if is_default { EXTRA_SEEDS_MAX } else { 0 } {
+        if count >= planned {
+            let missing = marks.missing(wanted_marks);
+            if missing.is_empty() || !failures.is_empty() {
+                break;
+            }
+            println!("one more seed for {missing:?}");
+        }
+        match run(first + count) {
             Ok(report) => {
                 marks.merge(&report.marks);
                 steps += report.steps;
@@ -56,13 +69,15 @@ fn run_seeds(default_count: u64, wanted_marks: &[&str], run: impl Fn(u64) -> Res
             }
             Err(failure) => failures.push(failure.to_string()),
         }
+        count += 1;
     }
     println!("{count} seeds from {first}, {steps} steps, {time:?} simulated");
     for (mark, count) in marks.all() {
         println!("{count:>10}  {mark}");
     }
     assert!(failures.is_empty(), "{} of {count} seeds failed:\n{}", failures.len(), failures.join("\n\n"));
-    // A small number of seeds cannot reach every mark.
-    let missing = marks.missing(wanted_marks);
-    assert!(count < default_count || missing.is_empty(), "never reached: {missing:?}");
+    if is_default || count >= COVERAGE_SEEDS {
+        let missing = marks.missing(wanted_marks);
+        assert!(missing.is_empty(), "never reached in {count} seeds: {missing:?}");
+    }
 }

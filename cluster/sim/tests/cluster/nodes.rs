@@ -3,7 +3,7 @@
 use ashlar_cluster_sim::nodes::{MARKS, Planted, run};
 
 /// Default number of seeds.
-const SEEDS: u64 = 40;
+const SEEDS: u64 = 8;
 /// Number of seeds within which a planted bug must be detected.
 const DETECTION_SEEDS: u64 = 40;
 

@@ -2,14 +2,11 @@
 
 use ashlar_cluster_sim::cluster::sites::{Episode, MARKS, PlantedBug, run, run_drills, run_script};
 
-/// Fewer seeds than this need not reach all marks.
-const COVERAGE_SEEDS: u64 = 30;
 const DETECTION_SEEDS: u64 = 8;
 
 #[test]
 fn sites_under_random_faults() {
-    let marks = if crate::from_environment("ASHLAR_SEEDS", 0) >= COVERAGE_SEEDS { MARKS } else { &[] };
-    crate::run_seeds(2, marks, run);
+    crate::run_seeds(2, MARKS, run);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use ashlar_cluster_sim::targets::{MARKS, run};
 use ashlar_sim::Planted;
 
 /// Default number of seeds.
-const SEEDS: u64 = 120;
+const SEEDS: u64 = 8;
 /// Number of seeds within which a planted bug must be detected.
 const DETECTION_SEEDS: u64 = 150;
 

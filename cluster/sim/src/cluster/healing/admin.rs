@@ -14,6 +14,7 @@ use ashlar_state::{Action, ApiErrorKind, NodeId, NodeRole, State};
 
 use super::checks::{redundancy_problem, replicas_per_domain};
 use super::plan::HealingPlan;
+use crate::agenda::turns;
 use crate::cluster::nemesis::Nemesis;
 use crate::cluster::testbed::{Cut, Testbed};
 use crate::nodes::disks::DiskAdmin;
@@ -24,6 +25,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the administrator waits for something that other faults may prevent.
 const WAIT_MAX: Duration = Duration::from_secs(12);
 
+/// Something that happens to the nodes of a cluster.
+#[derive(Clone, Copy, Debug)]
+pub enum Event {
+    /// The operator may declare the loss by a forced removal.
+    NodeLoss {
+        is_declared: bool,
+    },
+    DeviceLoss,
+    /// A long outage lasts until the node's replicas have been rebuilt.
+    Outage {
+        is_long: bool,
+    },
+    Join,
+    Drain {
+        is_cancelled: bool,
+    },
+    Maintenance,
+    Pin,
+}
+
 pub struct Admin<'a> {
     bed: &'a Testbed,
     plan: &'a HealingPlan,
@@ -31,6 +52,8 @@ pub struct Admin<'a> {
     /// One for each member that has the storage role.
     disks: &'a mut Vec<DiskAdmin>,
     spares: Vec<Rc<Machine>>,
+    /// Whether the current event is scripted, and must therefore hit a node on which it has an effect.
+    is_scripted: bool,
 }
 
 /// Removes the node of `machine`, which is no longer a member, from the cluster.
@@ -67,23 +90,48 @@ impl<'a> Admin<'a> {
     ) -> Self {
         let spares =
             bed.machines.iter().filter(|it| it.plan.membership == Membership::Spare).cloned().collect();
-        Self { bed, plan, nemesis, disks, spares }
+        Self { bed, plan, nemesis, disks, spares, is_scripted: false }
     }
 
     pub async fn run(mut self) {
-        let may_destroy = self.plan.groups().all(|group| group.min_replicas > 1);
-        for _ in 0..self.plan.cluster.admin_events {
+        let plan = &self.plan.cluster;
+        for scripted in turns(plan.agenda.healing, plan.admin_events) {
             self.bed.sleep_below(Duration::from_secs(4)).await;
-            match self.bed.env.random_below(14) {
-                0..3 if may_destroy => self.lose_node().await,
-                3 | 4 if may_destroy => self.lose_device().await,
-                0..8 => self.outage().await,
-                8 => self.join().await,
-                9..12 => self.drain().await,
-                12 => self.maintenance().await,
-                _ => self.pin().await,
+            self.is_scripted = scripted.is_some();
+            match scripted.unwrap_or_else(|| self.any_event()) {
+                Event::NodeLoss { is_declared } => self.lose_node(is_declared).await,
+                Event::DeviceLoss => self.lose_device().await,
+                Event::Outage { is_long } => self.outage(is_long).await,
+                Event::Join => self.join().await,
+                Event::Drain { is_cancelled } => self.drain(is_cancelled).await,
+                Event::Maintenance => self.maintenance().await,
+                Event::Pin => self.pin().await,
             }
         }
+    }
+
+    fn any_event(&self) -> Event {
+        let may_destroy = self.plan.groups().all(|group| group.min_replicas > 1);
+        match self.bed.env.random_below(14) {
+            0..3 if may_destroy => Event::NodeLoss { is_declared: self.one_in(3) },
+            3 | 4 if may_destroy => Event::DeviceLoss,
+            0..8 => Event::Outage { is_long: self.one_in(3) },
+            8 => Event::Join,
+            9..12 => Event::Drain { is_cancelled: self.one_in(3) },
+            12 => Event::Maintenance,
+            _ => Event::Pin,
+        }
+    }
+
+    /// Chooses one of `machines`. For a scripted event, that is one with the most replicas.
+    fn choose(&self, machines: impl IntoIterator<Item = Rc<Machine>>) -> Option<Rc<Machine>> {
+        let Some(state) = self.bed.state().filter(|_| self.is_scripted) else {
+            return self.bed.choose(machines);
+        };
+        machines.into_iter().max_by_key(|machine| {
+            let node = id_in(&state, machine)?;
+            Some(state.groups().values().filter(|group| group.replica_nodes.contains(&node)).count())
+        })
     }
 
     fn hit(&self, mark: &str) {
@@ -144,14 +192,14 @@ impl<'a> Admin<'a> {
 
     /// Chooses a member that the cluster can do without, once the spares have joined.
     fn any_dispensable(&self) -> Option<Rc<Machine>> {
-        self.bed.choose(self.bed.members().into_iter().filter(|machine| {
+        self.choose(self.bed.members().into_iter().filter(|machine| {
             machine.plan.membership != Membership::Permanent
                 && self.suffice(&[self.members_but(machine), self.spares.clone()].concat(), None)
         }))
     }
 
     fn any_storage_node(&self) -> Rc<Machine> {
-        self.bed.choose(self.bed.with_role(NodeRole::Storage)).expect("there is a storage node")
+        self.choose(self.bed.with_role(NodeRole::Storage)).expect("there is a storage node")
     }
 
     /// Waits until the cluster can lose any node.
@@ -166,7 +214,7 @@ impl<'a> Admin<'a> {
         }
     }
 
-    async fn lose_node(&mut self) {
+    async fn lose_node(&mut self, is_declared: bool) {
         let Some(machine) = self.any_dispensable() else { return };
         self.await_redundancy().await;
         self.nemesis.reserve(&machine).await;
@@ -179,7 +227,7 @@ impl<'a> Admin<'a> {
         machine.crash(Crash::Power);
         self.replenish(None).await;
         // After a forced removal, a group that is below its minimum waits for the operator to lower that.
-        if self.one_in(3) && self.plan.groups().all(|group| group.replicas > group.min_replicas) {
+        if is_declared && self.plan.groups().all(|group| group.replicas > group.min_replicas) {
             self.bed.sleep_below(Duration::from_secs(8)).await;
             remove(self.bed, &machine, true).await;
             self.hit("healing: node declared lost");
@@ -220,7 +268,7 @@ impl<'a> Admin<'a> {
     }
 
     /// Keeps a node down or cut off until its replicas have been given to other nodes.
-    async fn outage(&self) {
+    async fn outage(&self, is_long: bool) {
         let machine = self.any_storage_node();
         let (node, victims) = (self.id_of(&machine).await, std::slice::from_ref(&machine));
         self.nemesis.reserve(&machine).await;
@@ -239,7 +287,12 @@ impl<'a> Admin<'a> {
         };
         let replaced = self.await_state(|state| is_draining(state).then_some(()));
         if within(&self.bed.env, WAIT_MAX, replaced).await.is_some() {
-            self.bed.sleep_below(Duration::from_secs(if self.one_in(2) { 1 } else { 8 })).await;
+            if is_long {
+                let released = self.await_state(|state| (!is_draining(state)).then_some(()));
+                within(&self.bed.env, WAIT_MAX, released).await;
+            } else if !self.is_scripted {
+                self.bed.sleep_below(Duration::from_secs(2)).await;
+            }
             self.hit(match self.bed.state().is_none_or(|state| is_draining(&state)) {
                 true => "healing: returned while draining",
                 false => "healing: returned after the release",
@@ -286,14 +339,14 @@ impl<'a> Admin<'a> {
     }
 
     /// Drains a node, and then either removes it or cancels the drain.
-    async fn drain(&mut self) {
+    async fn drain(&mut self, is_cancelled: bool) {
         let Some(machine) = self.any_dispensable() else { return };
         let node = self.id_of(&machine).await;
         self.replenish(Some(&machine)).await;
         if !self.submit(Action::DrainNode { node, draining: true }).await {
             return self.hit("healing: drain refused");
         }
-        if self.one_in(3) {
+        if is_cancelled {
             self.bed.sleep_below(Duration::from_secs(5)).await;
             self.submit(Action::DrainNode { node, draining: false }).await;
             return self.hit("healing: drain cancelled");
@@ -333,8 +386,15 @@ impl<'a> Admin<'a> {
     }
 
     async fn pin(&self) {
-        let node = Some(self.id_of(&self.any_storage_node()).await);
         let group = self.await_state(|state| self.bed.choose(state.groups().keys().cloned())).await;
+        let mut nodes = Vec::new();
+        for machine in self.bed.with_role(NodeRole::Storage) {
+            nodes.push(self.id_of(&machine).await);
+        }
+        let placed = self.bed.group(&group).filter(|_| self.is_scripted);
+        let outsider =
+            placed.and_then(|it| nodes.iter().copied().find(|node| it.replica_index(*node).is_none()));
+        let node = outsider.or_else(|| self.bed.choose(nodes));
         if self.submit(Action::PinGroup { group, node }).await {
             self.hit("healing: group pinned");
         }

@@ -7,10 +7,12 @@ use ashlar_env::Rng;
 use ashlar_sim::{Crash, Failure, Report};
 use ashlar_state::{Action, ErasureCode, Name};
 
+use super::admin::Event::NodeLoss;
 use super::checks::{await_exact_chunks, await_repair};
 use super::plan::HealingPlan;
 use super::scripts::destroy;
-use crate::cluster::admin::set_replicas;
+use crate::agenda::{Agenda, row_of};
+use crate::cluster::admin::{Event, set_replicas};
 use crate::cluster::directed::run_adjusted;
 use crate::cluster::testbed::Testbed;
 use crate::nodes::Planted;
@@ -27,12 +29,19 @@ pub const MARKS: &[&str] = &[
     "shard: Heal",
 ];
 
+const AGENDAS: [Agenda; 2] = [
+    Agenda { healing: &[NodeLoss { is_declared: false }], ..Agenda::NONE },
+    Agenda { admin: &[Event::Disk], ..Agenda::TOUR },
+];
+
 /// Runs one seed.
 ///
 /// # Errors
 /// Returns the first checker failure, with the command that reproduces it.
 pub fn run(seed: u64) -> Result<Report, Failure> {
-    super::simulate_plan("erasure_at_random", seed, HealingPlan::erasure_coded(seed))
+    let mut plan = HealingPlan::erasure_coded(seed);
+    plan.cluster.agenda = row_of(&AGENDAS, seed);
+    super::simulate_plan("erasure_at_random", seed, plan)
 }
 
 fn set_code(group: &Name, code: ErasureCode) -> Action {
@@ -46,14 +55,19 @@ fn set_code(group: &Name, code: ErasureCode) -> Action {
     }
 }
 
-/// Converts random groups to one of `codes`, or to as many replicas as those have. A conversion may be refused.
-pub(super) async fn convert_at_random(bed: &Testbed, codes: &[ErasureCode]) {
-    for _ in 0..codes.len().min(1) * 4 {
+/// Converts random groups to a planned code, or to as many replicas as those have. A conversion may be refused.
+pub(super) async fn convert_at_random(bed: &Testbed, plan: &HealingPlan) {
+    let codes = &plan.codes;
+    for turn in 0..codes.len().min(1) * 4 {
         bed.sleep_below(Duration::from_secs(8)).await;
         let Some(group) = bed.state().and_then(|state| bed.choose(state.groups().keys().cloned())) else {
             continue;
         };
-        let (action, mark) = match codes.get(bed.env.random_below(codes.len() as u64 + 1) as usize) {
+        let choice = match plan.cluster.agenda.is_tour {
+            true => (turn + 1) % (codes.len() + 1),
+            false => bed.env.random_below(codes.len() as u64 + 1) as usize,
+        };
+        let (action, mark) = match codes.get(choice) {
             Some(code) => (set_code(&group, *code), "erasure: converted to a code"),
             None => (set_replicas(&group, codes[0].replicas(), 2), "erasure: converted to replicas"),
         };

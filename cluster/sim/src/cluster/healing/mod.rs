@@ -9,7 +9,7 @@
 //!
 //! [`scripts`] has the directed runs, and [`erasure`] those with erasure coding.
 
-mod admin;
+pub(crate) mod admin;
 mod ballast;
 mod checks;
 pub mod erasure;
@@ -36,7 +36,7 @@ pub use plan::MARKS;
 /// # Errors
 /// Returns the first checker failure, with the command that reproduces it.
 pub fn run(seed: u64) -> Result<Report, Failure> {
-    simulate_plan("healing_at_random", seed, HealingPlan::random(seed))
+    simulate_plan("healing_at_random", seed, HealingPlan::with_opening(seed))
 }
 
 /// Runs one seed with clones in any group. With an odd seed, the groups are erasure-coded.
@@ -101,11 +101,8 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
                 }
             };
             let encoded = ballast.iter_mut().filter(|_| !plan.codes.is_empty());
-            zip(
-                zip(admin, erasure::convert_at_random(bed, &plan.codes)),
-                join_all(encoded.map(Ballast::churn)),
-            )
-            .await;
+            zip(zip(admin, erasure::convert_at_random(bed, plan)), join_all(encoded.map(Ballast::churn)))
+                .await;
         })
         .await;
     scenario.calm_disks();

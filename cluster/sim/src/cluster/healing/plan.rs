@@ -7,6 +7,8 @@ use ashlar_sim::{Prng, Rate};
 use ashlar_state::ErasureCode;
 use ashlar_state::NodeRole::{self, Control, Gateway, Storage};
 
+use super::admin::Event::{self, DeviceLoss, Drain, Join, Maintenance, NodeLoss, Outage, Pin};
+use crate::agenda::{Agenda, row_of};
 use crate::cluster::directed::group_plan;
 use crate::cluster::plan::{Plan, profile};
 use crate::nodes::plan::Membership::{Initial, Permanent, Spare};
@@ -33,6 +35,17 @@ pub const MARKS: &[&str] = &[
     "move: Heal",
     "move: Locality",
     "nemesis: member of a moving group hit",
+];
+
+/// The events with which the first seeds begin. The seed also selects the layout.
+const OPENINGS: [&[Event]; 7] = [
+    &[NodeLoss { is_declared: true }],
+    &[Outage { is_long: false }, Pin],
+    &[Drain { is_cancelled: false }],
+    &[DeviceLoss, Maintenance],
+    &[Drain { is_cancelled: true }],
+    &[Join, Join],
+    &[Outage { is_long: true }, Pin],
 ];
 
 const ALL: &[NodeRole] = &NodeRole::ALL;
@@ -148,6 +161,20 @@ impl HealingPlan {
         Self::with_layout(seed, &LAYOUTS[(seed % LAYOUTS.len() as u64) as usize])
     }
 
+    /// Returns a plan in which the first seeds have all kinds of events between them.
+    pub fn with_opening(seed: u64) -> Self {
+        let mut plan = Self::random(seed);
+        plan.cluster.agenda.healing = row_of(&OPENINGS, seed);
+        if matches!(plan.cluster.agenda.healing, [NodeLoss { .. } | DeviceLoss, ..]) {
+            for group in plan.cluster.groups.iter_mut().chain(plan.ballast.iter_mut().map(|(group, _)| group))
+            {
+                (group.replicas, group.min_replicas) = (3, 2);
+            }
+            plan.cluster.nodes.iter_mut().for_each(|node| node.devices = 2);
+        }
+        plan
+    }
+
     pub fn erasure_coded(seed: u64) -> Self {
         let (layout, codes) = ERASURE_LAYOUTS[(seed % ERASURE_LAYOUTS.len() as u64) as usize];
         Self::with_codes(seed, layout, codes)
@@ -170,7 +197,8 @@ impl HealingPlan {
         for group in plan.cluster.groups.iter_mut().chain(plan.ballast.iter_mut().map(|(group, _)| group)) {
             let code = plan.codes[rng.index(codes.len())];
             (group.replicas, group.min_replicas, group.is_thin) = (code.replicas(), 2, true);
-            group.erasure_code = Some(code).filter(|_| rng.hits(Rate::percent(80)));
+            // Some tests run only the first seed.
+            group.erasure_code = Some(code).filter(|_| rng.hits(Rate::percent(80)) || seed == 0);
         }
         plan.cluster.has_disk_events = seed % 2 == 1;
         plan.cluster.nodes.iter_mut().for_each(|node| node.redundancy = 1);
@@ -220,6 +248,7 @@ impl HealingPlan {
             nodes.iter_mut().filter(|it| it.roles.contains(&Gateway) && it.membership == Initial).collect();
         gateways.swap_remove(rng.index(gateways.len())).membership = Permanent;
         let cluster = Plan {
+            agenda: Agenda::NONE,
             nodes,
             groups,
             reserved_group: None,

@@ -29,7 +29,9 @@ use ashlar_state::{ApiErrorKind, Group, State};
 use futures_lite::future::{or, zip};
 
 use super::WORK_TIMEOUT;
+use super::nemesis::Fault;
 use super::testbed::simulate;
+use crate::agenda::{row_of, turns};
 use crate::nodes::Planted;
 use crate::nodes::plan::NodePlan;
 use site::{BLOCKS, Site, group, is_remnant};
@@ -79,6 +81,10 @@ impl Episode {
         [Self::Steady, Self::Outage, Self::SiteLoss, Self::PlannedFailover, Self::SplitBrain, Self::Takeover];
 }
 
+/// The episodes with which the first seeds begin. In these seeds, both owners also lose power, and the link is lossy.
+const OPENINGS: [&[Episode]; 2] =
+    [&[Episode::SiteLoss, Episode::Steady], &[Episode::PlannedFailover, Episode::SplitBrain]];
+
 struct Plan {
     /// The number of nodes of each site.
     nodes: [usize; 2],
@@ -107,8 +113,10 @@ pub fn run_encrypted(seed: u64) -> Result<Report, Failure> {
 
 fn random_plan(seed: u64) -> Plan {
     let rng = &mut Prng::split(seed, "episodes", 0);
-    let episodes = (0..3).map(|_| Episode::ALL[rng.index(Episode::ALL.len())]).collect();
-    let nodes = [[3, 3], [3, 3], [3, 1], [1, 3]][rng.index(4)];
+    let scripted = row_of(&OPENINGS, seed);
+    let mut any = || Episode::ALL[rng.index(Episode::ALL.len())];
+    let episodes = turns(scripted, 3).map(|episode| episode.unwrap_or_else(&mut any)).collect();
+    let nodes = [[3, 3], [3, 3], [3, 1], [1, 3]][rng.index(if scripted.is_empty() { 4 } else { 1 })];
     Plan { nodes, episodes, has_faults: true, bug: None, encrypts: false }
 }
 
@@ -151,7 +159,12 @@ fn run_plan(test: &str, seed: u64, plan: Plan) -> Result<Report, Failure> {
     let rng = &mut Prng::split(seed, "plan", 0);
     let profile = if plan.has_faults { super::plan::profile(seed, rng) } else { Profile::fault_free() };
     let (lanes, batch_bytes) = ([1_u8, 1, 2][rng.index(3)], [4 << 10, 8 << 10][rng.index(2)]);
-    let link_fault_percent = if plan.has_faults { [0, 1, 4][rng.index(3)] } else { 0 };
+    let is_scripted = plan.has_faults && !row_of(&OPENINGS, seed).is_empty();
+    let link_fault_percent = match plan.has_faults {
+        true if is_scripted => 4,
+        true => [0, 1, 4][rng.index(3)],
+        false => 0,
+    };
     let node = |index: usize| NodePlan {
         master_key: plan.encrypts.then_some(1 + u8::from(index >= plan.nodes[0])),
         ..NodePlan::without_groups(rng, u16::from(lanes))
@@ -182,6 +195,9 @@ fn run_plan(test: &str, seed: u64, plan: Plan) -> Result<Report, Failure> {
             scenario.step("pairing", false, Box::pin(scenario.pair())).await;
             scenario.wan.set_fault_percent(link_fault_percent);
             scenario.step("the full copy", plan.has_faults, Box::pin(scenario.enable())).await;
+            for site in scenario.sites.iter().filter(|_| is_scripted) {
+                site.nemesis.inject(&[Fault::PowerFailure], 1, &Cell::new(false)).await;
+            }
             for episode in &plan.episodes {
                 scenario
                     .step(&format!("{episode:?}"), plan.has_faults, Box::pin(scenario.play(*episode)))
@@ -268,7 +284,7 @@ impl<'a> Scenario<'a> {
                 let pause = Duration::from_millis(self.env.random_below(4_000));
                 within(self.env, pause, site.bed.wait_until(|| is_done.get())).await;
                 if !is_done.get() {
-                    site.nemesis.inject(1, &is_done).await;
+                    site.nemesis.inject(&[], 1, &is_done).await;
                 }
             }
         });

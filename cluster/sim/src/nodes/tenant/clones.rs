@@ -52,6 +52,24 @@ impl Tenant {
         }
     }
 
+    /// Makes each kind of change once.
+    pub(super) async fn tour_clones(&mut self) {
+        self.start_hosts().await;
+        let first = self.create_snapshot(self.name.clone()).await;
+        let (volume, group) = (self.images().remove(0).1, self.new_group_name());
+        let clone = self.clone_volume(&first, &volume, &group).await;
+        self.start_hosts().await;
+        let second = self.create_snapshot(group.clone()).await;
+        let nested = self.clone_volume(&second, &clone, &first.group).await;
+        self.start_hosts().await;
+        self.create_snapshot(group.clone()).await;
+        self.restore(&second).await;
+        self.start_hosts().await;
+        self.delete_group(&group).await;
+        self.start_hosts().await;
+        self.flatten(&nested).await;
+    }
+
     /// Creates a clone in another group, takes a snapshot of it, and starts to flatten it. The snapshot then
     /// still needs the origin.
     pub async fn flatten_clone_with_snapshot(&mut self) {
@@ -94,7 +112,8 @@ impl Tenant {
         size_bytes: u64,
     ) {
         let is_new = !self.groups().contains(&name.group());
-        let lanes = is_new.then(|| 1 + self.random_below(self.plan.lanes.into()) as u8);
+        let lanes_max = if self.is_tour { 1 } else { self.plan.lanes };
+        let lanes = is_new.then(|| 1 + self.random_below(lanes_max.into()) as u8);
         let is_nested = from.snapshot.group != self.name;
         self.operator.clone_volume(from, NewVolume { lanes, ..self.new_volume(name) }, size_bytes).await;
         let marks = self.env().marks();

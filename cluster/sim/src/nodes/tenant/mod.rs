@@ -68,6 +68,7 @@ pub struct Tenant {
     plan: GroupPlan,
     tolerance: Tolerance,
     has_clones: bool,
+    is_tour: bool,
     dedup: Option<DedupRole>,
     encrypts: bool,
     /// The name of both the first group and the target.
@@ -94,6 +95,7 @@ impl Tenant {
             plan,
             tolerance,
             has_clones: false,
+            is_tour: false,
             dedup: None,
             encrypts: false,
             name: Name::parse(name).expect("a valid name"),
@@ -115,6 +117,12 @@ impl Tenant {
     #[must_use]
     pub fn with_encryption(self, encrypts: bool) -> Self {
         Self { encrypts, ..self }
+    }
+
+    /// Sets whether the tenant makes each kind of change once, instead of random ones.
+    #[must_use]
+    pub fn with_tour(self, is_tour: bool) -> Self {
+        Self { is_tour, ..self }
     }
 
     /// Returns the name of the group.
@@ -141,6 +149,30 @@ impl Tenant {
     /// Creates the group, makes the planned number of changes under load, and waits for the hosts to finish.
     pub async fn run(&mut self) {
         self.set_up().await;
+        match (self.is_tour, self.has_clones) {
+            (true, true) => Box::pin(self.tour_clones()).await,
+            (true, false) => Box::pin(self.tour()).await,
+            (false, _) => self.change_at_random().await,
+        }
+        self.await_hosts().await;
+    }
+
+    async fn tour(&mut self) {
+        self.start_hosts().await;
+        self.create_snapshot(self.name.clone()).await;
+        for _ in 0..2 {
+            self.start_hosts().await;
+            self.clone_any().await;
+            self.start_hosts().await;
+            self.delete_volume().await;
+        }
+        self.delete_snapshot().await;
+        self.create_volume().await;
+        self.start_hosts().await;
+        self.grow_volume().await;
+    }
+
+    async fn change_at_random(&mut self) {
         for _ in 0..self.plan.steps {
             self.start_hosts().await;
             if self.has_clones {
@@ -159,7 +191,6 @@ impl Tenant {
                 _ => self.grow_volume().await,
             }
         }
-        self.await_hosts().await;
     }
 
     async fn await_hosts(&self) {
@@ -343,7 +374,8 @@ impl Tenant {
         // With several lanes, hosts work on both sides of the first stripe boundary.
         let middle_bytes = if self.plan.lanes > 1 { STRIPE_BYTES } else { 64 << 10 };
         let size_bytes = 2 * middle_bytes;
-        let thick = self.random_below(3) == 0 && !self.plan.is_thin;
+        let wants_thick = if self.is_tour { !self.volumes.is_empty() } else { self.random_below(3) == 0 };
+        let thick = wants_thick && !self.plan.is_thin;
         let new = NewVolume {
             backing: Backing::Log { thick },
             size_bytes: Some(size_bytes),
