@@ -8,6 +8,7 @@ use std::any::Any;
 use std::cell::RefCell;
 use std::fmt;
 use std::future::Future;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 use ashlar_env::Instant;
 
-use crate::disk::{Allocator, DiskGeometry, DiskId, DiskImage, FileSystem};
+use crate::disk::{Allocator, Damage, DiskGeometry, DiskId, DiskImage, FileSystem};
 use crate::event::Kind;
 use crate::faults::{DiskFaults, Policy, Profile};
 use crate::marks::Marks;
@@ -425,6 +426,29 @@ impl Control {
     /// Makes each sector in the `bytes` bytes from `start` unreadable until it is rewritten.
     pub fn break_sectors(&self, disk: DiskId, start: u64, bytes: u64) {
         self.world.disks.borrow_mut().break_sectors(disk, start, bytes);
+    }
+
+    /// Makes `disk` record its writes from now on, for [`Self::last_write`] and [`Self::damage`].
+    pub fn record_writes(&self, disk: DiskId) {
+        self.world.disks.borrow_mut().media(disk).writes.get_or_insert_default();
+    }
+
+    /// Returns the number of the write whose data is at byte `offset`, if it is durable. Later writes have higher numbers.
+    #[must_use]
+    pub fn last_write(&self, disk: DiskId, offset: u64) -> Option<u64> {
+        self.world.disks.borrow_mut().media(disk).last_write(offset)
+    }
+
+    /// Damages the data at byte `offset`, and returns the bytes of the affected sectors. Returns `None` if there is no
+    /// [`Self::last_write`], or if nothing would change. [`Self::image`] still shows what was written.
+    pub fn damage(&self, disk: DiskId, offset: u64, damage: Damage) -> Option<Range<u64>> {
+        self.world.log(Kind::Fault, u64::from(disk.0), offset, 2);
+        self.world.disks.borrow_mut().media(disk).damage(offset, damage)
+    }
+
+    /// Undoes what remains of a [`Self::damage`] to `bytes`. Returns true if a read has encountered it.
+    pub fn remove_damage(&self, disk: DiskId, bytes: Range<u64>) -> bool {
+        self.world.disks.borrow_mut().media(disk).remove_damage(bytes)
     }
 
     /// Limits further allocation on `disk` to `bytes`. `None` removes the limit.

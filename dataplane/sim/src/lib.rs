@@ -44,7 +44,7 @@ pub mod rng;
 pub mod scenario;
 mod world;
 
-pub use disk::{Allocator, DiskGeometry, DiskId, DiskImage, SimDisk};
+pub use disk::{Allocator, Damage, DiskGeometry, DiskId, DiskImage, SimDisk};
 pub use event::{Event, EventLog, Kind};
 pub use executor::{Control, Crash, Failure, Report, Sim};
 pub use faults::{DiskFaults, Profile};

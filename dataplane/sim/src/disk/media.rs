@@ -1,11 +1,12 @@
 //! The contents of a simulated medium, and the faults that corrupt them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 
 use ashlar_env::disk::{DiskError, DiskInfo};
 
-use super::{DiskGeometry, DiskImage, FileSystem};
+use super::{Damage, DiskGeometry, DiskImage, FileSystem};
 use crate::executor::Crash;
 use crate::faults::DiskFaults;
 use crate::marks::Marks;
@@ -60,6 +61,10 @@ pub(crate) struct Media {
     durable: BTreeMap<u64, Rc<[u8]>>,
     pending: BTreeMap<u64, Vec<Version>>,
     overlay: BTreeMap<u64, Overlay>,
+    /// If writes are recorded: the operation that last wrote each sector, and the content that it replaced.
+    pub writes: Option<BTreeMap<u64, (u64, Content)>>,
+    /// The sectors whose fault a read has encountered since it was placed.
+    encountered: BTreeSet<u64>,
     in_flight: BTreeMap<u64, InFlight>,
     completions: u64,
     next_operation: u64,
@@ -92,6 +97,8 @@ impl Media {
             durable: BTreeMap::new(),
             pending: BTreeMap::new(),
             overlay: BTreeMap::new(),
+            writes: None,
+            encountered: BTreeSet::new(),
             in_flight: BTreeMap::new(),
             completions: 0,
             next_operation: 0,
@@ -140,11 +147,14 @@ impl Media {
     }
 
     /// Reads into `buf` from `start`, with injected faults applied.
-    pub fn read(&self, start: u64, buf: &mut [u8]) -> Result<(), DiskError> {
+    pub fn read(&mut self, start: u64, buf: &mut [u8]) -> Result<(), DiskError> {
         let size = self.geometry.sector_bytes as usize;
         for (index, chunk) in buf.chunks_mut(size).enumerate() {
             let sector = start / size as u64 + index as u64;
             let over = self.overlay.get(&sector);
+            if over.is_some() {
+                self.encountered.insert(sector);
+            }
             let content = match over {
                 Some(Overlay::Unreadable) => {
                     let at = sector * size as u64;
@@ -262,6 +272,13 @@ impl Media {
     fn apply(&mut self, operation: u64, first: u64, contents: Vec<Content>, fua: bool) {
         for (sector, content) in (first..).zip(contents) {
             self.overlay.remove(&sector);
+            if let Some(mut writes) = self.writes.take() {
+                match content {
+                    Some(_) => writes.insert(sector, (operation, self.content(sector))),
+                    None => writes.remove(&sector),
+                };
+                self.writes = Some(writes);
+            }
             if fua || !self.geometry.volatile_cache {
                 self.pending.remove(&sector);
                 self.settle(sector, content);
@@ -416,6 +433,51 @@ impl Media {
         for sector in start / size..(start + bytes).div_ceil(size) {
             self.overlay.insert(sector, Overlay::Unreadable);
         }
+    }
+
+    pub fn last_write(&self, offset: u64) -> Option<u64> {
+        let sector = offset / self.sector_bytes();
+        let (operation, _) = self.writes.as_ref()?.get(&sector)?;
+        (!self.pending.contains_key(&sector)).then_some(*operation)
+    }
+
+    pub fn damage(&mut self, offset: u64, damage: Damage) -> Option<Range<u64>> {
+        let (size, operation) = (self.sector_bytes(), self.last_write(offset)?);
+        let mut sectors = offset / size..offset / size + 1;
+        let is_lost =
+            |sector: u64| damage == Damage::LostWrite && self.last_write(sector * size) == Some(operation);
+        while sectors.start > 0 && is_lost(sectors.start - 1) {
+            sectors.start -= 1;
+        }
+        while is_lost(sectors.end) {
+            sectors.end += 1;
+        }
+        let mut has_effect = false;
+        for sector in sectors.clone() {
+            let overlay = match damage {
+                Damage::BitRot => {
+                    Overlay::Corrupt { byte: (offset % size) as usize, flip: 1 << self.rng.below(8) }
+                }
+                Damage::BadSector => Overlay::Unreadable,
+                Damage::LostWrite => Overlay::Shows(self.writes.as_ref()?[&sector].1.clone()),
+                Damage::StrayWrite(from) => Overlay::Shows(self.content(from / size)),
+            };
+            self.encountered.remove(&sector);
+            if !matches!(&overlay, Overlay::Shows(shown) if *shown == self.content(sector)) {
+                self.overlay.insert(sector, overlay);
+                has_effect = true;
+            }
+        }
+        has_effect.then_some(sectors.start * size..sectors.end * size)
+    }
+
+    pub fn remove_damage(&mut self, bytes: Range<u64>) -> bool {
+        let mut was_read = false;
+        for sector in bytes.start / self.sector_bytes()..bytes.end / self.sector_bytes() {
+            self.overlay.remove(&sector);
+            was_read |= self.encountered.remove(&sector);
+        }
+        was_read
     }
 
     pub fn limit(&mut self, bytes: Option<u64>) {

@@ -25,6 +25,9 @@
 //! test can heal them. A misdirected read returns data from another offset, once. A lying flush makes nothing
 //! durable. `Profile::swarm` includes none of these: they are for code that has checksums.
 //!
+//! **Placed errors.** Rates cannot keep errors within the redundancy of replicated data. A test that knows where the
+//! copies are places each [`Damage`] itself, after the write.
+//!
 //! **Discard** of a device that does not promise zeros leaves old data, zeros or garbage, sector by sector.
 
 mod file_system;
@@ -47,6 +50,19 @@ use media::Media;
 /// The number of a disk of the simulation, from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DiskId(pub u16);
+
+/// An error in a durable sector. It lasts until the sector is rewritten.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Damage {
+    /// One bit of the addressed byte is inverted.
+    BitRot,
+    /// The sector is unreadable.
+    BadSector,
+    /// All sectors of the write that last changed it have their former contents.
+    LostWrite,
+    /// It has the data that was meant for the sector at this byte offset.
+    StrayWrite(u64),
+}
 
 /// The properties of a simulated disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

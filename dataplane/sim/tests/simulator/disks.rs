@@ -8,7 +8,8 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, BufPool, Env};
 use ashlar_sim::conformance::{join_all, sleep};
 use ashlar_sim::{
-    Control, Crash, DiskFaults, DiskGeometry, DiskId, NodeId, Profile, Rate, Sim, SimDisk, SimEnv, sometimes,
+    Control, Crash, Damage, DiskFaults, DiskGeometry, DiskId, NodeId, Profile, Rate, Sim, SimDisk, SimEnv,
+    sometimes,
 };
 
 const SIZE: u64 = 1 << 20;
@@ -460,4 +461,34 @@ fn hot_removal_fails_old_handles_and_loses_the_cache() {
         assert_eq!(disk.probe().await.err(), Some(DiskError::Gone));
         assert_eq!(read(&env, &env.open_disk(id), 0, 512).await, Ok(vec![1; 512]));
     });
+}
+
+#[test]
+fn placed_damage_changes_what_reads_return() {
+    run_with_disk(
+        0,
+        geometry(),
+        |_| {},
+        |env, disk, control, id, _| async move {
+            control.record_writes(id);
+            write(&env, &disk, 0, 1, 2048, Durability::Fua).await;
+            write(&env, &disk, 512, 2, 1024, Durability::Fua).await;
+            assert_eq!(control.damage(id, 2048, Damage::BadSector), None, "it was never written");
+            assert_eq!(control.damage(id, 512, Damage::StrayWrite(1024)), None, "both have the same data");
+            for damage in [Damage::BitRot, Damage::BadSector, Damage::LostWrite, Damage::StrayWrite(0)] {
+                let unread = control.damage(id, 1024, damage).expect("it was written");
+                assert!(!control.remove_damage(id, unread));
+                let bytes = control.damage(id, 1024, damage).expect("it was written");
+                let found =
+                    read(&env, &disk, 0, 2048).await.ok().map(|data| [0, 512, 1024, 1536].map(|at| data[at]));
+                match damage {
+                    Damage::BitRot => assert_eq!(found.map(|it| (it[2] ^ 2).count_ones()), Some(1)),
+                    Damage::BadSector => assert_eq!(found, None),
+                    Damage::LostWrite => assert_eq!(found, Some([1; 4])),
+                    Damage::StrayWrite(_) => assert_eq!(found, Some([1, 2, 1, 1])),
+                }
+                assert!(control.remove_damage(id, bytes));
+            }
+        },
+    );
 }
