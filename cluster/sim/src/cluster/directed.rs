@@ -13,6 +13,7 @@ use super::probe::{Probes, connect};
 use super::testbed::{Cut, Testbed, simulate};
 use crate::host::{Answer, Host, Link, Multipath, Path, Protocol, Request, Tolerance, Volume};
 use crate::nodes::Planted;
+use crate::nodes::disks::DiskAdmin;
 use crate::nodes::machine::Machine;
 use crate::nodes::plan::{GroupPlan, NodePlan};
 use crate::nodes::tenant::Tenant;
@@ -52,6 +53,8 @@ pub type Measured = Result<(Report, Duration), Failure>;
 /// A healthy cluster with one group of 3 replicas, of which writes need 2.
 pub(super) struct Script {
     pub bed: Testbed,
+    /// One for each storage node.
+    pub disks: Vec<DiskAdmin>,
     pub tenant: Tenant,
     pub volume: Rc<Volume>,
 }
@@ -104,13 +107,13 @@ pub(super) fn run_adjusted(
     let measured = Rc::new(Cell::new(Duration::ZERO));
     let result = Rc::clone(&measured);
     let report = simulate(test, seed, &Profile::fault_free(), nodes, planted, async move |bed| {
-        bed.form().await;
+        let disks = bed.form().await;
         // A change of voters delays the end of a lease by up to one lease period.
         bed.sleep(Duration::from_millis(1_300)).await;
         let mut tenant = bed.tenant("g", plan, Tolerance::default());
         let volume = bed.in_time("creating the group", tenant.set_up()).await;
         bed.await_health().await;
-        result.set(script(&mut Script { bed, tenant, volume }).await);
+        result.set(script(&mut Script { bed, disks, tenant, volume }).await);
     })?;
     Ok((report, measured.get()))
 }
@@ -138,6 +141,12 @@ impl Script {
             .filter(|it| excluded.iter().all(|other| other.id != it.id))
             .cloned()
             .collect()
+    }
+
+    /// Takes the disk administrator of `machine`.
+    pub fn take_disks(&mut self, machine: &Machine) -> DiskAdmin {
+        let index = self.disks.iter().position(|admin| admin.machine().id == machine.id);
+        self.disks.remove(index.expect("it is a storage node"))
     }
 
     pub async fn probes(&self, gateways: &[Rc<Machine>]) -> Probes<'_> {

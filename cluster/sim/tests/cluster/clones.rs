@@ -25,9 +25,3 @@ fn planted_early_release_of_a_pin_is_found() {
         planted.node.release_pin_early = true;
     });
 }
-
-/// A write waited for an unreachable parent until its volume had been restored.
-#[test]
-fn clones_seeds_that_have_failed() {
-    clones::run(0xc3b5).unwrap_or_else(|failure| panic!("{failure}"));
-}

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use ashlar_cluster_sim::cluster::directed::{self, Loss, Measured, Victim};
+use ashlar_cluster_sim::cluster::healing::regressions::{self, Case};
 use ashlar_cluster_sim::cluster::{MARKS, paths, races, run, run_with_frozen_clocks, run_without_faults};
 use ashlar_cluster_sim::nodes::Planted;
 use ashlar_sim::{Failure, Report};
@@ -23,12 +24,20 @@ fn random_faults_lose_nothing_and_service_returns() {
 
 #[test]
 fn seeds_that_once_failed_pass() {
-    // A retried creation; a connection reset and a crash during a creation; a snapshot on an owner that loses its
-    // lease; an unmap that is in flight during a controller reset; a history with many unanswered writes; a
-    // check that is the first to notice a removed disk; a drain of a device with a superseded, unsealed chunk.
-    for seed in [0x187f6, 0x18916, 0x493e1, 0x30d50, 0x49419, 0x61ba3, 0x61e54, 0x61fdf] {
-        run(seed, Planted::default()).unwrap_or_else(|failure| panic!("{failure}"));
-    }
+    let cases = [
+        Case::InterruptedCreation,
+        Case::SnapshotWithoutLease,
+        Case::CheckOfRemovedDisk,
+        Case::DrainOfReturnedDisk,
+    ];
+    run_cases("seeds_that_once_failed_pass", &cases);
+}
+
+/// Runs the scripts of `cases` in turn, by default twice each.
+pub fn run_cases(test: &str, cases: &[Case]) {
+    crate::run_seeds(2 * cases.len() as u64, &[], |seed| {
+        regressions::run(test, seed, cases[seed as usize % cases.len()])
+    });
 }
 
 #[test]

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use ashlar_cluster_sim::cluster::healing::regressions::Case;
 use ashlar_cluster_sim::cluster::healing::{MARKS, run, scripts};
 
-use crate::cluster::{FAILOVER_MAX, assert_race_detects, assert_within};
+use crate::cluster::{FAILOVER_MAX, assert_race_detects, assert_within, run_cases};
 
 /// The checks that notice lost data: a read returns other data, fails, or never completes.
 pub const DATA_LOSS: &[&str] = &["register", "status", "liveness"];
@@ -14,13 +15,15 @@ fn healing_at_random() {
     crate::run_seeds(8, MARKS, run);
 }
 
-/// Two left a checkpoint chunk behind. In three, a node without groups missed the loss of a device. In one, a
-/// preallocated log segment on a lost device blocked a release. In the last, a checkpoint followed a failed seal.
 #[test]
 fn healing_seeds_that_have_failed() {
-    for seed in [0x3e8, 0x7d1, 0x413, 0x7de, 0x7f2, 0x4e5e, 0x75bd] {
-        run(seed).unwrap_or_else(|failure| panic!("{failure}"));
-    }
+    let cases = [
+        Case::LossOnIdleNode,
+        Case::DrainAfterDiskLoss,
+        Case::FailureDuringCompaction,
+        Case::InterruptedRebuild,
+    ];
+    run_cases("healing_seeds_that_have_failed", &cases);
 }
 
 #[test]

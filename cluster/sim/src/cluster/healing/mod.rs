@@ -11,9 +11,10 @@
 
 pub(crate) mod admin;
 mod ballast;
-mod checks;
+pub(super) mod checks;
 pub mod erasure;
 pub(super) mod plan;
+pub mod regressions;
 pub mod scripts;
 
 use std::time::Duration;

@@ -56,12 +56,12 @@ impl Script {
         self.bed.in_time("writing the ballast", write).await
     }
 
-    fn id_of(&self, machine: &Machine) -> NodeId {
+    pub(super) fn id_of(&self, machine: &Machine) -> NodeId {
         self.bed.state().and_then(|state| id_in(&state, machine)).expect("the node is in the cluster")
     }
 
     /// Returns a storage node that is not a member of the group.
-    fn outsider(&self) -> Rc<Machine> {
+    pub(super) fn outsider(&self) -> Rc<Machine> {
         let mut nodes = self.bed.with_role(NodeRole::Storage).into_iter();
         nodes.find(|it| self.group().replica_index(self.id_of(it)).is_none()).expect("a node is left")
     }
@@ -72,7 +72,7 @@ impl Script {
     }
 }
 
-pub(super) fn destroy(machine: &Machine) {
+pub(in crate::cluster) fn destroy(machine: &Machine) {
     machine.set_member(false);
     machine.crash(Crash::Power);
 }
