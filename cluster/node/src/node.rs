@@ -126,6 +126,12 @@ impl<P: Platform> Node<P> {
         })
     }
 
+    /// Scrubs a lane now, if it is open on this node. A simulation cannot wait a day for the next pass.
+    #[cfg(feature = "testing")]
+    pub async fn scrub(&self, key: ashlar_engine::ids::LaneKey) {
+        self.storage.scrub(key).await;
+    }
+
     /// Returns the node's counters.
     #[must_use]
     pub fn counters(&self) -> Counters {

@@ -331,6 +331,16 @@ impl<P: Platform> NodeStorage<P> {
         self.devices.grow(device, size_bytes_min).await;
     }
 
+    #[cfg(feature = "testing")]
+    pub async fn scrub(&self, key: ashlar_engine::ids::LaneKey) {
+        let scrubbed = self.dispatcher.on_all(async move |engine| {
+            if let Some(lane) = engine.lanes().lane(key) {
+                lane.scrub(u64::MAX).await;
+            }
+        });
+        let _ = scrubbed.await;
+    }
+
     pub fn counters(&self) -> Arc<EngineCounters> {
         Arc::clone(&self.counters)
     }

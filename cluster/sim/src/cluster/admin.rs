@@ -8,6 +8,7 @@ use std::time::Duration;
 use ashlar_env::Rng;
 use ashlar_state::{Action, Group, Name, NodeRole, REPLICAS_MAX};
 
+use super::damage;
 use super::plan::Plan;
 use super::testbed::Testbed;
 use crate::agenda::turns;
@@ -45,6 +46,8 @@ async fn perform(bed: &Testbed, plan: &Plan, disks: &mut [DiskAdmin], event: Eve
     let (name, group) = bed.choose(groups)?;
     let (action, mark) = match event {
         Event::Disk => {
+            // A drain copies chunks without verifying them, and a check must find nothing.
+            let _suspension = damage::repair_all(bed).await;
             while bed.problem().await.is_some() {
                 bed.sleep(Duration::from_millis(500)).await;
             }

@@ -30,6 +30,7 @@ use crate::nodes::machine::Machine;
 /// Coverage marks of [`run`].
 pub const MARKS: &[&str] = &[
     "clones: in a new group",
+    "damage: read and repaired",
     "dedup: blocks shared",
     "keys: devices searched",
     "keys: fault on all nodes",
@@ -41,6 +42,7 @@ pub const MARKS: &[&str] = &[
 ];
 /// Coverage marks of [`run_healing`] and of [`run_with_keyless_storage`].
 pub const HEALING_MARKS: &[&str] = &[
+    "damage: read and repaired",
     "dedup: blocks shared",
     "erasure: parity checked",
     "keys: devices searched",

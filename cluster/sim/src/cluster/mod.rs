@@ -11,10 +11,11 @@
 //! [`directed`] has scripted runs that measure how long a fault interrupts I/O, and [`races`] has others that
 //! force rare interleavings. [`lifecycle`] and [`members`] cover planned changes, and [`healing`] changes of the
 //! nodes. [`clones`] adds clones in any group, and [`dedup`] a dedup domain. [`sites`] has two clusters.
-//! [`encryption`] adds encrypted groups and faults of the master keys.
+//! [`encryption`] adds encrypted groups and faults of the master keys. [`damage`] corrupts the disks in all runs with faults.
 
 pub(crate) mod admin;
 pub mod clones;
+pub mod damage;
 pub mod dedup;
 pub mod directed;
 pub mod encryption;
@@ -66,7 +67,7 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     run_plan("random_faults", seed, Plan::with_opening(seed), planted)
 }
 
-/// Runs one seed without faults. Hosts then accept no error, and their writes overlap.
+/// Runs one seed without faults. Hosts then accept no error.
 ///
 /// # Errors
 /// Returns the first checker failure.
@@ -138,6 +139,9 @@ impl<'a> Scenario<'a> {
         let bed = self.bed;
         self.calm_disks();
         encryption::check_devices(bed);
+        if !self.plan.faults.is_empty() {
+            Box::pin(self.audit_damage()).await;
+        }
         bed.await_health().await;
         self.tenants.iter_mut().for_each(Tenant::expect_current_reads);
         bed.in_time("writing and reading after the faults", join_all(self.tenants.iter().map(Tenant::probe)))
@@ -181,7 +185,13 @@ impl<'a> Scenario<'a> {
             let contest = join_all(self.contest.iter().map(|contest| contest.run(&is_calm)));
             let admin = zip(admin(&nemesis, &mut self.disks), dedup::optimize_at_random(bed, plan));
             let admin = zip(admin, Box::pin(encryption::disturb_keys(bed, plan, &nemesis)));
-            zip(zip(tenants, contest), admin).await;
+            let damage = async {
+                if !plan.faults.is_empty() {
+                    damage::inject_at_random(bed, &is_calm).await;
+                }
+                std::future::pending().await
+            };
+            or(zip(zip(tenants, contest), admin), damage).await;
             is_done.set(true);
             std::future::pending().await
         };
@@ -204,7 +214,8 @@ impl<'a> Scenario<'a> {
             let status = bed.problem().await;
             let who = if is_idle.get() { "the administrator or the contest" } else { "the tenants" };
             let message = format!(
-                "work of {who} remains; commands: {commands:?}; disks: {disks:?}; status: {status:?}"
+                "work of {who} remains; commands: {commands:?}; disks: {disks:?}; status: {status:?}; {:?}",
+                bed.damage
             );
             bed.fail::<()>("liveness", message).await;
         }

@@ -11,6 +11,7 @@ use ashlar_sim::conformance::{join_all, sleep, within};
 use ashlar_sim::{Control, DiskFaults, Failure, Profile, Report, Sim, SimEnv};
 use ashlar_state::{Action, ApiError, Group, Name, NodeId, NodeRole, State};
 
+use super::damage::Ledger;
 use crate::host::{Disruption, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::disks::DiskAdmin;
@@ -29,6 +30,7 @@ pub struct Testbed {
     pub control: Control,
     pub machines: Vec<Rc<Machine>>,
     pub clients: Rc<Clients>,
+    pub damage: Ledger,
     disk_faults: DiskFaults,
 }
 
@@ -50,7 +52,7 @@ pub fn simulate(
     scenario: impl AsyncFnOnce(Testbed) + 'static,
 ) -> Result<Report, Failure> {
     let sim = Sim::with_bugs(seed, *profile, planted.world).reproduce_by(&format!(
-        "ASHLAR_FIRST_SEED={{seed}} ASHLAR_SEEDS=1 cargo test -p ashlar-cluster-sim cluster::{test}"
+        "ASHLAR_FIRST_SEED={{seed}} ASHLAR_SEEDS=1 cargo test -p ashlar-cluster-sim {test}"
     ));
     let (control, disk_faults) = (sim.control(), profile.disk);
     let _log = crate::log::attach(&control);
@@ -60,7 +62,7 @@ pub fn simulate(
         let machines = (1..).zip(nodes).map(machine).collect();
         let clients =
             Clients::new(["client1", "client2"].map(|name| control.env(control.node(name, 1), 0)).into());
-        scenario(Testbed { env, control, machines, clients, disk_faults }).await;
+        scenario(Testbed { env, control, machines, clients, damage: Ledger::default(), disk_faults }).await;
     });
     sim.run()
 }
@@ -69,7 +71,14 @@ impl Testbed {
     /// Moves the machines from index `at` to a second cluster.
     pub fn split_off(&mut self, at: usize) -> Self {
         let (env, control, clients) = (self.env.clone(), self.control.clone(), Rc::clone(&self.clients));
-        Self { env, control, machines: self.machines.split_off(at), clients, disk_faults: self.disk_faults }
+        Self {
+            env,
+            control,
+            machines: self.machines.split_off(at),
+            clients,
+            damage: Ledger::default(),
+            disk_faults: self.disk_faults,
+        }
     }
 
     /// Forms the cluster and adds its devices. Returns the disk administrators of the storage nodes.

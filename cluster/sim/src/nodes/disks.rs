@@ -134,6 +134,7 @@ impl DiskAdmin {
     async fn add_device(&mut self) {
         let (id, path) = (self.operator.new_id(), self.new_path());
         let disk = self.control.disk(&format!("{} {path}", self.machine.name), self.machine.plan.disk);
+        self.control.record_writes(disk);
         self.machine.bays.plug(&path, disk);
         let new = NewDevice { id, path, size_bytes: None, force: false, identity: DiskIdentity::default() };
         self.operator.create(Object::Device(id), Action::AddDevice(new)).await;

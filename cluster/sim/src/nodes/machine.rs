@@ -1,7 +1,7 @@
 //! A simulated machine and the node process that runs on it.
 
 use std::cell::{Cell, RefCell};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use ashlar_control::service::{
     ControlHandle, ControlMetrics, ControlPlane, HealingConfig, JoinToken, NodeConfig, Startup,
 };
 use ashlar_control::store::Store;
+use ashlar_engine::ids::LaneKey;
 use ashlar_env::Spawn;
 use ashlar_member::testing::MemoryDisk;
 use ashlar_mirror::Mirror;
@@ -77,6 +78,7 @@ pub struct Machine {
     is_member: Rc<Cell<bool>>,
     /// Present from when the control state is current until the process ends.
     handle: RefCell<Option<ControlHandle>>,
+    node: RefCell<Weak<Node<SimPlatform>>>,
     mirror_factory: RefCell<Option<MirrorFactory>>,
     /// Present with `handle`, if there is a factory.
     mirror: RefCell<Option<Mirror>>,
@@ -113,6 +115,7 @@ impl Machine {
             join_token: RefCell::default(),
             starts: Cell::new(0),
             handle: RefCell::default(),
+            node: RefCell::default(),
             mirror_factory: RefCell::default(),
             mirror: RefCell::default(),
             counters: RefCell::default(),
@@ -191,6 +194,7 @@ impl Machine {
         let plane = ControlPlane::start(env.clone(), store, config, startup, ControlMetrics::default());
         let plane = plane.await.map_err(|error| error.to_string())?;
         let node = Node::new(platform, settings, plane.handle(), plane.data_port()).await;
+        self.node.replace(Rc::downgrade(&node));
         self.counters.replace(node.counters().storage);
         let (control, reporter, is_member) = (plane.handle(), env.clone(), Rc::clone(&self.is_member));
         let running = plane.run(node.clone(), std::future::pending());
@@ -304,6 +308,17 @@ impl Machine {
             let _ = reply.send(request(handle).await);
         });
         response.await.ok()
+    }
+
+    /// Scrubs `lane`, if the node has it open.
+    pub async fn scrub(&self, lane: LaneKey) {
+        let node = self.node.borrow().clone();
+        self.call(async move |_| {
+            if let Some(node) = node.upgrade() {
+                node.scrub(lane).await;
+            }
+        })
+        .await;
     }
 
     /// Makes all later processes take part in the replication with other clusters.

@@ -19,7 +19,7 @@ pub const FAILOVER_MAX: Duration = Duration::from_secs(2);
 
 #[test]
 fn random_faults_lose_nothing_and_service_returns() {
-    crate::run_seeds(SEEDS, MARKS, |seed| run(seed, Planted::default()));
+    crate::run_seeds(SEEDS, &crate::damage::with_marks(MARKS), |seed| run(seed, Planted::default()));
 }
 
 #[test]

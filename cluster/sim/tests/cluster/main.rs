@@ -5,6 +5,7 @@
 
 mod clones;
 mod cluster;
+mod damage;
 mod dedup;
 mod encryption;
 mod erasure;

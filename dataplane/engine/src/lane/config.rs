@@ -137,5 +137,7 @@ ashlar_env::planted_bugs! {
         release_early,
         /// Deletes the replicas of encoded segments although their parity shards are not sealed.
         free_before_parity,
+        /// Repairs a replica from another whose data does not match its checksums.
+        repair_from_corrupt,
     }
 }

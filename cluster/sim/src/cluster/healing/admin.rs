@@ -15,6 +15,7 @@ use ashlar_state::{Action, ApiErrorKind, NodeId, NodeRole, State};
 use super::checks::{redundancy_problem, replicas_per_domain};
 use super::plan::HealingPlan;
 use crate::agenda::turns;
+use crate::cluster::damage::prepare_loss;
 use crate::cluster::nemesis::Nemesis;
 use crate::cluster::testbed::{Cut, Testbed};
 use crate::nodes::disks::DiskAdmin;
@@ -216,6 +217,7 @@ impl<'a> Admin<'a> {
 
     async fn lose_node(&mut self, is_declared: bool) {
         let Some(machine) = self.any_dispensable() else { return };
+        let _suspension = prepare_loss(self.bed).await;
         self.await_redundancy().await;
         self.nemesis.reserve(&machine).await;
         if self.bed.voters().await.is_some_and(|voters| voters.iter().any(|it| it.id == machine.id)) {
@@ -257,6 +259,7 @@ impl<'a> Admin<'a> {
         if disks == 0 || (disks == 1 && (holds_scarce_key || !self.suffice(&all, Some(&machine)))) {
             return;
         }
+        let _suspension = prepare_loss(self.bed).await;
         self.await_redundancy().await;
         self.hit("healing: device lost");
         let admin = self.disks.iter_mut().find(|admin| admin.machine().id == machine.id);

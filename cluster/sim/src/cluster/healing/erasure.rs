@@ -21,6 +21,7 @@ use crate::nodes::plan::{GroupPlan, NodePlan};
 /// Coverage marks: states that a range of seeds must reach between them.
 pub const MARKS: &[&str] = &[
     "admin: disk event",
+    "damage: Shard chunk rebuilt",
     "erasure: converted to a code",
     "erasure: converted to replicas",
     "erasure: parity checked",

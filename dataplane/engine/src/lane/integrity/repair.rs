@@ -808,6 +808,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             None => kind != SegmentKind::Log && self.is_valid_batch(segment, within.start, bytes),
         };
+        let is_intact = is_intact || self.config.planted.repair_from_corrupt();
         if is_intact { Unit::Intact(total) } else { Unit::Corrupt }
     }
 

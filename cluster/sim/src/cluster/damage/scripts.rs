@@ -1,0 +1,80 @@
+//! Scripted runs in which damage coincides with one other event.
+
+use std::time::Duration;
+
+use ashlar_control::service::{ControlHandle, Scope};
+use ashlar_engine::ids::SegmentKind;
+use ashlar_sim::{Failure, Report};
+use ashlar_state::Group;
+
+use super::survey::Stored;
+use super::{Fault, SCRUB_INTERVAL, await_repair, inject, review};
+use crate::cluster::directed::{Script, run_adjusted};
+use crate::cluster::healing::admin::remove;
+use crate::cluster::healing::checks;
+use crate::cluster::healing::scripts::destroy;
+use crate::nodes::Planted;
+use crate::nodes::machine::Machine;
+use crate::nodes::plan::{GroupPlan, NodePlan};
+
+/// Runs `script` on 4 nodes, with a group of `replicas` that has had its first scrub.
+fn run(
+    test: &str,
+    seed: u64,
+    planted: Planted,
+    replicas: u8,
+    script: impl AsyncFnOnce(&mut Script) + 'static,
+) -> Result<Report, Failure> {
+    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        (group.replicas, group.min_replicas, group.lanes, group.is_thin) = (replicas, replicas - 1, 1, true);
+        for node in nodes {
+            node.repair.grace = Duration::from_secs(if replicas > 2 { 2 } else { 600 });
+        }
+    };
+    let measured = run_adjusted(test, seed, 4, planted, adjust, async move |it| {
+        it.fill(&it.owner(), 1).await;
+        it.bed.in_time("the first scrub", it.await_scrub()).await;
+        script(it).await;
+        await_repair(&it.bed).await;
+        it.audit().await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
+}
+
+impl Script {
+    async fn await_scrub(&self) {
+        let has_passed = async |control: ControlHandle| {
+            let live = control.live(&control.state(), Scope::All).await;
+            live.storage.scrubs.values().any(|scrub| scrub.last_pass_age_ms.is_some())
+        };
+        while self.owner().call(has_passed).await != Some(true) {
+            self.bed.sleep(SCRUB_INTERVAL).await;
+        }
+    }
+
+    /// Injects `fault` into every sealed chunk of the log on `machine`.
+    async fn damage_log(&self, machine: &Machine, fault: Fault) {
+        let is_target = |_: &Group, it: &Stored| {
+            it.node == machine.name && it.id.kind == SegmentKind::Log && it.seal.is_some()
+        };
+        let count = std::iter::from_fn(|| inject(&self.bed, fault, &is_target)).count();
+        self.ensure("script", count > 0, "there is no chunk to damage").await;
+    }
+}
+
+/// Loses one of 3 replicas while the owner's, which a rebuild reads first, has bit rot.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn corrupt_source(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
+    run(test, seed, planted, 3, async |script| {
+        let (ballast, lost) = (script.ballast(1 << 20).await, script.replicas().remove(0));
+        script.damage_log(&script.owner(), Fault::BitRot).await;
+        destroy(&lost);
+        checks::await_repair(&script.bed).await;
+        review(&script.bed);
+        ballast.verify().await;
+        script.bed.in_time("removing the lost node", remove(&script.bed, &lost, false)).await;
+    })
+}

@@ -1,0 +1,17 @@
+//! Damage on the disks that coincides with another event.
+
+use ashlar_cluster_sim::cluster::damage::{MARKS, scripts};
+
+use crate::cluster::assert_race_detects;
+
+/// Returns the `marks` of a random scenario, and those of the damage in it.
+pub fn with_marks(marks: &[&'static str]) -> Vec<&'static str> {
+    [marks, MARKS].concat()
+}
+
+#[test]
+fn planted_repair_from_a_corrupt_replica_is_found() {
+    assert_race_detects("planted_repair", scripts::corrupt_source, &["replicas"], |planted| {
+        planted.engine.repair_from_corrupt = true;
+    });
+}
