@@ -235,13 +235,30 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the error of a read that has found fewer than k shards. A shard that may return is not lost.
     fn too_few_shards(&self, stripe: &Stripe<C::Chunk>, error: Option<StoreError>) -> StoreError {
-        let is_unreachable = |shard: &Shard<C::Chunk>| !shard.chunk.is_local() && shard.chunk.is_failing();
-        let is_unlisted = self.inner.stripes.inventory() == Inventory::Partial
-            && stripe.count(|_| true) < stripe.record().code.shards();
-        match is_unlisted || stripe.count(is_unreachable) > 0 {
+        match self.has_unreachable_shard(stripe) {
             true => DiskError::Gone.into(),
             false => error.unwrap_or(StoreError::NotFound),
         }
+    }
+
+    fn has_unreachable_shard(&self, stripe: &Stripe<C::Chunk>) -> bool {
+        let is_unreachable = |shard: &Shard<C::Chunk>| !shard.chunk.is_local() && shard.chunk.is_failing();
+        let is_unlisted = self.inner.stripes.inventory() == Inventory::Partial
+            && stripe.count(|_| true) < stripe.record().code.shards();
+        is_unlisted || stripe.count(is_unreachable) > 0
+    }
+
+    /// Returns true if a replica or a shard of `segment` may be on another node that does not respond.
+    pub(crate) fn has_unreachable_source(&self, segment: SegmentId) -> bool {
+        let replicas = self.replicas(segment);
+        self.is_shared()
+            && match self.inner.stripes.of(segment).filter(|_| replicas.is_empty()) {
+                Some((stripe, _)) => self.has_unreachable_shard(&stripe),
+                None => {
+                    !self.absent().is_empty()
+                        || replicas.iter().any(|it| !it.chunk.is_local() && it.chunk.is_failing())
+                }
+            }
     }
 }
 

@@ -3,6 +3,7 @@
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
 use ashlar_env::buf::BufMut;
+use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::memcpy::{self, CopyPath};
 
@@ -80,7 +81,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if (*again == *entries && replicas_tried && !self.was_relocated(&entries))
                 || attempts >= ATTEMPTS_MAX
             {
-                return Err(self.fault_error(&fault, volume, first));
+                return Err(self.fault_error(&fault, &entries, volume, first));
             }
         }
     }
@@ -112,7 +113,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let Some(fault) = fault else { break };
             self.suspect_all(entries, replica);
             if attempt + 1 == ATTEMPTS_MAX {
-                return Err(self.fault_error(&fault, volume, first));
+                return Err(self.fault_error(&fault, entries, volume, first));
             }
         }
         if entries.iter().any(|entry| entry.is_inherited()) {
@@ -150,8 +151,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         entries.iter().filter(here).count() != entries.len()
     }
 
-    fn fault_error(&self, fault: &Fault, volume: VolumeNumber, first: u64) -> LaneError {
+    /// Returns true if a node that is unreachable may have `entries` intact. A failed read is then an outage, which
+    /// hosts retry, and not a loss.
+    fn may_be_intact_elsewhere(&self, entries: &[Entry]) -> bool {
+        let runs = self.contiguous_runs(entries);
+        runs.is_some_and(|runs| runs.iter().any(|run| self.segments.has_unreachable_source(run.segment)))
+    }
+
+    fn fault_error(&self, fault: &Fault, entries: &[Entry], volume: VolumeNumber, first: u64) -> LaneError {
         match fault {
+            _ if self.may_be_intact_elsewhere(entries) => LaneError::Store(DiskError::Gone.into()),
             Fault::Store(error) => LaneError::Store(error.clone()),
             Fault::Checksum => {
                 LaneError::Corrupt(format!("volume {volume}, near block {first}: checksum mismatch"))
@@ -274,6 +283,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
         }
         Err(match last {
+            _ if self.may_be_intact_elsewhere(&[page]) => LaneError::Store(DiskError::Gone.into()),
             Fault::Store(error) => LaneError::Store(error),
             Fault::Checksum => LaneError::Corrupt("checksum mismatch in a map page".into()),
         })
