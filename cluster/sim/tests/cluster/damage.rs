@@ -15,3 +15,10 @@ fn planted_repair_from_a_corrupt_replica_is_found() {
         planted.engine.repair_from_corrupt = true;
     });
 }
+
+#[test]
+fn reads_wait_for_the_intact_replica() {
+    crate::run_seeds(1, &["damage: read and repaired"], |seed| {
+        scripts::unreachable_intact_replica("reads_wait_for", seed)
+    });
+}

@@ -71,6 +71,13 @@ struct Entry {
     spare: u8,
 }
 
+impl Entry {
+    /// Returns the affected bytes of the disk.
+    fn on_disk(&self) -> Range<u64> {
+        self.chunk.start() + self.bytes.start..self.chunk.start() + self.bytes.end
+    }
+}
+
 /// Prevents new damage until it is dropped.
 #[must_use]
 pub(super) struct Suspension<'a>(&'a Ledger);
@@ -158,8 +165,7 @@ fn review(bed: &Testbed) -> Survey {
     let chunks_of = |entry: &Entry| survey.get(&entry.chunk.key()).map_or(&[][..], Vec::as_slice);
     bed.damage.entries.borrow().iter().for_each(|entry| compare_replicas(bed, chunks_of(entry)));
     bed.damage.entries.borrow_mut().retain(|entry| {
-        let (Entry { fault, chunk, bytes, .. }, chunks) = (entry, chunks_of(entry));
-        let bytes = chunk.start() + bytes.start..chunk.start() + bytes.end;
+        let (Entry { fault, chunk, .. }, chunks, bytes) = (entry, chunks_of(entry), entry.on_disk());
         if bed.control.last_write(chunk.disk, bytes.start) == entry.write
             && chunks.iter().any(|it| (it.disk, it.slot) == (chunk.disk, chunk.slot))
         {

@@ -3,16 +3,19 @@
 use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, Scope};
-use ashlar_engine::ids::SegmentKind;
-use ashlar_sim::{Failure, Report};
+use ashlar_engine::ids::{LaneKey, SegmentKind};
+use ashlar_sim::{Crash, Failure, Report};
 use ashlar_state::Group;
+use futures_lite::future::zip;
 
 use super::survey::Stored;
 use super::{Fault, SCRUB_INTERVAL, await_repair, inject, review};
 use crate::cluster::directed::{Script, run_adjusted};
 use crate::cluster::healing::admin::remove;
+use crate::cluster::healing::ballast::PIECE_BYTES;
 use crate::cluster::healing::checks;
 use crate::cluster::healing::scripts::destroy;
+use crate::host::Tolerance;
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
 use crate::nodes::plan::{GroupPlan, NodePlan};
@@ -76,5 +79,39 @@ pub fn corrupt_source(test: &str, seed: u64, planted: Planted) -> Result<Report,
         review(&script.bed);
         ballast.verify().await;
         script.bed.in_time("removing the lost node", remove(&script.bed, &lost, false)).await;
+    })
+}
+
+/// Loses writes in one of 2 replicas, and takes the other down. Reads must wait for it instead of failing. Once they
+/// have repaired the damage, the cluster must no longer report it.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn unreachable_intact_replica(test: &str, seed: u64) -> Result<Report, Failure> {
+    run(test, seed, Planted::default(), 2, async |script| {
+        let (bed, intact, damaged) = (&script.bed, script.owner(), script.replicas().remove(0));
+        let (ballast, lane) = (script.ballast(2 << 20).await, LaneKey(script.group().id.0));
+        // A scrub ends with a checkpoint, so the takeover will not replay the damaged segments.
+        intact.scrub(lane).await;
+        script.damage_log(&damaged, Fault::LostWrite).await;
+        // Hosts would not encounter the loss of any record but a piece of the ballast.
+        for entry in
+            bed.damage.entries.borrow_mut().extract_if(.., |it| it.bytes.end - it.bytes.start < PIECE_BYTES)
+        {
+            bed.control.remove_damage(entry.chunk.disk, entry.on_disk());
+        }
+        script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
+        let disruption = bed.disrupt();
+        intact.crash(Crash::Power);
+        script.fill(&damaged, 1).await;
+        bed.in_time("the new owner's scrub", script.await_scrub()).await;
+        let restart = async {
+            bed.sleep(Duration::from_secs(2)).await;
+            intact.start();
+            drop(disruption);
+        };
+        zip(ballast.verify(), restart).await;
+        ballast.verify().await;
+        bed.await_health().await;
     })
 }

@@ -97,8 +97,11 @@ impl<'a> Ballast<'a> {
             if let Some(connected) = link {
                 match connected.send(request).await {
                     answer @ (Answer::Done | Answer::Data(_)) => return answer,
-                    Answer::PathError => {
-                        connected.check_failure(&Answer::PathError);
+                    // A write may reach a gateway that does not know the new size yet.
+                    answer @ (Answer::PathError | Answer::Error(_))
+                        if answer == Answer::PathError || matches!(request, Request::Read(_)) =>
+                    {
+                        connected.check_failure(&answer);
                         *link = None;
                     }
                     _ if self.volume.tolerance.get().path_errors => *link = None,

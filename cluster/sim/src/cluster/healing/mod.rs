@@ -10,7 +10,7 @@
 //! [`scripts`] has the directed runs, and [`erasure`] those with erasure coding.
 
 pub(crate) mod admin;
-mod ballast;
+pub(super) mod ballast;
 pub(super) mod checks;
 pub mod erasure;
 pub(super) mod plan;

@@ -113,6 +113,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             written => self.check_fence(written)?,
         };
         claim.replace(stripe, chunk);
+        self.forget_corruptions(stripe.record().number, *index);
         stripe.members().iter().for_each(|member| self.compactor.include(*member));
         self.repair.count_repaired();
         Ok(true)

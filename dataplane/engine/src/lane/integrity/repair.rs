@@ -617,6 +617,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         self.segments.replace(segment, Replica { replica_index, chunk });
         self.compactor.include(segment);
+        self.forget_corruptions(segment, replica_index);
         self.repair.count_repaired();
         if old != name && !keeps_old {
             // On a failed device the old chunk remains, and is recognised as stale when the device returns.

@@ -247,6 +247,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
+    /// Removes the corruption records of a replica or a shard that has been rewritten.
+    pub(crate) fn forget_corruptions(&self, segment: SegmentId, index: u8) {
+        self.scrub.borrow_mut().corruptions.retain(|key, _| (key.0, key.1) != (segment, index));
+    }
+
     /// Returns the locations of the known corrupt data blocks.
     pub(super) fn known_corruptions(&self) -> BTreeSet<CorruptionKey> {
         let scrub = self.scrub.borrow();
