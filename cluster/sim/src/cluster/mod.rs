@@ -11,7 +11,8 @@
 //! [`directed`] has scripted runs that measure how long a fault interrupts I/O, and [`races`] has others that
 //! force rare interleavings. [`lifecycle`] and [`members`] cover planned changes, and [`healing`] changes of the
 //! nodes. [`clones`] adds clones in any group, and [`dedup`] a dedup domain. [`sites`] has two clusters.
-//! [`encryption`] adds encrypted groups and faults of the master keys. [`damage`] corrupts the disks in all runs with faults.
+//! [`encryption`] adds encrypted groups and faults of the master keys.
+//! [`damage`] corrupts the disks in all runs with faults.
 
 pub(crate) mod admin;
 pub mod clones;

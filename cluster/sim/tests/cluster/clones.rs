@@ -1,5 +1,6 @@
 //! The cluster and healing scenarios with clones in any group.
 
+use ashlar_cluster_sim::cluster::transfer::fencing;
 use ashlar_cluster_sim::cluster::{clones, healing};
 
 use crate::cluster::assert_race_detects;
@@ -24,4 +25,10 @@ fn planted_early_release_of_a_pin_is_found() {
     assert_race_detects("planted_early_release", clones::flatten_with_snapshot, &["integrity"], |planted| {
         planted.node.release_pin_early = true;
     });
+}
+
+/// A write waited until its volume had been restored. The transfer tests run the first 8 seeds of this script.
+#[test]
+fn clones_seeds_that_have_failed() {
+    crate::run_seeds(1, &[], |seed| fencing::restore_after_host(seed + 8));
 }
