@@ -21,7 +21,6 @@ pub mod dedup;
 pub mod directed;
 pub mod encryption;
 pub mod healing;
-mod history;
 pub mod lifecycle;
 pub mod many_groups;
 pub mod members;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use ashlar_env::Rng;
 use ashlar_sim::check::Value;
+use ashlar_sim::check::reservation::{Call, OPERATIONS_MAX, Operation, Outcome};
 use ashlar_sim::conformance::join_all;
 use ashlar_state::Name;
 
-use super::history::{self, Call, OPERATIONS_MAX, Operation, Outcome};
 use super::testbed::Testbed;
 use crate::host::{Answer, Host, Link, Multipath, Protocol, Request, Tolerance, Volume};
 use crate::nodes::plan::GroupPlan;
@@ -193,7 +193,7 @@ impl<'a> Contest<'a> {
 
     fn check(&self) {
         let history = self.history.borrow();
-        if let Err(index) = history::check(&history) {
+        if let Err(index) = ashlar_sim::check::reservation::check(&history) {
             let lines: Vec<_> =
                 history[..history.len().min(index + 4)].iter().map(|it| format!("{it:?}")).collect();
             self.bed.env.fail(

@@ -12,7 +12,6 @@ mod disruptions;
 mod iscsi;
 mod link;
 mod nvme;
-mod updates;
 mod volume;
 
 use std::cell::{Cell, RefCell};
@@ -24,6 +23,7 @@ use std::time::Duration;
 use ashlar_env::{Instant, Rng};
 use ashlar_sim::SimEnv;
 use ashlar_sim::check::stamp::{SECTOR_BYTES, Stamp};
+use ashlar_sim::check::updates::{Tick, Update};
 use ashlar_sim::check::volume::WriteEnd;
 use ashlar_sim::check::{self, Value};
 use ashlar_sim::conformance::sleep;
@@ -32,7 +32,6 @@ pub use disruptions::{Disruption, Disruptions};
 pub use iscsi::PORT as ISCSI_PORT;
 pub use link::{Answer, Link, Request};
 pub use nvme::PORT as NVME_PORT;
-use updates::{Tick, Update};
 pub use volume::{Export, Path, Tolerance, Volume};
 
 /// The largest command, in blocks.

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use ashlar_env::Instant;
 use ashlar_sim::NodeId;
+use ashlar_sim::check::updates::Updates;
 use ashlar_sim::check::volume::VolumeChecker;
 
 use super::Disruptions;
-use super::updates::Updates;
 use crate::counter::Counter;
 
 /// The longest time between the moments at which the reactors and targets of one node export a new volume.

@@ -10,12 +10,16 @@
 //! * [`crash`]: the values that a unit may hold after a crash.
 //! * [`atomic`]: atomicity of multi-block writes.
 //! * [`volume`]: all of the above for multi-block commands. Host models and load generators use this.
+//! * [`updates`]: writes that take effect after their host has abandoned them.
+//! * [`reservation`]: a persistent reservation together with the block that it protects.
 
 pub mod atomic;
 pub mod crash;
 pub mod history;
 pub mod register;
+pub mod reservation;
 pub mod stamp;
+pub mod updates;
 pub mod volume;
 
 /// A logical timestamp. Any monotonic clock shared by all users of a checker works; a counter incremented for

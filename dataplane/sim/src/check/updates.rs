@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use ashlar_sim::check::Value;
+use super::Value;
 
 /// A position in the order of events.
 pub type Tick = u64;
@@ -15,11 +15,15 @@ pub type Tick = u64;
 /// A command that changes blocks.
 #[derive(Clone, Debug)]
 pub struct Update {
+    /// The host that sent it.
     pub host: u32,
+    /// The blocks that it changes.
     pub blocks: Range<u64>,
+    /// The value that it gives them.
     pub value: Value,
 }
 
+/// The updates of one volume.
 #[derive(Default)]
 pub struct Updates {
     now: Tick,
@@ -32,11 +36,13 @@ pub struct Updates {
 }
 
 impl Updates {
+    /// Returns a time after all earlier events.
     pub fn tick(&mut self) -> Tick {
         self.now += 1;
         self.now
     }
 
+    /// Records the start of an update, and returns the time that identifies it.
     pub fn begin(&mut self, update: Update) -> Tick {
         let began = self.tick();
         self.live.insert(began, update);

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_sim::check::Value;
+use super::Value;
 
 /// The most operations that a history can hold.
 pub const OPERATIONS_MAX: usize = 128;
@@ -12,32 +12,47 @@ pub const OPERATIONS_MAX: usize = 128;
 /// A request. Hosts are numbered from 1 to 63, and the number is the host's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
+    /// Reads the block.
     Read,
+    /// Writes the block.
     Write(Value),
+    /// Registers the host's key.
     Register,
+    /// Acquires the reservation.
     Reserve,
+    /// Releases the reservation.
     Release,
+    /// Removes this key, and takes over its reservation.
     Preempt(u64),
+    /// Lists the registered keys.
     ReadKeys,
+    /// Returns the holder's key, if any.
     ReadHolder,
 }
 
 /// The result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
+    /// Success without data.
     Done,
+    /// A reservation conflict.
     Conflict,
+    /// The contents of the block.
     Value(Value),
     /// One bit per key.
     Keys(u64),
 }
 
+/// A request with its result and its interval.
 #[derive(Clone, Copy, Debug)]
 pub struct Operation {
+    /// The host that sent it.
     pub host: u64,
+    /// The request.
     pub call: Call,
     /// `None` if it is unknown. The operation then need not take effect.
     pub outcome: Option<Outcome>,
+    /// The operation takes effect after this time.
     pub began: u64,
     /// The operation takes effect before this time, if at all.
     pub ended: u64,
