@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ashlar_env::join::join;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -76,7 +75,7 @@ async fn list(
     let ids = |group: &Group| group.snapshots.keys().copied().collect();
     let queried: Vec<_> = groups.iter().map(|(_, group)| space(&control, group, ids(group), end)).collect();
     // Query all groups concurrently, so that a slow one does not delay the others.
-    let spaces = join(queried).await;
+    let spaces = futures_util::future::join_all(queried).await;
     let mut snapshots = Vec::new();
     for ((name, group), space) in groups.into_iter().zip(spaces) {
         let view = |snapshot: &Snapshot| snapshot_view(&state, name, snapshot, space.get(&snapshot.id));
