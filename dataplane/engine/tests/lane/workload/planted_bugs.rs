@@ -17,6 +17,7 @@ const BUGS: [(&str, Planted, Range<u64>); 5] = [
 ];
 
 const NONE: Planted = Planted {
+    repair_from_corrupt: false,
     ignore_grants: false,
     ignore_pending_grants: false,
     replace_blindly: false,
