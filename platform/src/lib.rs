@@ -3,16 +3,11 @@
 //! This crate instantiates the generic node for the real runtime, and exports it through functions that are
 //! not generic. A change to the command line therefore does not recompile the data path.
 
-// The unit tests need neither `node` nor `offline`, which take minutes to compile.
-#![cfg_attr(test, allow(dead_code))]
-
 mod budget;
 mod dh_worker;
 mod disks;
 pub mod master_keys;
-#[cfg(not(test))]
 mod node;
-#[cfg(not(test))]
 pub mod offline;
 mod paths;
 mod placement;
@@ -37,7 +32,6 @@ use ashlar_state::{ApiErrorKind, Reason, State};
 use budget::Budget;
 use dh_worker::DhWorker;
 use disks::PassthroughPaths;
-#[cfg(not(test))]
 pub use node::{ControlSetup, NodeHandle};
 pub use paths::pending_mount;
 pub use signals::NodeSignals;
