@@ -27,8 +27,7 @@ impl Cluster {
             serde_json::from_slice(&State::default().encode()).expect("a state is JSON");
         for node in 1..=nodes + 1 {
             let (id, name) = (uuid(node), format!("n{node}"));
-            snapshot["nodes"][node.to_string()] =
-                json!({"node_id": node, "id": id, "name": name, "created_ms": 0, "slot": node});
+            snapshot["nodes"][node.to_string()] = json!({"node_id": node, "id": id, "name": name, "created_ms": 0, "slot": node, "profile": ashlar_state::NodeProfile::default()});
             snapshot["incarnations"][node.to_string()] = json!(1);
             if NodeId(node) != PROPOSER {
                 let size_bytes = NODE_BYTES[node as usize % NODE_BYTES.len()];

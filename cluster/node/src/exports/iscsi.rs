@@ -264,7 +264,7 @@ mod tests {
             id: Uuid::from_u128(9),
             name: name("Vm"),
             nqn: None,
-            iqn: None,
+            iqn: Some(Iqn::parse("iqn.2026-11.io.ashlar:vm").unwrap()),
             listen: Default::default(),
             any_host: false,
         };

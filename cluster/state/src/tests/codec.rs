@@ -67,8 +67,8 @@ fn golden_state_hashes() {
     assert_eq!(
         [sample(), sample_with_chap()].map(|state| state.limited_to(CLUSTER_VERSION).hash().to_string()),
         [
-            "c620885a5571a5512d2735cbdc6f0675ad7b499bbe7b948503237b9242b37ce5",
-            "783e81379c7e574d3ebbf49719ef56be8b8ce9101cb84113c420b361af4de5b0",
+            "417a79157259c4ccc4ce34978d68eb8ec0faa27a02786fa9decd407c4cefe562",
+            "3e0afd5fb56b2f429155b1a48eeddabde75895fcd325a696a19e9ad78f407e53",
         ]
     );
 }
