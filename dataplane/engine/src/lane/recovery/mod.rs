@@ -485,7 +485,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.checkpointer.request_roll();
         self.request(Request::Checkpoint).await?;
         // The second checkpoint deletes the previous checkpoint segment.
-        self.request(Request::Checkpoint).await
+        self.request(Request::Checkpoint).await?;
+        // A device that has returned can have stale open chunks, and a drain does not wait for the next sweep.
+        self.reconcile_chunks(self.segments.all()).await;
+        Ok(())
     }
 
     /// Loads the checkpoint's segment table and the relocation indexes. Writes nothing.
