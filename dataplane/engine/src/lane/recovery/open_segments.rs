@@ -26,9 +26,26 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for segment in record.segments.iter().filter(open) {
             let durable = durable(segment.id);
             let length_min = durable.unwrap_or(0);
+            self.drop_corrupt_replicas(segment.id, segment.kind, length_min).await;
             self.seal_batches(segment.id, segment.kind, durable, length_min, inventory).await?;
         }
         Ok(())
+    }
+
+    /// If the replicas of a batch segment have different seals, drops those that are corrupt within the first
+    /// `length_min` bytes, unless all are. The longest seal would otherwise displace the only intact replica.
+    async fn drop_corrupt_replicas(&self, segment: SegmentId, kind: SegmentKind, length_min: u32) {
+        let replica_set = self.segments.replica_set(segment);
+        let seals = || replica_set.iter().map(|replica_index| self.sealed_on(segment, kind, replica_index));
+        if seals().min() == seals().max() {
+            return;
+        }
+        let ends = join(replica_set.iter().map(|at| self.verified_end(segment, kind, at, length_min))).await;
+        let corrupt: ReplicaSet =
+            replica_set.iter().zip(ends).filter(|(_, end)| *end < length_min).map(|(at, _)| at).collect();
+        if corrupt != replica_set {
+            self.segments.drop_replicas(segment, corrupt);
+        }
     }
 
     /// Seals a batch segment whose writer is gone. At least `length_min` bytes are durable, and at most
