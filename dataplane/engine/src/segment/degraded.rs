@@ -255,7 +255,9 @@ impl<C: Chunks> Segments<C> {
             && match self.inner.stripes.of(segment).filter(|_| replicas.is_empty()) {
                 Some((stripe, _)) => self.has_unreachable_shard(&stripe),
                 None => {
-                    !self.absent().is_empty()
+                    // A node that is down becomes a draining member, which is invisible until it returns.
+                    let unlisted = self.with_draining_members().without(self.replica_set(segment));
+                    !self.absent().with(unlisted).is_empty()
                         || replicas.iter().any(|it| !it.chunk.is_local() && it.chunk.is_failing())
                 }
             }
