@@ -292,7 +292,7 @@ impl<'a> Admin<'a> {
         if within(&self.bed.env, WAIT_MAX, replaced).await.is_some() {
             if is_long {
                 let released = self.await_state(|state| (!is_draining(state)).then_some(()));
-                within(&self.bed.env, WAIT_MAX, released).await;
+                within(&self.bed.env, if self.is_scripted { 5 * WAIT_MAX } else { WAIT_MAX }, released).await;
             } else if !self.is_scripted {
                 self.bed.sleep_below(Duration::from_secs(2)).await;
             }

@@ -165,7 +165,11 @@ impl HealingPlan {
     pub fn with_opening(seed: u64) -> Self {
         let mut plan = Self::random(seed);
         plan.cluster.agenda.healing = row_of(&OPENINGS, seed);
-        if matches!(plan.cluster.agenda.healing, [NodeLoss { .. } | DeviceLoss, ..]) {
+        plan.cluster.agenda.is_tour = seed == OPENINGS.len() as u64 - 1;
+        if matches!(
+            plan.cluster.agenda.healing,
+            [NodeLoss { .. } | DeviceLoss | Outage { is_long: true }, ..]
+        ) {
             for group in plan.cluster.groups.iter_mut().chain(plan.ballast.iter_mut().map(|(group, _)| group))
             {
                 (group.replicas, group.min_replicas) = (3, 2);
