@@ -2,7 +2,7 @@
 //!
 //! A segment or stripe is damaged only while all its chunks are complete and valid, and only in one of them. The
 //! [`Ledger`] keeps the damage until that chunk is gone from its disk. Both facts come from the disks, and not from
-//! what the nodes report. Whoever destroys a disk or a node must first call [`prepare_loss`].
+//! what the nodes report. Call [`prepare_loss`] before destroying a disk or a node.
 
 pub mod scripts;
 mod survey;
