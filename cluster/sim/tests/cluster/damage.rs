@@ -22,3 +22,10 @@ fn reads_wait_for_the_intact_replica() {
         scripts::unreachable_intact_replica("reads_wait_for", seed)
     });
 }
+
+#[test]
+fn recovery_keeps_an_intact_replica_that_lags() {
+    crate::run_seeds(1, &["damage: in an open chunk"], |seed| {
+        scripts::corrupt_longest_replica("recovery_keeps", seed)
+    });
+}

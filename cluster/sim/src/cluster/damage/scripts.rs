@@ -3,12 +3,16 @@
 use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, Scope};
+use ashlar_engine::chunks::Seal;
+use ashlar_engine::format::store::{Content, HEADER_BYTES, SlotHeader};
 use ashlar_engine::ids::{LaneKey, SegmentKind};
+use ashlar_env::disk::Durability;
+use ashlar_env::{Disk, Env};
 use ashlar_sim::{Crash, Failure, Report};
 use ashlar_state::Group;
 use futures_lite::future::zip;
 
-use super::survey::Stored;
+use super::survey::{SECTOR_BYTES, Stored};
 use super::{Fault, SCRUB_INTERVAL, await_repair, inject, review};
 use crate::cluster::directed::{Script, run_adjusted};
 use crate::cluster::healing::admin::remove;
@@ -114,4 +118,38 @@ pub fn unreachable_intact_replica(test: &str, seed: u64) -> Result<Report, Failu
         ballast.verify().await;
         bed.await_health().await;
     })
+}
+
+/// Restarts all nodes after only a damaged replica of a map segment has been extended and sealed. Recovery must keep
+/// the shorter ones, which are intact.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn corrupt_longest_replica(test: &str, seed: u64) -> Result<Report, Failure> {
+    run(test, seed, Planted::default(), 3, async |script| {
+        let (bed, owner) = (&script.bed, script.owner());
+        let is_target = |_: &Group, it: &Stored| {
+            it.node == owner.name && it.id.kind == SegmentKind::Map && it.seal.is_none()
+        };
+        let chunk = inject(bed, Fault::BadSector, &is_target).expect("the scrub has left a map segment open");
+        bed.machines.iter().for_each(|machine| machine.crash(Crash::Power));
+        seal_beyond_end(script, &chunk).await;
+        bed.machines.iter().for_each(|machine| machine.start());
+        bed.await_health().await;
+    })
+}
+
+/// Seals the open `chunk` of a node that is down, as if it had received one more sector.
+async fn seal_beyond_end(script: &Script, chunk: &Stored) {
+    let (env, mut sector) = (&script.bed.env, chunk.sector(chunk.slot));
+    let bytes = sector.first_chunk::<HEADER_BYTES>().expect("a header fits in a sector");
+    let header = SlotHeader::decode(bytes).expect("the survey has decoded it");
+    let Content::Open(label) = header.content else { panic!("{chunk:?} is not open") };
+    let seal = Seal { length: (chunk.length + SECTOR_BYTES) as u32, next: None };
+    let sealed = SlotHeader { content: Content::Sealed(label, seal), ..header };
+    sector[..HEADER_BYTES].copy_from_slice(&sealed.encode());
+    let mut copies = env.buffers().alloc(2 * sector.len()).await;
+    copies.copy_from_slice(&sector.repeat(2));
+    let written = env.open_disk(chunk.disk).write(chunk.slot, copies.freeze(), Durability::Fua).await;
+    written.expect("the disk has no write errors");
 }
