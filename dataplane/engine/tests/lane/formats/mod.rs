@@ -3,6 +3,7 @@
 
 mod document;
 mod encryption;
+mod fuzz_corpus;
 mod reader;
 mod structures;
 

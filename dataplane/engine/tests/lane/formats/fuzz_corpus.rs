@@ -1,0 +1,19 @@
+//! A fuzz seed of another format version never gets past the version check. The example `engine_seeds` rewrites the
+//! seeds, whose first byte selects the decoder.
+
+use ashlar_engine::format::checkpoint::Checkpoint;
+use ashlar_engine::format::store::Superblock;
+
+#[test]
+fn the_checkpoint_seeds_decode() {
+    let whole = include_bytes!("../../../fuzz/corpus/segment_format/checkpoint");
+    let part = include_bytes!("../../../fuzz/corpus/segment_format/checkpoint-part");
+    assert!(!Checkpoint::decode(&whole[1..]).unwrap().is_part);
+    assert!(Checkpoint::decode(&part[1..]).unwrap().is_part);
+}
+
+#[test]
+fn the_superblock_seed_decodes() {
+    let [_, bytes @ ..] = include_bytes!("../../../fuzz/corpus/store_format/superblock-large");
+    assert_eq!(Superblock::decode(bytes).err(), None);
+}
