@@ -26,7 +26,7 @@ use tracing_subscriber::fmt::time::FormatTime;
 
 /// The number of seeds that may follow the default ones, for the marks that depend on a race.
 const EXTRA_SEEDS_MAX: u64 = 16;
-/// The number of explicitly selected seeds from which they must reach all marks.
+/// The number of arbitrary seeds from which they must reach all marks.
 const COVERAGE_SEEDS: u64 = 200;
 
 fn from_environment(name: &str, default: u64) -> u64 {
@@ -77,7 +77,8 @@ fn run_seeds(default_count: u64, wanted_marks: &[&str], run: impl Fn(u64) -> Res
         println!("{count:>10}  {mark}");
     }
     assert!(failures.is_empty(), "{} of {count} seeds failed:\n{}", failures.len(), failures.join("\n\n"));
-    if is_default || count >= COVERAGE_SEEDS {
+    let includes_default = first == 0 && count >= default_count + EXTRA_SEEDS_MAX;
+    if is_default || includes_default || count >= COVERAGE_SEEDS {
         let missing = marks.missing(wanted_marks);
         assert!(missing.is_empty(), "never reached in {count} seeds: {missing:?}");
     }
