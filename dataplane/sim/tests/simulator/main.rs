@@ -6,3 +6,4 @@ mod disks;
 mod executor;
 mod network;
 mod planted;
+mod reservations;
