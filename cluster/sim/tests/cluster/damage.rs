@@ -29,3 +29,10 @@ fn recovery_keeps_an_intact_replica_that_lags() {
         scripts::corrupt_longest_replica("recovery_keeps", seed)
     });
 }
+
+#[test]
+fn stale_replica_repairs_the_valid_one() {
+    crate::run_seeds(1, &["damage: in an open chunk"], |seed| {
+        scripts::stale_intact_replica("stale_replica_repairs", seed)
+    });
+}

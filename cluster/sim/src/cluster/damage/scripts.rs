@@ -139,6 +139,35 @@ pub fn corrupt_longest_replica(test: &str, seed: u64) -> Result<Report, Failure>
     })
 }
 
+/// Damages the open log chunk of one of 2 replicas, and makes the other stale. The rebuild needs both.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn stale_intact_replica(test: &str, seed: u64) -> Result<Report, Failure> {
+    run(test, seed, Planted::default(), 2, async |script| {
+        let bed = &script.bed;
+        // Without a leader, the owner could lose its lease.
+        let leader = bed.leader().await.expect("a healthy cluster has a leader");
+        if script.replicas()[0].id == leader.id {
+            script.move_to(&leader).await;
+            bed.await_health().await;
+            bed.in_time("the new owner's scrub", script.await_scrub()).await;
+        }
+        let (owner, stale) = (script.owner(), script.replicas().remove(0));
+        let is_target = |_: &Group, it: &Stored| {
+            it.node == owner.name && it.id.kind == SegmentKind::Log && it.seal.is_none()
+        };
+        script.fill(&owner, 4).await;
+        inject(bed, Fault::BitRot, &is_target).expect("the writes have left a log segment open");
+        let disruption = bed.disrupt();
+        stale.crash(Crash::Power);
+        script.fill(&owner, 1).await;
+        stale.start();
+        drop(disruption);
+        bed.await_health().await;
+    })
+}
+
 /// Seals the open `chunk` of a node that is down, as if it had received one more sector.
 async fn seal_beyond_end(script: &Script, chunk: &Stored) {
     let (env, mut sector) = (&script.bed.env, chunk.sector(chunk.slot));

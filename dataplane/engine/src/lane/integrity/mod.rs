@@ -5,4 +5,5 @@ pub(super) mod offline_check;
 pub(super) mod rebuild;
 pub(super) mod repair;
 pub(super) mod scrub;
+mod stale;
 pub(super) mod verify;

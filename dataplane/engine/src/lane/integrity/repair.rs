@@ -31,7 +31,7 @@ use crate::segment::{REPLICAS_MAX, Replica, ReplicaSet, timeout_error};
 use crate::stripe::ShardStatus;
 
 /// Size of each read and write of an assembled segment, in bytes.
-const PIECE_BYTES: usize = 256 << 10;
+pub(super) const PIECE_BYTES: usize = 256 << 10;
 
 /// The replication status of a lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -427,7 +427,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns the stores that have a replica of `segment` on a healthy device.
-    fn healthy_replicas(&self, segment: SegmentId) -> ReplicaSet {
+    pub(super) fn healthy_replicas(&self, segment: SegmentId) -> ReplicaSet {
         let replicas = self.segments.replicas(segment);
         replicas
             .iter()
@@ -726,6 +726,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 if suspects {
                     self.suspect(segment, nth);
                 }
+            }
+            if found.is_none() {
+                found = self.read_stale_unit(segment, kind, bytes.len() as u32..len).await;
             }
             bytes.extend_from_slice(&found?);
         }
