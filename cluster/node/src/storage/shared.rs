@@ -26,6 +26,9 @@ use super::groups::Groups;
 use super::ownership;
 use crate::platform::Platform;
 
+/// How long a request for fewer replicas waits for the verification of the remaining ones.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// How long a request waits for its group to open.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -202,13 +205,30 @@ impl<P: Platform> SharedLanes<P> {
     /// Does most of the work of [`Self::close`] while hosts still use the group.
     ///
     /// # Errors
-    /// If the close is bound to fail.
+    /// If the close is bound to fail, or the replicas that `mode` retains are not known to be intact.
     pub async fn prepare_close(&self, id: GroupId, mode: CloseMode) -> Result<(), Reason> {
         let is_complete = self.on_lanes(id, async move |lane| {
             let _ = lane.prepare_close().await;
             !matches!(mode, CloseMode::CompleteOn(replicas) if !lane.is_complete_on(replicas.into()))
         });
-        if is_complete.await?.contains(&Some(false)) { Err(incomplete()) } else { Ok(()) }
+        if is_complete.await?.contains(&Some(false)) {
+            return Err(incomplete());
+        }
+        let CloseMode::CompleteOn(replicas) = mode else { return Ok(()) };
+        let verified =
+            self.on_lanes(id, async move |lane| lane.verify_remaining(replicas.into(), VERIFY_TIMEOUT).await);
+        let verified = verified.await?;
+        if verified.contains(&Some(Some(false))) {
+            let cause = "a replica that would remain is unreadable or corrupt, so none was dropped";
+            return Err(Reason::new(ApiErrorKind::Conflict, cause)
+                .hint("see `ashlar status` and run `ashlar debug check`, then retry"));
+        }
+        if verified.contains(&Some(None)) {
+            let cause = "the replicas that would remain are still being verified, so none was dropped";
+            return Err(Reason::new(ApiErrorKind::Conflict, cause)
+                .hint("the verification continues in the background; repeat the command within a day"));
+        }
+        if verified.contains(&None) { Err(incomplete()) } else { Ok(()) }
     }
 
     /// Verifies that no lane of an open group needs the draining members of replica `index`. That holds until the

@@ -36,3 +36,10 @@ fn stale_replica_repairs_the_valid_one() {
         scripts::stale_intact_replica("stale_replica_repairs", seed)
     });
 }
+
+#[test]
+fn lowering_the_count_repairs_the_remaining_replica() {
+    crate::run_seeds(1, &["damage: read and repaired"], |seed| {
+        scripts::corrupt_remaining_replica("lowering_the_count", seed)
+    });
+}

@@ -14,6 +14,7 @@ use futures_lite::future::zip;
 
 use super::survey::{SECTOR_BYTES, Stored};
 use super::{Fault, SCRUB_INTERVAL, await_repair, inject, review};
+use crate::cluster::admin::set_replicas;
 use crate::cluster::directed::{Script, run_adjusted};
 use crate::cluster::healing::admin::remove;
 use crate::cluster::healing::ballast::PIECE_BYTES;
@@ -165,6 +166,25 @@ pub fn stale_intact_replica(test: &str, seed: u64) -> Result<Report, Failure> {
         stale.start();
         drop(disruption);
         bed.await_health().await;
+    })
+}
+
+/// Lowers the replica count to 1 while the replica that remains has bit rot.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn corrupt_remaining_replica(test: &str, seed: u64) -> Result<Report, Failure> {
+    run(test, seed, Planted::default(), 2, async |script| {
+        let first = script.bed.machine_of(script.group().replica_nodes[0]).expect("the node exists");
+        script.move_to(&first).await;
+        let ballast = script.ballast(1 << 20).await;
+        script.damage_log(&first, Fault::BitRot).await;
+        script.submit(set_replicas(script.tenant.name(), 1, 1)).await;
+        script.bed.await_health().await;
+        review(&script.bed);
+        let is_repaired = script.bed.damage.entries.borrow().is_empty();
+        script.ensure("repair", is_repaired, "the only replica is damaged").await;
+        ballast.verify().await;
     })
 }
 

@@ -3,6 +3,7 @@
 pub(super) mod budget;
 pub(super) mod offline_check;
 pub(super) mod rebuild;
+pub(super) mod remaining;
 pub(super) mod repair;
 pub(super) mod scrub;
 mod stale;

@@ -20,6 +20,7 @@ use ashlar_env::spawn::yield_now;
 use ashlar_env::sync::WaitList;
 
 use super::budget::RebuildBudget;
+use super::remaining::Verification;
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::format::batch::{self, HEADER_BYTES};
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
@@ -90,6 +91,7 @@ pub(crate) struct Repair {
     work: WaitList,
     repaired: Cell<u64>,
     unrepaired: Cell<u64>,
+    pub(super) remaining: Verification,
 }
 
 impl Repair {

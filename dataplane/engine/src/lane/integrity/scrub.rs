@@ -219,7 +219,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns the segments to scrub: (number, kind, length in bytes, total bytes of all replicas).
-    fn to_scrub(&self) -> Vec<(SegmentId, SegmentKind, usize, u64)> {
+    pub(super) fn to_scrub(&self) -> Vec<(SegmentId, SegmentKind, usize, u64)> {
         let open = self.durable();
         let state = self.state();
         let durable = |(id, segment): (SegmentId, &crate::lane::state::segment_table::Segment)| {

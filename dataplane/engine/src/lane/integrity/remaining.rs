@@ -1,0 +1,102 @@
+//! Verification of the replicas that remain when the replica count is lowered.
+//!
+//! Reading a large lane takes longer than a command may wait. A pass therefore outlives its caller, and the next one
+//! reads only what has been written since.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_env::sync::WaitList;
+use ashlar_env::{Env, Instant};
+
+use crate::chunks::Chunks;
+use crate::ids::{SegmentId, SegmentKind};
+use crate::lane::{Inner, Lane};
+use crate::segment::ReplicaSet;
+use crate::timeout::with_deadline;
+
+/// How long the findings of a pass that has outlived its caller remain valid. It equals the default scrub interval.
+const VALIDITY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The state of [`Lane::verify_remaining`].
+#[derive(Default)]
+pub(super) struct Verification {
+    /// Segment, replica index and verified length in bytes.
+    intact: RefCell<BTreeSet<(SegmentId, u8, u32)>>,
+    is_running: Cell<bool>,
+    /// When the last pass ended, and whether it succeeded.
+    outcome: Cell<Option<(Instant, bool)>>,
+    ended: WaitList,
+}
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Verifies the replicas on the first `count` stores, and repairs them from all stores. Returns whether they are
+    /// intact, or `None` after `timeout`. The verification then continues, and a later call uses its findings.
+    pub async fn verify_remaining(&self, count: usize, timeout: Duration) -> Option<bool> {
+        let (env, state) = (&self.0.env, &self.0.repair.remaining);
+        let verify = async {
+            state.ended.wait_until(|| !state.is_running.get()).await;
+            state.is_running.set(true);
+            if state.outcome.take().is_none_or(|(ended, _)| env.now().since(ended) > VALIDITY) {
+                state.intact.borrow_mut().clear();
+            }
+            let inner = Rc::clone(&self.0);
+            env.spawn(async move {
+                let is_intact = inner.verify_stores(ReplicaSet::first(count)).await;
+                let state = &inner.repair.remaining;
+                state.outcome.set(Some((inner.env.now(), is_intact)));
+                state.is_running.set(false);
+                state.ended.notify();
+            });
+            state.ended.wait_until(|| !state.is_running.get()).await;
+            state.outcome.take().is_some_and(|(_, is_intact)| is_intact)
+        };
+        with_deadline(env.sleep_until(env.now().plus(timeout)), verify).await
+    }
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Returns true if every replica on `stores` is intact or has been repaired.
+    async fn verify_stores(&self, stores: ReplicaSet) -> bool {
+        let intact = &self.repair.remaining.intact;
+        for (segment, kind, len, _) in self.to_scrub() {
+            for replica_index in self.segments.replica_set(segment).and(stores).iter() {
+                let key = (segment, replica_index, len as u32);
+                if intact.borrow().contains(&key) {
+                    continue;
+                }
+                if self.check().is_err()
+                    || !self.ensure_intact(segment, kind, replica_index, len as u32).await
+                {
+                    return false;
+                }
+                intact.borrow_mut().insert(key);
+            }
+        }
+        true
+    }
+
+    /// Returns true if the first `len` bytes of a replica are intact, have been repaired, or are no longer needed.
+    async fn ensure_intact(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        replica_index: u8,
+        len: u32,
+    ) -> bool {
+        let is_obsolete = || !self.segments.contains(segment) || !self.state().table.has_chunks(segment);
+        if self.verified_end(segment, kind, replica_index, len).await == len || is_obsolete() {
+            return true;
+        }
+        if self.check().is_err() || self.segments.is_unresponsive(segment, replica_index) {
+            return false;
+        }
+        // Only a sealed segment can be rebuilt.
+        if self.sealed_at(segment).is_none() && self.roll().await.is_err() {
+            return false;
+        }
+        self.repair_replica(segment, replica_index).await || is_obsolete()
+    }
+}
