@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use ashlar_engine::chunks::{ChunkStat, Inventory, Reservation, Seal, StoreError, StoreInfo};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId};
-use ashlar_engine::remote::{PeerChunk, PeerFuture, PeerStore};
+use ashlar_engine::remote::{PeerChunk, PeerFuture, PeerStore, UnblockDrain};
 use ashlar_env::sync::{Call, WaitList};
 use ashlar_env::{Buf, BufMut, Env};
 use smallvec::SmallVec;
@@ -32,7 +32,7 @@ pub(crate) struct Store<E> {
     link: Rc<Link<E>>,
     lane: LaneId,
     replica_index: u8,
-    roll: Rc<dyn Fn()>,
+    unblock: UnblockDrain,
     chunks: RefCell<BTreeMap<ChunkId, Rc<Entry>>>,
     /// The epoch of the last fence that succeeded.
     epoch: Cell<Epoch>,
@@ -76,16 +76,17 @@ struct Page {
     status: PoolStatus,
     fence: Epoch,
     last: Option<ChunkId>,
-    blocks_drain: bool,
+    /// The chunks that block a drain.
+    blocking: Vec<ChunkStat>,
 }
 
 impl<E: Env> Store<E> {
-    pub fn new(link: Rc<Link<E>>, lane: LaneId, replica_index: u8, roll: Rc<dyn Fn()>) -> Self {
+    pub fn new(link: Rc<Link<E>>, lane: LaneId, replica_index: u8, unblock: UnblockDrain) -> Self {
         Self {
             link,
             lane,
             replica_index,
-            roll,
+            unblock,
             chunks: RefCell::default(),
             epoch: Cell::new(Epoch(0)),
             listing: Cell::new(Listing::Unused),
@@ -116,17 +117,17 @@ impl<E: Env> Store<E> {
             // A change with an unknown outcome during the listing outdates it again.
             self.listing.set(Listing::Loading);
             let mut page = self.page(None).await?;
-            let (generation, mut blocks_drain) = (page.status.generation, page.blocks_drain);
+            let (generation, mut blocking) = (page.status.generation, std::mem::take(&mut page.blocking));
             while page.last.is_some() && page.status.generation == generation {
                 page = self.page(page.last).await?;
-                blocks_drain |= page.blocks_drain;
+                blocking.append(&mut page.blocking);
             }
             if page.status.generation == generation {
                 if self.listing.get() != Listing::Outdated {
                     self.listing.set(Listing::AsOf { generation });
                 }
-                if blocks_drain {
-                    (self.roll)();
+                if !blocking.is_empty() {
+                    (self.unblock)(&blocking);
                 }
                 return Ok(page);
             }
@@ -152,7 +153,8 @@ impl<E: Env> Store<E> {
                 store.chunks.borrow().range(range).map(|(id, _)| *id).filter(is_unlisted).collect();
             unlisted.into_iter().for_each(|id| store.note_absent(id, status.inventory));
             listed.iter().for_each(|state| store.note_present(*state));
-            Ok(Page { status, fence, last, blocks_drain: listed.iter().any(|state| state.blocks_drain) })
+            let blocking = listed.iter().filter(|state| state.blocks_drain).map(|state| state.stat).collect();
+            Ok(Page { status, fence, last, blocking })
         })
     }
 

@@ -204,7 +204,7 @@ pub(crate) struct ChunkState {
     pub stat: ChunkStat,
     pub device: Uuid,
     pub is_failing: bool,
-    /// True if the chunk is open and its device is being drained.
+    /// True if the chunk is open or unreadable, and its device is being drained.
     pub blocks_drain: bool,
 }
 

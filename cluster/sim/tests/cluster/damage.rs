@@ -43,3 +43,10 @@ fn lowering_the_count_repairs_the_remaining_replica() {
         scripts::corrupt_remaining_replica("lowering_the_count", seed)
     });
 }
+
+#[test]
+fn drain_rebuilds_unreadable_chunks() {
+    crate::run_seeds(1, &["damage: BadSector read and repaired"], |seed| {
+        scripts::unreadable_drain_source("drain_rebuilds_unreadable", seed)
+    });
+}

@@ -9,11 +9,11 @@ use std::rc::Rc;
 use ashlar_env::{Disk, Env};
 
 use super::{LANE_REPLICAS_MAX, LaneSet, PoolLane, lane_of};
-use crate::chunks::{Chunks, StoreError};
+use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::ids::LaneKey;
 use crate::lane::{Lane, LaneConfig, LaneError, Recovery, Stores};
 use crate::log::Coordinator;
-use crate::remote::{AnyStore, PeerPools};
+use crate::remote::{AnyStore, PeerPools, UnblockDrain};
 use crate::span::SpanStore;
 use crate::stripe::{ShardRole, ShardStore};
 
@@ -167,15 +167,14 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let local =
             self.inner.pool.register_shared(lane_of(key), shared.nodes.len(), pools.chunk_bytes()).await;
         let inner = Rc::downgrade(&self.inner);
-        let roll: Rc<dyn Fn()> = Rc::new(move || {
+        let unblock: UnblockDrain = Rc::new(move |chunks: &[ChunkStat]| {
             let Some(inner) = inner.upgrade() else { return };
             let Some(lane) = inner.lanes.borrow().get(&key).cloned() else { return };
-            // After an error, the drain's next pass asks again.
-            inner.env.spawn(async move { drop(lane.roll().await) });
+            lane.unblock_drain(chunks);
         });
         let store = |(replica_index, local): (u8, AnyStore<E, D>)| {
             let member = |node| {
-                let peer = pools.store(node, lane_of(key), replica_index, Rc::clone(&roll));
+                let peer = pools.store(node, lane_of(key), replica_index, Rc::clone(&unblock));
                 peer.map_or_else(|| local.clone(), AnyStore::Peer)
             };
             let (active, draining) = shared.nodes_of(replica_index);
@@ -188,8 +187,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let (replicas, mut shards) = ((0..).zip(local).map(store).collect(), Vec::new());
         for &ShardNode { node, role } in &shared.shards {
             let lane = lane_of(key).shards();
-            // A shard is open only while it is being written, so a drain need not ask for new segments.
-            let store = match pools.store(node, lane, 0, Rc::new(|| {})) {
+            let store = match pools.store(node, lane, 0, Rc::clone(&unblock)) {
                 Some(peer) => AnyStore::Peer(peer),
                 None => self.inner.pool.register_shared(lane, 1, pools.chunk_bytes()).await.swap_remove(0),
             };

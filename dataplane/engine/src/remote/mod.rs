@@ -42,7 +42,7 @@ use crate::segment::REPLICAS_MAX;
 
 pub use any::{AnyChunk, AnyPool, AnyStore};
 pub use client::RemotePool;
-pub use peer::{PeerChunk, PeerFuture, PeerPools, PeerStore};
+pub use peer::{PeerChunk, PeerFuture, PeerPools, PeerStore, UnblockDrain};
 pub use queue::RequestQueue;
 pub use read_handles::ReadHandles;
 pub use sender::{Sender, spawn_sender};

@@ -18,19 +18,22 @@ use crate::ids::{ChunkId, Epoch, LaneId};
 /// The future of a request that is off the I/O path. The request continues if it is dropped.
 pub type PeerFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 
+/// Asks a lane to replace the chunks that a drain cannot move.
+pub type UnblockDrain = Rc<dyn Fn(&[ChunkStat])>;
+
 /// A reactor's access to the pools of the cluster.
 pub trait PeerPools {
     /// Returns the chunk size of every shared lane, in bytes.
     fn chunk_bytes(&self) -> u32;
 
     /// Returns a new store for one replica index of `lane` on `node`, or `None` if that is the local node.
-    /// The store calls `roll` when the node drains a device that has open chunks of the lane.
+    /// The store calls `unblock` when the node drains a device that has open or unreadable chunks of the lane.
     fn store(
         &self,
         node: u64,
         lane: LaneId,
         replica_index: u8,
-        roll: Rc<dyn Fn()>,
+        unblock: UnblockDrain,
     ) -> Option<Rc<dyn PeerStore>>;
 }
 

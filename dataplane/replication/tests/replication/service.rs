@@ -39,7 +39,7 @@ async fn read(chunk: &dyn PeerChunk, offset: u32, len: usize) -> Result<Vec<u8>,
 
 impl Cluster {
     fn store(&self, owner: usize) -> Rc<dyn PeerStore> {
-        self.node(owner).clients.store(1, LANE, 1, Rc::new(|| ())).unwrap()
+        self.node(owner).clients.store(1, LANE, 1, Rc::new(|_| ())).unwrap()
     }
 
     /// Returns a store that is fenced and listed.
@@ -355,7 +355,7 @@ fn a_pool_with_another_chunk_size_is_unreachable() {
     run(1, async |cluster| {
         let node = cluster.node(0);
         let clients = Clients::new(node.env.clone(), 2 * CHUNK_BYTES, node.view.clone());
-        let store = clients.store(1, LANE, 1, Rc::new(|| ())).unwrap();
+        let store = clients.store(1, LANE, 1, Rc::new(|_| ())).unwrap();
         assert_eq!((store.refresh_listing().await, store.is_writable()), (Err(GONE), false));
     });
 }

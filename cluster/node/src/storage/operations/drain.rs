@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_config::Bytes;
 use ashlar_control::service::ControlHandle;
-use ashlar_engine::chunks::Chunks;
+use ashlar_engine::chunks::{ChunkStat, Chunks};
 use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::store::pool::{Pool, PoolError};
 use ashlar_env::{Clock, Disk, Env, Spawn};
@@ -23,6 +23,12 @@ const ROUNDS_MAX: u32 = 16;
 
 /// The time per round in which the owners on other nodes notice the drain and seal their open segments.
 const REMOTE_ROLL_TIME: Duration = Duration::from_secs(2);
+
+/// The time per round in which the owners rebuild unreadable chunks.
+const REPAIR_TIME: Duration = Duration::from_secs(2);
+
+/// Consecutive rounds without fewer unreadable chunks after which a drain fails.
+const REPAIR_ROUNDS_MAX: u32 = 5;
 
 /// Chunks that a lane has open per replica: for the log, map pages, compaction and checkpoints.
 const OPEN_CHUNKS: u64 = 8;
@@ -52,6 +58,8 @@ enum Pass {
     Complete,
     /// Only segments that are still being written remain.
     OpenSegments,
+    /// These chunks must be rebuilt from other replicas or shards.
+    Unreadable(Vec<ChunkStat>),
     /// Host writes have taken the free space of the other devices.
     OutOfSpace(String),
 }
@@ -130,6 +138,7 @@ impl<P: Platform> Drainer<P> {
 
     async fn move_all(&self, device: Uuid, operation: u64) -> Result<(), DrainError> {
         let mut cause = "segments of the device are still being written".to_owned();
+        let (mut fewest_unreadable, mut stalled_rounds) = (usize::MAX, 0);
         for _ in 0..ROUNDS_MAX {
             self.make_space(device).await?;
             let pass = self.dispatcher.on_engine(self.dispatcher.device_reactor(), async move |engine| {
@@ -138,6 +147,17 @@ impl<P: Platform> Drainer<P> {
             match pass.await?.map_err(DrainError::Failed)? {
                 Pass::Complete => return Ok(()),
                 Pass::OutOfSpace(error) => cause = error,
+                Pass::Unreadable(chunks) => {
+                    let count = chunks.len();
+                    cause = format!("{count} segments of the device cannot be read, and were not rebuilt");
+                    stalled_rounds = if count < fewest_unreadable { 0 } else { stalled_rounds + 1 };
+                    fewest_unreadable = fewest_unreadable.min(count);
+                    if stalled_rounds == REPAIR_ROUNDS_MAX {
+                        break;
+                    }
+                    self.dispatcher.on_all(async move |engine| start_repairs(engine, &chunks)).await?;
+                    self.env.sleep_until(self.env.now().plus(REPAIR_TIME)).await;
+                }
                 Pass::OpenSegments => {
                     let rolled = self.dispatcher.on_all(async |engine| roll_segments(engine).await).await?;
                     rolled.into_iter().collect::<Result<(), _>>().map_err(DrainError::Failed)?;
@@ -179,12 +199,22 @@ async fn move_sealed_chunks<P: Platform>(
     });
     match drained.await {
         Ok(drained) if !drained.unreadable.is_empty() => {
-            Err(format!("{} segments of the device cannot be read", drained.unreadable.len()))
+            let stats = drained.unreadable.iter().filter_map(|id| engine.pool().chunks().stat(*id));
+            Ok(Pass::Unreadable(stats.collect()))
         }
         Ok(drained) if drained.open.is_empty() => Ok(Pass::Complete),
         Ok(_) => Ok(Pass::OpenSegments),
         Err(error @ PoolError::NoTarget { .. }) => Ok(Pass::OutOfSpace(error.to_string())),
         Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Has the lanes of a reactor rebuild their `unreadable` chunks. Owners on other nodes see them in their listings.
+fn start_repairs<P: Platform>(engine: &Engine<P>, unreadable: &[ChunkStat]) {
+    for chunks in unreadable.chunk_by(|one, next| one.id.lane.key == next.id.lane.key) {
+        if let Some(lane) = engine.lanes().lane(chunks[0].id.lane.key) {
+            lane.unblock_drain(chunks);
+        }
     }
 }
 

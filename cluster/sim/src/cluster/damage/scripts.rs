@@ -22,6 +22,7 @@ use crate::cluster::healing::checks;
 use crate::cluster::healing::scripts::destroy;
 use crate::host::Tolerance;
 use crate::nodes::Planted;
+use crate::nodes::disks::DiskEvent;
 use crate::nodes::machine::Machine;
 use crate::nodes::plan::{GroupPlan, NodePlan};
 
@@ -184,6 +185,23 @@ pub fn corrupt_remaining_replica(test: &str, seed: u64) -> Result<Report, Failur
         review(&script.bed);
         let is_repaired = script.bed.damage.entries.borrow().is_empty();
         script.ensure("repair", is_repaired, "the only replica is damaged").await;
+        ballast.verify().await;
+    })
+}
+
+/// Drains a device with bad sectors, first on another node than the owner and then on the owner.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn unreadable_drain_source(test: &str, seed: u64) -> Result<Report, Failure> {
+    run(test, seed, Planted::default(), 2, async |script| {
+        let admins = [script.replicas().remove(0), script.owner()].map(|it| script.take_disks(&it));
+        let ballast = script.ballast(1 << 20).await;
+        for mut admin in admins {
+            script.damage_log(admin.machine(), Fault::BadSector).await;
+            script.bed.in_time("replacing the disk", admin.run_event(Some(DiskEvent::Replacement))).await;
+            await_repair(&script.bed).await;
+        }
         ballast.verify().await;
     })
 }

@@ -6,6 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::pin::{Pin, pin};
+use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::buf::{Buf, CLASS_BYTES, MAX_BYTES, PoolPlan};
@@ -14,7 +15,7 @@ use ashlar_env::spawn::yield_now;
 
 use super::budget::RebuildBudget;
 use super::repair::{MissingReplica, Source, Unit};
-use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
 use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::{Inner, Lane, LaneError};
@@ -121,6 +122,26 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         };
         join((0..REPLICAS_IN_FLIGHT).map(|_| copy_all())).await.into_iter().collect::<Result<(), _>>()?;
         if full.get() == 0 { Ok(rebuilt_count.get()) } else { Err(LaneError::Full) }
+    }
+
+    /// Starts to replace `chunks`, which the drain of their device cannot move. The open ones are sealed. The sealed
+    /// ones are unreadable, and are rebuilt from the other replicas or shards.
+    pub fn unblock_drain(&self, chunks: &[ChunkStat]) {
+        let (segments, inner) = (&self.0.segments, Rc::clone(&self.0));
+        for id in chunks.iter().filter(|stat| stat.sealed.is_some()).map(|stat| stat.id) {
+            if id.kind == SegmentKind::Shard {
+                if let Some(stripe) = segments.stripes().get(id.segment) {
+                    segments.stripes().suspect(&stripe);
+                }
+            } else if segments.is_replicated() {
+                inner.repair.suspect(id.segment, id.position());
+            }
+        }
+        // This also deletes checkpoints and emptied segments, which are never rebuilt. A shard is open only while it
+        // is being written. After an error, the drain's next pass asks again.
+        if chunks.iter().any(|stat| stat.id.kind != SegmentKind::Shard) {
+            self.0.env.spawn(async move { drop(inner.roll().await) });
+        }
     }
 
     /// Verifies that the lane does not depend on the draining members of `replica_index`, whether or not they

@@ -100,6 +100,12 @@ impl Repair {
         self.work.notify();
     }
 
+    /// Queues a replica for verification and repair.
+    pub(super) fn suspect(&self, segment: SegmentId, replica_index: u8) {
+        self.suspects.borrow_mut().insert((segment, replica_index));
+        self.work.notify();
+    }
+
     pub(crate) fn count_repaired(&self) {
         self.repaired.update(|count| count + 1);
     }
@@ -313,8 +319,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if self.segments.is_replicated()
             && let Some(replica_index) = self.segments.replica_index_of(segment, nth)
         {
-            self.repair.suspects.borrow_mut().insert((segment, replica_index));
-            self.repair.work.notify();
+            self.repair.suspect(segment, replica_index);
         } else if let Some((stripe, _)) = self.segments.stripes().of(segment).filter(|it| it.0.is_decodable())
         {
             self.segments.stripes().suspect(&stripe);

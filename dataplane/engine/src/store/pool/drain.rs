@@ -105,7 +105,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             return Err(PoolError::Unknown { device });
         }
         self.inner.forget_abandoned(device);
-        // Owners on other nodes list their chunks again, and roll the segments that are still open here.
+        // Owners on other nodes list their chunks again, and replace those that are still here.
         self.inner.shared.note_change();
         let left = self.inner.on(device).into_iter().map(|location| location.id);
         drained.open = left.filter(|id| !drained.unreadable.contains(id)).collect();
@@ -141,6 +141,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     async fn relocate(&self, location: &ChunkLocation<E, D>, from: Uuid) -> MoveResult {
         self.detacher.wait_until(&self.chunk_idle, || !location.busy.replace(true)).await;
         let moved = self.relocate_locked(location, from).await;
+        location.is_unreadable.set(matches!(moved, MoveResult::Unreadable));
         location.pending_device.set(None);
         location.busy.set(false);
         self.chunk_idle.notify();

@@ -125,12 +125,22 @@ struct ChunkLocation<E, D> {
     busy: Cell<bool>,
     /// True if deletion failed because the device rejects writes. The chunk ID may then be reused.
     is_abandoned: Cell<bool>,
+    /// True if the last attempt to move the chunk could not read it.
+    is_unreadable: Cell<bool>,
 }
 
 impl<E, D> ChunkLocation<E, D> {
     fn new(id: ChunkId, chunk: Option<LocalChunk<E, D>>, device: Uuid) -> Self {
         let (pending_device, busy, is_abandoned) = (Cell::new(None), Cell::new(false), Cell::new(false));
-        Self { id, chunk: RefCell::new(chunk), device: Cell::new(device), pending_device, busy, is_abandoned }
+        Self {
+            id,
+            chunk: RefCell::new(chunk),
+            device: Cell::new(device),
+            pending_device,
+            busy,
+            is_abandoned,
+            is_unreadable: Cell::new(false),
+        }
     }
 
     fn chunk(&self) -> Option<LocalChunk<E, D>> {

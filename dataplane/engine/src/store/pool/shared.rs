@@ -110,13 +110,14 @@ impl<E: Env, D: Disk> Pool<E, D> {
         self.inner.members.borrow().iter().map(|member| member.store.fence_of(key)).fold(known, Epoch::max)
     }
 
-    /// Returns true if chunk `id` is open and on a device that is being drained, so that only its writer can
-    /// move it.
+    /// Returns true if chunk `id` is open or unreadable, and on a device that is being drained, so that only its
+    /// writer can move it.
     #[must_use]
     pub fn blocks_drain(&self, id: ChunkId) -> bool {
         let is_closed = |device| self.inner.member(device).is_ok_and(|member| member.closed.get());
-        self.stat(id).is_some_and(|stat| stat.sealed.is_none())
-            && self.open(id).is_some_and(|chunk| is_closed(chunk.device()))
+        let is_open = self.stat(id).is_some_and(|stat| stat.sealed.is_none());
+        self.open(id)
+            .is_some_and(|chunk| (is_open || chunk.location.is_unreadable.get()) && is_closed(chunk.device()))
     }
 
     /// Returns up to `count` IDs of the chunks of `lane` that follow `after`, in ascending order. Some may be
