@@ -46,12 +46,13 @@ async fn perform(bed: &Testbed, plan: &Plan, disks: &mut [DiskAdmin], event: Eve
     let (name, group) = bed.choose(groups)?;
     let (action, mark) = match event {
         Event::Disk => {
-            // A drain copies chunks without verifying them, and a check must find nothing.
-            let _suspension = damage::repair_all(bed).await;
+            let admin = bed.choose(disks.iter_mut()).expect("there is a storage node");
+            let event = admin.any_event();
+            let _suspension = damage::prepare_disk_event(bed, event).await;
             while bed.problem().await.is_some() {
                 bed.sleep(Duration::from_millis(500)).await;
             }
-            bed.choose(disks.iter_mut()).expect("there is a storage node").run_event(None).await;
+            admin.run_event(Some(event)).await;
             bed.env.marks().hit("admin: disk event");
             return Some(());
         }

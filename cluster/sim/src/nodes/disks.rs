@@ -100,7 +100,7 @@ impl DiskAdmin {
         }
     }
 
-    fn any_event(&self) -> DiskEvent {
+    pub fn any_event(&self) -> DiskEvent {
         match self.env.random_below(8) {
             0 if self.machine.plan.redundancy > 0 => DiskEvent::Loss,
             0..3 => DiskEvent::Absence { changes_path: self.env.random_below(3) == 0 },

@@ -20,6 +20,7 @@ use ashlar_state::{Group, GroupId};
 
 use super::Scenario;
 use super::testbed::{SERVICE_TIMEOUT, Testbed};
+use crate::nodes::disks::DiskEvent;
 use crate::nodes::tenant::Tenant;
 use survey::{SECTOR_BYTES, Stored, Survey, compare_replicas, redundancy, survey};
 
@@ -216,8 +217,21 @@ async fn repair(bed: &Testbed, is_due: fn(&Entry) -> bool) -> Suspension<'_> {
 }
 
 /// Has all damage repaired.
-pub(super) async fn repair_all(bed: &Testbed) -> Suspension<'_> {
+async fn repair_all(bed: &Testbed) -> Suspension<'_> {
     repair(bed, |_| true).await
+}
+
+/// Has the damage repaired that `event` need not cope with. A drain rebuilds what it cannot read, but copies the rest
+/// without verifying it. A check must find nothing.
+pub(super) async fn prepare_disk_event(bed: &Testbed, event: DiskEvent) -> Suspension<'_> {
+    if matches!(event, DiskEvent::Replacement) {
+        let suspension = repair(bed, |entry| entry.fault != Fault::BadSector).await;
+        // Damage that has been reported keeps the cluster unhealthy until the next scrub.
+        if bed.problem().await.is_none() {
+            return suspension;
+        }
+    }
+    repair_all(bed).await
 }
 
 /// Has the damage repaired that would not survive the loss of one node. The rebuild must cope with the rest.
@@ -248,7 +262,7 @@ async fn await_repair(bed: &Testbed) {
 /// Injects each kind of fault in turn, until `is_over` is set.
 pub(super) async fn inject_at_random(bed: &Testbed, is_over: &Cell<bool>) {
     // The nemesis can make all other replicas of an open chunk stale. With a minimum of 1, it can do that to a
-    // sealed one too, and the administrator may drop them.
+    // sealed one too, and a takeover deletes stale replicas.
     let filter = |group: &Group, chunk: &Stored| chunk.seal.is_some() && group.policy.min_replicas > 1;
     for fault in FAULTS.into_iter().cycle().skip(bed.env.random_below(4) as usize).take(FAULTS_MAX) {
         loop {
