@@ -1,14 +1,13 @@
 //! Persistent ordered collections. A clone takes constant time and shares its entries with the original; a
 //! change copies only the path to the changed entry.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::{Index, RangeBounds};
 
 use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// An ordered map with the read methods and the serialized form of a [`BTreeMap`].
+/// An ordered map with the read methods and the serialized form of a `BTreeMap`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Map<K: Ord, V>(RedBlackTreeMapSync<K, V>);
 
@@ -164,7 +163,7 @@ impl<K: Ord + Serialize, V: Serialize> Serialize for Map<K, V> {
 
 impl<'de, K: Ord + Deserialize<'de>, V: Deserialize<'de>> Deserialize<'de> for Map<K, V> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(BTreeMap::deserialize(deserializer)?.into_iter().collect())
+        RedBlackTreeMapSync::deserialize(deserializer).map(Self)
     }
 }
 
