@@ -314,6 +314,11 @@ pub trait Chunks: Clone + 'static {
         false
     }
 
+    /// Returns true if a draining member may have chunks that are not listed: it is invisible, or lacks a device.
+    fn has_unlisted_members(&self) -> bool {
+        false
+    }
+
     /// Returns true if chunk `id` is on a draining member.
     fn is_draining(&self, id: ChunkId) -> bool {
         let _ = id;

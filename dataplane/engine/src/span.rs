@@ -55,6 +55,8 @@ struct Member<C> {
     is_draining: bool,
     /// The epoch under which a draining member was fenced and then listed.
     listed_under: Cell<Option<Epoch>>,
+    /// The result of the last listing of a draining member.
+    inventory: Cell<Inventory>,
 }
 
 impl<C: Chunks> Member<C> {
@@ -71,7 +73,14 @@ impl<C: Chunks> SpanStore<C> {
     /// If there is no active member.
     pub fn new(clock: impl Clock + Clone + 'static, active: Vec<C>, draining: Vec<C>) -> Self {
         assert!(!active.is_empty(), "a replica index has a primary");
-        let member = |is_draining| move |store| Member { store, is_draining, listed_under: Cell::new(None) };
+        let member = |is_draining| {
+            move |store| Member {
+                store,
+                is_draining,
+                listed_under: Cell::new(None),
+                inventory: Cell::default(),
+            }
+        };
         let members = active.into_iter().map(member(false)).chain(draining.into_iter().map(member(true)));
         let delete_timer = Box::new(move || {
             let clock = clock.clone();
@@ -146,13 +155,14 @@ impl<C: Chunks> SpanStore<C> {
     async fn list_member(&self, member: &Member<C>, key: LaneKey) -> Result<Inventory, StoreError> {
         let epoch = self.0.epoch.get();
         if self.is_visible(member) {
-            return member.store.refresh_listing(key).await;
+            return member.store.refresh_listing(key).await.inspect(|it| member.inventory.set(*it));
         }
         member.store.fence(key, epoch).await?;
         let inventory = member.store.refresh_listing(key).await?;
         // Recovery would wait for a hung device.
         probe(&member.store, key).await?;
         member.listed_under.set(member.listed_under.get().max(Some(epoch)));
+        member.inventory.set(inventory);
         Ok(inventory)
     }
 }
@@ -314,6 +324,13 @@ impl<C: Chunks> Chunks for SpanStore<C> {
 
     fn has_draining_members(&self) -> bool {
         self.0.members.iter().any(|member| member.is_draining)
+    }
+
+    fn has_unlisted_members(&self) -> bool {
+        self.0
+            .members
+            .iter()
+            .any(|member| !self.is_visible(member) || member.inventory.get() == Inventory::Partial)
     }
 
     fn is_draining(&self, id: ChunkId) -> bool {

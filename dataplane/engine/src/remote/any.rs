@@ -325,6 +325,10 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         matches!(self, Self::Span(store) if store.has_draining_members())
     }
 
+    fn has_unlisted_members(&self) -> bool {
+        matches!(self, Self::Span(store) if store.has_unlisted_members())
+    }
+
     fn is_draining(&self, id: ChunkId) -> bool {
         matches!(self, Self::Span(store) if store.is_draining(id))
     }

@@ -9,6 +9,7 @@ use ashlar_env::join::join;
 
 use super::deposed_owner::Load;
 use super::latency::LOSSES;
+use super::rebuild::{LARGE_SEGMENTS, unique, with_default_sizes};
 use super::takeover::{read, write};
 use super::*;
 
@@ -314,6 +315,28 @@ fn a_draining_member_that_returns_counts_again() {
         let with = lane.replication_status();
         assert!(with.moving_bytes > with.degraded_bytes, "{with:?}");
         assert_eq!(with.rebuild_bytes, without.rebuild_bytes);
+    });
+}
+
+#[test]
+fn corruption_is_a_medium_error_once_every_draining_member_is_listed() {
+    script_on(LARGE_SEGMENTS, 2, with_default_sizes, |mut cluster| async move {
+        cluster.world.config.log.min_replicas = 1;
+        let lane = cluster.create_spans(&plain(2)).await;
+        lane.disk(2, 4096).write(0, unique(3), Durability::Fua).await.unwrap();
+        lane.roll().await.unwrap();
+        lane.close().await.unwrap();
+        cluster.replace_node(1).await;
+        cluster.crash(2);
+        let lane = cluster.reopen(&[Members::new(&[0], &[]), Members::new(&[1], &[2])]).await;
+        cluster.wait_for("both stores are present", || lane.replication_status().absent.is_empty()).await;
+        cluster.corrupt(0, &unique(3)).await;
+        assert_eq!(read(&lane, 0).await, Err(DiskError::Gone));
+        cluster.restart(2);
+        cluster.stores(None).await;
+        lane.refresh_replicas().await;
+        let result = read(&lane, 0).await;
+        assert!(matches!(result, Err(DiskError::Medium(_))), "{result:?}");
     });
 }
 

@@ -8,18 +8,18 @@ use super::*;
 use crate::harness::helpers::pool;
 
 /// Segments that take several reads.
-const LARGE_SEGMENTS: Size = Size { nodes: 3, slots: 30, slot_bytes: 4 << 20 };
+pub(super) const LARGE_SEGMENTS: Size = Size { nodes: 3, slots: 30, slot_bytes: 4 << 20 };
 
 /// A record size of which no read is a multiple.
 const WRITE_BYTES: usize = 100 << 10;
 
-fn with_default_sizes(config: &mut LaneConfig) {
+pub(super) fn with_default_sizes(config: &mut LaneConfig) {
     *config = LaneConfig::default();
     as_on_a_node(config);
 }
 
 /// Returns data whose first sector occurs in no other write.
-fn unique(with: u8) -> Buf {
+pub(super) fn unique(with: u8) -> Buf {
     let mut data = pool().try_alloc(WRITE_BYTES).unwrap();
     data.iter_mut().enumerate().for_each(|(at, byte)| *byte = (at % 251) as u8 ^ with);
     data.freeze()
@@ -31,7 +31,7 @@ impl Cluster {
     }
 
     /// Flips a bit in the sector of node `at` that has the start of `data`.
-    async fn corrupt(&self, at: usize, data: &[u8]) {
+    pub(super) async fn corrupt(&self, at: usize, data: &[u8]) {
         let (env, disk) = (self.world.control.env(self.nodes[at], 0), self.world.disks[at]);
         let image = self.world.control.image(disk);
         let find_in = |start| {
