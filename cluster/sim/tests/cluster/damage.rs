@@ -33,7 +33,14 @@ fn recovery_keeps_an_intact_replica_that_lags() {
 #[test]
 fn stale_replica_repairs_the_valid_one() {
     crate::run_seeds(1, &["damage: in an open chunk"], |seed| {
-        scripts::stale_intact_replica("stale_replica_repairs", seed)
+        scripts::stale_intact_replica("stale_replica_repairs", seed, false)
+    });
+}
+
+#[test]
+fn takeover_retains_a_stale_replica() {
+    crate::run_seeds(1, &["damage: in an open chunk"], |seed| {
+        scripts::stale_intact_replica("takeover_retains", seed, true)
     });
 }
 

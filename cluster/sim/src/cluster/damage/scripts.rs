@@ -141,12 +141,13 @@ pub fn corrupt_longest_replica(test: &str, seed: u64) -> Result<Report, Failure>
     })
 }
 
-/// Damages the open log chunk of one of 2 replicas, and makes the other stale. The rebuild needs both.
+/// Damages the open log chunk of one of 2 replicas, and makes the other stale. The rebuild needs both, even
+/// if the group `is_reopened` first.
 ///
 /// # Errors
 /// Returns the first checker failure.
-pub fn stale_intact_replica(test: &str, seed: u64) -> Result<Report, Failure> {
-    run(test, seed, Planted::default(), 2, async |script| {
+pub fn stale_intact_replica(test: &str, seed: u64, is_reopened: bool) -> Result<Report, Failure> {
+    run(test, seed, Planted::default(), 2, async move |script| {
         let bed = &script.bed;
         // Without a leader, the owner could lose its lease.
         let leader = bed.leader().await.expect("a healthy cluster has a leader");
@@ -164,7 +165,21 @@ pub fn stale_intact_replica(test: &str, seed: u64) -> Result<Report, Failure> {
         let disruption = bed.disrupt();
         stale.crash(Crash::Power);
         script.fill(&owner, 1).await;
-        stale.start();
+        if is_reopened {
+            // A scrub ends with a checkpoint, so the takeover will not replay the damaged segment.
+            owner.scrub(LaneKey(script.group().id.0)).await;
+            owner.crash(Crash::Power);
+            stale.start();
+            let ready = async {
+                while !stale.is_ready() {
+                    bed.sleep(Duration::from_millis(100)).await;
+                }
+            };
+            bed.in_time("starting the stale node", ready).await;
+            owner.start();
+        } else {
+            stale.start();
+        }
         drop(disruption);
         bed.await_health().await;
     })

@@ -9,7 +9,7 @@ use std::ops::Range;
 use ashlar_env::Env;
 
 use super::repair::{PIECE_BYTES, Unit};
-use crate::chunks::{Chunk, Chunks};
+use crate::chunks::{Chunk, ChunkStat, Chunks};
 use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::Inner;
 use crate::segment::heap_buffer;
@@ -24,7 +24,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         within: Range<u32>,
     ) -> Option<Vec<u8>> {
         let segments = &self.segments;
-        for chunk in self.stale_chunks(segment, kind) {
+        for chunk in segments.all().iter().filter_map(|at| self.stale_chunk(segment, kind, at)) {
             let mut bytes = Vec::new();
             loop {
                 let need = match self.check_unit(segment, kind, within.clone(), &bytes) {
@@ -45,16 +45,27 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         None
     }
 
-    /// Returns the reachable chunks of `segment` that are not in use, and have the epoch of a healthy replica.
-    fn stale_chunks(&self, segment: SegmentId, kind: SegmentKind) -> Vec<C::Chunk> {
-        let (segments, healthy) = (&self.segments, self.healthy_replicas(segment));
+    /// Returns true if recovery must leave a chunk to the rebuild that replaces it, because the valid replicas may
+    /// have undetected damage. It is open, so it cannot pass for a replica of a sealed segment. A store that misses the
+    /// takeover retains the same chunk.
+    pub(crate) fn is_repair_source(&self, replica_index: u8, stat: &ChunkStat) -> bool {
+        let (segment, kind) = (stat.id.segment, stat.id.kind);
+        self.segments.is_shared()
+            && stat.sealed.is_none()
+            && stat.id == self.segments.find(segment, kind, replica_index)
+            && self.stale_chunk(segment, kind, replica_index).is_some()
+    }
+
+    /// Returns a store's chunk of `segment` if it is reachable, is not in use, and has the epoch of a healthy replica.
+    fn stale_chunk(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> Option<C::Chunk> {
+        let segments = &self.segments;
         let epoch_on = |at: u8| segments.store(at).stat(segments.find(segment, kind, at)).map(|it| it.epoch);
-        let unused = segments.all().without(segments.absent()).without(segments.replica_set(segment));
-        unused
-            .iter()
-            .filter(|at| healthy.iter().any(|valid| epoch_on(valid) == epoch_on(*at)))
-            .filter_map(|at| segments.store(at).open(segments.find(segment, kind, at)))
-            .filter(|chunk| !chunk.is_failing())
-            .collect()
+        if segments.absent().with(segments.replica_set(segment)).contains(replica_index)
+            || self.healthy_replicas(segment).iter().all(|valid| epoch_on(valid) != epoch_on(replica_index))
+        {
+            return None;
+        }
+        let chunk = segments.store(replica_index).open(segments.find(segment, kind, replica_index));
+        chunk.filter(|chunk| !chunk.is_failing())
     }
 }

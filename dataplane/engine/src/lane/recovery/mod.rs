@@ -818,7 +818,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Deletes unreferenced chunks and stale replicas. Returns the number of chunks deleted.
+    /// Deletes unreferenced chunks, and the stale replicas that no repair can use. Returns the number of chunks deleted.
     async fn delete_orphans(&self, new: SegmentId) -> Result<u64, LaneError> {
         let orphans: Vec<_> = {
             let state = self.state();
@@ -830,14 +830,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     && others
                     && !self.segments.is_replica(replica_index, id)
             };
-            let is_orphan = |replica_index: u8, id: ChunkId| {
+            let is_orphan = |replica_index: u8, stat: &ChunkStat| {
+                let id = stat.id;
                 let is_known = state.table.has_chunks(id.segment)
-                    && !is_stale(replica_index, id)
+                    && (!is_stale(replica_index, id) || self.is_repair_source(replica_index, stat))
                     && self.segments.stripes().of(id.segment).is_none();
                 id.kind != SegmentKind::Checkpoint && id.segment != new && !is_known
             };
             let chunks = self.segments.list().into_iter();
-            chunks.filter(|(replica_index, stat)| is_orphan(*replica_index, stat.id)).collect()
+            chunks.filter(|(replica_index, stat)| is_orphan(*replica_index, stat)).collect()
         };
         self.delete_all(&orphans).await?;
         // A dead segment may have had only a stale replica, which recovery has deleted. Its handle must not
