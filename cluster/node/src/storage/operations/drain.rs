@@ -139,7 +139,9 @@ impl<P: Platform> Drainer<P> {
     async fn move_all(&self, device: Uuid, operation: u64) -> Result<(), DrainError> {
         let mut cause = "segments of the device are still being written".to_owned();
         let (mut fewest_unreadable, mut stalled_rounds) = (usize::MAX, 0);
-        for _ in 0..ROUNDS_MAX {
+        let mut rounds = 0;
+        while rounds < ROUNDS_MAX {
+            rounds += 1;
             self.make_space(device).await?;
             let pass = self.dispatcher.on_engine(self.dispatcher.device_reactor(), async move |engine| {
                 move_sealed_chunks(engine, device, operation).await
@@ -148,6 +150,8 @@ impl<P: Platform> Drainer<P> {
                 Pass::Complete => return Ok(()),
                 Pass::OutOfSpace(error) => cause = error,
                 Pass::Unreadable(chunks) => {
+                    // Repairs may take any number of rounds while they make progress.
+                    rounds -= 1;
                     let count = chunks.len();
                     cause = format!("{count} segments of the device cannot be read, and were not rebuilt");
                     stalled_rounds = if count < fewest_unreadable { 0 } else { stalled_rounds + 1 };
