@@ -55,7 +55,7 @@ use ashlar_env::Env;
 use ashlar_env::join::join_until;
 
 use crate::chunks::{Chunk, Chunks, StoreError};
-use crate::ids::{Epoch, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, Epoch, SegmentId, SegmentKind};
 use crate::segment::{ReplicaError, ReplicaSet, Replicas, Segments};
 use crate::timeout::pause_tolerant_sleep;
 
@@ -151,7 +151,8 @@ impl From<ReplicaError> for RecoverError {
 ///
 /// `from` must come from a writer: [`super::Log::sealed_position`], or [`super::Log::position`] right after
 /// the log was created. `epoch` must be higher than all earlier epochs. Unsealed log segments of the lane
-/// that the chain does not reach were preallocated and never used, and are deleted.
+/// that the chain does not reach were preallocated and never used, and are deleted. A shared lane keeps the
+/// stale replicas of the segments that are registered in `segments`.
 ///
 /// # Errors
 /// [`RecoverError`]. The call may be retried with a higher epoch.
@@ -257,7 +258,7 @@ impl<C: Chunks> Recovery<'_, C> {
                 // needed for another replica. Keep an excluded replica, whose data may still be needed.
                 self.segments.find(stat.id.segment, SegmentKind::Log, replica_index) != stat.id
             } else {
-                stat.sealed.is_none() && !may_be_named
+                stat.sealed.is_none() && !may_be_named && !self.is_stale_replica(replica_index, stat.id)
             };
             if stat.id.kind != SegmentKind::Log || !is_unused || !self.reachable.contains(replica_index) {
                 continue;
@@ -280,6 +281,16 @@ impl<C: Chunks> Recovery<'_, C> {
             }
         }
         Ok(())
+    }
+
+    /// Returns true if chunk `id` of a shared lane belongs to a segment whose valid replicas are on other stores.
+    /// It may have the only intact copy of a record, so the lane decides whether to delete it.
+    fn is_stale_replica(&self, replica_index: u8, id: ChunkId) -> bool {
+        let valid = self.segments.replica_set(id.segment);
+        self.segments.is_shared()
+            && !valid.is_empty()
+            && !valid.contains(replica_index)
+            && self.segments.find(id.segment, id.kind, replica_index) == id
     }
 
     /// Returns the replicas of `visited` to exclude: those on unreachable stores, those on devices that
