@@ -156,7 +156,7 @@ fn batches(bytes: &[u8]) {
 
 /// Decodes a relocation index as recovery does, and checks its address translation.
 fn relocated(tail: &[u8]) {
-    let Some(decoded) = relocation_index::decode(tail, SEGMENT) else { return };
+    let Some(decoded) = relocation_index::decode(tail, LANE, SEGMENT) else { return };
     let all: Vec<_> = decoded.into_iter().map(|(_, runs)| runs).collect();
     for runs in all.iter().cloned().chain([Runs::merged(all.clone())]) {
         assert!(runs.targets().iter().all(|(host, _)| *host == SEGMENT));

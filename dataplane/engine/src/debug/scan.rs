@@ -150,7 +150,9 @@ fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResu
             found.intact += 1;
             found.items += items.len() as u64;
             found.corrupt.extend(items.iter().filter_map(|item| verify_item(item, bytes)));
-            if items.is_empty() && relocation_index::sources(&bytes[at..at + total], id.segment).is_none() {
+            if items.is_empty()
+                && relocation_index::sources(&bytes[at..at + total], id.lane, id.segment).is_none()
+            {
                 found.corrupt.push(CorruptRange::at(at, "the relocation index is corrupt"));
             }
             at += total;

@@ -163,8 +163,8 @@ pub fn structure_at(id: ChunkId, align: usize, bytes: &[u8], byte: u32) -> Resul
                 batch_at(id, bytes, at, align).ok_or_else(|| not_found("no batch".to_owned()))?;
             line(&mut out, 0, format!("batch of {} items, {total} bytes", items.len()));
             items.iter().for_each(|item| put_item(&mut out, item, bytes));
-            let sources =
-                relocation_index::sources(&bytes[at..at + total], id.segment).filter(|_| items.is_empty());
+            let sources = relocation_index::sources(&bytes[at..at + total], id.lane, id.segment)
+                .filter(|_| items.is_empty());
             for (segment, granules) in sources.into_iter().flatten() {
                 let moved = u64::from(granules) * GRANULE_BYTES as u64;
                 line(&mut out, 1, format!("{moved} bytes relocated from segment {}", segment.0));

@@ -70,11 +70,15 @@ impl RelocationIndex {
         out.u32(payload_bytes);
         let crc = crc32c(&out.0[HEADER_BYTES..]);
         out.u32(crc).bytes(&MAGIC);
-        let header =
-            Header { lane, segment: target, items: 0, lead_bytes: HEADER_BYTES as u32, payload_bytes };
-        out.0[..HEADER_BYTES].copy_from_slice(&batch::encode(&header, &[]).0);
+        out.0[..HEADER_BYTES].copy_from_slice(&batch_header(lane, target, payload_bytes));
         Some(out.0)
     }
+}
+
+/// Encodes the header of the batch that holds the index of `target`.
+fn batch_header(lane: LaneId, target: SegmentId, payload_bytes: u32) -> [u8; HEADER_BYTES] {
+    let header = Header { lane, segment: target, items: 0, lead_bytes: HEADER_BYTES as u32, payload_bytes };
+    batch::encode(&header, &[]).0
 }
 
 /// Returns the source segment of `item`, and the run that maps it to its position in `target`.
@@ -93,9 +97,9 @@ pub fn by_source(moved: Vec<(SegmentId, Run)>) -> Vec<(SegmentId, Runs)> {
 }
 
 /// Decodes the index in `tail`, the last bytes of segment `target`, into the runs of each source segment.
-/// Returns `None` if the index is absent or corrupt.
+/// Returns `None` if the index is absent, corrupt or of another segment.
 #[must_use]
-pub fn decode(tail: &[u8], target: SegmentId) -> Option<Vec<(SegmentId, Runs)>> {
+pub fn decode(tail: &[u8], lane: LaneId, target: SegmentId) -> Option<Vec<(SegmentId, Runs)>> {
     let (rest, end) = tail.split_last_chunk::<END_BYTES>()?;
     let mut end = Reader(end);
     let (payload_bytes, crc, magic) = (end.u32()?, end.u32()?, end.array()?);
@@ -104,17 +108,21 @@ pub fn decode(tail: &[u8], target: SegmentId) -> Option<Vec<(SegmentId, Runs)>> 
     if magic != MAGIC || crc32c_append(crc32c(stored), &payload_bytes.to_le_bytes()) != crc {
         return None;
     }
+    // A lost or misdirected write can leave the intact index of another segment here.
+    if !rest[..start].ends_with(&batch_header(lane, target, payload_bytes)) {
+        return None;
+    }
     let mut fields = Reader(stored);
     let sources = fields.count(4)?;
     (0..sources).map(|_| Some((SegmentId(fields.u32()?), Runs::read(&mut fields, target)?))).collect()
 }
 
 /// Returns the source segments in the index in `tail`, the last bytes of segment `target`, with the granules
-/// relocated from each. Returns `None` if the index is absent or corrupt.
+/// relocated from each. Returns `None` if the index is absent, corrupt or of another segment.
 #[must_use]
-pub fn sources(tail: &[u8], target: SegmentId) -> Option<Vec<(SegmentId, u32)>> {
+pub fn sources(tail: &[u8], lane: LaneId, target: SegmentId) -> Option<Vec<(SegmentId, u32)>> {
     let granules = |runs: Runs| runs.targets().iter().map(|(_, granules)| granules).sum();
-    Some(decode(tail, target)?.into_iter().map(|(source, runs)| (source, granules(runs))).collect())
+    Some(decode(tail, lane, target)?.into_iter().map(|(source, runs)| (source, granules(runs))).collect())
 }
 
 #[cfg(test)]
@@ -167,7 +175,7 @@ mod tests {
             prop_assert_eq!(batch::peek(&bytes).map(|header| header.bytes()), Some(bytes.len()));
             let mut tail = vec![0xA5; before];
             tail.extend(&bytes);
-            let decoded = decode(&tail, TARGET).expect("the index is valid");
+            let decoded = decode(&tail, LANE, TARGET).expect("the index is valid");
             let mut sources = BTreeMap::<_, Vec<_>>::new();
             for item in &items {
                 let (from, granules) = (item.address.position, u32::from(item.granules));
@@ -181,13 +189,14 @@ mod tests {
 
         #[test]
         fn decoding_arbitrary_bytes_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = decode(&bytes, TARGET);
-            // Append a valid trailer, so that the payload gets parsed.
+            let _ = decode(&bytes, LANE, TARGET);
+            // Add a valid header and trailer, so that the payload gets parsed.
             let payload_bytes = (bytes.len() + END_BYTES) as u32;
             bytes.extend(payload_bytes.to_le_bytes());
             bytes.extend(crc32c(&bytes).to_le_bytes());
             bytes.extend(MAGIC);
-            for (_, runs) in decode(&bytes, TARGET).into_iter().flatten() {
+            let bytes = [&batch_header(LANE, TARGET, payload_bytes)[..], &bytes[..]].concat();
+            for (_, runs) in decode(&bytes, LANE, TARGET).into_iter().flatten() {
                 let _ = (runs.translate(77), runs.targets());
             }
         }
@@ -196,11 +205,20 @@ mod tests {
     #[test]
     fn decoding_detects_every_changed_byte() {
         let mut bytes = encoded(&items(&[(1, 0, 64), (1, 1, 64), (2, 5, 3)])).expect("the index fits");
-        for at in HEADER_BYTES..bytes.len() {
+        for at in 0..bytes.len() {
             bytes[at] ^= 0x20;
-            assert_eq!(decode(&bytes, TARGET), None, "byte {at}");
+            assert_eq!(decode(&bytes, LANE, TARGET), None, "byte {at}");
             bytes[at] ^= 0x20;
         }
+    }
+
+    #[test]
+    fn the_index_of_another_segment_is_rejected() {
+        let bytes = encoded(&items(&[(1, 0, 64)])).expect("the index fits");
+        assert!(decode(&bytes, LANE, TARGET).is_some());
+        assert_eq!(decode(&bytes, LANE, SegmentId(91)), None);
+        assert_eq!(decode(&bytes, LaneId { key: LaneKey(8), ..LANE }, TARGET), None);
+        assert_eq!(decode(&bytes, LaneId { index: 2, ..LANE }, TARGET), None);
     }
 
     #[test]

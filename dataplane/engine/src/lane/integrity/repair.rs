@@ -829,7 +829,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let items = batch::decode(&bytes[..HEADER_BYTES], &bytes[header.items_at()..]);
         own && items.is_some_and(|items| {
             // A batch without items is the relocation index, whose payload has its own checksum.
-            let has_contents = !items.is_empty() || relocation_index::sources(bytes, segment).is_some();
+            let has_contents =
+                !items.is_empty() || relocation_index::sources(bytes, self.id, segment).is_some();
             has_contents
                 && items.iter().all(|item| {
                     let start = (item.position as usize * GRANULE_BYTES).checked_sub(at as usize);

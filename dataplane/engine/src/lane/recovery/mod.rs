@@ -644,7 +644,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for nth in 0..self.segments.source_count(target) {
             let buf = self.pools.device().alloc(len).await;
             let read = self.segments.read_from(target, nth, end - len as u32, buf).await;
-            if let Some(decoded) = read.ok().and_then(|tail| relocation_index::decode(&tail, target)) {
+            if let Some(decoded) = read.ok().and_then(|tail| relocation_index::decode(&tail, self.id, target))
+            {
                 return Some(decoded);
             }
         }

@@ -6,14 +6,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use ashlar_engine::format::batch;
+use ashlar_engine::format::relocation_index::RelocationIndex;
+use ashlar_engine::ids::SegmentId;
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::log::Inventory;
 use ashlar_engine::remote::AnyPool;
+use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, SimEnv};
 
 use crate::harness::faulty_disk::InjectedFault;
-use crate::harness::helpers::{filled, id, read, write};
+use crate::harness::helpers::{filled, id, pool, read, write};
 use crate::harness::scenario::{self, Scenario, ScenarioConfig};
 use crate::harness::world::{LANE, SimLane, World};
 use crate::replication::device_loss;
@@ -231,6 +235,37 @@ fn relocated_blocks_survive(inventory: Inventory) {
             verify(&lane, volume, &patterns).await;
         }
     });
+}
+
+/// A lost write exposes the previous contents of a slot, which may end with the index of another segment.
+#[test]
+fn relocated_blocks_survive_a_foreign_index_in_one_replica() {
+    for device in 0..2 {
+        device_loss::run(2, move |world, env| async move {
+            let lane = world.create(&world.format().await).await;
+            let (volume, mut patterns) = fill(&lane, 300).await;
+            overwrite(&env, &lane, volume, &mut patterns, 200).await;
+            lane.reclaim_space().await.unwrap();
+            // Only a sealed target has an index.
+            lane.prepare_close().await;
+            lane.close().await.unwrap();
+            drop(lane);
+            let image = world.control.image(world.disks[device]);
+            let bytes = image.read(0, image.size_bytes as usize);
+            let disk = world.env().open_disk(world.disks[device]);
+            for (nth, sector) in bytes.chunks(512).enumerate() {
+                let Some(header) = batch::peek(sector).filter(|header| header.items == 0) else { continue };
+                let (other, len) = (SegmentId(header.segment.0 + 1), header.bytes());
+                let mut index = pool().alloc(len).await;
+                index.copy_from_slice(&RelocationIndex::default().encode(LANE, other, len, len).unwrap());
+                disk.write(512 * nth as u64, index.freeze(), Durability::Fua).await.unwrap();
+            }
+            drop(disk);
+            let lane = restart(&world, &BTreeSet::new()).await.unwrap();
+            assert!(lane.activity().targets_loaded_from_index > 0);
+            verify(&lane, volume, &patterns).await;
+        });
+    }
 }
 
 /// Recovery would commit that end of the log, and exclude the missing replica that has the record.
