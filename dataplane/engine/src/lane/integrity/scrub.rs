@@ -28,6 +28,7 @@ use crate::chunks::{Chunks, StoreError};
 use crate::debug::scan::{CorruptRange, scan};
 use crate::format::batch::{self, HEADER_BYTES};
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
+use crate::format::relocation_index;
 use crate::format::stripe::StripeRecord;
 use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::background::Request;
@@ -350,6 +351,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             let total = loop {
                 self.fill(at, need, &mut bytes).await?;
                 match decode_header(&bytes) {
+                    Ok(record) if record.header.lane != self.inner.id => return Err(Stop::Corrupt),
                     Ok(record) if record.header.segment != self.segment => return Err(Stop::Corrupt),
                     Ok(record) if record.total_bytes() > bytes.len() => need = record.total_bytes(),
                     Ok(record) => match verify_payload(&record, &bytes) {
@@ -372,9 +374,16 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         while at < self.len {
             bytes.clear();
             self.fill(at, HEADER_BYTES, &mut bytes).await?;
-            let header = batch::peek(&bytes).filter(|header| header.segment == self.segment);
+            let header = batch::peek(&bytes)
+                .filter(|header| header.lane == self.inner.id && header.segment == self.segment);
             let header = header.ok_or(Stop::Corrupt)?;
             self.fill(at, header.bytes(), &mut bytes).await?;
+            // A batch without items is the relocation index, whose payload has its own checksum.
+            if header.items == 0
+                && relocation_index::decode(&bytes[..header.bytes()], header.lane, header.segment).is_none()
+            {
+                return Err(Stop::Corrupt);
+            }
             let items = batch::decode(&bytes[..HEADER_BYTES], &bytes[header.items_at()..]);
             for item in items.ok_or(Stop::Corrupt)? {
                 let start = (item.position as usize * GRANULE_BYTES).checked_sub(at).ok_or(Stop::Corrupt)?;
