@@ -73,7 +73,10 @@ fn five_nodes_lose_one_gain_one_and_retire_one() {
     let groups = setting("ASHLAR_GROUPS", 16);
     let usable_bytes: u64 =
         bed.api().client.nodes().unwrap().nodes.iter().map(|node| node.usable_bytes).sum();
-    bed.fill(groups, usable_bytes / 2 / 3 / groups);
+    // A replica occupies more than its volume's size, so a third of the space in data leaves the nodes almost half
+    // full. Then the loss fills no node, and any two nodes can take all of d below the 85 % that a drain permits.
+    // That matters because each replica of d has only two possible destinations, and timing decides which.
+    bed.fill(groups, usable_bytes / 3 / 3 / groups);
     bed.wait_until_settled("the filled cluster is balanced", is_balanced);
     println!("filled: utilization {:?}", bed.utilization());
     bed.start_load(&["a", "c"]);
