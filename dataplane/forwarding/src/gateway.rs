@@ -29,6 +29,9 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 /// How long a call waits for an owner that keeps its connection alive.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long an update that cannot be resent waits for its answer after the epoch has changed. A dead owner delays the
+/// path error by this much.
+const LATE_ANSWER_TIMEOUT: Duration = Duration::from_millis(250);
 /// The share of a connection's window from which a volume sends no more, so that a stalled or throttled volume
 /// does not block the others.
 const SENT_BYTES_MAX: usize = 12 << 20;
@@ -338,7 +341,11 @@ impl<E: Env, L: Volume> Execution<E, L> {
 
     async fn attempt_locally(&self, epoch: u64, local: &L, operation: &Operation) -> Attempt {
         let executed = async { Some(local.execute(self.issuer, operation.clone()).await) };
-        match or(executed, self.superseded(epoch)).await {
+        let given_up = async {
+            self.superseded::<()>(epoch).await;
+            self.answer_overdue(operation).await
+        };
+        match or(executed, given_up).await {
             None | Some(Err(VolumeError::NotServed)) => Err(Failure::Unknown),
             // The volume was withdrawn, or the session was not confirmed.
             Some(Err(VolumeError::Aborted)) => {
@@ -434,7 +441,10 @@ impl<E: Env, L: Volume> Execution<E, L> {
             let (encoded, deadline) = (encode(request), env.now().plus(CALL_TIMEOUT));
             client.call(Outgoing { service, args: &encoded.args, payload: &encoded.payload, deadline }, space)
         };
-        let replied = or(async { Some((&mut call).await) }, self.superseded(epoch)).await;
+        let mut replied = or(async { Some((&mut call).await) }, self.superseded(epoch)).await;
+        if replied.is_none() && !call.is_queued() {
+            replied = or(async { Some((&mut call).await) }, self.answer_overdue(operation)).await;
+        }
         match replied {
             Some(Ok(message)) => decode(message).ok_or(Failure::Unknown),
             Some(Err(CallError::NotSent(_))) => Err(Failure::NotExecuted),
@@ -475,6 +485,17 @@ impl<E: Env, L: Volume> Execution<E, L> {
     /// Waits until the route has another epoch than `epoch` or the node is isolated, and returns `None`.
     async fn superseded<T>(&self, epoch: u64) -> Option<T> {
         self.wait_until(|| self.shared.route.borrow().epoch != epoch || self.shared.is_isolated.get()).await;
+        None
+    }
+
+    /// Waits for as long as a superseded attempt is worth an answer, and returns `None`. In a planned change the owner
+    /// answers every attempt, but the new epoch may arrive first, and an update that cannot be resent would fail.
+    async fn answer_overdue<T>(&self, operation: &Operation) -> Option<T> {
+        if updated_range(operation).is_some() && !is_idempotent(operation) {
+            let env = &self.shared.env;
+            let isolated = self.wait_until(|| self.shared.is_isolated.get());
+            Box::pin(before(env, env.now().plus(LATE_ANSWER_TIMEOUT), isolated)).await;
+        }
         None
     }
 

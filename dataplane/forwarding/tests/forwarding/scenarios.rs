@@ -146,6 +146,42 @@ fn a_handle_follows_planned_moves_in_both_directions() {
 }
 
 #[test]
+fn a_compare_and_write_survives_an_epoch_that_overtakes_its_rejection() {
+    run(async |control, env, [owner, gateway, heir]| {
+        owner.owner.serve(real(&owner.env), 1);
+        read(&gateway.forwarded, 0).await;
+        owner.owner.withdraw(VOLUME);
+        control.pause(owner.env.node(), ms(50));
+        let moved = async {
+            sleep(&env, ms(20)).await;
+            heir.owner.serve(real(&heir.env), 2);
+            gateway.route(2, 2);
+        };
+        let (swapped, ()) = zip(gateway.forwarded.execute(issuer(1, 1), swap(0, 0, 1)), moved).await;
+        assert_eq!((swapped.err(), read(&gateway.forwarded, 0).await), (None, 1));
+    });
+}
+
+#[test]
+fn a_local_compare_and_write_survives_a_new_epoch_during_its_confirmation() {
+    run(async |_, env, [_, node, _]| {
+        let volume = real(&env);
+        let reopen = |epoch: u64| {
+            let way = Way::Local(node.owner.serve(volume.clone(), epoch));
+            node.forwarded.set_route(Route { epoch, way });
+        };
+        reopen(2);
+        for value in 0..8 {
+            // Each new session needs a confirmation, which takes a random time.
+            let swapping = node.forwarded.execute(issuer(1, value + 1), swap(0, value, value + 1));
+            let (swapped, ()) = zip(swapping, async { reopen(value + 3) }).await;
+            assert_eq!(swapped.err(), None);
+        }
+        assert_eq!(read(&node.forwarded, 0).await, 8);
+    });
+}
+
+#[test]
 fn a_gateway_is_directed_to_the_reactor_that_serves_the_volume() {
     run(async |_, _, [first, home, gateway]| {
         first.owner.redirect(VOLUME, 1, 1);
