@@ -19,7 +19,7 @@ use ashlar_env::sync::WaitList;
 use ashlar_erasure::{Code, SHARDS_MAX};
 use smallvec::SmallVec;
 
-use super::{Inner, Segments, heap_buffer};
+use super::{Inner, REPLICAS_MAX, Segments, heap_buffer};
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
 use crate::ids::SegmentId;
 use crate::stripe::{Shard, ShardRef, Stripe, is_outage};
@@ -113,6 +113,24 @@ impl<C: Chunks> Segments<C> {
             0 => self.inner.stripes.of(segment).map_or(0, |(stripe, _)| source_count(stripe.record().code)),
             replicas => replicas,
         }
+    }
+
+    /// Returns a bit mask of the replicas of `segment`, and the shards of its stripe, whose devices work and respond.
+    pub(crate) fn reachable_chunks(&self, segment: SegmentId) -> u32 {
+        let responds =
+            |chunk: &C::Chunk| !chunk.is_failing() && !self.inner.watchdog.is_unresponsive(chunk.device());
+        let mut mask = 0u32;
+        for replica in self.replicas(segment) {
+            let is_reachable = responds(&replica.chunk) && !self.absent().contains(replica.replica_index);
+            mask |= u32::from(is_reachable) << replica.replica_index;
+        }
+        if let Some((stripe, _)) = self.inner.stripes.of(segment) {
+            for index in stripe.indexes() {
+                let is_reachable = stripe.shard(index).is_some_and(|shard| responds(&shard.chunk));
+                mask |= u32::from(is_reachable) << (REPLICAS_MAX + usize::from(index));
+            }
+        }
+        mask
     }
 
     /// Fills `buf` from byte `offset` of the encoded `segment`, using its source `nth`.

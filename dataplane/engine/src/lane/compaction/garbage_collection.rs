@@ -124,10 +124,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut moved = false;
         for (at, victim) in victims.iter().enumerate() {
             self.throttle.reach(at * VICTIM_STEPS);
+            let reachable = self.segments.reachable_chunks(*victim);
             let live = match self.read_live(*victim, &mut relocation.bytes).await {
                 // Unreadable data stays in place and pins its segment. Continue with the other victims.
                 Err(error) if error.is_data_error() => {
-                    self.compactor.exclude(*victim);
+                    self.compactor.exclude(*victim, reachable & self.segments.reachable_chunks(*victim));
                     continue;
                 }
                 live => live?,
@@ -221,7 +222,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             let live = match self.segments.stripes().of(id) {
                 Some((stripe, _)) => self.live_per_member(&state, &stripe),
-                None => (!self.compactor.is_excluded(id)).then(|| state.table.live_in(id).max(0)),
+                None => {
+                    (!self.compactor.is_excluded(id, &self.segments)).then(|| state.table.live_in(id).max(0))
+                }
             };
             let Some(live) = live.and_then(|live| self.size_as_victim(live, Some(share_min))) else {
                 continue;

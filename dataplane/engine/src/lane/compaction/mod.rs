@@ -11,7 +11,7 @@ mod segment_scan;
 mod watermarks;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use self::address_rewrite::Cursor;
 pub(crate) use self::garbage_collection::Victims;
@@ -19,6 +19,7 @@ use self::watermarks::Pressure;
 use crate::chunks::Chunks;
 use crate::ids::SegmentId;
 use crate::lane::io::batch_stream::{Stream, StreamStatus};
+use crate::segment::Segments;
 
 /// Maximum number of relocation streams.
 pub(crate) const STREAMS_MAX: usize = 3;
@@ -32,8 +33,8 @@ pub(crate) struct Compactor<C: Chunks> {
     streams: RefCell<Streams<C>>,
     /// Cached victim candidates for the next rounds, on a large store.
     candidates: RefCell<Vec<SegmentId>>,
-    /// Segments in which corruption was found, which are not chosen as victims.
-    excluded: RefCell<BTreeSet<SegmentId>>,
+    /// Segments in which corruption was found, each with the bit mask of the chunks that were tried.
+    excluded: RefCell<BTreeMap<SegmentId, u32>>,
     /// Net space reclaimed: bytes of deleted segments minus bytes written to streams. Counted in bytes
     /// because a round may reclaim less than a segment.
     reclaimed_bytes: Cell<i64>,
@@ -66,14 +67,18 @@ impl<C: Chunks> Compactor<C> {
         self.streams.borrow().iter().flatten().map(Stream::status).collect()
     }
 
-    /// Keeps the corrupt `segment` from being a victim, until it is repaired or the lane is reopened.
-    pub(crate) fn exclude(&self, segment: SegmentId) {
-        self.excluded.borrow_mut().insert(segment);
+    /// Keeps the corrupt `segment` from being a victim, until it is repaired or the lane is reopened, or
+    /// [`Segments::reachable_chunks`] has one that was not `tried`.
+    pub(crate) fn exclude(&self, segment: SegmentId, tried: u32) {
+        self.excluded.borrow_mut().insert(segment, tried);
     }
 
     /// Returns true if `segment` is kept from being a victim.
-    pub(crate) fn is_excluded(&self, segment: SegmentId) -> bool {
-        self.excluded.borrow().contains(&segment)
+    pub(crate) fn is_excluded(&self, segment: SegmentId, segments: &Segments<C>) -> bool {
+        self.excluded
+            .borrow()
+            .get(&segment)
+            .is_some_and(|&tried| segments.reachable_chunks(segment) & !tried == 0)
     }
 
     /// Allows the repaired `segment` to be a victim again.

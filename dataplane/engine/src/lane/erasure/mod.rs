@@ -154,7 +154,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     pub(super) async fn run_encoder(self: Rc<Self>) {
         let encoder = &self.encoder;
         while self.unless_stopped(encoder.changed.wait_until(|| encoder.may_have_work.take())).await {
-            if !self.has_erasure_work() {
+            // A stripe that is unreadable now must be converted when its shards return, which wakes nothing.
+            let is_converting =
+                self.segments.stripes().all().iter().any(|it| encoder.is_outdated(it.record().code));
+            if !is_converting && !self.has_erasure_work() {
                 continue;
             }
             // Data that is overwritten soon is not worth encoding.

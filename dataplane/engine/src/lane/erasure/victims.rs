@@ -38,7 +38,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     fn can_dissolve(&self, stripe: &Stripe<C::Chunk>) -> bool {
-        stripe.is_decodable() && !stripe.members().iter().any(|member| self.compactor.is_excluded(*member))
+        stripe.is_decodable()
+            && !stripe.members().iter().any(|member| self.compactor.is_excluded(*member, &self.segments))
     }
 
     /// Returns a prefix of `victims` with the other members of their stripes, until that has `count` segments.

@@ -81,7 +81,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if inventory == Inventory::Partial && !self.state().table.is_empty(segment) {
                 return Err(unreachable_segments(1));
             }
-            self.compactor.exclude(segment);
+            self.compactor.exclude(segment, u32::MAX);
             if self.segments.is_replicated() {
                 // A missing device may have an intact replica.
                 self.checkpointer.keep_unsealed(segment, length_min);

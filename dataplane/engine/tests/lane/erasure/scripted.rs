@@ -304,6 +304,29 @@ fn a_lane_converts_between_codes_and_replicas() {
 }
 
 #[test]
+fn a_conversion_resumes_when_the_intact_shard_returns() {
+    run(3, &[code(2, 1)], 200, async |mut fixture| {
+        fixture.settle().await;
+        fixture.corrupt(2).await;
+        let placement = fixture.placement();
+        let first = placement.iter().flatten().min_by_key(|id| (id.segment, id.position())).unwrap();
+        let absent = placement.iter().position(|ids| ids.contains(first)).unwrap();
+        fixture.restart(&[absent]).await.unwrap();
+        fixture.world.code.set(None);
+        fixture.lane.set_erasure_code(None);
+        fixture.settle().await;
+        assert_eq!(fixture.shards().outdated_stripes, 1);
+
+        fixture.world.rejoin(&fixture.pool, absent).await;
+        // This locates the shard without repairing the parity, for which a shared lane would have no home.
+        fixture.lane.verify_shard_release(0).await.unwrap();
+        fixture.settle().await;
+        assert_eq!(fixture.shards().stripes, 0);
+        assert_eq!(fixture.read_errors().await, []);
+    });
+}
+
+#[test]
 fn data_stays_replicated_while_a_device_is_missing() {
     run(3, &[code(2, 1)], 200, async |mut fixture| {
         fixture.restart(&[1]).await.unwrap();
