@@ -264,6 +264,7 @@ impl<'a> Admin<'a> {
         self.hit("healing: device lost");
         let admin = self.disks.iter_mut().find(|admin| admin.machine().id == machine.id);
         admin.expect("a storage node has an administrator").lose_disk();
+        drop(self.bed.disrupt());
         self.replenish(None).await;
         self.bed.wait_until(|| machine.bays.stale_handles() == 0).await;
         self.await_redundancy().await;
