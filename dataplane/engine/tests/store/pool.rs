@@ -9,7 +9,7 @@ use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentKind};
 use ashlar_engine::segment::{REPLICAS_MAX, Segments};
 use ashlar_engine::store::pool::{PoolError, ReplicaStore};
 use ashlar_engine::store::{ChunkStore, FormatOptions, Pool};
-use ashlar_env::{Clock, Env, Spawn};
+use ashlar_env::{Clock, DiskError, Env, Spawn};
 use ashlar_sim::{Control, Crash, DiskFaults, DiskGeometry, DiskId, NodeId, Profile, Rate, Sim, SimEnv};
 use uuid::Uuid;
 
@@ -219,7 +219,11 @@ fn fence_applies_to_current_and_future_devices() {
         let one = Pool::new(&env, Uuid::nil());
         pool.remove(device(0), false).unwrap();
         pool.remove(device(1), false).unwrap();
-        assert_eq!(pool.fence(LaneKey(1), Epoch(9)).await, Err(StoreError::Full), "the pool is empty");
+        assert_eq!(
+            pool.fence(LaneKey(1), Epoch(9)).await,
+            Err(StoreError::Disk(DiskError::Gone)),
+            "the pool is empty"
+        );
         stores[0].fence(LaneKey(7), Epoch(70)).await.unwrap();
         stores[1].fence(LaneKey(8), Epoch(80)).await.unwrap();
         stores[1].fence(LaneKey(1), Epoch(6)).await.unwrap();

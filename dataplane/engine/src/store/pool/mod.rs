@@ -34,7 +34,7 @@ use std::time::Duration;
 use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
 use ashlar_env::join::join_until;
 use ashlar_env::sync::{DetachOnDrop, Detacher, WaitList};
-use ashlar_env::{Disk, Env};
+use ashlar_env::{Disk, DiskError, Env};
 use smallvec::SmallVec;
 use uuid::Uuid;
 
@@ -701,7 +701,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
                 Some(Err(error)) => return Err(error),
             }
         }
-        if is_raised.get() { Ok(()) } else { failure.and(Err(StoreError::Full)) }
+        // A pool without devices is unavailable, as it was while its last one was being removed.
+        if is_raised.get() { Ok(()) } else { failure.and(Err(DiskError::Gone.into())) }
     }
 
     fn stat(location: &ChunkLocation<E, D>) -> Option<ChunkStat> {
