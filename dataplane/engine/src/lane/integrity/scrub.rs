@@ -434,8 +434,8 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             Err(StoreError::NotFound) => return Err(Stop::Gone),
             // The next pass verifies the unresponsive device.
             Err(error) if error == timeout_error() => return Err(Stop::Gone),
-            // An unreachable node is not corrupt.
-            Err(StoreError::Disk(DiskError::Gone)) if inner.segments.is_shared() => return Err(Stop::Gone),
+            // A removed device or an unreachable node is not corrupt.
+            Err(StoreError::Disk(DiskError::Gone)) => return Err(Stop::Gone),
             Err(_) => return Ok(false),
         }
         Ok(true)

@@ -3,13 +3,14 @@
 //! A lane may refuse to open while devices are missing. If it opens, all of its data is readable. Once all
 //! devices are back, it opens and has every acknowledged write.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_engine::format::batch;
 use ashlar_engine::format::relocation_index::RelocationIndex;
 use ashlar_engine::ids::SegmentId;
-use ashlar_engine::lane::LaneError;
+use ashlar_engine::lane::{LaneError, VerifyReport};
 use ashlar_engine::log::Inventory;
 use ashlar_engine::remote::AnyPool;
 use ashlar_env::disk::{Disk, Durability};
@@ -368,6 +369,28 @@ fn a_lane_continues_when_one_of_its_devices_is_removed_and_rejoins() {
             drop((lane, pool));
             let lane = restart(&world, &BTreeSet::from([1 - device])).await.unwrap();
             verify(&lane, volume, &patterns).await;
+        });
+    }
+}
+
+#[test]
+fn a_device_that_is_removed_from_an_idle_lane_is_not_reported_as_corrupt() {
+    for (device, scrubs) in [(0, false), (1, false), (0, true), (1, true)] {
+        device_loss::run(2, move |world, env| async move {
+            let lane = world.create(&world.format().await).await;
+            fill(&lane, 100).await;
+            // Background work must not be the first to notice the removal.
+            env.sleep_until(env.now().plus(Duration::from_secs(60))).await;
+            world.disk_states[device].gone.set(true);
+            if scrubs {
+                lane.scrub(u64::MAX).await;
+            } else {
+                let report = RefCell::<VerifyReport>::default();
+                lane.verify(u64::MAX, &report).await.unwrap();
+                let report = report.into_inner();
+                assert!(report.blocks >= 100 && report.corruptions.is_empty(), "{report:?}");
+            }
+            assert_eq!((lane.scrub_progress().corruptions, lane.failure()), (0, None));
         });
     }
 }

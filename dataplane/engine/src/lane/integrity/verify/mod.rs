@@ -151,6 +151,8 @@ struct Pass<'a, E: Env, C: Chunks> {
     locations: BTreeSet<(SegmentId, u8, u32)>,
     /// Replicas whose repair failed, so that it is not retried for each of their blocks.
     unrepairable: BTreeSet<(SegmentId, u8)>,
+    /// Replicas that a read found unreachable. A chunk on another reactor reports that only later.
+    unreachable: BTreeSet<(SegmentId, u8)>,
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
@@ -161,7 +163,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// future can safely be dropped.
     ///
     /// # Errors
-    /// [`LaneError::Closed`], or the error with which the lane failed. Corruption is listed in the report.
+    /// [`LaneError::Closed`], [`LaneError::Unavailable`] if no replica of a segment is reachable, or the error
+    /// with which the lane failed. Corruption is listed in the report.
     pub async fn verify(
         &self,
         bytes_per_second: u64,
@@ -179,6 +182,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             counted,
             locations: BTreeSet::new(),
             unrepairable: BTreeSet::new(),
+            unreachable: BTreeSet::new(),
         };
         // Ignore volumes and snapshots created from now on, so that the pass terminates.
         let (volumes, newest) = {

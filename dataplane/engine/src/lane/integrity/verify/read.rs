@@ -165,13 +165,15 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 return Ok(());
             }
             let segments = &self.inner.segments;
-            if let (Some(place), ReadOutcome::Unreadable(error)) = (place, &outcome)
-                && segments.is_shared()
-            {
+            if let (Some(place), ReadOutcome::Unreadable(error)) = (place, &outcome) {
+                if *error == StoreError::Disk(DiskError::Gone) {
+                    self.unreachable.insert((place.segment, replica_index));
+                }
                 // A replica that is unreachable, or whose device has left its pool, is not corrupt. But some
                 // replica must be verified.
                 let mut working = segments.replicas(place.segment);
                 working.retain(|replica| !replica.chunk.is_failing());
+                working.retain(|replica| !self.unreachable.contains(&(place.segment, replica.replica_index)));
                 let has_other = working.iter().any(|replica| replica.replica_index != replica_index);
                 let has_left = working.iter().all(|replica| replica.replica_index != replica_index);
                 match error {
