@@ -120,6 +120,12 @@ impl Volume {
         self.has_grown.set(true);
     }
 
+    /// Returns true if the volume is known to be in a cluster of several nodes, as only such a one has path errors.
+    /// Its updates then need a confirmed session, even if all paths lead to the owner.
+    pub fn is_routed(&self) -> bool {
+        self.export.is_forwarded() || self.tolerance.get().path_errors
+    }
+
     /// Records that `node` has completed a command at the true time `now`.
     pub fn record_service(&self, node: NodeId, now: Instant) {
         self.first_served.borrow_mut().entry(node).or_insert(now);

@@ -385,8 +385,7 @@ impl<'a> NvmeInitiator<'a> {
         match status {
             _ if is_aborted => {}
             // The reset ends the session, so an update that is waiting for its confirmation is not executed.
-            Status::ANA_INACCESSIBLE
-                if association.resetting.get() && self.host.volume.export.is_forwarded() => {}
+            Status::ANA_INACCESSIBLE if association.resetting.get() && self.host.volume.is_routed() => {}
             _ if status.sct() == PATH_RELATED => self.host.check_path_error(error),
             Status::INVALID_NAMESPACE => self.host.check_unknown_volume(error),
             Status::LBA_OUT_OF_RANGE => self.host.check_out_of_range(error),
