@@ -486,7 +486,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.request(Request::Checkpoint).await?;
         // The second checkpoint deletes the previous checkpoint segment.
         self.request(Request::Checkpoint).await?;
-        // A device that has returned can have stale open chunks, and a drain does not wait for the next sweep.
+        // A device that was slow or absent can have stale open chunks, and a drain does not wait for a sweep.
         self.reconcile_chunks(self.segments.all()).await;
         Ok(())
     }

@@ -287,13 +287,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Adopts the valid replicas on `stores`, and deletes the chunks that the lane does not need.
-    /// Does nothing unless the lane is shared: a local pool reconciles a device before it rejoins.
+    ///
+    /// A local pool reconciles a device before it rejoins. Its lanes therefore delete only open chunks of their own
+    /// epoch, which a slow device leaves when it completes a create that has timed out.
     pub(crate) async fn reconcile_chunks(&self, stores: ReplicaSet) {
-        if !self.segments.is_shared() {
-            return;
+        let mut chunks = self.segments.list();
+        if self.segments.is_shared() {
+            self.adopt_listings(stores);
+        } else {
+            chunks.retain(|(_, stat)| stat.sealed.is_none() && stat.epoch == self.epoch);
         }
-        self.adopt_listings(stores);
-        for (replica_index, stat) in self.segments.list() {
+        for (replica_index, stat) in chunks {
             let is_reachable = stores.without(self.segments.absent()).contains(replica_index);
             if self.check().is_err() || !is_reachable || !self.segments.is_garbage(replica_index, stat.id) {
                 continue;

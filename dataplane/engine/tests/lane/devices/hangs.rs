@@ -4,6 +4,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_engine::chunks::Chunks;
+use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind};
 use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Crash, SimEnv};
 
@@ -107,6 +109,31 @@ fn rebuild_returns_when_its_target_hangs() {
         assert!(lane.replication_status().degraded_segments < short);
         volume.check(&lane).await;
     });
+}
+
+/// A create that completes after its timeout leaves an open chunk of no segment, which a drain cannot move.
+#[test]
+fn roll_and_rebuild_delete_the_chunk_of_a_late_create() {
+    for (reactor, rolls) in [(0, true), (1, true), (0, false)] {
+        run(2, move |world, _| async move {
+            let world = world.on(reactor);
+            let stores = world.format().await;
+            let lane = world.create(&stores).await;
+            let volume = lane.create_volume(id(1), 4096).await.unwrap();
+            write(&lane, volume, 0, 4096, 7).await;
+            let used = stores[1].list(None)[0];
+            let late = ChunkId { segment: SegmentId(1000), kind: SegmentKind::Map, ..used.id };
+            assert!(stores[1].create(late, used.epoch).await.is_ok());
+            if rolls {
+                lane.roll().await.unwrap();
+            } else {
+                lane.rebuild(|_, _| {}).await.unwrap();
+            }
+            assert!(stores[1].stat(late).is_none());
+            assert_eq!(lane.replication_status().degraded_segments, 0);
+            assert_eq!(read(&lane, volume, 0, 4096).await, &filled(4096, 7)[..]);
+        });
+    }
 }
 
 /// Runs periodic rebuilds, as a node does.
