@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
+use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_engine::debug::DumpTarget;
+use ashlar_engine::format::batch;
+use ashlar_engine::format::record::decode_header;
 use ashlar_engine::lane::{Compression, LaneConfig, ScrubProgress, ScrubReport};
 use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::ChunkStore;
@@ -26,6 +29,16 @@ impl World {
         lane_set.add(ChunkStore::open(self.env.clone(), self.open()).await.unwrap()).await.unwrap();
         lane_set.open(KEY).await.unwrap();
         lane_set
+    }
+
+    /// Applies `damage` to the data of `segment`, and returns its result.
+    async fn damage<T>(&self, segment: u32, damage: impl FnOnce(&mut [u8]) -> T) -> T {
+        let (disk, start) = (self.open(), self.data_start(segment).await);
+        let buf = self.env.buffers().alloc(SLOT_BYTES as usize - 8192).await;
+        let mut bytes = disk.read(start, buf).await.unwrap();
+        let result = damage(&mut bytes[..]);
+        disk.write(start, bytes.freeze(), Durability::Fua).await.unwrap();
+        result
     }
 
     async fn scrubbed(&self) -> ScrubReport {
@@ -138,6 +151,65 @@ fn corrupt_headers_and_pages_are_found() {
             world.flip(at).await;
         }
         lane_set.close().await;
+    });
+}
+
+/// Scrubs the lane, and returns the segment and byte offset of each finding.
+async fn findings(lane_set: &SimLaneSet) -> Vec<(u32, usize)> {
+    let lane = lane_set.lane(KEY).unwrap();
+    lane.scrub(FAST).await;
+    lane.report().scrub.corruptions.iter().map(|found| (found.segment.0, found.byte as usize)).collect()
+}
+
+/// A lost write exposes the slot's previous chunk, which may have the same segment number in another lane.
+#[test]
+fn records_and_batches_of_another_lane_are_found() {
+    run(|world| async move {
+        world.fill(true).await;
+        let map = world.segment("map").await;
+        let lane_set = world.lane_set(0).await;
+        let relabel_records = |bytes: &mut [u8]| {
+            let (mut at, mut crc) = (0, 0_u32);
+            while let Ok(total) = decode_header(&bytes[at..]).map(|record| record.total_bytes()) {
+                let record = &mut bytes[at..];
+                let len = u32::from_le_bytes(record[12..16].try_into().unwrap()) as usize;
+                record[16] ^= 1;
+                record[48..52].copy_from_slice(&crc.to_le_bytes());
+                crc = crc32c_append(crc32c(&record[..60]), &record[64..len]);
+                record[60..64].copy_from_slice(&crc.to_le_bytes());
+                assert_ne!(decode_header(record).unwrap().header.lane.key, KEY);
+                at += total;
+            }
+        };
+        let relabel_batch = |bytes: &mut [u8]| {
+            let mut header = batch::peek(bytes).unwrap();
+            let items = batch::decode(bytes, &bytes[header.items_at()..]).unwrap();
+            header.lane.key.0 ^= 1;
+            bytes[..batch::HEADER_BYTES].copy_from_slice(&batch::encode(&header, &items).0);
+        };
+        world.damage(1, relabel_records).await;
+        world.damage(map, relabel_batch).await;
+        assert_eq!(findings(&lane_set).await, [(1, 0), (map, 0)]);
+    });
+}
+
+#[test]
+fn corrupt_relocation_index_is_found() {
+    run(|world| async move {
+        world.fill(true).await;
+        let lane_set = world.lane_set(0).await;
+        world.fragment_and_compact(&lane_set).await;
+        lane_set.lane(KEY).unwrap().roll().await.unwrap();
+        assert!(findings(&lane_set).await.is_empty());
+        let flip_payload = |bytes: &mut [u8]| {
+            let is_index = |at: &usize| batch::peek(&bytes[*at..]).is_some_and(|header| header.items == 0);
+            let at = (0..bytes.len()).step_by(512).find(is_index).expect("the target has an index");
+            bytes[at + batch::HEADER_BYTES] ^= 1;
+            at
+        };
+        let target = world.segment("relocated").await;
+        let at = world.damage(target, flip_payload).await;
+        assert_eq!(findings(&lane_set).await, [(target, at)]);
     });
 }
 
