@@ -73,11 +73,19 @@ fn log(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
     // Flaws with their record's sequence number, and the sequence number below which all records were
     // acknowledged.
     let (mut corrupt, mut acknowledged) = (Vec::new(), 0);
-    let (mut at, mut last) = (0, None);
+    let (mut at, mut last, mut previous) = (0, None, None);
     while at + align <= bytes.len() {
         match record_at(id, bytes, at) {
             Ok(record) => {
                 let sequence = record.header.sequence;
+                let is_linked = record.follows(previous);
+                if !is_linked {
+                    corrupt.push((
+                        sequence,
+                        CorruptRange::at(at, "the record does not follow the one before it"),
+                    ));
+                }
+                previous = is_linked.then_some(record.crc);
                 acknowledged = record.acknowledged_below().max(acknowledged);
                 found.intact += 1;
                 found.items += payload(&record, &bytes[at..], at, |range| corrupt.push((sequence, range)));
@@ -88,6 +96,7 @@ fn log(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
                 }
             }
             Err(error) => {
+                previous = None;
                 let follows = |next: &usize| {
                     let record = record_at(id, bytes, *next);
                     record.is_ok_and(|record| last.is_none_or(|last| record.header.sequence > last))
@@ -139,7 +148,7 @@ pub(super) fn batch_at(id: ChunkId, bytes: &[u8], at: usize, align: usize) -> Op
     let belongs = header.lane == id.lane && header.segment == id.segment;
     let items = batch::decode(&bytes[..HEADER_BYTES], bytes.get(header.items_at()..)?)?;
     let total = header.bytes().next_multiple_of(align);
-    (belongs && total <= bytes.len()).then_some((total, items))
+    (belongs && header.belongs_at(at, &items) && total <= bytes.len()).then_some((total, items))
 }
 
 fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {

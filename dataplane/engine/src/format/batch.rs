@@ -7,7 +7,7 @@
 use ashlar_codec::{crc32c, crc32c_append};
 
 use crate::format::wire::{Reader, Writer};
-use crate::ids::{Birth, LaneId, LaneKey, SegmentId};
+use crate::ids::{Birth, GRANULE_BYTES, LaneId, LaneKey, SegmentId};
 use crate::map::Address;
 
 /// Size of the batch header, in bytes.
@@ -67,6 +67,14 @@ pub struct Header {
 }
 
 impl Header {
+    /// Returns false if `items`, those of this batch, show that it was not written for byte `at` of its segment.
+    #[must_use]
+    pub fn belongs_at(&self, at: usize, items: &[Item]) -> bool {
+        items
+            .first()
+            .is_none_or(|item| item.position as usize * GRANULE_BYTES == at + self.lead_bytes as usize)
+    }
+
     /// Returns the offset of the item descriptors within the batch, in bytes.
     #[must_use]
     pub const fn items_at(&self) -> usize {
@@ -158,6 +166,12 @@ fn item(fields: &mut Reader<'_>) -> Option<Item> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn a_batch_belongs_at_one_offset() {
+        let (header, items) = sample();
+        assert_eq!([3072, 3584, 4096].map(|at| header.belongs_at(at, &items[1..])), [false, true, false]);
+    }
 
     fn sample() -> (Header, Vec<Item>) {
         let lane = LaneId { key: LaneKey(7), index: 1 };

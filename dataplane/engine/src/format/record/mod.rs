@@ -423,6 +423,13 @@ impl<'a> Record<'a> {
         self.header.sequence.saturating_sub(self.header.in_flight.into())
     }
 
+    /// Returns true if the record links to `previous`, the `crc` of the record before it, or if that is unknown.
+    /// Only this link ties a record to its position in the segment.
+    #[must_use]
+    pub fn follows(&self, previous: Option<u32>) -> bool {
+        previous.is_none_or(|crc| crc == self.header.previous)
+    }
+
     /// Returns the segment in which the log continues, if this is a *next* record.
     #[must_use]
     pub fn next(&self) -> Option<SegmentId> {

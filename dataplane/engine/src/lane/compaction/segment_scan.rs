@@ -85,9 +85,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the blocks of a log segment, and the byte offset at which its valid records end.
     fn log_items(&self, segment: SegmentId, mut birth: Birth, bytes: &[u8]) -> (Vec<Item>, usize) {
         let (mut items, mut checksums, mut at) = (Vec::new(), Vec::new(), 0);
+        let mut previous = None;
         while let Ok(record) = decode_header(&bytes[at..]) {
             let (total, own) = (record.total_bytes(), record.header.segment == segment);
-            if record.header.lane != self.id || !own || total > bytes.len() - at {
+            if record.header.lane != self.id || !own || !record.follows(previous) || total > bytes.len() - at
+            {
                 break;
             }
             record.for_each(&mut checksums, |extent, offset| match extent {
@@ -118,6 +120,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 _ => {}
             });
             at += total;
+            previous = Some(record.crc);
         }
         (items, at)
     }
@@ -131,7 +134,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let descriptions = bytes.get(at + header.items_at()..);
             let found = descriptions
                 .and_then(|descriptions| batch::decode(&bytes[at..at + HEADER_BYTES], descriptions));
-            let Some(found) = found.filter(|_| own) else { break };
+            let Some(found) = found.filter(|found| own && header.belongs_at(at, found)) else { break };
             items.extend(found);
             at += header.bytes().next_multiple_of(align);
         }

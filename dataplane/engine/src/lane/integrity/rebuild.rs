@@ -268,6 +268,8 @@ pub(crate) struct Verifier<'a, E: Env, C: Chunks> {
     len: u32,
     /// The length of the verified prefix, in bytes.
     verified: u32,
+    /// The CRC of the last record in that prefix.
+    previous: Option<u32>,
     /// The start of the record or batch that continues in the next piece. Only these bytes are copied.
     partial: Vec<u8>,
 }
@@ -275,7 +277,7 @@ pub(crate) struct Verifier<'a, E: Env, C: Chunks> {
 impl<'a, E: Env, C: Chunks> Verifier<'a, E, C> {
     /// Creates a verifier for a sealed segment of `len` bytes.
     pub(crate) fn new(lane: &'a Inner<E, C>, segment: SegmentId, kind: SegmentKind, len: u32) -> Self {
-        Self { lane, segment, kind, len, verified: 0, partial: Vec::new() }
+        Self { lane, segment, kind, len, verified: 0, previous: None, partial: Vec::new() }
     }
 
     /// Returns true once the whole segment has been verified.
@@ -289,7 +291,7 @@ impl<'a, E: Env, C: Chunks> Verifier<'a, E, C> {
         while self.verified < len {
             let is_in_place = self.partial.is_empty();
             let bytes = if is_in_place { piece } else { &self.partial };
-            match self.lane.check_unit(segment, kind, self.verified..len, bytes) {
+            match self.lane.check_unit(segment, kind, self.verified..len, &mut self.previous, bytes) {
                 Unit::Corrupt => return false,
                 Unit::Short(_) if piece.is_empty() => break,
                 Unit::Short(need) => {

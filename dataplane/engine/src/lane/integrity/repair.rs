@@ -716,11 +716,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Option<Vec<u8>> {
         let mut bytes = Vec::with_capacity(len as usize);
         let mut ahead: [ReadAhead; REPLICAS_MAX] = Default::default();
+        let (mut previous, mut skip, mut unconfirmed) = (None, 0, None);
         while bytes.len() < len as usize {
-            let mut found = None;
-            for (nth, replica_index) in self.segments.read_order(segment).into_iter().enumerate() {
+            let (at, mut found, mut source) = (bytes.len(), None, None);
+            for (nth, replica_index) in self.segments.read_order(segment).into_iter().enumerate().skip(skip) {
                 let ahead = &mut ahead[usize::from(replica_index)];
-                let unit = self.read_unit(segment, kind, replica_index, bytes.len() as u32, len, ahead);
+                let unit = self.read_unit(segment, kind, replica_index, at as u32..len, &mut previous, ahead);
                 found = match suspects {
                     true => unit.await,
                     false => {
@@ -728,6 +729,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     }
                 };
                 if found.is_some() {
+                    source = Some(nth);
                     break;
                 }
                 if suspects {
@@ -735,9 +737,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 }
             }
             if found.is_none() {
-                found = self.read_stale_unit(segment, kind, bytes.len() as u32..len).await;
+                found = self.read_stale_unit(segment, kind, at as u32..len, &mut previous).await;
             }
-            bytes.extend_from_slice(&found?);
+            let Some(unit) = found else {
+                let (start, nth): (usize, usize) = unconfirmed.take()?;
+                bytes.truncate(start);
+                (previous, skip) = (None, nth + 1);
+                continue;
+            };
+            // A first record or a relocation index turns out to be misplaced only when nothing can follow it.
+            let may_be_misplaced = batch::peek(&unit).map_or(at == 0, |header| header.items == 0);
+            (skip, unconfirmed) = (0, source.filter(|_| may_be_misplaced).map(|nth| (at, nth)));
+            bytes.extend_from_slice(&unit);
         }
         Some(bytes)
     }
@@ -750,11 +761,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         replica_index: u8,
         limit: u32,
     ) -> u32 {
-        let (mut at, mut ahead) = (0, ReadAhead::default());
+        let (mut at, mut previous, mut ahead) = (0, None, ReadAhead::default());
         while at < limit {
-            let Some(unit) = self.read_unit(segment, kind, replica_index, at, limit, &mut ahead).await else {
-                break;
-            };
+            let unit = self.read_unit(segment, kind, replica_index, at..limit, &mut previous, &mut ahead);
+            let Some(unit) = unit.await else { break };
             at += unit.len() as u32;
         }
         at
@@ -767,13 +777,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         segment: SegmentId,
         kind: SegmentKind,
         replica_index: u8,
-        at: u32,
-        limit: u32,
+        Range { start: at, end: limit }: Range<u32>,
+        previous: &mut Option<u32>,
         ahead: &mut ReadAhead,
     ) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
         loop {
-            match self.check_unit(segment, kind, at..limit, &bytes) {
+            match self.check_unit(segment, kind, at..limit, previous, &bytes) {
                 Unit::Corrupt => return None,
                 Unit::Short(need) => {
                     self.read_at_least((segment, replica_index), at, need, limit, &mut bytes, ahead).await?;
@@ -787,12 +797,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Verifies the record or batch at the start of `bytes`, which must start at byte `within.start` of the
-    /// segment and end within that range.
+    /// segment and end within that range. `previous` is the CRC of the preceding record; an intact one advances it.
     pub(super) fn check_unit(
         &self,
         segment: SegmentId,
         kind: SegmentKind,
         within: Range<u32>,
+        previous: &mut Option<u32>,
         bytes: &[u8],
     ) -> Unit {
         let header_bytes = if kind == SegmentKind::Log { FIXED_BYTES } else { HEADER_BYTES };
@@ -812,15 +823,19 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return Unit::Corrupt;
         }
         let Some(bytes) = bytes.get(..total) else { return Unit::Short(total) };
+        let crc = record.as_ref().map(|record| record.crc);
         let is_intact = match record {
             Some(record) => {
                 let own = record.header.segment == segment && record.header.lane == self.id;
-                own && verify_payload(&record, bytes).is_ok()
+                own && record.follows(*previous) && verify_payload(&record, bytes).is_ok()
             }
             None => kind != SegmentKind::Log && self.is_valid_batch(segment, within.start, bytes),
         };
-        let is_intact = is_intact || self.config.planted.repair_from_corrupt();
-        if is_intact { Unit::Intact(total) } else { Unit::Corrupt }
+        if !is_intact && !self.config.planted.repair_from_corrupt() {
+            return Unit::Corrupt;
+        }
+        *previous = crc;
+        Unit::Intact(total)
     }
 
     fn is_valid_batch(&self, segment: SegmentId, at: u32, bytes: &[u8]) -> bool {

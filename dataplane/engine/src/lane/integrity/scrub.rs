@@ -344,18 +344,19 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Verifies a log segment, record by record.
     async fn records(&self) -> Step<()> {
-        let (mut at, mut bytes) = (0, Vec::new());
+        let (mut at, mut bytes, mut previous) = (0, Vec::new(), None);
         while at < self.len {
             bytes.clear();
             let mut need = FIXED_BYTES;
-            let total = loop {
+            let (total, crc) = loop {
                 self.fill(at, need, &mut bytes).await?;
                 match decode_header(&bytes) {
                     Ok(record) if record.header.lane != self.inner.id => return Err(Stop::Corrupt),
                     Ok(record) if record.header.segment != self.segment => return Err(Stop::Corrupt),
+                    Ok(record) if !record.follows(previous) => return Err(Stop::Corrupt),
                     Ok(record) if record.total_bytes() > bytes.len() => need = record.total_bytes(),
                     Ok(record) => match verify_payload(&record, &bytes) {
-                        Ok(()) => break record.total_bytes(),
+                        Ok(()) => break (record.total_bytes(), record.crc),
                         Err(_) => return Err(Stop::Corrupt),
                     },
                     Err(RecordError::Short { need: more }) => need = more,
@@ -363,6 +364,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 }
             };
             at += total;
+            previous = Some(crc);
             yield_now().await;
         }
         Ok(())

@@ -22,12 +22,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         segment: SegmentId,
         kind: SegmentKind,
         within: Range<u32>,
+        previous: &mut Option<u32>,
     ) -> Option<Vec<u8>> {
         let segments = &self.segments;
         for chunk in segments.all().iter().filter_map(|at| self.stale_chunk(segment, kind, at)) {
             let mut bytes = Vec::new();
             loop {
-                let need = match self.check_unit(segment, kind, within.clone(), &bytes) {
+                let need = match self.check_unit(segment, kind, within.clone(), previous, &bytes) {
                     Unit::Corrupt => break,
                     Unit::Short(need) => need,
                     Unit::Intact(total) => {

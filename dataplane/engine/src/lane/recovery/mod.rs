@@ -714,7 +714,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let buf = self.pools.device().alloc(to - from).await;
         let read = self.segments.read_from(segment, nth, from as u32, buf).await?;
         let items = batch::decode(&head, &read[start - from..]);
-        Ok(items.map(|items| (header, items)))
+        Ok(items.filter(|items| header.belongs_at(at, items)).map(|items| (header, items)))
     }
 
     /// Returns an upper bound on a segment's length in bytes: the sealed length of a replica, if any is

@@ -213,6 +213,28 @@ fn corrupt_relocation_index_is_found() {
     });
 }
 
+/// Compaction would take the block of the overwritten record for dead.
+#[test]
+fn misplaced_record_is_found_and_not_compacted() {
+    run(|world| async move {
+        world.fill(true).await;
+        let lane_set = world.lane_set(0).await;
+        let payload = world.find(100 + 35);
+        let image = world.control.image(world.disk);
+        let record_at = |at: u64| {
+            let bytes = image.read(at, 512);
+            decode_header(&bytes).ok().map(|record| (at, record.header.segment.0, record.total_bytes()))
+        };
+        let (start, segment, len) = (1..=8).find_map(|back| record_at(payload - back * 512)).unwrap();
+        let at = (start - world.data_start(segment).await) as usize;
+        let neighbor = at.checked_sub(len).unwrap_or(at + len);
+        world.damage(segment, |bytes| bytes.copy_within(neighbor..neighbor + len, at)).await;
+        world.fragment_and_compact(&lane_set).await;
+        let found = findings(&lane_set).await;
+        assert!(matches!(found[..], [(it, _)] if it == segment), "{found:?}");
+    });
+}
+
 #[test]
 fn unreadable_sectors_are_found() {
     run(|world| async move {
