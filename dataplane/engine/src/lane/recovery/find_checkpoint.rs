@@ -205,9 +205,7 @@ async fn newest_up_to<C: Chunks>(
         return Err(missing);
     };
     let mut parts = Vec::new();
-    for address in &record.parts {
-        parts.push(record_at(segments, *address).await?);
-    }
+    each_dependency(segments, &record.parts, record.sequence, |part| parts.insert(0, part)).await?;
     record.merge_parts(parts);
     let is_lagging = |(segment, _, last): &&(SegmentId, u8, Option<u64>)| {
         *segment == record.segment && *last != Some(record.sequence)
@@ -229,22 +227,38 @@ pub(super) async fn read_deltas<C: Chunks>(
     record: &Checkpoint,
 ) -> Result<Vec<Vec<u8>>, LaneError> {
     let mut all = Vec::new();
-    for address in &record.earlier_deltas {
-        all.push(record_at(segments, *address).await?.delta);
-    }
+    each_dependency(segments, &record.earlier_deltas, record.sequence, |it| all.insert(0, it.delta)).await?;
     all.push(record.delta.clone());
     Ok(all)
+}
+
+/// Calls `each` with the records at `addresses`, newest first. They were written in order before checkpoint
+/// `successor`, which exposes a later checkpoint that was misdirected onto one of them.
+async fn each_dependency<C: Chunks>(
+    segments: &Segments<C>,
+    addresses: &[CheckpointAddress],
+    mut successor: u64,
+    mut each: impl FnMut(Checkpoint),
+) -> Result<(), LaneError> {
+    for address in addresses.iter().rev() {
+        let record = record_at(segments, *address, successor).await?;
+        successor = record.sequence;
+        each(record);
+    }
+    Ok(())
 }
 
 /// Reads the record at `address`, which another checkpoint depends on, from any replica that has it.
 async fn record_at<C: Chunks>(
     segments: &Segments<C>,
     address: CheckpointAddress,
+    successor: u64,
 ) -> Result<Checkpoint, LaneError> {
     let (segment, at) = address;
     let mut missing = part_lost(address);
     for Replica { chunk, .. } in segments.replicas(segment) {
         let list = CheckpointList::new(segments, segment, &chunk, segments.replica_set(segment).len() == 1);
+        let list = CheckpointList { successor: Some(successor), ..list };
         match list.record_or_duplicate(at as usize, 0).await {
             Ok(Probe::Valid(record, _)) => return Ok(*record),
             Err(FindError::Store(error)) if error == UNREACHABLE => missing = error.into(),
@@ -274,6 +288,8 @@ struct CheckpointList<'a, C: Chunks> {
     chunk: &'a C::Chunk,
     /// True if no other replica can make up for an unreadable record.
     is_only_copy: bool,
+    /// If set, only records with a lower sequence number are valid.
+    successor: Option<u64>,
     /// The offset and contents of the last read from a shared lane's chunk.
     ahead: RefCell<(usize, Vec<u8>)>,
     /// True if the start of the chunk was written with another key.
@@ -287,6 +303,7 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
             segment,
             chunk,
             is_only_copy,
+            successor: None,
             ahead: RefCell::default(),
             has_other_key: Cell::new(false),
         }
@@ -443,7 +460,8 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
         if Checkpoint::has_other_version(&bytes) {
             return Err(FindError::OtherVersion);
         }
-        Ok(Checkpoint::decode(&bytes).map(|record| (record, len)))
+        let is_in_order = |record: &Checkpoint| self.successor.is_none_or(|next| record.sequence < next);
+        Ok(Checkpoint::decode(&bytes).filter(is_in_order).map(|record| (record, len)))
     }
 
     /// Returns true if the record names this lane and segment. Bytes after the last checkpoint may be stale

@@ -108,6 +108,20 @@ fn pool() -> BufPool {
     BufPool::on_heap(PoolPlan::for_bytes(1 << 20))
 }
 
+/// A checkpoint that is misdirected onto one of its deltas must not pass for that delta.
+#[test]
+fn checkpoint_in_place_of_its_delta_is_rejected() {
+    let done = on(Some(&healthy_image()), |world| async move {
+        let (at, mut state) = world.checkpoint();
+        let byte = at as u64 - world.data_start(state.segment.0).await;
+        state.earlier_deltas = vec![(state.segment, byte as u32)];
+        world.put(at, &state).await;
+        let error = open(&world).await.open(KEY).await.map(drop).unwrap_err().to_string();
+        assert!(error.contains("unreadable checkpoint part"), "{error}");
+    });
+    done.unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 #[test]
 fn dangling_segment_reference_affects_only_its_lane() {
     let done = on(Some(&healthy_image()), |world| async move {
