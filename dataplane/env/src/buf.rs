@@ -162,6 +162,7 @@ impl Chunk {
         }
     }
 
+    #[inline]
     fn bytes(&self) -> &[u8] {
         match &self.memory {
             Memory::Slab(pages) => pages.as_bytes(),
@@ -169,6 +170,7 @@ impl Chunk {
         }
     }
 
+    #[inline]
     fn bytes_mut(&mut self) -> &mut [u8] {
         match &mut self.memory {
             Memory::Slab(pages) => pages.as_mut_bytes(),
@@ -467,6 +469,7 @@ impl BufMut {
 impl Deref for BufMut {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         let chunk = self.chunk.as_ref().expect("a buffer has its memory until it is dropped");
         &chunk.bytes()[..self.len]
@@ -474,6 +477,7 @@ impl Deref for BufMut {
 }
 
 impl DerefMut for BufMut {
+    #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
         let chunk = self.chunk.as_mut().expect("a buffer has its memory until it is dropped");
         &mut Arc::get_mut(chunk).expect("a writable buffer is unique").bytes_mut()[..self.len]
@@ -535,6 +539,20 @@ impl Buf {
         Self { inner: Inner::Heap(bytes), start: 0, len }
     }
 
+    /// Returns the length in bytes, without the cost of locating the memory.
+    #[inline]
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Returns true if the length is zero.
+    #[inline]
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
     /// Returns the `len` bytes at offset `start`, without copying.
     ///
     /// # Panics
@@ -582,6 +600,7 @@ impl Clone for Buf {
 impl Deref for Buf {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         let all = match &self.inner {
             Inner::Pooled { chunk, .. } => {
