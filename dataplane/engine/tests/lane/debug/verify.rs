@@ -14,7 +14,7 @@ use ashlar_env::Clock;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_sim::SimEnv;
 
-use super::{CLUSTER, KEY, World, run, volume};
+use super::{CLUSTER, KEY, SLOT_BYTES, World, run, volume};
 use crate::harness::faulty_disk::TestDisk;
 
 /// An effectively unlimited rate, in bytes per second.
@@ -103,6 +103,23 @@ fn corrupt_blocks_are_reported_with_owner_and_location() {
             assert_eq!(lane.report().scrub.corruptions, vec![]);
         }
         lane_set.close().await;
+    });
+}
+
+#[test]
+fn blocks_of_a_segment_without_replicas_are_reported() {
+    run(|world| async move {
+        world.fill(true).await;
+        let first = world.data_start(1).await - 8192;
+        let slot = first + (world.find(100 + 35) - first) / u64::from(SLOT_BYTES) * u64::from(SLOT_BYTES);
+        for header in [slot, slot + 4096] {
+            world.flip(header + 40).await;
+        }
+        let lane_set = open(&world).await;
+        let report = verified(&lane_set).await;
+        let is_lost = |it: &Corruption| it.blocks == (35..=35) && it.in_volume && !it.repaired;
+        assert!(!report.is_valid() && report.corruptions.iter().any(is_lost), "{report:?}");
+        lane_set.lane(KEY).unwrap().abandon().await;
     });
 }
 

@@ -190,7 +190,12 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             // A replica is briefly missing while it is rebuilt, and permanently once it is dropped.
             let exists = !matches!(outcome, ReadOutcome::Unreadable(StoreError::NotFound));
             last = (place, outcome);
-            if is_unmoved && exists {
+            // Waiting again for each block of a lost segment would take minutes.
+            let is_known_lost = place.is_some_and(|place| {
+                self.unrepairable.contains(&(place.segment, replica_index))
+                    && self.inner.has_no_copy(place.segment)
+            });
+            if is_unmoved && (exists || is_known_lost) {
                 confirmations += 1;
                 if confirmations == CONFIRMATIONS {
                     break;
@@ -205,6 +210,15 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             && !self.inner.segments.replica_set(place.segment).is_empty()
         {
             return Ok(());
+        }
+        if let Some(place) = place.filter(|place| self.inner.has_no_copy(place.segment)) {
+            let segments = &self.inner.segments;
+            if !segments.absent().is_empty()
+                || segments.all().iter().any(|index| segments.store(index).has_unlisted_members())
+            {
+                return Err(LaneError::Unavailable("no replica of a segment is reachable".into()));
+            }
+            self.unrepairable.insert((place.segment, replica_index));
         }
         self.repair_and_report(version, item, replica_index, place, &outcome).await;
         Ok(())
@@ -320,12 +334,25 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Returns the replica indexes of `segment` in read order. An encoded segment counts as replica 0.
+    /// Returns the replica indexes of `segment` in read order. An encoded segment counts as replica 0. So does
+    /// a lost one, so that reading its items fails.
     fn copies_of(&self, segment: SegmentId) -> SmallVec<[u8; REPLICAS_MAX]> {
+        if self.has_no_copy(segment) {
+            return smallvec![0];
+        }
         match self.segments.contains(segment) || self.segments.stripes().of(segment).is_none() {
             true => self.segments.read_order(segment),
             false => smallvec![0],
         }
+    }
+
+    /// Returns true if `segment` stores live data, but has neither a replica nor a stripe.
+    fn has_no_copy(&self, segment: SegmentId) -> bool {
+        if !self.segments.replica_set(segment).is_empty() || self.segments.stripes().of(segment).is_some() {
+            return false;
+        }
+        let state = self.state();
+        state.table.has_chunks(segment) && !state.table.is_empty(segment)
     }
 
     /// Reads from a replica of `segment`, or from its stripe if it has none any more.
