@@ -151,6 +151,12 @@ fn add_findings(group: &mut CheckedGroup, lane: &GroupLane, report: VerifyReport
         repaired: found.repaired,
         cause: found.what,
     }));
+    group.corruptions.extend(report.corrupt_shards.iter().map(|(location, repaired)| Corruption {
+        slot: location.slot,
+        repaired: *repaired,
+        cause: format!("shard {} of stripe {} is corrupt", location.replica, location.segment.0),
+        ..Corruption::default()
+    }));
     group.corruptions.extend(report.miscounted.iter().map(|(segment, recorded, found)| Corruption {
         segment_offset: Some((segment.0, 0)),
         cause: format!(

@@ -189,7 +189,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Compares each shard on a working device with its checksum, and marks it accordingly.
-    async fn verify_stripe(&self, stripe: &Stripe<C::Chunk>, pace: impl AsyncFn(usize, Duration)) {
+    pub(crate) async fn verify_stripe(&self, stripe: &Stripe<C::Chunk>, pace: impl AsyncFn(usize, Duration)) {
         let record = stripe.record();
         for (index, expected) in stripe.indexes().zip(&record.checksums) {
             let Some(shard) = stripe.shard(index).filter(|shard| !shard.chunk.is_failing()) else { continue };

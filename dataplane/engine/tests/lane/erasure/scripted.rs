@@ -244,6 +244,22 @@ fn a_scrub_repairs_corrupt_parity() {
 }
 
 #[test]
+fn an_online_check_reports_and_repairs_corrupt_parity() {
+    run(6, &[code(4, 2)], 200, async |fixture| {
+        fixture.settle().await;
+        fixture.corrupt(5).await;
+        let report = RefCell::<VerifyReport>::default();
+        fixture.lane.verify(u64::MAX, &report).await.unwrap();
+        let report = report.into_inner();
+        let found: Vec<_> =
+            report.corrupt_shards.iter().map(|(at, repaired)| (at.replica, *repaired)).collect();
+        assert_eq!(found, [(5, true)], "{report:?}");
+        assert!(report.is_valid() && report.corruptions.is_empty(), "{report:?}");
+        fixture.audit().await;
+    });
+}
+
+#[test]
 fn too_many_corrupt_shards_cause_errors_and_are_reported() {
     run(3, &[code(2, 1)], 200, async |fixture| {
         fixture.corrupt(0).await;

@@ -6,13 +6,14 @@
 //! the then-current version, so that verification pins neither memory nor overwritten space. Unreadable data
 //! may have been overwritten, relocated or reclaimed since its window was collected, so the map is consulted
 //! again before corruption is reported (`read`). Live counts are checked for the segments in which they did
-//! not change (`counts`).
+//! not change (`counts`). Finally, data and parity shards are compared with their checksums (`shards`).
 //!
 //! [`Lane::check`] verifies an idle lane and checks all counts.
 
 mod counts;
 mod deduplicated;
 mod read;
+mod shards;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -92,6 +93,9 @@ pub struct VerifyReport {
     pub bytes: u64,
     /// The corruptions reported individually.
     pub corruptions: Vec<Corruption>,
+    /// The corrupt shards: (location, true if it was rebuilt). The location's segment is the stripe's number, and
+    /// its replica is the shard's index.
+    pub corrupt_shards: Vec<(CorruptionLocation, bool)>,
     /// The number of further unrepaired corruptions.
     pub more_corruptions: u64,
     /// The number of segments whose live count could be checked.
@@ -114,6 +118,7 @@ impl VerifyReport {
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.corruptions.iter().all(|corruption| corruption.repaired)
+            && self.corrupt_shards.iter().all(|(_, repaired)| *repaired)
             && self.more_corruptions == 0
             && self.miscounted.is_empty()
     }
@@ -197,7 +202,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
         pass.compare_counts();
         inner.clear_corruptions(&known, &pass.locations);
-        Ok(())
+        pass.verify_shards().await
     }
 }
 

@@ -129,14 +129,19 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         (pieces, lost)
     }
 
-    /// Accounts for `bytes` read since `began`, and sleeps as the duty cycle and the rate limit require.
-    pub(super) async fn throttle(&mut self, began: ashlar_env::Instant, bytes: u64) {
+    /// Accounts for a read of `bytes`, and returns the delay that the duty cycle and the rate limit require.
+    pub(super) fn account_read(&self, bytes: u64, took: Duration) -> Duration {
         self.report.borrow_mut().bytes += bytes;
-        let env = &self.inner.env;
-        let took = env.now().since(began);
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second);
         let least = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)).saturating_sub(took);
-        self.pending_delay += least.max(took * SLEEP_RATIO);
+        least.max(took * SLEEP_RATIO)
+    }
+
+    /// Accounts for `bytes` read since `began`, and sleeps as the duty cycle and the rate limit require.
+    pub(super) async fn throttle(&mut self, began: ashlar_env::Instant, bytes: u64) {
+        let env = &self.inner.env;
+        let delay = self.account_read(bytes, env.now().since(began));
+        self.pending_delay += delay;
         if self.pending_delay >= SLEEP_MIN {
             env.sleep_until(env.now().plus(std::mem::take(&mut self.pending_delay))).await;
         } else {
