@@ -46,6 +46,11 @@ pub struct Corruption {
     pub cause: String,
 }
 
+impl Corruption {
+    /// The words by which the engine's description of a defect states that the data is still readable.
+    pub const INTACT_REPLICA: &str = "another replica is intact";
+}
+
 /// Returns the view of a check's results.
 pub fn check_view(state: &State, operation: &Operation, found: &[CheckedGroup]) -> CheckView {
     let mut view = CheckView {
@@ -129,6 +134,9 @@ fn describe(state: &State, view: &CorruptionView, cause: &str) -> String {
     }
     text += match (view.repaired, view.first_block.is_some(), view.in_volume) {
         (true, ..) => "; repaired from another replica",
+        _ if cause.contains(Corruption::INTACT_REPLICA) => {
+            ". No data is lost, and repair is automatic; if this persists, see `ashlar status`"
+        }
         (_, true, true) => {
             ". Overwrite it, or restore it from a snapshot or a backup; other data is unaffected"
         }
@@ -136,4 +144,31 @@ fn describe(state: &State, view: &CorruptionView, cause: &str) -> String {
         _ => "",
     };
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_with_an_intact_replica_is_not_to_be_overwritten() {
+        let view = CorruptionView {
+            description: String::new(),
+            group: "db".to_owned(),
+            volume: Some("db".to_owned()),
+            snapshot: None,
+            in_volume: true,
+            first_block: Some(7),
+            last_block: Some(7),
+            device: None,
+            slot: None,
+            segment: None,
+            offset_bytes: None,
+            repaired: false,
+        };
+        let state = State::default();
+        let text = describe(&state, &view, "checksum mismatch (another replica is intact)");
+        assert!(text.contains("No data is lost") && !text.contains("Overwrite"), "{text}");
+        assert!(describe(&state, &view, "checksum mismatch").contains("Overwrite"));
+    }
 }

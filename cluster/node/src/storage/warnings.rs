@@ -1,5 +1,6 @@
 //! Warnings for the operator about corrupt data, full underlying storage and groups that reject writes.
 
+use ashlar_control::service::Corruption;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{LaneError, ScrubCorruption};
 use ashlar_state::{GroupId, State, VolumeId};
@@ -95,15 +96,35 @@ fn describe_corruption(state: &State, lane: &GroupLane, corruption: &ScrubCorrup
     let cause = &corruption.what;
     match (volume, corruption.block.map(|block| lane.volume_block(block))) {
         (Some(volume), Some(block)) => format!(
-            "volume {}, block {block} of 4 KiB: {cause} ({location}); other blocks are unaffected. Overwrite \
-             the block, or restore it from a snapshot or backup",
-            volume.name
+            "volume {}, block {block} of 4 KiB: {cause} ({location}); other blocks are unaffected. {}",
+            volume.name,
+            block_advice(cause)
         ),
         _ => format!("group {}: {cause} ({location})", group_name(state, lane.group)),
+    }
+}
+
+fn block_advice(cause: &str) -> &'static str {
+    if cause.contains(Corruption::INTACT_REPLICA) {
+        "No data is lost, and repair is automatic"
+    } else {
+        // Scrubbing reports each replica on its own, so another one may still be intact.
+        "Only if reading the block fails, overwrite it, or restore it from a snapshot or backup"
     }
 }
 
 fn group_name(state: &State, id: GroupId) -> String {
     let found = state.group_by_id(id);
     found.map_or_else(|| format!("{:016x}", id.0), |(name, _)| name.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::block_advice;
+
+    #[test]
+    fn only_unreadable_blocks_are_to_be_overwritten() {
+        assert!(block_advice("checksum mismatch (another replica is intact)").starts_with("No data is lost"));
+        assert!(block_advice("checksum mismatch").starts_with("Only if reading the block fails"));
+    }
 }
