@@ -9,7 +9,11 @@ use crate::identity::NodeId;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The two nodes have no protocol version in common.
-    #[error("no common protocol version: the server supports {min} to {max}; upgrade the older node")]
+    #[error(
+        "no common protocol version: the server supports {min} to {max}; run the same release on both nodes. A \
+         development build (below version 11) cannot be upgraded in place: back up its volumes and restore them \
+         into a new cluster"
+    )]
     Version {
         /// The server's oldest version.
         min: u16,
@@ -130,4 +134,15 @@ pub enum Cause {
     /// The service dropped the request, or its reply exceeded the reply space.
     #[error("the service did not reply")]
     Unanswered,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Refusal;
+
+    #[test]
+    fn a_version_refusal_explains_how_to_leave_a_development_build() {
+        let text = Refusal::Version { min: 6, max: 6 }.to_string();
+        assert!(text.contains("cannot be upgraded in place") && text.contains("back up"), "{text}");
+    }
 }
