@@ -242,7 +242,11 @@ fn load_state(dir: &Path) -> Result<State, CliError> {
     let copy = tempfile::tempdir().map_err(read_error)?;
     let path = copy.path().join(FILE_NAME);
     std::fs::copy(&file, &path).map_err(read_error)?;
-    read_state(&path).map_err(|error| read_error(std::io::Error::other(error.to_string())))
+    read_state(&path).map_err(|error| {
+        let name = file.display().to_string();
+        let cause = error.cause.replace(&path.display().to_string(), &name);
+        CliError::new(Exit::Failed, format!("cannot check {}: {cause}", dir.display()), error.hint)
+    })
 }
 
 fn load_master_keys(path: &Path) -> Result<KeyRing, CliError> {
@@ -337,6 +341,7 @@ fn offline_report_json(report: &StoreCheck) -> Value {
         "devices": devices.collect::<Vec<_>>(),
         "lanes": lanes.collect::<Vec<_>>(),
         "locked_lanes": report.locked.iter().copied().map(key_name).collect::<Vec<_>>(),
+        "unsupported_devices": report.unsupported.iter().map(found).collect::<Vec<_>>(),
         "corruptions": report.corruptions.iter().map(found).collect::<Vec<_>>(),
         "notes": report.notes.iter().map(found).collect::<Vec<_>>(),
     })
@@ -375,9 +380,13 @@ fn offline_report_text(report: &StoreCheck) -> String {
             "lane {lane}: encrypted, not checked; pass --data and the right --master-key-file"
         ));
     }
+    lines.extend(report.unsupported.iter().map(|found| format!("not checked: {}", finding_line(found))));
     lines.extend(report.notes.iter().map(|found| format!("note: {}", finding_line(found))));
     lines.extend(report.corruptions.iter().map(|found| format!("corrupt: {}", finding_line(found))));
     lines.push(match report.corruptions.len() {
+        0 if !report.unsupported.is_empty() => {
+            format!("{} not checked", count(report.unsupported.len() as u64, "device"))
+        }
         0 if !report.locked.is_empty() => "the data that was checked is intact".to_owned(),
         0 => "no corruption found".to_owned(),
         number => format!("{} found", count(number as u64, "corruption")),

@@ -60,8 +60,8 @@ pub fn open(path: &Path) -> Result<(StoreFile, State), ApiError> {
 /// # Errors
 ///
 /// As [`open`].
-pub fn read_state(path: &Path) -> Result<State, StorageError> {
-    load(path).map(|(_, state)| state)
+pub fn read_state(path: &Path) -> Result<State, ApiError> {
+    load(path).map(|(_, state)| state).map_err(|error| to_api_error(&error, "read the control state"))
 }
 
 fn load(path: &Path) -> Result<(RedbStorage, State), StorageError> {

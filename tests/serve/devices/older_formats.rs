@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::process::Command;
 
 use ashlar_codec::crc32c;
 use ashlar_control::store::FILE_NAME;
@@ -14,6 +15,14 @@ use super::identity::assert_rejected;
 use crate::harness::node::NodeDir;
 
 const ADVICE: &str = "ashlar backup create";
+
+/// Runs an `ashlar debug` command that must fail without reporting corruption. Returns its output.
+fn refused_debug(arguments: &[&str]) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_ashlar")).arg("debug").args(arguments).output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(output.status.code() == Some(1) && !text.contains("corrupt"), "{text}");
+    text
+}
 
 #[test]
 fn an_older_data_directory_is_refused_unchanged() {
@@ -31,6 +40,9 @@ fn an_older_data_directory_is_refused_unchanged() {
         let error = dir.expect_startup_error(1);
         assert!(error.contains(&format!("layout version {layout}")), "{error}");
         assert!(error.contains(ADVICE) && !error.contains("corrupt"), "{error}");
+        let error = refused_debug(&["check", "--data", dir.data().to_str().unwrap()]);
+        assert!(error.contains(ADVICE) && error.contains(file.to_str().unwrap()), "{error}");
+        assert_eq!(error.matches(FILE_NAME).count(), 1, "{error}");
         assert!(fs::read(&file).unwrap() == before, "the file was modified");
     }
 }
@@ -63,8 +75,16 @@ fn an_older_device_is_refused_unchanged() {
     }
     let before = checksums(&device);
     let (node, path) = (dir.start(), device.to_str().unwrap());
-    assert_rejected(&node, &["device", "add", path], ADVICE);
+    let (code, output) = node.cli(&["device", "add", path]);
+    assert!(code != 0 && output.contains(ADVICE) && output.contains("--force"), "{output}");
+    assert_eq!(output.to_lowercase().matches("nothing was changed").count(), 1, "{output}");
     assert_rejected(&node, &["volume", "create", "v", "--image", path], "pool device");
     node.stop();
+    let output = refused_debug(&["check", "--device", path]);
+    assert!(output.contains(ADVICE) && output.contains("1 device not checked"), "{output}");
+    for structure in ["superblock", "slots"] {
+        let output = refused_debug(&["dump", "--device", path, structure]);
+        assert!(output.contains("the build that wrote it"), "{output}");
+    }
     assert!(checksums(&device) == before, "the device was modified");
 }

@@ -17,7 +17,7 @@ use crate::lane::{CheckReport, CorruptBlock, LaneConfig, LaneError};
 use crate::lane_set::LaneSet;
 use crate::log::{CheckpointMin, Decision, LocalCoordinator};
 use crate::segment::heap_buffer;
-use crate::store::{ChunkStore, OpenReport};
+use crate::store::{ChunkStore, OpenError, OpenReport};
 
 /// A finding of the check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -89,13 +89,15 @@ pub struct StoreCheck {
     pub notes: Vec<Finding>,
     /// The encrypted lanes that were not checked, because their keys are unknown.
     pub locked: BTreeSet<LaneKey>,
+    /// The devices that were not checked, because this release does not read their format.
+    pub unsupported: Vec<Finding>,
 }
 
 impl StoreCheck {
-    /// Returns true if every lane was checked and no corruption was found.
+    /// Returns true if every device and lane was checked and no corruption was found.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        self.corruptions.is_empty() && self.locked.is_empty()
+        self.corruptions.is_empty() && self.locked.is_empty() && self.unsupported.is_empty()
     }
 
     fn add_corruption(&mut self, device: &str, description: String) {
@@ -157,6 +159,14 @@ pub async fn check_overlays<E: Env, D: Disk>(
             Ok(store) => {
                 add_open_findings(&path, store.report(), &mut report);
                 stores.push((path, store));
+            }
+            Err(
+                error @ (OpenError::Older { .. }
+                | OpenError::Newer { .. }
+                | OpenError::UnknownFeatures { .. }),
+            ) => {
+                let description = error.to_string();
+                report.unsupported.push(Finding { device: Some(path), description, ..Finding::default() });
             }
             Err(error) => report.add_corruption(&path, error.to_string()),
         }

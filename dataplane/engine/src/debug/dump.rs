@@ -49,6 +49,9 @@ pub enum DumpError {
     /// Neither superblock is valid.
     #[error("neither superblock is readable ({0}), so the device's layout is unknown")]
     Superblock(DecodeError),
+    /// The device has the format of another release.
+    #[error("this release does not read the device's format ({0}); dump it with the build that wrote it")]
+    Unsupported(DecodeError),
     /// The lane is encrypted.
     #[error("the lane is encrypted, so only its slot headers can be dumped")]
     Encrypted,
@@ -63,10 +66,11 @@ pub enum DumpError {
 /// [`DumpError`]. A corrupt structure is reported in the text and is not an error.
 pub async fn dump<D: Disk>(disk: &D, target: DumpTarget) -> Result<String, DumpError> {
     let device = RawDevice { disk, pool: BufPool::on_heap(PoolPlan { limits: [1; 5] }) };
-    if target == DumpTarget::Superblock {
+    let superblock = device.superblock().await;
+    if target == DumpTarget::Superblock && !matches!(superblock, Err(DumpError::Unsupported(_))) {
         return device.superblocks().await;
     }
-    let superblock = device.superblock().await?;
+    let superblock = superblock?;
     match target {
         DumpTarget::Superblock => device.superblocks().await,
         DumpTarget::Fences => device.fences(&superblock).await,
@@ -122,7 +126,12 @@ impl<D: Disk> RawDevice<'_, D> {
             Some(at) if first.is_err() => self.superblock_at(at).await?,
             _ => first,
         };
-        first.or(second).map_err(DumpError::Superblock)
+        first.or(second).map_err(|error| match error {
+            DecodeError::Older(_) | DecodeError::Newer(_) | DecodeError::Features(_) => {
+                DumpError::Unsupported(error)
+            }
+            _ => DumpError::Superblock(error),
+        })
     }
 
     async fn superblocks(&self) -> Result<String, DumpError> {

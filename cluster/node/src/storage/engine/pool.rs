@@ -299,6 +299,13 @@ fn format_reason(error: &FormatError, state: &State) -> Reason {
             "check that this is the right disk (`lsblk -f`), because device names can change between boots. \
              If nothing on it is needed, --force erases it"
         }
+        FormatError::Occupied(OpenError::Older { found }) => {
+            let cause = format!("the device has format version {found}, which this release no longer reads");
+            return Reason::new(ApiErrorKind::Invalid, cause).hint(
+                "back up its volumes with the build that wrote it (`ashlar backup create`), and restore them \
+                 into this cluster. Once nothing on it is needed, --force erases it",
+            );
+        }
         FormatError::Unresponsive => return failed(error),
         _ => "",
     };
