@@ -194,7 +194,8 @@ pub trait Chunk: Clone + 'static {
         ready(None)
     }
 
-    /// Durably seals the chunk at `seal.length`. Repeating the same seal succeeds.
+    /// Durably seals the chunk at `seal.length`. Repeating the same seal succeeds, and rewrites the slot's header if
+    /// that is damaged.
     fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static;
 }
 

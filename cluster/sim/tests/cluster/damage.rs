@@ -52,6 +52,11 @@ fn lowering_the_count_repairs_the_remaining_replica() {
 }
 
 #[test]
+fn slot_headers_are_restored_by_a_scrub_and_before_lowering_the_count() {
+    crate::run_seeds(2, &[], |seed| scripts::destroyed_headers("slot_headers_are", seed, seed % 2 == 1));
+}
+
+#[test]
 fn drain_rebuilds_unreadable_chunks() {
     crate::run_seeds(1, &["damage: BadSector read and repaired"], |seed| {
         scripts::unreadable_drain_source("drain_rebuilds_unreadable", seed)

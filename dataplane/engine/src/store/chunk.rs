@@ -25,9 +25,10 @@ use ashlar_env::sync::{DetachOnDrop, WaitList};
 use ashlar_env::{Disk, Env};
 use smallvec::SmallVec;
 
+use super::device::Side;
 use super::{ChunkStore, Inner};
 use crate::chunks::{Chunk, ChunkStat, Seal, StoreError};
-use crate::format::store::{Content, Label};
+use crate::format::store::{Content, Label, SlotHeader};
 use crate::ids::Epoch;
 
 /// The lifecycle state of a chunk. See the diagram in the module documentation.
@@ -331,7 +332,10 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         self.store.detacher.run(async move {
             match claimed? {
                 Some(before) => write_seal(&store, &entry, seal, before, is_writer).await,
-                None => await_seal(&store, &entry, seal).await,
+                None => {
+                    await_seal(&store, &entry, seal).await?;
+                    restore_header(&store, &entry, seal).await
+                }
             }
         })
     }
@@ -414,6 +418,43 @@ impl<E: Env, D: Disk> Chunk for LocalChunk<E, D> {
     fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static {
         self.begin_seal(epoch, seal)
     }
+}
+
+/// Rewrites the header of a sealed chunk if a copy of it is damaged. Otherwise only a restart would read it.
+async fn restore_header<E: Env, D: Disk>(
+    store: &Inner<E, D>,
+    entry: &ChunkEntry,
+    seal: Seal,
+) -> Result<(), StoreError> {
+    let (superblock, content) = (store.superblock.get(), Content::Sealed(entry.label, seal));
+    for side in [Side::A, Side::B] {
+        if store.device.is_failed() {
+            break;
+        }
+        let offset = side.at(superblock.geometry.slot_start(entry.slot));
+        let page = store.device.disk.read(offset, store.device.page().await).await;
+        let header = page.ok().and_then(|page| SlotHeader::decode(page.first_chunk()?).ok());
+        if header
+            .is_some_and(|it| (it.device, it.slot, it.content) == (superblock.device, entry.slot, content))
+        {
+            continue;
+        }
+        store.detacher.wait_until(&entry.changed, || !entry.writing_header.replace(true)).await;
+        let written = if entry.state.get() == State::Sealed(seal) {
+            // The damaged copy comes first, so that a torn write cannot destroy the only intact one.
+            match side {
+                Side::A => store.table.borrow_mut().second_first.remove(&entry.slot),
+                Side::B => store.table.borrow_mut().second_first.insert(entry.slot),
+            };
+            store.write_header(entry.slot, content).await
+        } else {
+            Err(StoreError::NotFound)
+        };
+        entry.writing_header.set(false);
+        entry.changed.notify();
+        return written;
+    }
+    Ok(())
 }
 
 /// Writes the buffers of an append concurrently, without copying them.

@@ -8,7 +8,7 @@ use ashlar_engine::format::store::{Content, HEADER_BYTES, SlotHeader};
 use ashlar_engine::ids::{LaneKey, SegmentKind};
 use ashlar_env::disk::Durability;
 use ashlar_env::{Disk, Env};
-use ashlar_sim::{Crash, Failure, Report};
+use ashlar_sim::{Crash, Damage, Failure, Report};
 use ashlar_state::Group;
 use futures_lite::future::zip;
 
@@ -200,6 +200,40 @@ pub fn corrupt_remaining_replica(test: &str, seed: u64) -> Result<Report, Failur
         review(&script.bed);
         let is_repaired = script.bed.damage.entries.borrow().is_empty();
         script.ensure("repair", is_repaired, "the only replica is damaged").await;
+        ballast.verify().await;
+    })
+}
+
+/// Destroys both copies of the slot headers of the log, and restarts all nodes after a scrub. If `is_lowered`, only
+/// the first replica is damaged, and the count is lowered to 1 instead of the scrub.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn destroyed_headers(test: &str, seed: u64, is_lowered: bool) -> Result<Report, Failure> {
+    run(test, seed, Planted::default(), 2, async move |script| {
+        let first = script.bed.machine_of(script.group().replica_nodes[0]).expect("the node exists");
+        script.move_to(&first).await;
+        let (bed, ballast) = (&script.bed, script.ballast(1 << 20).await);
+        let mut chunks: Vec<_> = review(bed).into_values().flatten().collect();
+        chunks.retain(|it| {
+            it.id.kind == SegmentKind::Log && it.seal.is_some() && (!is_lowered || it.node == first.name)
+        });
+        script.ensure("script", !chunks.is_empty(), "there is no chunk to damage").await;
+        for chunk in chunks {
+            for copy in [chunk.slot, chunk.slot + SECTOR_BYTES] {
+                bed.control.damage(chunk.disk, copy, Damage::BitRot).expect("the header is durable");
+            }
+        }
+        if is_lowered {
+            script.submit(set_replicas(script.tenant.name(), 1, 1)).await;
+        } else {
+            first.scrub(LaneKey(script.group().id.0)).await;
+        }
+        script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
+        let _disruption = bed.disrupt();
+        bed.machines.iter().for_each(|machine| machine.crash(Crash::Power));
+        bed.machines.iter().for_each(|machine| machine.start());
+        bed.await_health().await;
         ballast.verify().await;
     })
 }

@@ -88,7 +88,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> bool {
         let is_obsolete = || !self.segments.contains(segment) || !self.state().table.has_chunks(segment);
         if self.verified_end(segment, kind, replica_index, len).await == len || is_obsolete() {
-            return true;
+            return self.restore_header(segment, kind, replica_index).await || is_obsolete();
         }
         if self.check().is_err() || self.segments.is_unresponsive(segment, replica_index) {
             return false;

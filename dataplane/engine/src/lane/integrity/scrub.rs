@@ -24,7 +24,7 @@ use ashlar_env::spawn::yield_now;
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Env, Instant};
 
-use crate::chunks::{Chunks, StoreError};
+use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::debug::scan::{CorruptRange, scan};
 use crate::format::batch::{self, HEADER_BYTES};
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
@@ -144,6 +144,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             for replica_index in inner.segments.replica_set(segment).iter() {
                 let pass = Pass { inner, segment, kind, len, replica_index, bytes_per_second };
                 pass.run().await;
+                // After a failure, the next pass retries.
+                inner.restore_header(segment, kind, replica_index).await;
             }
             if !inner.continue_scrub(bytes).await {
                 return;
@@ -194,6 +196,26 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.scrub.borrow_mut().segment_done(bytes);
         yield_now().await;
         true
+    }
+
+    /// Has the store verify and repair the slot header of a sealed replica. Returns false if it cannot. The header of
+    /// an open replica is rewritten when it is sealed.
+    pub(super) async fn restore_header(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        replica_index: u8,
+    ) -> bool {
+        if self.check().is_err() || self.segments.is_unresponsive(segment, replica_index) {
+            return false;
+        }
+        let (store, id) =
+            (self.segments.store(replica_index), self.segments.find(segment, kind, replica_index));
+        let Some((stat, chunk)) = store.stat(id).zip(store.open(id)) else { return false };
+        match stat.sealed {
+            Some(seal) => self.segments.with_timeout(chunk.seal(self.epoch, seal)).await.is_ok(),
+            None => true,
+        }
     }
 
     /// Verifies the data and parity shards of `stripe`, and reports those that cannot be repaired.
