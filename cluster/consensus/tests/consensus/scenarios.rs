@@ -230,6 +230,21 @@ fn a_dead_voter_is_replaced_after_its_removal() {
 }
 
 #[test]
+fn five_voters_become_three_while_one_rack_would_have_a_majority() -> Verdict {
+    let mut world = World::new(1, Config::default(), 5, 0)?;
+    // Moving node 1 turns racks of 2 + 2 + 1 nodes into 1 + 3 + 1, and back.
+    for (rack, voters) in [("rack-1", 3), ("rack-0", 5)] {
+        let profile = Profile { domain: rack.to_owned(), eligible: true };
+        world.request(id(1), Request::SetProfile(id(1), profile))?;
+        world.run_until(5000 * MS, "changing the voters", |world| {
+            world.node(id(1)).unwrap().members().voters().count() == voters
+        })?;
+        world.converge(5000 * MS)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_cluster_of_one_serves_promptly_after_a_restart_or_a_pause() -> Verdict {
     let mut world = World::new(1, Config::default(), 1, 0)?;
     let first = world.serving(id(1)).unwrap();

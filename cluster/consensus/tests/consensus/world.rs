@@ -377,14 +377,20 @@ impl World {
     /// Returns the members, if all hold a lease, none is leaving, and the number of voters is right.
     fn settled_members(&self) -> Option<Vec<NodeId>> {
         let members = self.node(self.leader()?)?.members();
-        let eligible = members.iter().filter(|(_, member)| member.profile.eligible).count();
+        let mut racks: BTreeMap<&str, usize> = BTreeMap::new();
+        for (_, member) in members.iter().filter(|(_, member)| member.profile.eligible) {
+            *racks.entry(member.profile.domain.as_str()).or_default() += 1;
+        }
+        // With 3 or more racks, the quorum must survive the loss of any, so none may have 3 of 5 voters.
+        let per_rack_max: usize = if racks.len() >= 3 { 2 } else { 5 };
+        let candidates: usize = racks.values().map(|count| per_rack_max.min(*count)).sum();
         let is_settled = members.iter().all(|(id, member)| {
             let is_serving = member.lease == LeaseState::Active && self.serving(id).is_some();
             is_serving
                 && self.node(id).unwrap().members() == members
                 && (member.profile.eligible || !member.voter)
         });
-        let has_voters = members.voters().count() == (eligible.min(5) - 1) | 1;
+        let has_voters = members.voters().count() == (candidates.min(5) - 1) | 1;
         (is_settled && has_voters).then(|| members.iter().map(|(id, _)| id).collect())
     }
 
