@@ -96,8 +96,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             _ => Some(inner.reserve_bytes(more).await.map_err(|error| error.refused(what, more))?),
         };
         if size_bytes < before {
-            // The range must read as zeros if the volume grows again.
-            inner.clear_locked(volume, size_bytes, before, Clear::Unmap).await?;
+            // The range must read as zeros if the volume grows again. A partial last block is unmapped as a
+            // whole: zeroing its bytes could leave it mapped beyond the new end, where no flatten finds it.
+            let end = blocks_of(before) << BLOCK_SHIFT;
+            inner.clear_locked(volume, size_bytes, end, Clear::Unmap).await?;
         }
         inner.log_control_locked(Control::Resize { volume, size_bytes }).await
     }

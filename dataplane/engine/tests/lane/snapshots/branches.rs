@@ -359,3 +359,23 @@ fn a_snapshot_from_before_the_flatten_still_depends_on_the_parent() {
         assert_eq!(lane.report().volumes[0].mapped_bytes, 25 * 4096, "the parent's holes take no space");
     });
 }
+
+#[test]
+fn a_flattened_clone_of_a_shrunk_volume_shares_no_block_beyond_its_end() {
+    run(|world| async move {
+        let lane = world.create(&world.format().await).await;
+        // The old and the new end are inside adjacent blocks.
+        let volume = lane.create_volume(id(1), 4096 + 1536).await.unwrap();
+        write(&lane, volume, 0, 4096 + 1536, 7).await;
+        lane.resize_volume(volume, 1024).await.unwrap();
+        let origin = lane.snapshot().await.unwrap();
+        let clone = lane.clone_volume(id(2), origin, volume).await.unwrap();
+        lane.flatten(clone).await.unwrap();
+        lane.delete_volume(volume).await.unwrap();
+        lane.retire_snapshot(origin).await.unwrap();
+        let report = lane.check().await.unwrap();
+        assert!(report.is_valid() && report.blocks == 1, "{report:?}");
+        lane.resize_volume(clone, 8192).await.unwrap();
+        assert!(read(&lane, clone, 0, 8192).await == [&filled(1024, 7)[..], &[0; 7168]].concat());
+    });
+}
