@@ -159,11 +159,16 @@ async fn newest_up_to<C: Chunks>(
     let is_only_copy = !segments.is_replicated() || (segments.is_shared() && committed.is_none());
     let mut chunks = segments.list();
     chunks.retain(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
+    let listed = &chunks;
     let mut lasts = Vec::new();
     for batch in chunks.chunks(if segments.is_shared() { CONCURRENT_LISTS } else { 1 }) {
         let reads = batch.iter().map(|(replica_index, stat)| async move {
             let chunk = segments.store(*replica_index).open(stat.id)?;
-            let list = CheckpointList::new(segments, stat.id.segment, &chunk, is_only_copy);
+            // A segment that was written with 1 replica still relies on its duplicates once the lane has more.
+            let has_other_replica =
+                listed.iter().any(|(at, other)| at != replica_index && other.id.segment == stat.id.segment);
+            let list =
+                CheckpointList::new(segments, stat.id.segment, &chunk, is_only_copy || !has_other_replica);
             Some((list.last(committed, sequence_max).await, list.has_other_key.get()))
         });
         lasts.extend(join(reads).await);

@@ -12,7 +12,7 @@ use crate::harness::helpers::{filled, id, read};
 use crate::harness::world::{LANE, SimLane, World, tiny};
 use crate::seeds::reproducible;
 
-const DISK_BYTES: u64 = 8 << 20;
+pub const DISK_BYTES: u64 = 8 << 20;
 const BLOCKS: u64 = 160;
 const ROUNDS: u8 = 24;
 
@@ -37,12 +37,12 @@ async fn checkpoints(world: &World) -> BTreeMap<u64, Vec<u64>> {
 }
 
 /// Returns the disk offsets, in bytes, of the newest checkpoint and its duplicate.
-async fn newest(world: &World) -> Vec<u64> {
+pub async fn newest(world: &World) -> Vec<u64> {
     checkpoints(world).await.pop_last().expect("there is a checkpoint").1
 }
 
 /// Flips a bit at offset `byte` from each of `offsets`. A second call undoes the corruption.
-async fn flip_bits(world: &World, offsets: &[u64], byte: usize) {
+pub async fn flip_bits(world: &World, offsets: &[u64], byte: usize) {
     let pool = BufPool::on_heap(PoolPlan::for_bytes(4 << 20));
     for offset in offsets {
         let mut sector = raw(world).read(*offset, pool.alloc(512).await).await.unwrap();

@@ -1,4 +1,4 @@
 //! Recovery after crashes and from corrupt checkpoints.
 
-mod corrupt_checkpoints;
+pub mod corrupt_checkpoints;
 mod crash_points;

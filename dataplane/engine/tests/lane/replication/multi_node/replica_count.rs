@@ -2,6 +2,7 @@
 
 use super::takeover::{read, write};
 use super::*;
+use crate::lane::recovery::corrupt_checkpoints::{DISK_BYTES, flip_bits, newest};
 
 impl Cluster {
     /// Gives node `at` an empty store.
@@ -103,6 +104,28 @@ fn empty_stores_are_no_evidence() {
         cluster.crash(0);
         let lane = cluster.open(Some(0)).await.unwrap();
         assert_eq!((read(&lane, 0).await, read(&lane, 1).await), (Ok(1), Ok(2)));
+    });
+}
+
+#[test]
+fn duplicate_of_a_checkpoint_is_used_after_a_raise() {
+    let size = Size { slots: DISK_BYTES as u32 / THREE_NODES.slot_bytes, ..THREE_NODES };
+    script_on(size, 1, as_on_a_node, |mut cluster| async move {
+        cluster.control_state.is_local.set(true);
+        let local = cluster.create_on(1).await;
+        write(&local, 0, 1).await.unwrap();
+        local.abandon().await;
+        let offsets = newest(&cluster.world).await;
+        assert_eq!(offsets.len(), 2);
+        flip_bits(&cluster.world, &offsets[..1], 0).await;
+
+        // This owner commits the checkpoint, and crashes before it writes one of its own.
+        cluster.control_state.is_local.set(false);
+        cluster.set_owner(1);
+        drop(cluster.open(None).await.unwrap());
+        cluster.crash(1);
+        cluster.restart(1);
+        assert_eq!(read(&cluster.open(None).await.unwrap(), 0).await, Ok(1));
     });
 }
 
