@@ -311,7 +311,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             volumes: volumes.collect(),
             snapshots: snapshots.collect(),
             discarded: discarded.collect(),
-            segments: state.table.sorted().into_iter().map(|entry| self.segment_record(entry)).collect(),
+            segments: state
+                .table
+                .sorted()
+                .into_iter()
+                .map(|entry| self.segment_record(entry, false))
+                .collect(),
             reflinks: state.table.reflinks.at_barrier().collect(),
             thick: frozen.volumes.iter().filter(|volume| volume.thick).map(|volume| volume.number).collect(),
             open: self.unsealed_segments(),
@@ -325,9 +330,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Builds the checkpoint entry of a segment. Relocation targets are listed only if the segment has live data
     /// now or had some at the last full checkpoint, because an unreferenced target may be deleted as soon as the
-    /// checkpoint is durable.
-    pub(super) fn segment_record(&self, (id, segment): (SegmentId, &Segment)) -> SegmentRecord {
-        let is_referenced = segment.saved > 0 || segment.live.now() > 0;
+    /// checkpoint is durable. `has_old_addresses` is true if the checkpoint's maps predate a readdressing. They
+    /// then have references that the live counts omit, so all targets are listed.
+    pub(super) fn segment_record(
+        &self,
+        (id, segment): (SegmentId, &Segment),
+        has_old_addresses: bool,
+    ) -> SegmentRecord {
+        let is_referenced = has_old_addresses || segment.saved > 0 || segment.live.now() > 0;
         SegmentRecord {
             id,
             kind: segment.kind,

@@ -182,11 +182,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let base = self.checkpointer.base.borrow();
         let written = self.checkpointer.records.borrow();
         let state = self.state();
+        // Deltas omit readdressing. Only an interim checkpoint can follow it, and that frees no segment.
+        let has_old_addresses = self.compactor.has_uncommitted_addresses();
         let (mut segments, mut removed_segments) = (Vec::new(), Vec::new());
         for (id, segment) in state.table.changed() {
             match segment {
                 // Record the base's live count: recovery accounts for the deltas when it applies them.
-                Some(segment) => segments.push(self.segment_record((id, segment))),
+                Some(segment) => segments.push(self.segment_record((id, segment), has_old_addresses)),
                 None => removed_segments.push(id),
             }
         }

@@ -10,6 +10,7 @@
 //!
 //! * only blocks with a single reference, from one volume, are readdressed;
 //! * the last checkpoint records every relocation (`are_relocations_committed`);
+//! * interim checkpoints keep the relocations of segments that readdressing has left without live data;
 //! * nothing is relocated or reflinked until the next checkpoint is durable (`has_uncommitted_addresses`).
 
 use std::ops::ControlFlow;

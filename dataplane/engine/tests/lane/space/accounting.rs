@@ -174,6 +174,47 @@ fn segment_table_stays_bounded_under_overwrites() {
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+/// The block is written, relocated and readdressed between two full checkpoints, so its first segment has live data
+/// at neither. A recovery from an interim checkpoint still refers to that segment.
+#[test]
+fn a_readdressed_block_survives_a_crash_after_an_interim_checkpoint() {
+    const HOT: u64 = 63 * 4096;
+    let config = LaneConfig { relocated_ratio_max: 0, delta_bytes_max: 4 << 10, ..tiny(7) };
+    let sim = reproducible(Sim::new(7, Profile::fault_free()));
+    let control = sim.control();
+    let mut world = World::new(&control, config, DiskGeometry::of_bytes(8 << 20));
+    world.slot_bytes = 128 << 10;
+    let chaos = control.node("chaos", 1);
+    control.goal_on(chaos, 0, |env| async move {
+        let lane = world.create(&world.format().await).await;
+        let volume = lane.create_volume(id(1), HOT + 4096).await.unwrap();
+        write(&lane, volume, 0, 4096, 7).await;
+        let full_checkpoints = lane.activity().checkpoints;
+        for _ in 0..40 {
+            write(&lane, volume, HOT, 4096, 1).await;
+        }
+        lane.reclaim_space().await.unwrap();
+        // The deltas outgrow their limit, so a full checkpoint starts while an interim one is due.
+        let writer = lane.clone();
+        world.control.spawn_on(world.node, world.reactor, move |_| async move {
+            loop {
+                write(&writer, volume, HOT, 4096, 2).await;
+            }
+        });
+        while lane.activity().interim_checkpoints == 0 {
+            env.sleep_until(env.now().plus(Duration::from_micros(2))).await;
+            assert_eq!(lane.activity().checkpoints, full_checkpoints);
+        }
+        assert!(lane.activity().readdressed > 0);
+        drop(lane);
+        world.restart(Crash::Power);
+        let (lane, _) = world.open().await.unwrap();
+        assert_eq!(read(&lane, volume, 0, 4096).await, &filled(4096, 7)[..]);
+        assert!(lane.check().await.unwrap().is_valid());
+    });
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// The segment table of 1 TB does not fit into one checkpoint segment. Neither does that of 1000 tiny
 /// segments.
 #[test]
