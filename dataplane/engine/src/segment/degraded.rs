@@ -4,11 +4,12 @@
 //!
 //! | Source | Reads |
 //! |---|---|
-//! | 0 | the data shard; if that fails, like source 1 |
+//! | 0 | the data shard; if that fails, is slow or is known to be corrupt, like source 1 |
 //! | 1 | the same range of the best k other shards |
 //! | 2 and above | likewise, without the shards of one set of m-1 |
+//! | last | the data shard, however slow or suspect; if that fails, like source 1 |
 //!
-//! With at most m bad shards, one of the sources uses none of them.
+//! With at most m bad shards, one of the sources uses none of them. A slow shard does not count as bad.
 
 use std::cell::Cell;
 
@@ -71,13 +72,13 @@ impl DecodeBuffers {
 fn source_count(code: Code) -> usize {
     let others = code.shards() - 1;
     let sets = (0..code.parity() - 1).fold(1, |sets, chosen| sets * (others - chosen) / (chosen + 1));
-    2 + if code.parity() > 1 { sets } else { 0 }
+    3 + if code.parity() > 1 { sets } else { 0 }
 }
 
 /// Returns the bit mask of the shards that source `nth` of shard `index` does not read.
 fn excluded(code: Code, index: u8, nth: usize) -> u32 {
     let own = 1 << index;
-    let Some(nth) = nth.checked_sub(2) else { return own };
+    let Some(nth) = nth.checked_sub(2).filter(|_| nth + 1 < source_count(code)) else { return own };
     // The next greater number with as many bits set.
     let next = |set: &u32| {
         let carried = set + (1 << set.trailing_zeros());
@@ -85,6 +86,11 @@ fn excluded(code: Code, index: u8, nth: usize) -> u32 {
     };
     let sets = std::iter::successors(Some((1 << (code.parity() - 1)) - 1), next);
     own | sets.filter(|set| set & own == 0).nth(nth).expect("the sequence is endless")
+}
+
+/// Returns true if reading `shard` is worth trying. A failed device of this node may still be readable.
+fn may_be_readable<K: Chunk>(shard: &Shard<K>) -> bool {
+    shard.chunk.is_local() || !shard.chunk.is_failing()
 }
 
 impl<C: Chunks> Inner<C> {
@@ -171,6 +177,16 @@ impl<C: Chunks> Segments<C> {
                 None => {}
             }
         }
+        // Source 0 may have avoided the shard in favor of others that have turned out to be damaged.
+        if nth + 1 == source_count(code)
+            && let Some(shard) = stripe.shard(*index).filter(may_be_readable)
+            && let Some(buf) = buf.take()
+        {
+            match shard.chunk.read(offset, buf).await {
+                Ok(buf) => return Ok(buf),
+                Err(failed) => error = Some(failed),
+            }
+        }
         let _permit = self.inner.decode_buffers.acquire(code.data() * len).await;
         let sources = self.read_sources(stripe, excluded(code, *index, nth), offset, len, &mut error).await;
         if sources.len() < code.data() {
@@ -201,8 +217,7 @@ impl<C: Chunks> Segments<C> {
         while sources.len() < needed {
             let left = stripe.indexes().filter(|index| excluded >> index & 1 == 0);
             let mut left: Vec<_> = left.filter_map(|index| Some((index, stripe.shard(index)?))).collect();
-            // A failed device of this node may still be readable.
-            left.retain(|(_, shard)| shard.chunk.is_local() || !shard.chunk.is_failing());
+            left.retain(|(_, shard)| may_be_readable(shard));
             if sources.len() + left.len() < needed {
                 break;
             }
@@ -315,7 +330,7 @@ mod tests {
                 let sets: BTreeSet<_> =
                     (1..source_count(code)).map(|nth| excluded(code, index, nth)).collect();
                 let is_valid = |set: &u32| set >> index & 1 == 1 && set >> code.shards() == 0;
-                assert!(sets.iter().all(is_valid) && sets.len() == source_count(code) - 1, "{code}");
+                assert!(sets.iter().all(is_valid) && sets.len() == source_count(code) - 2, "{code}");
                 let shards = || 0..data + parity;
                 for (one, other) in shards().flat_map(|one| shards().map(move |other| (one, other))) {
                     let bad: u32 = 1 << index | 1 << one | 1 << other;

@@ -10,6 +10,7 @@ use ashlar_engine::lane::{LaneError, VerifyReport};
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::stripe::{Code, ShardStatus};
 use ashlar_env::disk::{Disk, DiskError, Durability};
+use ashlar_env::join::join_until;
 use ashlar_env::{Buf, Clock, Env};
 use ashlar_sim::{Crash, DiskGeometry, Prng, Profile, Sim, SimEnv};
 
@@ -214,6 +215,25 @@ fn reads_avoid_hung_devices() {
         let started = fixture.env.now();
         assert_eq!(fixture.read_errors().await, []);
         assert!(fixture.env.now().since(started) < Duration::from_secs(20));
+    });
+}
+
+#[test]
+fn a_read_waits_for_a_slow_shard_if_the_parity_is_corrupt() {
+    run(3, &[code(2, 1)], 200, async |fixture| {
+        fixture.settle().await;
+        fixture.corrupt(2).await;
+        let placement = fixture.placement();
+        let first = placement.iter().flatten().min_by_key(|id| (id.segment, id.position())).unwrap();
+        let slow = &fixture.world.disk_states[placement.iter().position(|ids| ids.contains(first)).unwrap()];
+        slow.hangs.set(true);
+        let resume = async {
+            fixture.settle().await;
+            slow.hangs.set(false);
+        };
+        let errors = join_until(resume, [fixture.read_errors()]).await.remove(0).unwrap();
+        assert_eq!(errors, []);
+        assert!(!slow.hangs.get(), "no read has needed the slow shard");
     });
 }
 
