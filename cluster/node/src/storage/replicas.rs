@@ -5,13 +5,13 @@
 //! time, so sweeps also repeat.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{Epoch, LaneId, LaneKey};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneKey};
 use ashlar_engine::lane_set::lane_of;
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
@@ -28,17 +28,22 @@ const SWEEP_DELAY: Duration = Duration::from_secs(10);
 /// The longest time between two sweeps. One that finds nothing does no I/O.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maximum number of consecutive attempts to delete only the replicas or only the shards of a lane.
+/// Maximum number of consecutive attempts to delete a part of a lane.
 const PART_ATTEMPTS: usize = 4;
 
-/// Returns the part of a shared lane that does not belong on this node, if the other part does.
-fn lost_part(state: &State, key: LaneKey) -> Option<LaneId> {
+/// Returns a predicate for the chunks of a shared lane that do not belong on this node, if others do.
+///
+/// These are the chunks that the owner does not list. It sees all shards of a shard node, but only one replica index
+/// of a replica node, which may have had another index before.
+fn lost_part(state: &State, key: LaneKey) -> Option<impl Fn(ChunkId) -> bool + Send + use<>> {
     let (_, group) = state.group_of_lane(GroupId(key.0))?;
-    match (group.replica_index(state.local_node()), group.shard_index(state.local_node())) {
-        (None, Some(_)) => Some(lane_of(key)),
-        (Some(_), None) => Some(lane_of(key).shards()),
-        _ => None,
-    }
+    let replica = group.replica_index(state.local_node());
+    let has_shards = group.shard_index(state.local_node()).is_some();
+    let is_lost = move |id: ChunkId| {
+        (id.lane == lane_of(key) && replica != Some(usize::from(id.position())))
+            || (id.lane == lane_of(key).shards() && !has_shards)
+    };
+    (replica.is_some() || has_shards).then_some(is_lost)
 }
 
 /// Deletes this node's chunks of shared groups.
@@ -104,7 +109,11 @@ impl<P: Platform> StoredReplicas<P> {
             let shared: BTreeSet<_> =
                 stored.iter().copied().filter(|key| pool.chunks().is_shared(*key)).collect();
             let chunks = shared.iter().flat_map(|key| pool.chunks().list(Some(*key)));
-            let parts: BTreeSet<_> = chunks.map(|stat| stat.id.lane).collect();
+            // One chunk stands for all those with its replica or shard index.
+            let mut parts = BTreeMap::<LaneKey, BTreeMap<_, ChunkId>>::new();
+            for id in chunks.map(|stat| stat.id) {
+                parts.entry(id.lane.key).or_default().insert((id.lane, id.position()), id);
+            }
             (stored, shared, parts)
         });
         let Ok((mut stored, shared, parts)) = listing.await else { return true };
@@ -117,7 +126,11 @@ impl<P: Platform> StoredReplicas<P> {
             }
         };
         let state = self.control.state();
-        let has_lost_part = |key: &LaneKey| lost_part(&state, *key).is_some_and(|part| parts.contains(&part));
+        let has_lost_part = |key: &LaneKey| {
+            lost_part(&state, *key)
+                .zip(parts.get(key))
+                .is_some_and(|(is_lost, ids)| ids.values().copied().any(is_lost))
+        };
         stored.retain(|key| deleted.contains(key) || is_garbage(&state, key) || has_lost_part(key));
         if stored.is_empty() || self.rollback.is_rolled_back() || state.is_pool_unconfirmed() {
             return true;
@@ -140,7 +153,7 @@ impl<P: Platform> StoredReplicas<P> {
         is_complete
     }
 
-    /// Deletes the replicas of a lane of which this node keeps shards, or the reverse. Returns false after a failure.
+    /// Deletes the [`lost_part`] of a lane. Returns false after a failure.
     async fn discard_lost_part(&self, key: LaneKey) -> bool {
         // The owner still uses this node, so each of its epochs interrupts the deletion.
         for _ in 0..PART_ATTEMPTS {
@@ -148,10 +161,11 @@ impl<P: Platform> StoredReplicas<P> {
                 return false;
             }
             let state = self.control.state();
-            let Some(part) = lost_part(&state, key) else { return true };
+            let Some(is_lost) = lost_part(&state, key) else { return true };
             let last_epoch = Epoch(state.lane_writer(GroupId(key.0), 0).epoch);
-            let deleted =
-                self.dispatcher.on_pool(async move |pool| pool.chunks().discard_part(part, last_epoch).await);
+            let deleted = self
+                .dispatcher
+                .on_pool(async move |pool| pool.chunks().discard_part(key, last_epoch, is_lost).await);
             match deleted.await {
                 Ok(Ok(false)) => {}
                 Ok(Ok(true)) | Err(_) => return true,

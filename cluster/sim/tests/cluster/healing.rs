@@ -27,6 +27,11 @@ fn healing_seeds_that_have_failed() {
 }
 
 #[test]
+fn healing_deletes_the_chunks_of_a_former_replica_index() {
+    run_cases("healing_deletes_the_chunks", &[Case::ReturnWithOtherIndex]);
+}
+
+#[test]
 fn healing_replaces_a_lost_voter_and_its_replica() {
     assert_within(FAILOVER_MAX, |seed| scripts::lost_voter("healing_replaces", seed));
 }

@@ -12,7 +12,7 @@ use ashlar_engine::store::ChunkStore;
 use ashlar_engine::stripe::Code;
 use ashlar_engine::testing::is_valid_stripe;
 use ashlar_env::Env;
-use ashlar_sim::Profile;
+use ashlar_sim::{DiskId, Profile};
 use ashlar_state::{FailureDomain, Group, GroupId, NodeRole, State};
 
 use crate::cluster::testbed::Testbed;
@@ -148,10 +148,10 @@ pub async fn redundancy_problem(bed: &Testbed) -> Option<String> {
     Some(format!("group {name} is not known to be healthy: {:?}, {:?}", group.replica_nodes, group.members))
 }
 
-/// Lists the chunks in the durable contents of the machine's disks, with the data of each sealed shard.
-async fn chunks_on(bed: &Testbed, machine: &Machine) -> Vec<(ChunkId, Vec<u8>)> {
+/// Lists the chunks in the durable contents of the machine's `disks`, with the data of each sealed shard.
+pub(super) async fn chunks_on(bed: &Testbed, machine: &Machine, disks: &[DiskId]) -> Vec<(ChunkId, Vec<u8>)> {
     let mut chunks = Vec::new();
-    for disk in machine.bays.disks() {
+    for &disk in disks {
         let copy = bed.control.disk_from("copy", machine.plan.disk, &bed.control.image(disk));
         bed.control.set_disk_faults(copy, Some(Profile::fault_free().disk));
         match ChunkStore::open(bed.env.clone(), bed.env.open_disk(copy)).await {
@@ -178,7 +178,7 @@ async fn chunk_problem(bed: &Testbed) -> Option<String> {
     let mut stripes = BTreeMap::<_, (Code, Vec<_>)>::new();
     for machine in bed.with_role(NodeRole::Storage) {
         let node = state.find_node(&machine.name).expect("a member has a record").node_id;
-        for (chunk, data) in chunks_on(bed, &machine).await {
+        for (chunk, data) in chunks_on(bed, &machine, &machine.bays.disks()).await {
             let group = state.group_of_lane(GroupId(chunk.lane.key.0)).map(|(_, group)| group);
             let home = group.filter(|it| it.shard_nodes.get(usize::from(chunk.position())) == Some(&node));
             if let Some(code) = home.and_then(|it| it.policy.erasure_code).filter(|_| !data.is_empty()) {

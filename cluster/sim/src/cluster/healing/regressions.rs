@@ -4,10 +4,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_sim::{Crash, Failure, Rate, Report};
-use ashlar_state::{Action, SnapshotName};
+use ashlar_state::{Action, MoveCause, SnapshotName, State};
 use futures_lite::future::zip;
 
-use super::checks::{await_exact_chunks, await_repair};
+use super::checks::{await_exact_chunks, await_repair, chunks_on};
 use crate::cluster::dedup::optimize;
 use crate::cluster::directed::{Loss, Script, group_plan, run_adjusted};
 use crate::cluster::testbed::Cut;
@@ -40,6 +40,8 @@ pub enum Case {
     InterruptedRebuild,
     /// The former owner of a block store loses a disk, and must close it.
     LossUnderBlockStore,
+    /// A node gets another replica index while a disk is missing. The chunks of the former index must be deleted.
+    ReturnWithOtherIndex,
 }
 
 /// Runs `case` on nodes with 2 devices. The cluster must then heal, with all data and without a stray chunk.
@@ -51,12 +53,18 @@ pub fn run(test: &str, seed: u64, case: Case) -> Result<Report, Failure> {
         group.is_thin = true;
         for node in nodes {
             (node.devices, node.redundancy, node.lanes.dedup.shares_unique_blocks) = (2, 1, true);
+            if case == Case::ReturnWithOtherIndex {
+                node.placement.rebalance = false;
+            }
             if case == Case::FailureDuringCompaction {
                 (node.lanes.checkpoint_bytes, node.lanes.free_share_min) = (64 << 10, 255);
             }
         }
     };
-    let nodes = if matches!(case, Case::DrainAfterDiskLoss | Case::InterruptedRebuild) { 4 } else { 3 };
+    let nodes = match case {
+        Case::DrainAfterDiskLoss | Case::InterruptedRebuild | Case::ReturnWithOtherIndex => 4,
+        _ => 3,
+    };
     let measured = run_adjusted(test, seed, nodes, Planted::default(), adjust, async move |script| {
         script.fill(&script.owner(), 40).await;
         play(script, case).await;
@@ -124,9 +132,39 @@ async fn play(script: &mut Script, case: Case) {
                 owner.start();
             }
             Case::LossUnderBlockStore => lose_disk_under_block_store(script).await,
+            Case::ReturnWithOtherIndex => return_with_other_index(script).await,
         }
     };
     bed.in_time("the script", steps).await;
+}
+
+async fn return_with_other_index(script: &Script) {
+    let (bed, machine, group) = (&script.bed, script.replicas().remove(0), script.tenant.name().clone());
+    let (from, to) = (script.id_of(&machine), script.id_of(&script.outsider()));
+    let disks = machine.bays.disks();
+    let disk = if chunks_on(bed, &machine, &disks[..1]).await.is_empty() { disks[1] } else { disks[0] };
+    let path = machine.bays.unplug(&bed.control, disk);
+    script.fill(&script.owner(), 10).await;
+    bed.wait_until(|| machine.bays.stale_handles() == 0).await;
+    await_repair(bed).await;
+    script.submit(Action::ReplaceMember { group: group.clone(), from, to, cause: MoveCause::Balance }).await;
+    let has_left =
+        |state: &State| state.stored_group_count(from) == 0 && state.tombstones_of(from).next().is_none();
+    bed.wait_until(|| bed.machines.iter().all(|it| it.state().is_some_and(|state| has_left(&state)))).await;
+    let add_replica = Action::SetGroupPolicy {
+        group,
+        compression: None,
+        replicas: Some(4),
+        erasure_code: None,
+        min_replicas: Some(2),
+        failure_domain: None,
+    };
+    script.submit(add_replica).await;
+    bed.wait_until(|| script.group().replica_index(from) == Some(3)).await;
+    machine.bays.plug(&path, disk);
+    let has_former = chunks_on(bed, &machine, &[disk]).await.iter().any(|(id, _)| id.position() != 3);
+    script.ensure("script", has_former, "the disk has no chunk of the former replica").await;
+    bed.await_health().await;
 }
 
 async fn interrupt_creation(script: &Script) {

@@ -156,15 +156,20 @@ impl<E: Env, D: Disk> Pool<E, D> {
         Ok(())
     }
 
-    /// Like [`Self::discard_shared`], but deletes only the replicas or only the shards, which are the chunks of `lane`.
+    /// Like [`Self::discard_shared`], but deletes only the chunks that match.
     /// Returns false if a later owner has interrupted that.
     ///
     /// # Errors
     /// The first error from a store.
-    pub async fn discard_part(&self, lane: LaneId, last_epoch: Epoch) -> Result<bool, StoreError> {
+    pub async fn discard_part(
+        &self,
+        key: LaneKey,
+        last_epoch: Epoch,
+        matches: impl Fn(ChunkId) -> bool,
+    ) -> Result<bool, StoreError> {
         let mut timeouts = DeviceTimeouts::new(&self.inner.env);
-        self.delete_shared(lane.key, last_epoch, |other| other == lane, &mut timeouts).await?;
-        Ok(self.fence_of(lane.key) <= last_epoch)
+        self.delete_shared(key, last_epoch, matches, &mut timeouts).await?;
+        Ok(self.fence_of(key) <= last_epoch)
     }
 
     /// Deletes the chunks of `key` that match, until an owner with an epoch above `last_epoch` fences the lane.
@@ -172,11 +177,11 @@ impl<E: Env, D: Disk> Pool<E, D> {
         &self,
         key: LaneKey,
         last_epoch: Epoch,
-        matches: impl Fn(LaneId) -> bool,
+        matches: impl Fn(ChunkId) -> bool,
         timeouts: &mut DeviceTimeouts<'_, E>,
     ) -> Result<(), StoreError> {
         self.share(key);
-        for stat in self.list(Some(key)).into_iter().filter(|stat| matches(stat.id.lane)) {
+        for stat in self.list(Some(key)).into_iter().filter(|stat| matches(stat.id)) {
             if self.fence_of(key) > last_epoch {
                 break;
             }
