@@ -369,7 +369,9 @@ impl Machine {
     }
 
     /// Returns `None` while a disk is faulty, and otherwise a number that every disk fault increases.
+    ///
+    /// An absence lasts until the disk is reopened, even if an idle node has reported good health meanwhile.
     pub fn fault_generation(&self) -> Option<u64> {
-        (self.faulty_disks.get() == 0).then(|| self.fault_generation.get())
+        (self.faulty_disks.get() == 0 && !self.bays.has_disk_to_reopen()).then(|| self.fault_generation.get())
     }
 }

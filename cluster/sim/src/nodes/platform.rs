@@ -1,7 +1,7 @@
 //! The platform of a simulated node: its reactors, and its disks by path.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -34,6 +34,8 @@ pub struct Bays {
     history: RefCell<Vec<DiskId>>,
     /// The flags of removed disks, which live as long as the node has a handle to them.
     removed: RefCell<Vec<Weak<AtomicBool>>>,
+    /// The disks that are connected again after a removal, until the node opens them.
+    returned: RefCell<BTreeSet<DiskId>>,
     written_bytes: Arc<AtomicU64>,
 }
 
@@ -60,6 +62,9 @@ impl Bays {
     /// Connects `disk` at the unused `path`.
     pub fn plug(&self, path: &str, disk: DiskId) {
         tracing::info!(path, ?disk, "plug");
+        if self.history.borrow().contains(&disk) {
+            self.returned.borrow_mut().insert(disk);
+        }
         self.history.borrow_mut().push(disk);
         self.last_attachment.set(self.last_attachment.get() + 1);
         let attachment = Attachment {
@@ -77,6 +82,7 @@ impl Bays {
         let attachment = self.by_path.borrow_mut().remove(&path).expect("found above");
         attachment.is_gone.store(true, Ordering::Relaxed);
         self.removed.borrow_mut().push(Arc::downgrade(&attachment.is_gone));
+        self.returned.borrow_mut().remove(&disk);
         tracing::info!(path, ?disk, "unplug");
         control.unplug_disk(disk);
         path
@@ -102,6 +108,12 @@ impl Bays {
     /// only to I/O, so an idle node may find out long after the disk has returned.
     pub fn stale_handles(&self) -> u8 {
         self.removed.borrow().iter().filter(|flag| flag.strong_count() > 0).count() as u8
+    }
+
+    /// Returns true if the node has yet to reopen a disk that has returned. It must first notice the removal,
+    /// and then needs a quorum.
+    pub fn has_disk_to_reopen(&self) -> bool {
+        !self.returned.borrow().is_empty()
     }
 
     /// Returns the number of bytes that have been written to all disks.
@@ -207,6 +219,7 @@ impl DiskAccess for SimPlatform {
         let info = DiskInfo { size_bytes: NOMINAL_BYTES, ..self.env.open_disk(attachment.disk).info() };
         let lock = Arc::new(attachment);
         locks.insert(lock.disk, Arc::downgrade(&lock));
+        self.bays.returned.borrow_mut().remove(&lock.disk);
         Ok(SimOpenDisk { lock, info })
     }
 

@@ -99,7 +99,10 @@ async fn play(script: &mut Script, case: Case) {
                     bed.wait_until(|| replica.bays.stale_handles() == 0).await;
                     await_repair(bed).await;
                     replica.bays.plug(&path, disk);
+                    let is_faulty = || replica.fault_generation().is_none();
+                    script.ensure("model", is_faulty(), "the fault ends before the disk is reopened").await;
                     bed.await_health().await;
+                    bed.in_time("reopening the disk", bed.wait_until(|| !is_faulty())).await;
                 }
                 if case == Case::DrainOfReturnedDisk {
                     disks.run_event(Some(DiskEvent::Replacement)).await;
