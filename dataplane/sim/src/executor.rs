@@ -22,6 +22,7 @@ use crate::event::Kind;
 use crate::faults::{DiskFaults, Policy, Profile};
 use crate::marks::Marks;
 use crate::mesh::SimMesh;
+use crate::net::LinkFault;
 use crate::node::{NodeId, SimEnv};
 use crate::planted::Planted;
 use crate::rng::{Prng, Rate};
@@ -271,7 +272,7 @@ fn choose(rng: &mut Prng, policy: Policy, ready: usize) -> usize {
     }
 }
 
-/// Moves woken tasks to the run queue, or to their node's held list if it is paused.
+/// Moves woken tasks to the run queue, or to their node's held list if their reactor is suspended.
 fn take_woken(world: &World) {
     let woken = std::mem::take(&mut *world.inbox.woken.lock().expect("no waker panics"));
     let mut tasks = world.tasks.borrow_mut();
@@ -279,7 +280,7 @@ fn take_woken(world: &World) {
     for id in woken {
         let Some(task) = tasks.all.get(&id) else { continue };
         let node = nodes.get_mut(task.node);
-        if node.paused_until > world.now.get() {
+        if node.is_suspended(task.reactor, world.now.get()) {
             node.held.push(id);
         } else {
             tasks.ready.push(id);
@@ -293,7 +294,7 @@ fn poll(world: &Rc<World>, id: TaskId) {
     let paused = {
         let mut nodes = world.nodes.borrow_mut();
         let node = nodes.get_mut(task.node);
-        let paused = node.paused_until > world.now.get();
+        let paused = node.is_suspended(task.reactor, world.now.get());
         if paused {
             node.held.push(id);
         }
@@ -403,6 +404,12 @@ impl Control {
     /// Overrides the fault rates of `disk`. `None` restores those of the profile.
     pub fn set_disk_faults(&self, disk: DiskId, faults: Option<DiskFaults>) {
         self.world.disks.borrow_mut().media(disk).faults = faults;
+    }
+
+    /// Makes the operations of `disk` wait without an error, or lets them continue. The hang outlasts crashes.
+    pub fn set_disk_hung(&self, disk: DiskId, is_hung: bool) {
+        self.world.log(Kind::Fault, u64::from(disk.0), u64::from(is_hung), 3);
+        crate::disk::set_hung(&self.world, disk, is_hung);
     }
 
     /// Repairs all media faults of `disk`: latent errors, bit rot, and lost and misdirected writes.
@@ -519,6 +526,19 @@ impl Control {
         });
     }
 
+    /// Stops or resumes the tasks of one reactor, while the others keep running. A crash ends the hang.
+    pub fn set_reactor_hung(&self, node: NodeId, reactor: u16, is_hung: bool) {
+        self.world.log(Kind::Pause, u64::from(node.0), u64::from(is_hung), u64::from(reactor));
+        let mut nodes = self.world.nodes.borrow_mut();
+        let node = nodes.get_mut(node);
+        if is_hung {
+            node.hung_reactors.insert(reactor);
+        } else if node.hung_reactors.remove(&reactor) {
+            // Tasks that are still suspended for another reason are held again when they are chosen.
+            self.world.tasks.borrow_mut().ready.append(&mut node.held);
+        }
+    }
+
     /// Advances the node's clock, as if the whole machine had been suspended. Running timers are unaffected.
     pub fn jump_clock(&self, node: NodeId, ahead: Duration) {
         let ns = ahead.as_nanos() as u64;
@@ -541,13 +561,19 @@ impl Control {
         self.world.net.borrow_mut().set_path_down(from, to, path, is_down);
     }
 
+    /// Starts or ends a fault of the one-way path between two nodes, on all networks.
+    pub fn set_link_fault(&self, from: NodeId, to: NodeId, fault: Option<LinkFault>) {
+        self.world.log(Kind::Path, u64::from(from.0), u64::from(to.0), 2 * u64::from(fault.is_some()));
+        self.world.net.borrow_mut().set_link_fault(from, to, fault);
+    }
+
     /// Partitions two nodes from each other, or heals the partition.
     pub fn set_partition(&self, a: NodeId, b: NodeId, is_down: bool) {
         self.set_path_down(a, b, None, is_down);
         self.set_path_down(b, a, None, is_down);
     }
 
-    /// Permanently disables resets, losses, stalls and refusals, and heals all cuts, for a liveness phase.
+    /// Permanently disables resets, losses, stalls and refusals, and heals all links, for a liveness phase.
     pub fn heal_network(&self) {
         self.world.net.borrow_mut().heal();
     }

@@ -50,7 +50,7 @@ pub use executor::{Control, Crash, Failure, Report, Sim};
 pub use faults::{DiskFaults, Profile};
 pub use marks::Marks;
 pub use mesh::SimMesh;
-pub use net::{SimAccepted, SimListener, SimStream};
+pub use net::{LinkFault, SimAccepted, SimListener, SimStream};
 pub use node::{NodeId, SimEnv};
 pub use planted::Planted;
 pub use rng::{Prng, Rate, parse_seed};

@@ -1,6 +1,7 @@
 //! Nodes, their reactors, and the environment that each reactor's tasks receive.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
@@ -53,7 +54,9 @@ pub(crate) struct Node {
     pub incarnation: u32,
     /// The end of the current pause, in nanoseconds.
     pub paused_until: u64,
-    /// Tasks that became runnable during the pause.
+    /// The reactors that run no task.
+    pub hung_reactors: BTreeSet<u16>,
+    /// Tasks that became runnable during the pause, or on a hung reactor.
     pub held: Vec<TaskId>,
     /// The node's clock at the start of the simulation, in nanoseconds. `clock_ppm` is its drift.
     clock_start: u64,
@@ -82,6 +85,7 @@ impl Nodes {
             alive: true,
             incarnation: 0,
             paused_until: 0,
+            hung_reactors: BTreeSet::new(),
             held: Vec::new(),
             clock_start: rng.below(1 << 40),
             clock_ppm,
@@ -108,6 +112,7 @@ impl Nodes {
         let node = self.get_mut(id);
         node.alive = false;
         node.incarnation += 1;
+        node.hung_reactors.clear();
         node.held.clear();
         node.envs.clear();
         node.incarnation
@@ -121,6 +126,11 @@ impl Nodes {
 }
 
 impl Node {
+    /// Returns true if `reactor` runs no task at true time `ns`.
+    pub fn is_suspended(&self, reactor: u16, ns: u64) -> bool {
+        self.paused_until > ns || self.hung_reactors.contains(&reactor)
+    }
+
     /// Advances the clock by `ns` nanoseconds.
     pub fn jump(&mut self, ns: u64) {
         self.clock_start = self.clock_start.saturating_add(ns);

@@ -28,7 +28,7 @@ pub(crate) type TaskId = u64;
 pub(crate) type DueKey = (u64, u64, u64);
 
 /// A callback that the simulator runs at a scheduled time.
-type Action = Box<dyn FnOnce(&Rc<World>)>;
+pub(crate) type Action = Box<dyn FnOnce(&Rc<World>)>;
 
 /// A scheduled event.
 pub(crate) enum Due {
@@ -189,6 +189,8 @@ impl World {
     /// Drops all tasks and events to break the world's reference cycles.
     pub fn tear_down(&self) {
         self.nodes.borrow_mut().kill_all();
+        let hung = std::mem::take(&mut self.disks.borrow_mut().hung);
+        drop(hung);
         loop {
             let (all, due) = {
                 let mut tasks = self.tasks.borrow_mut();

@@ -137,7 +137,7 @@ impl SimDisk {
     ) -> Operation<T> {
         let slot: Shared<T> = Rc::new(RefCell::new(Slot { result: None, waker: None }));
         let (disk, shared) = (self.clone(), Rc::clone(&slot));
-        self.world().after(timing.effect_ns, move |world| {
+        super::schedule(self.world(), self.id, timing.effect_ns, move |world| {
             if disk.has_crashed() {
                 return;
             }

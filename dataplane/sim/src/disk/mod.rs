@@ -14,6 +14,8 @@
 //! **Hot removal** is a power failure of the disk alone. All operations of the handles that were open,
 //! including those in flight, fail with `DiskError::Gone`.
 //!
+//! **A hang** delays the effect of all operations until it ends, or until the disk is removed.
+//!
 //! **Dropped futures.** The operation owns the buffer and continues without its future, as in the kernel.
 //!
 //! **Reported errors.** Sectors that are unreadable until rewritten. A failed write, of which any part may
@@ -40,7 +42,7 @@ use std::rc::Rc;
 use crate::executor::Crash;
 use crate::node::NodeId;
 use crate::rng::digest;
-use crate::world::World;
+use crate::world::{Action, World};
 
 pub use file_system::Allocator;
 pub(crate) use file_system::FileSystem;
@@ -140,6 +142,8 @@ impl DiskImage {
 #[derive(Default)]
 pub(crate) struct Disks {
     all: Vec<Media>,
+    /// The disks that hang, each with the operations that wait for it.
+    pub hung: BTreeMap<DiskId, Vec<Action>>,
 }
 
 impl Disks {
@@ -192,8 +196,29 @@ pub(crate) fn crash(world: &World, node: NodeId, how: Crash) {
     }
 }
 
+/// Starts or ends a hang. The operations that have waited then take effect in any order.
+pub(crate) fn set_hung(world: &World, id: DiskId, is_hung: bool) {
+    let hung = &mut world.disks.borrow_mut().hung;
+    if is_hung {
+        hung.entry(id).or_default();
+    } else {
+        hung.remove(&id).into_iter().flatten().for_each(|operation| world.after(0, operation));
+    }
+}
+
+/// Runs `operation` after `delay_ns`, or later if the disk then hangs.
+fn schedule(world: &World, id: DiskId, delay_ns: u64, operation: impl FnOnce(&Rc<World>) + 'static) {
+    world.after(delay_ns, move |world| {
+        if let Some(waiting) = world.disks.borrow_mut().hung.get_mut(&id) {
+            return waiting.push(Box::new(operation));
+        }
+        operation(world);
+    });
+}
+
 /// Hot-removes a disk.
 pub(crate) fn unplug(world: &World, id: DiskId) {
+    set_hung(world, id, false);
     let mut disks = world.disks.borrow_mut();
     let media = disks.media(id);
     media.unplug(media.faults.unwrap_or(world.profile.disk).drop_at_crash, &world.marks);

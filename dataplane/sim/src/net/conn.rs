@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::task::Waker;
 
-use super::{ConnId, NetState, Side, name};
+use super::{ConnId, LinkFault, NetState, Side, name};
 use crate::event::Kind;
 use crate::executor::Crash;
 use crate::node::NodeId;
@@ -14,6 +14,9 @@ use crate::world::World;
 
 /// How long a sender retransmits before it aborts the connection, in nanoseconds.
 const RETRANSMIT_TIMEOUT_NS: u64 = 60_000_000_000;
+
+/// The payload of an Ethernet frame, which is the unit in which a crawling link delivers.
+const PACKET_BYTES: usize = 1448;
 
 /// The state of one side's socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,20 +168,20 @@ fn deliver(world: &Rc<World>, id: ConnId, side: Side) {
     let Some(conn) = net.conns.get(&id) else { return };
     let (from, to, path) = (conn.ends[side].node, conn.ends[1 - side].node, conn.path);
     let cut = net.is_path_down(from, to, path);
+    let fault = net.link_faults.get(&(from, to)).copied();
     let conn = net.conn(id).expect("the connection was just looked up");
     loop {
         let [near, far] = if side == 0 { [0, 1] } else { [1, 0] };
         let pipe = &conn.ends[near].out;
-        if pipe.in_flight.front().is_none_or(|&(due, _)| due > now) {
-            return;
-        }
+        let Some((_, segment)) = pipe.in_flight.front().filter(|(due, _)| *due <= now) else { return };
+        let is_too_large = matches!(fault, Some(LinkFault::DropsAbove { bytes }) if segment.len() > bytes);
         if pipe.stalled_until > now {
             let wait = pipe.stalled_until - now;
             world.after(wait, move |world| deliver(world, id, side));
             return;
         }
         let silent = conn.ends[far].state == SocketState::PoweredOff && !world.nodes.borrow().get(to).alive;
-        if cut || silent {
+        if cut || silent || is_too_large {
             retransmit_later(world, conn, id, side);
             return;
         }
@@ -188,7 +191,13 @@ fn deliver(world: &Rc<World>, id: ConnId, side: Side) {
         }
         let pipe = &mut conn.ends[near].out;
         pipe.stuck_since = None;
-        let (_, bytes) = pipe.in_flight.pop_front().expect("the front segment was just checked");
+        let (due, mut bytes) = pipe.in_flight.pop_front().expect("the front segment was just checked");
+        if let Some(LinkFault::Crawls { bytes_per_second }) = fault {
+            if bytes.len() > PACKET_BYTES {
+                pipe.in_flight.push_front((due, bytes.split_off(PACKET_BYTES)));
+            }
+            pipe.stalled_until = now + bytes.len() as u64 * 1_000_000_000 / bytes_per_second;
+        }
         pipe.in_flight_bytes -= bytes.len();
         world.log(Kind::Arrive, name(id, far), bytes.len() as u64, 0);
         if bytes.is_empty() {

@@ -7,6 +7,7 @@
 //! * sends and receives are short, and split at arbitrary bytes;
 //! * segments are delayed with a long tail but stay in order, and loss appears as a longer delay;
 //! * a direction stalls for seconds;
+//! * a link passes only small packets, or crawls ([`LinkFault`]);
 //! * a connection is reset at any point, and the two sides notice at different times, with or without the
 //!   bytes that were in flight;
 //! * after a power failure the peer gets no response until its retransmissions time out or the node restarts
@@ -49,12 +50,28 @@ pub(crate) fn name(id: ConnId, side: Side) -> u64 {
     id << 1 | side as u64
 }
 
+/// A way in which one direction of a link works only partly. Connections can still be established.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkFault {
+    /// Larger segments are lost, as after an MTU mismatch. The first one blocks its connection.
+    DropsAbove {
+        /// The largest segment that passes.
+        bytes: usize,
+    },
+    /// The throughput is limited, as by heavy packet loss.
+    Crawls {
+        /// The rate of each connection; not 0.
+        bytes_per_second: u64,
+    },
+}
+
 /// All connections and listeners.
 pub(crate) struct NetState {
     seed: u64,
     conns: BTreeMap<ConnId, Conn>,
     listeners: BTreeMap<u64, ListenerState>,
     down_paths: BTreeSet<(NodeId, NodeId, Option<u8>)>,
+    link_faults: BTreeMap<(NodeId, NodeId), LinkFault>,
     faults_disabled: bool,
     next_id: u64,
     next_port: u16,
@@ -77,6 +94,7 @@ impl NetState {
             conns: BTreeMap::new(),
             listeners: BTreeMap::new(),
             down_paths: BTreeSet::new(),
+            link_faults: BTreeMap::new(),
             faults_disabled: false,
             next_id: 1,
             next_port: 49_152,
@@ -106,6 +124,13 @@ impl NetState {
         }
     }
 
+    pub fn set_link_fault(&mut self, from: NodeId, to: NodeId, fault: Option<LinkFault>) {
+        match fault {
+            Some(fault) => self.link_faults.insert((from, to), fault),
+            None => self.link_faults.remove(&(from, to)),
+        };
+    }
+
     fn is_path_down(&self, from: NodeId, to: NodeId, path: u8) -> bool {
         self.down_paths.contains(&(from, to, None)) || self.down_paths.contains(&(from, to, Some(path)))
     }
@@ -113,6 +138,7 @@ impl NetState {
     pub fn heal(&mut self) {
         self.faults_disabled = true;
         self.down_paths.clear();
+        self.link_faults.clear();
     }
 
     pub fn open_sides(&self, node: NodeId) -> usize {
