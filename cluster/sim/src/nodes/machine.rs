@@ -29,7 +29,7 @@ use super::plan::{Membership, NodePlan, SLOT_BYTES};
 use super::platform::{Bays, SimPlatform};
 use crate::host::Volume;
 
-/// The duration of a write to the control store.
+/// The duration of a write to a healthy control store.
 const CONTROL_SYNC_TIME: Duration = Duration::from_millis(1);
 
 /// The port for other nodes.
@@ -71,6 +71,8 @@ pub struct Machine {
     control: Control,
     planted: Planted,
     control_disk: RefCell<MemoryDisk>,
+    /// The duration of a write to the control store, which a restart does not change.
+    control_sync_time: Cell<Duration>,
     /// The token with which the node joins its cluster, unless it is the founder.
     join_token: RefCell<Option<JoinToken>>,
     starts: Cell<u64>,
@@ -112,6 +114,7 @@ impl Machine {
             control: control.clone(),
             planted,
             control_disk: RefCell::new(control_disk),
+            control_sync_time: Cell::new(CONTROL_SYNC_TIME),
             join_token: RefCell::default(),
             starts: Cell::new(0),
             handle: RefCell::default(),
@@ -156,7 +159,7 @@ impl Machine {
         self.starts.set(self.starts.get() + 1);
         self.terminate.take();
         self.exited.take();
-        self.control_disk.borrow().set_latency(CONTROL_SYNC_TIME);
+        self.control_disk.borrow().set_latency(self.control_sync_time.get());
         let machine = Rc::clone(self);
         self.control.spawn_on(self.id, self.plan.reactors, |env| async move {
             match machine.serve().await {
@@ -251,6 +254,13 @@ impl Machine {
     pub fn hang_control_store(&self) {
         self.log("hang the control store");
         self.control_disk.borrow().set_latency(Duration::from_secs(3600));
+    }
+
+    /// Sets the duration of each later write to the control store. `None` restores the usual one.
+    pub fn slow_control_store(&self, sync_time: Option<Duration>) {
+        self.log(format_args!("the control store takes {sync_time:?} per write"));
+        self.control_sync_time.set(sync_time.unwrap_or(CONTROL_SYNC_TIME));
+        self.control_disk.borrow().set_latency(self.control_sync_time.get());
     }
 
     pub fn copy_control_store(&self) -> MemoryDisk {
