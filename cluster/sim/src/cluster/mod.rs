@@ -25,6 +25,7 @@ pub mod lifecycle;
 pub mod many_groups;
 pub mod members;
 pub(crate) mod nemesis;
+pub mod partial;
 pub mod paths;
 mod plan;
 mod probe;

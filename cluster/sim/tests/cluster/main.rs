@@ -14,6 +14,7 @@ mod lifecycle;
 mod many_groups;
 mod members;
 mod nodes;
+mod partial;
 mod sites;
 mod targets;
 mod transfer;

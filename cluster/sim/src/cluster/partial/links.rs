@@ -1,0 +1,1 @@
+//! Links that are broken, or that work only partly.

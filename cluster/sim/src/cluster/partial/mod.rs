@@ -1,0 +1,9 @@
+//! Parts that work only by halves, and the progress that hosts make meanwhile.
+
+pub mod erasure;
+pub mod links;
+pub mod owners;
+pub mod redundancy;
+pub mod saturation;
+pub mod state_disks;
+pub mod status;

@@ -1,0 +1,1 @@
+//! Saturating load on all paths, with minimal buffers and windows.

@@ -1,0 +1,1 @@
+//! Erasure-coded groups with nodes down.

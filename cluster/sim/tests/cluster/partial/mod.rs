@@ -1,0 +1,9 @@
+//! Partial failures.
+
+mod erasure;
+mod links;
+mod owners;
+mod redundancy;
+mod saturation;
+mod state_disks;
+mod status;

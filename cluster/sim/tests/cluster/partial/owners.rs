@@ -1,0 +1,1 @@
+//! Hung reactors, and hung or slow devices.

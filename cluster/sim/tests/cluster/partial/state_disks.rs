@@ -1,0 +1,1 @@
+//! Slow disks below the control state.

@@ -1,0 +1,1 @@
+//! What the cluster reports during faults.
