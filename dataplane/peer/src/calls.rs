@@ -112,6 +112,8 @@ struct State {
     cancels: Vec<Tag>,
     /// No deadline is earlier. `None` if there is none.
     expiry: Option<Instant>,
+    /// True while requests stay queued, so that the connection can drain.
+    is_paused: bool,
 }
 
 /// The state of one service.
@@ -242,13 +244,24 @@ impl Calls {
 
     /// Starts to use a new connection.
     pub fn connected(&self, windows: &Windows) {
+        assert!(self.is_drained(), "a request is sent on at most one connection");
         let mut state = self.state.borrow_mut();
-        let is_sent = |slot: &Slot| matches!(slot.phase, Phase::Sent { .. });
-        assert!(!state.slots.iter().any(is_sent), "a request is sent on at most one connection");
+        state.is_paused = false;
         for (channel, window) in state.channels.iter_mut().zip(windows) {
             let is_ignored = self.has_bug(Planted::WindowIgnored);
             channel.credit = Credit::new(if is_ignored { u32::MAX } else { *window });
         }
+    }
+
+    /// Holds back the unsent requests, or releases them. A new connection releases them too.
+    pub fn set_paused(&self, is_paused: bool) {
+        self.state.borrow_mut().is_paused = is_paused;
+        self.work.notify();
+    }
+
+    /// Returns true if every request that was sent has been answered.
+    pub fn is_drained(&self) -> bool {
+        !self.state.borrow().slots.iter().any(|slot| matches!(slot.phase, Phase::Sent { .. }))
     }
 
     /// Fails all calls. That includes the unsent ones, which would otherwise overtake those that were lost.
@@ -378,7 +391,7 @@ impl Role for Calls {
             outbox.push(Kind::Cancel(tag), &Args::default(), []);
         }
         let mut idle_channels = 0;
-        while outbox.has_space() && idle_channels < SERVICES_MAX {
+        while !state.is_paused && outbox.has_space() && idle_channels < SERVICES_MAX {
             let channel = state.turn;
             state.turn = (channel + 1) % SERVICES_MAX;
             idle_channels = if self.send_one(state, channel, outbox) { 0 } else { idle_channels + 1 };

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
@@ -17,17 +18,28 @@ use crate::connection;
 use crate::destination::Destination;
 use crate::endpoint::Shared;
 use crate::error::{CallError, ConnectionError};
-use crate::handshake::dial;
+use crate::handshake::introduce;
 use crate::hello::{Hello, Purpose, Terms};
 use crate::identity::NodeId;
 use crate::link::Link;
+use crate::routing::tunnel::Path;
+use crate::routing::{Route, RouteWatch};
 use crate::timer::race;
+
+/// The interval at which a client without a connection checks its route.
+const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a client holds back new requests, so that it can change its path without failing those in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+/// The first and the longest pause between such attempts, while the old path still works.
+const DRAIN_PAUSES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(32);
 
 /// The properties of an established connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionInfo {
-    /// The server's address.
+    /// The address of the server, or of the relay.
     pub address: SocketAddr,
+    /// The node that relays the connection.
+    pub relay: Option<NodeId>,
     /// The negotiated protocol version.
     pub version: u16,
     /// False if frames are sent in the clear.
@@ -40,6 +52,8 @@ pub struct ConnectionInfo {
 /// * **Order:** a service receives a client's requests in the order of submission, each at most once.
 /// * **Failure:** calls wait while the client connects. When the connection is lost, or no address can be
 ///   reached, all calls fail at once. Nothing is sent twice.
+/// * **Path:** the client follows [`Config::routes`](crate::Config::routes). Leaving a path that still works fails
+///   no call.
 pub struct Client<E> {
     inner: Rc<Inner<E>>,
 }
@@ -141,50 +155,108 @@ impl<E: Env> Inner<E> {
         let (env, limits) = (&self.shared.env, &self.shared.config.backoff);
         let mut backoff = *limits.start();
         loop {
-            let error = match self.connect_any().await {
-                Ok((link, terms, address)) => {
+            let route = self.watch_route().get();
+            let connected = async { Some(self.connect_any(route).await) };
+            let error = match race(connected, self.await_new_route(route)).await {
+                None => continue,
+                Some(Ok((link, terms, path))) => {
                     let since = env.now();
-                    self.calls.connected(&terms.windows);
-                    let Terms { version, is_encrypted, .. } = terms;
-                    self.set_status(Ok(ConnectionInfo { address, version, is_encrypted }));
-                    let outdated = poll_fn(|_| match self.shared.versions().contains(&version) {
-                        // The connection polls this again before it sends anything.
-                        true => Poll::Pending,
-                        false => Poll::Ready(ConnectionError::Protocol("an outdated protocol version")),
-                    });
-                    let error =
-                        race(outdated, connection::run(&self.shared, self.peer, link, &*self.calls)).await;
+                    let Err(error) = self.run(link, terms, (route, path)).await else { continue };
                     // A peer that accepts and then fails at once must not cause a tight loop.
                     if env.now().since(since) >= *limits.end() {
                         backoff = *limits.start();
                     }
                     // That network may be down, and trying it first would cost a connect timeout.
                     if error == ConnectionError::Unresponsive {
-                        self.addresses.borrow_mut().sort_by_key(|other| *other == address);
+                        self.addresses.borrow_mut().sort_by_key(|other| Path::Direct(*other) == path);
                     }
                     error
                 }
-                Err(error) => error,
+                Some(Err(error)) => error,
             };
             self.calls.disconnected(&error);
             self.set_status(Err(error));
             let jitter = Duration::from_nanos(env.random_below((backoff / 2).as_nanos() as u64));
-            env.sleep_until(env.now().plus(backoff - jitter)).await;
-            backoff = backoff.saturating_mul(2).min(*limits.end());
+            let waited = async {
+                env.sleep_until(env.now().plus(backoff - jitter)).await;
+                Some(backoff.saturating_mul(2).min(*limits.end()))
+            };
+            let next = race(waited, self.await_new_route(route)).await;
+            backoff = next.unwrap_or(*limits.start());
         }
     }
 
-    /// Tries each address once, in order, and moves the one that works to the front.
-    async fn connect_any(&self) -> Result<(Link<E::Stream>, Terms, SocketAddr), ConnectionError> {
+    /// Runs a connection until it fails, or has been left for another route without failing a call.
+    async fn run(
+        &self,
+        link: Link<E::Stream>,
+        Terms { version, is_encrypted, windows }: Terms,
+        (route, path): (Route, Path),
+    ) -> Result<(), ConnectionError> {
+        self.calls.connected(&windows);
+        let (address, relay) = match path {
+            Path::Direct(address) => (address, None),
+            Path::Relayed(relay) => (link.peer_addr(), Some(relay)),
+        };
+        self.set_status(Ok(ConnectionInfo { address, relay, version, is_encrypted }));
+        let outdated = poll_fn(|_| match self.shared.versions().contains(&version) {
+            // The connection polls this again before it sends anything.
+            true => Poll::Pending,
+            false => Poll::Ready(ConnectionError::Protocol("an outdated protocol version")),
+        });
+        let failed =
+            async { Err(race(outdated, connection::run(&self.shared, self.peer, link, &*self.calls)).await) };
+        race(failed, self.leave(route)).await
+    }
+
+    /// Waits until `route` is outdated and its connection has drained. If the path has failed, gives up after one
+    /// attempt. Relies on being polled after the connection, which wakes the task at each keepalive tick.
+    async fn leave(&self, route: Route) -> Result<(), ConnectionError> {
+        let (env, mut watch, mut pause) = (&self.shared.env, self.watch_route(), *DRAIN_PAUSES.start());
+        polled_until(|| watch.get() != route).await;
+        loop {
+            self.calls.set_paused(true);
+            let timeout = env.sleep_until(env.now().plus(DRAIN_TIMEOUT));
+            race(polled_until(|| self.calls.is_drained()), timeout).await;
+            if self.calls.is_drained() {
+                return Ok(());
+            }
+            if watch.get().failures != route.failures {
+                return Err(ConnectionError::Rerouted);
+            }
+            self.calls.set_paused(false);
+            let timeout = env.sleep_until(env.now().plus(pause));
+            race(polled_until(|| watch.get().failures != route.failures), timeout).await;
+            pause = (2 * pause).min(*DRAIN_PAUSES.end());
+        }
+    }
+
+    fn watch_route(&self) -> RouteWatch {
+        RouteWatch::new(&self.shared.config.routes, self.peer)
+    }
+
+    /// Returns `None` once `route` is outdated. The monitor runs on another reactor, so this has to poll.
+    async fn await_new_route<T>(&self, route: Route) -> Option<T> {
+        let (env, mut watch) = (&self.shared.env, self.watch_route());
+        while watch.get() == route {
+            env.sleep_until(env.now().plus(ROUTE_POLL_INTERVAL)).await;
+        }
+        None
+    }
+
+    /// Tries the route's relay, or else each address once, in order. Moves an address that works to the front.
+    async fn connect_any(&self, route: Route) -> Result<(Link<E::Stream>, Terms, Path), ConnectionError> {
         let mut error = NetError::Unreachable("the node has no address".into()).into();
-        let addresses = self.addresses.borrow().clone();
-        for address in addresses {
+        let paths = Path::all(route.relay, &self.addresses.borrow());
+        // A relay must be unable to read or alter what it carries.
+        let encryption = if route.relay.is_some() { Encryption::Required } else { self.encryption };
+        for path in paths {
             self.shared.authorize(self.peer)?;
-            let to = (address, self.destination);
-            match connect(&self.shared, self.peer, to, self.shared.node, self.id, self.encryption).await {
+            let to = (path, self.destination);
+            match connect(&self.shared, self.peer, to, self.shared.node, self.id, encryption).await {
                 Ok((link, terms)) => {
-                    self.addresses.borrow_mut().sort_by_key(|other| *other != address);
-                    return Ok((link, terms, address));
+                    self.addresses.borrow_mut().sort_by_key(|other| Path::Direct(*other) != path);
+                    return Ok((link, terms, path));
                 }
                 Err(latest) => error = latest,
             }
@@ -198,11 +270,16 @@ impl<E: Env> Inner<E> {
     }
 }
 
+/// Waits until `condition` holds, without arranging to be woken.
+async fn polled_until(mut condition: impl FnMut() -> bool) {
+    poll_fn(|_| if condition() { Poll::Ready(()) } else { Poll::Pending }).await;
+}
+
 /// Establishes a connection to `peer` as client `client` of node `node`.
 pub(crate) async fn connect<E: Env>(
     shared: &Shared<E>,
     peer: NodeId,
-    to: (SocketAddr, Option<Destination>),
+    (path, destination): (Path, Option<Destination>),
     node: NodeId,
     client: u64,
     encryption: Encryption,
@@ -212,9 +289,16 @@ pub(crate) async fn connect<E: Env>(
     let purpose =
         Purpose::Connect { node, client, allows_plaintext, endorsements: membership.endorsements() };
     let hello = Hello { versions: shared.versions(), purpose };
-    let (handshake, answer) =
-        dial(env, config, to, || shared.tls().connect(peer), &|key| membership.is_key_of(peer, key), &hello)
-            .await?;
+    let to = (path.open(shared, peer).await?, destination);
+    let (handshake, answer) = introduce(
+        env,
+        config,
+        to,
+        || shared.tls().connect(peer),
+        &|key| membership.is_key_of(peer, key),
+        &hello,
+    )
+    .await?;
     let terms = Terms::from_answer(answer, &hello.versions, allows_plaintext)?;
     Ok((handshake.into_link(terms.is_encrypted), terms))
 }

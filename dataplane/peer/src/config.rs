@@ -9,6 +9,7 @@ use std::time::Duration;
 use ashlar_env::buf::PoolPlan;
 
 use crate::error::ConnectionError;
+use crate::routing::Routes;
 use crate::succession::LatestConnections;
 use crate::tls::Crypto;
 
@@ -93,6 +94,8 @@ pub struct Config {
     pub handshakes_per_source_max: usize,
     /// The maximum number of established incoming connections from one node.
     pub connections_per_peer_max: usize,
+    /// The maximum number of connections that the endpoint relays between other nodes. Each takes 64 KiB.
+    pub relayed_connections_max: usize,
     /// The pool for received payloads. When it is exhausted, payloads are allocated on the heap.
     pub receive_pool: PoolPlan,
     /// The cryptographic primitives.
@@ -102,6 +105,8 @@ pub struct Config {
     /// Shared by clones of this value. A client's requests keep their order when it reconnects to any endpoint
     /// that has the same table.
     pub latest_connections: LatestConnections,
+    /// Shared by clones of this value, which must belong to one node. Clients and relays follow these routes.
+    pub routes: Routes,
 }
 
 impl Default for Config {
@@ -117,10 +122,12 @@ impl Default for Config {
             handshakes_max: 256,
             handshakes_per_source_max: 16,
             connections_per_peer_max: 256,
+            relayed_connections_max: 1024,
             receive_pool: PoolPlan::for_bytes(64 << 20),
             crypto: Crypto::default(),
             observer: None,
             latest_connections: LatestConnections::default(),
+            routes: Routes::default(),
         }
     }
 }

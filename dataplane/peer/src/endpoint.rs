@@ -22,6 +22,7 @@ use crate::hello::{Answer, DETAILS_BYTES_MAX, Hello, Purpose, Terms, join_statem
 use crate::identity::{Credentials, Identity, NodeId, PublicKey};
 use crate::join::{JoinFuture, JoinGrant, JoinRequest};
 use crate::link::Link;
+use crate::routing::tunnel::{Tunnel, Tunnels};
 use crate::session::{Inboxes, Request, Server, Session};
 use crate::succession::ConnectionToken;
 use crate::timer::{race, within};
@@ -70,6 +71,8 @@ pub struct Stats {
     pub handshakes: usize,
     /// The authenticated connections.
     pub connections: usize,
+    /// The connections that the endpoint relays between other nodes.
+    pub relayed: usize,
     /// The total number of connections that were rejected or have ended, except successful joins.
     pub failures: u64,
     /// The source and the cause of the latest of them.
@@ -127,6 +130,7 @@ impl<E> Shared<E> {
 struct Incoming {
     admission: Admission,
     inboxes: Inboxes,
+    tunnels: Tunnels,
     /// The open sessions, by node and client id.
     sessions: RefCell<BTreeMap<(NodeId, u64), Rc<Session>>>,
     sessions_opened: Cell<u64>,
@@ -151,8 +155,14 @@ impl Drop for Registration {
     }
 }
 
-/// An authenticated connection, or `None` after a join or a hand-over.
-type Greeted<S> = Option<(Link<S>, Registration)>;
+/// What an accepted client is served with. `T` is the type of outgoing streams.
+enum Admitted<T> {
+    Session(Registration, Terms),
+    Tunnel(Tunnel<T>),
+}
+
+/// An authenticated connection, or `None` if nothing follows the handshake on this endpoint.
+type Greeted<S, T> = Option<(Handshake<S>, Admitted<T>)>;
 
 impl<E: Env> Endpoint<E> {
     /// Creates an endpoint.
@@ -253,6 +263,7 @@ impl<E: Env> Endpoint<E> {
         Stats {
             handshakes: self.incoming.admission.len(),
             connections: self.incoming.sessions.borrow().len(),
+            relayed: self.incoming.tunnels.relayed(),
             failures: self.incoming.failures.get(),
             last_failure: self.incoming.last_failure.borrow().clone(),
         }
@@ -279,8 +290,15 @@ impl<E: Env> Endpoint<E> {
             race(permit.evicted(), env.sleep_until(permit.tenure_end)).await;
         }
         self.incoming.admission.release(permit);
-        if let Ok(Some((link, registration))) = greeted {
-            self.record_failure(source, self.run_session(link, registration).await);
+        match greeted {
+            Ok(Some((handshake, Admitted::Session(registration, terms)))) => {
+                let link = handshake.into_link(terms.is_encrypted);
+                self.record_failure(source, self.run_session(link, registration).await);
+            }
+            Ok(Some((handshake, Admitted::Tunnel(tunnel)))) => {
+                tunnel.run(&self.shared, handshake.into_stream()).await;
+            }
+            Ok(None) | Err(_) => {}
         }
     }
 
@@ -298,7 +316,7 @@ impl<E: Env> Endpoint<E> {
         &self,
         stream: S,
         hand_over: impl FnOnce(Destination, S),
-    ) -> Result<Greeted<S>, ConnectionError> {
+    ) -> Result<Greeted<S, E::Stream>, ConnectionError> {
         let source = stream.peer_addr();
         let mut first = [0; PREAMBLE_BYTES];
         read_socket(&stream, &mut first).await?;
@@ -309,10 +327,9 @@ impl<E: Env> Endpoint<E> {
         let tls = self.shared.tls().accept()?;
         let mut handshake = Handshake::complete(stream, tls, Some(first)).await?;
         match self.decide(&mut handshake, source).await {
-            Ok((answer, registration)) => {
+            Ok((answer, admitted)) => {
                 handshake.send(&answer.encode()).await?;
-                let Answer::Accepted(terms) = answer else { return Ok(None) };
-                Ok(registration.map(|registration| (handshake.into_link(terms.is_encrypted), registration)))
+                Ok(admitted.map(|admitted| (handshake, admitted)))
             }
             Err(ConnectionError::Refused(refusal)) => {
                 // The refusal is the cause to report, even if the client has gone.
@@ -327,7 +344,7 @@ impl<E: Env> Endpoint<E> {
         &self,
         handshake: &mut Handshake<impl Stream>,
         source: SocketAddr,
-    ) -> Result<(Answer, Option<Registration>), ConnectionError> {
+    ) -> Result<(Answer, Option<Admitted<E::Stream>>), ConnectionError> {
         let shared = &*self.shared;
         let (hello, version) = Hello::decode(&handshake.receive().await?, &shared.versions())?;
         if shared.is_closed.get() {
@@ -354,23 +371,42 @@ impl<E: Env> Endpoint<E> {
                 Ok((Answer::Joined { node, certificate, details }, None))
             }
             Purpose::Connect { node, client, allows_plaintext, endorsements } => {
-                if !shared.tls().is_node(handshake.peer_chain(), node)
-                    && !shared.has_bug(Planted::ClaimUnchecked)
-                {
-                    return Err(Refusal::NotAuthenticated.into());
-                }
-                shared.authorize(node).map_err(|_| Refusal::NotMember)?;
-                shared.membership.receive_endorsements(&endorsements);
-                if !handshake.peer_key().is_some_and(|key| shared.membership.is_key_of(node, &key))
-                    && !shared.has_bug(Planted::ClaimUnchecked)
-                {
-                    return Err(Refusal::NotAuthenticated.into());
-                }
+                self.authenticate(handshake, node, &endorsements)?;
                 let is_encrypted = !allows_plaintext || shared.config.windows(false) == Windows::default();
                 let terms = Terms { version, is_encrypted, windows: shared.config.windows(is_encrypted) };
-                Ok((Answer::Accepted(terms), Some(self.register(node, client, &terms.windows)?)))
+                let registration = self.register(node, client, &terms.windows)?;
+                Ok((Answer::Accepted(terms), Some(Admitted::Session(registration, terms))))
+            }
+            Purpose::Tunnel { node, end, endorsements } => {
+                self.authenticate(handshake, node, &endorsements)?;
+                Ok(match self.incoming.tunnels.open(shared, node, end).await {
+                    Some(tunnel) => (Answer::Opened, Some(Admitted::Tunnel(tunnel))),
+                    // Not a failed handshake, which would count against the member's other connections.
+                    None => (Answer::Refused(Refusal::Unavailable), None),
+                })
             }
         }
+    }
+
+    /// Verifies that the client is the member `node`.
+    fn authenticate(
+        &self,
+        handshake: &Handshake<impl Stream>,
+        node: NodeId,
+        endorsements: &[u8],
+    ) -> Result<(), Refusal> {
+        let shared = &*self.shared;
+        if !shared.tls().is_node(handshake.peer_chain(), node) && !shared.has_bug(Planted::ClaimUnchecked) {
+            return Err(Refusal::NotAuthenticated);
+        }
+        shared.authorize(node).map_err(|_| Refusal::NotMember)?;
+        shared.membership.receive_endorsements(endorsements);
+        if !handshake.peer_key().is_some_and(|key| shared.membership.is_key_of(node, &key))
+            && !shared.has_bug(Planted::ClaimUnchecked)
+        {
+            return Err(Refusal::NotAuthenticated);
+        }
+        Ok(())
     }
 
     /// Opens a session. It first closes the client's previous one, whose requests may still be in the network

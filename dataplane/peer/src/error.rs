@@ -80,6 +80,17 @@ pub enum ConnectionError {
     /// The client has opened a newer connection.
     #[error("replaced by a newer connection")]
     Superseded,
+    /// The connection's path has failed, and the next connection takes another.
+    #[error("the link has failed; reconnecting by another path")]
+    Rerouted,
+    /// The node that was to relay the connection has failed or refused.
+    #[error("cannot connect through node {relay}: {cause}")]
+    Relay {
+        /// That node.
+        relay: NodeId,
+        /// The failure.
+        cause: String,
+    },
     /// A message is malformed, corrupt or not allowed.
     #[error("protocol error: {0}")]
     Protocol(&'static str),

@@ -30,17 +30,24 @@ pub(crate) struct Handshake<S> {
     remaining_bytes: usize,
 }
 
-/// Connects to `address`, and sends `hello` once the server has authenticated itself with a key that
-/// `is_trusted` accepts.
-pub(crate) async fn dial<E: Env>(
+pub(crate) async fn connect_socket<E: Env>(
     env: &E,
     config: &Config,
-    (address, destination): (SocketAddr, Option<Destination>),
+    address: SocketAddr,
+) -> Result<E::Stream, ConnectionError> {
+    within(env, config.connect_timeout, async { Ok(env.connect(address).await?) }).await
+}
+
+/// Sends `hello` on a new connection, once the server has authenticated itself with a key that `is_trusted`
+/// accepts.
+pub(crate) async fn introduce<E: Env>(
+    env: &E,
+    config: &Config,
+    (stream, destination): (E::Stream, Option<Destination>),
     start_tls: impl FnOnce() -> Result<rustls::Connection, rustls::Error>,
     is_trusted: &dyn Fn(&PublicKey) -> bool,
     hello: &Hello,
 ) -> Result<(Handshake<E::Stream>, Answer), ConnectionError> {
-    let stream = within(env, config.connect_timeout, async { Ok(env.connect(address).await?) }).await?;
     within(env, config.handshake_timeout, async {
         if let Some(destination) = destination {
             write_socket(&stream, &destination.encode()).await?;
@@ -126,6 +133,11 @@ impl<S: Stream> Handshake<S> {
         let mut link = Link::new(self.stream, is_encrypted.then_some(self.tls));
         link.peer_key = peer_key;
         link
+    }
+
+    /// Ends TLS, and returns the socket.
+    pub fn into_stream(self) -> S {
+        self.stream
     }
 
     async fn flush(&mut self) -> Result<(), ConnectionError> {

@@ -79,6 +79,16 @@ pub(crate) enum Purpose {
         signature: [u8; 64],
         details: Vec<u8>,
     },
+    /// Opens a connection that carries plain bytes to `end` and back.
+    Tunnel { node: NodeId, end: TunnelEnd, endorsements: Vec<u8> },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TunnelEnd {
+    /// The server returns every byte.
+    Echo,
+    /// The peer port of `target`, which the server may reach through `relays_left` further relays.
+    Node { target: NodeId, relays_left: u8 },
 }
 
 /// Returns what a joiner signs. The prefix distinguishes it from what the same key signs in TLS.
@@ -107,6 +117,15 @@ impl Hello {
                 out.extend(key.0);
                 out.extend(signature);
                 put_blob(&mut out, details);
+            }
+            Purpose::Tunnel { node, end, endorsements } => {
+                out.push(if *end == TunnelEnd::Echo { 3 } else { 4 });
+                out.extend(node.0.to_le_bytes());
+                if let TunnelEnd::Node { target, relays_left } = end {
+                    out.extend(target.0.to_le_bytes());
+                    out.push(*relays_left);
+                }
+                put_blob(&mut out, endorsements);
             }
         }
         out
@@ -144,6 +163,14 @@ impl Purpose {
                 signature: cursor.array()?,
                 details: cursor.blob(DETAILS_BYTES_MAX)?.into(),
             }),
+            kind @ (3 | 4) => Some(Self::Tunnel {
+                node: NodeId(cursor.u64()?),
+                end: match kind {
+                    3 => TunnelEnd::Echo,
+                    _ => TunnelEnd::Node { target: NodeId(cursor.u64()?), relays_left: cursor.u8()? },
+                },
+                endorsements: cursor.blob(DETAILS_BYTES_MAX)?.into(),
+            }),
             _ => None,
         }
     }
@@ -161,8 +188,14 @@ pub(crate) struct Terms {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     Accepted(Terms),
-    Joined { node: NodeId, certificate: Certificate, details: Vec<u8> },
+    Joined {
+        node: NodeId,
+        certificate: Certificate,
+        details: Vec<u8>,
+    },
     Refused(Refusal),
+    /// The tunnel leads to its end.
+    Opened,
 }
 
 impl Answer {
@@ -196,6 +229,7 @@ impl Answer {
                 out.push(10);
                 put_blob(&mut out, &reason.as_bytes()[..reason.len().min(REASON_BYTES_MAX)]);
             }
+            Self::Opened => out.push(11),
         }
         out
     }
@@ -231,6 +265,7 @@ impl Answer {
                     cursor.blob(REASON_BYTES_MAX)?.iter().map(printable).collect(),
                 ))
             }
+            11 => Self::Opened,
             _ => return None,
         })
     }

@@ -8,7 +8,7 @@ use ashlar_env::Env;
 
 use crate::config::Config;
 use crate::error::{ConnectionError, Refusal};
-use crate::handshake::dial;
+use crate::handshake::{connect_socket, introduce};
 use crate::hello::{Answer, DETAILS_BYTES_MAX, Hello, Purpose, join_statement};
 use crate::identity::{Certificate, Credentials, Identity, NodeId, PrivateKey, PublicKey, sha256};
 use crate::tls;
@@ -91,11 +91,14 @@ async fn join_through(
 ) -> Result<Joined, ConnectionError> {
     let start_tls = || tls::connect_pinned(&config.crypto, token, server);
     let is_pinned = |key: &PublicKey| token.keys.get(&server) == Some(key);
-    let (handshake, answer) = dial(env, config, (address, None), start_tls, &is_pinned, hello).await?;
+    let stream = connect_socket(env, config, address).await?;
+    let (handshake, answer) = introduce(env, config, (stream, None), start_tls, &is_pinned, hello).await?;
     let (node, certificate, details) = match answer {
         Answer::Joined { node, certificate, details } => (node, certificate, details),
         Answer::Refused(refusal) => return Err(refusal.into()),
-        Answer::Accepted(_) => return Err(ConnectionError::Protocol("an unexpected answer to a join")),
+        Answer::Accepted(_) | Answer::Opened => {
+            return Err(ConnectionError::Protocol("an unexpected answer to a join"));
+        }
     };
     let ca = handshake.peer_chain().iter().find(|ca| sha256(ca) == token.ca_pin);
     let ca_certificate = Certificate(ca.expect("the handshake has verified the pin").to_vec());

@@ -4,6 +4,7 @@
 //! * A new node obtains its certificate with [`join`] and a [`JoinToken`].
 //! * Each reactor has an [`Endpoint`]. It accepts connections and queues their [`Request`]s by service, and
 //!   it creates [`Client`]s, which connect to one node, reconnect, and make [`Call`]s.
+//! * A node's [`LinkMonitor`] finds bad links, and its clients then connect through another member.
 //! * The control state decides who is a member and who may join, through [`Membership`].
 //!
 //! `docs/design/peer-transport.md` describes the protocol and its guarantees.
@@ -25,6 +26,7 @@ mod hello;
 mod identity;
 mod join;
 mod link;
+mod routing;
 mod session;
 mod succession;
 #[cfg(feature = "testing")]
@@ -47,6 +49,7 @@ pub use identity::{
 };
 pub use join::{JoinFuture, JoinGrant, JoinRequest, Joined, join};
 pub use link::COPY_PATH;
+pub use routing::{BadLink, LinkMonitor, Routes, Symptom};
 pub use session::Request;
 pub use succession::{ConnectionToken, LatestConnections};
 pub use tls::Crypto;

@@ -1,6 +1,7 @@
 //! An established byte stream, with or without TLS.
 
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read, Write};
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::task::{Context, Poll, ready};
 
@@ -39,6 +40,10 @@ impl<S: Stream> Link<S> {
     pub fn new(stream: S, tls: Option<rustls::Connection>) -> Self {
         let staging = vec![0; if tls.is_some() { TLS_READ_BYTES } else { READ_AHEAD_BYTES }].into();
         Self { peer_key: None, stream, tls, staging, staged: 0..0, has_received: false }
+    }
+
+    pub fn peer_addr(&self) -> SocketAddr {
+        self.stream.peer_addr()
     }
 
     /// Returns true if the socket has delivered bytes since the last call.

@@ -20,9 +20,10 @@ use rustls::crypto::{
 use crate::calls::Calls;
 pub use crate::config::Planted;
 use crate::frame::{HEADER_BYTES, Header};
-use crate::handshake::{Handshake, dial};
-use crate::hello::{Answer, Hello, Purpose, Terms, join_statement};
+use crate::handshake::{Handshake, connect_socket, introduce};
+use crate::hello::{Answer, Hello, Purpose, Terms, TunnelEnd, join_statement};
 use crate::link::Link;
+use crate::routing::tunnel::Path;
 use crate::{
     Certificate, ClusterCa, ClusterId, Config, ConnectionError, Credentials, Crypto, Encryption, Endpoint,
     Identity, JoinFuture, JoinRequest, JoinToken, Membership, NodeId, Outgoing, PrivateKey, PublicKey,
@@ -92,7 +93,11 @@ impl<S: Stream> RawConnection<S> {
         encryption: Encryption,
     ) -> Result<Self, ConnectionError> {
         let id = endpoint.shared.env.random_u64();
-        Ok(Self(client::connect(&endpoint.shared, peer, (address, None), claim, id, encryption).await?.0))
+        Ok(Self(
+            client::connect(&endpoint.shared, peer, (Path::Direct(address), None), claim, id, encryption)
+                .await?
+                .0,
+        ))
     }
 
     /// Sends `bytes`.
@@ -127,8 +132,32 @@ pub async fn connect_anonymously(
         Purpose::Connect { node: claim, client: 0, allows_plaintext: false, endorsements: Vec::new() };
     let hello = Hello { versions: config.versions.clone(), purpose };
     let start_tls = || tls::connect_pinned(&config.crypto, token, server);
-    let (_, answer) = dial(env, config, (address, None), start_tls, &|_| true, &hello).await?;
+    let stream = connect_socket(env, config, address).await?;
+    let (_, answer) = introduce(env, config, (stream, None), start_tls, &|_| true, &hello).await?;
     Terms::from_answer(answer, &config.versions, false).map(drop)
+}
+
+/// Asks `relay` for a connection to `target`, with the certificate of `endpoint` and claiming to be node `claim`.
+///
+/// # Errors
+/// The relay's refusal, or the failure of the handshake.
+pub async fn open_tunnel<E: Env>(
+    endpoint: &Endpoint<E>,
+    (relay, address): (NodeId, SocketAddr),
+    claim: NodeId,
+    target: NodeId,
+) -> Result<E::Stream, ConnectionError> {
+    let shared = &*endpoint.shared;
+    let end = TunnelEnd::Node { target, relays_left: 0 };
+    let purpose = Purpose::Tunnel { node: claim, end, endorsements: Vec::new() };
+    let hello = Hello { versions: shared.versions(), purpose };
+    let to = (connect_socket(&shared.env, &shared.config, address).await?, None);
+    match introduce(&shared.env, &shared.config, to, || shared.tls().connect(relay), &|_| true, &hello)
+        .await?
+    {
+        (_, Answer::Refused(refusal)) => Err(refusal.into()),
+        (handshake, _) => Ok(handshake.into_stream()),
+    }
 }
 
 /// Asks the token's first server to certify `claim`, while holding only `key`.
@@ -147,7 +176,8 @@ pub async fn join_as(
     let purpose = Purpose::Join { secret: token.secret.clone(), key: claim, signature, details: Vec::new() };
     let hello = Hello { versions: config.versions.clone(), purpose };
     let start_tls = || tls::connect_pinned(&config.crypto, token, server);
-    match dial(env, config, (address, None), start_tls, &|_| true, &hello).await?.1 {
+    let stream = connect_socket(env, config, address).await?;
+    match introduce(env, config, (stream, None), start_tls, &|_| true, &hello).await?.1 {
         Answer::Refused(refusal) => Err(refusal.into()),
         _ => Ok(()),
     }

@@ -9,3 +9,4 @@ mod cost;
 mod hostile;
 mod join;
 mod random;
+mod routing;

@@ -10,7 +10,7 @@ use ashlar_peer::{
     CallError, Cause, Client, Config, ConnectionError, Crypto, Encryption, NodeId, Outgoing, ReplySpace,
     Request, ServiceId,
 };
-use ashlar_sim::{Crash, Failure, Marks, Profile, Report, Sim, SimEnv, sometimes};
+use ashlar_sim::{Crash, Failure, LinkFault, Marks, Profile, Report, Sim, SimEnv, sometimes};
 
 use crate::cluster::*;
 
@@ -158,6 +158,11 @@ impl Scenario {
             control.restart(machine);
             *server = self.start_server(control.env(machine, 0));
         }
+        // The requests of an abandoned connection then arrive well before its end, which would discard them.
+        let crawl = LinkFault::Crawls { bytes_per_second: 100_000 };
+        control.set_link_fault(client.env.node(), machine, Some(crawl));
+        sleep(env, ms(500)).await;
+        control.set_link_fault(client.env.node(), machine, None);
     }
 
     async fn run(self, env: SimEnv) {
