@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use ashlar_consensus::{ClusterId, Lease, Membership, Node, NodeId, Profile, Reply};
 use ashlar_env::{Env, Instant};
-use ashlar_peer::{CallError, JoinToken, PublicKey, SERVERS_MAX};
+use ashlar_peer::{CallError, JoinToken, PublicKey, Routes, SERVERS_MAX};
 use bytes::Bytes;
 use futures_lite::future::or;
 
@@ -63,7 +63,9 @@ impl<E: Env, M: Machine> Member<E, M> {
                 }
             };
         let driver = Driver::start(env, executor, node, config.consensus.request_timeout);
-        let port = Rc::new(DataPort::new(identity, config.transport));
+        // The caller may use clones of one configuration for several members.
+        let transport = ashlar_peer::Config { routes: Routes::default(), ..config.transport };
+        let port = Rc::new(DataPort::new(identity, transport));
         let gate = Gate::new(&driver, port.identity(), config.certificate_lifetime, evidence);
         let peers = listener.map(|listener| Peers::start(&driver, &gate, &port, listener, contacts));
         let halted = async { Err(StartError::Halted(driver.halted().await)) };

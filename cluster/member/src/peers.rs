@@ -12,8 +12,8 @@ use std::time::Duration;
 use ashlar_consensus::{MEMBERS_MAX, NodeId, ReceiveError, Transmit};
 use ashlar_env::{Buf, Env, Instant};
 use ashlar_peer::{
-    CallError, Cause, Client, ConnectionError, Encryption, Endpoint, Message, Outgoing, PAYLOAD_BYTES_MAX,
-    Refusal, ReplySpace, Service, ServiceId,
+    CallError, Cause, Client, ConnectionError, Encryption, Endpoint, LinkMonitor, Message, Outgoing,
+    PAYLOAD_BYTES_MAX, Refusal, ReplySpace, Service, ServiceId,
 };
 use futures_lite::future::or;
 
@@ -262,10 +262,19 @@ impl<E: Env, M: Machine> Peers<E, M> {
         true
     }
 
-    /// Keeps the table in line with the membership, and probes each peer.
+    /// Keeps the table and the link monitor in line with the membership, and probes each peer.
     async fn probe_peers(self: &Rc<Self>) {
+        let mut links = LinkMonitor::new(&self.endpoint);
         loop {
             self.peers.borrow_mut().retain(|node, _| !self.is_removed(*node));
+            links.set_peers(
+                &self
+                    .peers
+                    .borrow()
+                    .iter()
+                    .map(|(node, it)| (peer_id(*node), it.addresses.clone()))
+                    .collect(),
+            );
             self.driver.wait_for(|| (!self.is_alone()).then_some(())).await;
             let members: Vec<_> =
                 self.driver.with_node(|node| node.members().iter().map(|(id, _)| id).collect());

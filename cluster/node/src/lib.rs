@@ -21,6 +21,7 @@
 mod counters;
 mod disks;
 mod exports;
+mod links;
 mod node;
 pub mod platform;
 mod reactor;

@@ -45,6 +45,7 @@ pub struct Node<P: Platform> {
     exports: Rc<Exports<P>>,
     shared: Rc<SharedGroups<P>>,
     monitor: Rc<Monitor<P>>,
+    routes: ashlar_peer::Routes,
     counters: Counters,
     started: Instant,
 }
@@ -83,6 +84,7 @@ impl<P: Platform> Node<P> {
         let monitor =
             Rc::new(Monitor::new(disks.clone(), storage.clone(), volumes.clone(), &control, &settings));
 
+        let routes = port.as_ref().map(|port| port.transport().routes.clone()).unwrap_or_default();
         let peers = port.as_ref().map(|port| PeerSetup::new(port, settings.config.cluster.encrypt_data));
         let common = Common::new(
             platform.dh_worker(),
@@ -121,6 +123,7 @@ impl<P: Platform> Node<P> {
             exports,
             shared,
             monitor,
+            routes,
             counters,
             started,
         })
@@ -364,6 +367,9 @@ impl<P: Platform> Node<P> {
             warnings: [self.exports.warnings(), self.monitor.warnings()].concat(),
             ..Live::default()
         };
+        let links = crate::links::warnings(&self.routes, state);
+        live.has_bad_links = !links.is_empty();
+        live.warnings.extend(links);
         for id in self.exports.inaccessible_volumes(state) {
             live.faults.entry(id).or_insert_with(|| "its paths are not accessible yet".to_owned());
         }

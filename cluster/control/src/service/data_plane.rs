@@ -173,6 +173,8 @@ pub struct Live {
     pub faults: BTreeMap<VolumeId, String>,
     /// The runtime state of the storage engine.
     pub storage: LiveStorage,
+    /// Whether a link between two nodes is faulty. A warning names it.
+    pub has_bad_links: bool,
     /// Other warnings, one sentence each.
     pub warnings: Vec<String>,
     /// The leader's report, if it has answered. Filled in by the control plane.

@@ -97,6 +97,7 @@ fn add(total: &mut Live, state: &State, node: NodeId, live: Live) {
         total.remote_io.insert(volume, sum);
     }
     total.faults.extend(live.faults);
+    total.has_bad_links |= live.has_bad_links;
     total.warnings.extend(live.warnings.iter().map(|warning| format!("node {name}: {warning}")));
     add_storage(&mut total.storage, live.storage);
 }

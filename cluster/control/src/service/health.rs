@@ -113,6 +113,7 @@ pub(super) fn node_health(state: &State, live: &Live) -> Health {
         Health::Unavailable
     } else if !storage.degraded.is_empty()
         || storage.is_incomplete
+        || live.has_bad_links
         || live.unknown.keys().any(|node| !live.is_replaced(*node))
         || devices().any(|device| is_faulty(live, device))
         || failed_replica_nodes(state, live).next().is_some()

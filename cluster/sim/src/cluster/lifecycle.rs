@@ -290,7 +290,7 @@ pub fn check_while_degraded(test: &str, seed: u64) -> Measured {
 pub fn stalled_owner(test: &str, seed: u64) -> Measured {
     let separate_roles = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
         nodes.iter_mut().for_each(|node| node.roles = &[NodeRole::Storage, NodeRole::Gateway]);
-        nodes[0].roles = &[NodeRole::Control];
+        (nodes[0].roles, nodes[0].relays) = (&[NodeRole::Control], false);
     };
     run_adjusted(test, seed, 4, Planted::default(), separate_roles, async |script| {
         let (bed, group) = (&script.bed, script.tenant.name().clone());

@@ -17,7 +17,7 @@ use crate::host::{Multipath, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
 use crate::nodes::operator::{Operator, Site};
-use crate::nodes::plan::NodePlan;
+use crate::nodes::plan::{GroupPlan, NodePlan};
 use crate::nodes::tenant::Tenant;
 
 /// A host that gives up long before a failover completes.
@@ -37,7 +37,10 @@ fn run(
         script.audit().await;
         Duration::ZERO
     };
-    Ok(directed::run(test, seed, nodes, planted, script)?.0)
+    // The races cut single links to keep news from a node.
+    let without_relays =
+        |nodes: &mut [NodePlan], _: &mut GroupPlan| nodes.iter_mut().for_each(|it| it.relays = false);
+    Ok(directed::run_adjusted(test, seed, nodes, planted, without_relays, script)?.0)
 }
 
 /// Cuts the owner off from the other nodes, but not from a host. That host reads a block that another host has

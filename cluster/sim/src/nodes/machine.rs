@@ -177,7 +177,7 @@ impl Machine {
         let store = Store::in_memory(self.control_disk.borrow().executor(env.clone()));
         let label = |(name, value)| (Name::parse(name).expect("a valid name"), format!("{name}{value}"));
         let repair = self.plan.repair;
-        let config = NodeConfig {
+        let mut config = NodeConfig {
             labels: self.plan.label.into_iter().map(label).collect(),
             healing: HealingConfig {
                 grace: repair.automatic.then_some(repair.grace),
@@ -193,6 +193,9 @@ impl Machine {
             keys: self.keys.new_ring(),
             ..NodeConfig::new(self.name.clone())
         };
+        if !self.plan.relays {
+            config.member.transport.relayed_connections_max = 0;
+        }
         let startup = self.join_token.borrow().clone().map_or(Startup::Normal, Startup::Join);
         let plane = ControlPlane::start(env.clone(), store, config, startup, ControlMetrics::default());
         let plane = plane.await.map_err(|error| error.to_string())?;

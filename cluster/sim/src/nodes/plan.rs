@@ -101,6 +101,8 @@ pub struct NodePlan {
     /// The name and the value of the node's only label.
     pub label: Option<(&'static str, u8)>,
     pub membership: Membership,
+    /// Whether the node relays connections around the broken links of others.
+    pub relays: bool,
     /// The number of the master key that the node has at first, if it has a key source.
     pub master_key: Option<u8>,
     pub repair: Repair,
@@ -206,6 +208,7 @@ impl NodePlan {
             roles: &NodeRole::ALL,
             label: None,
             membership: Membership::Permanent,
+            relays: true,
             master_key: None,
             repair: Repair::default(),
             placement: Placement::default(),

@@ -39,7 +39,9 @@ fn run(
     script: impl AsyncFnOnce(&Stage) + 'static,
 ) -> Result<Report, Failure> {
     let rng = &mut Prng::split(seed, "plan", 0);
-    let (nodes, lanes) = (vec![NodePlan::without_groups(rng, 2); nodes], rng.between(1, 2) as u8);
+    // A cut link must delay a request, and not reroute it.
+    let node = NodePlan { relays: false, ..NodePlan::without_groups(rng, 2) };
+    let (nodes, lanes) = (vec![node; nodes], rng.between(1, 2) as u8);
     simulate(test, seed, &Profile::fault_free(), nodes, Planted::default(), async move |bed| {
         let disks = bed.form().await.swap_remove(0);
         let operator = Rc::clone(disks.operator());

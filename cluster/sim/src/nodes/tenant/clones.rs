@@ -1,10 +1,12 @@
 //! The changes of a tenant that clones its volumes into other groups, flattens them and restores any snapshot.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
 use ashlar_state::{Action, Name, NewVolume, SnapshotName, SnapshotVolumeName, VolumeName};
 
 use super::{Tenant, TenantVolume};
+use crate::host::Volume;
 use crate::nodes::operator::Object;
 
 const GROUPS_MAX: usize = 3;
@@ -68,6 +70,14 @@ impl Tenant {
         self.delete_group(&group).await;
         self.start_hosts().await;
         self.flatten(&nested).await;
+    }
+
+    /// Clones the first volume into a new group. Returns that group and the clone's model.
+    pub async fn clone_into_new_group(&mut self) -> (Name, Rc<Volume>) {
+        let snapshot = self.create_snapshot(self.name.clone()).await;
+        let (volume, group) = (self.images().remove(0).1, self.new_group_name());
+        let clone = self.clone_volume(&snapshot, &volume, &group).await;
+        (group, Rc::clone(&self.volumes[&clone].model))
     }
 
     /// Creates a clone in another group, takes a snapshot of it, and starts to flatten it. The snapshot then

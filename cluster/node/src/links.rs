@@ -1,0 +1,31 @@
+//! What the node reports about its links to other nodes.
+
+use ashlar_peer::{BadLink, Routes, Symptom};
+use ashlar_state::{NodeId, State};
+
+/// Returns a warning for each faulty link from this node.
+pub(crate) fn warnings(routes: &Routes, state: &State) -> Vec<String> {
+    let name = |node: ashlar_peer::NodeId| state.node_name(NodeId(node.0));
+    let warning = |BadLink { peer, symptom, relay }| {
+        let (local, other) = (state.node_name(state.local_node()), name(peer));
+        let detour = match relay {
+            Some(relay) => format!("its traffic goes through node {} until it works again", name(relay)),
+            None => "no other node offers a better path".to_owned(),
+        };
+        let address = state.nodes().get(&NodeId(peer.0)).and_then(|node| node.profile.peer_address);
+        let address = address.map_or_else(|| "its peer address".to_owned(), |address| address.to_string());
+        let advice = match symptom {
+            Symptom::Unreachable | Symptom::Silent => {
+                format!("Check the cables, routes and firewalls between node {local} and {address}")
+            }
+            Symptom::DropsLargePackets => {
+                "Check that both nodes and all switches between them have the same MTU".to_owned()
+            }
+            Symptom::Slow => {
+                "Check the interfaces and switches between them for errors and congestion".to_owned()
+            }
+        };
+        format!("the link from node {local} to node {other} {symptom}; {detour}. {advice}")
+    };
+    routes.bad_links().into_iter().map(warning).collect()
+}
