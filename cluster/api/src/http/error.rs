@@ -33,6 +33,7 @@ impl IntoResponse for HttpError {
         // RFC 9110, section 15.5.2.
         let challenge =
             (self.status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
-        (self.status, challenge, Json(ErrorBody { error: self.error })).into_response()
+        let retry = (self.status == StatusCode::SERVICE_UNAVAILABLE).then_some([(header::RETRY_AFTER, "1")]);
+        (self.status, challenge, retry, Json(ErrorBody { error: self.error })).into_response()
     }
 }

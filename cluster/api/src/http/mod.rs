@@ -4,7 +4,7 @@
 //!
 //! | Resource | Bound |
 //! |---|---|
-//! | connections | at most [`CONNECTIONS_MAX`]; a further one evicts an idle one of the address with the most |
+//! | connections | at most [`CONNECTIONS_MAX`]; a further one waits, and after 2 s evicts an idle one of the address with the most |
 //! | requests in progress | 3/4 of the connections (1/8 without a token), then 503; status and health checks are exempt |
 //! | a connection's first byte and TLS handshake | 5 s |
 //! | a request's head | 16 KiB, 64 headers, 5 s |

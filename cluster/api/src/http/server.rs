@@ -160,11 +160,21 @@ async fn accept(
     shutdown: Shutdown,
 ) {
     let accepting = async {
-        let mut warned: Option<Instant> = None;
+        let (mut warned, mut queued_since) = (None::<Instant>, Instant::now());
         loop {
-            match listener.accept().await {
+            // The task's budget must not make a full backlog look empty.
+            let queued = tokio::task::unconstrained(futures_lite::future::poll_once(listener.accept())).await;
+            let accepted = match queued {
+                Some(accepted) => accepted,
+                None => {
+                    let accepted = listener.accept().await;
+                    queued_since = Instant::now();
+                    accepted
+                }
+            };
+            match accepted {
                 Ok((stream, peer)) => {
-                    let slot = Arc::new(slots.acquire(peer.ip()).await);
+                    let slot = Arc::new(slots.acquire(peer.ip(), queued_since).await);
                     tokio::spawn(connection(
                         stream,
                         router.clone(),
@@ -225,14 +235,15 @@ async fn connection(stream: TcpStream, router: Router, tls: Arc<Tls>, shutdown: 
     let _ = stream.set_nodelay(true);
     let (stream, transport) = tokio::select! {
         biased;
-        () = slot.evicted() => return,
         outcome = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(stream, &tls)) => match outcome {
             Ok(Ok(established)) => established,
             Ok(Err(error)) => return tracing::debug!(%error, "the handshake of an API connection failed"),
             Err(_) => return,
         },
+        () = slot.evicted() => return,
         () = shutdown.clone().wait() => return,
     };
+    slot.await_client();
     let (routes, request_slot) = (TowerToHyperService::new(router), Arc::clone(&slot));
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(Arc::clone(&request_slot));
@@ -248,11 +259,10 @@ async fn connection(stream: TcpStream, router: Router, tls: Arc<Tls>, shutdown: 
     let mut connection = std::pin::pin!(connection);
     let deadline = tokio::time::sleep(CONNECTION_TIMEOUT);
     tokio::select! {
-        // Eviction goes first, so that no request begins on a connection that is about to be closed.
         biased;
-        () = slot.evicted() => {}
         () = deadline => {}
         _ = connection.as_mut() => {}
+        () = slot.evicted() => {}
         () = shutdown.wait() => {
             // Ends after the request in flight, or at once if there is none.
             connection.as_mut().graceful_shutdown();

@@ -3,6 +3,9 @@
 //! When all slots are taken, a new connection evicts one that waits for its client: the oldest of the address
 //! that has the most. Requests in progress are never evicted. Those with a known token may take only 3/4 of the
 //! slots, and all others a further 1/8; status and health checks are exempt.
+//!
+//! An evicted connection gets no answer, and a burst of busy clients looks like a flood at first. New connections
+//! therefore wait in the listen backlog, and eviction begins only once they or an idle one have waited too long.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,6 +21,9 @@ use ashlar_state::{ApiError, ApiErrorKind};
 
 /// How long a connection may wait for its client before it can be evicted.
 const GRACE: Duration = Duration::from_millis(50);
+
+/// How long connections may queue for a slot, or one may wait for its client, before any is evicted.
+const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Paths that are answered within seconds, however busy the node is.
 const ALWAYS_SERVED: [&str; 4] = ["/healthz", "/readyz", "/metrics", "/v1/status"];
@@ -75,8 +81,9 @@ impl Slots {
         Arc::new(Self { capacity, table: Mutex::default(), freed: Notify::new() })
     }
 
-    /// Waits for a slot, and evicts a connection if none is free. Only one task may call this at a time.
-    pub async fn acquire(self: &Arc<Self>, address: IpAddr) -> Slot {
+    /// Waits for a slot, and evicts a connection if none is free. `queued_since` is when the listen backlog was last
+    /// empty. Only one task may call this at a time.
+    pub async fn acquire(self: &Arc<Self>, address: IpAddr, queued_since: Instant) -> Slot {
         loop {
             let retry_at = {
                 let (mut table, now) = (self.lock(), Instant::now());
@@ -91,6 +98,7 @@ impl Slots {
                 }
                 match table.victim() {
                     Some((since, _)) if now < since + GRACE => since + GRACE,
+                    Some((since, _)) if now < since.min(queued_since) + PATIENCE => now + GRACE,
                     Some((_, entry)) => {
                         entry.evict.notify_one();
                         now + GRACE
@@ -150,9 +158,17 @@ impl Slot {
         self.slots.lock().entries.len() >= self.slots.capacity
     }
 
-    /// Completes when the connection must be closed in favour of a new one.
+    /// Completes when the connection must be closed in favour of a new one. Poll the connection first.
     pub async fn evicted(&self) {
-        self.evict.notified().await;
+        loop {
+            self.evict.notified().await;
+            // On a busy server, the request may have arrived without having been read.
+            tokio::task::yield_now().await;
+            if self.slots.lock().entries[&self.id].waiting_since.is_some_and(|since| since.elapsed() >= GRACE)
+            {
+                return;
+            }
+        }
     }
 }
 
@@ -169,11 +185,27 @@ mod tests {
 
     const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
+    async fn acquire(slots: &Arc<Slots>, address: IpAddr) -> Slot {
+        slots.acquire(address, Instant::now()).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn evicts_promptly_only_while_connections_have_queued_for_long() {
+        let (slots, queued_since) = (Slots::new(1), Instant::now());
+        for patience in [PATIENCE, GRACE, GRACE] {
+            let (idle, began) = (acquire(&slots, CLIENT).await, Instant::now());
+            tokio::select! {
+                _ = slots.acquire(CLIENT, queued_since) => panic!("there are more connections than slots"),
+                () = idle.evicted() => assert!((patience..=patience + GRACE).contains(&began.elapsed())),
+            }
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn evicts_the_longest_idle_connection_and_never_a_busy_one() {
         let slots = Slots::new(3);
         let (working, recent, idle) =
-            (slots.acquire(CLIENT).await, slots.acquire(CLIENT).await, slots.acquire(CLIENT).await);
+            (acquire(&slots, CLIENT).await, acquire(&slots, CLIENT).await, acquire(&slots, CLIENT).await);
         working.begin_work("test", "/v1/volumes", Sender::Authenticated).unwrap();
         tokio::time::sleep(GRACE / 2).await;
         recent.await_client();
@@ -182,11 +214,11 @@ mod tests {
             biased;
             () = working.evicted() => panic!("a request in progress was evicted"),
             () = recent.evicted() => panic!("a more recent connection was evicted"),
-            _ = slots.acquire(CLIENT) => panic!("there are more connections than slots"),
+            _ = acquire(&slots, CLIENT) => panic!("there are more connections than slots"),
             () = idle.evicted() => assert!(start.elapsed() >= GRACE / 2),
         }
         drop(idle);
-        assert!(slots.acquire(CLIENT).await.is_contended());
+        assert!(acquire(&slots, CLIENT).await.is_contended());
     }
 
     #[tokio::test]
@@ -194,10 +226,10 @@ mod tests {
         let slots = Slots::new(4);
         let mut taken = Vec::new();
         for _ in 0..3 {
-            taken.push(slots.acquire(CLIENT).await);
+            taken.push(acquire(&slots, CLIENT).await);
             taken.last().unwrap().begin_work("test", "/v1/volumes", Sender::Authenticated).unwrap();
         }
-        let last = slots.acquire(CLIENT).await;
+        let last = acquire(&slots, CLIENT).await;
         assert!(last.begin_work("test", "/v1/volumes", Sender::Authenticated).is_err());
         assert!(last.begin_work("test", "/healthz", Sender::Authenticated).is_ok());
     }
@@ -207,10 +239,10 @@ mod tests {
         let slots = Slots::new(8);
         let mut flood = Vec::new();
         for _ in 0..7 {
-            flood.push(slots.acquire(CLIENT).await);
+            flood.push(acquire(&slots, CLIENT).await);
             flood.last().unwrap().begin_work("test", "/healthz", Sender::Anonymous).unwrap();
         }
-        let last = slots.acquire(CLIENT).await;
+        let last = acquire(&slots, CLIENT).await;
         assert!(last.begin_work("test", "/v1/volumes", Sender::Anonymous).is_err());
         assert!(last.begin_work("test", "/v1/volumes", Sender::Authenticated).is_ok());
     }
@@ -218,13 +250,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_flood_evicts_its_own_connections() {
         let (slots, attacker) = (Slots::new(3), IpAddr::from([127, 0, 0, 2]));
-        let distant = slots.acquire(CLIENT).await;
+        let distant = acquire(&slots, CLIENT).await;
         tokio::time::sleep(GRACE).await;
-        let flood = [slots.acquire(attacker).await, slots.acquire(attacker).await];
+        let flood = [acquire(&slots, attacker).await, acquire(&slots, attacker).await];
         tokio::select! {
             biased;
             () = distant.evicted() => panic!("a connection of another address was evicted"),
-            _ = slots.acquire(attacker) => panic!("there are more connections than slots"),
+            _ = acquire(&slots, attacker) => panic!("there are more connections than slots"),
             () = flood[0].evicted() => {}
         }
     }

@@ -234,3 +234,27 @@ fn a_flood_of_idle_and_slow_connections_does_not_block_new_clients() {
         assert_eq!(String::from_utf8_lossy(&reply), "");
     }
 }
+
+#[test]
+fn every_client_of_a_burst_gets_an_answer() {
+    let server = Server::start();
+    let mut burst: Vec<_> = (0..CONNECTIONS_MAX + 64).map(|_| server.connect()).collect();
+    // A busy client opens all its connections before it sends anything.
+    std::thread::sleep(Duration::from_millis(150));
+    for (number, stream) in burst.iter_mut().enumerate() {
+        let body =
+            format!("{{\"name\":\"v{number}\",\"size_bytes\":512,\"backing\":{{\"type\":\"memory\"}}}}");
+        let request = format!(
+            "POST /v1/volumes HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-type: application/json\r\n\
+             content-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        stream.write_all(server.authorized(&request).as_bytes()).unwrap();
+    }
+    for mut stream in burst {
+        let mut reply = String::new();
+        stream.read_to_string(&mut reply).unwrap();
+        let is_deferred = reply.starts_with("HTTP/1.1 503") && reply.contains("retry-after: 1\r\n");
+        assert!(reply.starts_with("HTTP/1.1 201") || is_deferred, "{reply:?}");
+    }
+}
