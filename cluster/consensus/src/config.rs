@@ -101,6 +101,8 @@ pub enum Bug {
     NoWaitAfterRestart,
     /// A voter does not wait one lease period after a change of voters.
     NoWaitAfterVoterChange,
+    /// A candidate ignores the votes that arrive after its election timeout.
+    LateVotesAreLost,
 }
 
 /// The enabled bug. Always none without the `testing` feature.

@@ -15,8 +15,25 @@ use crate::stored;
 
 /// Bound on the frames that wait for a stalled disk. Further frames are dropped, as by the network.
 const HELD_BYTES_MAX: usize = 16 << 20;
+const HELD_FRAMES_MAX: usize = 4096;
 /// The amount of pending changes above which the node accepts no more entries.
 const PENDING_BYTES_MAX: usize = 64 << 20;
+
+/// A store is slow once [`SLOW_WRITES`] writes in a row have each taken this long.
+const SLOW_WRITE: Duration = Duration::from_millis(200);
+/// More than one, because a pause of the process prolongs a write too.
+const SLOW_WRITES: u32 = 3;
+/// The age at which a write counts as hung.
+const HUNG_WRITE: Duration = Duration::from_secs(5);
+
+/// The way in which a store delays its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreDelay {
+    /// The recent writes were slow. The last one took this long.
+    Slow(Duration),
+    /// A write has been in flight for this long.
+    Hung(Duration),
+}
 
 /// Changes to make durable. It may be sent to another thread.
 #[derive(Debug)]
@@ -99,6 +116,10 @@ pub struct Journal {
     issued: u64,
     durable: u64,
     issued_at: Instant,
+    completed_at: Instant,
+    /// The duration of the last completed write, and the number of slow ones in a row.
+    write_time: Duration,
+    slow_writes: u32,
     saving: Option<Saving>,
     held: VecDeque<(u64, Transmit)>,
     held_bytes: usize,
@@ -116,6 +137,9 @@ impl Journal {
             issued: 0,
             durable: 0,
             issued_at: Instant(0),
+            completed_at: Instant(0),
+            write_time: Duration::ZERO,
+            slow_writes: 0,
             saving: None,
             held: VecDeque::new(),
             held_bytes: 0,
@@ -181,9 +205,21 @@ impl Journal {
         self.pending_bytes > PENDING_BYTES_MAX
     }
 
-    /// Returns how long the current write has been in flight.
-    pub fn write_age(&self, now: Instant) -> Duration {
-        if self.issued == self.durable { Duration::ZERO } else { now.since(self.issued_at) }
+    pub fn is_slow(&self) -> bool {
+        self.slow_writes >= SLOW_WRITES
+    }
+
+    pub fn delay(&self, now: Instant) -> Option<StoreDelay> {
+        let age = now.since(self.issued_at);
+        if self.issued > self.durable && age >= HUNG_WRITE {
+            return Some(StoreDelay::Hung(age));
+        }
+        self.is_slow().then_some(StoreDelay::Slow(self.write_time))
+    }
+
+    /// Returns for how long there has been nothing to write.
+    pub fn idle_time(&self, now: Instant) -> Duration {
+        if self.is_durable(self.barrier()) { now.since(self.completed_at) } else { Duration::ZERO }
     }
 
     pub fn is_saving(&self) -> bool {
@@ -204,7 +240,7 @@ impl Journal {
 
     /// Holds a frame until `batch` is durable.
     pub fn hold(&mut self, batch: u64, transmit: Transmit) {
-        if self.held_bytes < HELD_BYTES_MAX {
+        if self.held_bytes < HELD_BYTES_MAX && self.held.len() < HELD_FRAMES_MAX {
             self.held_bytes += transmit.frame.len();
             self.held.push_back((batch, transmit));
         }
@@ -245,9 +281,10 @@ impl Journal {
     }
 
     /// Completes the write in flight, and moves the frames that waited for it to `outbox`.
-    pub fn complete(&mut self, receipt: Persisted, outbox: &mut VecDeque<Transmit>) {
+    pub fn complete(&mut self, now: Instant, receipt: Persisted, outbox: &mut VecDeque<Transmit>) {
         self.assert_in_flight(&receipt);
-        self.durable = receipt.batch;
+        (self.durable, self.completed_at, self.write_time) = (receipt.batch, now, now.since(self.issued_at));
+        self.slow_writes = if self.write_time >= SLOW_WRITE { self.slow_writes.saturating_add(1) } else { 0 };
         for (batch, transmit) in std::mem::take(&mut self.held) {
             if self.is_durable(batch) {
                 self.held_bytes -= transmit.frame.len();

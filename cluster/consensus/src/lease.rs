@@ -146,6 +146,14 @@ impl Grantor {
         }
     }
 
+    /// Postpones the suspicion of a node that has no valid lease. Without a leader, it may lack the entries that
+    /// its grants require, through no fault of its own.
+    pub fn excuse(&mut self, now: Instant, node: NodeId) {
+        if let Some(watch) = self.watches.get_mut(&node) {
+            watch.suspect_at = watch.suspect_at.max(now.plus(SUSPICION_DELAY * 3 / 2));
+        }
+    }
+
     /// Handles a request, and returns true if it is granted.
     pub fn request(
         &mut self,
@@ -168,8 +176,8 @@ impl Grantor {
         true
     }
 
-    /// Returns the report for the leader. It may be sent only after the applied index is durable, so that a
-    /// restart cannot undo a refusal.
+    /// Returns the report for the leader. Its expiries may be sent only after the applied index is durable, so
+    /// that a restart cannot undo a refusal.
     pub fn report(&self, now: Instant, members: &Membership) -> Report {
         let mut report = Report { voters_version: self.voters_version, ..Report::default() };
         for (&node, watch) in &self.watches {

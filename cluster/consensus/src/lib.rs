@@ -1,15 +1,15 @@
 //! Raft, membership and node leases, as a sans-IO state machine.
 //!
 //! A [`Node`] replicates a [`StateMachine`] with the `raft` crate. The caller passes in frames, time and
-//! completed writes, and polls for frames to send, writes to perform and events.
+//! completed writes, and polls for frames to send, writes and computations to perform, and events.
 //! `docs/design/consensus.md` has the design and the safety arguments.
 //!
 //! | Step | Call |
 //! |---|---|
 //! | prepare a store, once | [`bootstrap`], or [`prepare_join`] after a [`Request::Join`] |
 //! | start | [`Stored::load`], [`Node::new`] |
-//! | input | [`Node::receive`], [`Node::tick`], [`Node::persisted`], [`Node::write_failed`], [`Node::propose`], [`Node::read`] |
-//! | output, after every input | [`Node::poll_transmit`], [`Node::poll_write`], [`Node::poll_event`] |
+//! | input | [`Node::receive`], [`Node::tick`], [`Node::persisted`], [`Node::write_failed`], [`Node::finish_job`], [`Node::propose`], [`Node::read`] |
+//! | output, after every input | [`Node::poll_transmit`], [`Node::poll_write`], [`Node::poll_job`], [`Node::poll_event`] |
 //! | after the loss of a quorum | [`rebuild_from_survivor`], [`rebuild_from_backup`] |
 //!
 //! **Architecture invariant:** only `storage::file` performs I/O. No other module uses a clock, a thread or
@@ -41,12 +41,12 @@ pub use config::Bug;
 pub use config::{Config, ConfigError};
 pub use entry::{ADMISSION_BYTES_MAX, COMMAND_BYTES_MAX, Request};
 pub use ids::{ClusterId, Incarnation, NodeId, ProposalId, ReadId};
-pub use journal::{FailedWrite, Persisted, Write};
+pub use journal::{FailedWrite, Persisted, StoreDelay, Write};
 pub use lease::Lease;
 pub use membership::{
     DOMAIN_BYTES_MAX, LeaseState, MEMBERS_MAX, Member, Membership, MembershipError, Notice, Profile,
 };
-pub use node::{Event, Node, ReceiveError, Status, Transmit};
+pub use node::{Event, Job, JobOutput, Node, ReceiveError, Status, Transmit};
 pub use recovery::{bootstrap, prepare_join, rebuild_from_backup, rebuild_from_survivor};
 pub use replica::{Committed, Input, Reply, StateMachine, UndecodableEntry};
 pub use requests::{Outcome, PENDING_MAX, Rejection};

@@ -16,7 +16,9 @@ use crate::requests::PENDING_MAX;
 const MAGIC: [u8; 8] = *b"ASHRAFT1";
 
 /// The caller's replicated state. Its methods must be deterministic.
-pub trait StateMachine: Sized {
+///
+/// Cloning must be cheap: the node clones the state, so that another thread can encode it.
+pub trait StateMachine: Clone + Send + 'static {
     /// The result of a command.
     type Output;
 
@@ -124,7 +126,7 @@ pub struct UndecodableEntry {
 }
 
 /// The proposals of one process that were applied and may still be retried.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Session {
     boot: u64,
     floor: u64,
@@ -154,13 +156,14 @@ pub struct Applied<T> {
     pub replies: Vec<(Origin, Reply<T>)>,
     /// The members whose role changed, in log order, with their new role: voter, learner or none.
     pub roles: Vec<(NodeId, Option<bool>)>,
-    /// False if all entries were commands.
+    /// False if all entries were commands or empty.
     pub changed_members: bool,
     /// The entry at which applying stopped. Neither it nor a later one had any effect.
     pub undecodable: Option<UndecodableEntry>,
 }
 
 /// The state that results from the log up to an index.
+#[derive(Clone)]
 pub struct Replica<M> {
     index: u64,
     term: u64,
@@ -230,7 +233,8 @@ impl<M: StateMachine> Replica<M> {
                 break;
             }
             (self.index, self.term) = (entry.index, entry.term);
-            applied.changed_members |= !matches!(operation, Operation::Request(_, Request::Command(_)));
+            applied.changed_members |=
+                !matches!(operation, Operation::Empty | Operation::Request(_, Request::Command(_)));
             let input = match operation {
                 Operation::Request(origin, _) if !self.admit(origin) && !planted.is(Bug::NoDeduplication) => {
                     None

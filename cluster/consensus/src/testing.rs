@@ -6,7 +6,7 @@ use ashlar_env::{Instant, Rng};
 use bytes::Bytes;
 
 use crate::storage::{Change, MemoryStorage, Storage};
-use crate::wire::Frame;
+use crate::wire::{self, Frame};
 use crate::{
     ClusterId, Committed, Config, Input, Node, NodeId, Profile, Request, StateMachine, Stored, Transmit,
     bootstrap, codec, config, prepare_join, rebuild_from_backup,
@@ -16,7 +16,7 @@ const CLUSTER: ClusterId = ClusterId(7);
 /// Bound on the frames that one step of a script delivers.
 const DELIVERIES_MAX: usize = 200;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Counter(u8);
 
 impl StateMachine for Counter {
@@ -87,6 +87,9 @@ impl Cluster {
 
     fn persist(&mut self, at: usize) {
         let (node, storage) = &mut self.nodes[at];
+        while let Some(job) = node.poll_job() {
+            let _ = node.finish_job(self.now, job.run());
+        }
         while let Some(write) = node.poll_write() {
             node.persisted(self.now, write.persist(storage).expect("memory does not fail"));
         }
@@ -136,7 +139,7 @@ impl Cluster {
             .expect("memory");
         start(&copy, self.now);
         let mut empty = MemoryStorage::default();
-        let backup = edit(&node.backup().unwrap_or_default());
+        let backup = edit(&node.backup().map(|encode| encode()).unwrap_or_default());
         let _ = rebuild_from_backup::<Counter>(&mut empty, ClusterId(8), "", &backup, |_, _| {});
         start(&empty, self.now);
     }
@@ -185,7 +188,8 @@ pub fn fuzz(mut script: &[u8]) {
             }),
             11 => {
                 let (body, rest) = script.split_at(script.len().min(position / 4 * 4));
-                let header = [&[1][..], &CLUSTER.0.to_le_bytes(), &(at as u64 + 1).to_le_bytes()].concat();
+                let header =
+                    [&[wire::VERSION][..], &CLUSTER.0.to_le_bytes(), &(at as u64 + 1).to_le_bytes()].concat();
                 let body = &body[..body.len().saturating_sub(position % 4)];
                 cluster.deliver(other, at as u64 + 1, &[&header, body].concat());
                 script = rest;

@@ -48,10 +48,6 @@ impl Sender {
         self.id.index
     }
 
-    pub fn snapshot(&self) -> &Bytes {
-        &self.snapshot
-    }
-
     /// Bytes that are acknowledged again do not count as progress. A transfer prevents compaction, and a
     /// receiver that keeps restarting or cannot install the snapshot would prolong it forever.
     pub fn has_timed_out(&self, now: Instant) -> bool {

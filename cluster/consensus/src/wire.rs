@@ -23,7 +23,7 @@ pub const APPEND_BYTES: u64 = 256 << 10;
 const ENTRIES_MAX: usize = APPEND_BYTES as usize / 4 + 1;
 /// The longest context is the `raft` crate's mark of a leadership transfer.
 const CONTEXT_BYTES_MAX: usize = 16;
-const VERSION: u8 = 1;
+pub const VERSION: u8 = 2;
 
 /// The Raft messages that may cross the network. The position is the wire code. Proposals, reads and
 /// snapshots have messages of their own.
@@ -96,6 +96,8 @@ pub enum Message {
         number: u64,
         sent: Instant,
         commit: u64,
+        /// The term of the entry at `commit`.
+        commit_term: u64,
     },
     LeaseReport(Report),
 }
@@ -121,7 +123,9 @@ impl Frame {
             Message::LeaseRequest { number, sent, remaining } => {
                 out.u8(7).u64(*number).u64(sent.0).u64(remaining.as_nanos() as u64)
             }
-            Message::LeaseGrant { number, sent, commit } => out.u8(8).u64(*number).u64(sent.0).u64(*commit),
+            Message::LeaseGrant { number, sent, commit, commit_term } => {
+                out.u8(8).u64(*number).u64(sent.0).u64(*commit).u64(*commit_term)
+            }
             Message::LeaseReport(report) => {
                 out.u8(9).u64(report.voters_version);
                 for list in [&report.suspected, &report.expired] {
@@ -167,7 +171,13 @@ fn decode_message(r: &mut Reader<'_>) -> Result<Message> {
             sent: Instant(r.u64()?),
             remaining: Duration::from_nanos(r.u64()?),
         },
-        8 => Message::LeaseGrant { number: r.number()?, sent: Instant(r.u64()?), commit: r.number()? },
+        8 => {
+            let (number, sent, commit, commit_term) =
+                (r.number()?, Instant(r.u64()?), r.number()?, r.number()?);
+            // The `raft` crate reports term 0 for any index outside the log.
+            require(commit_term > 0, "term 0")?;
+            Message::LeaseGrant { number, sent, commit, commit_term }
+        }
         9 => Message::LeaseReport(Report {
             voters_version: r.number()?,
             suspected: list(r)?,

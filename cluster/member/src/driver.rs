@@ -1,4 +1,4 @@
-//! Drives the consensus node: its timer, its writes, and the requests that wait for it.
+//! Drives the consensus node: its timer, its writes, its jobs, and the requests that wait for it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use ashlar_consensus::storage::StorageError;
 use ashlar_consensus::{
     Event, Lease, Node, NodeId, Outcome, ProposalId, ReadId, ReceiveError, Rejection, Reply, Request,
-    Transmit,
+    StoreDelay, Transmit,
 };
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Env, Instant};
@@ -37,6 +37,8 @@ pub struct Status {
     pub applied_index: u64,
     /// The failure of the latest write, if it failed. The node takes no part in Raft until a write succeeds.
     pub storage_error: Option<StorageError>,
+    /// Present if the store is slow, or hangs.
+    pub store_delay: Option<StoreDelay>,
 }
 
 /// The changes of the state machine since the previous [`Member::changed`](crate::Member::changed).
@@ -100,7 +102,7 @@ impl<E: Env, M: Machine> Driver<E, M> {
         // A sole voter is elected by its first tick.
         this.input(|node, now| node.tick(now, &this.env));
         let task = Rc::clone(&this);
-        this.spawn(async move { or(task.run_timer(), task.run_writes()).await });
+        this.spawn(async move { or(task.run_timer(), or(task.run_writes(), task.run_jobs())).await });
         this
     }
 
@@ -150,6 +152,7 @@ impl<E: Env, M: Machine> Driver<E, M> {
             commit_index,
             applied_index,
             storage_error: self.writes.borrow().error.clone(),
+            store_delay: self.with_node(|node| node.store_delay(self.env.now())),
         }
     }
 
@@ -221,15 +224,18 @@ impl<E: Env, M: Machine> Driver<E, M> {
             return Ok(());
         }
         let result = self.input(|node, now| node.receive(now, from, frame));
-        match &result {
-            Err(ReceiveError::EntriesLost) => self.halt(Halt::RolledBack),
-            Err(error @ ReceiveError::UndecodableSnapshot(_)) => {
-                tracing::error!("{error}");
-                self.halt(Halt::UndecodableSnapshot);
-            }
-            _ => {}
+        if result == Err(ReceiveError::EntriesLost) {
+            self.halt(Halt::RolledBack);
         }
         result
+    }
+
+    pub async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let output = executor::compute(&*self.executor, work).await;
+        output.ok_or_else(|| Error::Halted(self.halt.get().unwrap_or(Halt::StorageLost)))
     }
 
     pub async fn next_transmit(&self) -> Transmit {
@@ -318,6 +324,23 @@ impl<E: Env, M: Machine> Driver<E, M> {
             self.env.sleep_until(self.with_node(Node::next_tick)).await;
             if needs_ticks() {
                 self.input(|node, now| node.tick(now, &self.env));
+            }
+        }
+    }
+
+    async fn run_jobs(&self) {
+        loop {
+            let job = self.wait_for(|| self.node.borrow_mut().poll_job()).await;
+            let Ok(output) = self.compute(move || job.run()).await else {
+                return self.halt(Halt::StorageLost);
+            };
+            match self.input(|node, now| node.finish_job(now, output)) {
+                Ok(()) => {}
+                Err(error @ ReceiveError::UndecodableSnapshot(_)) => {
+                    tracing::error!("{error}");
+                    return self.halt(Halt::UndecodableSnapshot);
+                }
+                Err(error) => tracing::warn!(%error, "discarded a snapshot"),
             }
         }
     }

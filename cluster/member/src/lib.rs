@@ -23,7 +23,7 @@ pub mod testing;
 pub use ashlar_consensus::storage::{RedbStorage, Storage, StorageError, StorageErrorKind};
 pub use ashlar_consensus::{
     COMMAND_BYTES_MAX, ClusterId, Committed, Incarnation, Input, Lease, LeaseState, Membership,
-    MembershipError, NodeId, Notice, Profile, Rejection, StateMachine,
+    MembershipError, NodeId, Notice, Profile, Rejection, StateMachine, StoreDelay,
 };
 pub use ashlar_peer::{
     CallError, Certificate, ClusterCa, ConnectionError, JoinToken, NodeId as PeerId, Observer,
@@ -35,7 +35,7 @@ pub use self::admission::CaSource;
 pub use self::data_port::DataPort;
 pub use self::driver::{Changed, Status};
 pub use self::error::{Error, Halt, StartError};
-pub use self::executor::{Executor, Job, ThreadExecutor};
+pub use self::executor::{Computation, Executor, Job, ThreadExecutor};
 pub use self::machine::{Authority, Machine, NewNode, Token};
 pub use self::member::Member;
 pub use self::peers::Request;

@@ -14,7 +14,7 @@ use crate::records::Admission;
 /// methods must be deterministic.
 ///
 /// On [`Notice::Removed`](crate::Notice::Removed), drop all tokens: a token trusts the nodes that it names.
-pub trait Machine: StateMachine<Output: 'static> + Default + 'static {
+pub trait Machine: StateMachine<Output: 'static> + Default {
     /// Records a new cluster whose only member is `founder`. Called at a bootstrap, a rebuild and a restore,
     /// after the notices about the former members. Must replace the authority and drop all tokens. After a
     /// rebuild, the founder already has a record.
@@ -125,7 +125,7 @@ pub(crate) fn peer_id(node: NodeId) -> ashlar_peer::NodeId {
 }
 
 /// Adds the redemption of tokens to a [`Machine`].
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Replicated<M>(pub M);
 
 impl<M: Machine> StateMachine for Replicated<M> {

@@ -229,7 +229,19 @@ impl<E: Env, M: Machine> Member<E, M> {
     /// As [`Self::read_barrier`].
     pub async fn backup(&self) -> Result<Bytes, Error> {
         self.read_barrier().await?;
-        Ok(self.driver.with_node(Node::backup).expect("a started member has a state"))
+        self.compute(self.driver.with_node(Node::backup).expect("a started member has a state")).await
+    }
+
+    /// Runs a long computation on another thread, so that it delays neither Raft nor the lease. Computations run
+    /// one at a time, and continue if their future is dropped.
+    ///
+    /// # Errors
+    /// [`Error::Halted`] if the executor has ended.
+    pub async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        self.driver.compute(work).await
     }
 
     /// Generates a join token that names this node and up to 7 others. It is valid once the caller has

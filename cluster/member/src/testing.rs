@@ -9,8 +9,9 @@ use std::time::Duration;
 use ashlar_consensus::storage::{Change, Key, MemoryStorage, Storage, StorageError, StorageErrorKind};
 use ashlar_env::Env;
 use ashlar_env::sync::WaitList;
+use futures_lite::future::or;
 
-use crate::executor::{Executor, Job};
+use crate::executor::{Computation, Executor, Job};
 use crate::records::{Admission, Application, Endorsements, Grant, Local, Process, Roster};
 use crate::start::Config;
 
@@ -42,6 +43,9 @@ pub struct MemoryDisk(Rc<RefCell<Disk>>);
 struct Disk {
     records: MemoryStorage,
     latency: Duration,
+    latency_changed: Rc<WaitList>,
+    computation_time: Duration,
+    computations: u64,
     fault: Option<Fault>,
     syncs: u64,
     syncs_late: bool,
@@ -53,23 +57,46 @@ impl MemoryDisk {
     /// Returns an executor for a new process, which runs as a task of `env`.
     pub fn executor(&self, env: impl Env) -> Box<dyn Executor> {
         self.0.borrow_mut().cache = None;
-        let queue = Rc::new(Queue::default());
-        let (disk, jobs, clock) = (self.clone(), Rc::clone(&queue), env.clone());
+        let (store, worker) = (Rc::new(Queue::<Job>::new()), Rc::new(Queue::<Computation>::new()));
+        let (disk, jobs, clock) = (self.clone(), Rc::clone(&store), env.clone());
         env.spawn(async move {
             while let Some(job) = jobs.next().await {
-                let latency = disk.0.borrow().latency;
-                clock.sleep_until(clock.now().plus(latency)).await;
+                let (latency, changed) =
+                    (disk.0.borrow().latency, Rc::clone(&disk.0.borrow().latency_changed));
+                let has_recovered = changed.wait_until(|| disk.0.borrow().latency < latency);
+                or(clock.sleep_until(clock.now().plus(latency)), has_recovered).await;
                 job(&mut *disk.0.borrow_mut());
             }
             jobs.is_closed.set(true);
             jobs.changed.notify();
         });
-        Box::new(queue)
+        let (disk, computations, clock) = (self.clone(), Rc::clone(&worker), env.clone());
+        env.spawn(async move {
+            while let Some(computation) = computations.next().await {
+                let time = disk.0.borrow().computation_time;
+                clock.sleep_until(clock.now().plus(time)).await;
+                computation();
+                disk.0.borrow_mut().computations += 1;
+            }
+        });
+        Box::new(Queues { store, worker })
     }
 
-    /// Sets the duration of each later job. Default: 0.
+    /// Sets the duration of each later job. A shorter one also completes the job in flight. Default: 0.
     pub fn set_latency(&self, latency: Duration) {
         self.0.borrow_mut().latency = latency;
+        self.0.borrow().latency_changed.notify();
+    }
+
+    /// Sets the duration of each later computation. Default: 0.
+    pub fn set_computation_time(&self, time: Duration) {
+        self.0.borrow_mut().computation_time = time;
+    }
+
+    /// Returns the number of completed computations.
+    #[must_use]
+    pub fn computations(&self) -> u64 {
+        self.0.borrow().computations
     }
 
     /// Starts or ends a fault.
@@ -126,34 +153,56 @@ impl Storage for Disk {
     }
 }
 
-#[derive(Default)]
-struct Queue {
-    jobs: RefCell<VecDeque<Job>>,
+struct Queue<T> {
+    items: RefCell<VecDeque<T>>,
     is_closing: Cell<bool>,
     is_closed: Cell<bool>,
     changed: WaitList,
 }
 
-impl Queue {
-    async fn next(&self) -> Option<Job> {
-        self.changed.wait_until(|| self.is_closing.get() || !self.jobs.borrow().is_empty()).await;
-        self.jobs.borrow_mut().pop_front()
+impl<T> Queue<T> {
+    fn new() -> Self {
+        let (items, is_closing, is_closed, changed) = Default::default();
+        Self { items, is_closing, is_closed, changed }
     }
-}
 
-impl Executor for Rc<Queue> {
-    fn submit(&self, job: Job) {
+    fn push(&self, item: T) {
         if !self.is_closing.get() {
-            self.jobs.borrow_mut().push_back(job);
+            self.items.borrow_mut().push_back(item);
             self.changed.notify();
         }
     }
 
-    fn close(&self) -> Pin<Box<dyn Future<Output = ()>>> {
+    fn close(&self) {
         self.is_closing.set(true);
         self.changed.notify();
-        let this = Rc::clone(self);
-        Box::pin(async move { this.changed.wait_until(|| this.is_closed.get()).await })
+    }
+
+    async fn next(&self) -> Option<T> {
+        self.changed.wait_until(|| self.is_closing.get() || !self.items.borrow().is_empty()).await;
+        self.items.borrow_mut().pop_front()
+    }
+}
+
+struct Queues {
+    store: Rc<Queue<Job>>,
+    worker: Rc<Queue<Computation>>,
+}
+
+impl Executor for Queues {
+    fn submit(&self, job: Job) {
+        self.store.push(job);
+    }
+
+    fn compute(&self, computation: Computation) {
+        self.worker.push(computation);
+    }
+
+    fn close(&self) -> Pin<Box<dyn Future<Output = ()>>> {
+        self.store.close();
+        self.worker.close();
+        let store = Rc::clone(&self.store);
+        Box::pin(async move { store.changed.wait_until(|| store.is_closed.get()).await })
     }
 }
 

@@ -23,7 +23,7 @@ pub(super) struct Load {
     pub seconds: f64,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct NoState;
 
 impl StateMachine for NoState {
@@ -70,6 +70,9 @@ impl Member {
     fn drive(&mut self, now: Instant, network: &mut Network, input: impl FnOnce(&mut Node<NoState>)) {
         let start = std::time::Instant::now();
         input(&mut self.node);
+        while let Some(job) = self.node.poll_job() {
+            self.node.finish_job(now, job.run()).expect("a valid snapshot");
+        }
         while let Some(write) = self.node.poll_write() {
             self.node.persisted(now, write.persist(&mut self.storage).expect("memory does not fail"));
         }

@@ -50,7 +50,7 @@ const FIRST_BURSTS_MIN: u64 = 16;
 const REACTOR_LOCKED_BYTES: u64 = 512 << 10;
 
 /// Threads outside the data reactors: main, log, API, the control reactor with its executor's helper, the
-/// control store, Diffie-Hellman, and blocking calls.
+/// control store and its worker, Diffie-Hellman, and blocking calls.
 const PROCESS_THREADS: u64 = 12;
 /// A reactor, its executor's helper and its disk helper.
 const REACTOR_THREADS: u64 = 3;

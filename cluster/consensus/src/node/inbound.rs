@@ -1,16 +1,15 @@
 //! Validation and dispatch of messages from peers.
 
 use ashlar_env::Instant;
-use bytes::Bytes;
 use raft::eraftpb::{self, MessageType};
 
-use super::{Compaction, Event, Node};
-use crate::codec::{self, DecodeError};
+use super::Node;
+use crate::codec::DecodeError;
 use crate::config::Bug;
 use crate::entry::Operation;
 use crate::ids::{Incarnation, NodeId};
-use crate::replica::{Replica, StateMachine};
-use crate::wire::{Frame, Message, TransferId};
+use crate::replica::StateMachine;
+use crate::wire::{Frame, Message};
 
 /// Bound on the increase of the term by one message, so that a single frame cannot use up all terms.
 const TERM_STEP_MAX: u64 = 1 << 32;
@@ -49,7 +48,7 @@ pub enum ReceiveError {
     UndecodableProposal,
 }
 
-fn require(valid: bool, violation: &'static str) -> Result<(), ReceiveError> {
+pub(super) fn require(valid: bool, violation: &'static str) -> Result<(), ReceiveError> {
     if valid { Ok(()) } else { Err(ReceiveError::Violation(violation)) }
 }
 
@@ -110,13 +109,18 @@ impl<M: StateMachine> Node<M> {
             Message::LeaseRequest { number, sent, remaining } => {
                 let incarnation = Incarnation { node: from, number };
                 if self.grantor.request(now, self.replica.members(), incarnation, remaining) {
-                    let commit = self.raw.raft.raft_log.committed;
-                    self.send(from, Message::LeaseGrant { number, sent, commit });
+                    if remaining.is_zero() && self.leader_id().is_none() {
+                        self.grantor.excuse(now, from);
+                    }
+                    let (commit, commit_term) = self.raw.raft.raft_log.commit_info();
+                    self.send(from, Message::LeaseGrant { number, sent, commit, commit_term });
                 }
             }
             // A grant for an earlier process may carry any time, and is for another incarnation.
             Message::LeaseGrant { sent, .. } if sent > now => {}
-            Message::LeaseGrant { number, sent, commit } => {
+            Message::LeaseGrant { number, sent, commit, commit_term } => {
+                // The leader may have failed before it told this node, and an election can outlast a lease.
+                self.raw.raft.raft_log.maybe_commit(commit, commit_term);
                 let start = if self.planted.is(Bug::LeaseFromReceipt) { now } else { sent };
                 self.holder.granted(from, number, start, commit);
                 self.refresh_lease();
@@ -141,8 +145,12 @@ impl<M: StateMachine> Node<M> {
                     if self.replica.members().get(from).is_some() {
                         leader.heard_from(self.timer.now, from);
                     }
+                    if message.msg_type == MessageType::MsgHeartbeatResponse {
+                        self.skip_committed(from, message.commit.min(last_index));
+                    }
                 }
             }
+            MessageType::MsgRequestPreVote if self.is_writing_vote() => return Ok(()),
             MessageType::MsgRequestPreVoteResponse
             | MessageType::MsgRequestVoteResponse
             | MessageType::MsgTimeoutNow
@@ -150,77 +158,14 @@ impl<M: StateMachine> Node<M> {
             {
                 return Ok(());
             }
+            MessageType::MsgRequestVoteResponse if message.term == term && !message.reject => {
+                self.resume_candidacy(from);
+            }
             _ => {}
         }
         (message.from, message.to) = (from.get(), self.id().get());
         // The only possible error is a response from a node that is not a member yet, which is ignored.
         let _ = self.raw.step(message);
-        Ok(())
-    }
-
-    fn handle_chunk(
-        &mut self,
-        from: NodeId,
-        id: TransferId,
-        offset: u64,
-        data: Bytes,
-    ) -> Result<(), ReceiveError> {
-        // Heartbeats establish the leader. Only it may make this node buffer a snapshot.
-        if id.term != self.raw.raft.term || self.leader_id() != Some(from) || self.journal.is_full() {
-            return Ok(());
-        }
-        let mut message =
-            eraftpb::Message { from: from.get(), to: self.id().get(), term: id.term, ..Default::default() };
-        if id.index <= self.raw.raft.raft_log.committed {
-            // Raft answers an append below the commit index with that index, which ends the transfer.
-            if self.raw.raft.raft_log.committed > 0 {
-                message.msg_type = MessageType::MsgAppend;
-                self.raw.step(message).expect("a follower accepts appends");
-            }
-            return Ok(());
-        }
-        if id.size_bytes > self.config.snapshot_bytes_max {
-            let (size, limit) = (id.size_bytes, self.config.snapshot_bytes_max);
-            return Err(ReceiveError::Snapshot(format!("it has {size} bytes, and the limit is {limit}")));
-        }
-        let (received_bytes, snapshot) = self.receiver.add(self.timer.now, id, offset, data);
-        if let Some(snapshot) = snapshot {
-            self.install(message, id, &snapshot)?;
-        }
-        self.send(from, Message::ChunkAck { id, received_bytes });
-        Ok(())
-    }
-
-    /// Offers a complete snapshot to Raft, and installs it unless the log already has its entries.
-    fn install(
-        &mut self,
-        mut message: eraftpb::Message,
-        id: TransferId,
-        snapshot: &Bytes,
-    ) -> Result<(), ReceiveError> {
-        let (cluster, replica) =
-            Replica::<M>::decode(snapshot, self.planted).map_err(|cause| match codec::unseal(snapshot) {
-                Ok(_) => ReceiveError::UndecodableSnapshot(cause),
-                Err(_) => ReceiveError::Snapshot(cause),
-            })?;
-        let matches = cluster == self.cluster() && replica.index() == id.index && replica.term() <= id.term;
-        require(matches && replica.members().get(self.id()).is_some(), "a snapshot for another node")?;
-        message.msg_type = MessageType::MsgSnapshot;
-        let metadata = message.mut_snapshot().mut_metadata();
-        (metadata.index, metadata.term) = (replica.index(), replica.term());
-        metadata.set_conf_state(replica.members().conf_state());
-        self.raw.step(message).expect("a follower accepts snapshots");
-        if self.raw.snap().is_some() {
-            self.raw.mut_store().reset(replica.index(), replica.term());
-            self.journal.install(replica.index(), snapshot);
-            self.barriers.log = self.journal.barrier();
-            self.compaction = Compaction::after(id.size_bytes, replica.machine());
-            self.replica = replica;
-            self.purge_store();
-            self.events.push_back(Event::Restored);
-            self.observe_members();
-            self.refresh_lease();
-        }
         Ok(())
     }
 }

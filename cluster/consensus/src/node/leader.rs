@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_env::Instant;
+use bytes::Bytes;
 use raft::eraftpb::ConfChange;
 use raft::{ProgressState, SnapshotStatus, StateRole};
 
@@ -23,6 +24,27 @@ use crate::wire::{Message, ReadMark, Report, TransferId};
 const RESPONSIVE: Duration = Duration::from_millis(300);
 /// Bound on concurrent snapshot transfers, each of which may hold its own snapshot in memory.
 const TRANSFERS_MAX: usize = 4;
+/// The ticks (5 s) after which a leader that has stored nothing hands over to a voter that has stored more.
+const STORE_STALL_TICKS: u32 = 100;
+/// The ticks (30 s) after which a leader that commits nothing steps down. The voters that answer it may be unable to
+/// write, while another node reaches some that can.
+const COMMIT_STALL_TICKS: u32 = 600;
+
+/// Measures for how long an index has not advanced. It counts ticks, so a pause of this process does not count.
+#[derive(Default)]
+struct Stall {
+    index: u64,
+    ticks: u32,
+}
+
+impl Stall {
+    /// Returns the number of ticks for which `index` has been constant and below `target`.
+    fn tick(&mut self, index: u64, target: u64) -> u32 {
+        let is_stalled = index == self.index && index < target;
+        *self = Self { index, ticks: if is_stalled { self.ticks.saturating_add(1) } else { 0 } };
+        self.ticks
+    }
+}
 
 /// The state that lasts for one term of leadership.
 #[derive(Default)]
@@ -36,6 +58,12 @@ pub struct Leader {
     rounds: ReadRounds,
     tally: Tally,
     transfers: BTreeMap<NodeId, Sender>,
+    /// The followers that wait for a snapshot to be encoded.
+    waiting_receivers: BTreeSet<NodeId>,
+    /// The indexes of the forwarded operations that are not applied yet, by node, boot and sequence number.
+    appended: BTreeMap<(NodeId, u64, u64), u64>,
+    store_stall: Stall,
+    commit_stall: Stall,
 }
 
 impl Leader {
@@ -46,6 +74,10 @@ impl Leader {
     /// Returns the lowest index of a snapshot in transit. Its receiver needs the entries after it.
     pub fn oldest_transfer(&self) -> Option<u64> {
         self.transfers.values().map(Sender::index).min()
+    }
+
+    pub fn take_waiting_receivers(&mut self) -> Vec<NodeId> {
+        std::mem::take(&mut self.waiting_receivers).into_iter().collect()
     }
 }
 
@@ -61,14 +93,36 @@ impl<M: StateMachine> Node<M> {
 
     /// Appends an operation if this node is the leader and has capacity. Otherwise the proposer retries.
     pub(super) fn append(&mut self, operation: &Operation) {
-        if self.leader.is_none() || self.journal.is_full() {
+        let Some(leader) = self.leader.as_mut().filter(|_| !self.journal.is_full()) else { return };
+        let key = match operation {
+            Operation::Request(origin, _) => Some((origin.node, origin.boot, origin.sequence)),
+            Operation::Begin { incarnation, boot } => Some((incarnation.node, *boot, 0)),
+            _ => None,
+        };
+        // Retries would keep slow stores busy, and double the time of every commit.
+        if key.and_then(|key| leader.appended.get(&key)).is_some_and(|index| *index > self.replica.index()) {
             return;
         }
-        let _ = if operation.changes_voters() {
+        let result = if operation.changes_voters() {
             self.raw.propose_conf_change(operation.encode(), ConfChange::default())
         } else {
             self.raw.propose(Vec::new(), operation.encode())
         };
+        if let (Ok(()), Some(key)) = (result, key) {
+            leader.appended.insert(key, self.raw.raft.raft_log.last_index());
+        }
+    }
+
+    /// Continues the replication to `follower` after its commit index, up to which its log matches. It then stays
+    /// current while its acknowledgements wait for its store.
+    pub(super) fn skip_committed(&mut self, follower: NodeId, commit: u64) {
+        let has_entries = commit + 1 >= self.raw.raft.raft_log.first_index();
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(follower.get()).filter(|_| has_entries) {
+            if progress.state == ProgressState::Snapshot {
+                progress.become_probe();
+            }
+            progress.next_idx = progress.next_idx.max(commit + 1);
+        }
     }
 
     pub(super) fn handle_read_request(&mut self, from: NodeId, mark: ReadMark) {
@@ -101,17 +155,23 @@ impl<M: StateMachine> Node<M> {
         }
     }
 
-    /// Starts to send the applied state to a follower that needs compacted entries.
-    pub(super) fn start_transfer(&mut self, to: NodeId) {
+    /// Asks for a snapshot for a follower that needs compacted entries.
+    pub(super) fn request_transfer(&mut self, to: NodeId) {
         let Some(leader) = &mut self.leader else { return };
         leader.transfers.remove(&to);
-        let (index, now) = (self.replica.index(), self.timer.now);
-        if leader.transfers.len() >= TRANSFERS_MAX {
+        leader.waiting_receivers.remove(&to);
+        if leader.transfers.len() + leader.waiting_receivers.len() >= TRANSFERS_MAX {
             return self.raw.report_snapshot(to.get(), SnapshotStatus::Failure);
         }
-        let shared = leader.transfers.values().find(|sender| sender.index() == index).map(Sender::snapshot);
-        let snapshot = shared.cloned().unwrap_or_else(|| self.replica.encode(self.identity.cluster));
-        leader.transfers.insert(to, Sender::new(now, leader.term, index, snapshot, self.config.chunk_bytes));
+        leader.waiting_receivers.insert(to);
+    }
+
+    /// Starts to send the `snapshot` at `index`, if the follower still needs one.
+    pub(super) fn start_transfer(&mut self, to: NodeId, index: u64, snapshot: Bytes) {
+        let is_needed = self.raw.raft.prs().get(to.get()).is_some_and(|p| p.state == ProgressState::Snapshot);
+        let Some(leader) = self.leader.as_mut().filter(|_| is_needed) else { return };
+        let sender = Sender::new(self.timer.now, leader.term, index, snapshot, self.config.chunk_bytes);
+        leader.transfers.insert(to, sender);
         self.send_chunks(to);
     }
 
@@ -153,8 +213,29 @@ impl<M: StateMachine> Node<M> {
         }
     }
 
+    /// Gives up the leadership if another node may do better. A slow store is no reason: a commit needs the
+    /// writes of any majority, whichever node leads.
+    fn tick_stalls(&mut self) {
+        let is_sole_voter = self.is_sole_voter();
+        let Some(leader) = &mut self.leader else { return };
+        leader.appended.retain(|_, index| *index > self.replica.index());
+        let (raft, members) = (&self.raw.raft, self.replica.members());
+        let voters = leader.heard.keys().filter(|node| members.is_voter(**node));
+        let best = voters.filter_map(|node| Some((raft.prs().get(node.get())?.matched, *node))).max();
+        let log = &raft.raft_log;
+        let store_ticks = leader.store_stall.tick(log.persisted, best.map_or(0, |(matched, _)| matched));
+        let commit_ticks = leader.commit_stall.tick(log.committed, log.last_index());
+        if commit_ticks >= COMMIT_STALL_TICKS && !is_sole_voter {
+            self.step_down();
+            self.follow_role();
+        } else if let Some((_, successor)) = best.filter(|_| store_ticks >= STORE_STALL_TICKS) {
+            self.raw.transfer_leader(successor.get());
+        }
+    }
+
     pub(super) fn tick_leader(&mut self) {
         self.tick_transfers();
+        self.tick_stalls();
         let ready = self.ready_members();
         let (id, own) = (self.id(), self.active_incarnation());
         let Some(leader) = self.leader.as_mut().filter(|leader| leader.decided <= self.replica.index())

@@ -2,9 +2,14 @@
 //!
 //! Every input ends in `Node::advance`, which drains the `raft` crate's output. Raft's configuration therefore
 //! always equals the applied membership.
+//!
+//! Only votes and acknowledgements of entries wait for the store. The node applies entries, answers heartbeats
+//! and keeps its lease while its own write is in flight.
 
+mod election;
 mod inbound;
 mod leader;
+mod snapshots;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,16 +17,17 @@ use std::time::Duration;
 use ashlar_env::{Instant, Rng};
 use bytes::Bytes;
 use raft::eraftpb::{self, ConfChange, ConfChangeType, Entry, EntryType, MessageType};
-use raft::{RaftState, RawNode, StateRole};
+use raft::{GetEntriesContext, RaftState, RawNode};
 
+use self::election::Election;
 pub use self::inbound::ReceiveError;
 use self::leader::Leader;
-use crate::config::{
-    Bug, Config, ELECTION_JITTER_TICKS, ELECTION_TICKS, HEARTBEAT_TICKS, Planted, RENEW_TICKS, TICK,
-};
+use self::snapshots::{Compaction, Jobs};
+pub use self::snapshots::{Job, JobOutput};
+use crate::config::{Bug, Config, ELECTION_TICKS, HEARTBEAT_TICKS, Planted, RENEW_TICKS, TICK};
 use crate::entry::{self, Operation, Request};
 use crate::ids::{ClusterId, Incarnation, NodeId, ProposalId, ReadId};
-use crate::journal::{FailedWrite, Journal, Persisted, Write};
+use crate::journal::{FailedWrite, Journal, Persisted, StoreDelay, Write};
 use crate::lease::{Grantor, Holder, Lease};
 use crate::log::Log;
 use crate::membership::{LeaseState, Membership};
@@ -34,8 +40,8 @@ use crate::wire::{APPEND_BYTES, Frame, Message};
 
 /// A gap between ticks of this length means that the process was paused.
 const PAUSE: Duration = Duration::from_millis(400);
-/// A voter whose write takes this long neither remains nor becomes the leader.
-const WRITE_STALL: Duration = Duration::from_secs(1);
+/// The time without a write after which a slow store gets one, which shows whether it is still slow.
+const SLOW_STORE_PROBE: Duration = Duration::from_secs(5);
 /// The journal batch that counts this start of the node. No frame leaves before it is durable.
 const BOOT_BATCH: u64 = 1;
 /// Bound on the leader's uncommitted entries, and on one batch for the state machine.
@@ -87,7 +93,7 @@ pub struct Status {
 /// One member of a cluster.
 ///
 /// Each `now` must be read **after** the input of the call became available, from a monotonic clock that
-/// advances during suspension and whose rate is within 5 % of real time. Poll all three outputs after each
+/// advances during suspension and whose rate is within 5 % of real time. Poll all outputs after each
 /// input; their queues are bounded only then.
 pub struct Node<M: StateMachine> {
     config: Config,
@@ -99,9 +105,11 @@ pub struct Node<M: StateMachine> {
     /// Present while this node is the leader.
     leader: Option<Leader>,
     timer: Timer,
+    election: Election,
     journal: Journal,
     barriers: Barriers,
     compaction: Compaction,
+    jobs: Jobs,
     proposals: Proposals,
     reads: Reads,
     holder: Holder,
@@ -117,8 +125,6 @@ struct Timer {
     now: Instant,
     next_tick: Instant,
     ticks: u64,
-    /// The random part of the next election timeout, in ticks.
-    jitter: Option<usize>,
 }
 
 /// The journal batches that hold the latest changes of each kind.
@@ -132,25 +138,6 @@ struct Barriers {
     ballot: (u64, u64),
     /// Each pending batch, with the number of the last `Ready` in it.
     readies: VecDeque<(u64, u64)>,
-}
-
-/// The size below which encoding a snapshot takes only a few milliseconds.
-const QUICK_SNAPSHOT_BYTES_MAX: u64 = 1 << 20;
-
-struct Compaction {
-    snapshot_bytes: u64,
-    /// The size of the entries applied since the snapshot.
-    log_bytes: u64,
-    /// The [`StateMachine::version`] of the snapshot.
-    version: u16,
-    /// Its [`StateMachine::purges`].
-    purges: u64,
-}
-
-impl Compaction {
-    fn after(snapshot_bytes: u64, machine: &impl StateMachine) -> Self {
-        Self { snapshot_bytes, log_bytes: 0, version: machine.version(), purges: machine.purges() }
-    }
 }
 
 impl<M: StateMachine> Node<M> {
@@ -183,7 +170,9 @@ impl<M: StateMachine> Node<M> {
             replica,
             undecodable: None,
             leader: None,
-            timer: Timer { now, next_tick: now, ticks: 0, jitter: None },
+            timer: Timer { now, next_tick: now, ticks: 0 },
+            election: Election::default(),
+            jobs: Jobs::default(),
             journal: Journal::new(identity.boot, config.chunk_bytes),
             barriers: Barriers { ballot, ..Barriers::default() },
             proposals: Proposals::new(identity.node, identity.boot),
@@ -279,6 +268,7 @@ impl<M: StateMachine> Node<M> {
             && self.proposals.is_empty()
             && self.reads.is_empty()
             && !self.needs_snapshot()
+            && !self.journal.is_slow()
     }
 
     /// Renews the lease at once if this node is the only member, which needs neither a frame nor a write.
@@ -310,10 +300,17 @@ impl<M: StateMachine> Node<M> {
         }
     }
 
-    /// Returns the applied state for [`rebuild_from_backup`](crate::rebuild_from_backup), or `None` if this
-    /// node has not received the state yet. Complete a [`Self::read`] first to include all commits.
-    pub fn backup(&self) -> Option<Bytes> {
-        (self.replica.index() > 0).then(|| self.replica.encode(self.identity.cluster))
+    /// Returns how the store delays this node, if it is slow or hangs.
+    pub fn store_delay(&self, now: Instant) -> Option<StoreDelay> {
+        self.journal.delay(now)
+    }
+
+    /// Returns a long computation that encodes the applied state for
+    /// [`rebuild_from_backup`](crate::rebuild_from_backup), or `None` if this node has not received the state yet.
+    /// Complete a [`Self::read`] first to include all commits.
+    pub fn backup(&self) -> Option<impl FnOnce() -> Bytes + Send + use<M>> {
+        let (replica, cluster) = (self.replica.clone(), self.identity.cluster);
+        (replica.index() > 0).then_some(move || replica.encode(cluster))
     }
 
     /// Proposes a request. It ends with an [`Event::Proposal`]. Concurrent proposals may apply in any order.
@@ -371,8 +368,12 @@ impl<M: StateMachine> Node<M> {
         self.report_leases();
         self.receiver.expire(now);
         self.tick_leader();
-        self.compact(rng);
+        self.tick_compaction(rng);
         self.advance();
+        if self.journal.is_slow() && self.journal.idle_time(now) >= SLOW_STORE_PROBE {
+            self.journal.defer(stored::put_hard_state(&self.raw.raft.hard_state()));
+            self.journal.push_deferred();
+        }
     }
 
     /// Returns the next frame to send.
@@ -396,7 +397,8 @@ impl<M: StateMachine> Node<M> {
     /// If `proof` is for a write of another `Node`.
     pub fn persisted(&mut self, now: Instant, proof: Persisted) {
         self.set_time(now);
-        self.journal.complete(proof, &mut self.outbox);
+        self.journal.complete(self.timer.now, proof, &mut self.outbox);
+        self.write_commit_index();
         self.advance();
     }
 
@@ -444,45 +446,6 @@ impl<M: StateMachine> Node<M> {
         NodeId::new(self.raw.raft.leader_id)
     }
 
-    /// Returns true if this node may take a step towards leadership. The `raft` crate asserts that the log of
-    /// a new leader is durable.
-    fn may_campaign(&self) -> bool {
-        self.members().is_voter(self.id()) && self.journal.is_durable(self.barriers.log)
-    }
-
-    fn tick_election(&mut self, rng: &impl Rng) {
-        let is_sole_voter = self.is_sole_voter();
-        if !is_sole_voter && self.journal.write_age(self.timer.now) >= WRITE_STALL {
-            return self.step_down();
-        }
-        let draw = || rng.random_below(ELECTION_JITTER_TICKS as u64 + 1) as usize;
-        let jitter = *self.timer.jitter.get_or_insert_with(draw);
-        let timeout = match self.raw.raft.state {
-            StateRole::Leader => return,
-            _ if is_sole_voter => 0,
-            // A pre-vote disturbs no other node, so it is retried early.
-            StateRole::PreCandidate => HEARTBEAT_TICKS + jitter,
-            StateRole::Follower | StateRole::Candidate => ELECTION_TICKS + 1 + jitter,
-        };
-        if self.raw.raft.election_elapsed < timeout {
-            return;
-        }
-        if self.may_campaign() {
-            (self.raw.raft.election_elapsed, self.timer.jitter) = (0, None);
-            self.raw.campaign().expect("a campaign has no errors");
-        } else {
-            // Forget the silent leader, so that new proposals are rejected instead of ending as unknown.
-            self.raw.raft.leader_id = raft::INVALID_ID;
-        }
-    }
-
-    fn step_down(&mut self) {
-        if self.raw.raft.state != StateRole::Follower {
-            let term = self.raw.raft.term;
-            self.raw.raft.become_follower(term, raft::INVALID_ID);
-        }
-    }
-
     /// Sends the read request and the proposals from `first` on, if they are due.
     fn send_requests(&mut self, first: ProposalId) {
         let Some(leader) = self.leader_id() else { return };
@@ -525,9 +488,12 @@ impl<M: StateMachine> Node<M> {
 
     fn report_leases(&mut self) {
         let Some(leader) = self.leader_id().filter(|_| self.members().is_voter(self.id())) else { return };
-        let report = self.grantor.report(self.timer.now, self.members());
+        let mut report = self.grantor.report(self.timer.now, self.members());
+        if !self.journal.is_durable(self.barriers.commit) && !self.planted.is(Bug::SendBeforePersist) {
+            report.expired.clear();
+        }
         if !report.suspected.is_empty() || !report.expired.is_empty() {
-            self.send_after(self.barriers.commit, leader, Message::LeaseReport(report));
+            self.send(leader, Message::LeaseReport(report));
         }
     }
 
@@ -538,13 +504,12 @@ impl<M: StateMachine> Node<M> {
 
     /// Sends a message once the journal's `batch` is durable.
     fn send_after(&mut self, batch: u64, to: NodeId, message: Message) {
-        let batch = if to == self.id() { batch } else { batch.max(BOOT_BATCH) };
-        let is_ready = self.journal.is_durable(batch) || self.planted.is(Bug::SendBeforePersist);
         if to == self.id() {
-            // Only reports can be early here, and the next tick repeats them.
-            self.loopback.extend(is_ready.then_some(message));
-            return;
+            debug_assert_eq!(batch, 0, "Raft sends nothing to its own node");
+            return self.loopback.push_back(message);
         }
+        let batch = batch.max(BOOT_BATCH);
+        let is_ready = self.journal.is_durable(batch) || self.planted.is(Bug::SendBeforePersist);
         let transmit = Transmit { to, frame: Frame { cluster: self.identity.cluster, to, message }.encode() };
         if is_ready { self.outbox.push_back(transmit) } else { self.journal.hold(batch, transmit) }
     }
@@ -557,13 +522,15 @@ impl<M: StateMachine> Node<M> {
             {
                 self.raw.on_persist_ready(ready);
             }
-            // An installed snapshot counts as applied only once it is durable.
-            if self.replica.index() <= self.raw.raft.raft_log.persisted {
-                self.raw.advance_apply_to(self.replica.index());
-            }
+            // For Raft, an entry counts as applied only once it is durable.
+            self.raw.advance_apply_to(self.replica.index().min(self.raw.raft.raft_log.persisted));
             self.follow_role();
-            if self.raw.has_ready() {
-                self.process_ready();
+            self.follow_candidacy();
+            if self.drain_raft() {
+                continue;
+            }
+            if self.replica.index() < self.raw.raft.raft_log.committed {
+                self.apply_committed();
             } else if let Some(message) = self.loopback.pop_front() {
                 self.handle(self.id(), message).expect("this node's own messages are valid");
             } else if !self.start_read_round() {
@@ -573,6 +540,22 @@ impl<M: StateMachine> Node<M> {
         while let Some((id, result)) = self.reads.pop_finished(self.timer.now, self.replica.index()) {
             self.events.push_back(Event::Read(id, result));
         }
+    }
+
+    /// Passes Raft's changes to the journal, and then sends its messages. Returns false if it has neither.
+    fn drain_raft(&mut self) -> bool {
+        // The `raft` crate keeps a record of each `Ready` until it is durable. Messages bypass it, so that their
+        // number does not grow while a write hangs.
+        let messages = std::mem::take(&mut self.raw.raft.msgs);
+        let reads = std::mem::take(&mut self.raw.raft.read_states);
+        let has_changes = self.raw.has_ready();
+        if has_changes {
+            self.process_ready();
+        }
+        let has_output = has_changes || !messages.is_empty() || !reads.is_empty();
+        messages.into_iter().for_each(|message| self.send_raft(message));
+        reads.into_iter().for_each(|read| self.finish_read_round(&read.request_ctx, read.index));
+        has_output
     }
 
     fn process_ready(&mut self) {
@@ -590,42 +573,53 @@ impl<M: StateMachine> Node<M> {
             let ballot = (state.term, state.vote);
             let is_new_ballot = std::mem::replace(&mut self.barriers.ballot, ballot) != ballot;
             self.journal.defer(stored::put_hard_state(state));
-            // A sole voter recovers its commit index from its log, and saves a write per command.
-            if is_new_ballot || !self.is_sole_voter() {
-                self.journal.push_deferred();
-            }
             if is_new_ballot {
+                self.journal.push_deferred();
                 self.barriers.vote = self.journal.barrier();
             }
+            self.write_commit_index();
         }
         let barrier = self.journal.barrier();
         self.barriers.readies.pop_back_if(|(batch, _)| *batch == barrier);
         self.barriers.readies.push_back((barrier, ready.number()));
-        let (early, late) = (ready.take_messages(), ready.take_persisted_messages());
-        let (committed, reads) = (ready.take_committed_entries(), ready.take_read_states());
         self.raw.advance_append_async(ready);
-        // A leader replicates concurrently with its own write. It still waits for its term: a sole voter wins
-        // without any write, and could otherwise lead the same term twice across a crash.
-        early.into_iter().for_each(|message| self.send_raft(self.barriers.vote, message));
-        late.into_iter().for_each(|message| self.send_raft(barrier, message));
-        reads.into_iter().for_each(|read| self.finish_read_round(&read.request_ctx, read.index));
-        if !committed.is_empty() {
-            self.apply(&committed);
+    }
+
+    /// Makes a changed commit index cause a write, unless it had better wait for the next one. A sole voter
+    /// recovers it from its log. On a slow store, the write would delay the next entry.
+    fn write_commit_index(&mut self) {
+        if !self.is_sole_voter() && !self.journal.is_slow() {
+            self.journal.push_deferred();
         }
     }
 
-    fn send_raft(&mut self, batch: u64, message: eraftpb::Message) {
+    fn send_raft(&mut self, message: eraftpb::Message) {
         let to = NodeId::new(message.to).expect("Raft addresses known nodes");
-        if message.msg_type == MessageType::MsgSnapshot {
-            self.start_transfer(to);
-        } else {
-            self.send_after(batch, to, Message::Raft(Box::new(message)));
-        }
+        let batch = match message.msg_type {
+            MessageType::MsgSnapshot => return self.request_transfer(to),
+            // These promise nothing. A heartbeat response only shows that the sender has not voted in a later term.
+            MessageType::MsgHeartbeatResponse
+            | MessageType::MsgRequestPreVote
+            | MessageType::MsgRequestPreVoteResponse => 0,
+            MessageType::MsgAppendResponse if message.reject => 0,
+            // A leader replicates concurrently with its own write. It still waits for its term: a sole voter wins
+            // without any write, and could otherwise lead the same term twice across a crash.
+            MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgTimeoutNow => {
+                self.barriers.vote
+            }
+            _ => self.journal.barrier(),
+        };
+        self.send_after(batch, to, Message::Raft(Box::new(message)));
     }
 
-    fn apply(&mut self, entries: &[Entry]) {
-        self.compaction.log_bytes += entries.iter().map(entry::size_bytes).sum::<u64>();
-        let applied = self.replica.apply(entries, self.planted);
+    /// Applies a batch of committed entries. They are durable on a majority, so this node's write may still be in
+    /// flight. The `raft` crate would wait for it.
+    fn apply_committed(&mut self) {
+        let (log, context) = (&self.raw.raft.raft_log, GetEntriesContext::empty(false));
+        let entries = log.slice(self.replica.index() + 1, log.committed + 1, UNCOMMITTED_BYTES_MAX, context);
+        let entries = entries.expect("only applied entries are compacted");
+        self.compaction.count_applied(entries.iter().map(entry::size_bytes).sum());
+        let applied = self.replica.apply(&entries, self.planted);
         self.undecodable = applied.undecodable;
         for &(node, voter) in &applied.roles {
             let change_type = match voter {
@@ -659,50 +653,6 @@ impl<M: StateMachine> Node<M> {
 
     fn refresh_lease(&mut self) {
         self.holder.refresh(self.active_incarnation(), self.replica.members(), self.replica.index());
-    }
-
-    fn needs_snapshot(&self) -> bool {
-        self.compaction.log_bytes > self.config.snapshot_interval_bytes.max(self.compaction.snapshot_bytes)
-            || self.has_new_version()
-            || self.needs_purge()
-    }
-
-    fn needs_purge(&self) -> bool {
-        self.compaction.purges != self.replica.machine().purges()
-    }
-
-    /// Erases the remains of everything before the stored snapshot, if the machine has ever asked for that.
-    fn purge_store(&mut self) {
-        if self.compaction.purges > 0 {
-            self.journal.push(crate::storage::Change::Purge);
-        }
-    }
-
-    fn has_new_version(&self) -> bool {
-        self.compaction.version != self.replica.machine().version()
-    }
-
-    /// Takes a snapshot and discards old entries, if the log has grown enough.
-    fn compact(&mut self, rng: &impl Rng) {
-        // Encoding blocks the node, and all nodes reach the threshold together. A random delay of about 3 s
-        // keeps a majority of the voters responsive.
-        let purge = self.needs_purge();
-        let is_urgent =
-            (self.has_new_version() || purge) && self.compaction.snapshot_bytes < QUICK_SNAPSHOT_BYTES_MAX;
-        // Purges can be frequent, so their delay grows with their cost.
-        let can_wait =
-            purge && !self.has_new_version() && self.compaction.log_bytes < self.compaction.snapshot_bytes;
-        let ticks =
-            64 * if can_wait { 1 + self.compaction.snapshot_bytes / QUICK_SNAPSHOT_BYTES_MAX } else { 1 };
-        if !self.needs_snapshot() || self.journal.is_saving() || (!is_urgent && rng.random_below(ticks) != 0)
-        {
-            return;
-        }
-        let (index, snapshot) = (self.replica.index(), self.replica.encode(self.identity.cluster));
-        self.compaction = Compaction::after(snapshot.len() as u64, self.replica.machine());
-        self.journal.save(index, snapshot, purge);
-        let needed = self.leader.as_ref().and_then(Leader::oldest_transfer).unwrap_or(u64::MAX);
-        self.raw.mut_store().compact(index.saturating_sub(self.config.retained_entries).min(needed));
     }
 }
 

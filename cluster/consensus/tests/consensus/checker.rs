@@ -22,7 +22,7 @@ const REMOVED: u64 = 2;
 const BEGAN: u64 = 3;
 const ENDED: u64 = 4;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct History(Vec<Record>);
 
 impl History {

@@ -25,13 +25,14 @@ fn new_node() -> Node<History> {
 /// Encodes a Raft message without entries. `numbers` are the term, log term, index and commit index.
 fn raft_frame(cluster: ClusterId, to: u64, code: u8, numbers: [u64; 4]) -> Vec<u8> {
     let numbers = numbers.map(u64::to_le_bytes).concat();
-    [&[1][..], &cluster.0.to_le_bytes(), &to.to_le_bytes(), &[1, code], &numbers, &[0; 25]].concat()
+    [&[2][..], &cluster.0.to_le_bytes(), &to.to_le_bytes(), &[1, code], &numbers, &[0; 25]].concat()
 }
 
 #[test]
 fn invalid_frames_get_an_error_and_change_nothing() {
     const APPEND: u8 = 0;
     const HEARTBEAT: u8 = 2;
+    const VOTE: u8 = 6;
     let mut node = new_node();
     let before = node.status();
     let mut receive = |from, frame: &[u8]| node.receive(Instant(0), id(from), frame).unwrap_err();
@@ -50,7 +51,7 @@ fn invalid_frames_get_an_error_and_change_nothing() {
         raft_frame(CLUSTER, 2, HEARTBEAT, [u64::MAX, 0, 0, 0]),
         raft_frame(CLUSTER, 2, APPEND, [5, 0, 9, 9]),
         raft_frame(CLUSTER, 2, 9, [5, 0, 0, 0]),
-        [&[2], &valid[1..]].concat(),
+        [&[1], &valid[1..]].concat(),
         [&valid[..], &[0]].concat(),
         vec![1; FRAME_BYTES_MAX + 1],
     ];
@@ -60,7 +61,13 @@ fn invalid_frames_get_an_error_and_change_nothing() {
     assert!(node.status() == before && node.poll_write().is_none() && node.poll_transmit().is_none());
 
     node.receive(Instant(0), id(1), &valid).unwrap();
-    assert_eq!(node.poll_transmit(), None, "the response waits for the new term to be durable");
+    assert_eq!(node.poll_transmit().unwrap().to, id(1), "the response to a heartbeat does not wait");
+    node.receive(Instant(0), id(1), &raft_frame(CLUSTER, 2, VOTE, [5, 0, 0, 0])).unwrap();
+    assert_eq!(
+        node.poll_transmit(),
+        None,
+        "the response to a candidate waits for the new term to be durable"
+    );
     let proof = node.poll_write().unwrap().persist(&mut MemoryStorage::default()).unwrap();
     node.persisted(Instant(0), proof);
     assert_eq!(node.poll_transmit().unwrap().to, id(1));

@@ -6,6 +6,7 @@ mod checker;
 mod hostile;
 mod recovery;
 mod scenarios;
+mod slow;
 mod storage;
 mod undecodable;
 mod world;

@@ -76,7 +76,7 @@ fn a_backup_becomes_a_cluster_of_one_new_node() -> Verdict {
     let mut old = World::new(1, World::small_config(), 3, 0)?;
     old.run_with_load(1000 * MS, 10 * MS)?;
     old.converge(0)?;
-    let backup = old.node(id(2)).unwrap().backup().unwrap();
+    let backup = old.node(id(2)).unwrap().backup().unwrap()();
     let mut storage = MemoryStorage::default();
     let mut rebuild =
         |cluster, bytes: &[u8]| rebuild_from_backup::<History>(&mut storage, cluster, "", bytes, |_, _| {});

@@ -19,7 +19,7 @@ fn config(planted: Option<Bug>) -> Config {
 }
 
 /// Returns a random node, which is the leader at least every other time.
-fn pick(world: &mut World) -> NodeId {
+pub fn pick(world: &mut World) -> NodeId {
     let ids = world.ids();
     let any = ids[world.rng.index(ids.len())];
     if world.rng.below(2) == 0 { any } else { world.leader().unwrap_or(any) }
@@ -58,6 +58,8 @@ fn inject(world: &mut World, fault: u64) -> Verdict {
         }
         9 if world.ids().len() < HOSTS_MAX => world.request(via, Request::Join(profile))?,
         10 => world.request(via, Request::Remove(node))?,
+        11 => world.slow_disk(node, duration * 2 / 3),
+        12 => world.ids().into_iter().for_each(|node| world.slow_disk(node, duration / 3)),
         _ => world.request(via, Request::SetProfile(node, profile))?,
     }
     Ok(())
@@ -70,8 +72,9 @@ fn chaos(seed: u64, planted: Option<Bug>) -> Verdict<World> {
     let mut rate = |percent_max| Rate::percent((rng.below(2) * rng.below(percent_max)) as u32);
     let (loss, duplication, stragglers) = (rate(25), rate(40), rate(10));
     let (latency_max, write_latency_max) = ([1, 10, 80][rng.index(3)] * MS, [1, 20, 150][rng.index(3)] * MS);
-    world.conditions = Conditions { loss, duplication, stragglers, latency_max, write_latency_max };
-    let faults: Vec<u64> = (0..12).filter(|fault| world.rng.below(2) == 0 || *fault == seed % 12).collect();
+    let job_time = [0, 30, 900][rng.index(3)] * MS;
+    world.conditions = Conditions { loss, duplication, stragglers, latency_max, write_latency_max, job_time };
+    let faults: Vec<u64> = (0..14).filter(|fault| world.rng.below(2) == 0 || *fault == seed % 14).collect();
     let gap_max = [300, 1000, 2500][world.rng.index(3)] * MS;
     let end = world.now + 20_000 * MS;
     while world.now < end {
@@ -95,6 +98,12 @@ fn chaos(seed: u64, planted: Option<Bug>) -> Verdict<World> {
     restart_all(&mut world)?;
     // Pauses, stalls and late frames last up to 3 s more.
     world.run(3200 * MS)?;
+    world.run_until(45_000 * MS, "leases on slow disks", |world| {
+        let members = world.leader().and_then(|leader| world.node(leader)).map(|node| node.members());
+        members.is_some_and(|it| it.iter().all(|(id, member)| member.leaving || world.serving(id).is_some()))
+    })?;
+    world.ids().into_iter().for_each(|node| world.slow_disk(node, 0));
+    world.run(2000 * MS)?;
     world.converge(8000 * MS)?;
     Ok(world)
 }
@@ -198,12 +207,9 @@ fn takeover_after_the_loss_of_any_node_takes_under_2_s() {
 #[test]
 fn takeover_from_a_half_failed_node_takes_under_5_s() {
     let worst = AtomicU64::new(0);
-    for_seeds(30, |seed| {
-        let took = takeover(seed, |world, victim| match seed % 3 {
-            0 => world.stall_disk(victim, 60_000 * MS),
-            1 => world.isolate(victim, true, false),
-            _ => world.isolate(victim, false, true),
-        })?;
+    for_seeds(24, |seed| {
+        let is_deaf = seed / 4 % 2 == 0;
+        let took = takeover(seed, |world, victim| world.isolate(victim, is_deaf, !is_deaf))?;
         worst.fetch_max(took, Ordering::Relaxed);
         ensure(took < 5000 * MS, || format!("takeover: {} ms", took / MS))
     });

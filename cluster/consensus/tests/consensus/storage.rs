@@ -96,7 +96,7 @@ fn every_missing_or_corrupt_record_is_detected() -> Verdict {
     Ok(())
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Blob(Vec<u8>);
 
 impl StateMachine for Blob {
@@ -143,6 +143,7 @@ fn a_large_snapshot_reaches_a_new_node_on_redb_in_bounded_frames() {
         assert!(now < Instant(10_000 * MS), "the transfer does not finish");
         for at in 0..2 {
             nodes[at].tick(now, &Constant);
+            assert_eq!(run_jobs(&mut nodes[at], now), []);
             while let Some(write) = nodes[at].poll_write() {
                 // As in production, the write runs on another thread.
                 let proof = std::thread::scope(|scope| scope.spawn(|| write.persist(&mut stores[at])).join());
@@ -160,7 +161,7 @@ fn a_large_snapshot_reaches_a_new_node_on_redb_in_bounded_frames() {
 }
 
 /// A state machine of a version that cannot read the leader's snapshots.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Incompatible;
 
 impl StateMachine for Incompatible {
@@ -175,6 +176,15 @@ impl StateMachine for Incompatible {
     fn restore(_: &[u8]) -> Result<Self, String> {
         Err("unknown version".to_owned())
     }
+}
+
+/// Runs the jobs of `node`, and returns their errors.
+pub fn run_jobs<M: StateMachine>(node: &mut Node<M>, now: Instant) -> Vec<ashlar_consensus::ReceiveError> {
+    let mut errors = Vec::new();
+    while let Some(job) = node.poll_job() {
+        errors.extend(node.finish_job(now, job.run()).err());
+    }
+    errors
 }
 
 pub fn persist_all<M: StateMachine>(node: &mut Node<M>, storage: &mut MemoryStorage, now: Instant) {
@@ -198,10 +208,12 @@ fn a_follower_that_cannot_install_snapshots_does_not_prevent_compaction() {
         leader.tick(now, &Constant);
         follower.tick(now, &Constant);
         leader.propose(now, Request::Command(vec![0; 1000].into())).unwrap();
+        assert_eq!(run_jobs(&mut leader, now), []);
         persist_all(&mut leader, &mut first, now);
         while let Some(transmit) = leader.poll_transmit() {
-            failures += u32::from(follower.receive(now, id(1), &transmit.frame).is_err());
+            follower.receive(now, id(1), &transmit.frame).unwrap();
         }
+        failures += run_jobs(&mut follower, now).len();
         persist_all(&mut follower, &mut second, now);
         while let Some(transmit) = follower.poll_transmit() {
             leader.receive(now, id(2), &transmit.frame).unwrap();

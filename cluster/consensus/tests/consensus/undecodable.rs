@@ -9,11 +9,11 @@ use ashlar_consensus::{
 };
 use ashlar_env::Instant;
 
-use crate::storage::{Constant, persist_all};
+use crate::storage::{Constant, persist_all, run_jobs};
 use crate::world::{CLUSTER, id};
 
 /// Concatenates its commands, and can decode the bytes up to `MAX`.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Release<const MAX: u8>(Vec<u8>);
 
 impl<const MAX: u8> StateMachine for Release<MAX> {
@@ -79,11 +79,13 @@ impl<const LEADER: u8, const LEARNER: u8> Pair<LEADER, LEARNER> {
             self.now = self.now.plus(Duration::from_millis(10));
             assert!(self.now < deadline, "not in time: {:?}", self.errors);
             self.leader.tick(self.now, &Constant);
+            self.errors.extend(run_jobs(&mut self.leader, self.now));
             persist_all(&mut self.leader, &mut self.stores[0], self.now);
             while let Some(transmit) = self.leader.poll_transmit() {
                 self.errors.extend(self.learner.receive(self.now, id(1), &transmit.frame).err());
             }
             self.learner.tick(self.now, &Constant);
+            self.errors.extend(run_jobs(&mut self.learner, self.now));
             persist_all(&mut self.learner, &mut self.stores[1], self.now);
             while let Some(transmit) = self.learner.poll_transmit() {
                 self.errors.extend(self.leader.receive(self.now, id(2), &transmit.frame).err());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_consensus::storage::{Change, Key, MemoryStorage, Storage, StorageError, StorageErrorKind};
 use ashlar_consensus::{
-    ClusterId, Config, Event, FRAME_BYTES_MAX, Incarnation, LeaseState, Node, NodeId, Outcome, Profile,
+    ClusterId, Config, Event, FRAME_BYTES_MAX, Incarnation, Job, LeaseState, Node, NodeId, Outcome, Profile,
     ProposalId, ReadId, ReceiveError, Request, Stored, Write, bootstrap, prepare_join,
 };
 use ashlar_env::{Instant, Rng};
@@ -31,6 +31,8 @@ pub struct Conditions {
     pub stragglers: Rate,
     pub latency_max: u64,
     pub write_latency_max: u64,
+    /// The time to encode or decode a snapshot.
+    pub job_time: u64,
 }
 
 impl Conditions {
@@ -92,6 +94,7 @@ struct Process {
     number: u64,
     clock: Clock,
     write: Option<Write>,
+    job: Option<Job<History>>,
     paused_until: u64,
     checked: usize,
     proposals: BTreeMap<ProposalId, Pending>,
@@ -103,12 +106,15 @@ struct Host {
     storage: MemoryStorage,
     process: Option<Process>,
     disk_stalled_until: u64,
+    /// An addition to the time of each write.
+    disk_delay: u64,
 }
 
 enum Action {
     Deliver { from: NodeId, frame: Vec<u8> },
     Tick { process: u64 },
     CompleteWrite { process: u64 },
+    FinishJob { process: u64 },
 }
 
 pub struct World {
@@ -219,6 +225,11 @@ impl World {
         Some(lease.incarnation)
     }
 
+    pub fn store_delay(&self, node: NodeId) -> Option<ashlar_consensus::StoreDelay> {
+        let process = self.process(node)?;
+        process.node.store_delay(process.clock.read(self.now))
+    }
+
     pub fn mark(&mut self, name: &'static str) {
         *self.marks.entry(name).or_default() += 1;
     }
@@ -254,8 +265,17 @@ impl World {
             .and_then(|stored| Node::new(self.config.clone(), stored, clock.read(self.now)))
             .map_err(|error| format!("restart: {error}"))?;
         let (proposals, reads) = Default::default();
-        host.process =
-            Some(Process { node, number, clock, write: None, paused_until: 0, checked: 0, proposals, reads });
+        host.process = Some(Process {
+            node,
+            number,
+            clock,
+            write: None,
+            job: None,
+            paused_until: 0,
+            checked: 0,
+            proposals,
+            reads,
+        });
         self.schedule(self.now, id, Action::Tick { process: number });
         self.drain(id)
     }
@@ -281,6 +301,10 @@ impl World {
 
     pub fn stall_disk(&mut self, node: NodeId, duration: u64) {
         self.hosts.get_mut(&node).unwrap().disk_stalled_until = self.now + duration;
+    }
+
+    pub fn slow_disk(&mut self, node: NodeId, delay: u64) {
+        self.hosts.get_mut(&node).unwrap().disk_delay = delay;
     }
 
     pub fn deliver(&mut self, from: NodeId, to: NodeId, frame: Vec<u8>) {
@@ -409,7 +433,7 @@ impl World {
     }
 
     fn perform(&mut self, id: NodeId, action: Action) -> Verdict {
-        let Some(Host { storage, process: Some(process), disk_stalled_until }) = self.hosts.get_mut(&id)
+        let Some(Host { storage, process: Some(process), disk_stalled_until, .. }) = self.hosts.get_mut(&id)
         else {
             return Ok(());
         };
@@ -423,7 +447,10 @@ impl World {
         let now = process.clock.read(self.now);
         let mut overdue = false;
         match action {
-            Action::Tick { process: n } | Action::CompleteWrite { process: n } if n != process.number => {}
+            Action::Tick { process: n }
+            | Action::CompleteWrite { process: n }
+            | Action::FinishJob { process: n }
+                if n != process.number => {}
             Action::Deliver { from, frame } => match process.node.receive(now, from, &frame) {
                 Ok(()) => {}
                 Err(ReceiveError::Removed(_)) => self.mark("frame of a removed node"),
@@ -432,6 +459,10 @@ impl World {
             },
             Action::CompleteWrite { .. } => {
                 process.node.persisted(now, process.write.take().unwrap().persist(storage).unwrap());
+            }
+            Action::FinishJob { .. } => {
+                let finished = process.node.finish_job(now, process.job.take().unwrap().run());
+                finished.map_err(|error| format!("protocol: a snapshot on node {id}: {error}"))?;
             }
             Action::Tick { .. } => {
                 process.node.tick(now, &SeededRng(RefCell::new(Prng::new(self.rng.next_u64()))));
@@ -463,8 +494,17 @@ impl World {
         }
         if let Some(write) = process.node.poll_write() {
             assert!(process.write.replace(write).is_none(), "one write at a time");
-            let at = self.now + self.rng.below(self.conditions.write_latency_max);
+            let at =
+                self.now + self.hosts[&id].disk_delay + self.rng.below(self.conditions.write_latency_max);
             self.schedule(at, id, Action::CompleteWrite { process: process.number });
+        }
+        if let Some(job) = process.node.poll_job() {
+            assert!(process.job.replace(job).is_none(), "one job at a time");
+            self.schedule(
+                self.now + self.conditions.job_time,
+                id,
+                Action::FinishJob { process: process.number },
+            );
         }
         let cluster = process.node.cluster();
         // A replayed history also has the joins of nodes that this world does not contain.

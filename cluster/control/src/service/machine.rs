@@ -35,7 +35,7 @@ pub(crate) struct NodeDetails {
 }
 
 /// The state, and the transitions that the control task has not collected yet.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct ControlMachine {
     state: State,
     /// `None` until the first [`ControlMachine::collect`], so that replaying the log retains nothing.

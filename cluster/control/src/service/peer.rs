@@ -14,7 +14,7 @@ use futures_lite::FutureExt;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::healer::Healer;
+use super::healer::{Healer, Outage};
 use super::machine::{member_id, node_id};
 use super::protection::transfer::{self, TRANSFER_BYTES_MAX, Transfer};
 use super::replica::{REACHABILITY_DELAY, Replica, unreachable};
@@ -48,6 +48,8 @@ pub(super) enum Request {
     /// Succeeds if the node is ready, has caught up with the caller, and can write its control state.
     Probe,
     Live(Scope),
+    /// Returns for how long the node has seen others not working.
+    Outages,
     /// Waits until the node serves a shared group under this epoch or a later one.
     AwaitGroup {
         group: GroupId,
@@ -97,7 +99,11 @@ impl Request {
     /// Returns the time limit on a remote node.
     fn timeout(&self) -> Duration {
         match self {
-            Request::Reconcile | Request::Probe | Request::Certify { .. } | Request::Live(_) => LIVE_TIMEOUT,
+            Request::Reconcile
+            | Request::Probe
+            | Request::Outages
+            | Request::Certify { .. }
+            | Request::Live(_) => LIVE_TIMEOUT,
             // These may wait for a checkpoint of several TiB.
             Request::PersistSnapshot { .. } | Request::PrepareRestore { .. } => Duration::from_secs(15 * 60),
             _ => Duration::from_secs(28),
@@ -111,6 +117,7 @@ impl Request {
 pub(super) enum Response {
     Done,
     Live(Box<Live>),
+    Outages(Vec<(NodeId, Outage)>),
     Diff(Diff),
     Wrapped(#[serde(with = "encoded_action")] Box<Action>),
     #[serde(skip)]
@@ -328,7 +335,8 @@ impl<'a, E: Env> Peers<'a, E> {
             self.execute(control, request).await
         };
         self.replica.timeout(timeout, executed).await.unwrap_or_else(|| {
-            let cause = format!("node {} did not answer within {} s", name(), timeout.as_secs());
+            let mut cause = format!("node {} did not answer within {} s", name(), timeout.as_secs());
+            cause.extend(self.replica.store_warning().map(|warning| format!("; {warning}")));
             Err(Reason::new(ApiErrorKind::Unavailable, cause))
         })
     }
@@ -337,6 +345,7 @@ impl<'a, E: Env> Peers<'a, E> {
         let storage = self.data_plane.storage();
         Ok(match request {
             Request::Reconcile => Response::Done,
+            Request::Outages => Response::Outages(self.healer.outages()),
             Request::Wrap(action) => Response::Wrapped(Box::new(wrap(self.replica, *action).await?)),
             Request::Probe => {
                 let Some(error) = self.replica.member().status().storage_error else {
@@ -355,6 +364,7 @@ impl<'a, E: Env> Peers<'a, E> {
                 })?;
                 live.io.retain(|volume, _| scope.has_volume(*volume));
                 live.warnings.extend(control.metrics().credentials().warnings());
+                live.warnings.extend(self.replica.store_warning());
                 live.healing = self.healer.report();
                 Response::Live(Box::new(live))
             }

@@ -26,6 +26,7 @@ use super::submit::Submitter;
 use super::upgrade::raise_version;
 use super::{ControlHandle, ControlMetrics, DataPlane, LocalBoxFuture, NodeConfig, Startup};
 use crate::store::Store;
+use ashlar_env::spawn::yield_now;
 use ashlar_env::{Env, Slots};
 use ashlar_state::{Action, ApiError, ApiErrorKind, NodeId, Reason, SecretHash, State};
 
@@ -149,7 +150,7 @@ impl<E: Env> ControlPlane<E> {
                 async || Some(replica.member().next_request().await),
                 |call| peers.serve(call).boxed_local(),
             );
-            match zip(zip(queries, calls), healer.run()).await.1 {}
+            match zip(zip(queries, calls), healer.run(&peers)).await.1 {}
         };
         let halted = async {
             let halt = replica.member().halted().await;
@@ -272,6 +273,8 @@ async fn respond<T>(mut reply: oneshot::Sender<T>, work: impl Future<Output = T>
 
 /// Runs `start` for each item of `next`, up to [`CONCURRENCY_MAX`] at a time. Returns once `next` has
 /// returned `None` and all work is complete. `next` must be cancel-safe.
+///
+/// Yields after each start and each completion. Either may copy a megabyte, and Raft shares the reactor.
 pub(super) async fn for_each<'a, T>(
     mut next: impl AsyncFnMut() -> Option<T>,
     mut start: impl FnMut(T) -> LocalBoxFuture<'a, ()>,
@@ -289,6 +292,28 @@ pub(super) async fn for_each<'a, T>(
             Some(None) => break,
             None => {}
         }
+        yield_now().await;
     }
     while poll_fn(|cx| running.poll_next(cx)).await.is_some() {}
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    #[test]
+    fn a_backlog_of_requests_does_not_occupy_the_reactor() {
+        let (mut backlog, served) = (0..100, Cell::new(0));
+        let serve = |_| async { served.update(|count| count + 1) }.boxed_local();
+        let mut all = std::pin::pin!(for_each(async || backlog.next(), serve));
+        let mut polls = 1;
+        while all.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+            assert!(served.get() <= polls);
+            polls += 1;
+        }
+        assert!(served.get() == 100 && polls >= 100);
+    }
 }

@@ -11,7 +11,7 @@ use super::machine::{ControlMachine, Transition, member_id, node_id};
 use super::{ClusterStatus, ControlHandle, MemberStatus, Storage};
 use crate::store;
 use ashlar_env::Env;
-use ashlar_member::{Error, Member, Rejection};
+use ashlar_member::{Error, Member, Rejection, StoreDelay};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Change, Event, GroupId, Name, NodeId, Placement, Proposal, Reason, State,
 };
@@ -188,6 +188,24 @@ impl<E: Env> Replica<E> {
             applied_index: status.applied_index,
             members: members.collect(),
         }
+    }
+
+    /// Returns a warning if the disk of this node's data directory is slow, or hangs.
+    pub fn store_warning(&self) -> Option<String> {
+        let delay = self.member.status().store_delay?;
+        let disk = format!("the disk with the control state of node {}", self.state().node_name(self.id()));
+        Some(match delay {
+            StoreDelay::Slow(time) => format!(
+                "{disk} is slow: a write takes {} ms. Commands and failovers may take longer. Take other load off \
+                 that disk, or stop the node and move its data directory to an SSD",
+                time.as_millis()
+            ),
+            StoreDelay::Hung(age) => format!(
+                "{disk} has not completed a write for {} s, so the node cannot vote. Check the disk of its data \
+                 directory; the node recovers by itself once the disk responds",
+                age.as_secs()
+            ),
+        })
     }
 
     /// Publishes the member's changes as they are applied. Never returns.

@@ -65,7 +65,7 @@ fn calls_carry_large_payloads_and_end_by_their_deadline() {
 fn stopping_ends_requests_and_frees_the_address() {
     run(async |world| {
         let hosts = world.cluster::<3>().await;
-        hosts[0].disk.set_latency(ms(100));
+        hosts.iter().for_each(|host| host.disk.set_latency(ms(100)));
         let pending = hosts[0].append(1);
         world.sleep(ms(10)).await;
         hosts[0].ask(async |member| member.stop().await).await;

@@ -113,6 +113,28 @@ fn a_hanging_disk_bounds_requests_and_the_stop() {
 }
 
 #[test]
+fn snapshots_and_backups_that_take_seconds_cost_no_lease() {
+    run(async |world| {
+        let (hosts, joiner) = (world.cluster::<3>().await, world.host("joiner"));
+        world.eventually("leases", || hosts.iter().all(has_lease)).await;
+        hosts.iter().chain([&joiner]).for_each(|host| host.disk.set_computation_time(ms(3000)));
+        let work = async {
+            let began = world.env.now();
+            joiner.start(Start::Join(hosts[0].token().await)).await.unwrap();
+            hosts[1].ask(async |member| member.backup().await).await.unwrap();
+            assert!(world.env.now().since(began) > ms(8000), "encoding and decoding are computations");
+        };
+        let watch = async {
+            loop {
+                assert!(hosts.iter().all(has_lease));
+                world.sleep(ms(20)).await;
+            }
+        };
+        futures_lite::future::or(work, watch).await;
+    });
+}
+
+#[test]
 fn a_failed_bootstrap_leaves_an_empty_store() {
     run(async |world| {
         let host = world.host("alone");

@@ -39,11 +39,19 @@ pub(super) struct Attempts {
     began: Instant,
     failures: u32,
     last_failure: Instant,
+    /// The latest [`commit_mark`], and when it changed.
+    progress: (Option<u64>, Instant),
 }
 
 impl Attempts {
     pub fn new(now: Instant) -> Self {
-        Self { began: now, failures: 0, last_failure: now }
+        Self { began: now, failures: 0, last_failure: now, progress: (None, now) }
+    }
+
+    /// Records the commits of the group's recovery. On slow state disks, they add up to more than [`HANG_TIME`].
+    pub fn observe(self, state: &State, id: GroupId, now: Instant) -> Self {
+        let (mark, (known, changed_at)) = (commit_mark(state, id), self.progress);
+        Self { progress: (mark, if known.is_some() && mark != known { now } else { changed_at }), ..self }
     }
 
     pub fn failed(self, now: Instant) -> Self {
@@ -56,8 +64,19 @@ impl Attempts {
         let factor = 1 << handovers.min(DOUBLINGS_MAX);
         let hang_time = HANG_TIME + HANG_TIME_PER_TIB * (size_bytes >> 40) as u32;
         (self.failures > 1 && self.last_failure.since(self.began) >= FAILURE_TIME * factor)
-            || now.since(self.last_failure.max(last_opened)) >= hang_time * factor
+            || now.since(self.last_failure.max(last_opened).max(self.progress.1)) >= hang_time * factor
     }
+}
+
+/// Returns a number that changes with each commit of a recovery of the group.
+fn commit_mark(state: &State, id: GroupId) -> Option<u64> {
+    let lanes = state.group_by_id(id)?.1.lanes().flat_map(|lane| {
+        let (writer, record) =
+            (state.lane_writer(lane, 0), state.lanes().get(&lane).and_then(|it| it.get(&0)));
+        let (checkpoint, seals) = record.map_or((0, 0), |it| (it.checkpoint, it.seals.len() as u64));
+        [writer.epoch, writer.segments_end.into(), checkpoint, seals]
+    });
+    Some(lanes.fold(0, |mark: u64, number| mark.wrapping_mul(31).wrapping_add(number)))
 }
 
 /// This node's recent handovers of one group.

@@ -238,6 +238,8 @@ impl Task {
     /// Returns the unsuccessful attempts to open the group, if it should be open and enough of its nodes are up.
     pub fn attempts<P: Platform>(&self, host: &Host<P>) -> Option<Attempts> {
         let (tenure, attempts) = self.attempts.get()?;
+        let attempts = attempts.observe(&host.control.state(), self.id, host.env.now());
+        self.attempts.set(Some((tenure, attempts)));
         (self.wanted(host)?.0 == tenure && host.check_nodes(self.id).is_ok()).then_some(attempts)
     }
 

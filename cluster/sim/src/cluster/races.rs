@@ -204,7 +204,7 @@ pub fn restart_on_lagging_state(test: &str, seed: u64, planted: Planted) -> Resu
         bed.in_time("writing", tenant.probe()).await;
         let _disruption = bed.disrupt();
         lagging.hang_control_store();
-        // The node keeps its lease for about 1 s, and receives its replica meanwhile.
+        // The node receives its replica, and does not store the change.
         let raise = set_replicas(tenant.name(), 2, 1);
         within(
             &bed.env,

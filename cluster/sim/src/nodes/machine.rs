@@ -253,7 +253,7 @@ impl Machine {
         exited.wait().await;
     }
 
-    /// Stalls all writes to the control store until the node restarts.
+    /// Stalls all writes to the control store until the node restarts, or [`Self::slow_control_store`] is called.
     pub fn hang_control_store(&self) {
         self.log("hang the control store");
         self.control_disk.borrow().set_latency(Duration::from_secs(3600));
@@ -264,6 +264,13 @@ impl Machine {
         self.log(format_args!("the control store takes {sync_time:?} per write"));
         self.control_sync_time.set(sync_time.unwrap_or(CONTROL_SYNC_TIME));
         self.control_disk.borrow().set_latency(self.control_sync_time.get());
+    }
+
+    /// Sets the duration of each later snapshot of the control state, and of each pass of the planner. Returns their
+    /// number so far.
+    pub fn slow_computations(&self, time: Duration) -> u64 {
+        self.control_disk.borrow().set_computation_time(time);
+        self.control_disk.borrow().computations()
     }
 
     pub fn copy_control_store(&self) -> MemoryDisk {

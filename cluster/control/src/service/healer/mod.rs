@@ -1,7 +1,10 @@
 //! The leader's task that repairs and balances the cluster.
 //!
 //! Once a second it runs the planner of the control state and submits its moves. It also decides which nodes may
-//! vote. Everything that it remembers may be lost with the leadership: the work itself is in the state.
+//! vote. Apart from the times of outages, all that it remembers may be lost with the leadership: the work itself is in
+//! the state.
+
+mod outages;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,12 +14,16 @@ use std::time::Duration;
 use futures_lite::FutureExt;
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::outages::Outage;
+use self::outages::Outages;
 use super::machine::node_id;
+use super::peer::{Peers, Request, Response};
 use super::plane::for_each;
 use super::replica::Replica;
 use super::startup::voter_profile;
 use super::{DataPlane, HealingConfig};
 use crate::api::Phase;
+use ashlar_env::join::join;
 use ashlar_env::{Env, Instant};
 use ashlar_member::Profile;
 use ashlar_state::{GroupId, Move, Name, NodeId, Observations, Observer, PlannerSettings, State};
@@ -86,22 +93,23 @@ pub(super) struct Healer<'a, E: Env> {
     data_plane: &'a dyn DataPlane,
     /// `None` unless this node is the leader.
     term: RefCell<Option<Term>>,
+    outages: RefCell<Outages>,
     /// The groups whose moves are being submitted. `None` stands for the moves that concern no group.
     submitting: RefCell<BTreeSet<Option<Name>>>,
 }
 
 impl<'a, E: Env> Healer<'a, E> {
     pub fn new(replica: &'a Replica<E>, data_plane: &'a dyn DataPlane) -> Self {
-        let (term, submitting) = Default::default();
-        Self { replica, data_plane, term, submitting }
+        let (term, outages, submitting) = Default::default();
+        Self { replica, data_plane, term, outages, submitting }
     }
 
-    pub async fn run(&self) -> Infallible {
+    pub async fn run(&self, peers: &Peers<'_, E>) -> Infallible {
         let (to_submitter, moves) = async_channel::bounded(SUBMISSIONS_MAX);
         let plan = async {
             loop {
                 self.next_pass().await;
-                for planned in self.plan() {
+                for planned in self.plan().await {
                     to_submitter.try_send(planned).expect("`submitting` bounds the queue");
                 }
             }
@@ -116,7 +124,36 @@ impl<'a, E: Env> Healer<'a, E> {
                 self.update_voters().await;
             }
         };
-        plan.or(submit).or(voters).await
+        let outages = async {
+            loop {
+                self.next_pass().await;
+                self.compare_outages(peers).await;
+            }
+        };
+        plan.or(submit).or(voters).or(outages).await
+    }
+
+    /// Returns this node's measurements of the current outages.
+    pub fn outages(&self) -> Vec<(NodeId, Outage)> {
+        self.outages.borrow().report(self.replica.env().now())
+    }
+
+    /// Learns from the other voters since when nodes have not been working.
+    async fn compare_outages(&self, peers: &Peers<'_, E>) {
+        if self.outages.borrow().is_empty() {
+            return;
+        }
+        let mut voters: BTreeSet<_> = self.replica.member().members().voters().map(node_id).collect();
+        if !voters.remove(&self.replica.id()) {
+            return;
+        }
+        voters.retain(|node| self.replica.reachability(*node).is_ok());
+        let compare = async |node: NodeId| {
+            if let Ok(Response::Outages(report)) = peers.ask(node, Request::Outages).await {
+                self.outages.borrow_mut().adopt(&report, self.replica.env().now());
+            }
+        };
+        join(voters.into_iter().map(|node| compare(node))).await;
     }
 
     /// Returns `None` unless this node is the leader.
@@ -155,35 +192,50 @@ impl<'a, E: Env> Healer<'a, E> {
     }
 
     /// Observes the cluster, and returns the moves to submit now.
-    fn plan(&self) -> Vec<Move> {
-        let (state, env) = (self.replica.state(), self.replica.env());
+    async fn plan(&self) -> Vec<Move> {
+        let (state, term) = (self.replica.state(), self.leading_term());
+        let Some(seen) = self.observe(&state) else { return Vec::new() };
+        let settings = self.replica.handle().healing_config().planner_settings();
+        // A submission that ends during the pass is not in `state`.
+        let earlier = self.submitting.borrow().clone();
+        // In a large cluster, a pass takes longer than a lease.
+        let moves = self.replica.member().compute(move || state.plan(&seen, &settings)).await;
+        let mut moves = moves.ok().filter(|_| self.leading_term() == term).unwrap_or_default();
+        let mut submitting = self.submitting.borrow_mut();
+        moves.retain(|Move { group, .. }| {
+            !earlier.contains(group) && submitting.len() < SUBMISSIONS_MAX && submitting.insert(group.clone())
+        });
+        moves
+    }
+
+    /// Records `state`. Returns the observations for the planner, if this node may plan.
+    fn observe(&self, state: &State) -> Option<Observations> {
+        let env = self.replica.env();
+        let (now, mut outages) = (env.now(), self.outages.borrow_mut());
+        outages.observe(state, &self.replica.member().members(), now);
         let mut term = self.term.borrow_mut();
         let leading = self.leading_term();
         term.take_if(|term| Some(term.number) != leading);
-        let Some(number) = leading else { return Vec::new() };
+        let number = leading?;
         let term = term.get_or_insert_with(|| Term { number, ..Term::default() });
 
-        let now = env.now();
-        let mut seen = term.observer.observe(&state, millis(now.since(Instant(0))), env.wall_ms());
+        let mut seen = term.observer.observe(state, millis(now.since(Instant(0))), env.wall_ms());
+        outages.correct(&mut seen, now);
         let reachable = self.replica.reachable_nodes();
         seen.excluded.extend(state.nodes().keys().filter(|node| !reachable.contains(node)));
-        term.lost_in_ms = self.lost_in_ms(&state, &seen);
+        term.lost_in_ms = self.lost_in_ms(state, &seen);
         let config = self.replica.handle().healing_config();
         let settled_ms = config.planner_settings().settle_ms + millis(LINGER);
         term.is_balance_due = config.rebalance && seen.up_ms.values().any(|up_ms| *up_ms < settled_ms);
-        term.track_activity(&state, now);
+        term.track_activity(state, now);
         term.failures.retain(|_, failure| now < failure.retry_at.plus(BACKOFF_MAX));
         if self.replica.handle().phase() != Phase::Ready || self.data_plane.storage().is_rolled_back() {
-            return Vec::new();
+            return None;
         }
 
         let failed = term.failures.iter().filter(|(_, failure)| now < failure.retry_at);
         seen.postponed.extend(failed.map(|(group, _)| group.clone()));
-        let mut moves = state.plan(&seen, &config.planner_settings());
-        let mut submitting = self.submitting.borrow_mut();
-        moves
-            .retain(|planned| submitting.len() < SUBMISSIONS_MAX && submitting.insert(planned.group.clone()));
-        moves
+        Some(seen)
     }
 
     fn lost_in_ms(&self, state: &State, seen: &Observations) -> BTreeMap<NodeId, u64> {
@@ -231,7 +283,7 @@ impl<'a, E: Env> Healer<'a, E> {
             let is_up = state.incarnation_of(node.node_id).is_some();
             let lost_in_ms =
                 self.term.borrow().as_ref().and_then(|it| it.lost_in_ms.get(&node.node_id).copied());
-            // A new leader does not know for how long a node has been down, and upholds the earlier decision.
+            // After a restart of all voters, the time of the outage is unknown, and the earlier decision stands.
             let is_lost = !is_up && (lost_in_ms == Some(0) || !current.profile.eligible);
             successors += usize::from(profile.eligible && is_up && !node.draining && !current.leaving);
             wanted.push((id, current, node, profile, is_lost || node.draining));
