@@ -7,6 +7,7 @@
 //! * [`Striped`] is striped across several reactors, with one part on each.
 //! * [`AnyVolume`] is an enum over the volume types.
 //! * [`Watched`] reports writes to commands that depend on a volume's blocks staying unchanged.
+//! * [`Observed`] notices operations that are stuck or fail.
 //! * [`Leased`] releases results only while the node's lease is valid.
 //! * [`Gated`] can be closed to new operations and drained.
 //! * [`OneOf`] and [`Switch`] choose between volumes.
@@ -20,6 +21,7 @@ pub mod check;
 mod gated;
 mod leased;
 pub mod null;
+mod observed;
 pub mod pass_through;
 pub mod qos;
 pub mod remote;
@@ -33,6 +35,7 @@ pub use any::{AnyVolume, OperationFuture, Start};
 pub use gated::{Gated, WriteGated};
 pub use leased::{Lease, LeasePublisher, Leased};
 pub use null::Null;
+pub use observed::{Observed, Symptom};
 pub use pass_through::{
     OpenError, PassThrough, ReflinkGroup, ResizeError, Settings, scratch_pool, volume_info,
 };

@@ -94,6 +94,11 @@ impl WaitQueues {
         !self.limits.is_empty() || !self.policies.is_empty()
     }
 
+    /// Returns the volumes for which an operation is queued, possibly several times.
+    pub fn volumes(&self) -> impl Iterator<Item = VolumeId> {
+        self.waiters.iter().flatten().map(|waiter| waiter.origin.volume)
+    }
+
     /// Returns `None` if the operation may start now, otherwise a ticket to wait on.
     pub fn enter(&mut self, origin: Origin, cost: Cost, now: Instant) -> Option<Ticket> {
         let wait_queue = self.queue_of(origin, cost, now);

@@ -1,6 +1,7 @@
 //! Enforces rate limits on one reactor by delaying operations.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
@@ -66,6 +67,12 @@ impl<E: Env> Throttle<E> {
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.inner.queues.borrow().waiting()
+    }
+
+    /// Returns the volumes for which an operation is queued.
+    #[must_use]
+    pub fn delayed_volumes(&self) -> BTreeSet<VolumeId> {
+        self.inner.queues.borrow().volumes().collect()
     }
 
     /// Pauses, aborts or resumes the writes of the issuer's session and queue, on all volumes. Paused
