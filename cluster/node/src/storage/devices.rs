@@ -219,7 +219,7 @@ impl<P: Platform> Devices<P> {
         if let Err(cause) = reopened.await? {
             self.missing.insert(id, cause.clone());
             return Err(Reason::new(ApiErrorKind::Conflict, cause)
-                .hint("no data was lost; restart the node to search for the device again"));
+                .hint("restart the node to search for the device again"));
         }
         self.share_read_handle(id, handle).await;
         self.missing.remove(id);

@@ -29,7 +29,7 @@ use crate::platform::Platform;
 use crate::reactor::Stopped;
 use crate::settings::Planted;
 
-const OFFLINE_CAUSE: &str = "it is offline until its devices are available; no data was lost";
+const OFFLINE_CAUSE: &str = "it is offline until its devices are available";
 
 /// Opens and closes the node's groups, and tracks those that are unavailable.
 pub(super) struct Groups<P: Platform> {

@@ -41,10 +41,10 @@ pub enum LaneError {
     #[error("stored data is corrupt: {0}; no corrupt data was returned")]
     Corrupt(String),
     /// Data that the group needs is temporarily unreachable.
-    #[error("{0}; no data was lost. The group opens when its devices and the control state are available")]
+    #[error("{0}. The group needs its devices and the control state to be available")]
     Unavailable(String),
     /// The lane's key is unavailable, or is not the one that it was written with.
-    #[error("{0}; no data was changed or lost")]
+    #[error("{0}; no data was changed")]
     Key(String),
     /// A store failed.
     #[error(transparent)]

@@ -66,7 +66,7 @@ impl BackingMonitor {
             (Level::Full, None) => "the underlying thin pool or file system is full".to_owned(),
         };
         Some(format!(
-            "{cause}; writes that need new space fail, but no data was lost. Writes resume automatically \
+            "{cause}; writes that need new space fail. Writes resume automatically \
              once space is freed there"
         ))
     }
