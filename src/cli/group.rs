@@ -247,5 +247,6 @@ fn show_table(group: &GroupView) -> String {
     }
     rows.extend(space_rows(&group.space));
     rows.extend(group.scrub.map(|scrubbed| ("Scrub", scrub(scrubbed))));
+    rows.extend((!group.warnings.is_empty()).then(|| ("Warnings", group.warnings.join("\n"))));
     fields(rows)
 }

@@ -104,7 +104,12 @@ fn explanation_table(view: &ExplanationView) -> String {
             replica.role.as_str().to_owned(),
             or_dash(replica.domain.clone().unwrap_or_default()),
             replica.state.as_str().to_owned(),
-            if replica.complete { "complete" } else { "incomplete" }.to_owned(),
+            match (replica.stale, replica.complete) {
+                (true, _) => "stale",
+                (false, true) => "complete",
+                (false, false) => "incomplete",
+            }
+            .to_owned(),
         ]
     });
     let replicas =

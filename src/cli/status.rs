@@ -131,6 +131,9 @@ fn table(status: &StatusView) -> String {
     if !node.reduced_limits.is_empty() {
         rows.push(("Limits", node.reduced_limits.join("\n")));
     }
+    if !status.single_points_of_failure.is_empty() {
+        rows.push(("Relies on", status.single_points_of_failure.join("\n")));
+    }
     rows.push(("Warnings", warnings));
     fields(rows)
 }

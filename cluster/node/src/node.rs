@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use ashlar_config::{Bytes, Config};
 use ashlar_control::api::Phase;
-use ashlar_control::service::{ControlHandle, DataPlane, DataPort, Live, LocalBoxFuture, Scope, Storage};
+use ashlar_control::service::{
+    ControlHandle, DataPlane, DataPort, Live, LiveStorage, LocalBoxFuture, Scope, Storage,
+};
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::join::join;
 use ashlar_env::{Clock, Instant, Spawn};
@@ -354,22 +356,30 @@ impl<P: Platform> Node<P> {
 
     /// Implements [`DataPlane::live`].
     async fn report(&self, state: &Arc<State>, scope: &Scope) -> Live {
+        // Every other call to a hung reactor would wait for ever.
+        let reports = report::ask_reactors(self.platform.env(), state, &self.reactors).await;
+        let storage = match reports {
+            Ok(_) => self.storage.report_of(scope).await,
+            Err(_) => LiveStorage { is_incomplete: true, ..LiveStorage::default() },
+        };
         let (nvme_listen, iscsi_listen) = self.exports.listen_addresses();
         let mut live = Live {
             uptime_ms: self.platform.env().now().since(self.started).as_millis() as u64,
             reactors: self.reactors.count().into(),
             reduced_limits: self.settings.reduced_limits.clone(),
-            storage: self.storage.report_of(scope).await,
+            storage,
             open_to_all: self.settings.open_to_all,
             nvme_listen,
             iscsi_listen,
             faults: self.volumes.faults(),
+            impairments: crate::links::warnings(&self.routes, state),
             warnings: [self.exports.warnings(), self.monitor.warnings()].concat(),
             ..Live::default()
         };
-        let links = crate::links::warnings(&self.routes, state);
-        live.has_bad_links = !links.is_empty();
-        live.warnings.extend(links);
+        let reports = match reports {
+            Ok(reports) => reports,
+            Err(cause) => return Live { unknown: [(state.local_node(), cause)].into(), ..live },
+        };
         for id in self.exports.inaccessible_volumes(state) {
             live.faults.entry(id).or_insert_with(|| "its paths are not accessible yet".to_owned());
         }
@@ -383,11 +393,11 @@ impl<P: Platform> Node<P> {
         }
         let open = match scope {
             Scope::All => {
-                live.warnings.extend(self.storage.warnings(state).await);
+                self.storage.add_warnings(state, &mut live).await;
                 self.volumes.open_ids()
             }
             Scope::Summary => {
-                live.warnings.extend(self.storage.warnings(state).await);
+                self.storage.add_warnings(state, &mut live).await;
                 Vec::new()
             }
             Scope::Objects { volumes, .. } => {
@@ -416,10 +426,8 @@ impl<P: Platform> Node<P> {
             }
         }
 
-        let reports = join(self.reactors.ids().map(|id| self.reactors.run(id, Reactor::report))).await;
         let (mut nvme_connections, mut iscsi_connections) = (0, 0);
-        for (id, report) in self.reactors.ids().zip(reports) {
-            let Ok(report) = report else { continue };
+        for (id, report) in reports {
             nvme_connections += report.nvme_connections;
             iscsi_connections += report.iscsi_connections;
             report::add_reactor(&mut live, state, id, self.platform.load(id), &report);

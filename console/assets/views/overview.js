@@ -26,7 +26,9 @@ function reduction(space) {
   return ratio(space.logical_bytes / saved.reduce((rest, value) => rest - value, space.logical_bytes));
 }
 
-function summary({ health, nodes, leader, capacity, space, counts, warnings }, isStale) {
+function summary(status, isStale) {
+  const { health, nodes, leader, capacity, space, counts, warnings } = status;
+  const singlePoints = status.single_points_of_failure.map((line) => note(line));
   const [tone, word] = isStale ? ["plain", "Unknown"] : HEALTH[health];
   const members = nodes.filter((node) => node.state !== "removed");
   const up = members.filter((node) => node.state === "up");
@@ -53,6 +55,7 @@ function summary({ health, nodes, leader, capacity, space, counts, warnings }, i
   return [
     h("div.tiles", {}, tiles),
     warnings.length > 0 && card("Warnings", [notices(warnings.slice(0, WARNINGS_MAX)), rest]),
+    singlePoints.length > 0 && card("Single points of failure", singlePoints),
   ];
 }
 

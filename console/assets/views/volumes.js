@@ -193,7 +193,7 @@ function placement({ replicas, reasons }) {
     State: (it) => badge(it.state),
     Replica: (it) => `${it.index} (${it.role})`,
     "Failure domain": (it) => it.domain ?? it.node,
-    "Last reported": (it) => (it.complete ? "complete" : "incomplete"),
+    "Last reported": (it) => (it.stale ? "stale" : it.complete ? "complete" : "incomplete"),
   };
   return [
     replicas.length > 0 && table(replicas, columns),

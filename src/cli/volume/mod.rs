@@ -262,6 +262,9 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), CliErro
         VolumeCommand::Clone(arguments) => {
             let from = arguments.from.clone();
             let clone = client.create_clone(&arguments.request())?;
+            for warning in &clone.warnings {
+                output::print_stderr(&output::printable(format!("warning: {warning}")));
+            }
             output::show(global.output, &clone, |clone| format!("cloned {from} to {}", describe(clone)))
         }
         VolumeCommand::Flatten { volume, watch } => flatten(&volume, watch, global),
@@ -551,6 +554,7 @@ fn show_table(volume: &VolumeView) -> String {
     if let Some(fault) = &volume.fault {
         rows.push(("Fault", fault.clone()));
     }
+    rows.extend((!volume.warnings.is_empty()).then(|| ("Warnings", volume.warnings.join("\n"))));
     if let Some(io) = &volume.io {
         let size = |bytes| Bytes::new(bytes).rounded();
         rows.push(("Reads", format!("{} ({})", io.reads, size(io.read_bytes))));

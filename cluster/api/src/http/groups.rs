@@ -47,9 +47,7 @@ async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<G
     let state = control.state();
     let group = state.find_group(name).map_err(|reason| reason.into_error(what))?;
     let volumes = state.volumes_of(name).map(|volume| volume.id).collect();
-    let groups =
-        [group.id].into_iter().chain(state.block_store_of(name).map(|(_, store)| store.id)).collect();
-    let scope = Scope::Objects { volumes, groups };
+    let scope = Scope::Objects { volumes, groups: vec![group.id] };
     let live = report(control, &state, scope).await;
     Ok(Json(group_view(&state, &live, name, group)))
 }

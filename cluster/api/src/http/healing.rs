@@ -18,7 +18,7 @@ use ashlar_control::api::{
     ErrorBody, ExplanationView, MaintenanceRequest, MemberView, PlanView, PlannedChange,
 };
 use ashlar_control::service::{
-    ClusterStatus, ControlHandle, Scope, explanation_view, member_view, plan_view,
+    ClusterStatus, ControlHandle, Scope, add_loss_to_plan, explanation_view, member_view, plan_view,
 };
 use ashlar_state::{Action, ApiError, ApiErrorKind, Name, NodeId, Reason, Scenario, VolumeName};
 
@@ -212,7 +212,21 @@ async fn plan(
         PlannedChange::Lose => Scenario::Lose(find(&state, &node, &what)?.node_id),
     };
     let config = control.healing_config();
-    let view = spawn_planner(move || plan_view(&state, config, &scenario, &name)).await;
+    let loss = match scenario {
+        Scenario::Lose(node) => {
+            Some((node, tokio::join!(report(&control, &state, Scope::Summary), cluster::status(&control))))
+        }
+        _ => None,
+    };
+    let view = spawn_planner(move || {
+        plan_view(&state, config, &scenario, &name).map(|mut plan| {
+            if let Some((node, (live, cluster))) = loss {
+                add_loss_to_plan(&mut plan, &state, &live, cluster.as_ref(), node);
+            }
+            plan
+        })
+    })
+    .await;
     Ok(Json(view.map_err(|reason| reason.into_error(&what))?))
 }
 

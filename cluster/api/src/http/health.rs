@@ -18,7 +18,8 @@ use ashlar_control::api::{Health, LoadView, Phase, StatusView, TotalLoadView};
 use ashlar_control::metrics::CONTENT_TYPE;
 use ashlar_control::service::Unanswered;
 use ashlar_control::service::{
-    ControlHandle, Live, Scope, healing_warnings, load_view, rebuild_view, status_view,
+    ControlHandle, Live, Scope, healing_warnings, load_view, rebuild_view, single_points_of_failure,
+    status_view,
 };
 
 /// How long a reactor may leave a probe unanswered before the node counts as hung.
@@ -65,7 +66,7 @@ impl Monitoring {
         let mut report =
             tokio::spawn(async move { control.live_without_timeout(&control.state(), Scope::All).await });
         match tokio::time::timeout(METRICS_TIMEOUT, &mut report).await {
-            Ok(live) => live.ok().flatten(),
+            Ok(live) => live.ok().flatten().filter(|live| live.unknown.is_empty()),
             Err(_) => {
                 if let Some(previous) = overdue().replace(report) {
                     previous.abort();
@@ -99,13 +100,15 @@ async fn status(
     view.warnings.extend(super::protection::schedules::warnings(&state, now_ms()));
     view.warnings.extend(ashlar_backup::views::warnings(&state));
     view.warnings.extend(mirror.warnings().await);
-    if state.nodes().len() > 1 {
-        let healing =
-            move || (rebuild_view(&state, &live, now_ms()), healing_warnings(&state, &live, now_ms()));
-        let (rebuild, warnings) = spawn_planner(healing).await;
-        view.rebuild = rebuild;
-        view.warnings.extend(warnings);
-    }
+    let mut view = spawn_planner(move || {
+        view.single_points_of_failure = single_points_of_failure(&state, &live, cluster.as_ref());
+        if state.nodes().len() > 1 {
+            view.rebuild = rebuild_view(&state, &live, now_ms());
+            view.warnings.extend(healing_warnings(&state, &live, now_ms()));
+        }
+        view
+    })
+    .await;
     let cause = match barrier {
         Ok(Ok(())) => return Json(view),
         Ok(Err(reason)) => reason.cause,

@@ -85,7 +85,8 @@ pub struct PlanView {
     pub nodes: Vec<NodePlanView>,
     /// The groups that would lack redundancy or be unavailable.
     pub at_risk: Vec<RiskView>,
-    /// Settings that keep the cluster from following the plan, one sentence each.
+    /// Settings that keep the cluster from following the plan, and what else it would lose with the node: its
+    /// quorum, its only gateway, or the only copy of a master key. One sentence each.
     pub warnings: Vec<String>,
 }
 
@@ -183,6 +184,9 @@ pub struct ReplicaView {
     pub state: MemberState,
     /// Its value of the label that is the group's failure domain; null if that is not a label.
     pub domain: Option<String>,
-    /// Whether the replica has all data, as the owner last reported.
+    /// Whether the node has all data of its part, as far as the cluster knows. Never true for a stale replica.
     pub complete: bool,
+    /// Whether the replica has missed writes, so that the group cannot continue on it alone.
+    #[serde(default)]
+    pub stale: bool,
 }

@@ -214,6 +214,10 @@ pub struct GroupView {
     pub encrypted: bool,
     /// Whether its data is accessible and fully replicated.
     pub health: super::Health,
+    /// Missing replicas, shards or keys that make it unavailable, I/O that is stuck or fails, groups that it needs
+    /// and that are not ok, and clones whose bases are less redundant. One sentence each; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// Names of its volumes.
     pub volumes: Vec<String>,
     /// Sum of its volumes' sizes, in bytes.

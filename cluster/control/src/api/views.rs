@@ -40,9 +40,9 @@ impl Phase {
 pub enum Health {
     /// All data is accessible and has all its replicas.
     Ok,
-    /// All data is accessible, but replicas or devices are missing.
+    /// All data is accessible, but replicas or devices are missing, a part is impaired, or I/O was just disturbed.
     Degraded,
-    /// Some data cannot be read or written, or its state is unknown.
+    /// Some data cannot be read or written, I/O is stuck or fails, or the state of some data is unknown.
     Unavailable,
 }
 
@@ -89,6 +89,10 @@ pub struct StatusView {
     /// Progress of the rebuilds and moves of replicas; absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebuild: Option<RebuildView>,
+    /// The nodes whose loss alone would make data unavailable, with one line for each reason. They do not affect
+    /// `health`.
+    #[serde(default)]
+    pub single_points_of_failure: Vec<String>,
     /// Warnings, one sentence each; empty if there are none.
     pub warnings: Vec<String>,
 }
@@ -223,6 +227,10 @@ pub struct VolumeView {
     /// Why the node cannot serve the volume; absent if there is no fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
+    /// I/O that is stuck or fails, and a base that is less redundant than its clone. One sentence each; absent if
+    /// there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// An attachment of a volume to a target.

@@ -1,7 +1,7 @@
 //! The interface between the control task and the node that it controls.
 
 use core::net::SocketAddr;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use ashlar_env::counts::VolumeCounts;
 use serde::{Deserialize, Serialize};
 
 use super::healing_views::duration;
-use super::{HealingReport, LiveStorage, Storage};
+use super::{HealingReport, IoSymptom, LiveStorage, Storage};
 use crate::api::{IoCountersView, LatencyView, ReactorLoadView};
 use ashlar_state::{Action, ApiError, Device, Event, GroupId, Name, NodeId, State, Volume, VolumeId};
 
@@ -115,14 +115,18 @@ impl Scope {
         }
     }
 
-    /// Adds the bases that its volumes inherit from, and their groups, on which the health of a clone depends.
-    pub(super) fn with_ancestors(mut self, state: &State) -> Self {
+    /// Adds what the health of its objects depends on: the bases that its volumes inherit from, the groups of
+    /// these, and the block stores of all its groups.
+    pub(super) fn with_dependencies(mut self, state: &State) -> Self {
         if let Self::Objects { volumes, groups } = &mut self {
             let listed = volumes.iter().filter_map(|id| state.volumes().get(id));
+            let mut names: BTreeSet<_> = listed.clone().map(Volume::group).collect();
             for base in listed.flat_map(|volume| state.ancestors_of(volume)).collect::<Vec<_>>() {
                 volumes.push(base.id);
                 groups.push(state.groups()[&base.group()].id);
             }
+            names.extend(groups.iter().filter_map(|id| Some(state.group_by_id(*id)?.0.clone())));
+            groups.extend(names.iter().filter_map(|name| Some(state.block_store_of(name)?.1.id)));
         }
         self
     }
@@ -167,15 +171,20 @@ pub struct Live {
     pub io: BTreeMap<VolumeId, VolumeCounts>,
     /// The sum of the I/O statistics of the other nodes. Filled in by the control plane.
     pub remote_io: BTreeMap<VolumeId, IoReport>,
-    /// The nodes whose report is missing, with the reason. Filled in by the control plane.
+    /// What is wrong with the I/O of each volume, and the node that has observed it.
+    pub symptoms: BTreeMap<VolumeId, BTreeSet<(IoSymptom, NodeId)>>,
+    /// The volumes whose operations wait for a QoS limit on their owner.
+    pub throttled: BTreeSet<VolumeId>,
+    /// The nodes whose report is missing, with the reason. A node lists itself if its report is incomplete.
     pub unknown: BTreeMap<NodeId, String>,
     /// Why a volume cannot be served, by volume.
     pub faults: BTreeMap<VolumeId, String>,
     /// The runtime state of the storage engine.
     pub storage: LiveStorage,
-    /// Whether a link between two nodes is faulty. A warning names it.
-    pub has_bad_links: bool,
-    /// Other warnings, one sentence each.
+    /// Warnings about parts that do not work as they should, such as a link or a disk, one sentence each. The
+    /// cluster is at best degraded while any node has one.
+    pub impairments: Vec<String>,
+    /// Other warnings, one sentence each. They do not affect the health.
     pub warnings: Vec<String>,
     /// The leader's report, if it has answered. Filled in by the control plane.
     pub healing: Option<HealingReport>,

@@ -22,7 +22,10 @@ pub(super) async fn gather<E: Env>(peers: &Peers<'_, E>, state: &State, scope: &
             Response::Live(live) => Ok(retain_owned(state, node, *live)),
             _ => Err(unexpected_response()),
         }) {
-            Ok(live) if node == local => total = live,
+            Ok(live) if node == local => {
+                total = live;
+                total.warnings.extend(total.unknown.values().cloned());
+            }
             Ok(live) => add(&mut total, state, node, live),
             Err(reason) => total.set_unknown(node, reason.cause),
         }
@@ -63,6 +66,7 @@ fn retain_owned(state: &State, node: NodeId, mut live: Live) -> Live {
     let owns_group = |id: &GroupId| state.group_by_id(*id).is_none_or(|(_, group)| group.owner == node);
     let owns_volume = |id| state.volumes().get(&id).is_none_or(|volume| state.owner_of(volume) == node);
     live.faults.retain(|id, _| owns_volume(*id));
+    live.throttled.retain(|id| owns_volume(*id));
     let storage = &mut live.storage;
     storage.volumes.retain(|id, _| owns_volume(*id));
     storage.groups.retain(|id, _| owns_group(id));
@@ -76,13 +80,20 @@ fn retain_owned(state: &State, node: NodeId, mut live: Live) -> Live {
 }
 
 /// Adds the report of another node to `total`.
-fn add(total: &mut Live, state: &State, node: NodeId, live: Live) {
+fn add(total: &mut Live, state: &State, node: NodeId, mut live: Live) {
     let name = state.node_name(node);
     total.healing = total.healing.take().or(live.healing);
+    let of_node = |warning: &String| format!("node {name}: {warning}");
+    total.impairments.extend(live.impairments.iter().map(of_node));
+    total.warnings.extend(live.warnings.iter().map(of_node));
     if live.storage.is_incomplete {
-        return total
-            .set_unknown(node, format!("the storage engine of node {name} did not report its state"));
+        let unreported = || format!("the storage engine of node {name} did not report its state");
+        return total.set_unknown(node, live.unknown.remove(&node).unwrap_or_else(unreported));
     }
+    for (volume, symptoms) in live.symptoms {
+        total.symptoms.entry(volume).or_default().extend(symptoms);
+    }
+    total.throttled.extend(live.throttled);
     total.connections = total.connections.saturating_add(live.connections);
     total.controllers = total.controllers.saturating_add(live.controllers);
     total.sessions = total.sessions.saturating_add(live.sessions);
@@ -97,8 +108,6 @@ fn add(total: &mut Live, state: &State, node: NodeId, live: Live) {
         total.remote_io.insert(volume, sum);
     }
     total.faults.extend(live.faults);
-    total.has_bad_links |= live.has_bad_links;
-    total.warnings.extend(live.warnings.iter().map(|warning| format!("node {name}: {warning}")));
     add_storage(&mut total.storage, live.storage);
 }
 

@@ -467,7 +467,7 @@ impl ControlHandle {
     /// Gathers the reports of the nodes that `scope` concerns, within about 2 s. Nodes that do not answer are
     /// listed in [`Live::unknown`].
     pub async fn live(&self, state: &Arc<State>, scope: Scope) -> Live {
-        let scope = scope.with_ancestors(state);
+        let scope = scope.with_dependencies(state);
         let report = self.query(|reply| Query::Live { state: state.clone(), scope, reply }).await;
         report.unwrap_or_else(|reason| Live::all_unknown(state, &reason.cause))
     }

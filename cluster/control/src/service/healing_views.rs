@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 
 use super::healer::millis;
-use super::health::group_health;
+use super::health::{Redundancy, consequences_of_loss, group_health, warnings_of_group};
 use super::views::member_state;
 use super::{ClusterStatus, HealingConfig, Live};
 use crate::api::{
-    ExplanationView, Health, MoveView, NodePlanView, PlanView, PlannedChange, RebuildView, ReplicaRole,
-    ReplicaView, RiskView,
+    ExplanationView, MoveView, NodePlanView, PlanView, PlannedChange, RebuildView, ReplicaRole, ReplicaView,
+    RiskView,
 };
 use ashlar_state::{
     Action, ApiErrorKind, FailureDomain, Group, MemberRole, MoveCause, Name, NodeId, OperationKind,
@@ -196,6 +196,22 @@ pub fn plan_view(
     })
 }
 
+/// Adds to the `plan` for the loss of `node` what the planner does not consider: stale replicas, dependencies
+/// between groups, keys, gateways and the quorum. `live` must cover all nodes.
+pub fn add_loss_to_plan(
+    plan: &mut PlanView,
+    state: &State,
+    live: &Live,
+    cluster: Option<&ClusterStatus>,
+    node: NodeId,
+) {
+    let (risks, warnings) = consequences_of_loss(state, live, cluster, node);
+    let listed: BTreeSet<_> = risks.iter().map(|risk| risk.group.clone()).collect();
+    plan.at_risk.retain(|risk| !listed.contains(&risk.group));
+    plan.at_risk.splice(..0, risks);
+    plan.warnings.extend(warnings);
+}
+
 /// Explains the placement and health of `volume`. `live` must cover all nodes.
 pub fn explanation_view(
     state: &State,
@@ -206,22 +222,23 @@ pub fn explanation_view(
     let name = volume.group();
     let group = &state.groups()[&name];
     let health = group_health(state, live, &name, group);
-    let replicas = replica_views(state, cluster, group);
+    let redundancy = Redundancy::of(state, live, group);
+    let replicas = replica_views(state, cluster, group, &redundancy);
     let mut reasons = placement_reasons(state, &name, group);
     let fault = live.storage.unavailable.get(&group.id).map(String::as_str);
     reasons.extend(
         fault.or(live.volume_fault(state, volume)).map(|fault| format!("it is unavailable: {fault}")),
     );
+    reasons.extend(warnings_of_group(state, live, &name, group));
     if group.is_shared() {
         reasons.extend(group.nodes().filter_map(|node| node_reason(state, live, group, node)));
-        let intact = state.complete_replicas(group);
-        if health != Health::Unavailable {
-            reasons.push(format!(
-                "{intact} of {} replicas are complete and reachable; writes need {}",
-                group.policy.replicas, group.policy.min_replicas
-            ));
-        }
-        reasons.extend(shard_reasons(state, group));
+        reasons.push(format!(
+            "{} of {} replicas are complete and reachable; writes need {}",
+            redundancy.current_replicas().count(),
+            group.policy.replicas,
+            group.policy.min_replicas
+        ));
+        reasons.extend(shard_reasons(state, group, redundancy.current_shards().count()));
     }
     if let Some(bytes) = live.storage.degraded.get(&group.id).filter(|bytes| **bytes > 0) {
         reasons.push(format!("{} MiB of its data lack a replica", bytes.div_ceil(1 << 20)));
@@ -241,8 +258,14 @@ pub fn explanation_view(
     }
 }
 
-fn replica_views(state: &State, cluster: Option<&ClusterStatus>, group: &Group) -> Vec<ReplicaView> {
-    let primaries = (0..).zip(&group.replica_nodes).map(|(index, node)| (index, *node, ReplicaRole::Primary));
+fn replica_views(
+    state: &State,
+    cluster: Option<&ClusterStatus>,
+    group: &Group,
+    redundancy: &Redundancy<'_>,
+) -> Vec<ReplicaView> {
+    let primaries =
+        (0_u8..).zip(&group.replica_nodes).map(|(index, node)| (index, *node, ReplicaRole::Primary));
     let others = group.members.iter().map(|member| match member.role {
         MemberRole::Extension => (member.index, member.node, ReplicaRole::Extension),
         MemberRole::Draining => (member.index, member.node, ReplicaRole::Draining),
@@ -253,7 +276,8 @@ fn replica_views(state: &State, cluster: Option<&ClusterStatus>, group: &Group) 
             FailureDomain::Label(label) => node.profile.labels.get(label).cloned(),
             FailureDomain::Device | FailureDomain::Node => None,
         };
-        let complete = group.usage.incomplete >> index & 1 == 0;
+        let is_filling = role != ReplicaRole::Draining && group.draining_indexes() >> index & 1 == 1;
+        let complete = redundancy.is_complete(index.into()) && !is_filling && !node.abandoned;
         ReplicaView {
             index,
             node: node.name.to_string(),
@@ -261,6 +285,7 @@ fn replica_views(state: &State, cluster: Option<&ClusterStatus>, group: &Group) 
             state: member_state(cluster, node),
             domain,
             complete,
+            stale: redundancy.is_stale(index.into()),
         }
     });
     let mut views: Vec<_> = views.collect();
@@ -298,10 +323,10 @@ fn placement_reasons(state: &State, name: &Name, group: &Group) -> Vec<String> {
 }
 
 /// Explains where the shards of a shared group are, and which of them move.
-fn shard_reasons(state: &State, group: &Group) -> Vec<String> {
+fn shard_reasons(state: &State, group: &Group, intact: usize) -> Vec<String> {
     let placement = group.policy.erasure_code.map(|code| {
         let nodes: Vec<_> = group.shard_nodes.iter().map(|node| state.node_name(*node)).collect();
-        let (nodes, intact, needed) = (nodes.join(", "), state.complete_shards(group), code.data());
+        let (nodes, needed) = (nodes.join(", "), code.data());
         format!(
             "its {code} stripes are on nodes {nodes}; {intact} shards are complete and reachable; \
              reads need {needed}"

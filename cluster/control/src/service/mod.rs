@@ -40,7 +40,8 @@ pub use data_plane::{
 };
 pub use handle::{Applied, ClusterStatus, ControlHandle, MemberStatus};
 pub use healer::HealingReport;
-pub use healing_views::{explanation_view, healing_warnings, plan_view, rebuild_view};
+pub use healing_views::{add_loss_to_plan, explanation_view, healing_warnings, plan_view, rebuild_view};
+pub use health::{IoSymptom, single_points_of_failure};
 pub use metrics::ControlMetrics;
 pub use ownership::{NodeLease, OwnershipChanges, OwnershipFeed};
 pub use peer::decode_peer_message;

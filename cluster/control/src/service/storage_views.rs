@@ -1,6 +1,6 @@
 //! API views of devices, groups, snapshots and operations.
 
-use super::health::group_health;
+use super::health::{group_health, warnings_of_group};
 use super::{Live, SnapshotSpace};
 use crate::api::{DeviceView, GroupView, OperationState, OperationView, SnapshotView, SnapshotVolumeView};
 use ashlar_state::{Device, Group, MemberRole, Name, Operation, OperationKind, Snapshot, State, Volume};
@@ -51,6 +51,7 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         is_block_store: group.is_block_store(),
         encrypted: group.is_encrypted(),
         health: group_health(state, live, name, group),
+        warnings: warnings_of_group(state, live, name, group),
         volumes: volumes.iter().map(|volume| volume.name.to_string()).collect(),
         size_bytes: volumes.iter().fold(0, |sum, volume| volume.size_bytes.saturating_add(sum)),
         snapshots: group.snapshots.len() as u64,

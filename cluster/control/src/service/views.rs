@@ -3,7 +3,7 @@
 use core::net::SocketAddr;
 
 use super::dedup::{cluster_space, dedup_warnings, domain_views};
-use super::health::{group_warnings, node_health};
+use super::health::{group_warnings, io_warning, io_warnings, node_health, weak_base_warning};
 use super::revocation::stale_access_warning;
 use super::upgrade::version_warning;
 use super::{ClusterStatus, Live, LiveTarget};
@@ -50,6 +50,10 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
             .volume_fault(state, volume)
             .map(str::to_owned)
             .or_else(|| live.parent_fault(state, volume)),
+        warnings: io_warning(state, live, volume)
+            .into_iter()
+            .chain(weak_base_warning(state, volume))
+            .collect(),
     }
 }
 
@@ -259,7 +263,7 @@ pub fn member_views(state: &State, cluster: Option<&ClusterStatus>) -> Vec<Membe
     nodes
 }
 
-/// Returns the health summary of the cluster, without the parts that need the planner. `cluster` is `None` if
+/// Returns the health summary of the cluster, without the parts that need the planner or all groups. `cluster` is `None` if
 /// the control task did not answer.
 pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, phase: Phase) -> StatusView {
     let (id, name, created_ms) = match state.node() {
@@ -311,13 +315,14 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         dedup_domains: domain_views(state, live),
         scrub: live.storage.scrubs.values().copied().reduce(ScrubView::with_group),
         rebuild: None,
+        single_points_of_failure: Vec::new(),
         warnings: warnings(state, live),
     }
 }
 
 /// Returns the warnings for the operator, one sentence each.
 fn warnings(state: &State, live: &Live) -> Vec<String> {
-    let mut warnings = live.warnings.clone();
+    let mut warnings = [io_warnings(state, live), live.impairments.clone(), live.warnings.clone()].concat();
     let unknown = live.unknown.keys().filter(|node| **node != state.local_node());
     warnings.extend(unknown.filter_map(|node| stale_access_warning(state, *node)));
     for (id, fault) in &live.faults {

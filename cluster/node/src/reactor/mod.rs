@@ -14,6 +14,7 @@ mod routing;
 mod serving;
 mod volume_table;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
@@ -32,9 +33,9 @@ use ashlar_iscsi::server::SessionReport;
 use ashlar_nvmeof::authentication::Worker;
 use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
 use ashlar_state::State;
-use ashlar_volume::Lease;
 use ashlar_volume::remote;
 use ashlar_volume::striped::FifoMutex;
+use ashlar_volume::{Lease, Symptom};
 
 pub(crate) use self::calls::{Inbox, Reactors, Stopped};
 pub(crate) use self::claims::{Claim, Claims, Writer};
@@ -368,6 +369,8 @@ impl<P: Platform> Reactor<P> {
             controllers: self.nvme.controllers(),
             sessions: self.iscsi.sessions(),
             volumes: [self.nvme.volume_counts(), self.iscsi.volume_counts()].concat(),
+            symptoms: self.volumes.symptoms(),
+            throttled: self.volumes.throttled(),
         }
     }
 }
@@ -382,4 +385,7 @@ pub(crate) struct ReactorReport {
     pub sessions: Vec<SessionReport>,
     /// The I/O counts of volumes, with one entry per volume and protocol.
     pub volumes: Vec<(VolumeId, VolumeCounts)>,
+    pub symptoms: Vec<(VolumeId, Symptom)>,
+    /// The volumes whose operations wait for a QoS limit.
+    pub throttled: BTreeSet<VolumeId>,
 }

@@ -17,7 +17,9 @@ use ashlar_peer::Destination;
 use ashlar_state::{self as state, Backing, NodeId, State};
 use ashlar_volume::qos::{Limited, Throttle};
 use ashlar_volume::striped::info_of;
-use ashlar_volume::{AnyVolume, Gated, Lease, Leased, OneOf, Switch, Watched, Watcher, volume_info};
+use ashlar_volume::{
+    AnyVolume, Gated, Lease, Leased, Observed, OneOf, Switch, Symptom, Watched, Watcher, volume_info,
+};
 use futures_lite::future::or;
 
 use super::volume_table::{BareVolume, VolumeExchange};
@@ -30,7 +32,7 @@ type Env<P> = <P as DiskAccess>::Env;
 pub(super) type Gate<P> = Gated<Env<P>, Guarded<P>>;
 
 /// An open volume under the lease guard.
-type Guarded<P> = Leased<Env<P>, Switch<BareVolume<P>>>;
+type Guarded<P> = Observed<Leased<Env<P>, Switch<BareVolume<P>>>>;
 
 /// An owned volume below the order of its updates, where the operations of all paths pass.
 type Owned<P> = Watched<Limited<Env<P>, Gate<P>>>;
@@ -204,7 +206,9 @@ impl<P: Platform> Routing<P> {
     /// Serves `volume`, whose home is this reactor, unless it is already served under `epoch`.
     pub fn serve_at_home(&self, id: VolumeId, volume: BareVolume<P>, epoch: u64, lease: Lease) {
         if !self.is_serving(id, epoch) {
-            self.open_gate(id, Leased::new(self.context.env.clone(), Switch::new(volume), lease), epoch);
+            let env = &self.context.env;
+            let leased = Leased::new(env.clone(), Switch::new(volume), lease);
+            self.open_gate(id, Observed::new(env.clone(), leased), epoch);
         }
     }
 
@@ -255,6 +259,14 @@ impl<P: Platform> Routing<P> {
     /// Returns the gate of a volume that this reactor serves or has withdrawn.
     pub fn gate(&self, id: VolumeId) -> Option<Gate<P>> {
         self.serving.borrow().get(&id)?.gate.clone()
+    }
+
+    /// Returns the delays of the volumes that this reactor serves. Their errors are left to the gateways, which
+    /// retry most of them.
+    pub fn delays(&self) -> Vec<(VolumeId, Symptom)> {
+        let serving = self.serving.borrow();
+        let served = serving.iter().filter(|(_, it)| it.handle.is_some());
+        served.filter_map(|(id, it)| Some((*id, it.gate.as_ref()?.volume().delay()?))).collect()
     }
 
     /// Starts no more operations on this node's open volume.

@@ -19,8 +19,8 @@ use ashlar_volume::qos::{FairShare, Limited, Limits, Throttle};
 use ashlar_volume::remote::{self, Exchange};
 use ashlar_volume::striped::{self, Components, FifoMutex, Striped};
 use ashlar_volume::{
-    AnyVolume, Gated, Lease, Null, OneOf, PassThrough, ReflinkGroup, Replaceable, Settings,
-    SharedReservations, Switch, Watched, Watcher, WriteGated, scratch_pool,
+    AnyVolume, Gated, Lease, Null, Observed, OneOf, PassThrough, ReflinkGroup, Replaceable, Settings,
+    SharedReservations, Switch, Symptom, Watched, Watcher, WriteGated, scratch_pool,
 };
 
 use super::disk::NodeDisk;
@@ -47,7 +47,7 @@ pub(super) type BareVolume<P> = AnyVolume<
 
 /// A volume as the targets use it.
 pub(super) type ExportedVolume<P> =
-    Watched<Limited<<P as DiskAccess>::Env, Switch<OneOf<Direct<P>, Routed<P>>>>>;
+    Watched<Limited<<P as DiskAccess>::Env, Observed<Switch<OneOf<Direct<P>, Routed<P>>>>>>;
 
 /// A volume that hosts use without a route.
 type Direct<P> = WriteGated<<P as DiskAccess>::Env, Switch<BareVolume<P>>>;
@@ -262,7 +262,7 @@ impl<P: Platform> VolumeTable<P> {
             gate.volume().set(volume.clone());
         }
         if let Some(gate) = self.routing.gate(id) {
-            gate.volume().volume().set(volume.clone());
+            gate.volume().volume().volume().set(volume.clone());
         }
         self.volumes.borrow_mut().insert(id, (home, volume));
     }
@@ -327,7 +327,7 @@ impl<P: Platform> VolumeTable<P> {
             && let Some(volume) = state.volumes().get(&ashlar_state::VolumeId(id.0))
             && let Some(routed) = self.routing.add_path(state, volume)
         {
-            self.exported.borrow()[&id].volume().volume().set(OneOf::Second(routed));
+            self.exported.borrow()[&id].volume().volume().volume().set(OneOf::Second(routed));
             self.retire_direct(id);
         }
     }
@@ -404,8 +404,8 @@ impl<P: Platform> VolumeTable<P> {
             Some(routed) => OneOf::Second(routed),
             None => OneOf::First(self.add_direct(id)?),
         };
-        let handle =
-            Watched::new(Limited::new(Switch::new(volume), self.throttle.clone()), self.watcher.clone());
+        let observed = Observed::new(self.env.clone(), Switch::new(volume));
+        let handle = Watched::new(Limited::new(observed, self.throttle.clone()), self.watcher.clone());
         self.exported.borrow_mut().insert(id, handle.clone());
         Some(handle)
     }
@@ -437,6 +437,21 @@ impl<P: Platform> VolumeTable<P> {
     /// Applies new QoS limits, also to operations that are already waiting.
     pub fn set_limits(&self, limits: Arc<Limits>) {
         self.throttle.set(limits);
+    }
+
+    /// Returns what is wrong with the I/O of this reactor's hosts, and with that of the volumes that it serves.
+    pub(super) fn symptoms(&self) -> Vec<(VolumeId, Symptom)> {
+        let mut symptoms = self.routing.delays();
+        for (id, handle) in self.exported.borrow().iter() {
+            let observed = handle.volume().volume();
+            symptoms.extend([observed.delay(), observed.errors()].into_iter().flatten().map(|it| (*id, it)));
+        }
+        symptoms
+    }
+
+    /// Returns the volumes whose operations wait for a QoS limit.
+    pub(super) fn throttled(&self) -> BTreeSet<VolumeId> {
+        self.throttle.delayed_volumes()
     }
 
     fn image(&self, id: VolumeId) -> Option<Replaceable<P::Disk>> {

@@ -145,11 +145,13 @@ impl<P: Platform> Host<P> {
         let nodes = (0..total).flat_map(|index| group.writable_nodes(index));
         let down = nodes.filter(|node| state.incarnation_of(*node).is_none());
         let down: Vec<_> = down.map(|node| state.node_name(node)).collect();
-        Err(format!(
-            "it needs {needed} of its {total} replica nodes, and these are down: {}. No data was lost; \
-             restore a node, or lower the group's minimum with `ashlar group set --min-replicas`",
-            down.join(", ")
-        ))
+        let lacking = state.stale_replicas(group) | group.usage.incomplete;
+        let remedy = match state.live_replicas(group) & !lacking {
+            0 => "No replica that is up has all its data, so one of these must return",
+            _ => "Restore a node, or lower the group's minimum with `ashlar group set --min-replicas`",
+        };
+        let down = down.join(", ");
+        Err(format!("it needs {needed} of its {total} replica nodes, and these are down: {down}. {remedy}"))
     }
 
     /// Reports why a group cannot be opened, and logs the cause if it is new.

@@ -53,7 +53,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_control::service::{
-    CheckedGroup, ControlHandle, Diff, DiffQuery, DiskContents, LiveStorage, LocalBoxFuture, LogClone,
+    CheckedGroup, ControlHandle, Diff, DiffQuery, DiskContents, Live, LiveStorage, LocalBoxFuture, LogClone,
     LogVolume, Scope, SnapshotSpace, Storage, Transfers,
 };
 use ashlar_env::units::VolumeId as EngineVolumeId;
@@ -345,10 +345,10 @@ impl<P: Platform> NodeStorage<P> {
         Arc::clone(&self.counters)
     }
 
-    /// Returns the warnings for the operator, one sentence each. Visits every lane.
-    pub async fn warnings(&self, state: &State) -> Vec<String> {
-        let warnings = warnings::collect(&self.dispatcher, state).await;
-        self.rollback.warning().into_iter().chain(warnings).collect()
+    /// Adds the warnings for the operator to `live`. Visits every lane.
+    pub async fn add_warnings(&self, state: &State, live: &mut Live) {
+        live.warnings.extend(self.rollback.warning());
+        warnings::collect(&self.dispatcher, state, live).await;
     }
 
     /// Returns the status of the devices, the operations, and the volumes and groups in `scope`.

@@ -119,6 +119,10 @@ impl LaneStatus {
         let unreadable = unreadable.map(|count| {
             format!("{count} of its stripes have too few shards. Some reads fail until their nodes or devices return")
         });
+        let unreachable = replication.filter(|it| it.replicas_min == 0 && !it.absent.is_empty()).map(|_| {
+            "some of its data is only on nodes that do not respond. Reads of it fail until they return"
+                .to_owned()
+        });
         let is_degraded = |it: &ReplicationStatus| it.degraded_segments > 0 || !it.absent.is_empty();
         Some(Self {
             key,
@@ -132,7 +136,7 @@ impl LaneStatus {
             degraded_bytes: replication.filter(is_degraded).map(|it| it.degraded_bytes),
             moving_bytes: replication.map_or(0, |it| it.moving_bytes),
             outdated_stripes: replication.map_or(0, |it| it.shards.outdated_stripes),
-            outage: lane.and_then(outage::<P>).or(too_few).or(unreadable),
+            outage: lane.and_then(outage::<P>).or(too_few).or(unreadable).or(unreachable),
         })
     }
 

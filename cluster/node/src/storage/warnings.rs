@@ -1,6 +1,6 @@
 //! Warnings for the operator about corrupt data, full underlying storage and groups that reject writes.
 
-use ashlar_control::service::Corruption;
+use ashlar_control::service::{Corruption, Live};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{LaneError, ScrubCorruption};
 use ashlar_state::{GroupId, State, VolumeId};
@@ -15,11 +15,14 @@ use crate::platform::Platform;
 /// Maximum number of corruptions that are listed individually for a lane.
 const CORRUPTIONS_LISTED_MAX: usize = 5;
 
-/// Returns the warnings of all reactors, one sentence each.
-pub(super) async fn collect<P: Platform>(dispatcher: &Dispatcher<P>, state: &State) -> Vec<String> {
+/// Adds the warnings and impairments of all reactors to `live`.
+pub(super) async fn collect<P: Platform>(dispatcher: &Dispatcher<P>, state: &State, live: &mut Live) {
     let findings = dispatcher.on_all(async |engine| findings(engine)).await.unwrap_or_default();
     let placement = dispatcher.placement();
-    findings.into_iter().flatten().filter_map(|finding| finding.describe(state, &placement)).collect()
+    for finding in findings.into_iter().flatten() {
+        let sentences = if finding.is_impairment() { &mut live.impairments } else { &mut live.warnings };
+        sentences.extend(finding.describe(state, &placement));
+    }
 }
 
 /// A problem, as a data reactor knows it: by id instead of by name.
@@ -58,6 +61,14 @@ fn findings<P: Platform>(engine: &Engine<P>) -> Vec<Finding> {
 }
 
 impl Finding {
+    /// Returns false for damage and lack of space, which affect the health through the replicas and commands that
+    /// they hit.
+    fn is_impairment(&self) -> bool {
+        let is_damage =
+            matches!(self, Self::LostSlots { .. } | Self::Corruption { .. } | Self::MoreCorruptions { .. });
+        !is_damage && !matches!(self, Self::Backing { .. })
+    }
+
     /// Returns the warning for this finding, if it needs one.
     fn describe(self, state: &State, placement: &LanePlacement) -> Option<String> {
         let path = |device| state.devices().get(&device).map(|device| device.path.as_str());

@@ -123,7 +123,7 @@ impl State {
     }
 
     /// Returns the bit mask of the replicas that are known to be stale in a lane of `group`.
-    pub(crate) fn stale_replicas(&self, group: &Group) -> u8 {
+    pub fn stale_replicas(&self, group: &Group) -> u8 {
         let writers =
             group.lanes().filter_map(|lane| self.lane_writers.get(&lane)).flat_map(BTreeMap::values);
         writers.fold(0, |mask, writer| mask | writer.stale_replicas)

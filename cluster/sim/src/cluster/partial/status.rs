@@ -1,1 +1,263 @@
-//! What the cluster reports during faults.
+//! What the cluster reports during faults, compared with what hosts experience.
+//!
+//! Each script measures the time from the end of its fault until the health is `ok` again.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::api::{ExplanationView, Health, StatusView};
+use ashlar_control::service::{Scope, explanation_view, status_view};
+use ashlar_sim::Crash;
+use ashlar_sim::conformance::{join_all, within};
+use ashlar_state::{Action, Name, QosChange};
+use futures_lite::future::{or, zip};
+
+use crate::cluster::directed::{Measured, Script, Victim, group_plan, run, run_adjusted};
+use crate::cluster::testbed::Cut;
+use crate::host::{Answer, Multipath, Request};
+use crate::nodes::Planted;
+use crate::nodes::machine::Machine;
+
+/// The time after which stuck I/O shows.
+const DETECTION: Duration = Duration::from_millis(3_600);
+/// The time within which a node answers, whatever hangs.
+const ANSWER: Duration = Duration::from_millis(2_500);
+const POLL_INTERVAL: Duration = Duration::from_millis(400);
+
+/// The output of `ashlar status`, and of `ashlar why` for one volume.
+#[derive(Debug)]
+struct Report {
+    status: StatusView,
+    why: ExplanationView,
+}
+
+impl Report {
+    fn health(&self) -> [Health; 2] {
+        [self.status.health, self.why.health]
+    }
+
+    fn says(&self, text: &str) -> bool {
+        self.status.warnings.iter().chain(&self.why.reasons).any(|sentence| sentence.contains(text))
+    }
+}
+
+/// Asks `machine` about the cluster and about the volume of `group`.
+async fn ask(script: &Script, machine: &Machine, group: &Name) -> Report {
+    let group = group.clone();
+    let report = machine.call(async move |control| {
+        let state = control.state();
+        let live = control.live(&state, Scope::Summary).await;
+        let volume = state.volumes_of(&group).find(|it| !it.is_base()).expect("the group has a volume");
+        let why = explanation_view(&state, &live, None, volume);
+        Report { status: status_view(&state, &live, None, control.phase()), why }
+    });
+    match within(&script.bed.env, ANSWER, report).await.flatten() {
+        Some(report) => report,
+        None => script.bed.fail("status", format!("{} does not answer", machine.name)).await,
+    }
+}
+
+async fn expect(script: &Script, report: &Report, condition: bool) {
+    let Report { status, why } = report;
+    let message = format!("{:?}: {:#?} {why:#?}", status.health, status.warnings);
+    tracing::info!("{message}");
+    script.ensure("health", condition, message).await;
+}
+
+async fn recovery(script: &Script) -> Duration {
+    let began = script.bed.now();
+    script.bed.await_health().await;
+    script.bed.now().since(began)
+}
+
+fn set_policy(group: &Name, replicas: Option<u8>, min_replicas: Option<u8>) -> Action {
+    let (compression, erasure_code, failure_domain) = (None, None, None);
+    Action::SetGroupPolicy {
+        group: group.clone(),
+        compression,
+        replicas,
+        erasure_code,
+        min_replicas,
+        failure_domain,
+    }
+}
+
+/// Runs `script` on 3 nodes, with a group of 1 replica.
+fn run_with_one_replica(
+    test: &str,
+    seed: u64,
+    script: impl AsyncFnOnce(&mut Script) -> Duration + 'static,
+) -> Measured {
+    run_adjusted(test, seed, 3, Planted::default(), |_, plan| *plan = group_plan(1, 1, plan.lanes), script)
+}
+
+/// Hangs the disks of the only replica under a write through another node. All nodes are up, and nothing fails.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn stuck_write(test: &str, seed: u64) -> Measured {
+    run_with_one_replica(test, seed, async |script| {
+        let (bed, owner, host) = (&script.bed, script.owner(), script.host().await);
+        let others = script.all_but(std::slice::from_ref(&owner));
+        let link = script.link(&host, &others[0]).await;
+        script.write(&link, 0).await;
+        let set_hung =
+            |is_hung| owner.bays.disks().into_iter().for_each(|it| bed.control.set_disk_hung(it, is_hung));
+        set_hung(true);
+        let observe = async {
+            bed.sleep(DETECTION).await;
+            let report = ask(script, &others[1], script.tenant.name()).await;
+            let stuck = report.why.reasons.iter().find(|reason| reason.contains("is stuck"));
+            let names_both =
+                stuck.is_some_and(|it| [&owner, &others[0]].iter().all(|at| it.contains(at.name.as_str())));
+            expect(script, &report, report.health() == [Health::Unavailable; 2] && names_both).await;
+            set_hung(false);
+        };
+        zip(script.write(&link, 0), observe).await;
+        recovery(script).await
+    })
+}
+
+/// Has commands wait for the owner's rate limit for longer than stuck ones would. Measures the slowest.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn throttled_reads(test: &str, seed: u64) -> Measured {
+    run(test, seed, 3, Planted::default(), async |script| {
+        let (bed, name) = (&script.bed, script.tenant.name());
+        let hosts = join_all((0..12).map(|_| script.host())).await;
+        let mut links = Vec::new();
+        // Each gateway applies the limit too, so only their sum builds a queue on the owner.
+        for (host, gateway) in hosts.iter().zip(script.replicas().iter().cycle()) {
+            links.push(script.link(host, gateway).await);
+        }
+        let volume = bed.state().and_then(|state| Some(state.volumes_of(name).next()?.name.clone()));
+        let change = QosChange { iops_max: Some(1), iops_burst: Some(1), ..QosChange::default() };
+        script.submit(Action::SetVolumeLimits { volume: volume.expect("there is a volume"), change }).await;
+        bed.sleep(POLL_INTERVAL).await;
+        let (began, owner) = (bed.now(), script.owner());
+        let reads = async {
+            let results = join_all(links.iter().map(|link| link.read(0))).await;
+            script.ensure("status", results.iter().all(Result::is_ok), format!("{results:?}")).await;
+        };
+        let expect_ok = async || {
+            let report = ask(script, &owner, name).await;
+            expect(script, &report, report.health() == [Health::Ok; 2]).await;
+        };
+        let observe = async {
+            loop {
+                expect_ok().await;
+                bed.sleep(POLL_INTERVAL).await;
+            }
+        };
+        or(reads, observe).await;
+        expect_ok().await;
+        bed.now().since(began)
+    })
+}
+
+/// Hangs a data reactor of an idle node, and asks that node and another.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn hung_reactor(test: &str, seed: u64) -> Measured {
+    run(test, seed, 3, Planted::default(), async |script| {
+        let (victim, owner) = (script.arrange(Victim::Replica).await, script.owner());
+        let (bed, name) = (&script.bed, script.tenant.name());
+        let reactor = bed.choose(0..victim.plan.reactors).expect("there is a reactor");
+        bed.control.set_reactor_hung(victim.id, reactor, true);
+        for report in join_all([&victim, &owner].map(|machine| ask(script, machine, name))).await {
+            let is_named = report.status.warnings.iter().any(|warning| {
+                warning.contains(&format!("reactor {reactor} ")) && warning.contains(victim.name.as_str())
+            });
+            expect(script, &report, is_named && !report.health().contains(&Health::Ok)).await;
+        }
+        bed.control.set_reactor_hung(victim.id, reactor, false);
+        recovery(script).await
+    })
+}
+
+/// Loses the only replica of the base of a clone that has 3.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn lost_base(test: &str, seed: u64) -> Measured {
+    run_with_one_replica(test, seed, async |script| {
+        let (base, lba) = (script.owner(), script.volume.extents()[0].start);
+        {
+            let host = script.host().await;
+            script.write(&script.link(&host, &base).await, lba).await;
+        }
+        let (clone, model) = script.tenant.clone_into_new_group().await;
+        let (bed, gateway) = (&script.bed, script.all_but(std::slice::from_ref(&base)).remove(0));
+        script.submit(set_policy(&clone, Some(3), None)).await;
+        bed.await_health().await;
+        let report = ask(script, &gateway, &clone).await;
+        expect(script, &report, report.health() == [Health::Ok; 2] && report.says("less redundant")).await;
+
+        let host = script.tenant.new_host_on(bed.env.clone(), script.tenant.any_protocol(), &model).await;
+        let host = host.with(Multipath::default());
+        let link = script.link(&host, &gateway).await;
+        base.crash(Crash::Power);
+        bed.sleep(Duration::from_secs(3)).await;
+        // No host has noticed yet.
+        let report = ask(script, &gateway, &clone).await;
+        let is_named = report.says(&format!("from group {}, which is unavailable", script.tenant.name()));
+        expect(script, &report, report.health() == [Health::Unavailable; 2] && is_named).await;
+        let answer = link.send(&Request::Read(lba)).await;
+        script.ensure("status", !matches!(answer, Answer::Data(_)), "an inherited block is readable").await;
+        let report = ask(script, &gateway, &clone).await;
+        expect(script, &report, report.says(&format!("errors on node {}", gateway.name))).await;
+
+        base.start();
+        let time = recovery(script).await;
+        let result = script.link(&host, &gateway).await.read(lba).await;
+        script
+            .ensure("status", result.is_ok(), format!("the health is ok, but a read fails: {result:?}"))
+            .await;
+        time
+    })
+}
+
+/// Loses 2 of the 3 replicas in a cluster of 5. A lower minimum must be advised if and only if the survivor is
+/// current, and must then work.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn last_replica(test: &str, seed: u64, is_stale: bool) -> Measured {
+    run(test, seed, 5, Planted::default(), async move |script| {
+        let (bed, name, replicas) = (&script.bed, script.tenant.name(), script.replicas());
+        let (survivor, lost) = (&replicas[..1], [script.owner(), Rc::clone(&replicas[1])]);
+        script.fill(&lost[0], 2).await;
+        bed.set_cut(survivor, is_stale.then_some(Cut::Both));
+        script.fill(&lost[0], 2).await;
+        lost.iter().for_each(|machine| machine.crash(Crash::Power));
+        bed.set_cut(survivor, None);
+        let survivor = &survivor[0];
+        let has_taken_over = || {
+            let Some(state) = survivor.state() else { return false };
+            let group = &state.groups()[name];
+            group.owner == state.local_node()
+                && state.live_replicas(group).count_ones() == 1
+                && state.has_live_owner(group)
+        };
+        bed.in_time("the takeover", bed.wait_until(has_taken_over)).await;
+        bed.sleep(Duration::from_secs(1)).await;
+
+        let report = ask(script, survivor, name).await;
+        let replica = report.why.replicas.iter().find(|replica| replica.node == survivor.name.as_str());
+        let is_true = report.health() == [Health::Unavailable; 2]
+            && replica.is_some_and(|it| it.stale == is_stale && it.complete != is_stale)
+            && report.says("--min-replicas") != is_stale
+            && !report.says("was lost");
+        expect(script, &report, is_true).await;
+        if !is_stale {
+            script.submit(set_policy(name, None, Some(1))).await;
+            script.fill(survivor, 2).await;
+        }
+        lost.iter().for_each(Machine::start);
+        let time = recovery(script).await;
+        script.audit().await;
+        time
+    })
+}

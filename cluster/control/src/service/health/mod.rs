@@ -1,14 +1,45 @@
 //! Health of volume groups and of the cluster, derived from the control state and the data path's report.
 //!
 //! The summary of the cluster starts from the faults, so that its cost does not depend on the number of healthy
-//! volumes.
+//! volumes. `docs/design/health.md` has the design.
 
+mod dependencies;
+mod redundancy;
+mod single_points;
+mod symptoms;
+#[cfg(test)]
+mod tests;
+
+use std::fmt::Display;
+
+use self::dependencies::{dependencies, dependents_warning};
+pub(super) use self::dependencies::{dependency_warnings, weak_base_warning};
+use self::redundancy::Outage;
+pub(super) use self::redundancy::Redundancy;
+pub(super) use self::single_points::consequences_of_loss;
+pub use self::single_points::single_points_of_failure;
+pub use self::symptoms::IoSymptom;
+use self::symptoms::{io_health, suspects};
+pub(super) use self::symptoms::{io_warning, io_warnings};
 use super::Live;
 use crate::api::Health;
 use ashlar_state::{Device, Group, Name, NodeId, State, Volume};
 
 /// Maximum number of groups that get a warning of their own.
 const GROUP_WARNINGS_MAX: usize = 20;
+/// Maximum number of names in a [`listing`].
+const NAMES_MAX: usize = 5;
+
+/// Formats the first few of `names` after their `noun`, as in `groups a, b and 7 more`.
+fn listing<T: Display>(noun: &str, names: impl IntoIterator<Item = T>) -> String {
+    let mut names = names.into_iter();
+    let listed: Vec<_> = names.by_ref().take(NAMES_MAX).map(|name| name.to_string()).collect();
+    let (plural, listed) = (if listed.len() == 1 { "" } else { "s" }, listed.join(", "));
+    match names.count() {
+        0 => format!("{noun}{plural} {listed}"),
+        more => format!("{noun}s {listed} and {more} more"),
+    }
+}
 
 /// Returns true unless the volume is known to be served.
 fn is_down(state: &State, live: &Live, volume: &Volume) -> bool {
@@ -33,37 +64,49 @@ fn has_usable_replicas(state: &State, live: &Live, node: NodeId) -> bool {
 /// Returns the health of a group as far as its nodes and devices tell. A group that is idle or was never
 /// written does not notice that it has too few of them.
 fn placement_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
-    let usable = match group.is_shared() {
-        true => {
-            let is_usable =
-                |index: &usize| group.writable_nodes(*index).all(|it| has_usable_replicas(state, live, it));
-            (0..group.replica_nodes.len()).filter(is_usable).count()
-        }
-        false if state.has_log_volume(name) => usable_devices(state, live, group.owner),
-        false => return Health::Ok,
-    };
-    let needed = if group.is_shared() { group.policy.replicas } else { group.policy.width() };
-    if usable < group.policy.min_replicas.into() || !state.has_live_owner(group) {
-        Health::Unavailable
-    } else if usable < needed.into()
-        || !group.shard_nodes.iter().all(|it| has_usable_replicas(state, live, *it))
-    {
-        Health::Degraded
+    let (is_available, is_full) = if group.is_shared() {
+        let redundancy = Redundancy::of(state, live, group);
+        (redundancy.outage().is_none(), redundancy.is_full())
+    } else if state.has_log_volume(name) {
+        let usable = usable_devices(state, live, group.owner);
+        (usable >= group.policy.min_replicas.into(), usable >= group.policy.width().into())
     } else {
-        Health::Ok
+        return Health::Ok;
+    };
+    match is_available && state.can_open(group.owner, group) {
+        false => Health::Unavailable,
+        true if is_full => Health::Ok,
+        true => Health::Degraded,
     }
 }
 
-/// Returns the health of one group, which is no better than that of the groups that its clones inherit from, and
-/// of the block stores of all these.
+/// Returns the health of one group, which is no better than its hosts find it, and than that of the groups that
+/// it depends on.
 pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
-    let with_store = |name: &Name, group: &Group| {
-        let store = state.block_store_of(name).map(|(name, store)| own_health(state, live, name, store));
-        store.into_iter().fold(own_health(state, live, name, group), Health::max)
-    };
-    let bases = state.volumes_of(name).flat_map(|volume| state.ancestors_of(volume));
-    let parents = bases.map(Volume::group).map(|name| with_store(&name, &state.groups()[&name]));
-    parents.fold(with_store(name, group), Health::max)
+    let needed = dependencies(state, name).into_keys();
+    let needed = needed.map(|name| own_health(state, live, &name, &state.groups()[&name]));
+    let observed = state.volumes_of(name).map(|volume| io_health(state, live, volume));
+    needed.chain(observed).fold(own_health(state, live, name, group), Health::max)
+}
+
+/// Explains why the nodes, devices and keys of a group do not suffice, if that is so.
+pub(super) fn explain_outage(state: &State, live: &Live, name: &Name, group: &Group) -> Option<String> {
+    let outage = group.is_shared().then(|| Redundancy::of(state, live, group).explain_outage(name));
+    outage.flatten().or_else(|| {
+        let owner = state.node_name(group.owner);
+        (!state.can_open(group.owner, group))
+            .then(|| format!("node {owner} lacks its master key; see `ashlar master-key status`"))
+    })
+}
+
+/// Returns the warnings about one group: why it is not ok, and which of its clones have less redundant bases.
+pub(super) fn warnings_of_group(state: &State, live: &Live, name: &Name, group: &Group) -> Vec<String> {
+    let volumes = || state.volumes_of(name);
+    let observed = volumes().filter_map(|volume| io_warning(state, live, volume)).take(NAMES_MAX);
+    let clones = volumes().filter(|volume| state.is_listed(volume));
+    let weak = clones.filter_map(|volume| weak_base_warning(state, volume)).take(NAMES_MAX);
+    let outage = explain_outage(state, live, name, group).into_iter();
+    outage.chain(observed).chain(dependency_warnings(state, live, name)).chain(weak).collect()
 }
 
 fn own_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
@@ -85,7 +128,16 @@ fn failed_replica_nodes<'a>(state: &'a State, live: &'a Live) -> impl Iterator<I
     state.nodes().keys().copied().filter(has_failed)
 }
 
-/// Returns the shared groups on `node` that lack an owner or their minimum of replicas.
+/// Returns true if the owner of a group lacks its master key.
+fn has_locked_group(state: &State) -> bool {
+    let keys = state.used_master_keys();
+    let lacks_key = |node: &&NodeId| keys.iter().any(|key| !state.has_master_key(**node, Some(*key)));
+    let is_locked =
+        |(name, group): (&Name, &Group)| !state.can_open(group.owner, group) && state.has_log_volume(name);
+    state.nodes().keys().filter(lacks_key).any(|node| state.groups_of(*node).any(is_locked))
+}
+
+/// Returns the shared groups on `node` that lack an owner, or the replicas or shards that they need.
 fn blocked_groups<'a>(state: &'a State, live: &'a Live, node: NodeId) -> impl Iterator<Item = &'a Name> {
     let groups = state.stored_groups_of(node);
     groups
@@ -94,7 +146,7 @@ fn blocked_groups<'a>(state: &'a State, live: &'a Live, node: NodeId) -> impl It
 }
 
 /// Returns the health of the cluster: that of its worst group, and at best degraded while a device is
-/// unusable or a node does not answer, unless that node has been replaced.
+/// unusable, a node is impaired, or a node does not answer and has not been replaced.
 pub(super) fn node_health(state: &State, live: &Live) -> Health {
     let storage = &live.storage;
     let devices = || state.devices().values().filter(|it| it.is_open() && !live.is_replaced(it.node));
@@ -103,7 +155,10 @@ pub(super) fn node_health(state: &State, live: &Live) -> Health {
             && state.usage_of(*node).log_volumes > 0
             && state.groups_of(*node).any(|(name, group)| !group.is_shared() && state.has_log_volume(name))
     };
-    if storage.unavailable.keys().any(|group| state.group_by_id(*group).is_some())
+    let observed = suspects(state, live).map(|volume| io_health(state, live, volume)).max();
+    if observed == Some(Health::Unavailable)
+        || storage.unavailable.keys().any(|group| state.group_by_id(*group).is_some())
+        || has_locked_group(state)
         || live.faults.keys().any(|volume| state.volumes().contains_key(volume))
         || live.unknown.keys().any(|node| state.usage_of(*node).volumes > 0)
         || (storage.is_incomplete && state.usage().log_volumes > 0)
@@ -111,9 +166,10 @@ pub(super) fn node_health(state: &State, live: &Live) -> Health {
         || failed_replica_nodes(state, live).any(|node| blocked_groups(state, live, node).next().is_some())
     {
         Health::Unavailable
-    } else if !storage.degraded.is_empty()
+    } else if observed == Some(Health::Degraded)
+        || !live.impairments.is_empty()
+        || !storage.degraded.is_empty()
         || storage.is_incomplete
-        || live.has_bad_links
         || live.unknown.keys().any(|node| !live.is_replaced(*node))
         || devices().any(|device| is_faulty(live, device))
         || failed_replica_nodes(state, live).next().is_some()
@@ -128,7 +184,7 @@ pub(super) fn node_health(state: &State, live: &Live) -> Health {
 pub(super) fn group_warnings(state: &State, live: &Live) -> Vec<String> {
     let storage = &live.storage;
     let mut warnings = Vec::new();
-    if storage.is_incomplete {
+    if storage.is_incomplete && !live.unknown.contains_key(&state.local_node()) {
         warnings.push("the storage engine did not report its state: the health of groups is unknown".into());
     }
     warnings.extend(failed_replica_nodes(state, live).map(|node| replica_node_warning(state, live, node)));
@@ -176,6 +232,9 @@ pub(super) fn group_warnings(state: &State, live: &Live) -> Vec<String> {
         let more = groups.len() - GROUP_WARNINGS_MAX;
         warnings.push(format!("{more} more groups are unavailable or degraded; see `ashlar group list`"));
     }
+    if node_health(state, live) == Health::Unavailable {
+        warnings.extend(dependents_warning(state, live));
+    }
     warnings
 }
 
@@ -186,7 +245,15 @@ fn replica_node_warning(state: &State, live: &Live, node: NodeId) -> String {
         0 => String::new(),
         blocked => format!(", unavailable: {blocked}"),
     };
-    let remedy = if record.abandoned && !blocked.is_empty() {
+    // Neither a lower minimum nor the removal of the node brings such data back.
+    let unreadable = blocked_groups(state, live, node).find_map(|name| {
+        let redundancy = Redundancy::of(state, live, &state.groups()[name]);
+        redundancy.outage().filter(|it| matches!(it, Outage::NoCurrentReplica | Outage::TooFewShards))?;
+        Some(format!("Group {name} cannot be read: {}", redundancy.explain_outage(name)?))
+    });
+    let remedy = if let Some(unreadable) = unreadable {
+        unreadable
+    } else if record.abandoned && !blocked.is_empty() {
         "A group gets a new replica only while it has its minimum; see `ashlar group set --min-replicas`"
             .to_owned()
     } else if record.abandoned {

@@ -1,0 +1,182 @@
+//! Single points of failure: the nodes whose loss alone would make data unavailable.
+//!
+//! They do not affect the health, because most are deliberate. Finding them takes time in proportion to the number
+//! of groups, so the control reactor must not do it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::dependencies::{Dependency, dependencies};
+use super::{Redundancy, listing};
+use crate::api::RiskView;
+use crate::service::{ClusterStatus, Live};
+use ashlar_state::{Group, Name, NodeId, State};
+
+/// How a group depends on one node, from the most to the least severe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Exposure {
+    LastCurrentReplica,
+    LastShards,
+    OneReplica,
+    OneNode,
+    NotLogStructured,
+    Base,
+    BlockStore,
+    MasterKey,
+    Minimum,
+}
+
+impl Exposure {
+    /// Returns what the node has, to be followed by the names of groups.
+    fn subject(self) -> &'static str {
+        match self {
+            Self::LastCurrentReplica => "the only current replica of",
+            Self::LastShards => "indispensable shards of",
+            Self::OneReplica => "the only replica of",
+            Self::OneNode => "all replicas of",
+            Self::NotLogStructured => "the pass-through, memory or null volumes of",
+            Self::Base => "the inherited blocks of",
+            Self::BlockStore => "the deduplicated blocks of",
+            Self::MasterKey => "the only replica with the master key of",
+            Self::Minimum => "replicas that the writes need of",
+        }
+    }
+
+    /// Returns the consequence of the node's loss.
+    fn risk(self) -> &'static str {
+        match self {
+            Self::LastCurrentReplica => "no complete replica is left",
+            Self::LastShards => "too few complete shards are left",
+            Self::OneReplica | Self::OneNode | Self::NotLogStructured => "all its data is on this node",
+            Self::Base => "the blocks that its clones inherit become unreadable",
+            Self::BlockStore => "its deduplicated blocks become unreadable",
+            Self::MasterKey => "no other replica node has its master key",
+            Self::Minimum => "writes wait until a replica has been replaced",
+        }
+    }
+}
+
+/// The nodes that a group cannot do without, each with the most severe reason.
+type Exposures = BTreeMap<NodeId, Exposure>;
+
+fn own_exposures(state: &State, live: &Live, name: &Name, group: &Group) -> Exposures {
+    if !group.is_shared() {
+        let exposure = match group.policy.replicas {
+            _ if !state.has_log_volume(name) => Exposure::NotLogStructured,
+            1 => Exposure::OneReplica,
+            _ => Exposure::OneNode,
+        };
+        return [(group.owner, exposure)].into();
+    }
+    let (redundancy, mut found) = (Redundancy::of(state, live, group), Vec::new());
+    if let [index] = redundancy.current_replicas().collect::<Vec<_>>()[..] {
+        let is_single = group.policy.replicas == 1;
+        let exposure = if is_single { Exposure::OneReplica } else { Exposure::LastCurrentReplica };
+        found.extend(redundancy.replica_nodes(index).map(|node| (node, exposure)));
+    }
+    if redundancy.needed_shards() == Some(redundancy.current_shards().count()) {
+        let nodes = redundancy.current_shards().flat_map(|index| redundancy.shard_nodes(index));
+        found.extend(nodes.map(|node| (node, Exposure::LastShards)));
+    }
+    let primaries = redundancy.usable_replicas().map(|index| group.replica_nodes[index]);
+    if let [node] = primaries.filter(|node| state.can_open(*node, group)).collect::<Vec<_>>()[..]
+        && group.is_encrypted()
+    {
+        found.push((node, Exposure::MasterKey));
+    }
+    if redundancy.usable_replicas().count() == usize::from(group.policy.min_replicas) {
+        let nodes = redundancy.usable_replicas().flat_map(|index| group.writable_nodes(index));
+        found.extend(nodes.map(|node| (node, Exposure::Minimum)));
+    }
+    // The last entry of a node wins.
+    found.into_iter().rev().collect()
+}
+
+/// Returns the exposures of all groups that have any, including those through the groups that they need.
+fn exposures<'a>(state: &'a State, live: &Live) -> Vec<(&'a Name, Exposures)> {
+    let own = state.groups().iter().map(|(name, group)| (name, own_exposures(state, live, name, group)));
+    let own: BTreeMap<_, _> = own.collect();
+    let with_dependencies = |(name, exposures): (&&'a Name, &Exposures)| {
+        let mut all = exposures.clone();
+        for (other, dependency) in dependencies(state, name) {
+            let exposure = if dependency == Dependency::Base { Exposure::Base } else { Exposure::BlockStore };
+            for node in own.get(&other).into_iter().flat_map(BTreeMap::keys) {
+                all.entry(*node).and_modify(|it| *it = exposure.min(*it)).or_insert(exposure);
+            }
+        }
+        (!all.is_empty()).then_some((*name, all))
+    };
+    own.iter().filter_map(with_dependencies).collect()
+}
+
+/// Returns the roles that the cluster cannot lose, each with the nodes that have it.
+fn critical_roles(state: &State, cluster: Option<&ClusterStatus>) -> Vec<(String, Vec<NodeId>)> {
+    let members = || state.nodes().values().filter(|node| !node.removed).map(|node| node.node_id);
+    if members().count() == 1 {
+        return vec![("the only node".to_owned(), members().collect())];
+    }
+    let mut roles = Vec::new();
+    if let Some(cluster) = cluster {
+        let voters = || cluster.members.iter().filter(|(_, member)| member.is_voter);
+        let up: Vec<_> = voters().filter(|(_, it)| it.unreachable.is_none()).map(|(node, _)| *node).collect();
+        if up.len() == voters().count() / 2 + 1 {
+            roles.push(("a vote that the quorum needs".to_owned(), up));
+        }
+    }
+    let is_up = |node: &NodeId| state.incarnation_of(*node).is_some();
+    let gateways: Vec<_> = state.gateways().map(|node| node.node_id).filter(is_up).collect();
+    if gateways.len() == 1 {
+        roles.push(("the only gateway that is up".to_owned(), gateways));
+    }
+    for key in state.used_master_keys() {
+        let holders: Vec<_> =
+            members().filter(|it| is_up(it) && state.has_master_key(*it, Some(key))).collect();
+        if holders.len() == 1 {
+            roles.push((format!("the only available copy of master key {key}"), holders));
+        }
+    }
+    roles
+}
+
+/// Returns one line for each kind of single point of failure, which names the first few nodes and groups. `live`
+/// must cover all nodes, and `cluster` is `None` if the control task did not answer.
+pub fn single_points_of_failure(state: &State, live: &Live, cluster: Option<&ClusterStatus>) -> Vec<String> {
+    let mut kinds: BTreeMap<Exposure, (BTreeSet<NodeId>, BTreeSet<&Name>)> = BTreeMap::new();
+    for (name, exposures) in exposures(state, live) {
+        for (node, exposure) in exposures {
+            let (nodes, groups) = kinds.entry(exposure).or_default();
+            nodes.insert(node);
+            groups.insert(name);
+        }
+    }
+    let of_groups = kinds.into_iter().map(|(exposure, (nodes, groups))| {
+        (format!("{} {}", exposure.subject(), listing("group", groups)), Vec::from_iter(nodes))
+    });
+    let line = |(subject, nodes): (String, Vec<NodeId>)| {
+        format!("{}: {subject}", listing("node", nodes.into_iter().map(|node| state.node_name(node))))
+    };
+    critical_roles(state, cluster).into_iter().chain(of_groups).map(line).collect()
+}
+
+/// Returns the groups that the loss of `node` would make unavailable, and a sentence for each role that the
+/// cluster would lose.
+pub(in crate::service) fn consequences_of_loss(
+    state: &State,
+    live: &Live,
+    cluster: Option<&ClusterStatus>,
+    node: NodeId,
+) -> (Vec<RiskView>, Vec<String>) {
+    let risk = |(name, exposures): (&Name, Exposures)| {
+        let (group, reason) = (&state.groups()[name], exposures.get(&node)?.risk().to_owned());
+        let redundancy = Redundancy::of(state, live, group);
+        let survives = |index: &usize| redundancy.replica_nodes(*index).all(|it| it != node);
+        let replicas_left = match group.is_shared() {
+            true => redundancy.current_replicas().filter(survives).count() as u8,
+            false if group.owner == node => 0,
+            false => group.policy.replicas,
+        };
+        Some(RiskView { group: name.to_string(), replicas_left, reason })
+    };
+    let roles = critical_roles(state, cluster).into_iter().filter(|(_, nodes)| nodes.contains(&node));
+    let roles = roles.map(|(role, _)| format!("the cluster would lose {role}"));
+    (exposures(state, live).into_iter().filter_map(risk).collect(), roles.collect())
+}

@@ -1,0 +1,276 @@
+//! The health that follows from a state and a report.
+
+use super::*;
+use crate::api::{Phase, SpaceView};
+use crate::service::*;
+use ashlar_state::testing::*;
+use ashlar_state::*;
+
+fn create(state: &mut State, node: NodeId, new: NewVolume) {
+    let placement =
+        Placement { node: Some(node), reachable: state.nodes().keys().copied().collect(), spread: false };
+    let change = Change::submit(state, Action::CreateVolume(new), placement);
+    propose(state, node, change).unwrap();
+    finish_all(state);
+}
+
+fn replicated(text: &str, replicas: u8) -> NewVolume {
+    NewVolume { replicas: Some(replicas), ..volume_in_domain(text, "node") }
+}
+
+/// Returns a cluster of 3 in which the first node owns `db`, which has 3 replicas.
+fn cluster() -> State {
+    let mut state = storage_cluster_of(3);
+    create(&mut state, N1, replicated("db", 3));
+    state
+}
+
+/// Returns a cluster of 3 with `copy`, a clone with 3 replicas whose base is only on the third node.
+fn cluster_with_clone() -> State {
+    let (mut state, base) = (storage_cluster_of(3), VolumeId(id_of("base")));
+    create(&mut state, N3, replicated("image", 1));
+    perform(&mut state, N3, Action::CreateSnapshot { snapshot: snapshot_name("image@a"), id: None });
+    perform(&mut state, N3, Action::CloneVolume(NewClone::base(base, "image@a".parse().unwrap())));
+    let block_size_bytes = Some(state.volumes()[&base].block_size_bytes);
+    create(&mut state, N1, NewVolume { parent: Some(base), block_size_bytes, ..replicated("copy", 3) });
+    state
+}
+
+fn volume<'a>(state: &'a State, text: &str) -> &'a Volume {
+    state.volume(&volume_name(text)).unwrap()
+}
+
+/// Returns the health of a group and of the cluster.
+fn health(state: &State, live: &Live, group: &str) -> [Health; 2] {
+    [group_health(state, live, &name(group), &state.groups()[&name(group)]), node_health(state, live)]
+}
+
+fn warnings(state: &State, live: &Live) -> String {
+    status_view(state, live, None, Phase::Ready).warnings.join("\n")
+}
+
+fn reasons(state: &State, live: &Live, text: &str) -> String {
+    explanation_view(state, live, None, volume(state, text)).reasons.join("\n")
+}
+
+fn with_symptom(state: &State, symptom: IoSymptom, node: NodeId) -> Live {
+    Live { symptoms: [(volume(state, "db").id, [(symptom, node)].into())].into(), ..Live::default() }
+}
+
+/// Continues the log of `db` on the replica of its owner alone.
+fn leave_others_behind(state: &mut State) {
+    let group = state.groups()[&name("db")].clone();
+    let next_replicas = 1 << group.replica_nodes.iter().position(|node| *node == group.owner).unwrap();
+    let seal = LaneSeal { epoch: 5, length: 0, stale_replicas: 7 & !next_replicas, next: 2, next_replicas };
+    for update in [LaneUpdate::IssueEpoch { above: 4 }, LaneUpdate::Seal { segment: 1, seal }] {
+        let action = Action::UpdateLane { group: group.id, lane: 0, update };
+        let change = Change::Submit { action, epoch: group.epoch, placement: Placement::default() };
+        propose(state, group.owner, change).unwrap();
+    }
+}
+
+fn risks_of_loss(state: &State, node: NodeId) -> Vec<String> {
+    let (risks, _) = consequences_of_loss(state, &Live::default(), None, node);
+    risks.iter().map(|risk| format!("{}, {}: {}", risk.group, risk.replicas_left, risk.reason)).collect()
+}
+
+#[test]
+fn symptoms_on_any_node_decide_the_health() {
+    let state = cluster();
+    assert_eq!(health(&state, &Live::default(), "db"), [Health::Ok; 2]);
+    for (symptom, expected) in [
+        (IoSymptom::Slow, Health::Degraded),
+        (IoSymptom::Interrupted, Health::Degraded),
+        (IoSymptom::Stuck, Health::Unavailable),
+        (IoSymptom::PathErrors, Health::Unavailable),
+        (IoSymptom::NoSpace, Health::Unavailable),
+        (IoSymptom::MediumErrors, Health::Unavailable),
+    ] {
+        let live = with_symptom(&state, symptom, N2);
+        assert_eq!(health(&state, &live, "db"), [expected; 2]);
+        assert!(
+            warnings(&state, &live).contains("volume db")
+                && reasons(&state, &live, "db").contains("volume db")
+        );
+    }
+}
+
+#[test]
+fn rate_limit_excuses_only_the_delays_of_other_gateways() {
+    let state = cluster();
+    for (symptom, node, expected) in [
+        (IoSymptom::Stuck, N2, Health::Ok),
+        (IoSymptom::Stuck, N1, Health::Unavailable),
+        (IoSymptom::PathErrors, N2, Health::Unavailable),
+    ] {
+        let live =
+            Live { throttled: [volume(&state, "db").id].into(), ..with_symptom(&state, symptom, node) };
+        assert_eq!(health(&state, &live, "db"), [expected; 2]);
+    }
+}
+
+#[test]
+fn impairments_degrade_the_cluster_and_other_warnings_do_not() {
+    let (state, sentences) = (cluster(), vec!["a link is broken".to_owned()]);
+    let live = Live { impairments: sentences.clone(), ..Live::default() };
+    assert_eq!((node_health(&state, &live), warnings(&state, &live)), (Health::Degraded, sentences.concat()));
+    assert_eq!(node_health(&state, &Live { warnings: sentences, ..Live::default() }), Health::Ok);
+}
+
+#[test]
+fn stale_replica_is_neither_complete_nor_a_way_out() {
+    let (mut state, live) = (cluster(), Live::default());
+    leave_others_behind(&mut state);
+    assert_eq!(
+        single_points_of_failure(&state, &live, None),
+        ["node n1: the only current replica of group db"]
+    );
+    assert_eq!(risks_of_loss(&state, N1), ["db, 0: no complete replica is left"]);
+
+    // An owner that has the group open knows better.
+    let mut repaired = Live::default();
+    repaired.storage.groups.insert(state.groups()[&name("db")].id, SpaceView::ZERO);
+    assert!(single_points_of_failure(&state, &repaired, None).is_empty());
+
+    state.end_incarnation(N1);
+    let view = explanation_view(&state, &live, None, volume(&state, "db"));
+    assert!(view.replicas.iter().all(|it| it.complete == (it.node == "n1") && it.stale != it.complete));
+    assert_eq!(health(&state, &live, "db"), [Health::Unavailable; 2]);
+    for text in [warnings(&state, &live), view.reasons.join("\n")] {
+        assert!(text.contains("Restore node n1"), "{text}");
+        assert!(!text.contains("--min-replicas") && !text.contains("--force"), "{text}");
+    }
+}
+
+#[test]
+fn current_replica_is_a_way_out() {
+    let mut state = cluster();
+    state.end_incarnation(N2);
+    let lines = single_points_of_failure(&state, &Live::default(), None);
+    assert_eq!(lines, ["nodes n1, n3: replicas that the writes need of group db"]);
+    state.end_incarnation(N3);
+    assert!(reasons(&state, &Live::default(), "db").contains("`ashlar group set db --min-replicas 1`"));
+}
+
+#[test]
+fn stripes_with_too_few_shards_are_unavailable() {
+    let (mut state, live) = (storage_cluster_of(6), Live::default());
+    let erasure_code = Some(ErasureCode::parse("5+1").unwrap());
+    create(&mut state, N1, NewVolume { erasure_code, ..volume_in_domain("db", "node") });
+    let group = state.groups()[&name("db")].clone();
+    let usage = GroupUsage { shard_bytes: 1 << 20, ..GroupUsage::default() };
+    let reports = vec![UsageReport { group: group.id, epoch: group.epoch, usage }];
+    perform(&mut state, group.owner, Action::ReportUsage { capacity_bytes: None, groups: reports });
+    let mut others = group.shard_nodes.iter().filter(|node| !group.replica_nodes.contains(node));
+    state.end_incarnation(*others.next().unwrap());
+    assert_eq!(health(&state, &live, "db"), [Health::Degraded; 2]);
+    let last = *others.next().unwrap();
+    assert!(risks_of_loss(&state, last).concat().ends_with("too few complete shards are left"));
+    state.end_incarnation(last);
+    assert_eq!(health(&state, &live, "db"), [Health::Unavailable; 2]);
+    assert!(reasons(&state, &live, "db").contains("too few of its shards"));
+}
+
+#[test]
+fn clone_depends_on_its_base() {
+    let (mut state, live) = (cluster_with_clone(), Live::default());
+    assert_eq!(health(&state, &live, "copy"), [Health::Ok; 2]);
+    let weak = volume_view(&state, &live, volume(&state, "copy")).warnings.concat();
+    assert!(weak.contains("group image, which is less redundant: the loss of one node"), "{weak}");
+    assert_eq!(
+        group_view(&state, &live, &name("copy"), &state.groups()[&name("copy")]).warnings.concat(),
+        weak
+    );
+    assert!(reasons(&state, &live, "copy").contains(&weak));
+    assert_eq!(
+        single_points_of_failure(&state, &live, None),
+        ["node n3: the only replica of group image", "node n3: the inherited blocks of group copy"]
+    );
+    assert_eq!(risks_of_loss(&state, N3)[0], "copy, 2: the blocks that its clones inherit become unreadable");
+
+    state.end_incarnation(N3);
+    assert_eq!(health(&state, &live, "copy"), [Health::Unavailable; 2]);
+    assert!(reasons(&state, &live, "copy").contains("from group image, which is unavailable"));
+    assert!(warnings(&state, &live).contains("blocks of group copy are unavailable"));
+}
+
+#[test]
+fn member_of_a_dedup_domain_depends_on_the_block_store() {
+    let (mut state, mut live) = (storage_cluster_of(3), Live::default());
+    create(&mut state, N1, NewVolume { dedup: Some(DedupRole::Member(name("vms"))), ..replicated("db", 3) });
+    for (action, _) in state.block_store_changes(|| VolumeId(id_of("store"))) {
+        perform(&mut state, N1, action);
+    }
+    let store = state.block_store(&name("vms")).unwrap().1.id;
+    let scope = Scope::volume(volume(&state, "db").id).with_dependencies(&state);
+    assert!(matches!(scope, Scope::Objects { groups, .. } if groups == [store]));
+    live.storage.unavailable.insert(store, "it is corrupt".into());
+    assert_eq!(health(&state, &live, "db"), [Health::Unavailable; 2]);
+    assert!(reasons(&state, &live, "db").contains("it reads deduplicated blocks from group"));
+}
+
+#[test]
+fn group_depends_on_its_master_key() {
+    let (mut state, live, ring) = (storage_cluster_of(3), Live::default(), KeyRing::default());
+    let key = KeyId::of(&MasterKey::new([1; 32]));
+    ring.set(Ok(vec![MasterKey::new([1; 32])]));
+    for node in [N1, N2, N3] {
+        perform(&mut state, node, Action::MasterKey(KeyAction::Report(ring.report())));
+    }
+    perform(&mut state, N1, Action::MasterKey(KeyAction::Rotate { from: None, to: key, force: false }));
+    let data_key = Some(DataKey::new([2; 32]).into());
+    let mut action = Action::CreateVolume(NewVolume { encrypt: true, data_key, ..replicated("db", 3) });
+    action.wrap_secrets(&ring, key).unwrap();
+    perform(&mut state, N1, action);
+    assert!(single_points_of_failure(&state, &live, None).is_empty());
+
+    let forget = || Action::MasterKey(KeyAction::Report(NodeKeys::default()));
+    for node in [N2, N3] {
+        perform(&mut state, node, forget());
+    }
+    let lines = single_points_of_failure(&state, &live, None);
+    assert_eq!(lines[0], format!("node n1: the only available copy of master key {key}"));
+    assert_eq!(lines[1..], ["node n1: the only replica with the master key of group db"]);
+    perform(&mut state, N1, forget());
+    assert_eq!(health(&state, &live, "db"), [Health::Unavailable; 2]);
+    assert!(reasons(&state, &live, "db").contains("lacks its master key"));
+}
+
+#[test]
+fn quorum_and_gateway_are_single_points_once_the_others_are_down() {
+    let mut state = storage_cluster_of(3);
+    let member = MemberStatus { is_voter: true, unreachable: None };
+    let members = [N1, N2, N3].map(|node| (node, member.clone())).into();
+    let mut cluster = ClusterStatus { leader: Some(N1), term: 1, commit_index: 1, applied_index: 1, members };
+    assert!(single_points_of_failure(&state, &Live::default(), Some(&cluster)).is_empty());
+    cluster.members.get_mut(&N3).unwrap().unreachable = Some("it is down".into());
+    state.end_incarnation(N2);
+    state.end_incarnation(N3);
+    assert_eq!(
+        single_points_of_failure(&state, &Live::default(), Some(&cluster)),
+        ["nodes n1, n2: a vote that the quorum needs", "node n1: the only gateway that is up"]
+    );
+    let (_, roles) = consequences_of_loss(&state, &Live::default(), Some(&cluster), N2);
+    assert_eq!(roles, ["the cluster would lose a vote that the quorum needs"]);
+}
+
+#[test]
+fn deliberate_single_copies_are_summarized_and_ok() {
+    let mut state = storage_cluster_of(3);
+    for number in 0..200 {
+        create(&mut state, NodeId(1 + number % 2), replicated(&format!("v{number:03}"), 1));
+    }
+    create(&mut state, N3, new_volume("ram"));
+    assert_eq!(
+        (node_health(&state, &Live::default()), warnings(&state, &Live::default())),
+        (Health::Ok, String::new())
+    );
+    assert_eq!(
+        single_points_of_failure(&state, &Live::default(), None),
+        [
+            "nodes n1, n2: the only replica of groups v000, v001, v002, v003, v004 and 195 more",
+            "node n3: the pass-through, memory or null volumes of group ram"
+        ]
+    );
+    assert_eq!(risks_of_loss(&state, N2).len(), 100);
+}
