@@ -25,7 +25,10 @@ impl State {
                 format!("group {name} has a minimum of {} replicas", group.policy.min_replicas)
             })?;
             ensure(
-                group.policy.erasure_code.is_none_or(|it| it.replicas() == group.policy.replicas),
+                group
+                    .policy
+                    .erasure_code
+                    .is_none_or(|it| it.replicas(&group.failure_domain) == group.policy.replicas),
                 || format!("the replica count of group {name} does not suit its erasure code"),
             )?;
             ensure((1..=LANES_MAX).contains(&group.policy.lanes), || {

@@ -88,11 +88,13 @@ impl State {
         self.check_may_share()?;
         let erasure_code = new.erasure_code;
         erasure_code.map_or(Ok(()), |code| self.check_domain_count(code, &failure_domain))?;
-        let replicas = requested_replicas(new.replicas, erasure_code)?.unwrap_or_else(|| {
-            let mut seen = BTreeSet::new();
-            let domains = self.storage_nodes().filter_map(|node| failure_domain.of(node));
-            domains.filter(|domain| seen.insert(*domain)).take(REPLICAS_DEFAULT.into()).count().max(1) as u8
-        });
+        let replicas =
+            requested_replicas(new.replicas, erasure_code, &failure_domain)?.unwrap_or_else(|| {
+                let mut seen = BTreeSet::new();
+                let domains = self.storage_nodes().filter_map(|node| failure_domain.of(node));
+                domains.filter(|domain| seen.insert(*domain)).take(REPLICAS_DEFAULT.into()).count().max(1)
+                    as u8
+            });
         let min_replicas = new.min_replicas.unwrap_or(default_min_replicas(&failure_domain, replicas));
         check_replica_counts(replicas, min_replicas)?;
 

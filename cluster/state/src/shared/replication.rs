@@ -17,16 +17,11 @@ impl State {
         min_replicas: Option<u8>,
         domain: Option<&FailureDomain>,
     ) -> Outcome {
-        let replicas = requested_replicas(replicas, erasure_code)?;
-        let is_intent = replicas.is_some() || domain.is_some();
+        let is_intent = replicas.is_some() || erasure_code.is_some() || domain.is_some();
         let group = self.find_group(name)?;
         let before = group.policy;
-        let erasure_code = if replicas.is_some() { erasure_code } else { before.erasure_code };
-        let replicas = replicas.unwrap_or(before.replicas);
-        let spreads =
-            !group.is_shared() && replicas > before.replicas && self.storage_nodes().nth(1).is_some();
-        let default_domain = if spreads { &FailureDomain::Node } else { &group.failure_domain };
-        let domain = domain.unwrap_or(default_domain).clone();
+        let (Policy { replicas, erasure_code, .. }, domain) =
+            self.requested_layout(group, replicas, erasure_code, domain)?;
         let min_replicas = min_replicas.unwrap_or(match replicas == before.replicas {
             true => before.min_replicas,
             false => default_min_replicas(&domain, replicas),
@@ -69,6 +64,26 @@ impl State {
         added.for_each(|index| self.mark_stale(&after, index));
         events.push(changed);
         Ok(events)
+    }
+
+    /// Returns the policy of `group` with the requested replica count or erasure code, and its failure domain.
+    pub(crate) fn requested_layout(
+        &self,
+        group: &Group,
+        replicas: Option<u8>,
+        code: Option<ErasureCode>,
+        domain: Option<&FailureDomain>,
+    ) -> Result<(Policy, FailureDomain), Reason> {
+        let (before, own) = (group.policy, &group.failure_domain);
+        let requested = requested_replicas(replicas, code, own)?;
+        let spreads = !group.is_shared()
+            && requested.is_some_and(|replicas| replicas > before.replicas)
+            && self.storage_nodes().nth(1).is_some();
+        let domain = domain.unwrap_or(if spreads { &FailureDomain::Node } else { own }).clone();
+        let erasure_code = if requested.is_some() { code } else { before.erasure_code };
+        let replicas =
+            erasure_code.map(|code| code.replicas(&domain)).or(replicas).unwrap_or(before.replicas);
+        Ok((Policy { replicas, erasure_code, ..before }, domain))
     }
 
     /// Checks that `group` can be converted to the erasure code of `policy`, or to its replicas.

@@ -5,12 +5,17 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::names::object::parsed_text;
-use crate::{ApiErrorKind, Backing, Name, NameError, NewVolume, NodeId, REPLICAS_MAX, Reason, State};
+use crate::{
+    ApiErrorKind, Backing, FailureDomain, Name, NameError, NewVolume, NodeId, REPLICAS_MAX, Reason, State,
+};
 
 /// Maximum number of shards of a stripe.
 pub const SHARDS_MAX: u8 = 20;
-/// Maximum number of parity shards. Data that is not encoded yet has one replica more.
+/// Maximum number of parity shards. Data that is not encoded yet has at least one replica more.
 pub const PARITY_SHARDS_MAX: u8 = REPLICAS_MAX - 1;
+/// Minimum replica count of a shared erasure-coded group. With 2, a pause of one node would leave the only current
+/// maps on the other, without which no stripe can be read. Every code has at least this many failure domains.
+const SHARED_REPLICAS_MIN: u8 = 3;
 
 /// A Reed-Solomon code with k data shards and m parity shards, written `k+m`. Any k shards recover the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,9 +62,10 @@ impl ErasureCode {
         self.data + self.parity
     }
 
-    /// Returns the replica count that survives as many failures.
-    pub fn replicas(self) -> u8 {
-        self.parity + 1
+    /// Returns the replica count of the log and the metadata of a group with this code and the failure `domain`.
+    pub fn replicas(self, domain: &FailureDomain) -> u8 {
+        // A pool continues on any other device when one fails.
+        if domain.is_device() { self.parity + 1 } else { SHARED_REPLICAS_MIN.max(self.parity + 1) }
     }
 }
 
@@ -81,6 +87,7 @@ impl fmt::Display for ErasureCode {
 pub(crate) fn requested_replicas(
     replicas: Option<u8>,
     code: Option<ErasureCode>,
+    domain: &FailureDomain,
 ) -> Result<Option<u8>, Reason> {
     if replicas.is_some() && code.is_some() {
         return Err(Reason::new(
@@ -89,7 +96,7 @@ pub(crate) fn requested_replicas(
         )
         .hint("omit --replicas or --ec"));
     }
-    Ok(replicas.or(code.map(ErasureCode::replicas)))
+    Ok(replicas.or(code.map(|code| code.replicas(domain))))
 }
 
 /// Builds the error for a thick volume in an erasure-coded group.
@@ -109,7 +116,8 @@ impl State {
             )
             .hint("omit --ec"));
         }
-        let is_requested = requested_replicas(new.replicas, new.erasure_code)?.is_some();
+        let is_requested =
+            requested_replicas(new.replicas, new.erasure_code, &FailureDomain::Device)?.is_some();
         if let Some(code) = existing.filter(|code| is_requested && *code != new.erasure_code) {
             let actual =
                 code.map_or("is not erasure-coded".to_owned(), |it| format!("has the erasure code {it}"));

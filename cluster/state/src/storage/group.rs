@@ -99,6 +99,11 @@ impl Policy {
     pub fn width(&self) -> u8 {
         self.erasure_code.map_or(self.replicas, ErasureCode::shards)
     }
+
+    /// Returns the number of failure domains that the group can lose without losing data.
+    pub fn tolerated_failures(&self) -> u8 {
+        self.erasure_code.map_or(self.replicas.saturating_sub(1), ErasureCode::parity)
+    }
 }
 
 /// Maximum replica count of a group.
@@ -319,15 +324,15 @@ impl State {
             return Err(Reason::new(ApiErrorKind::Conflict, cause).hint("choose another group"));
         }
         let policy = group.map_or_else(Policy::default, |group| group.policy);
+        let domain = group.map_or(&FailureDomain::Device, |group| &group.failure_domain);
         let replicas =
-            new.replicas.or(new.erasure_code.map(ErasureCode::replicas)).unwrap_or(policy.replicas);
+            new.replicas.or(new.erasure_code.map(|code| code.replicas(domain))).unwrap_or(policy.replicas);
         check_replica_counts(replicas, new.min_replicas.unwrap_or(1))?;
         let differs = |what: &str, value: &dyn std::fmt::Display, option: &str| {
             Err(Reason::new(ApiErrorKind::Conflict, format!("group {name} has {what} {value}")).hint(
                 format!("omit --{option}, or choose another group; `ashlar group set` changes a group"),
             ))
         };
-        let domain = group.map_or(&FailureDomain::Device, |group| &group.failure_domain);
         if new.failure_domain.as_ref().is_some_and(|wanted| wanted != domain) {
             return differs("the failure domain", domain, "failure-domain");
         }

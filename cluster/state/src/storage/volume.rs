@@ -11,7 +11,7 @@ use crate::model::{
 };
 use crate::names::object::VolumeName;
 use crate::qos::check_limits;
-use crate::{ApiErrorKind, Event, NewVolume, NodeId, Reason, State};
+use crate::{ApiErrorKind, Event, FailureDomain, NewVolume, NodeId, Reason, State};
 
 /// Logical block sizes in bytes that a volume may have.
 pub const BLOCK_SIZES_BYTES: [u32; 2] = [512, 4096];
@@ -119,7 +119,7 @@ impl State {
 
         let policy = Policy {
             compression: new.compression.unwrap_or_default(),
-            replicas: requested_replicas(new.replicas, new.erasure_code)?
+            replicas: requested_replicas(new.replicas, new.erasure_code, &FailureDomain::Device)?
                 .unwrap_or(Policy::default().replicas),
             erasure_code: new.erasure_code,
             lanes: new.lanes.unwrap_or(Policy::default().lanes),

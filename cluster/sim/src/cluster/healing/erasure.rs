@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_env::Rng;
 use ashlar_sim::{Crash, Failure, Report};
-use ashlar_state::{Action, ErasureCode, Name};
+use ashlar_state::{Action, ErasureCode, FailureDomain, Name};
 
 use super::admin::Event::NodeLoss;
 use super::checks::{await_exact_chunks, await_repair};
@@ -70,7 +70,10 @@ pub(super) async fn convert_at_random(bed: &Testbed, plan: &HealingPlan) {
         };
         let (action, mark) = match codes.get(choice) {
             Some(code) => (set_code(&group, *code), "erasure: converted to a code"),
-            None => (set_replicas(&group, codes[0].replicas(), 2), "erasure: converted to replicas"),
+            None => (
+                set_replicas(&group, codes[0].replicas(&FailureDomain::Node), 2),
+                "erasure: converted to replicas",
+            ),
         };
         if bed.submit(action).await == Some(Ok(())) {
             bed.env.marks().hit(mark);

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use ashlar_config::{Bytes, Placement, Repair};
 use ashlar_sim::{Prng, Rate};
-use ashlar_state::ErasureCode;
 use ashlar_state::NodeRole::{self, Control, Gateway, Storage};
+use ashlar_state::{ErasureCode, FailureDomain};
 
 use super::admin::Event::{self, DeviceLoss, Drain, Join, Maintenance, NodeLoss, Outage, Pin};
 use crate::agenda::{Agenda, row_of};
@@ -200,7 +200,8 @@ impl HealingPlan {
         plan.ballast.truncate(1);
         for group in plan.cluster.groups.iter_mut().chain(plan.ballast.iter_mut().map(|(group, _)| group)) {
             let code = plan.codes[rng.index(codes.len())];
-            (group.replicas, group.min_replicas, group.is_thin) = (code.replicas(), 2, true);
+            (group.replicas, group.min_replicas, group.is_thin) =
+                (code.replicas(&FailureDomain::Node), 2, true);
             // Some tests run only the first seed.
             group.erasure_code = Some(code).filter(|_| rng.hits(Rate::percent(80)) || seed == 0);
         }

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::machine::apply::Outcome;
 use crate::machine::invariants::ensure;
 use crate::{
-    Action, ApiErrorKind, Compression, ErasureCode, Event, FailureDomain, Group, Name, NewVolume, NodeId,
-    OperationKind, Reason, State, Volume, VolumeId, VolumeName,
+    Action, ApiErrorKind, Compression, Event, FailureDomain, Group, Name, NewVolume, NodeId, OperationKind,
+    Policy, Reason, State, Volume, VolumeId, VolumeName,
 };
 
 /// The size of a block store's volume, in bytes. It is thin, and its block numbers are not reused.
@@ -119,7 +119,7 @@ impl State {
                 (
                     matches!(group.failure_domain, FailureDomain::Label(_)),
                     group.is_shared(),
-                    group.policy.replicas,
+                    redundancy(&group.policy),
                 )
             };
             let compression = members().map(|group| group.policy.compression).max().unwrap_or_default();
@@ -241,10 +241,10 @@ impl State {
             | Action::Schedule { .. } => true,
             Action::DeleteVolume { .. } => members.next().is_some(),
             Action::SetGroupPolicy { group, replicas, erasure_code, .. } => {
-                replicas.or(erasure_code.map(ErasureCode::replicas)).is_some_and(|replicas| {
-                    replicas < self.groups[group].policy.replicas
-                        && members.any(|(_, member)| member.policy.replicas > replicas)
-                })
+                let store = &self.groups[group];
+                let after = redundancy(&self.requested_layout(store, *replicas, *erasure_code, None)?.0);
+                after < redundancy(&store.policy)
+                    && members.any(|(_, member)| redundancy(&member.policy) > after)
             }
             _ => false,
         };
@@ -285,6 +285,11 @@ impl State {
     }
 }
 
+/// Ranks policies by their redundancy. A k+1 code is between 2 and 3 replicas.
+fn redundancy(policy: &Policy) -> (u8, u8) {
+    (policy.tolerated_failures(), policy.replicas)
+}
+
 /// Returns the next change that the block store `name` needs to be as redundant as each of `members`, of which
 /// `model` has the widest failure domain.
 fn strengthen<'a>(
@@ -293,15 +298,16 @@ fn strengthen<'a>(
     model: &Group,
     members: impl Iterator<Item = &'a Group>,
 ) -> Option<Action> {
-    let (replicas, min_replicas) = members.chain([store]).fold((1, 1), |(replicas, min_replicas), group| {
-        (group.policy.replicas.max(replicas), group.policy.min_replicas.max(min_replicas))
+    let (needed, min_replicas) = members.chain([store]).fold(((0, 1), 1), |(needed, min_replicas), group| {
+        (redundancy(&group.policy).max(needed), group.policy.min_replicas.max(min_replicas))
     });
+    let (_, replicas) = needed;
     // Two labels cannot both be honoured, and the present one stays.
     let has_label = matches!(store.failure_domain, FailureDomain::Label(_));
     let widens = model.is_shared() && !has_label && store.failure_domain != model.failure_domain;
-    let grows = replicas > store.policy.replicas;
+    let grows = needed > redundancy(&store.policy);
     // A wider form of the store's own code might not fit into the cluster.
-    let erasure_code = model.policy.erasure_code.filter(|code| grows && code.replicas() == replicas);
+    let erasure_code = model.policy.erasure_code.filter(|_| grows && redundancy(&model.policy) == needed);
     (widens || grows || min_replicas > store.policy.min_replicas).then(|| Action::SetGroupPolicy {
         group: name.clone(),
         compression: None,

@@ -114,6 +114,28 @@ fn a_block_store_takes_the_erasure_code_of_its_most_redundant_member() {
 }
 
 #[test]
+fn a_single_parity_code_ranks_between_two_and_three_replicas() {
+    let mut state = storage_cluster_of(3);
+    let code = ErasureCode::parse("2+1").ok();
+    let coded = NewVolume { replicas: None, erasure_code: code, ..member("b", 0) };
+    for (new, expected) in [(member("a", 2), (2, None)), (coded, (3, code)), (member("c", 3), (3, None))] {
+        create(&mut state, new);
+        maintain(&mut state);
+        let policy = store(&state).policy;
+        assert_eq!((policy.replicas, policy.erasure_code), expected);
+    }
+    let weaken = Action::SetGroupPolicy {
+        group: name("dedup.vms"),
+        compression: None,
+        replicas: None,
+        erasure_code: code,
+        min_replicas: None,
+        failure_domain: None,
+    };
+    assert_eq!(refusal(&mut state, weaken).kind, ApiErrorKind::InUse);
+}
+
+#[test]
 fn a_block_store_cannot_be_exposed_weakened_or_deleted() {
     let mut state = storage_cluster_of(3);
     create(&mut state, member("a", 3));

@@ -52,6 +52,26 @@ fn a_code_that_cannot_be_placed_is_refused_with_what_it_needs() {
 }
 
 #[test]
+fn a_shared_group_with_one_parity_shard_has_three_replicas() {
+    let counts = |world: &World| {
+        let group = world.group("db");
+        (group.policy.replicas, group.policy.min_replicas, group.replica_nodes.len())
+    };
+    let mut world = World::of(&[100; 3]);
+    world.run(create("2+1", "node"));
+    assert_eq!((counts(&world), world.group("db").policy.tolerated_failures()), ((3, 2, 3), 1));
+    let second = NewVolume { erasure_code: code("2+1"), ..log_volume("db/second") };
+    world.run(Action::CreateVolume(second));
+
+    for policy in [("device", 1), ("node", 1), ("node", 2), ("node", 3)] {
+        let mut world = World::of(&[100; 3]);
+        world.create(N1, "db", policy, GIB);
+        world.run(convert(None, code("2+1")));
+        assert_eq!((counts(&world), world.state.check()), ((3, 2, 3), Ok(())), "{policy:?}");
+    }
+}
+
+#[test]
 fn a_conversion_keeps_the_homes_and_drains_the_surplus() {
     let mut world = filled(&[100; 6]);
     let wide = world.group("db").clone();
@@ -61,6 +81,8 @@ fn a_conversion_keeps_the_homes_and_drains_the_surplus() {
     world.run(convert(None, code("2+1")));
     assert_eq!(world.group("db").shard_nodes, wide.shard_nodes[..3]);
     assert_eq!(world.group("db").draining_shard_indexes(), 0b11_1000);
+    assert_eq!(world.group("db").replica_nodes, wide.replica_nodes);
+    world.run(convert(Some(2), None));
     // It has lost its replica, but keeps its shards.
     let tombstones: Vec<_> = world.state.tombstones_of(wide.replica_nodes[2]).copied().collect();
     assert!(tombstones.iter().all(|it| matches!(it, Tombstone::Replicas { .. })));
