@@ -59,11 +59,13 @@ pub(crate) struct Stripe<K> {
     /// The members that have not been freed.
     members: RefCell<Vec<SegmentId>>,
     shards: RefCell<Vec<Option<Shard<K>>>>,
+    /// True if it was written since the lane was opened. A shard that it lacks has then never existed.
+    is_new: bool,
 }
 
 impl<K: Chunk> Stripe<K> {
-    fn new(record: Arc<StripeRecord>, shards: Vec<Option<Shard<K>>>) -> Rc<Self> {
-        Rc::new(Self { record, members: RefCell::default(), shards: RefCell::new(shards) })
+    fn new(record: Arc<StripeRecord>, shards: Vec<Option<Shard<K>>>, is_new: bool) -> Rc<Self> {
+        Rc::new(Self { record, members: RefCell::default(), shards: RefCell::new(shards), is_new })
     }
 
     pub fn record(&self) -> &StripeRecord {
@@ -235,7 +237,8 @@ impl<C: Chunks> Stripes<C> {
     /// contradicts another member.
     pub fn restore(&self, segment: SegmentId, member: &StripeMember) -> bool {
         let stripe = self.get(member.stripe.number).unwrap_or_else(|| {
-            let stripe = Stripe::new(Arc::clone(&member.stripe), vec![None; member.stripe.code.shards()]);
+            let stripe =
+                Stripe::new(Arc::clone(&member.stripe), vec![None; member.stripe.code.shards()], false);
             self.locate(&stripe);
             stripe
         });
@@ -297,9 +300,12 @@ impl<C: Chunks> Stripes<C> {
         self.home(index).is_some_and(|home| self.stores[home].store.can_hold(others))
     }
 
-    /// Returns true if there is a device for every shard of a new stripe. Ignores free space.
-    pub fn can_place(&self, code: Code) -> bool {
-        (0..code.shards()).all(|index| self.has_device(index as u8, index))
+    /// Returns the bit mask of the shards of a new stripe for which there is a device. Ignores free space.
+    pub fn placeable(&self, code: Code) -> u32 {
+        let add = |mask: u32, index: u8| {
+            mask | u32::from(self.has_device(index, mask.count_ones() as usize)) << index
+        };
+        (0..code.shards() as u8).fold(0, add)
     }
 
     /// Returns true if shard `index` of `stripe` needs a rebuild, for which a source and a device are available.

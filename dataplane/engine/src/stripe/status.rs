@@ -12,6 +12,8 @@ pub struct ShardStatus {
     pub degraded_stripes: u64,
     /// The size of the data shards of the degraded stripes, in bytes.
     pub degraded_bytes: u64,
+    /// The degraded stripes that were written with shards missing, since the lane was opened.
+    pub undersized_stripes: u64,
     /// The stripes with fewer than k healthy shards. Some of their data is unreadable.
     pub unreadable_stripes: u64,
     /// The lowest number of further shards that any stripe can lose; `None` if there is no stripe.
@@ -42,6 +44,7 @@ impl<C: Chunks> Stripes<C> {
             status.stripes += 1;
             status.spare_min = Some(status.spare_min.map_or(spare, |min| min.min(spare)));
             status.unreadable_stripes += u64::from(healthy < code.data());
+            status.undersized_stripes += u64::from(stripe.is_new && stripe.count(|_| true) < code.shards());
             if healthy < code.shards() {
                 status.degraded_stripes += 1;
                 status.degraded_bytes += length * code.data() as u64;

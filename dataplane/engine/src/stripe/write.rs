@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ashlar_env::join::join;
 
-use super::{Code, Shard, Stripe, Stripes, TrackedStore, is_outage};
+use super::{Shard, Stripe, Stripes, TrackedStore, is_outage};
 use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::format::stripe::StripeRecord;
 use crate::ids::{ChunkId, Epoch, SegmentId};
@@ -76,12 +76,7 @@ impl<C: Chunks> Stripes<C> {
         is_free.then(|| Claim { stripes: self, id, store, leaves_garbage: true })
     }
 
-    /// Claims all shards of the new stripe `number`.
-    pub fn claim_all(&self, number: SegmentId, code: Code) -> Option<Vec<Claim<'_, C>>> {
-        (0..code.shards() as u8).map(|index| self.claim(number, index)).collect()
-    }
-
-    /// Registers a new stripe whose `shards` are all sealed. `members` are its segments that still exist, each with
+    /// Registers a new stripe with at least k `shards`, which are all sealed. `members` are its segments that still exist, each with
     /// the index of its data shard.
     pub fn insert(
         &self,
@@ -89,11 +84,13 @@ impl<C: Chunks> Stripes<C> {
         shards: Vec<(Claim<'_, C>, C::Chunk)>,
         members: &[(u8, SegmentId)],
     ) {
-        let shard = |(mut claim, chunk): (Claim<'_, C>, _)| {
+        assert!(shards.len() >= record.code.data(), "stripe {} cannot be decoded", record.number.0);
+        let mut by_index = vec![None; record.code.shards()];
+        for (mut claim, chunk) in shards {
             claim.leaves_garbage = members.is_empty();
-            Some(claim.shard(chunk))
-        };
-        let stripe = Stripe::new(Arc::new(record), shards.into_iter().map(shard).collect());
+            by_index[usize::from(claim.id.position())] = Some(claim.shard(chunk));
+        }
+        let stripe = Stripe::new(Arc::new(record), by_index, true);
         members.iter().for_each(|(index, segment)| self.add_member(&stripe, *index, *segment));
     }
 

@@ -221,7 +221,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 continue;
             }
             let live = match self.segments.stripes().of(id) {
-                Some((stripe, _)) => self.live_per_member(&state, &stripe),
+                Some((stripe, _)) => self.live_per_victim(&state, &stripe),
                 None => {
                     (!self.compactor.is_excluded(id, &self.segments)).then(|| state.table.live_in(id).max(0))
                 }

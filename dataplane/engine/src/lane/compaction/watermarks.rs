@@ -30,6 +30,9 @@ pub(super) const GARBAGE_SHARE_MIN: u32 = 16;
 /// The low watermark is at least this many slots, or 1/16 of all slots on a small store.
 const FREE_SLOTS_MIN: u32 = 5;
 
+/// A store is nearly full with less than this share of its slots free, which is half of the default low watermark.
+const NEARLY_FULL_SHARE: u32 = 4;
+
 /// Writers could take this many free slots during one round, so they are limited to what is free below it.
 const UNTHROTTLED_SLOTS_MIN: u32 = 16;
 
@@ -82,9 +85,26 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.segments.infos().any(|info| info.free < self.low_watermark(&info))
     }
 
+    /// Returns true if compaction has failed to keep the store of a replica at the low watermark, so that writes are
+    /// about to fail.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        let is_short = |info: StoreInfo| info.free < info.slots / (WHOLE / NEARLY_FULL_SHARE);
+        self.free_bytes() == 0 || self.segments.infos().any(is_short)
+    }
+
+    /// Returns true if the store of a replica is below the high watermark, and no store for shards is fuller.
+    pub(crate) fn is_replica_store_fullest(&self) -> bool {
+        self.garbage_share_for(self.segments.infos())
+            .is_some_and(|share| Some(share) == self.garbage_share_min())
+    }
+
     /// Returns the share of garbage that makes a segment worth compacting now, or `None` if all stores are
     /// above the high watermark.
     pub(crate) fn garbage_share_min(&self) -> Option<u32> {
+        self.garbage_share_for(self.segments.infos().chain(self.segments.stripes().infos()))
+    }
+
+    fn garbage_share_for(&self, infos: impl Iterator<Item = StoreInfo>) -> Option<u32> {
         let required = |info: StoreInfo| {
             if info.free < self.low_watermark(&info) {
                 return Some(GARBAGE_SHARE_MIN);
@@ -92,7 +112,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let free = (u64::from(info.free) * u64::from(WHOLE)).checked_div(info.slots.into())? as u32;
             (free < HIGH_WATERMARK).then(|| (free * (WHOLE / HIGH_WATERMARK)).max(GARBAGE_SHARE_MIN))
         };
-        let infos = self.segments.infos().chain(self.segments.stripes().infos());
         infos.filter(|_| self.config.free_share_min > 0).filter_map(required).min()
     }
 

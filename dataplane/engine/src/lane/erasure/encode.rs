@@ -1,8 +1,10 @@
 //! Writes stripes.
 //!
 //! The members are streamed from their replicas and verified on the way, so parity is never computed from corrupt
-//! data. A stripe enters the segment table once all of its shards are sealed.
+//! data. A stripe enters the segment table once all shards that were written are sealed. Shards whose stores are
+//! unavailable are left to the rebuild, but only if the replicas' stores have run out of space.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use ashlar_codec::crc32c_append;
@@ -26,9 +28,34 @@ const STRIPES_PER_CHECKPOINT: usize = 4;
 /// A segment is no longer encoded after it was unreadable this many times. Each attempt reads another replica.
 const READ_FAILURES_MAX: usize = 2 * REPLICAS_MAX;
 
-/// The time for which no stripe is written after a store has failed. Writers that are short of space wait for
+/// The time for which a store gets no new shard after it has failed. Writers that are short of space wait for
 /// each attempt.
 const PAUSE: Duration = Duration::from_secs(5);
+
+/// At least k shards of a new stripe.
+#[derive(Clone, Copy)]
+pub(super) struct ShardSet {
+    code: Code,
+    /// The bit mask of their indexes.
+    mask: u32,
+}
+
+impl ShardSet {
+    pub fn is_complete(self) -> bool {
+        self.mask.count_ones() as usize == self.code.shards()
+    }
+
+    fn indexes(self) -> impl Iterator<Item = u8> {
+        (0..self.code.shards() as u8).filter(move |index| self.mask >> index & 1 == 1)
+    }
+}
+
+/// An attempt to write a stripe.
+struct Attempt {
+    shards: ShardSet,
+    /// The bit mask of the shards whose stores have failed or timed out.
+    failed: Cell<u32>,
+}
 
 /// Lets the next task write stripes when it is dropped.
 struct Busy<'a>(&'a Encoder);
@@ -48,11 +75,36 @@ struct Member<'a, E: Env, C: Chunks> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Returns the lane's code, if a stripe can be written now. The reservation of a thick volume covers only replicas.
-    pub(super) fn writable_code(&self) -> Option<Code> {
-        let is_paused = self.encoder.paused_until.get().is_some_and(|until| self.env.now() < until);
-        let is_possible = |code: &Code| self.segments.stripes().can_place(*code);
-        self.encoder.code().filter(|_| !is_paused && !self.reservation.is_active()).filter(is_possible)
+    /// Returns the shards of a new stripe whose stores are available, if they suffice to decode it.
+    pub(super) fn available_shards(&self) -> Option<ShardSet> {
+        // The reservation of a thick volume covers only replicas.
+        let code = self.encoder.code().filter(|_| !self.reservation.is_active())?;
+        let mask = self.segments.stripes().placeable(code) & !self.paused_shards();
+        (mask.count_ones() as usize >= code.data()).then_some(ShardSet { code, mask })
+    }
+
+    /// Returns the shards with which a stripe would be written now. Replicas are safer than an undersized stripe.
+    pub(super) fn writable_shards(&self) -> Option<ShardSet> {
+        self.available_shards().filter(|shards| shards.is_complete() || self.is_nearly_full())
+    }
+
+    fn paused_shards(&self) -> u32 {
+        self.encoder.paused.get().filter(|(_, until)| self.env.now() < *until).map_or(0, |(mask, _)| mask)
+    }
+
+    /// Keeps the next attempts from failing like this one.
+    fn pause_after(&self, attempt: &Attempt) {
+        let ShardSet { code, mask } = attempt.shards;
+        let lost = mask & !self.segments.stripes().placeable(code);
+        let paused = match attempt.failed.get() {
+            // Only a shared lane has a store for each index.
+            failed @ 1.. if self.segments.is_shared() => failed & !lost,
+            _ if lost != 0 => 0,
+            _ => u32::MAX,
+        };
+        if paused != 0 {
+            self.encoder.paused.set(Some((paused | self.paused_shards(), self.env.now().plus(PAUSE))));
+        }
     }
 
     /// Returns the segments below `horizon` that are worth encoding, oldest first. Segments of similar age tend to
@@ -80,18 +132,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Writes a few stripes of segments below `horizon`, and returns their number.
     pub(super) async fn encode_some(&self, horizon: SegmentId) -> Result<usize, LaneError> {
         let encoder = &self.encoder;
-        if self.writable_code().is_none() {
+        if self.writable_shards().is_none() {
             return Ok(0);
         }
         encoder.changed.wait_until(|| !encoder.is_busy.replace(true)).await;
         let _busy = Busy(encoder);
-        let Some(code) = self.writable_code() else { return Ok(0) };
+        let Some(ShardSet { code, .. }) = self.writable_shards() else { return Ok(0) };
         encoder.read_failures.borrow_mut().retain(|segment, _| self.segments.contains(*segment));
         let mut count = 0;
         for members in self.encodable(horizon).chunks_exact(code.data()).take(STRIPES_PER_CHECKPOINT) {
-            let written = self.write_stripe(code, members).await;
+            let Some(shards) = self.writable_shards().filter(|shards| shards.code == code) else { break };
+            let attempt = Attempt { shards, failed: Cell::new(0) };
+            let written = self.write_stripe(&attempt, members).await;
             if written.is_err() {
-                encoder.paused_until.set(Some(self.env.now().plus(PAUSE)));
+                self.pause_after(&attempt);
             }
             match self.check_fence(written) {
                 Ok(is_written) => count += usize::from(is_written),
@@ -107,7 +161,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Writes and registers a stripe of `segments`. Returns false if one of them is unreadable or has been freed.
-    async fn write_stripe(&self, code: Code, segments: &[SegmentId]) -> Result<bool, StoreError> {
+    async fn write_stripe(&self, attempt: &Attempt, segments: &[SegmentId]) -> Result<bool, StoreError> {
+        let code = attempt.shards.code;
         let member = |&segment: &SegmentId| {
             let (kind, len) = self.sealed_at(segment)?;
             Some(Member { segment, len, verifier: Verifier::new(self, segment, kind, len) })
@@ -118,16 +173,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let longest = members.iter().map(|member| member.len).max().expect("a stripe has members");
         let length = longest.next_multiple_of(self.segments.align_bytes());
         let number = self.segments.allocate_number().await?;
-        let claims = self.segments.stripes().claim_all(number, code).ok_or(StoreError::NoDevice)?;
+        let claims = attempt.shards.indexes().map(|index| self.segments.stripes().claim(number, index));
+        let claims = claims.collect::<Option<Vec<_>>>().ok_or(StoreError::NoDevice)?;
         let is_urgent = self.is_low_on_space() || self.free_bytes() == 0;
-        let chunks = self.on_shards(claims.iter().map(|claim| claim.create(self.epoch, is_urgent))).await?;
-        let Some(checksums) = self.fill_shards(code, &mut members, &chunks, length).await? else {
+        let chunks =
+            self.on_shards(attempt, claims.iter().map(|claim| claim.create(self.epoch, is_urgent))).await?;
+        let Some(checksums) = self.fill_shards(attempt, &mut members, &chunks, length).await? else {
             return Ok(false);
         };
         let sealed =
             if self.config.planted.free_before_parity() { &chunks[..code.data()] } else { &chunks[..] };
-        self.on_shards(sealed.iter().map(|chunk| chunk.seal(self.epoch, Seal { length, next: None })))
-            .await?;
+        self.on_shards(
+            attempt,
+            sealed.iter().map(|chunk| chunk.seal(self.epoch, Seal { length, next: None })),
+        )
+        .await?;
         // Compaction may have freed some members meanwhile.
         let left: Vec<_> =
             (0..).zip(segments.iter().copied()).filter(|(_, id)| self.sealed_at(*id).is_some()).collect();
@@ -141,22 +201,24 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Appends the members and their parity to `chunks`, reading each piece while the previous one is written.
-    /// Returns the checksum of each shard, or `None` if a member is unreadable or the lane has stopped.
+    /// Returns the checksums of all k+m shards, or `None` if a member is unreadable or the lane has stopped.
     async fn fill_shards(
         &self,
-        code: Code,
+        attempt: &Attempt,
         members: &mut [Member<'_, E, C>],
         chunks: &[C::Chunk],
         length: u32,
     ) -> Result<Option<Vec<u32>>, StoreError> {
+        let code = attempt.shards.code;
         // A slow store must not hold the lane's buffers, which compaction needs.
         let pool = self.env.pool(PoolPlan { limits: [2 * code.shards(); CLASS_BYTES.len()] });
         let append = async |(offset, pieces): (u32, Vec<Buf>)| {
+            let written = attempt.shards.indexes().filter_map(|index| pieces.get(usize::from(index)));
             let appends = chunks
                 .iter()
-                .zip(pieces.chunks(1))
-                .map(|(chunk, piece)| chunk.append(self.epoch, offset, piece));
-            self.on_shards(appends).await.map(drop)
+                .zip(written)
+                .map(|(chunk, piece)| chunk.append(self.epoch, offset, std::slice::from_ref(piece)));
+            self.on_shards(attempt, appends).await.map(drop)
         };
         let (encoder, mut checksums) = (code.encoder(), vec![0; code.shards()]);
         let mut previous = (0, Vec::new());
@@ -234,12 +296,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         (self.config.batch_bytes / self.align_bytes).max(1) * self.align_bytes
     }
 
-    /// Runs one operation on each of several shards, and fails if any fails or times out.
+    /// Runs one operation on each shard of `attempt`, and fails if any fails or times out.
     async fn on_shards<T>(
         &self,
+        attempt: &Attempt,
         operations: impl Iterator<Item = impl Future<Output = Result<T, StoreError>>>,
     ) -> Result<Vec<T>, StoreError> {
         let results = join(operations.map(|operation| self.segments.with_timeout(operation))).await;
+        for (index, result) in attempt.shards.indexes().zip(&results) {
+            let has_failed = result.as_ref().is_err_and(StoreError::is_device_error);
+            attempt.failed.update(|failed| failed | u32::from(has_failed) << index);
+        }
         results.into_iter().collect()
     }
 }

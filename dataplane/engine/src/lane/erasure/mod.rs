@@ -15,6 +15,7 @@ use std::rc::Rc;
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Env, Instant};
 
+use self::encode::ShardSet;
 use super::background::Request;
 use super::{Inner, Lane, LaneError, ReplicationStatus};
 use crate::chunks::{Chunks, StoreError};
@@ -43,8 +44,8 @@ pub(super) struct Encoder {
     wants_conversion: Cell<bool>,
     /// Notified when `is_busy` is cleared or `may_have_work` is set.
     changed: WaitList,
-    /// No stripe is written before this time, because a store has failed.
-    paused_until: Cell<Option<Instant>>,
+    /// The shards in this bit mask are not written before this time, because a store has failed.
+    paused: Cell<Option<(u32, Instant)>>,
     /// The number of times that each segment could not be read for encoding.
     read_failures: RefCell<BTreeMap<SegmentId, usize>>,
     /// The segments that have been encoded since the last checkpoint record was built.
@@ -102,7 +103,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if inner.encoder.code().is_none() && inner.segments.stripes().is_empty() {
             return Ok(());
         }
-        inner.encoder.paused_until.set(None);
+        inner.encoder.paused.set(None);
         inner.encoder.read_failures.take();
         // Only log segments that no recovery replays are encoded.
         inner.request(Request::Log).await?;
@@ -176,9 +177,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.encoder.code().is_some_and(is_full_stripe) || self.outdated_members() > 0
     }
 
-    /// Returns false if the lane should have stripes, but cannot write any now.
+    /// Returns false if the lane should have stripes, but cannot write complete ones now.
     fn can_reach_layout(&self) -> bool {
-        self.encoder.code().is_none() || self.writable_code().is_some()
+        self.encoder.code().is_none() || self.available_shards().is_some_and(ShardSet::is_complete)
     }
 
     /// Encodes the segments below `horizon` and converts stripes, for as long as that makes progress.

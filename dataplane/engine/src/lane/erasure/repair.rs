@@ -15,7 +15,7 @@ use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::ids::SegmentId;
 use crate::lane::integrity::budget::RebuildBudget;
 use crate::lane::{Inner, LaneError};
-use crate::segment::heap_buffer;
+use crate::segment::{REPLICAS_MAX, heap_buffer};
 use crate::stripe::{Shard, ShardRef, Stripe, is_outage};
 use crate::timeout::pause_tolerant_sleep;
 
@@ -70,14 +70,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         false
     }
 
-    /// Returns the shards that can be rebuilt now, those of the most endangered stripes first.
-    pub(crate) fn shards_to_rebuild(&self) -> Vec<ShardRef<C::Chunk>> {
-        let stripes = self.segments.stripes();
-        let mut all = stripes.all();
-        all.sort_by_cached_key(|it| it.count(Shard::is_healthy).saturating_sub(it.record().code.data()));
-        let shards =
-            all.iter().flat_map(|stripe| stripe.indexes().map(move |index| (Rc::clone(stripe), index)));
-        shards.filter(|(stripe, index)| stripes.is_rebuildable(stripe, *index)).collect()
+    /// Returns the shards that can be rebuilt now. Each ranks like a replica: by the number of failures that would
+    /// destroy its stripe before it is written. Moves come last.
+    pub(crate) fn shards_to_rebuild(&self) -> Vec<(usize, ShardRef<C::Chunk>)> {
+        let (stripes, mut shards) = (self.segments.stripes(), Vec::new());
+        for stripe in stripes.all() {
+            let copies = (stripe.count(Shard::is_healthy) + 1).saturating_sub(stripe.record().code.data());
+            let (moving, lacking): (Vec<u8>, Vec<u8>) = stripe
+                .indexes()
+                .filter(|index| stripes.is_rebuildable(&stripe, *index))
+                .partition(|index| stripe.shard(*index).is_some_and(|shard| shard.is_healthy()));
+            let ranked = (copies..).zip(lacking).chain(moving.into_iter().map(|index| (REPLICAS_MAX, index)));
+            shards.extend(ranked.map(|(rank, index)| (rank, (Rc::clone(&stripe), index))));
+        }
+        shards
     }
 
     /// Writes a shard that is missing, corrupt or on a draining store. Returns true if it has done so.

@@ -18,12 +18,26 @@ use crate::stripe::Stripe;
 const CONVERSION_FREE_DIVISOR: u32 = 16;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Returns the average live granules of the k data shards of `stripe`, or `None` if it should not be compacted.
-    pub(crate) fn live_per_member(&self, state: &LaneState, stripe: &Stripe<C::Chunk>) -> Option<i64> {
+    /// Returns the average live granules of the k data shards of `stripe`, or `None` if it should not be compacted
+    /// now.
+    pub(crate) fn live_per_victim(&self, state: &LaneState, stripe: &Stripe<C::Chunk>) -> Option<i64> {
+        // Data that stays replicated would only bring the time closer at which stripes must omit shards.
+        let fills_replicas = |live: &i64| {
+            live * (stripe.record().code.data() * GRANULE_BYTES) as i64
+                > i64::from(self.segments.segment_bytes())
+                && self.encoder.code().is_some()
+                && self.writable_shards().is_none()
+                && self.is_replica_store_fullest()
+        };
+        self.live_per_member(state, stripe).filter(|live| !fills_replicas(live))
+    }
+
+    /// Returns the average live granules of the k data shards of `stripe`, or `None` if compaction cannot free it.
+    fn live_per_member(&self, state: &LaneState, stripe: &Stripe<C::Chunk>) -> Option<i64> {
         let live: i64 = stripe.members().iter().map(|member| state.table.live_in(*member).max(0)).sum();
         // Until it is encoded again, the live data takes more slots on each replica's store than the stripe did.
         let gains_space = live * GRANULE_BYTES as i64 <= i64::from(self.segments.segment_bytes())
-            || self.writable_code().is_some() && self.can_relocate(live)
+            || self.available_shards().is_some() && self.can_relocate(live)
             || !self.is_low_on_space();
         (gains_space && self.can_dissolve(stripe)).then(|| live / stripe.record().code.data() as i64)
     }

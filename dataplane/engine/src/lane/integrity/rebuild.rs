@@ -59,7 +59,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     }
 
     /// Rebuilds every replica and shard that is missing, has failed or is on a draining member, if a device is available
-    /// for it. Starts with the segments that have the fewest replicas. Calls `progress` with the bytes copied
+    /// for it. Starts with the data that survives the fewest failures. Calls `progress` with the bytes copied
     /// and their expected total, which shrinks when a replica is skipped. Returns the number of replicas rebuilt.
     /// The future may be dropped at any time.
     ///
@@ -81,13 +81,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if !inner.segments.stripes().is_empty() {
             inner.refresh_shard_stores(true).await;
         }
-        // Replicas come first: they include the maps, without which no stripe can be read.
-        let replicas = inner.to_rebuild().into_iter().map(Work::Replica);
-        let to_rebuild: Vec<_> =
-            replicas.chain(inner.shards_to_rebuild().into_iter().map(Work::Shard)).collect();
-        let total: Cell<u64> = Cell::new(to_rebuild.iter().map(Work::bytes).sum());
+        let replicas = inner.to_rebuild().into_iter().map(|(rank, it)| (rank, Work::Replica(it)));
+        let shards = inner.shards_to_rebuild().into_iter().map(|(rank, it)| (rank, Work::Shard(it)));
+        let mut to_rebuild: Vec<_> = replicas.chain(shards).collect();
+        // Replicas come first within a rank: they include the maps, without which no stripe can be read.
+        to_rebuild.sort_by_key(|(rank, _)| *rank);
+        let total: Cell<u64> = Cell::new(to_rebuild.iter().map(|(_, work)| work.bytes()).sum());
         let (queue, progress) = (RefCell::new(to_rebuild.into_iter()), RefCell::new(progress));
-        let next = || queue.borrow_mut().next();
+        let next = || queue.borrow_mut().next().map(|(_, work)| work);
         let (done, rebuilt_count, full) = (Cell::new(0u64), Cell::new(0u64), Cell::new(0u32));
         let copy_all = async || {
             let mut result: Result<(), LaneError> = Ok(());

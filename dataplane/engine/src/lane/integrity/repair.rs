@@ -223,7 +223,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         status.incomplete = status.incomplete.with(lacking);
         status.replicas_min = status.replicas_min.min(wanted - usize::from(status.degraded_segments > 0));
         let rebuildable: BTreeSet<_> =
-            inner.to_rebuild().iter().map(|to_rebuild| to_rebuild.segment).collect();
+            inner.to_rebuild().iter().map(|(_, replica)| replica.segment).collect();
         status.rebuildable_segments = rebuildable.len() as u64
             + u64::from(inner.has_under_replicated_stream() || inner.has_obsolete_degraded_segment());
         let draining = segments.with_draining_members().iter();
@@ -467,7 +467,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 self.request(Request::Checkpoint).await?;
             }
         }
-        if self.to_rebuild().iter().any(|to_rebuild| to_rebuild.kind == SegmentKind::Log) {
+        if self.to_rebuild().iter().any(|(_, replica)| replica.kind == SegmentKind::Log) {
             // Log replay trusts only the replicas that a segment was closed with, not rebuilt ones, so move
             // past it.
             self.request(Request::Log).await?;
@@ -519,8 +519,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.open_segments().into_iter().any(|segment| self.placed_replicas(segment).len() < placeable)
     }
 
-    /// Returns the replicas to rebuild for which a device is available, the most endangered first.
-    pub(super) fn to_rebuild(&self) -> Vec<MissingReplica> {
+    /// Returns the replicas to rebuild for which a device is available, each with its rank. Lower is more urgent.
+    pub(super) fn to_rebuild(&self) -> Vec<(usize, MissingReplica)> {
         let mut to_rebuild = Vec::new();
         for (segment, kind, len) in self.sealed_with_chunks() {
             let missing = self.missing_replicas(segment);
@@ -535,8 +535,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 |(rank, replica_index)| (rank, MissingReplica { segment, kind, len, replica_index });
             to_rebuild.extend(lacking.chain(moving).map(replica));
         }
-        to_rebuild.sort_by_key(|(rank, _)| *rank);
-        to_rebuild.into_iter().map(|(_, replica)| replica).collect()
+        to_rebuild
     }
 
     /// Returns the stores on which a missing, failed or draining replica of `segment` could be rebuilt.

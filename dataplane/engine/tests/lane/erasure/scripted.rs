@@ -375,3 +375,32 @@ fn data_stays_replicated_while_a_device_is_missing() {
         fixture.audit().await;
     });
 }
+
+#[test]
+fn stripes_omit_shards_only_when_replicas_do_not_fit() {
+    const BLOCKS: usize = 600;
+    run(4, &[code(2, 2)], BLOCKS, async |mut fixture| {
+        fixture.restart(&[1, 2]).await.unwrap();
+        let mut rng = Prng::split(1, "overwrites", 0);
+        fixture.overwrite(0..20).await;
+        fixture.settle().await;
+        assert_eq!(fixture.shards().undersized_stripes, 0);
+        fixture.overwrite((0..2 * BLOCKS).map(|_| rng.below(BLOCKS as u64) as usize)).await;
+        assert!(fixture.shards().undersized_stripes > 0);
+        fixture.restart(&[1, 2]).await.unwrap();
+        assert_eq!(fixture.read_errors().await, []);
+
+        fixture.restart(&[]).await.unwrap();
+        let before = fixture.shards();
+        assert_eq!(before.spare_min, Some(0));
+        let mut steps_without_spare = 0;
+        let progress = |_, _| steps_without_spare += u64::from(fixture.shards().spare_min == Some(0));
+        fixture.lane.rebuild(progress).await.unwrap();
+        // Each stripe gets one shard before any replica or second shard. Three other copies may overtake the last.
+        assert!(steps_without_spare <= before.degraded_stripes + 3, "{steps_without_spare}: {before:?}");
+        assert_eq!(fixture.shards().degraded_stripes, 0);
+        fixture.audit().await;
+        fixture.restart(&[0, 3]).await.unwrap();
+        assert_eq!(fixture.read_errors().await, []);
+    });
+}
