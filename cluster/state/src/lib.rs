@@ -106,6 +106,7 @@ pub use security::nvme_keys::{
     DhchapGroup, DhchapHash, DhchapSecret, NvmeKey, TlsPolicy, TlsSecret, contains_nvme_key,
 };
 pub use security::secret::{KeyId, Secret, SecretValue, Wrapped};
+pub use shared::conversion::MeasuredSpace;
 pub use shared::domain::FailureDomain;
 pub use shared::members::{MEMBERS_MAX, Member, MemberRole, MoveCause};
 pub use shared::usage::{FULL_PERCENT, GroupUsage, NodeLoad, USAGE_REPORTS_MAX, UsageReport};

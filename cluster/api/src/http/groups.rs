@@ -14,7 +14,7 @@ use ashlar_control::api::{
     ErrorBody, GroupList, GroupView, MoveGroupRequest, OperationView, PinGroupRequest, RenameGroupRequest,
     UpdateGroupRequest,
 };
-use ashlar_control::service::{ControlHandle, Scope, group_view, operation_view};
+use ashlar_control::service::{ControlHandle, Scope, check_conversion_space, group_view, operation_view};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, ErasureCode, FailureDomain, Name, Operation, OperationKind,
 };
@@ -98,6 +98,12 @@ async fn update(
         min_replicas: request.min_replicas,
         failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
     };
+    let state = control.state();
+    let may_convert = request.replicas.is_some() || request.erasure_code.is_some();
+    if let Some(id) = state.groups().get(&group).filter(|_| may_convert).map(|group| group.id) {
+        let live = report(&control, &state, Scope::Objects { volumes: Vec::new(), groups: vec![id] }).await;
+        check_conversion_space(&state, &live, &action).map_err(|reason| reason.into_error(what.clone()))?;
+    }
     if changes_policy {
         control.submit(action).await?;
     }

@@ -75,6 +75,8 @@ fn retain_owned(state: &State, node: NodeId, mut live: Live) -> Live {
     storage.scrubs.retain(|id, _| owns_group(id));
     storage.moving.retain(|id, _| owns_group(id));
     storage.outdated_stripes.retain(|id, _| owns_group(id));
+    storage.undersized_stripes.retain(|id, _| owns_group(id));
+    storage.live_bytes.retain(|id, _| owns_group(id));
     storage.rebuilds.retain(|id, _| owns_group(id));
     live
 }
@@ -128,6 +130,8 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
         tightest_pool,
         moving,
         outdated_stripes,
+        undersized_stripes,
+        live_bytes,
         rebuilds,
         rebuilt_bytes,
     } = storage;
@@ -141,6 +145,8 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
     total.scrubs.extend(scrubs);
     total.moving.extend(moving);
     total.outdated_stripes.extend(outdated_stripes);
+    total.undersized_stripes.extend(undersized_stripes);
+    total.live_bytes.extend(live_bytes);
     total.rebuilds.extend(rebuilds);
     total.rebuilt_bytes = total.rebuilt_bytes.saturating_add(rebuilt_bytes);
     for (operation, progress) in operations {

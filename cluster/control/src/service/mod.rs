@@ -9,6 +9,7 @@ mod clones;
 mod data_plane;
 mod dedup;
 mod devices;
+mod erasure;
 mod gather;
 mod handle;
 mod healer;
@@ -38,6 +39,7 @@ pub use check::{CheckedGroup, Corruption, check_view};
 pub use data_plane::{
     DataPlane, IoReport, Live, LiveController, LiveSession, LiveTarget, LocalBoxFuture, Scope, Unanswered,
 };
+pub use erasure::check_conversion_space;
 pub use handle::{Applied, ClusterStatus, ControlHandle, MemberStatus};
 pub use healer::HealingReport;
 pub use healing_views::{add_loss_to_plan, explanation_view, healing_warnings, plan_view, rebuild_view};

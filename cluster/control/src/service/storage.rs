@@ -174,6 +174,10 @@ pub struct LiveStorage {
     pub moving: BTreeMap<GroupId, u64>,
     /// Stripes that await conversion to the group's erasure code or to replicas, by group.
     pub outdated_stripes: BTreeMap<GroupId, u64>,
+    /// Stripes that were written with shards missing for lack of space, and still lack them, by group.
+    pub undersized_stripes: BTreeMap<GroupId, u64>,
+    /// One copy of the live data, snapshots and maps included, in bytes, by group.
+    pub live_bytes: BTreeMap<GroupId, u64>,
     /// The progress of each group whose rebuild is running or queued.
     pub rebuilds: BTreeMap<GroupId, Progress>,
     /// Bytes that rebuilds and moves have copied since startup.

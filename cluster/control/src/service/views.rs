@@ -353,6 +353,7 @@ fn warnings(state: &State, live: &Live) -> Vec<String> {
     warnings
         .extend(state.hosts().values().flat_map(|host| state.host_warnings(host)).take(HOST_WARNINGS_MAX));
     warnings.extend(dedup_warnings(state));
+    warnings.extend(super::erasure::undersized_warnings(state, live));
     warnings.extend(version_warning(state));
     warnings.extend(crate::api::master_key_warnings(state));
     for target in state.targets().values() {

@@ -97,6 +97,7 @@ struct LaneStatus {
     /// The bytes that have all replicas, but one of them on a draining member.
     moving_bytes: u64,
     outdated_stripes: u64,
+    undersized_stripes: u64,
     outage: Option<String>,
 }
 
@@ -136,6 +137,7 @@ impl LaneStatus {
             degraded_bytes: replication.filter(is_degraded).map(|it| it.degraded_bytes),
             moving_bytes: replication.map_or(0, |it| it.moving_bytes),
             outdated_stripes: replication.map_or(0, |it| it.shards.outdated_stripes),
+            undersized_stripes: replication.map_or(0, |it| it.shards.undersized_stripes),
             outage: lane.and_then(outage::<P>).or(too_few).or(unreadable).or(unreachable),
         })
     }
@@ -170,6 +172,7 @@ impl LaneStatus {
             reserved_bytes: Some(sum(|volume| volume.reserved_bytes)),
         };
         add_space(&mut live.groups, group, space);
+        *live.live_bytes.entry(group).or_default() += lane.live_bytes;
         live.reclaimable_bytes += lane.reclaimable_bytes;
         if let Some(scrub) = self.scrub {
             add_scrub(&mut live.scrubs, group, scrub);
@@ -182,6 +185,9 @@ impl LaneStatus {
         }
         if self.outdated_stripes > 0 {
             *live.outdated_stripes.entry(group).or_default() += self.outdated_stripes;
+        }
+        if self.undersized_stripes > 0 {
+            *live.undersized_stripes.entry(group).or_default() += self.undersized_stripes;
         }
         if let Some(cause) = self.outage {
             live.unavailable.insert(group, cause);

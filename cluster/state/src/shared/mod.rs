@@ -1,6 +1,7 @@
 //! Shared groups, whose replicas are on several nodes: their placement, their owner, and changes of their
 //! replication. `docs/design/cluster-state.md` has the safety arguments.
 
+pub(super) mod conversion;
 pub(super) mod domain;
 pub(super) mod members;
 mod ownership;

@@ -71,6 +71,40 @@ fn a_shared_group_with_one_parity_shard_has_three_replicas() {
     }
 }
 
+/// Checks whether the group `db` with `data_gib` fits with `replicas` or the code `text`.
+fn fit(world: &World, data_gib: u64, replicas: Option<u8>, text: Option<&str>) -> Result<(), String> {
+    let space = MeasuredSpace { data_bytes: data_gib * GIB, single_node: None };
+    let checked =
+        world.state.check_conversion_space(world.group("db"), replicas, text.and_then(code), None, space);
+    checked.map_err(|reason| reason.cause)
+}
+
+#[test]
+fn a_conversion_that_cannot_fit_is_refused_with_the_numbers() {
+    // The group has 40 GiB of data, and each node has room for 17 GiB.
+    let world = filled(&[20; 6]);
+    let cause = fit(&world, 40, Some(3), None).unwrap_err();
+    assert!(
+        cause.contains("need 122880 MiB: 3 replicas of 40960 MiB") && cause.contains("only 104448 MiB"),
+        "{cause}"
+    );
+    assert_eq!(fit(&world, 40, Some(2), None), Ok(()), "replicas span nodes");
+    let cause = fit(&world, 40, None, Some("2+1")).unwrap_err();
+    assert!(cause.contains("3 shards of 20480 MiB") && cause.contains("only 52224 MiB"), "{cause}");
+    assert_eq!(fit(&world, 40, None, Some("3+2")), Ok(()));
+    assert_eq!(fit(&filled(&[20, 20, 20, 30, 30, 30]), 40, None, Some("2+1")), Ok(()));
+}
+
+#[test]
+fn a_conversion_may_relieve_full_nodes() {
+    let mut world = World::of(&[100, 100, 100, 10]);
+    world.create(N1, "db", ("node", 3), 0);
+    world.report("db", GroupUsage { bytes: 96 * GIB, ..GroupUsage::default() });
+    assert_eq!(fit(&world, 96, None, Some("2+1")), Ok(()));
+    assert!(fit(&world, 96, None, Some("3+1")).is_err(), "the small node cannot take a shard");
+    assert_eq!(fit(&world, 96, None, Some("4+1")), Ok(()), "it is refused for the number of nodes");
+}
+
 #[test]
 fn a_conversion_keeps_the_homes_and_drains_the_surplus() {
     let mut world = filled(&[100; 6]);
