@@ -1,5 +1,6 @@
-//! Data that is written once, so that nodes fill up and rebuilds take time.
+//! Data that is rarely overwritten, so that nodes fill up and rebuilds take time.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ pub struct Ballast<'a> {
     host: Host,
     volume: Rc<Volume>,
     pieces: u64,
+    /// How often each piece has been overwritten.
+    versions: BTreeMap<u64, u64>,
 }
 
 impl<'a> Ballast<'a> {
@@ -31,7 +34,7 @@ impl<'a> Ballast<'a> {
             Action::ResizeVolume { volume: name.clone(), size_bytes: VOLUME_BYTES, allow_shrink: false };
         tenant.operator().change(Object::Volume(name), Some(VOLUME_BYTES), resize).await;
         let host = tenant.new_host_on(bed.env.clone(), tenant.any_protocol(), volume).await;
-        let mut ballast = Self { bed, host, volume: Rc::clone(volume), pieces: 0 };
+        let mut ballast = Self { bed, host, volume: Rc::clone(volume), pieces: 0, versions: BTreeMap::new() };
         ballast.append(bytes, Duration::ZERO).await;
         ballast
     }
@@ -42,11 +45,32 @@ impl<'a> Ballast<'a> {
         self.pieces += bytes / PIECE_BYTES;
         let mut link = None;
         for piece in first..self.pieces {
-            let blocks = self.first_block(piece)..self.first_block(piece + 1);
-            let write = Request::Write(blocks.start, blocks.flat_map(|lba| self.block(lba)).collect());
-            self.send(&mut link, &write).await;
+            self.send(&mut link, &self.write_of(piece)).await;
             self.bed.sleep(pause).await;
         }
+    }
+
+    /// Overwrites `bytes` in random pieces. Returns the duration of the slowest write.
+    pub async fn overwrite(&mut self, bytes: u64) -> Duration {
+        let pieces = (0..bytes / PIECE_BYTES).filter_map(|_| self.bed.choose(0..self.pieces));
+        let pieces: Vec<_> = pieces.collect();
+        let mut writes = Vec::new();
+        for piece in pieces {
+            *self.versions.entry(piece).or_default() += 1;
+            writes.push(self.write_of(piece));
+        }
+        let (mut link, mut slowest) = (None, Duration::ZERO);
+        for write in &writes {
+            let began = self.bed.now();
+            self.send(&mut link, write).await;
+            slowest = slowest.max(self.bed.now().since(began));
+        }
+        slowest
+    }
+
+    fn write_of(&self, piece: u64) -> Request {
+        let blocks = self.first_block(piece)..self.first_block(piece + 1);
+        Request::Write(blocks.start, blocks.flat_map(|lba| self.block(piece, lba)).collect())
     }
 
     /// Slowly writes more and reads everything, so that encoding and degraded reads overlap with faults.
@@ -67,7 +91,7 @@ impl<'a> Ballast<'a> {
         for piece in 0..self.pieces {
             let blocks = self.first_block(piece)..self.first_block(piece + 1);
             let lba = self.bed.choose(blocks).expect("a piece is not empty");
-            if self.send(&mut link, &Request::Read(lba)).await != Answer::Data(self.block(lba)) {
+            if self.send(&mut link, &Request::Read(lba)).await != Answer::Data(self.block(piece, lba)) {
                 return self.bed.fail("register", format!("block {lba} of the ballast has changed")).await;
             }
             if !pause.is_zero() {
@@ -80,8 +104,9 @@ impl<'a> Ballast<'a> {
         (START_BYTES + piece * PIECE_BYTES) / u64::from(self.volume.block_bytes)
     }
 
-    fn block(&self, lba: u64) -> Vec<u8> {
-        let word = (lba ^ u64::from(self.host.number()) << 32).to_le_bytes();
+    fn block(&self, piece: u64, lba: u64) -> Vec<u8> {
+        let version = self.versions.get(&piece).copied().unwrap_or(0);
+        let word = (lba ^ u64::from(self.host.number()) << 32 ^ version << 48).to_le_bytes();
         word.repeat(self.volume.block_bytes as usize / word.len())
     }
 

@@ -1,17 +1,27 @@
 //! Erasure-coded groups with nodes down.
 
+use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_sim::{Failure, Report};
+use ashlar_control::service::{Scope, status_view};
+use ashlar_sim::{Crash, DiskGeometry, Failure, Report};
 use ashlar_state::ErasureCode;
 
-use crate::cluster::directed::run_adjusted;
+use crate::cluster::directed::{Measured, Script, run_adjusted};
+use crate::cluster::healing::checks::{await_exact_chunks, await_repair};
 use crate::cluster::healing::scripts::destroy;
 use crate::nodes::Planted;
-use crate::nodes::plan::{GroupPlan, NodePlan};
+use crate::nodes::plan::{GroupPlan, Membership, NodePlan, SLOT_BYTES};
 
 /// Longer than a replica may lag, and shorter than a lease.
 const HICCUP: Duration = Duration::from_millis(600);
+
+/// The number of slots of a device that a test fills, and the data of one shard index, which fills it to about 2/3.
+const SMALL_SLOTS: u64 = 64;
+const SHARD_BYTES: u64 = 6 << 20;
+
+/// Part of the warning about undersized stripes.
+const WARNING: &str = "written with shards missing";
 
 fn code(text: &str) -> ErasureCode {
     ErasureCode::parse(text).expect("a valid code")
@@ -31,7 +41,10 @@ pub fn loss_after_a_pause(test: &str, seed: u64) -> Result<Report, Failure> {
     let measured = run_adjusted(test, seed, nodes, Planted::default(), adjust, async |script| {
         let (bed, ballast) = (&script.bed, script.ballast(3 << 20).await);
         bed.in_time("encoding", bed.wait_until(|| script.group().usage.shard_bytes > 0)).await;
-        let (owner, paused) = (script.owner(), bed.choose(script.replicas()).expect("it has replicas"));
+        // Excluding a replica takes a commit.
+        let leader = bed.leader().await.expect("a healthy cluster has a leader");
+        let paused = bed.choose(script.replicas().into_iter().filter(|it| it.id != leader.id));
+        let (owner, paused) = (script.owner(), paused.expect("the group has two other replicas"));
         let (host, lba) = (script.host().await, script.volume.extents()[0].start);
         let (link, began) = (script.link(&host, &owner).await, bed.now());
         bed.pause(&paused, HICCUP);
@@ -48,4 +61,82 @@ pub fn loss_after_a_pause(test: &str, seed: u64) -> Result<Report, Failure> {
         Duration::ZERO
     });
     measured.map(|(report, _)| report)
+}
+
+/// The nodes that are down while a group is overwritten.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    /// Any one of the 3 nodes of a 2+1 group. It returns.
+    OneReturns,
+    /// Any one of the 3 nodes of a 2+1 group. A new node takes its place.
+    OneIsReplaced,
+    /// One replica node and one other of the 5 nodes of a 3+2 group. They return.
+    TwoReturn,
+}
+
+/// Overwrites more of a group than fits as replicas while m nodes are down, and then follows the advice of the
+/// warning. Measures the slowest write after the loss has been noticed.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn overwrites(test: &str, seed: u64, outage: Outage) -> Measured {
+    let code = code(if outage == Outage::TwoReturn { "3+2" } else { "2+1" });
+    let (width, data_bytes) = (usize::from(code.shards()), SHARD_BYTES * u64::from(code.data()));
+    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        (group.erasure_code, group.is_thin, group.lanes) = (Some(code), true, 1);
+        nodes[width].membership = Membership::Spare;
+        for node in nodes {
+            node.disk = DiskGeometry { size_bytes: SMALL_SLOTS * u64::from(SLOT_BYTES), ..node.disk };
+            node.repair.grace = Duration::from_secs(10);
+            let lanes = &mut node.lanes;
+            (lanes.checkpoint_bytes, lanes.free_share_min, lanes.encode_live_percent_min) = (1 << 20, 8, 25);
+        }
+    };
+    run_adjusted(test, seed, width + 1, Planted::default(), adjust, async move |script| {
+        let (bed, mut ballast) = (&script.bed, script.ballast(data_bytes).await);
+        bed.sleep(Duration::from_secs(3)).await;
+        let homes: Vec<_> = script.group().shard_nodes.iter().filter_map(|it| bed.machine_of(*it)).collect();
+        let mut down = vec![Rc::clone(&homes[(seed % 3) as usize])];
+        down.extend(homes.get(3).cloned());
+        down.iter().for_each(|machine| machine.crash(Crash::Power));
+        bed.sleep(Duration::from_secs(3)).await;
+
+        ballast.overwrite(512 << 10).await;
+        let early = warnings(script).await;
+        script.ensure("status", !early.contains(WARNING), format!("replicas would fit: {early}")).await;
+        let slowest = ballast.overwrite(data_bytes).await;
+        let late = warnings(script).await;
+        let names_nodes = down.iter().all(|it| late.contains(&format!("node {}", it.name)));
+        script
+            .ensure("status", late.contains(WARNING) && late.contains("Restore node") && names_nodes, late)
+            .await;
+        ballast.verify().await;
+
+        if outage == Outage::OneIsReplaced {
+            destroy(&down[0]);
+            let (issuer, spare) = (bed.any_ready().expect("two nodes are up"), &bed.machines[width]);
+            spare.join(issuer.create_join_token().await.expect("the cluster has a quorum"));
+            bed.in_time("joining", bed.wait_until(|| spare.is_ready())).await;
+            spare.set_member(true);
+            bed.disk_admin(spare).add_initial_devices().await;
+        } else {
+            down.iter().for_each(|machine| machine.start());
+        }
+        ballast.overwrite(1 << 20).await;
+        await_repair(bed).await;
+        await_exact_chunks(bed).await;
+        let healed = warnings(script).await;
+        script.ensure("status", !healed.contains(WARNING), healed).await;
+        ballast.verify().await;
+        slowest
+    })
+}
+
+async fn warnings(script: &Script) -> String {
+    let machine = script.bed.any_ready().expect("a node is up");
+    let warnings = machine.call(async |control| {
+        let state = control.state();
+        status_view(&state, &control.live(&state, Scope::All).await, None, control.phase()).warnings
+    });
+    warnings.await.expect("the node stays up").join("; ")
 }
