@@ -58,6 +58,8 @@ pub(super) struct Scheduler {
     is_out_of_space: Cell<bool>,
     /// The number of rounds that were abandoned because too few stores were available for too long.
     replica_timeouts: Cell<u64>,
+    /// Cloned by each operation that cannot continue without a round.
+    waiters: Rc<()>,
     /// Wakes the tasks that wait for progress of the background task.
     progressed: WaitList,
 }
@@ -84,14 +86,24 @@ impl Scheduler {
         self.progressed.wait_until(condition)
     }
 
+    /// Returns true while an operation is in [`Self::wait_for_replicas_until`].
+    pub(super) fn is_awaited(&self) -> bool {
+        Rc::strong_count(&self.waiters) > 1
+    }
+
     /// Waits like [`Self::wait_until`], but only for as long as the background task waits for stores.
     ///
     /// # Errors
     /// [`LogError::TooFewReplicas`] if a round is abandoned first.
     pub(super) async fn wait_for_replicas_until(
         &self,
-        mut condition: impl FnMut() -> bool,
+        condition: impl FnMut() -> bool,
     ) -> Result<(), LaneError> {
+        let _waiter = Rc::clone(&self.waiters);
+        self.wait_unless_abandoned(condition).await
+    }
+
+    async fn wait_unless_abandoned(&self, mut condition: impl FnMut() -> bool) -> Result<(), LaneError> {
         let before = self.replica_timeouts.get();
         self.wait_until(|| condition() || self.replica_timeouts.get() != before).await;
         if self.replica_timeouts.get() == before { Ok(()) } else { Err(LogError::TooFewReplicas.into()) }
@@ -133,6 +145,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             inner.env.spawn(Rc::clone(&inner).maintain_shards());
         }
         if inner.segments.is_shared() {
+            if inner.config.log.stand_in_timeout.is_some() {
+                inner.env.spawn(Rc::clone(&inner).watch_minimum());
+            }
             for replica_index in inner.segments.all().iter() {
                 inner.env.spawn(Rc::clone(&inner).watch_store(replica_index));
                 if replica_index > 0 {
@@ -174,10 +189,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Does most of the work of [`Self::close`] and of the next recovery while hosts keep writing: saves the
     /// maps, and seals the open map and relocation segments, which a recovery would have to verify.
     pub async fn prepare_close(&self) {
-        if !self.0.segments.lacks_stores() {
+        // A store that hangs may still look available.
+        if !self.0.segments.lacks_stores() && self.0.segments.suffices(self.0.log().healthy_replicas()) {
             self.0.checkpointer.request_roll();
             // `close` reports a lasting error.
-            let _ = self.0.request(Request::Checkpoint).await;
+            let _ = self.0.request_optional(Request::Checkpoint).await;
         }
     }
 
@@ -226,12 +242,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.check()
     }
 
-    /// Writes the checkpoint of a lane that is closing. Does not wait for stores to return.
-    pub(super) async fn final_checkpoint(&self) -> Result<(), LaneError> {
+    /// Like [`Self::request`], for a round that is not worth leaving a replica behind. Fails at once if the lane
+    /// lacks stores.
+    pub(super) async fn request_optional(&self, want: Request) -> Result<(), LaneError> {
         if self.segments.waits_for_stores() && self.segments.lacks_stores() {
             return Err(LogError::TooFewReplicas.into());
         }
-        self.request(Request::Checkpoint).await
+        let ticket = self.submit_request(want);
+        let is_done = || self.scheduler.is_served(ticket) || self.check().is_err();
+        self.scheduler.wait_unless_abandoned(is_done).await?;
+        self.check()
+    }
+
+    /// Writes the checkpoint of a lane that is closing. Does not wait for stores to return.
+    pub(super) async fn final_checkpoint(&self) -> Result<(), LaneError> {
+        self.request_optional(Request::Checkpoint).await
     }
 
     /// Submits a request to the background task and returns its number.
@@ -343,6 +368,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if self.env.now() >= deadline {
                 return Err(LogError::TooFewReplicas.into());
             }
+            // A store can become unavailable without any operation failing.
+            self.segments.notify_change();
             let retry = self.env.sleep_until(self.env.now().plus(self.config.log.create_retry_interval));
             self.unless_stopped(retry).await;
             self.check()?;

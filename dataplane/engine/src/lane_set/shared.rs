@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_env::{Disk, Env};
 
@@ -16,6 +17,10 @@ use crate::log::Coordinator;
 use crate::remote::{AnyStore, PeerPools, UnblockDrain};
 use crate::span::SpanStore;
 use crate::stripe::{ShardRole, ShardStore};
+
+/// The time for which a lane waits for a store that it needs, before it asks for a stand-in. A node that has died
+/// loses its lease sooner, and a stand-in for one that is merely slow costs a copy of the replica.
+const STAND_IN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The stores and the coordinator of a shared lane.
 #[derive(Clone)]
@@ -154,6 +159,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     fn config_of(&self, shared: &SharedLane) -> LaneConfig {
         let mut config = self.inner.config.shared();
         config.log.min_replicas = shared.min_replicas.min(LANE_REPLICAS_MAX) as u8;
+        config.log.stand_in_timeout = (shared.min_replicas > 1).then_some(STAND_IN_TIMEOUT);
         config
     }
 

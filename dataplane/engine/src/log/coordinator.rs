@@ -6,6 +6,7 @@ use std::future::{Future, ready};
 use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::time::Duration;
 
 use crate::chunks::Inventory;
 use crate::encryption::XtsKey;
@@ -27,8 +28,21 @@ pub struct Decision {
     pub without: ReplicaSet,
     /// The segment in which the log continues.
     pub next: SegmentId,
-    /// The replicas of the next segment.
+    /// The replicas of the next segment. If there are none, the log ends here until another decision continues it.
     pub next_replica_set: ReplicaSet,
+}
+
+/// The answer of the coordinator to a lane that has fewer stores than its minimum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    /// The lane should ask again, unless its stores return.
+    Wait,
+    /// A stand-in has replaced a store. The lane must be opened again.
+    Replaced,
+    /// There is no stand-in, and the lane may continue on one replica.
+    OneReplica,
+    /// Only the return of a store can help.
+    Nothing,
 }
 
 /// The coordinator did not commit.
@@ -119,6 +133,23 @@ pub trait Coordinator: 'static {
     fn sites(&self, lane: LaneId) -> Option<Sites> {
         let _ = lane;
         None
+    }
+
+    /// Asks for a way to continue without the stores `lacking`, for which the lane has `waited` already.
+    fn find_remedy(
+        &self,
+        lane: LaneId,
+        lacking: ReplicaSet,
+        waited: Duration,
+    ) -> Pin<Box<dyn Future<Output = Remedy>>> {
+        let _ = (lane, lacking, waited);
+        Box::pin(ready(Remedy::Nothing))
+    }
+
+    /// Returns true if [`Remedy::OneReplica`] is possible for `lane`.
+    fn permits_one_replica(&self, lane: LaneId) -> bool {
+        let _ = lane;
+        false
     }
 
     /// Returns the key of `lane`, or `None` if it is not encrypted. Called before the lane is created or opened.

@@ -59,7 +59,7 @@ mod writer;
 pub use crate::chunks::Inventory;
 pub use crate::format::record::BlockChecksum;
 pub use config::{LogConfig, Planted};
-pub use coordinator::{CheckpointMin, Commit, CommitError, Coordinator, Decision, LocalCoordinator};
+pub use coordinator::{CheckpointMin, Commit, CommitError, Coordinator, Decision, LocalCoordinator, Remedy};
 pub use op::{Applied, AppliedOp, BlockLocation, LogError, Op, Position, Sink};
 pub use recover::{Event, RecoverError, Recovered, recover};
 pub use writer::{Append, Log};

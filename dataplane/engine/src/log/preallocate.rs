@@ -71,6 +71,16 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     pub fn replica_set(&self) -> ReplicaSet {
         self.shared().state.borrow().current.replica_set()
     }
+
+    /// Returns the stores of the current segment that have not failed or timed out.
+    pub(crate) fn healthy_replicas(&self) -> ReplicaSet {
+        self.shared().state.borrow().healthy()
+    }
+
+    /// Returns true if an operation has not been sent yet.
+    pub(crate) fn has_queued_operations(&self) -> bool {
+        !self.shared().state.borrow().queue.is_empty()
+    }
 }
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {

@@ -5,8 +5,8 @@
 //! affect performance, never durability. A single timer is armed for the earliest deadline, so there is no
 //! per-record cost. If that timer fires far too late, the node itself was paused (see [`crate::timeout`]).
 //!
-//! Replicas without which too few would remain are dropped only after the much longer response timeout,
-//! because the log must then wait for other stores.
+//! Replicas without which too few would remain are dropped only after a much longer timeout, because the log
+//! must then wait for other stores.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -92,7 +92,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let restarts = state.in_flight.iter().map(|record| record.restarts).max().unwrap_or(0);
             let waited = timeouts.min().unwrap_or_default().saturating_mul(restarts + 1);
             let can_wait_for_stores = !remaining.is_empty() || self.segments.is_shared();
-            if waited < self.config.response_timeout || !can_wait_for_stores {
+            let stand_in_timeout = self.config.stand_in_timeout.filter(|_| !remaining.is_empty());
+            if waited < stand_in_timeout.unwrap_or(self.config.response_timeout) || !can_wait_for_stores {
                 // Restart all timeouts, so that the first replicas to respond survive.
                 for record in &mut state.in_flight {
                     (record.started, record.restarts) = (now, record.restarts + 1);

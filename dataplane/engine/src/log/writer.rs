@@ -259,7 +259,8 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         let shared = &self.handle.0;
         shared.segments.set_min_replicas(count);
         let is_narrow = !shared.segments.follow_log(self.replica_set());
-        shared.state.borrow_mut().is_narrow = is_narrow;
+        // A segment that began with too few replicas may have been committed as empty.
+        shared.state.borrow_mut().is_narrow |= is_narrow;
         shared.wake();
     }
 

@@ -1,6 +1,6 @@
 //! The minimum replica count of a lane, and operations on several stores that leave a lagging one behind.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::{Future, pending, poll_fn};
 use std::rc::Rc;
 use std::task::Poll;
@@ -26,6 +26,8 @@ const EXCLUSION_MEMORY: Duration = Duration::from_secs(30);
 /// costs new segments and a rebuild, which add to the load.
 pub(super) struct LagTimeout {
     time: Duration,
+    /// The time for which a store may lag although the others do not suffice.
+    stand_in_time: Option<Duration>,
     sleep: Rc<dyn Fn(Duration) -> Timer>,
     now: Box<dyn Fn() -> Instant>,
     /// The number of recent exclusions at the time of the last one, and that time.
@@ -39,6 +41,10 @@ impl LagTimeout {
         u64::from(count).saturating_sub(forgotten) as u32
     }
 
+    fn stand_in_timer(&self) -> Option<Timer> {
+        self.stand_in_time.map(|time| (self.sleep)(time))
+    }
+
     fn factor(&self) -> u32 {
         1 << self.recent_exclusions().saturating_sub(1)
     }
@@ -48,7 +54,23 @@ impl<C: Chunks> Segments<C> {
     /// Returns the number of replicas that new data must have.
     #[must_use]
     pub fn min_replicas(&self) -> usize {
+        if self.is_minimum_waived() { 1 } else { self.configured_minimum() }
+    }
+
+    /// Returns what [`Self::min_replicas`] is unless it is waived.
+    pub(crate) fn configured_minimum(&self) -> usize {
         self.inner.min_replicas.get()
+    }
+
+    pub(crate) fn is_minimum_waived(&self) -> bool {
+        self.inner.is_minimum_waived.get()
+    }
+
+    /// Lets one replica suffice until the log has the configured minimum again, or ends that.
+    pub(crate) fn set_minimum_waived(&self, is_waived: bool) {
+        if self.inner.is_minimum_waived.replace(is_waived) != is_waived {
+            self.notify_change();
+        }
     }
 
     /// Sets [`Self::min_replicas`], clamped to the number of stores.
@@ -73,6 +95,9 @@ impl<C: Chunks> Segments<C> {
     /// Records that the log is now written to `replicas`, and returns true if they suffice.
     pub(crate) fn follow_log(&self, replicas: ReplicaSet) -> bool {
         self.inner.site_rule.follow_log(self.all(), replicas);
+        if replicas.len() >= self.configured_minimum() {
+            self.set_minimum_waived(false);
+        }
         self.suffices(replicas)
     }
 
@@ -86,8 +111,8 @@ impl<C: Chunks> Segments<C> {
         !self.suffices(self.placeable(ReplicaSet::EMPTY))
     }
 
-    /// Records that the writer of `segment` has continued with fewer than [`Self::min_replicas`] replicas.
-    pub(super) fn mark_below_minimum(&self, segment: SegmentId) {
+    /// Records that `segment` was continued or sealed with fewer than [`Self::min_replicas`] replicas.
+    pub(crate) fn mark_below_minimum(&self, segment: SegmentId) {
         self.inner.below_minimum.borrow_mut().insert(segment);
     }
 
@@ -124,12 +149,19 @@ impl<C: Chunks> Segments<C> {
         with_deadline(is_absent, self.store(fullest).request_gc(self.lane())).await.unwrap_or(true)
     }
 
-    /// Sets the time for which a store may lag behind once enough others have completed an operation.
-    pub(crate) fn set_lag_timeout(&self, clock: impl Clock + Clone + 'static, time: Duration) {
+    /// Sets the time for which a store may lag behind once enough others have completed an operation, and once
+    /// any other has (`stand_in_time`).
+    pub(crate) fn set_lag_timeout(
+        &self,
+        clock: impl Clock + Clone + 'static,
+        time: Duration,
+        stand_in_time: Option<Duration>,
+    ) {
         let (exclusions, reader) = ((0, clock.now()), clock.clone());
         let now = Box::new(move || reader.now());
         let sleep = Rc::new(move |time| Box::pin(pause_tolerant_sleep(clock.clone(), time)) as Timer);
-        *self.inner.lag_timeout.borrow_mut() = Some(LagTimeout { time, sleep, now, exclusions });
+        *self.inner.lag_timeout.borrow_mut() =
+            Some(LagTimeout { time, stand_in_time, sleep, now, exclusions });
     }
 
     /// Records that the log has excluded a store for lagging.
@@ -163,6 +195,20 @@ impl<C: Chunks> Segments<C> {
                 None => pending().await,
             }
         };
+        let has_success = Cell::new(false);
+        let operations = operations.into_iter().map(|(replica_index, operation)| {
+            let has_success = &has_success;
+            (replica_index, async move { operation.await.inspect(|_| has_success.set(true)) })
+        });
+        let given_up = async {
+            holds(|| has_success.get()).await;
+            let timer = self.inner.lag_timeout.borrow().as_ref().and_then(LagTimeout::stand_in_timer);
+            match timer {
+                Some(timer) => timer.await,
+                None => pending().await,
+            }
+        };
+        let deadline = async { _ = with_deadline(deadline, given_up).await };
         let results = self.join_with_lag(lag, deadline, operations).await;
         for (replica_index, result) in &results {
             if result.as_ref().is_err_and(StoreError::is_device_error) {

@@ -94,6 +94,7 @@ struct Inner<C: Chunks> {
     /// Notified when the stores in use, or the minimum number of them, change.
     changed: WaitList,
     min_replicas: Cell<usize>,
+    is_minimum_waived: Cell<bool>,
     site_rule: sites::SiteRule,
     below_minimum: RefCell<BTreeSet<SegmentId>>,
     lag_timeout: RefCell<Option<LagTimeout>>,
@@ -207,6 +208,7 @@ impl<C: Chunks> Segments<C> {
             suspended: Cell::default(),
             changed: WaitList::default(),
             min_replicas: Cell::new(1),
+            is_minimum_waived: Cell::new(false),
             site_rule: sites::SiteRule::default(),
             below_minimum: RefCell::default(),
             lag_timeout: RefCell::default(),

@@ -83,6 +83,10 @@ impl<C: Chunks> Checkpointer<C> {
         }
     }
 
+    pub(crate) fn coordinator(&self) -> &dyn Coordinator {
+        &*self.coordinator
+    }
+
     /// Returns true if the last attempt to commit a checkpoint has succeeded.
     pub(crate) fn is_committed(&self) -> bool {
         self.is_committed.get()

@@ -55,7 +55,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if is_behind() {
                 let is_idle = self.log().position() == position;
                 // The lane records a failure itself.
-                let _ = self.request(if is_idle { Request::Checkpoint } else { Request::Log }).await;
+                let _ = self.request_optional(if is_idle { Request::Checkpoint } else { Request::Log }).await;
             }
         }
     }

@@ -33,6 +33,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Asks the background task to reclaim as much space as possible. Returns true if it reclaimed any.
     pub(crate) async fn try_reclaim_space(&self) -> bool {
         let before = self.compactor.reclaimed_bytes();
-        self.request(Request::Space).await.is_ok() && self.compactor.reclaimed_bytes() > before
+        self.request_optional(Request::Space).await.is_ok() && self.compactor.reclaimed_bytes() > before
     }
 }

@@ -1,6 +1,7 @@
 //! Detection and repair of corruption.
 
 pub(super) mod budget;
+mod minimum;
 pub(super) mod offline_check;
 pub(super) mod rebuild;
 pub(super) mod remaining;

@@ -72,7 +72,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         progress: impl FnMut(u64, u64),
     ) -> Result<u64, LaneError> {
         let inner = &*self.0;
-        if !inner.may_need_rebuild() {
+        if !inner.may_need_rebuild() || inner.postpones_rebuild() {
             return Ok(0);
         }
         inner.list_draining(inner.segments.all()).await;

@@ -37,6 +37,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub async fn verify_remaining(&self, count: usize, timeout: Duration) -> Option<bool> {
         let (env, state) = (&self.0.env, &self.0.repair.remaining);
         let verify = async {
+            if self.0.spares_absent_replica() {
+                // This lets the lane continue without that replica, which the final checkpoint requires.
+                let _ = self.0.log().roll().await;
+            }
             state.ended.wait_until(|| !state.is_running.get()).await;
             state.is_running.set(true);
             if state.outcome.take().is_none_or(|(ended, _)| env.now().since(ended) > VALIDITY) {

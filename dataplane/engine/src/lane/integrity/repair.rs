@@ -182,7 +182,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let wanted = segments.stores().len();
         let mut status = ReplicationStatus {
             wanted,
-            min_replicas: segments.min_replicas(),
+            min_replicas: inner.hard_minimum(),
             writable: segments.placeable(ReplicaSet::EMPTY).len(),
             absent: segments.absent(),
             incomplete: segments.absent(),
@@ -194,7 +194,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 * u64::from(segments.segment_bytes()),
             ..ReplicationStatus::default()
         };
-        status.lacks_site = status.writable >= status.min_replicas && segments.lacks_stores();
+        status.lacks_site = status.writable >= segments.min_replicas() && segments.lacks_stores();
         if !inner.may_need_rebuild() {
             return status;
         }
@@ -229,6 +229,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let draining = segments.with_draining_members().iter();
         status.releasable = draining.filter(|at| inner.is_complete_without_draining(*at)).collect();
         inner.add_shard_status(&mut status);
+        status.rebuildable_segments *= u64::from(!inner.postpones_rebuild());
         status
     }
 

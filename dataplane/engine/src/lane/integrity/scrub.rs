@@ -160,7 +160,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         inner.segments.stripes().request_sweep();
         inner.checkpointer.close_record_segment();
         // A failure means that the lane has failed or is out of space. The next pass retries.
-        let _ = inner.request(Request::Checkpoint).await;
+        let _ = inner.request_optional(Request::Checkpoint).await;
         let mut scrub = inner.scrub.borrow_mut();
         scrub.progress = ScrubProgress { ended: Some(inner.env.now()), ..ScrubProgress::default() };
         scrub.corruptions.retain(|(segment, ..), _| {

@@ -31,6 +31,7 @@ use ashlar_env::join::join;
 
 use self::leftovers::holds_data;
 pub(crate) use self::leftovers::may_hold_data;
+use self::open_segments::Unsealed;
 pub(crate) use self::takeover::issue_epoch;
 use self::takeover::{Takeover, newest_epoch, take_over};
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
@@ -185,6 +186,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 (Epoch(1), 0)
             }
         };
+        // The takeover has obtained the coordinator's permission.
+        segments.set_minimum_waived(segments.visible().len() < segments.min_replicas());
         let (state, checkpointer) =
             (LaneState::new(config.shape), Checkpointer::new(Rc::clone(&coordinator), sequence, Vec::new()));
         let inner = Inner::new(env.clone(), epoch, config, segments.clone(), state, checkpointer);
@@ -373,7 +376,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             segments.skip_to(record.next_segment.saturating_add(epochs * SEGMENTS_PER_EPOCH));
         }
         inner.load_stripes(record, inventory)?;
-        inner.load_segment_table(record, inventory).await?;
+        let unsealed = inner.load_segment_table(record, inventory).await?;
 
         // Recovery now seals and deletes by this checkpoint, which invalidates any newer one on a missing
         // device.
@@ -383,11 +386,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if segments.is_replicated() {
             // Must come first: it determines which replicas are read from now on.
             inner.seal_open_segments(record, inventory).await?;
+            inner.seal_complete_replicas(&unsealed).await?;
         }
         let applied = inner.apply_deltas(deltas).await;
         inner.reject_superseded(&found, applied)?;
         // The deltas have made log segments live that the last full checkpoint did not count.
-        inner.check_reachable(record, inventory)?;
+        inner.check_reachable(record, inventory, &[])?;
         if !segments.is_replicated() {
             inner.seal_open_segments(record, inventory).await?;
         }
@@ -439,7 +443,7 @@ fn segments_of<E: Env, C: Chunks>(
     let segments = Segments::with_shards(id, stores.replicas, stores.shards, cipher, |plan| env.pool(plan));
     segments.set_min_replicas(config.log.min_replicas);
     if let Some(time) = config.log.lag_timeout {
-        segments.set_lag_timeout(env.clone(), time);
+        segments.set_lag_timeout(env.clone(), time, config.log.stand_in_timeout);
     }
     let (env, time) = (env.clone(), config.log.response_timeout);
     segments.set_timeout(move || pause_tolerant_sleep(env.clone(), time));
@@ -491,8 +495,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Loads the checkpoint's segment table and the relocation indexes. Writes nothing.
-    async fn load_segment_table(&self, record: &Checkpoint, inventory: Inventory) -> Result<(), LaneError> {
+    /// Loads the checkpoint's segment table and the relocation indexes. Writes nothing, and returns the replicas
+    /// that have yet to be sealed.
+    async fn load_segment_table(
+        &self,
+        record: &Checkpoint,
+        inventory: Inventory,
+    ) -> Result<Vec<Unsealed>, LaneError> {
         self.segments.skip_to(record.next_segment.saturating_sub(1));
         let mut all_targets = BTreeSet::new();
         for SegmentRecord { id, kind, targets, stripe, sealed, birth, live } in
@@ -521,7 +530,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let segment = Segment { kind, sealed, birth, live: Counter::new(live), saved: live, location };
             self.state().table.restore(id, segment);
         }
-        self.check_reachable(record, inventory)?;
+        let unsealed = self.find_complete_replicas(record).await;
+        self.check_reachable(record, inventory, &unsealed)?;
         let mut moves = BTreeMap::<_, Vec<_>>::new();
         // Anything beyond the durable length at the checkpoint belongs to an unfinished later compaction.
         let durable =
@@ -540,12 +550,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for (source, moves) in moves {
             self.state().table.move_to(source, Runs::merged(moves));
         }
-        Ok(())
+        Ok(unsealed)
     }
 
     /// Fails if devices are missing and a segment with live data has no valid replica. Log recovery checks
     /// the segments from the checkpoint's position on.
-    fn check_reachable(&self, record: &Checkpoint, inventory: Inventory) -> Result<(), LaneError> {
+    fn check_reachable(
+        &self,
+        record: &Checkpoint,
+        inventory: Inventory,
+        unsealed: &[Unsealed],
+    ) -> Result<(), LaneError> {
         self.check_stripes_reachable()?;
         if inventory != Inventory::Partial {
             return Ok(());
@@ -555,6 +570,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let is_replayed = segment.kind == SegmentKind::Log && *id >= record.position.segment;
             let has_replica = match segment.sealed {
                 _ if self.segments.stripes().of(*id).is_some() => true,
+                _ if unsealed.iter().any(|it| it.segment == *id) => true,
                 Some(length) => !self.sealed_replicas(*id, segment.kind, length).is_empty(),
                 None => !self.segments.replica_set(*id).is_empty(),
             };

@@ -1,4 +1,5 @@
-//! Seals the map and relocation segments that were being written at the recovered checkpoint.
+//! Seals the map and relocation segments that were being written at the recovered checkpoint, and the complete
+//! replicas that have missed their seal.
 
 use ashlar_env::Env;
 use ashlar_env::join::join;
@@ -10,7 +11,55 @@ use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::{Inner, LaneError};
 use crate::segment::ReplicaSet;
 
+/// A sealed segment whose only reachable replicas are complete, but open.
+pub(super) struct Unsealed {
+    pub segment: SegmentId,
+    kind: SegmentKind,
+    length: u32,
+}
+
 impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Finds the sealed segments of a shared lane that have no sealed replica, but an open one that is intact up to
+    /// their length, and unregisters their other replicas. A store that fails after its last append leaves such a
+    /// replica. A segment has one writer, which writes each offset once, so it equals the sealed ones.
+    pub(super) async fn find_complete_replicas(&self, record: &Checkpoint) -> Vec<Unsealed> {
+        let mut found = Vec::new();
+        for it in
+            record.segments.iter().filter(|_| self.segments.is_shared() && self.segments.is_replicated())
+        {
+            let (segment, kind) = (it.id, it.kind);
+            let is_replayed = kind == SegmentKind::Log && segment >= record.position.segment;
+            let Some(length) = it.sealed.filter(|_| !is_replayed) else { continue };
+            let replica_set = self.segments.replica_set(segment);
+            if replica_set.iter().any(|at| self.sealed_on(segment, kind, at) == Some(length)) {
+                continue;
+            }
+            let mut complete = ReplicaSet::EMPTY;
+            for at in replica_set.iter().filter(|at| self.sealed_on(segment, kind, *at).is_none()) {
+                if self.verified_end(segment, kind, at, length).await == length {
+                    complete = complete.with(ReplicaSet::single(at));
+                }
+            }
+            if !complete.is_empty() {
+                self.segments.drop_replicas(segment, replica_set.without(complete));
+                found.push(Unsealed { segment, kind, length });
+            }
+        }
+        found
+    }
+
+    /// Seals the result of [`Self::find_complete_replicas`]. A replica that cannot be sealed stays readable.
+    pub(super) async fn seal_complete_replicas(&self, unsealed: &[Unsealed]) -> Result<(), LaneError> {
+        for &Unsealed { segment, kind, length } in unsealed {
+            for (_, sealed) in self.seal_replicas(segment, kind, Seal { length, next: None }).await? {
+                if let Err(fenced @ StoreError::Fenced { .. }) = sealed {
+                    return Err(fenced.into());
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Seals the batch segments that were open at the checkpoint.
     pub(super) async fn seal_open_segments(
         &self,
@@ -108,7 +157,22 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if let Some(segment) = self.state().table.get_mut(segment) {
             segment.sealed = Some(length);
         }
+        self.require_minimum(segment, kind, length).await;
         Ok(())
+    }
+
+    /// Defers the next checkpoint of a shared lane until a batch segment that recovery has sealed has the minimum
+    /// of replicas. The absent ones are valid only under the present checkpoint. A corrupt segment cannot be copied,
+    /// and would defer it for good.
+    async fn require_minimum(&self, segment: SegmentId, kind: SegmentKind, length: u32) {
+        let replica_set = self.segments.replica_set(segment);
+        if !self.segments.is_shared() || length == 0 || self.segments.suffices(replica_set) {
+            return;
+        }
+        let ends = join(replica_set.iter().map(|at| self.verified_end(segment, kind, at, length))).await;
+        if ends.contains(&length) {
+            self.segments.mark_below_minimum(segment);
+        }
     }
 
     /// Seals the replicas of a batch segment, and returns the result for each.

@@ -12,7 +12,7 @@ use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
 use crate::encryption::LaneCipher;
 use crate::ids::{Epoch, LaneId, SegmentKind};
 use crate::lane::{Inner, Lane, LaneConfig, LaneError};
-use crate::log::Coordinator;
+use crate::log::{Coordinator, Remedy};
 use crate::segment::{FenceMode, Listings, Replica, ReplicaSet, ReserveNumbers, Segments, timeout_error};
 use crate::timeout::{pause_tolerant_sleep, with_deadline};
 
@@ -52,25 +52,13 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
     segments.share(epoch, reserve_from(coordinator, lane, epoch), config.log.planted.list_before_fence());
     let source = Rc::clone(coordinator);
     segments.set_sites(move || source.sites(lane));
-    let lag = pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
-    let mut listings =
-        segments.fence(segments.all(), FenceMode::Probe, lag, fence_deadline(env, config)).await?;
+    let mut listings = fence_enough(env, segments, &**coordinator, config).await?;
     // A lane with 1 replica cannot do without its draining members.
     let timeout =
         if segments.is_replicated() { config.log.fence_timeout } else { config.log.response_timeout };
     segments
         .list_draining(segments.all(), || pause_tolerant_sleep(env.clone(), timeout), &mut listings)
         .await?;
-    let (reachable, needed) = (segments.visible().len(), segments.min_replicas());
-    if reachable < needed {
-        // Recovery would exclude the other replicas from the log.
-        let why = format!("{reachable} of the group's replicas are reachable, and it needs {needed}");
-        return Err(LaneError::Unavailable(why));
-    }
-    if !segments.suffices(segments.visible()) {
-        let why = "the group's replicas in another site are unreachable, although their nodes are up";
-        return Err(LaneError::Unavailable(why.into()));
-    }
     let lag = pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
     listings.has_timed_out |=
         segments.stripes().refresh_stores(epoch, true, lag, fence_deadline(env, config)).await?;
@@ -80,6 +68,49 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
     }
     segments.list().iter().for_each(|(_, stat)| segments.skip_to(stat.id.segment.0));
     Ok(Some(Takeover { epoch, listings }))
+}
+
+/// Fences and lists the stores. Fails if those that respond do not suffice, unless the coordinator permits one.
+async fn fence_enough<E: Env, C: Chunks>(
+    env: &E,
+    segments: &Segments<C>,
+    coordinator: &dyn Coordinator,
+    config: &LaneConfig,
+) -> Result<Listings, LaneError> {
+    let (log, needed) = (&config.log, segments.min_replicas());
+    let (mut stand_in_timeout, mut waited) = (log.stand_in_timeout, Duration::ZERO);
+    loop {
+        let timeout = stand_in_timeout.unwrap_or(log.response_timeout).max(log.fence_timeout);
+        let [lag, deadline] =
+            [log.fence_timeout, timeout].map(|time| pause_tolerant_sleep(env.clone(), time));
+        let listings = segments.fence(segments.all(), FenceMode::Probe, lag, deadline).await?;
+        let reachable = segments.visible();
+        if segments.suffices(reachable) {
+            return Ok(listings);
+        }
+        if listings.has_timed_out {
+            waited += timeout;
+        }
+        let remedy = match (1..needed).contains(&reachable.len()) {
+            true => coordinator.find_remedy(segments.lane(), segments.all().without(reachable), waited).await,
+            false => Remedy::Nothing,
+        };
+        let why = match remedy {
+            Remedy::OneReplica => return Ok(listings),
+            Remedy::Wait if waited < log.response_timeout => {
+                env.sleep_until(env.now().plus(log.create_retry_interval)).await;
+                waited += log.create_retry_interval;
+                continue;
+            }
+            Remedy::Replaced => "it is being reopened with a stand-in for one of its replicas".to_owned(),
+            _ if listings.has_timed_out && stand_in_timeout.take().is_some() => continue,
+            _ if reachable.len() < needed => {
+                format!("{} of the group's replicas are reachable, and it needs {needed}", reachable.len())
+            }
+            _ => "the group's replicas in another site are unreachable, although their nodes are up".into(),
+        };
+        return Err(LaneError::Unavailable(why));
+    }
 }
 
 /// Returns the deadline for fencing and listing a store that the caller cannot do without.

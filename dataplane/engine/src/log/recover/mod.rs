@@ -33,6 +33,7 @@
 //! 2. Walk and replay the log (`walk.rs`), and check its end (`end.rs`).
 //! 3. Delete preallocated segments that were never used.
 //! 4. Create the new segment.
+//!    If a segment of a shared lane would be left with too few replicas, copy it first (`minimum.rs`).
 //! 5. Commit the end of each segment that has an unreachable or missing replica. The commit excludes the
 //!    replica, unless it is missing and a device is available to rebuild it.
 //! 6. Bring each reachable replica to its segment's end, as `table.rs` decides, and seal it. A rebuilt
@@ -44,6 +45,7 @@
 //! segment that a seal already names is found empty and passed over.)
 
 mod end;
+mod minimum;
 mod repair;
 mod scan;
 mod table;
@@ -179,7 +181,7 @@ pub async fn recover<E: Env, C: Chunks>(
     // A chunk on a failed device can be neither sealed nor deleted, which suspends its store in every recovery. The
     // store may have other devices. Only the open lane readmits it for good.
     let resumed = segments.resume_if_needed();
-    let (segment, replicas) = segments.create_some(true, SegmentKind::Log, epoch, reachable).await?;
+    let (segment, replicas) = recovery.create_next().await?;
     segments.suspend(resumed);
     let replica_set = replicas.iter().map(|replica| replica.replica_index).collect();
     let position = Position { segment, offset: 0, replica_set, ..end };
@@ -190,6 +192,10 @@ pub async fn recover<E: Env, C: Chunks>(
     for visited in walked.iter().filter(|_| segments.is_shared()) {
         plans.push(recovery.plan(visited).await?);
     }
+    for visited in &mut walked {
+        recovery.retain_minimum(visited, replica_set).await?;
+    }
+    recovery.commit_provisional_end(&position).await?;
     recovery.commit(&walked).await?;
     for (at, visited) in walked.iter_mut().enumerate() {
         let plan = match plans.get(at) {
@@ -339,9 +345,13 @@ impl<C: Chunks> Recovery<'_, C> {
     /// Commits, oldest first, the end and the excluded replicas of each segment that has a lost or missing
     /// replica, or whose successor has a different replica set.
     async fn commit(&self, walked: &[WalkedSegment]) -> Result<(), RecoverError> {
+        // An invisible draining member may have a copy that an earlier recovery has sealed without a commit.
+        let has_draining_members = !self.segments.with_draining_members().is_empty();
         for visited in walked {
             let next_replica_set = visited.next.map(|(_, replica_set)| replica_set);
-            if !visited.lost.is_empty()
+            if !visited.lost.with(visited.spared).is_empty()
+                || has_draining_members
+                || visited.is_provisional_end
                 || next_replica_set != Some(visited.replica_set)
                 || self.is_under_replicated(visited)
             {
@@ -358,7 +368,7 @@ impl<C: Chunks> Recovery<'_, C> {
             epoch: self.epoch,
             segment: visited.segment,
             length: visited.end,
-            without: visited.replica_set.without(visited.members).with(visited.lost),
+            without: visited.replica_set.without(visited.members).with(visited.lost.without(visited.spared)),
             next,
             next_replica_set,
         };

@@ -176,7 +176,7 @@ impl<C: Chunks> Recovery<'_, C> {
     }
 
     /// Reads the whole segment up to its agreed end, taking each record from any replica that has it.
-    async fn read_segment(&self, visited: &WalkedSegment) -> Result<Vec<u8>, RecoverError> {
+    pub async fn read_segment(&self, visited: &WalkedSegment) -> Result<Vec<u8>, RecoverError> {
         let mut scan = self.scan(visited.segment);
         let mut chain = visited.chain_from_start();
         let mut contents = Vec::with_capacity(visited.end as usize);
@@ -191,7 +191,7 @@ impl<C: Chunks> Recovery<'_, C> {
     /// Rebuilds replica `replica_index` from `bytes` under its alternate chunk ID. The old chunk is deleted
     /// only after the new one is sealed: until then it is valid and may hold records that no other replica
     /// has.
-    async fn rebuild(
+    pub async fn rebuild(
         &self,
         visited: &WalkedSegment,
         replica_index: u8,

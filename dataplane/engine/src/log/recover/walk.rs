@@ -20,6 +20,10 @@ pub(super) struct WalkedSegment {
     pub members: ReplicaSet,
     /// The members that this recovery excludes: unreachable, or missing with no device to rebuild them on.
     pub lost: ReplicaSet,
+    /// The members that stay valid even if they are `lost`, because too few others have the segment.
+    pub spared: ReplicaSet,
+    /// True if a decision says that the log ends here, which the next one must revoke.
+    pub is_provisional_end: bool,
     /// The chain state at the position where the walk entered the segment.
     pub entered: Chain,
     /// The chain state before the first record that is not known to have been acknowledged.
@@ -84,15 +88,17 @@ impl<C: Chunks> Recovery<'_, C> {
         let decision = self.coordinator.decision(self.segments.lane(), segment);
         let members = at.replica_set.without(decision.map_or(ReplicaSet::EMPTY, |decision| decision.without));
         let available = members.and(self.reachable);
+        let decided = decision.map(|decision| Seal {
+            length: decision.length,
+            next: (!decision.next_replica_set.is_empty()).then_some(decision.next),
+        });
+        let available = available.without(self.overruled(segment, available, decided));
         let present = self.segments.open(segment, SegmentKind::Log, available);
-        if present == 0 {
+        if present == 0 && decided.is_none_or(|seal| seal.length > 0) {
             return Err(RecoverError::Missing { segment });
         }
         let available = self.without_failing(segment, available);
-        let seal = match decision {
-            Some(decision) => Some(Seal { length: decision.length, next: Some(decision.next) }),
-            None => self.seal(segment, available)?,
-        };
+        let seal = if decided.is_some() { decided } else { self.seal(segment, available)? };
         let mut chain = self.chain(at, seal);
         let entered = chain;
         let mut next = None;
@@ -100,16 +106,21 @@ impl<C: Chunks> Recovery<'_, C> {
         let (mut recent, mut before) = (VecDeque::new(), chain);
         let mut checksums = Vec::new();
         let mut offset = at.offset;
-        scan.run(&mut chain, |record, bytes| {
+        let scanned = scan.run(&mut chain, |record, bytes| {
             replay(record, bytes, offset, &mut checksums, |op| each(Event::Applied(op)));
             offset += record.total_bytes() as u32;
             next = record.next();
             recent.push_back(before);
             before.advance(record);
             while recent.pop_front_if(|chain| chain.sequence < record.acknowledged_below()).is_some() {}
-        })
-        .await;
-        if scan.is_interrupted() {
+        });
+        // A segment that was decided to be empty needs no replica.
+        if present > 0 {
+            scanned.await;
+        } else {
+            drop(scanned);
+        }
+        if present > 0 && scan.is_interrupted() {
             return Err(RecoverError::Interrupted { segment });
         }
         // The end is committed for good, although an absent replica may have the record that is unreadable here.
@@ -130,6 +141,8 @@ impl<C: Chunks> Recovery<'_, C> {
             replica_set: at.replica_set,
             members,
             lost: ReplicaSet::EMPTY,
+            spared: ReplicaSet::EMPTY,
+            is_provisional_end: decided.is_some_and(|seal| seal.next.is_none()),
             entered,
             unacknowledged: recent.front().copied().unwrap_or(entered),
             end: chain.offset,
@@ -139,6 +152,16 @@ impl<C: Chunks> Recovery<'_, C> {
         };
         let (sequence, previous) = (chain.sequence, chain.previous.unwrap_or(at.previous));
         Ok((walked, Position { offset: chain.offset, sequence, previous, ..at }))
+    }
+
+    /// Returns the replicas of a shared lane's `segment` that a superseded recovery has sealed otherwise than was
+    /// `decided` later.
+    fn overruled(&self, segment: SegmentId, available: ReplicaSet, decided: Option<Seal>) -> ReplicaSet {
+        let Some(decided) = decided.filter(|_| self.segments.is_shared()) else { return ReplicaSet::EMPTY };
+        let differs = |at: &u8| {
+            self.stat(segment, *at).and_then(|stat| stat.sealed).is_some_and(|seal| seal != decided)
+        };
+        available.iter().filter(differs).collect()
     }
 
     /// Returns a scan of the registered replicas of `segment`.

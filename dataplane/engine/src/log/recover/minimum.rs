@@ -1,0 +1,76 @@
+//! Keeps a recovery that lacks replicas from making the log of a shared lane depend on fewer than the minimum.
+//! `docs/design/stand-ins.md` has the safety argument.
+
+use crate::chunks::Chunks;
+use crate::ids::{SegmentId, SegmentKind};
+use crate::segment::{ReplicaError, ReplicaSet, Replicas};
+
+use super::super::coordinator::Decision;
+use super::super::op::Position;
+use super::walk::WalkedSegment;
+use super::{RecoverError, Recovery};
+
+impl<C: Chunks> Recovery<'_, C> {
+    /// Creates the segment in which the log continues.
+    pub async fn create_next(&self) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
+        let segments = self.segments;
+        // The takeover has obtained the coordinator's permission.
+        segments.set_minimum_waived(segments.is_shared() && self.reachable.len() < segments.min_replicas());
+        let created = segments.create_some(true, SegmentKind::Log, self.epoch, self.reachable).await;
+        segments.set_minimum_waived(false);
+        created
+    }
+
+    /// If `visited` would have too few replicas without the lost ones, leaves those valid, and copies it to the
+    /// `working` stores that lack it. The copy must precede the commit of the end: the absent replicas may lack
+    /// the unacknowledged records before that end.
+    pub async fn retain_minimum(
+        &self,
+        visited: &mut WalkedSegment,
+        working: ReplicaSet,
+    ) -> Result<(), RecoverError> {
+        let segments = self.segments;
+        if !segments.is_shared()
+            || segments.suffices(visited.members.without(visited.lost))
+            || self.planted.exclude_below_minimum()
+        {
+            return Ok(());
+        }
+        visited.spared = visited.lost;
+        let lacks_chunk = |at: &u8| self.stat(visited.segment, *at).is_none();
+        let targets: ReplicaSet = visited.lost.and(working).iter().filter(lacks_chunk).collect();
+        if targets.is_empty() || visited.end == 0 {
+            return Ok(());
+        }
+        // Damage before the start of the replay does not prevent a recovery.
+        let Ok(contents) = self.read_segment(visited).await else { return Ok(()) };
+        for replica_index in targets.iter() {
+            match self.rebuild(visited, replica_index, &contents).await {
+                Ok(()) => visited.lost = visited.lost.without(ReplicaSet::single(replica_index)),
+                // Only an open lane can free space.
+                Err(RecoverError::Full) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// If the new segment at `position` has too few replicas to be written, commits that it is empty and the last
+    /// one. A later recovery then needs none of its replicas.
+    pub async fn commit_provisional_end(&self, position: &Position) -> Result<(), RecoverError> {
+        let segments = self.segments;
+        if !segments.is_shared() || position.replica_set.len() >= segments.min_replicas() {
+            return Ok(());
+        }
+        let decision = Decision {
+            lane: segments.lane(),
+            epoch: self.epoch,
+            segment: position.segment,
+            length: 0,
+            without: ReplicaSet::EMPTY,
+            next: position.segment,
+            next_replica_set: ReplicaSet::EMPTY,
+        };
+        self.coordinator.commit_seal(decision).await.map_err(|error| RecoverError::Commit(error.to_string()))
+    }
+}
