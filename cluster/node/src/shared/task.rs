@@ -134,12 +134,14 @@ impl<P: Platform> Host<P> {
         closed
     }
 
-    /// Fails if too few replica nodes are up. A recovery would then only commit another epoch.
+    /// Fails if too few replica nodes are up, and there is no stand-in. A recovery would then only commit another
+    /// epoch.
     fn check_nodes(&self, id: GroupId) -> Result<(), String> {
         let state = self.control.state();
-        let Some((_, group)) = state.group_by_id(id) else { return Ok(()) };
+        let Some((name, group)) = state.group_by_id(id) else { return Ok(()) };
         let (needed, total) = (usize::from(group.policy.min_replicas), group.replica_nodes.len());
-        if state.live_replicas(group).count_ones() as usize >= needed {
+        let live = state.live_replicas(group);
+        if live.count_ones() as usize >= needed || state.stand_in(name, !live).is_some() {
             return Ok(());
         }
         let nodes = (0..total).flat_map(|index| group.writable_nodes(index));

@@ -90,7 +90,7 @@ impl<P: Platform> SharedLanes<P> {
         let draining = group.draining_shards.iter().map(|it| (&it.node, ShardRole::Draining(it.index)));
         let shards: Vec<_> =
             homes.chain(draining).map(|(node, role)| ShardNode { node: node.0, role }).collect();
-        let min_replicas = group.policy.min_replicas.into();
+        let min_replicas = group.policy.usual_min_replicas().into();
         let (control, inventory) = (self.control.clone(), self.inventory.clone());
         let declared = self.dispatcher.on_group(id, async move |engine, lane| {
             let coordinator = ControlCoordinator::shared(engine.env().clone(), control, inventory, epoch);

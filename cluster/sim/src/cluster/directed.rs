@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_sim::conformance::within;
 use ashlar_sim::{Crash, Failure, Prng, Profile, Report};
-use ashlar_state::{Action, Compression, Group};
+use ashlar_state::{Action, Compression, Group, NodeRole};
 
 use super::probe::{Probes, connect};
 use super::testbed::{Cut, Testbed, simulate};
@@ -333,13 +333,16 @@ pub fn catch_up(test: &str, seed: u64) -> Measured {
     })
 }
 
-/// Takes two of three replica nodes away from a cluster of 5. Checks that a write waits, that reads continue,
-/// and that the write completes once one node is back.
+/// Takes two of three replica nodes away from a cluster of 5 that has no other storage node. Checks that a write
+/// waits, that reads continue, and that the write completes once one node is back.
 ///
 /// # Errors
 /// Returns the first checker failure.
 pub fn too_few_replicas(test: &str, seed: u64) -> Measured {
-    run(test, seed, 5, Planted::default(), async |script| {
+    let adjust = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
+        nodes[3..].iter_mut().for_each(|node| node.roles = &[NodeRole::Control]);
+    };
+    run_adjusted(test, seed, 5, Planted::default(), adjust, async |script| {
         let (bed, owner, replicas) = (&script.bed, script.owner(), script.replicas());
         let (writer, reader) = (script.host().await, script.host().await);
         let (writer, reader) = (script.link(&writer, &owner).await, script.link(&reader, &owner).await);

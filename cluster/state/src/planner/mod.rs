@@ -10,6 +10,7 @@ pub(super) mod forecast;
 mod pass;
 mod repair;
 mod shards;
+mod stand_in;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -88,6 +88,16 @@ pub(super) struct Pass<'a> {
 
 impl<'a> Pass<'a> {
     pub fn run(state: &'a State, seen: &'a Observations, settings: &'a PlannerSettings) -> Proposed {
+        Self::run_with(state, seen, settings, Self::apply_all_rules)
+    }
+
+    /// Returns the moves that `choose` makes.
+    pub fn run_with(
+        state: &'a State,
+        seen: &'a Observations,
+        settings: &'a PlannerSettings,
+        choose: impl FnOnce(&mut Self),
+    ) -> Proposed {
         let is_unconfirmed = state.unconfirmed_pool.is_some_and(|node| state.check_member(node).is_ok());
         if is_unconfirmed {
             return Proposed::default();
@@ -106,19 +116,23 @@ impl<'a> Pass<'a> {
         };
         pass.view_nodes();
         pass.count_moves_in_flight();
-        pass.follow_keys();
-        pass.heal();
-        pass.heal_shards();
-        pass.swap_back();
-        pass.hand_over();
-        pass.drain();
-        pass.relieve();
-        pass.follow_preferences();
-        if settings.balance {
-            pass.balance_utilisation();
-            pass.balance_ownership();
-        }
+        choose(&mut pass);
         pass.proposed
+    }
+
+    fn apply_all_rules(&mut self) {
+        self.follow_keys();
+        self.heal();
+        self.heal_shards();
+        self.swap_back();
+        self.hand_over();
+        self.drain();
+        self.relieve();
+        self.follow_preferences();
+        if self.settings.balance {
+            self.balance_utilisation();
+            self.balance_ownership();
+        }
     }
 
     fn view_nodes(&mut self) {

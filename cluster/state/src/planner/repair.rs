@@ -73,7 +73,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Finds a place for a replica that must leave its node.
-    fn evacuate(&mut self, name: &'a Name, request: Request<'a>, reason: String) {
+    pub fn evacuate(&mut self, name: &'a Name, request: Request<'a>, reason: String) {
         let Request { group, from, cause, .. } = request;
         let index = group.replica_index(from).expect("the node is a member");
         // A former member still has most of the data.
@@ -115,6 +115,7 @@ impl<'a> Pass<'a> {
                 let (Some(former), None) = (draining.next(), draining.next()) else { continue };
                 let request = self.request(group, from, MoveCause::Return, FULL_PERCENT);
                 if former.cause == MoveCause::Heal
+                    && !state.is_unresponsive(former)
                     && group.usage.rebuild_bytes >= former.bytes.div_ceil(2)
                     && group.extensions(index).next().is_none()
                     && self.node(from).is_working

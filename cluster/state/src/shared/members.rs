@@ -75,6 +75,9 @@ pub struct Member {
     pub cause: MoveCause,
     /// The estimated size of its data when it began to drain, in bytes; 0 for an extension.
     pub bytes: u64,
+    /// The incarnation in which it was replaced because it did not respond, although it was up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unresponsive_in: Option<u64>,
 }
 
 impl Group {
@@ -168,7 +171,7 @@ impl Group {
 
 impl Member {
     fn extension(node: NodeId, index: usize, cause: MoveCause) -> Self {
-        Self { node, index: index as u8, role: MemberRole::Extension, cause, bytes: 0 }
+        Self { node, index: index as u8, role: MemberRole::Extension, cause, bytes: 0, unresponsive_in: None }
     }
 }
 
@@ -191,6 +194,11 @@ impl State {
         let is_live =
             |index: &usize| group.writable_nodes(*index).all(|it| self.incarnation_of(it).is_some());
         (0..group.replica_nodes.len()).filter(is_live).fold(0, |mask, index| mask | 1 << index)
+    }
+
+    /// Returns true if `member` was replaced because it did not respond, and still has the same incarnation.
+    pub(crate) fn is_unresponsive(&self, member: &Member) -> bool {
+        member.unresponsive_in.is_some_and(|number| self.incarnation_of(member.node) == Some(number))
     }
 
     /// Returns the group `name` if its members may change now.
@@ -276,6 +284,9 @@ impl State {
             role: MemberRole::Draining,
             cause,
             bytes,
+            unresponsive_in: self
+                .incarnation_of(from)
+                .filter(|_| cause == MoveCause::Heal && self.is_working(from)),
         });
         after.usage.rebuild_bytes =
             after.usage.rebuild_bytes.saturating_add(bytes).saturating_sub(2 * returned_bytes.min(bytes));

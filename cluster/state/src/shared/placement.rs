@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::machine::invariants::ensure;
 use crate::security::data_key::KEY_HOLDERS_MIN;
 use crate::storage::erasure::requested_replicas;
-use crate::storage::group::{FIRST_EPOCH, REPLICAS_DEFAULT, check_replica_counts, default_min_replicas};
+use crate::storage::group::{
+    FIRST_EPOCH, REPLICAS_DEFAULT, avoids_single_copy, check_replica_counts, default_min_replicas,
+};
 use crate::{
     Action, ApiErrorKind, Event, FailureDomain, Group, GroupId, MEMBERS_MAX, MemberRole, Name, NewVolume,
     Node, NodeId, Placement, Policy, Reason, State, Tombstone,
@@ -143,7 +145,8 @@ impl State {
             return Err(self.lacks_master_key(replica_nodes[0]));
         }
         let (compression, lanes) = (new.compression.unwrap_or_default(), new.lanes.unwrap_or(1));
-        let policy = Policy { compression, replicas, min_replicas, lanes, erasure_code };
+        let avoids_single_copy = new.min_replicas.is_none() && avoids_single_copy(&failure_domain, replicas);
+        let policy = Policy { compression, replicas, min_replicas, avoids_single_copy, lanes, erasure_code };
         let mut group = Group { failure_domain, replica_nodes, ..self.new_group(new, policy) };
         self.assign_shard_nodes(&mut group, is_up)?;
         let Group { failure_domain, replica_nodes, shard_nodes, .. } = group;

@@ -2,7 +2,7 @@
 
 use crate::machine::apply::Outcome;
 use crate::storage::erasure::{requested_replicas, thick_conflict};
-use crate::storage::group::{check_replica_counts, default_min_replicas};
+use crate::storage::group::{avoids_single_copy, check_replica_counts, default_min_replicas};
 use crate::{
     ApiErrorKind, Compression, ErasureCode, Event, FailureDomain, Group, Name, NodeId, Policy, Reason, State,
 };
@@ -22,12 +22,18 @@ impl State {
         let before = group.policy;
         let (Policy { replicas, erasure_code, .. }, domain) =
             self.requested_layout(group, replicas, erasure_code, domain)?;
+        let avoids_single_copy = min_replicas.is_none()
+            && match replicas == before.replicas {
+                true => before.avoids_single_copy,
+                false => avoids_single_copy(&domain, replicas),
+            };
         let min_replicas = min_replicas.unwrap_or(match replicas == before.replicas {
             true => before.min_replicas,
             false => default_min_replicas(&domain, replicas),
         });
         let compression = compression.unwrap_or(before.compression);
-        let policy = Policy { compression, replicas, min_replicas, erasure_code, ..before };
+        let policy =
+            Policy { compression, replicas, min_replicas, avoids_single_copy, erasure_code, ..before };
         if policy == before && domain == group.failure_domain {
             return Ok(Vec::new());
         }

@@ -46,7 +46,14 @@ impl Group {
     /// Records that `node`, which was the home of shard `index`, is draining.
     fn drain_shard(&mut self, node: NodeId, index: usize, cause: MoveCause) {
         let (role, bytes) = (MemberRole::Draining, self.usage.shard_bytes);
-        self.draining_shards.push(Member { node, index: index as u8, role, cause, bytes });
+        self.draining_shards.push(Member {
+            node,
+            index: index as u8,
+            role,
+            cause,
+            bytes,
+            unresponsive_in: None,
+        });
     }
 
     /// Checks that the homes of the shards, apart from removed nodes, are in distinct failure domains.

@@ -84,6 +84,10 @@ pub struct Policy {
     /// Writes wait while fewer replicas than this accept them. From 1 to `replicas`.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub min_replicas: u8,
+    /// True if writes need a second replica whenever a node can take one, although `min_replicas` is 1. That is the
+    /// default of a shared group with 2 replicas.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub avoids_single_copy: bool,
     /// Number of reactors that log-structured volumes are striped over, 1 to [`LANES_MAX`]. Fixed when the
     /// group is created.
     #[serde(default = "one", skip_serializing_if = "is_one")]
@@ -103,6 +107,16 @@ impl Policy {
     /// Returns the number of failure domains that the group can lose without losing data.
     pub fn tolerated_failures(&self) -> u8 {
         self.erasure_code.map_or(self.replicas.saturating_sub(1), ErasureCode::parity)
+    }
+
+    /// Returns the number of replicas that writes need while there are enough nodes.
+    pub fn usual_min_replicas(&self) -> u8 {
+        self.min_replicas.max(1 + u8::from(self.avoids_single_copy))
+    }
+
+    /// Returns the `min_replicas` with which a request obtains this policy.
+    pub(crate) fn requested_min_replicas(&self) -> Option<u8> {
+        (self.usual_min_replicas() == self.min_replicas).then_some(self.min_replicas)
     }
 }
 
@@ -131,6 +145,7 @@ impl Default for Policy {
             compression: Compression::default(),
             replicas: 1,
             min_replicas: 1,
+            avoids_single_copy: false,
             lanes: 1,
             erasure_code: None,
         }
@@ -140,6 +155,11 @@ impl Default for Policy {
 /// Returns the default of [`Policy::min_replicas`].
 pub(crate) fn default_min_replicas(domain: &FailureDomain, replicas: u8) -> u8 {
     if replicas >= 3 && !domain.is_device() { 2 } else { 1 }
+}
+
+/// Returns [`Policy::avoids_single_copy`] for a group whose minimum is the default.
+pub(crate) fn avoids_single_copy(domain: &FailureDomain, replicas: u8) -> bool {
+    replicas == 2 && !domain.is_device()
 }
 
 /// Checks the ranges of [`Policy::replicas`] and [`Policy::min_replicas`].

@@ -85,7 +85,7 @@ fn replica_count_is_fixed_at_creation_and_needs_enough_devices() {
     run(&mut state, [set("vm", Some(Compression::Lz4))]);
     assert_eq!(
         state.groups()[&name("vm")].policy,
-        Policy { compression: Compression::Lz4, replicas: 2, erasure_code: None, min_replicas: 1, lanes: 1 }
+        Policy { compression: Compression::Lz4, replicas: 2, ..Policy::default() }
     );
     let memory = NewVolume { replicas: Some(1), ..new_volume("ram") };
     assert_eq!(expect_error(&mut state, Action::CreateVolume(memory)).kind, ApiErrorKind::Invalid);

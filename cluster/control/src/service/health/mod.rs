@@ -267,5 +267,12 @@ fn replica_node_warning(state: &State, live: &Live, node: NodeId) -> String {
             "Restore the node and its devices; if it is lost for good, run `ashlar node remove --force {name}`"
         )
     };
-    format!("the replicas on node {name} cannot be used (groups: {groups}{blocked}). {remedy}")
+    let has_one_copy = |(_, group): &(&Name, &Group)| {
+        group.policy.min_replicas == 1 && state.working_replicas(group).count_ones() == 1
+    };
+    let single = match state.stored_groups_of(node).filter(has_one_copy).count() {
+        0 => String::new(),
+        single => format!(", writing a single copy: {single}"),
+    };
+    format!("the replicas on node {name} cannot be used (groups: {groups}{blocked}{single}). {remedy}")
 }

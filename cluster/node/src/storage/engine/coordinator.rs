@@ -9,7 +9,7 @@ use ashlar_control::api::Phase;
 use ashlar_control::service::{ControlHandle, LocalBoxFuture};
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
-use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory};
+use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory, Remedy};
 use ashlar_engine::segment::{ReplicaSet, Sites};
 use ashlar_env::Env;
 use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, LaneRecord, LaneSeal, LaneUpdate, State};
@@ -26,6 +26,12 @@ const SHARED_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time after which a commit fails. Host writes to the lane wait until then.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a lane waits for a store whose node is up, before it does without. A connection is restored sooner.
+const RECONNECT_TIME: Duration = Duration::from_millis(500);
+
+/// How long a lane waits for a stand-in to delete its former replica, before it continues on one replica.
+const DELETION_TIME: Duration = Duration::from_secs(1);
 
 /// Whether the pool lists every chunk. The control reactor sets it before it opens lanes, and the
 /// coordinators on all reactors read it.
@@ -220,6 +226,51 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         let site_of = |index: usize| sites.iter().copied().find(|site| site.contains(index as u8));
         let members = std::array::from_fn(|index| site_of(index).unwrap_or(ReplicaSet::EMPTY));
         (!sites.is_empty()).then(|| Sites { members, live: ReplicaSet(state.live_replicas(group)) })
+    }
+
+    fn find_remedy(
+        &self,
+        lane: LaneId,
+        lacking: ReplicaSet,
+        waited: Duration,
+    ) -> LocalBoxFuture<'static, Remedy> {
+        let answer = |remedy| -> LocalBoxFuture<'static, Remedy> { Box::pin(std::future::ready(remedy)) };
+        let (state, control, epoch) = (self.control.state(), self.control.clone(), self.group_epoch);
+        let Some((name, group)) =
+            state.group_of_lane(GroupId(lane.key.0)).filter(|(_, it)| Some(it.epoch) == epoch)
+        else {
+            return answer(Remedy::Replaced);
+        };
+        if lacking.0 & state.working_replicas(group) != 0 && waited < RECONNECT_TIME {
+            return answer(Remedy::Wait);
+        }
+        let Some(step) = state.stand_in(name, lacking.0) else {
+            return answer(match group.policy.min_replicas {
+                2.. => Remedy::Nothing,
+                _ if waited < DELETION_TIME && state.is_deleting_replica_of(group) => Remedy::Wait,
+                _ => Remedy::OneReplica,
+            });
+        };
+        if control.phase() != Phase::Ready {
+            return answer(Remedy::Nothing);
+        }
+        let (id, to) = (group.id, step.to.map(|node| state.node_name(node)));
+        tracing::warn!(group = %name, to, "continuing on a stand-in: {}", step.reason);
+        Box::pin(async move {
+            let has_ended =
+                |state: &State| state.group_by_id(id).is_none_or(|(_, it)| Some(it.epoch) != epoch);
+            // The submission also waits for all nodes to act on the change. The control plane logs a failure.
+            let ended = control.wait_for_state(|state| has_ended(state).then_some(()));
+            or(ended, async { drop(control.submit(step.action).await) }).await;
+            if has_ended(&control.state()) { Remedy::Replaced } else { Remedy::Wait }
+        })
+    }
+
+    fn permits_one_replica(&self, lane: LaneId) -> bool {
+        self.control
+            .state()
+            .group_of_lane(GroupId(lane.key.0))
+            .is_some_and(|(_, it)| it.policy.min_replicas == 1)
     }
 
     fn data_key(&self, lane: LaneId) -> Result<Option<XtsKey>, String> {

@@ -171,7 +171,7 @@ impl State {
             compression: Some(compression),
             replicas: Some(model.policy.replicas).filter(|_| model.policy.erasure_code.is_none()),
             erasure_code: model.policy.erasure_code,
-            min_replicas: Some(model.policy.min_replicas),
+            min_replicas: model.policy.requested_min_replicas(),
             failure_domain: Some(model.failure_domain.clone()),
             dedup: Some(DedupRole::Store(domain.clone())),
             encrypt: model.is_encrypted(),
@@ -313,7 +313,8 @@ fn strengthen<'a>(
         compression: None,
         replicas: (grows && erasure_code.is_none()).then_some(replicas),
         erasure_code,
-        min_replicas: Some(min_replicas),
+        // The default is at least as strict as a minimum of 1.
+        min_replicas: Some(min_replicas).filter(|min| *min > 1),
         failure_domain: widens.then(|| model.failure_domain.clone()),
     })
 }

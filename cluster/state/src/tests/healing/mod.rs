@@ -4,3 +4,4 @@ mod master_keys;
 mod members;
 mod planner;
 mod shards;
+mod stand_ins;
