@@ -12,7 +12,7 @@ use super::encryption::FIRST_KEY;
 use super::nemesis::Fault::{CleanRestart, ColdStart, Crash, NoQuorum, Partition, Pause, Reset};
 use super::testbed::Cut;
 use crate::agenda::{Agenda, row_of};
-use crate::nodes::plan::{GroupPlan, NodePlan};
+use crate::nodes::plan::{DEFAULT_MINIMUM, GroupPlan, NodePlan};
 
 /// Coverage marks: states that a range of seeds must reach between them.
 pub const MARKS: &[&str] = &[
@@ -134,7 +134,7 @@ impl Plan {
         let storage_nodes = roles.iter().filter(|roles| roles.contains(&Storage)).count() as u8;
         let reactors_min = rng.between(1 + u64::from(opening.agenda.is_tour), 2);
         let group = |rng: &mut Prng| {
-            let policies = [(3, 2), (3, 2), (3, 2), (3, 2), (3, 2), (3, 1), (2, 1), (2, 2)];
+            let policies = [(3, 2), (3, 2), (3, 2), (3, 2), (2, DEFAULT_MINIMUM), (3, 1), (2, 1), (2, 2)];
             let (replicas, min_replicas) = policies[rng.index(if opening.roles.is_some() { 1 } else { 8 })];
             GroupPlan {
                 replicas: storage_nodes.min(replicas),

@@ -128,9 +128,13 @@ pub enum Membership {
     Spare,
 }
 
+/// The [`GroupPlan::min_replicas`] of a group that is created without one.
+pub const DEFAULT_MINIMUM: u8 = 0;
+
 #[derive(Clone, Copy, Debug)]
 pub struct GroupPlan {
     pub replicas: u8,
+    /// The requested minimum, or [`DEFAULT_MINIMUM`].
     pub min_replicas: u8,
     /// The initial erasure code, which `replicas` must suit.
     pub erasure_code: Option<ErasureCode>,

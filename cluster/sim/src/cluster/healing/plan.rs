@@ -12,7 +12,7 @@ use crate::agenda::{Agenda, row_of};
 use crate::cluster::directed::group_plan;
 use crate::cluster::plan::{Plan, profile};
 use crate::nodes::plan::Membership::{Initial, Permanent, Spare};
-use crate::nodes::plan::{GroupPlan, Membership, NodePlan};
+use crate::nodes::plan::{DEFAULT_MINIMUM, GroupPlan, Membership, NodePlan};
 
 /// Coverage marks: states that a range of seeds must reach between them.
 pub const MARKS: &[&str] = &[
@@ -215,7 +215,7 @@ impl HealingPlan {
         let policies: &[_] = match layout.label {
             Some("site") => &[(4, 2)],
             // Nothing is destroyed in these runs.
-            _ if rng.hits(Rate::percent(25)) => &[(3, 1), (2, 1), (2, 1), (1, 1)],
+            _ if rng.hits(Rate::percent(25)) => &[(3, 1), (2, 1), (2, DEFAULT_MINIMUM), (1, 1)],
             _ => &[(3, 2), (3, 2), (3, 2), (2, 2)],
         };
         let reactors = if rng.hits(Rate::percent(30)) { 2 } else { 1 };

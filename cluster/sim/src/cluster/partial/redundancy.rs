@@ -1,1 +1,275 @@
-//! The loss of a node after a pause or a shutdown of another.
+//! The loss of a node after a pause or a shutdown of another, and the stand-ins that make it harmless.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_config::Bytes;
+use ashlar_sim::conformance::within;
+use ashlar_sim::{Crash, Failure, Report};
+use ashlar_state::NodeRole;
+use futures_lite::future::zip;
+
+use crate::cluster::directed::{Loss, Measured, Script, run, run_adjusted};
+use crate::host::Tolerance;
+use crate::nodes::Planted;
+use crate::nodes::machine::Machine;
+use crate::nodes::plan::{DEFAULT_MINIMUM, GroupPlan, NodePlan};
+
+/// The orders of 3 nodes.
+const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [1, 0, 2], [0, 2, 1], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
+
+fn two_replicas(nodes: &mut [NodePlan], group: &mut GroupPlan) {
+    (group.replicas, group.min_replicas) = (2, DEFAULT_MINIMUM);
+    // Frequent checkpoints leave map segments open.
+    nodes.iter_mut().for_each(|node| node.lanes.checkpoint_bytes = 96 << 10);
+}
+
+fn two_replicas_and_a_witness(nodes: &mut [NodePlan], group: &mut GroupPlan) {
+    two_replicas(nodes, group);
+    nodes[2].roles = &[NodeRole::Control];
+}
+
+impl Script {
+    /// Returns the owner, the other replica node, and the third node.
+    fn roles(&self) -> [Rc<Machine>; 3] {
+        let (owner, replica) = (self.owner(), self.replicas().remove(0));
+        let third = self.all_but(&[Rc::clone(&owner), Rc::clone(&replica)]).remove(0);
+        [owner, replica, third]
+    }
+
+    fn is_primary(&self, machine: &Machine) -> bool {
+        let nodes = self.group().replica_nodes;
+        nodes.into_iter().filter_map(|node| self.bed.machine_of(node)).any(|it| it.id == machine.id)
+    }
+
+    /// Writes and reads through `gateway`, regardless of errors, until `is_over`.
+    async fn load(&self, gateway: &Machine, is_over: &Cell<bool>) {
+        let (host, extent) = (self.host().await, self.volume.extents()[0].clone());
+        while !is_over.get() {
+            let link = self.link(&host, gateway).await;
+            while !is_over.get() {
+                let lba = self.bed.choose(extent.clone()).expect("the extent is not empty");
+                if link.write(lba).await.is_err() || link.read(lba).await.is_err() {
+                    break;
+                }
+                self.bed.sleep_below(Duration::from_millis(40)).await;
+            }
+        }
+    }
+
+    /// Lets hosts get errors from now on.
+    fn tolerate_errors(&self) {
+        self.volume.tolerance.set(Tolerance { path_errors: true, resent_writes: true, stale_reads: false });
+    }
+
+    async fn stop(&self, machine: &Machine) {
+        self.bed.in_time("shutting down", machine.shut_down()).await;
+        machine.crash(Crash::Power);
+    }
+}
+
+/// Interrupts one replica node of a default group with 2 replicas under load, and then loses another of the 3 nodes
+/// for good. The others must serve all data unaided.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn pause_then_loss(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
+    let measured = run_adjusted(test, seed, 3, planted, two_replicas, async move |script| {
+        let (bed, [owner, replica, third]) = (&script.bed, script.roles());
+        script.fill(&owner, 60).await;
+        let (paused, other) = if seed % 2 == 0 { (replica, owner) } else { (owner, replica) };
+        let (lost, gateway) = if seed % 5 == 4 { (third, other) } else { (other, third) };
+        let pause = Duration::from_millis([2_500, 500, 2_000, 1_400, 4_000][(seed / 2 % 5) as usize]);
+        script.tolerate_errors();
+        let (_disruption, is_over) = (bed.disrupt(), Cell::new(false));
+        let interrupt = async {
+            if seed % 3 < 2 {
+                return bed.pause(&paused, pause);
+            }
+            paused.crash(Crash::Power);
+            bed.sleep(pause).await;
+            paused.start();
+        };
+        let lose = async {
+            within(&bed.env, pause, bed.wait_until(|| !script.is_primary(&paused))).await;
+            // During the opening with the stand-in, before its rebuild, or at any later step.
+            let latest = Duration::from_millis([400, 60, 400, 4_000, 400, 60, 8_000][(seed % 7) as usize]);
+            bed.sleep_below(latest).await;
+            lost.crash(Crash::Power);
+        };
+        let faults = async {
+            bed.sleep(Duration::from_millis(300)).await;
+            zip(interrupt, lose).await;
+            bed.sleep(pause).await;
+            is_over.set(true);
+        };
+        zip(script.load(&gateway, &is_over), faults).await;
+        script.audit().await;
+        bed.in_time("writing after the loss", script.tenant.probe()).await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
+}
+
+/// Loses a replica node of a default group with 2 replicas. Hosts must continue on a stand-in.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn stand_in_for_a_lost_node(test: &str, seed: u64) -> Measured {
+    run_adjusted(test, seed, 3, Planted::default(), two_replicas, async move |script| {
+        let victim = Rc::clone(&script.roles()[(seed % 2) as usize]);
+        let loss = [Loss::Power, Loss::Crash, Loss::Pause, Loss::Partition][(seed / 2 % 4) as usize];
+        let probes = script.probes(&script.all_but(std::slice::from_ref(&victim))).await;
+        let check = async {
+            script.bed.sleep(Duration::from_millis(300)).await;
+            probes.progress().await;
+            script
+                .ensure("stand-in", !script.is_primary(&victim), "writes continue without a stand-in")
+                .await;
+        };
+        let outage = async {
+            zip(script.lose(&victim, loss), check).await;
+            script.bed.await_health().await;
+        };
+        let gap = probes.during(outage).await;
+        script.audit().await;
+        gap
+    })
+}
+
+/// Hangs the disk of a replica node, or the data reactors of the one that is not the owner. Its lease continues.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn stand_in_for_a_hung_node(test: &str, seed: u64) -> Measured {
+    run_adjusted(test, seed, 3, Planted::default(), two_replicas, async move |script| {
+        let [owner, replica, third] = script.roles();
+        let (victim, control) = (if seed % 3 == 2 { owner } else { replica }, &script.bed.control);
+        let probes = script.probes(&[third]).await;
+        let outage = async {
+            match seed % 3 {
+                1 => (0..victim.plan.reactors).for_each(|at| control.set_reactor_hung(victim.id, at, true)),
+                _ => victim.bays.disks().into_iter().for_each(|disk| control.set_disk_hung(disk, true)),
+            }
+            probes.progress().await;
+            script
+                .ensure("stand-in", !script.is_primary(&victim), "writes continue without a stand-in")
+                .await;
+            // The replica must not return to a node that still hangs.
+            script.bed.sleep(Duration::from_secs(3)).await;
+        };
+        probes.during(outage).await
+    })
+}
+
+/// Loses two replica nodes of a group with 3 replicas, in a cluster of 5. One of them may be the owner.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn stand_in_for_two_lost_nodes(test: &str, seed: u64) -> Measured {
+    run(test, seed, 5, Planted::default(), async move |script| {
+        let mut victims = script.replicas();
+        if seed % 2 == 1 {
+            victims[0] = script.owner();
+        }
+        let probes = script.probes(&script.all_but(&victims)).await;
+        let gap = probes.during(async { victims.iter().for_each(|it| it.crash(Crash::Power)) }).await;
+        script.audit().await;
+        gap
+    })
+}
+
+/// Checks that a node which returns soon gets its replica back before the stand-in has a full copy.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn short_outage(test: &str, seed: u64) -> Measured {
+    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        (group.replicas, group.min_replicas, group.lanes, group.is_thin) = (2, DEFAULT_MINIMUM, 1, true);
+        for node in nodes {
+            (node.lanes.checkpoint_bytes, node.repair.bandwidth) = (96 << 10, Some(Bytes::from_kib(32)));
+        }
+    };
+    run_adjusted(test, seed, 3, Planted::default(), adjust, async |script| {
+        let [owner, replica, _] = script.roles();
+        let ballast = script.ballast(2 << 20).await;
+        // The planner knows the size from the next usage report.
+        script.bed.sleep(Duration::from_secs(6)).await;
+        replica.crash(Crash::Power);
+        script.fill(&owner, 5).await;
+        script.ensure("stand-in", !script.is_primary(&replica), "writes continue without a stand-in").await;
+        replica.start();
+        script.bed.in_time("swapping back", script.bed.wait_until(|| script.is_primary(&replica))).await;
+        ballast.verify().await;
+        script.audit().await;
+        Duration::ZERO
+    })
+}
+
+/// Loses one of two storage nodes. Writes must continue on one replica, status must say so, and after the node's
+/// return they must need both replicas again.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn no_stand_in(test: &str, seed: u64) -> Measured {
+    run_adjusted(test, seed, 3, Planted::default(), two_replicas_and_a_witness, async move |script| {
+        let (bed, [owner, replica, _]) = (&script.bed, script.roles());
+        let (victim, other) = if seed % 2 == 0 { (replica, owner) } else { (owner, replica) };
+        let probes = script.probes(std::slice::from_ref(&other)).await;
+        let outage = async {
+            victim.crash(Crash::Power);
+            probes.progress().await;
+            victim.set_member(false);
+            let problem = bed.problem().await.unwrap_or_default();
+            victim.set_member(true);
+            let is_true = problem.starts_with("Degraded") && problem.contains("writing a single copy: 1");
+            script.ensure("status", is_true, problem).await;
+            victim.start();
+            bed.await_health().await;
+        };
+        let gap = probes.during(outage).await;
+        // A lane with a minimum of 1 would leave the paused node behind.
+        let (owner, replica) = (script.owner(), script.replicas().remove(0));
+        bed.pause(&replica, Duration::from_millis(600));
+        script.fill(&owner, 1).await;
+        owner.crash(Crash::Power);
+        script.tolerate_errors();
+        let _disruption = bed.disrupt();
+        script.audit().await;
+        gap
+    })
+}
+
+/// Shuts 3 nodes down one by one, and starts all but one replica node again. With `has_witness`, that node first
+/// serves reads alone for a while. No host writes, so the others must serve all data.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn shutdown_then_loss(test: &str, seed: u64, has_witness: bool) -> Measured {
+    let adjust = if has_witness { two_replicas_and_a_witness } else { two_replicas };
+    run_adjusted(test, seed, 3, Planted::default(), adjust, async move |script| {
+        let (bed, nodes) = (&script.bed, script.roles());
+        script.fill(&nodes[0], 60).await;
+        script.tolerate_errors();
+        let _disruption = bed.disrupt();
+        for at in ORDERS[(seed % 6) as usize] {
+            script.stop(&nodes[at]).await;
+            bed.sleep(Duration::from_secs(2)).await;
+        }
+        let at = ((seed + seed / 6) % 2) as usize;
+        let (lost, survivor) = (&nodes[at], &nodes[1 - at]);
+        nodes[2].start();
+        if has_witness {
+            lost.start();
+            script.audit().await;
+            // Long enough for a timed checkpoint.
+            bed.sleep(Duration::from_secs(11)).await;
+            script.stop(lost).await;
+        }
+        survivor.start();
+        script.audit().await;
+        bed.in_time("writing after the loss", script.tenant.probe()).await;
+        Duration::ZERO
+    })
+}

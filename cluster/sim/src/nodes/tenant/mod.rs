@@ -361,7 +361,8 @@ impl Tenant {
             compression: Some(self.plan.compression),
             replicas: Some(self.plan.replicas).filter(|_| is_first && self.plan.erasure_code.is_none()),
             erasure_code: self.plan.erasure_code.filter(|_| is_first),
-            min_replicas: is_first.then_some(self.plan.min_replicas),
+            min_replicas: Some(self.plan.min_replicas)
+                .filter(|min| is_first && *min != super::plan::DEFAULT_MINIMUM),
             failure_domain: is_first.then_some(domain),
             dedup: self.dedup.clone(),
             ..NewVolume::thin(VolumeId(self.operator.new_id()), name.clone())
