@@ -177,6 +177,7 @@ fn read_repair(section: &Section<'_, '_>, default: Repair) -> Repair {
         automatic: section.read("automatic", default.automatic, value::boolean),
         grace: section.read("grace", default.grace, value::time(DELAYS)),
         bandwidth: section.read("bandwidth", default.bandwidth, value::bandwidth),
+        device_timeout: section.read("device_timeout", default.device_timeout, value::time(DELAYS)),
     }
 }
 

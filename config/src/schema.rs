@@ -274,11 +274,18 @@ pub struct Repair {
     pub grace: Duration,
     /// `bandwidth`: bytes per second that this node copies for the groups that it owns. `None` is unlimited.
     pub bandwidth: Option<Bytes>,
+    /// `device_timeout`: how long a device may complete no I/O before it goes offline.
+    pub device_timeout: Duration,
 }
 
 impl Default for Repair {
     fn default() -> Self {
-        Self { automatic: true, grace: Duration::from_secs(600), bandwidth: Some(Bytes::from_mib(256)) }
+        Self {
+            automatic: true,
+            grace: Duration::from_secs(600),
+            bandwidth: Some(Bytes::from_mib(256)),
+            device_timeout: Duration::from_secs(10),
+        }
     }
 }
 

@@ -163,6 +163,10 @@ impl<E: Env, M: Machine> Driver<E, M> {
         node.lease()
     }
 
+    pub fn set_resigned(&self, has_resigned: bool) {
+        self.node.borrow_mut().set_resigned(has_resigned);
+    }
+
     pub async fn lease_changed(&self, known: Option<Lease>) {
         let current = || self.check_running().ok().and_then(|()| self.with_node(Node::lease));
         self.activity.wait_until(|| current() != known).await;

@@ -194,6 +194,11 @@ impl<E: Env, M: Machine> Member<E, M> {
         self.driver.lease()
     }
 
+    /// Sets whether this node lets its lease lapse and asks for no new incarnation. It keeps its role in Raft.
+    pub fn set_resigned(&self, has_resigned: bool) {
+        self.driver.set_resigned(has_resigned);
+    }
+
     /// Waits until the latest lease differs from `known`: it was granted, renewed or revoked.
     pub async fn lease_changed(&self, known: Option<Lease>) {
         self.driver.lease_changed(known).await;

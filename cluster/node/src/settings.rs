@@ -43,6 +43,8 @@ ashlar_env::planted_bugs! {
         skip_confirmation,
         /// Startup deletes the lanes that the local control state does not list, although that may lag.
         delete_on_lagging_state,
+        /// An owner that makes no progress neither hands its groups over nor resigns.
+        never_hand_over,
     }
 }
 

@@ -32,6 +32,51 @@ struct Shared<E, V> {
 struct Running {
     count: Cell<usize>,
     drained: WaitList,
+    reads: Tally,
+    writes: Tally,
+}
+
+/// How one kind of operation has fared during an interval.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Flow {
+    /// None has ended, and none is running.
+    #[default]
+    Idle,
+    /// Some have ended, and none with [`VolumeError::NotServed`].
+    Moving,
+    /// Some have ended with that error, or none has ended although some are running.
+    Stuck,
+}
+
+/// How the operations behind a gate have fared during an interval.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// The reads.
+    pub reads: Flow,
+    /// The operations that change blocks.
+    pub writes: Flow,
+}
+
+/// The running operations of one kind, and the worst outcome in the current interval.
+#[derive(Default)]
+struct Tally {
+    running: Cell<usize>,
+    outcome: Cell<Flow>,
+}
+
+impl Tally {
+    fn end(&self, result: &Result<Outcome, VolumeError>) {
+        self.running.update(|count| count - 1);
+        let is_stuck = matches!(result, Err(VolumeError::NotServed)) || self.outcome.get() == Flow::Stuck;
+        self.outcome.set(if is_stuck { Flow::Stuck } else { Flow::Moving });
+    }
+
+    fn take(&self) -> Flow {
+        match self.outcome.take() {
+            Flow::Idle if self.running.get() > 0 => Flow::Stuck,
+            outcome => outcome,
+        }
+    }
 }
 
 impl Running {
@@ -107,6 +152,12 @@ impl<E, V> Gated<E, V> {
         self.0.running.drained.notify();
     }
 
+    /// Returns the progress since the last call, including that of replaced gates.
+    #[must_use]
+    pub fn take_progress(&self) -> Progress {
+        Progress { reads: self.0.running.reads.take(), writes: self.0.running.writes.take() }
+    }
+
     /// Waits until no operation is running.
     pub async fn drained(&self) {
         self.0.running.drained.wait_until(|| self.0.running.count.get() == 0).await;
@@ -126,8 +177,14 @@ impl<E: Env, V: Volume> Start for Gated<E, V> {
             if gate.is_closed.get() || !gate.admits_writes.get() && operation.is_write() {
                 return Err(VolumeError::NotServed);
             }
+            let tally = match operation {
+                Operation::Read { .. } => Some(&gate.running.reads),
+                _ => operation.is_write().then_some(&gate.running.writes),
+            };
             gate.running.begin();
+            tally.inspect(|it| it.running.update(|count| count + 1));
             let result = gate.volume.execute(issuer, operation).await;
+            tally.inspect(|it| it.end(&result));
             gate.running.end();
             result
         };

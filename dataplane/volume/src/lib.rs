@@ -32,7 +32,7 @@ mod switch;
 mod watched;
 
 pub use any::{AnyVolume, OperationFuture, Start};
-pub use gated::{Gated, WriteGated};
+pub use gated::{Flow, Gated, Progress, WriteGated};
 pub use leased::{Lease, LeasePublisher, Leased};
 pub use null::Null;
 pub use observed::{Observed, Symptom};

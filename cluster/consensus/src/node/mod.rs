@@ -113,6 +113,7 @@ pub struct Node<M: StateMachine> {
     proposals: Proposals,
     reads: Reads,
     holder: Holder,
+    has_resigned: bool,
     grantor: Grantor,
     receiver: Receiver,
     /// Messages from this node to itself, in its roles as proposer, holder or voter.
@@ -178,6 +179,7 @@ impl<M: StateMachine> Node<M> {
             proposals: Proposals::new(identity.node, identity.boot),
             reads: Reads::new(identity.boot),
             holder: Holder::default(),
+            has_resigned: false,
             receiver: Receiver::default(),
             loopback: VecDeque::new(),
             outbox: VecDeque::new(),
@@ -278,6 +280,11 @@ impl<M: StateMachine> Node<M> {
             self.request_lease();
             self.advance();
         }
+    }
+
+    /// Sets whether this node lets its lease lapse and asks for no new incarnation. It keeps its role in Raft.
+    pub fn set_resigned(&mut self, has_resigned: bool) {
+        self.has_resigned = has_resigned;
     }
 
     /// Returns the latest lease of this process, which may have expired. An expired lease may be renewed
@@ -467,6 +474,9 @@ impl<M: StateMachine> Node<M> {
 
     /// Renews the lease, or asks for a new incarnation once the previous one has ended.
     fn request_lease(&mut self) {
+        if self.has_resigned {
+            return;
+        }
         let now = self.timer.now;
         if let Some(Lease { incarnation, expires }) = self.holder.lease() {
             let request = Message::LeaseRequest {

@@ -1,4 +1,5 @@
-//! The node's lease and the reassignments of groups, published as soon as Raft has them.
+//! The node's lease and the reassignments of groups, published as soon as Raft has them, and the data plane's
+//! fitness to hold that lease.
 //!
 //! The data plane gets all other changes from the reconciler, which may be waiting for a hung disk.
 
@@ -9,10 +10,12 @@ use std::time::Duration;
 
 use futures_lite::FutureExt;
 
+use super::ControlHandle;
 use super::machine::Transition;
+use super::peer::Request;
 use super::replica::Replica;
 use ashlar_env::{Env, Instant};
-use ashlar_state::{Event, GroupId};
+use ashlar_state::{ApiErrorKind, Event, GroupId, NodeId, Reason};
 
 /// Maximum number of groups that are listed individually.
 const GROUPS_MAX: usize = 4096;
@@ -27,6 +30,59 @@ pub struct NodeLease {
     pub incarnation: u64,
     /// The time until which no other node can take over, on the node's clock. It may have passed.
     pub expires: Instant,
+}
+
+/// What the data plane knows about its own ability to serve.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Fitness {
+    /// What keeps it from serving, with advice for the operator.
+    pub problem: Option<String>,
+    /// True if the problem is a hung reactor, so that no request to the data plane completes.
+    pub is_hung: bool,
+    /// True while the node renews no lease, so that other nodes take over its groups.
+    pub has_resigned: bool,
+}
+
+impl Fitness {
+    /// Returns the warning for the operator, if there is one.
+    pub(super) fn warning(&self) -> Option<String> {
+        let waiting =
+            "it gave up its lease because it could not serve I/O, and takes a new one within a minute";
+        self.problem.clone().or_else(|| self.has_resigned.then(|| waiting.to_owned()))
+    }
+}
+
+impl ControlHandle {
+    /// Returns the value of the last [`ControlHandle::set_fitness`].
+    pub fn fitness(&self) -> Fitness {
+        self.ownership().latest().fitness.clone()
+    }
+
+    /// Publishes the fitness of this node's data plane.
+    pub fn set_fitness(&self, fitness: Fitness) {
+        if self.fitness() != fitness {
+            self.ownership().latest().fitness = fitness;
+            self.notify();
+        }
+    }
+
+    /// Returns true if `node` answers, is ready, and knows of no problem of its own.
+    pub async fn is_fit(&self, node: NodeId) -> bool {
+        self.ask(node, Request::Probe).await.is_ok()
+    }
+
+    /// Waits until this node's data plane hangs, and returns the error for the requests that wait for it.
+    pub(super) async fn hung(&self) -> Reason {
+        let problem = self.wait_for(|| Some(self.fitness()).filter(|it| it.is_hung)?.problem).await;
+        self.local_problem(&problem)
+    }
+
+    /// Returns the error for a request that fails because of `problem`.
+    pub(super) fn local_problem(&self, problem: &str) -> Reason {
+        let state = self.state();
+        let name = state.node_name(state.local_node());
+        Reason::new(ApiErrorKind::Unavailable, format!("on node {name}, {problem}"))
+    }
 }
 
 /// The groups whose assignment may have changed.
@@ -49,6 +105,7 @@ pub struct OwnershipFeed {
 struct Latest {
     lease: Option<NodeLease>,
     changes: OwnershipChanges,
+    fitness: Fitness,
 }
 
 impl OwnershipFeed {
@@ -101,10 +158,12 @@ impl OwnershipFeed {
     }
 }
 
-/// Publishes each grant, renewal and revocation of the member's lease.
+/// Publishes each grant, renewal and revocation of the member's lease, and tells the member of resignations.
 pub(super) async fn publish_lease<E: Env>(replica: &Replica<E>) -> Infallible {
     let (member, handle) = (replica.member(), replica.handle());
     loop {
+        let has_resigned = handle.fitness().has_resigned;
+        member.set_resigned(has_resigned);
         let lease = member.lease();
         let feed = handle.ownership();
         feed.latest().lease =
@@ -116,6 +175,7 @@ pub(super) async fn publish_lease<E: Env>(replica: &Replica<E>) -> Infallible {
             handle.wait_for(|| needs_renewal().then_some(())).await;
             replica.sleep(RENEWAL_INTERVAL).await;
         };
-        member.lease_changed(lease).or(renewal).await;
+        let resignation = handle.wait_for(|| (handle.fitness().has_resigned != has_resigned).then_some(()));
+        member.lease_changed(lease).or(renewal).or(resignation).await;
     }
 }

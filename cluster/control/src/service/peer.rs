@@ -45,7 +45,8 @@ const PAGED_REPLIES_MAX: usize = 16;
 pub(super) enum Request {
     /// Waits until the data plane reflects the caller's state.
     Reconcile,
-    /// Succeeds if the node is ready, has caught up with the caller, and can write its control state.
+    /// Succeeds if the node is ready, has caught up with the caller, can write its control state, and its data
+    /// plane reports no problem.
     Probe,
     Live(Scope),
     /// Returns for how long the node has seen others not working.
@@ -96,6 +97,19 @@ pub(super) enum Request {
 }
 
 impl Request {
+    /// Returns true if the request fails while a data reactor hangs, instead of waiting for it.
+    fn ends_with_hang(&self) -> bool {
+        // The others need no reactor, or could still take effect.
+        matches!(
+            self,
+            Self::Reconcile
+                | Self::Live(_)
+                | Self::AwaitGroup { .. }
+                | Self::Diff(_)
+                | Self::SnapshotSpace { .. }
+        )
+    }
+
     /// Returns the time limit on a remote node.
     fn timeout(&self) -> Duration {
         match self {
@@ -240,7 +254,7 @@ impl<'a, E: Env> Peers<'a, E> {
         request: Request,
     ) -> Result<Response, Reason> {
         if node == self.replica.id() {
-            return self.execute(control, request).await;
+            return self.unless_hung(request.ends_with_hang(), self.execute(control, request)).await;
         }
         let lost = async {
             loop {
@@ -327,6 +341,7 @@ impl<'a, E: Env> Peers<'a, E> {
             let cause = format!("node {} is {}", name(), control.phase().as_str());
             return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry when the node is ready"));
         }
+        let ends_with_hang = request.ends_with_hang();
         let executed = async {
             match request {
                 Request::Reconcile => self.replica.reconciled(applied).await,
@@ -334,11 +349,26 @@ impl<'a, E: Env> Peers<'a, E> {
             }
             self.execute(control, request).await
         };
-        self.replica.timeout(timeout, executed).await.unwrap_or_else(|| {
+        self.replica.timeout(timeout, self.unless_hung(ends_with_hang, executed)).await.unwrap_or_else(|| {
             let mut cause = format!("node {} did not answer within {} s", name(), timeout.as_secs());
             cause.extend(self.replica.store_warning().map(|warning| format!("; {warning}")));
             Err(Reason::new(ApiErrorKind::Unavailable, cause))
         })
+    }
+
+    /// Runs `work`. If `ends_with_hang`, fails as soon as a data reactor hangs.
+    async fn unless_hung(
+        &self,
+        ends_with_hang: bool,
+        work: impl Future<Output = Result<Response, Reason>>,
+    ) -> Result<Response, Reason> {
+        let hung = async {
+            if !ends_with_hang {
+                std::future::pending::<()>().await;
+            }
+            Err(self.replica.handle().hung().await)
+        };
+        hung.or(work).await
     }
 
     async fn execute(&self, control: &ControlHandle, request: Request) -> Result<Response, Reason> {
@@ -348,11 +378,11 @@ impl<'a, E: Env> Peers<'a, E> {
             Request::Outages => Response::Outages(self.healer.outages()),
             Request::Wrap(action) => Response::Wrapped(Box::new(wrap(self.replica, *action).await?)),
             Request::Probe => {
-                let Some(error) = self.replica.member().status().storage_error else {
-                    return Ok(Response::Done);
-                };
-                let name = control.state().node_name(self.replica.id());
-                return Err(Reason::new(ApiErrorKind::Unavailable, format!("on node {name}, {error}")));
+                let error = self.replica.member().status().storage_error.map(|error| error.to_string());
+                match error.or_else(|| control.fitness().problem) {
+                    Some(problem) => return Err(control.local_problem(&problem)),
+                    None => Response::Done,
+                }
             }
             Request::Live(scope) => {
                 let state = control.state();
@@ -365,6 +395,7 @@ impl<'a, E: Env> Peers<'a, E> {
                 live.io.retain(|volume, _| scope.has_volume(*volume));
                 live.warnings.extend(control.metrics().credentials().warnings());
                 live.warnings.extend(self.replica.store_warning());
+                live.impairments.extend(control.fitness().warning());
                 live.healing = self.healer.report();
                 Response::Live(Box::new(live))
             }

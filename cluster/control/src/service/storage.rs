@@ -230,7 +230,7 @@ pub trait Storage {
         Box::pin(async {})
     }
 
-    /// Durably records the state generation on the devices.
+    /// Records the state generation on the devices. Does not wait for long if they hang.
     fn record_generation(&self, generation: StateGeneration) -> LocalBoxFuture<'_, ()> {
         let _ = generation;
         Box::pin(async {})

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_channel::oneshot;
+use futures_lite::future::{or, zip};
 
 use super::Applied;
 use super::handle::{Job, stopping};
@@ -155,7 +156,7 @@ impl<'a, E: Env> Submitter<'a, E> {
             self.command(&state, action, node, actor, request).await?
         };
         // A repeated revocation changes nothing, but the first one may not have been confirmed.
-        if let Some(revocation) = revocation {
+        if let Some(revocation) = &revocation {
             revocation.confirm(self.replica, self.peers, request).await?;
         }
         let Some(transition) = transition else { return Ok(self.unchanged()) };
@@ -164,7 +165,11 @@ impl<'a, E: Env> Submitter<'a, E> {
         let mut others = if is_report { BTreeSet::new() } else { self.replica.reachable_nodes() };
         others.remove(&self.replica.id());
         let others = join(others.into_iter().map(|node| self.peers.ask(node, Request::Reconcile)));
-        futures_lite::future::zip(self.replica.reconciled(transition.state.applied()), others).await;
+        let (reconciled, _) = zip(self.reconciled(transition.state.applied()), others).await;
+        if let (Err(reason), Some(_)) = (reconciled, revocation) {
+            let impact = "the change was committed, but this node may still admit hosts as before";
+            return Err(reason.into_error(request).impact(impact));
+        }
         if transition.events.iter().any(|event| matches!(event, Event::GroupsReassigned { .. }))
             && let Some(group) = reopened.and_then(|name| transition.state.groups().get(&name))
         {
@@ -174,6 +179,15 @@ impl<'a, E: Env> Submitter<'a, E> {
             served.await.map_err(|reason| reason.into_error(request).impact(impact))?;
         }
         Ok(applied(transition))
+    }
+
+    /// Waits until this node's data plane reflects the state with this [`State::applied`]. Fails if it hangs.
+    async fn reconciled(&self, applied: u64) -> Result<(), Reason> {
+        let reconciled = async {
+            self.replica.reconciled(applied).await;
+            Ok(())
+        };
+        or(reconciled, async { Err(self.replica.handle().hung().await) }).await
     }
 
     /// Passes a report about this node's own disks to the reconciler. Returns `None` if it changes nothing.
@@ -214,7 +228,7 @@ impl<'a, E: Env> Submitter<'a, E> {
                 let IntentResult { applied, result } = self.await_intent(intent, node, request).await?;
                 // After a failure too, so that a disk which this node opened for the action is closed again.
                 if node == self.replica.id() {
-                    self.replica.reconciled(applied).await;
+                    let _ = self.reconciled(applied).await;
                 }
                 result.map(Some)
             }

@@ -139,7 +139,8 @@ impl<P: Platform> Monitor<P> {
     async fn reopen_missing(&self) {
         let state = self.control.state();
         let devices = self.storage.missing_devices().into_iter().filter_map(|id| state.devices().get(&id));
-        let devices = devices.filter(|device| device.is_open()).map(RecordedDisk::Device);
+        let devices = devices.filter(|device| device.is_open() && !self.storage.is_device_hung(device.id));
+        let devices = devices.map(RecordedDisk::Device);
         let volumes = self.volumes.missing_images().into_iter();
         let volumes = volumes.filter_map(|id| state.volumes().get(&ashlar_state::VolumeId(id.0)));
         let wanted: Vec<_> = devices.chain(volumes.filter_map(RecordedDisk::image)).collect();

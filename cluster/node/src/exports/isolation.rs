@@ -19,6 +19,9 @@ const ISOLATION_DELAY: Duration = Duration::from_millis(600);
 /// How long the first lease may take. After a crash, that of the previous process has to end first.
 const STARTUP_DELAY: Duration = Duration::from_secs(5);
 
+/// How long the failing of operations waits for the new path states, which a hung reactor delays indefinitely.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(500);
+
 pub(super) const WARNING: &str =
     "the node has no lease; its paths to shared groups and to other nodes' volumes are inaccessible";
 
@@ -70,9 +73,16 @@ impl<P: Platform> Exports<P> {
         if !is_isolated {
             self.reactors.set_isolated(false).await;
         }
-        self.update_targets().await;
-        if is_isolated {
-            self.reactors.set_isolated(true).await;
+        if !is_isolated {
+            return self.update_targets().await;
         }
+        let overdue = async {
+            let env = self.platform.env();
+            env.sleep_until(env.now().plus(ANNOUNCEMENT_TIMEOUT)).await;
+            self.reactors.set_isolated(true).await;
+            std::future::pending().await
+        };
+        or(self.update_targets(), overdue).await;
+        self.reactors.set_isolated(true).await;
     }
 }

@@ -6,7 +6,7 @@
 use std::future::{Future, poll_fn};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Poll;
 
 use ashlar_env::spawn::yield_now;
@@ -56,6 +56,8 @@ struct Signals {
     receiver: AtomicWaker,
     has_space: Event,
     is_closed: AtomicBool,
+    /// The number of batches of jobs that the reactor has run.
+    batches: AtomicU64,
 }
 
 /// A handle to all data reactors of a node, for use on any reactor. Clones are cheap.
@@ -157,6 +159,16 @@ impl<P: Platform> Reactors<P> {
         is_sent
     }
 
+    /// Returns a number that a responsive reactor changes soon after this call, or `None` if it has stopped.
+    pub fn ping(&self, id: ReactorId) -> Option<u64> {
+        let (sender, signals) = &self.queues[usize::from(id.0)];
+        let batches = signals.batches.load(Ordering::SeqCst);
+        if sender.is_empty() {
+            self.notify(id, drop);
+        }
+        (!signals.is_closed.load(Ordering::SeqCst)).then_some(batches)
+    }
+
     /// Queues `job` once there is space. Drops it if the reactor has stopped.
     async fn send(self, id: ReactorId, job: Job<P>) {
         let (sender, signals) = &self.queues[usize::from(id.0)];
@@ -188,6 +200,7 @@ impl<P: Platform> Inbox<P> {
             })
             .await;
             self.jobs.try_iter().take(BATCH_MAX).for_each(|job| job(Rc::clone(&reactor)));
+            self.signals.batches.fetch_add(1, Ordering::SeqCst);
             self.signals.has_space.notify(usize::MAX);
             yield_now().await;
         }

@@ -3,6 +3,7 @@
 mod calls;
 mod claims;
 pub(crate) mod disk;
+mod echo;
 mod hosts;
 mod message;
 mod parents;
@@ -40,6 +41,7 @@ use ashlar_volume::{Lease, Symptom};
 pub(crate) use self::calls::{Inbox, Reactors, Stopped};
 pub(crate) use self::claims::{Claim, Claims, Writer};
 pub(crate) use self::disk::{LogDisk, NodeDisk};
+use self::echo::Echo;
 pub use self::message::Message;
 pub(crate) use self::peers::{PeerSetup, Peers, open_data_port};
 use self::port_groups::PortGroupChanges;
@@ -127,6 +129,7 @@ pub(crate) struct Reactor<P: Platform> {
     engine: Rc<Engine<P>>,
     control: ControlHandle,
     peers: Rc<Peers<P::Env>>,
+    echo: Echo<P::Env>,
     /// Wakes the task that follows the control state. A node without peers leaves it asleep.
     follow: Rc<Follow>,
 }
@@ -222,6 +225,7 @@ impl<P: Platform> Reactor<P> {
             volumes,
             engine,
             control,
+            echo: Echo::start(env, &peers),
             peers,
             follow: Rc::default(),
         });

@@ -16,7 +16,7 @@ use ashlar_peer::{
 use ashlar_state::{NodeId, State};
 
 use super::routing::has_peers;
-use super::{Reactor, Reactors};
+use super::{Reactor, Reactors, echo};
 use crate::platform::Platform;
 use crate::storage::lane_call_service;
 
@@ -32,7 +32,11 @@ const HANDOVERS_MAX: usize = 64;
 
 /// Returns the services that every data reactor offers.
 fn services(encryption: Encryption) -> Vec<Service> {
-    let mut services = vec![ashlar_replication::service(encryption), lane_call_service(encryption)];
+    let mut services = vec![
+        ashlar_replication::service(encryption),
+        lane_call_service(encryption),
+        echo::service(encryption),
+    ];
     services.extend(ashlar_forwarding::services(encryption));
     services
 }

@@ -18,7 +18,7 @@ use ashlar_state::{self as state, Backing, NodeId, State};
 use ashlar_volume::qos::{Limited, Throttle};
 use ashlar_volume::striped::info_of;
 use ashlar_volume::{
-    AnyVolume, Gated, Lease, Leased, Observed, OneOf, Switch, Symptom, Watched, Watcher, volume_info,
+    AnyVolume, Gated, Lease, Leased, Observed, OneOf, Progress, Switch, Symptom, Watched, Watcher, volume_info,
 };
 use futures_lite::future::or;
 
@@ -267,6 +267,13 @@ impl<P: Platform> Routing<P> {
         let serving = self.serving.borrow();
         let served = serving.iter().filter(|(_, it)| it.handle.is_some());
         served.filter_map(|(id, it)| Some((*id, it.gate.as_ref()?.volume().delay()?))).collect()
+    }
+
+    /// Returns the progress of the volumes at home on this reactor that were not idle since the last call.
+    pub fn take_progress(&self) -> Vec<(VolumeId, Progress)> {
+        let serving = self.serving.borrow();
+        let all = serving.iter().filter_map(|(id, it)| Some((*id, it.gate.as_ref()?.take_progress())));
+        all.filter(|(_, progress)| *progress != Progress::default()).collect()
     }
 
     /// Starts no more operations on this node's open volume.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ashlar_env::join::join;
 use ashlar_env::units::VolumeId;
-use ashlar_volume::Lease;
+use ashlar_volume::{Lease, Progress};
 
 use super::{Reactor, Reactors};
 use crate::platform::Platform;
@@ -57,12 +57,18 @@ impl<P: Platform> Reactors<P> {
     /// Sets whether the node is cut off from its cluster. Operations on shared groups, and on those of other
     /// nodes, then fail at once.
     pub async fn set_isolated(&self, is_isolated: bool) {
-        self.run_on_all(move |it| it.volumes().routing().set_isolated(is_isolated)).await;
+        join(self.ids().map(|id| self.run(id, move |it| it.volumes().routing().set_isolated(is_isolated))))
+            .await;
     }
 
     /// Returns the reads and writes of the served volumes since the last call, by gateway. `None` is this node.
     pub async fn take_traffic(&self) -> Vec<(VolumeId, Option<ashlar_peer::NodeId>, u64)> {
         self.run_on_all(|it| it.volumes().routing().owner().take_traffic()).await.concat()
+    }
+
+    /// Returns the progress of the served volumes that were not idle since the last call.
+    pub async fn take_progress(&self) -> Vec<(VolumeId, Progress)> {
+        self.run_on_all(|it| it.volumes().routing().take_progress()).await.concat()
     }
 
     /// Runs `task` for each volume, on all reactors concurrently.

@@ -72,6 +72,9 @@ impl<P: Platform> SharedGroups<P> {
 
     async fn release_shared(&self, group: &Group, mode: CloseMode) -> Result<(), Reason> {
         let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
+        if task.is_stalled() && mode == CloseMode::Checkpoint {
+            return self.close_and_hold(&task, group.epoch, CloseMode::Abandon).await;
+        }
         if task.is_open() {
             let prepared = self.host.storage.shared().prepare_close(group.id, mode);
             let prepared = within(&self.host.env, RELEASE_TIMEOUT, prepared).await;

@@ -11,11 +11,13 @@
 //! | `admission` | the order in which groups are recovered |
 //! | `handover` | planned moves, changes of the replicas and members, and the evacuation at shutdown |
 //! | `locality` | following a host to the node at which its I/O arrives |
-//! | `stalls` | handing over the groups that this node cannot open |
+//! | `stalls` | handing over the groups that this node cannot open, or whose I/O is stuck |
+//! | `resignation` | giving up the lease if a reactor hangs, the node is cut off, or no handover completes |
 
 mod admission;
 mod handover;
 mod locality;
+mod resignation;
 mod stalls;
 mod task;
 
@@ -54,6 +56,8 @@ pub(crate) struct SharedGroups<P: Platform> {
     is_started: Cell<bool>,
     have_paths_changed: Cell<bool>,
     paths_changed: WaitList,
+    /// Set when stalled groups cannot be handed over, until the next decision on a resignation.
+    are_handovers_blocked: Cell<bool>,
     planted: Planted,
 }
 
@@ -67,8 +71,17 @@ impl<P: Platform> SharedGroups<P> {
         planted: Planted,
     ) -> Rc<Self> {
         let host = Rc::new(Host::new(env, control, reactors, storage, volumes));
-        let (tasks, is_started, have_paths_changed, paths_changed) = Default::default();
-        Rc::new(Self { host, tasks, is_started, have_paths_changed, paths_changed, planted })
+        let (tasks, is_started, have_paths_changed, paths_changed, are_handovers_blocked) =
+            Default::default();
+        Rc::new(Self {
+            host,
+            tasks,
+            is_started,
+            have_paths_changed,
+            paths_changed,
+            are_handovers_blocked,
+            planted,
+        })
     }
 
     /// Starts to follow the lease and the control state. The devices must be open.
@@ -76,7 +89,10 @@ impl<P: Platform> SharedGroups<P> {
         self.is_started.set(true);
         self.host.env.spawn(Rc::clone(self).follow_lease());
         self.host.env.spawn(Rc::clone(self).follow_assignments());
-        self.host.env.spawn(Rc::clone(self).watch_stalls());
+        if !self.planted.never_hand_over() {
+            self.host.env.spawn(Rc::clone(self).watch_stalls());
+            self.host.env.spawn(Rc::clone(self).watch_fitness());
+        }
         if placement.follow_hosts {
             self.host.env.spawn(Rc::clone(self).follow_hosts(placement.follow_after));
         }

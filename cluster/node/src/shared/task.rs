@@ -208,13 +208,15 @@ pub(super) struct Task {
     /// The number of recoveries that have begun.
     recoveries: Cell<u64>,
     attempts: Cell<Option<(Tenure, Attempts)>>,
+    /// True while the group is handed over because it makes no progress.
+    is_stalled: Cell<bool>,
     changed: WaitList,
 }
 
 impl Task {
     pub fn new(id: GroupId) -> Self {
         let (requested, served, hold, released, have_replicas_changed, changed) = Default::default();
-        let (open_epoch, recoveries, attempts) = Default::default();
+        let (open_epoch, recoveries, attempts, is_stalled) = Default::default();
         Self {
             id,
             requested,
@@ -225,6 +227,7 @@ impl Task {
             open_epoch,
             recoveries,
             attempts,
+            is_stalled,
             changed,
         }
     }
@@ -245,6 +248,15 @@ impl Task {
         let attempts = attempts.observe(&host.control.state(), self.id, host.env.now());
         self.attempts.set(Some((tenure, attempts)));
         (self.wanted(host)?.0 == tenure && host.check_nodes(self.id).is_ok()).then_some(attempts)
+    }
+
+    /// Returns true if no checkpoint can be expected to complete.
+    pub fn is_stalled(&self) -> bool {
+        self.is_stalled.get()
+    }
+
+    pub fn set_stalled(&self, is_stalled: bool) {
+        self.is_stalled.set(is_stalled);
     }
 
     /// Requests another pass.

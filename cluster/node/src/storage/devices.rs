@@ -3,12 +3,13 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, DiskContents};
 use ashlar_engine::store::OpenError;
-use ashlar_env::ReactorId;
+use ashlar_env::{Clock, ReactorId};
 use ashlar_state::{
-    Action, ApiErrorKind, Device, DeviceState, DiskIdentity, Group, NewDevice, Reason, State,
+    Action, ApiErrorKind, Device, DeviceState, DiskIdentity, Group, GroupId, NewDevice, Reason, State,
 };
 use uuid::Uuid;
 
@@ -17,9 +18,17 @@ use super::groups::Groups;
 use super::ownership::{self, lane_keys};
 use super::placement::DevicePlacement;
 use super::shared::SharedLanes;
-use crate::disks::{Disks, Wait};
+use crate::disks::{Disks, POLL_INTERVAL, Wait};
 use crate::platform::{OpenDisk, Platform, is_pci_path};
 use crate::reactor::Stopped;
+
+/// How much longer a device may hang if it has data that no other node can serve. Giving up on it can turn a pause
+/// into errors.
+const LOCAL_DATA_FACTOR: u32 = 3;
+
+/// The fault of a device that was abandoned because it hung.
+const HUNG: &str = "the disk stopped completing I/O; it comes back online by itself once it responds again. \
+     Check the kernel log, and replace the disk if it stays offline";
 
 /// The devices that could not be opened or were hot-removed, each with the cause. Clones share state.
 #[derive(Clone, Default)]
@@ -67,6 +76,8 @@ pub(super) struct Devices<P: Platform> {
     control: ControlHandle,
     missing: MissingDevices,
     placement: RefCell<DevicePlacement>,
+    /// The abandoned devices that have I/O outstanding.
+    hung: RefCell<BTreeSet<Uuid>>,
 }
 
 impl<P: Platform> Devices<P> {
@@ -79,7 +90,51 @@ impl<P: Platform> Devices<P> {
         missing: MissingDevices,
     ) -> Self {
         let placement = RefCell::new(DevicePlacement::new(dispatcher.reactors().count()));
-        Self { dispatcher, disks, groups, shared, control, missing, placement }
+        Self { dispatcher, disks, groups, shared, control, missing, placement, hung: RefCell::default() }
+    }
+
+    /// Abandons the devices that complete no I/O for `timeout`, until the data reactors stop. It waits for no intent,
+    /// because that may be waiting for such a device.
+    pub async fn watch_hangs(&self, clock: &impl Clock, timeout: Duration) -> Result<(), Stopped> {
+        loop {
+            clock.sleep_until(clock.now().plus(POLL_INTERVAL)).await;
+            // A reactor that hangs may be the driver of a healthy device.
+            if self.control.fitness().is_hung || ownership::devices(&self.control.state()).next().is_none() {
+                continue;
+            }
+            let polled = self.dispatcher.on_pool(async |pool| {
+                pool.tick();
+                (pool.stalled_devices(), pool.hung_devices())
+            });
+            let (stalled, hung) = polled.await?;
+            self.hung.replace(hung);
+            for (id, ticks) in stalled {
+                let time = POLL_INTERVAL * ticks as u32;
+                if time >= timeout * LOCAL_DATA_FACTOR
+                    || (time >= timeout && !self.may_have_local_data(id).await?)
+                {
+                    tracing::error!(device = %id, "device has made no progress for {time:?}; failing its I/O");
+                    self.hung.borrow_mut().insert(id);
+                    self.dispatcher.on_pool(async move |pool| pool.abandon(id)).await?;
+                }
+            }
+        }
+    }
+
+    /// Returns true if a device has data of a group that has no replica on another node, or is still being opened.
+    async fn may_have_local_data(&self, id: Uuid) -> Result<bool, Stopped> {
+        let lanes = self.dispatcher.on_pool(async move |pool| {
+            pool.stores().iter().any(|store| store.device() == id).then(|| pool.chunks().lanes_on(id))
+        });
+        let Some(lanes) = lanes.await? else { return Ok(true) };
+        let state = self.control.state();
+        let mut groups = lanes.iter().filter_map(|key| state.group_of_lane(GroupId(key.0)));
+        Ok(groups.any(|(_, group)| !group.is_shared() || group.policy.replicas == 1))
+    }
+
+    /// Returns true if a device cannot be opened yet, because writes from before its hang may still take effect.
+    pub fn is_hung(&self, id: Uuid) -> bool {
+        self.hung.borrow().contains(&id)
     }
 
     /// Opens the devices of `state` at startup, except those already marked missing. A device that cannot be
@@ -161,6 +216,10 @@ impl<P: Platform> Devices<P> {
 
     /// Continues without a hot-removed device. Replicated groups stay online if their other replicas suffice.
     pub async fn lose(&self, state: &State, id: Uuid) -> Result<(), Reason> {
+        let cause = match self.is_hung(id) {
+            true => HUNG,
+            false => "the disk was hot-removed; its data becomes available again when it returns",
+        };
         self.groups.invalidate_inventory();
         self.shared.wait_for_recoveries().await;
         for group in self.groups_on(state, id).await? {
@@ -171,7 +230,6 @@ impl<P: Platform> Devices<P> {
         self.detach(id).await?;
         self.disks.unregister(id);
         let _ = self.groups.close_unreachable().await;
-        let cause = "the disk was hot-removed; its data becomes available again when it returns";
         tracing::error!(device = %id, "device is offline: {cause}");
         self.missing.insert(id, cause.to_owned());
         Ok(())
@@ -204,6 +262,9 @@ impl<P: Platform> Devices<P> {
     /// Opens a missing device and adds it to the pool.
     async fn rejoin(&self, device: &Device) -> Result<(), Reason> {
         let (id, has_failed) = (device.id, device.state == DeviceState::Failed);
+        if self.is_hung(id) {
+            return Err(Reason::new(ApiErrorKind::Unavailable, HUNG));
+        }
         let disk = self.disks.open_device(&device.path, Wait::ForClose).await?;
         self.disks.register(id, &disk);
         let (handle, driver) = (disk.clone(), self.driver_of(id, &disk));

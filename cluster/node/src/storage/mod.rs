@@ -51,6 +51,7 @@ mod warnings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ashlar_control::service::{
     CheckedGroup, ControlHandle, Diff, DiffQuery, DiskContents, Live, LiveStorage, LocalBoxFuture, LogClone,
@@ -96,7 +97,8 @@ pub(crate) struct NodeStorage<P: Platform> {
     engine_setup: EngineSetup<P>,
     dispatcher: Rc<Dispatcher<P>>,
     missing_devices: MissingDevices,
-    devices: Devices<P>,
+    devices: Rc<Devices<P>>,
+    device_timeout: Duration,
     rollback: Rc<RollbackDetector<P>>,
     groups: Rc<Groups<P>>,
     shared: Rc<SharedLanes<P>>,
@@ -169,7 +171,8 @@ impl<P: Platform> NodeStorage<P> {
             disks,
             engine_setup,
             dispatcher,
-            devices,
+            devices: Rc::new(devices),
+            device_timeout: settings.config.repair.device_timeout,
             rollback,
             groups,
             shared,
@@ -210,6 +213,8 @@ impl<P: Platform> NodeStorage<P> {
             self.rebuilder.clone(),
         );
         env.spawn(monitor.run());
+        let (devices, clock, timeout) = (self.devices.clone(), env.clone(), self.device_timeout);
+        env.spawn(async move { _ = devices.watch_hangs(&clock, timeout).await });
         let (shared, rebuilder) = (self.shared.clone(), self.rebuilder.clone());
         env.spawn(
             ReplicaMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), shared, rebuilder)
@@ -314,6 +319,11 @@ impl<P: Platform> NodeStorage<P> {
     /// Returns the devices that could not be opened or were hot-removed.
     pub fn missing_devices(&self) -> BTreeSet<Uuid> {
         self.missing_devices.ids()
+    }
+
+    /// Returns true if a missing device cannot be opened yet, because it has I/O outstanding.
+    pub fn is_device_hung(&self, device: Uuid) -> bool {
+        self.devices.is_hung(device)
     }
 
     /// Marks a device as missing before [`Self::start`], which then does not open its path.

@@ -12,6 +12,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::chunks::Chunks;
@@ -23,6 +24,7 @@ use ashlar_state::{Action, ApiErrorKind, GroupId, ImportAction, Reason, StateGen
 
 use super::dispatch::Dispatcher;
 use crate::platform::Platform;
+use crate::shared::within;
 
 /// The lane key whose fence records [`StateGeneration::current`].
 const CURRENT_KEY: LaneKey = LaneKey(u64::MAX);
@@ -32,6 +34,9 @@ const LAST_DEVICE_KEY: LaneKey = LaneKey(u64::MAX - 1);
 
 /// Added to the recorded generation when histories diverge, which puts the devices ahead of both.
 const DIVERGENCE_STEP: u64 = 1 << 32;
+
+/// How long a change waits for the devices to record its generation.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 const ROLLBACK_WARNING: &str = "the control state is older than the data on the devices, probably because \
      it was restored from a backup, or rebuilt from a node that had missed changes. \
@@ -209,12 +214,13 @@ impl<P: Platform> RollbackDetector<P> {
         let _ = diverge.await;
     }
 
-    /// Records `generation` on the devices, unless the control state is rolled back.
+    /// Records `generation` on the devices, unless the control state is rolled back. The write continues in the
+    /// background if all devices are slow. They are then behind, as after a crash that followed the commit.
     pub async fn record(&self, generation: StateGeneration) {
         if !self.is_rolled_back() {
             let write =
                 self.dispatcher.on_pool(async move |pool| write_generation(pool.chunks(), generation).await);
-            let _ = write.await;
+            within(&self.env, RECORD_TIMEOUT, write).await;
         }
     }
 

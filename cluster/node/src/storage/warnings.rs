@@ -1,4 +1,4 @@
-//! Warnings for the operator about corrupt data, full underlying storage and groups that reject writes.
+//! Warnings for the operator about corrupt data, stalled devices, full underlying storage and groups that reject writes.
 
 use ashlar_control::service::{Corruption, Live};
 use ashlar_engine::ids::LaneKey;
@@ -15,6 +15,9 @@ use crate::platform::Platform;
 /// Maximum number of corruptions that are listed individually for a lane.
 const CORRUPTIONS_LISTED_MAX: usize = 5;
 
+/// The number of polls, one per second, after which a device without progress is reported.
+const STALL_POLLS: u64 = 3;
+
 /// Adds the warnings and impairments of all reactors to `live`.
 pub(super) async fn collect<P: Platform>(dispatcher: &Dispatcher<P>, state: &State, live: &mut Live) {
     let findings = dispatcher.on_all(async |engine| findings(engine)).await.unwrap_or_default();
@@ -28,6 +31,7 @@ pub(super) async fn collect<P: Platform>(dispatcher: &Dispatcher<P>, state: &Sta
 /// A problem, as a data reactor knows it: by id instead of by name.
 enum Finding {
     LostSlots { device: Uuid, slots: usize },
+    Stall { device: Uuid, polls: u64 },
     Backing { device: Uuid, warning: String },
     Corruption { lane: LaneKey, corruption: ScrubCorruption },
     MoreCorruptions { lane: LaneKey, count: usize },
@@ -42,6 +46,8 @@ fn findings<P: Platform>(engine: &Engine<P>) -> Vec<Finding> {
                 findings.push(Finding::LostSlots { device: store.device(), slots });
             }
         }
+        let stalled = pool.stalled_devices().into_iter().filter(|(_, polls)| *polls >= STALL_POLLS);
+        findings.extend(stalled.map(|(device, polls)| Finding::Stall { device, polls }));
         let backing = pool.backing_warnings().into_iter();
         findings.extend(backing.map(|(device, warning)| Finding::Backing { device, warning }));
     }
@@ -78,6 +84,11 @@ impl Finding {
                 "device {}: both headers of {slots} slot(s) are corrupt, so their contents are unknown; stop \
                  the node and run `ashlar debug check --data DIR` to list the affected data",
                 path(device).unwrap_or("?")
+            ),
+            Self::Stall { device, polls } => format!(
+                "device {}: I/O has been pending for at least {polls} s, and the device goes offline if that \
+                 lasts; check the kernel log",
+                path(device)?
             ),
             Self::Backing { device, warning } => format!("device {}: {warning}", path(device)?),
             Self::Corruption { lane, corruption } => {

@@ -294,8 +294,11 @@ impl<'a> Pass<'a> {
                 Some(_) => format!("it is pinned to node {}", state.node_name(to)),
                 None => format!("its host uses node {}", state.node_name(to)),
             };
-            if group.replica_nodes.contains(&to) {
-                self.move_owner(name, to, MoveCause::Locality, reason);
+            if let Some(index) = group.replica_nodes.iter().position(|node| *node == to) {
+                // A node whose replica does not catch up may have handed the group over for the same reason.
+                if (group.usage.incomplete & !group.draining_indexes()) >> index & 1 == 0 {
+                    self.move_owner(name, to, MoveCause::Locality, reason);
+                }
                 continue;
             }
             let view = self.node(to);

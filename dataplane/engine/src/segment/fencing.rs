@@ -28,6 +28,9 @@ pub(crate) type ReserveNumbers =
 /// Maximum number of chunks per store that [`FenceMode::Probe`] reads.
 const PROBED_CHUNKS_MAX: usize = 16;
 
+/// The number of lag timeouts after which a recovery checks the local devices, and for which it then waits for them.
+const HANG_LAG_TIMEOUTS: u32 = 6;
+
 /// The condition for using a store, in addition to being fenced and listed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FenceMode {
@@ -194,8 +197,13 @@ impl<C: Chunks> Segments<C> {
     /// Completes once a device of the owner's own node has stopped responding, unless the lane cannot
     /// do without that store. Unlike requests to other nodes, those to local devices have no deadline.
     pub(crate) async fn local_device_hung(&self) {
+        let patience = || async {
+            for _ in 0..HANG_LAG_TIMEOUTS {
+                self.lag_timer(1).unwrap_or_else(|| self.timer()).await;
+            }
+        };
         loop {
-            self.timer().await;
+            patience().await;
             let can_spare_one = self.visible().len() > self.min_replicas();
             let stores = self.visible().iter().map(|replica_index| self.store(replica_index));
             let mut by_device = BTreeMap::new();
@@ -207,7 +215,7 @@ impl<C: Chunks> Segments<C> {
             let reads = by_device.into_values().map(|chunk| async move {
                 drop(chunk.read(0, heap_buffer(self.align_bytes() as usize).await).await);
             });
-            if with_deadline(self.timer(), join(reads)).await.is_none() {
+            if with_deadline(patience(), join(reads)).await.is_none() {
                 return;
             }
         }

@@ -25,6 +25,7 @@ use ashlar_env::sync::{Call, CallId, CallTable};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, BufMut, Disk, DiskInfo, Mesh, ReactorId, Spawn};
 
+use super::hangs::WatchedDisk;
 use crate::counters::StorageCounters;
 use crate::platform::{OpenDisk, Platform};
 
@@ -237,7 +238,9 @@ pub async fn check_offline<E: ashlar_env::Env, D: Overlaid>(
     disks: Vec<(String, D)>,
     known: ControlState,
 ) -> StoreCheck {
-    let overlay = |(name, disk): (String, D)| (name, PoolDisk(Kind::Local(disk.overlaid(), Arc::default())));
+    let overlay = |(name, disk): (String, D)| {
+        (name, WatchedDisk::unwatched(PoolDisk(Kind::Local(disk.overlaid(), Arc::default()))))
+    };
     check_overlays(env, disks.into_iter().map(overlay).collect(), known).await
 }
 
@@ -279,21 +282,21 @@ impl<D> Drop for Remote<D> {
 }
 
 pin_project_lite::pin_project! {
-    /// The future of an operation on a [`PoolDisk`].
-    #[project = RoutedProjection]
-    enum Routed<L, R> {
-        Local { #[pin] future: L },
-        Remote { #[pin] future: R },
+    /// One of two futures with the same output.
+    #[project = EitherProjection]
+    pub(super) enum Either<L, R> {
+        Left { #[pin] future: L },
+        Right { #[pin] future: R },
     }
 }
 
-impl<L: Future, R: Future<Output = L::Output>> Future for Routed<L, R> {
+impl<L: Future, R: Future<Output = L::Output>> Future for Either<L, R> {
     type Output = L::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<L::Output> {
         match self.project() {
-            RoutedProjection::Local { future } => future.poll(cx),
-            RoutedProjection::Remote { future } => future.poll(cx),
+            EitherProjection::Left { future } => future.poll(cx),
+            EitherProjection::Right { future } => future.poll(cx),
         }
     }
 }
@@ -302,8 +305,8 @@ impl<L: Future, R: Future<Output = L::Output>> Future for Routed<L, R> {
 macro_rules! route {
     ($this:expr, $disk:ident => $local:expr, $operation:expr) => {
         match &$this.0 {
-            Kind::Local($disk, _) => Routed::Local { future: $local },
-            Kind::Remote(remote) => Routed::Remote { future: remote.run($operation) },
+            Kind::Local($disk, _) => Either::Left { future: $local },
+            Kind::Remote(remote) => Either::Right { future: remote.run($operation) },
         }
     };
 }
@@ -318,14 +321,14 @@ impl<D: Disk> Disk for PoolDisk<D> {
 
     fn read(&self, start: u64, buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
         let call = match self.reader() {
-            Ok(disk) => return Routed::Local { future: disk.read(start, buf) },
+            Ok(disk) => return Either::Left { future: disk.read(start, buf) },
             Err(remote) => remote.send(Operation::Read(start, buf)),
         };
         let future = async move {
             let Output::Read(buf) = call.await? else { unreachable!("a read returns its buffer") };
             Ok(buf)
         };
-        Routed::Remote { future }
+        Either::Right { future }
     }
 
     fn is_memory(&self) -> bool {
@@ -371,7 +374,7 @@ impl<D: Disk> Disk for PoolDisk<D> {
 
     fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
         let remote = match &self.0 {
-            Kind::Local(disk, _) => return Routed::Local { future: disk.probe() },
+            Kind::Local(disk, _) => return Either::Left { future: disk.probe() },
             Kind::Remote(remote) => Rc::clone(remote),
         };
         let future = async move {
@@ -381,7 +384,7 @@ impl<D: Disk> Disk for PoolDisk<D> {
             remote.info.set(info);
             Ok(probe)
         };
-        Routed::Remote { future }
+        Either::Right { future }
     }
 
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {

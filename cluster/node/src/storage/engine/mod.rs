@@ -4,6 +4,7 @@ mod backing;
 mod coordinator;
 mod drivers;
 mod exclusive_space;
+mod hangs;
 mod keys;
 mod lane_calls;
 mod peers;
@@ -37,6 +38,7 @@ pub(super) use coordinator::{ControlCoordinator, SharedInventory};
 pub use drivers::{DeviceMessage, check_offline};
 use drivers::{Drivers, PoolDisk};
 use exclusive_space::ExclusiveSpace;
+use hangs::WatchedDisk;
 pub(super) use keys::DataKeys;
 use lane_calls::LaneCalls;
 pub(super) use lane_calls::LaneDirectory;
@@ -47,15 +49,12 @@ use served::ServedDisks;
 use shared_space::SharedSpace;
 use verifier::Verifier;
 
-/// Minimum append latency at which a replicated log continues without a device. Rebuilding the device's
+/// Minimum latency at which a replicated lane continues without a device. Rebuilding the device's
 /// replicas is expensive, so the limit is well above the stalls of a busy machine.
 const SLOW_DEVICE_LATENCY: Duration = Duration::from_secs(2);
 
-/// Timeout for creating or sealing a chunk.
-const DEVICE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The disk of a device, as the engine sees it.
-pub(crate) type DeviceDisk<P> = PoolDisk<<P as DiskAccess>::Disk>;
+pub(crate) type DeviceDisk<P> = WatchedDisk<PoolDisk<<P as DiskAccess>::Disk>>;
 pub(super) type Lanes<P> = LaneSet<<P as DiskAccess>::Env, DeviceDisk<P>>;
 pub(super) type Lane<P> = PoolLane<<P as DiskAccess>::Env, DeviceDisk<P>>;
 
@@ -97,7 +96,7 @@ impl<P: Platform> EngineSetup<P> {
         let mut config = settings.lanes;
         config.scrub_bytes_per_second = settings.config.scrub.rate.get();
         config.log.latency_floor = SLOW_DEVICE_LATENCY;
-        config.log.response_timeout = DEVICE_RESPONSE_TIMEOUT;
+        config.log.response_timeout = SLOW_DEVICE_LATENCY;
         let (slot_bytes, warn_below_percent) =
             (settings.slot_bytes, settings.config.space.warn_below_percent);
         Self {
@@ -292,7 +291,7 @@ impl<P: Platform> Engine<P> {
     pub(super) fn add_read_handle(&self, device: Uuid, disk: P::OpenDisk) {
         let Some(handles) = self.lanes.read_handles() else { return };
         match disk.attach_read_only(&self.env) {
-            Ok(disk) => handles.insert(device, self.drivers.local(disk)),
+            Ok(disk) => handles.insert(device, WatchedDisk::unwatched(self.drivers.local(disk))),
             Err(error) => tracing::debug!(
                 %device,
                 "cannot share a read handle; only the device's own reactor will read it: {error}"

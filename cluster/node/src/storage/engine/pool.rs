@@ -1,6 +1,7 @@
 //! The node's devices, on the pool's reactor: formatting, opening and refreshing their stores.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use uuid::Uuid;
 
 use super::backing::BackingMonitor;
 use super::drivers::Drivers;
+use super::hangs::{HangWatch, WatchedDisk};
 use super::{DeviceDisk, Lanes};
 use crate::disks::check_not_member;
 use crate::platform::{DiskAccess, OpenDisk, Platform};
@@ -45,6 +47,8 @@ pub(in crate::storage) struct DevicePool<P: Platform> {
     /// The slot size of devices that are formatted from now on.
     slot_bytes: u32,
     backing: Rc<BackingMonitor>,
+    /// The latest attachment of each device, for as long as it has a handle or an operation.
+    watches: RefCell<BTreeMap<Uuid, Rc<HangWatch>>>,
 }
 
 impl<P: Platform> DevicePool<P> {
@@ -55,7 +59,51 @@ impl<P: Platform> DevicePool<P> {
         slot_bytes: u32,
         warn_below_percent: u8,
     ) -> Self {
-        Self { env, lanes, drivers, slot_bytes, backing: Rc::new(BackingMonitor::new(warn_below_percent)) }
+        let backing = Rc::new(BackingMonitor::new(warn_below_percent));
+        Self { env, lanes, drivers, slot_bytes, backing, watches: RefCell::default() }
+    }
+
+    /// Attaches the disk of device `id` to reactor `driver`, and watches it for hangs.
+    async fn attach(&self, disk: P::OpenDisk, driver: ReactorId, id: Uuid) -> std::io::Result<DeviceDisk<P>> {
+        if self.hung_devices().contains(&id) {
+            return Err(std::io::Error::other("the disk has not completed its outstanding I/O yet"));
+        }
+        let (disk, watch) = (self.drivers.attach(disk, driver).await?, HangWatch::new(self.env.clone()));
+        self.watches.borrow_mut().insert(id, Rc::clone(&watch));
+        Ok(WatchedDisk::new(disk, &watch))
+    }
+
+    /// Counts one tick for [`Self::stalled_devices`].
+    pub fn tick(&self) {
+        let mut watches = self.watches.borrow_mut();
+        watches.retain(|_, watch| Rc::strong_count(watch) > 1);
+        watches.values().for_each(|watch| watch.tick());
+        // A store that had failed before its hang stays in the pool, and its drain must be able to read it.
+        for store in self.stores().iter().filter(|store| store.failure().is_some() && !store.is_gone()) {
+            if let Some(watch) = watches.get(&store.device()) {
+                watch.resume_reads();
+            }
+        }
+    }
+
+    /// Returns the devices that make no progress, each with the number of ticks for which that has lasted.
+    pub fn stalled_devices(&self) -> Vec<(Uuid, u64)> {
+        let watches = self.watches.borrow();
+        watches.iter().map(|(id, it)| (*id, it.stalled_ticks())).filter(|(_, ticks)| *ticks > 0).collect()
+    }
+
+    /// Fails the I/O of `device`, which then counts as hot-removed.
+    pub fn abandon(&self, device: Uuid) {
+        if let Some(watch) = self.watches.borrow().get(&device) {
+            watch.abandon();
+        }
+        // The store ignores the errors of some operations.
+        self.start_probes();
+    }
+
+    /// Returns the abandoned devices on which I/O may still take effect.
+    pub fn hung_devices(&self) -> BTreeSet<Uuid> {
+        self.watches.borrow().iter().filter(|(_, watch)| watch.is_hung()).map(|(id, _)| *id).collect()
     }
 
     /// Returns the engine's pool of chunk stores.
@@ -105,7 +153,7 @@ impl<P: Platform> DevicePool<P> {
         force: bool,
         state: &State,
     ) -> Result<(), Reason> {
-        let disk = self.drivers.attach(disk, driver).await.map_err(failed)?;
+        let disk = self.attach(disk, driver, id).await.map_err(failed)?;
         if force {
             match self.read_superblock_id(disk.clone()).await {
                 Ok(found) if found != id => check_not_member(state.devices(), found)?,
@@ -148,7 +196,8 @@ impl<P: Platform> DevicePool<P> {
     /// Reads the device id in the superblock of `disk`, without writing to it. Returns `None` if the disk
     /// cannot be attached.
     pub async fn read_device_id(&self, disk: P::OpenDisk) -> Option<Result<Uuid, OpenError>> {
-        Some(self.read_superblock_id(self.drivers.local(disk.attach(&self.env).ok()?)).await)
+        let disk = self.drivers.local(disk.attach(&self.env).ok()?);
+        Some(self.read_superblock_id(WatchedDisk::unwatched(disk)).await)
     }
 
     async fn read_superblock_id(&self, disk: DeviceDisk<P>) -> Result<Uuid, OpenError> {
@@ -169,7 +218,7 @@ impl<P: Platform> DevicePool<P> {
         id: Uuid,
         has_failed: bool,
     ) -> Result<(), String> {
-        let disk = self.drivers.attach(disk, driver).await.map_err(|error| error.to_string())?;
+        let disk = self.attach(disk, driver, id).await.map_err(|error| error.to_string())?;
         let store = ChunkStore::open(self.env.clone(), disk).await.map_err(|error| error.to_string())?;
         self.add(store, id, has_failed).await
     }
@@ -184,7 +233,7 @@ impl<P: Platform> DevicePool<P> {
         has_failed: bool,
         open_lanes: &BTreeSet<LaneKey>,
     ) -> Result<(), String> {
-        let disk = self.drivers.attach(disk, driver).await.map_err(|error| error.to_string())?;
+        let disk = self.attach(disk, driver, id).await.map_err(|error| error.to_string())?;
         let options = OpenOptions { response_timeout: Some(REOPEN_TIMEOUT), ..OpenOptions::default() };
         let store = ChunkStore::open_with(self.env.clone(), disk, options).await;
         let store = store.map_err(|error| error.to_string())?;

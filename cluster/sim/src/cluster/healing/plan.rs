@@ -236,6 +236,7 @@ impl HealingPlan {
             automatic: true,
             grace: Duration::from_secs(rng.between(2, 7)),
             bandwidth: [None, Some(1 << 20), Some(4 << 20)][rng.index(3)].map(Bytes::new),
+            ..Repair::default()
         };
         let follow_after = Duration::from_secs([2, 60][rng.index(2)]);
         let node = |&(roles, value, membership): &(&'static [NodeRole], u8, Membership)| NodePlan {

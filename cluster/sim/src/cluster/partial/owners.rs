@@ -1,1 +1,325 @@
-//! Hung reactors, and hung or slow devices.
+//! Hung reactors, hung or slow devices, and owners that cannot complete I/O.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_sim::conformance::within;
+use ashlar_sim::{DiskFaults, LinkFault, Profile, Rate};
+use ashlar_state::{Action, DiskIdentity, NewDevice, NodeId, NodeRole, SnapshotName};
+use futures_lite::future::zip;
+
+use crate::cluster::directed::{Measured, Script, Victim, run, run_adjusted};
+use crate::nodes::Planted;
+use crate::nodes::machine::Machine;
+use crate::nodes::plan::{GroupPlan, NodePlan};
+
+/// The time within which a command must be answered during a hang.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time within which I/O must resume under a slow or combined fault.
+pub const RESUMPTION_MAX: Duration = Duration::from_secs(45);
+
+/// A way in which the only device of a node stops working.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeviceFault {
+    Hang,
+    /// It hangs while its node recovers the group.
+    HangInTakeover,
+    /// Each operation takes up to a minute.
+    Crawl,
+}
+
+/// The packets of an owner that are lost if they are large.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Drops {
+    /// Those that it sends. Forwarded writes arrive, and are stuck in the log.
+    Outbound,
+    /// All. The owner sees no operation.
+    Both,
+}
+
+fn node_id(machine: &Machine) -> NodeId {
+    machine.state().expect("the node is up").local_node()
+}
+
+impl Script {
+    /// Takes a snapshot through `machine`, which must answer in time. Returns the cause if it fails.
+    async fn try_snapshot(&self, machine: &Machine, label: &str) -> Result<(), String> {
+        let snapshot = SnapshotName::parse(&format!("{}@{label}", self.tenant.name())).expect("a valid name");
+        let action = Action::CreateSnapshot { snapshot, id: None };
+        let answer = machine.call(async |control| control.submit(action).await.map(drop));
+        match within(&self.bed.env, COMMAND_TIMEOUT, answer).await.flatten() {
+            Some(result) => result.map_err(|error| error.cause),
+            None => self.bed.fail("command", format!("{} does not answer", machine.name)).await,
+        }
+    }
+
+    /// Takes a snapshot through each node.
+    async fn snapshot_everywhere(&self, label: &str) {
+        for machine in &self.bed.machines {
+            let result = self.try_snapshot(machine, &format!("{label}-{}", machine.name)).await;
+            self.ensure("command", result.is_ok(), format!("through {}: {result:?}", machine.name)).await;
+        }
+    }
+
+    /// Waits until the status is not healthy, and mentions all of `words`.
+    async fn await_warning(&self, words: &[&str]) {
+        let named = async {
+            while !self.bed.problem().await.is_some_and(|it| words.iter().all(|word| it.contains(word))) {
+                self.bed.sleep(Duration::from_millis(300)).await;
+            }
+        };
+        self.bed.in_time(&format!("waiting for a warning with {words:?}"), named).await;
+    }
+
+    fn incarnations(&self) -> Vec<Option<u64>> {
+        let state = self.bed.state().expect("a node is up");
+        self.bed.machines.iter().map(|machine| state.incarnation_of(node_id(machine))).collect()
+    }
+
+    fn hang_disk(&self, machine: &Machine, is_hung: bool) {
+        machine.log(format_args!("a disk hangs: {is_hung}"));
+        self.bed.control.set_disk_hung(machine.bays.disks()[0], is_hung);
+    }
+
+    /// Writes through `gateway` until a write succeeds, reconnecting after each error.
+    async fn write_eventually(&self, gateway: &Machine) {
+        let host = self.host().await;
+        while self.link(&host, gateway).await.write(0).await.is_err() {
+            self.bed.sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+/// Hangs one data reactor of `victim`, while hosts use the other nodes. Commands must work through all nodes.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn hung_reactor(test: &str, seed: u64, victim: Victim) -> Measured {
+    run(test, seed, 3, Planted::default(), async move |script| {
+        let (bed, victim) = (&script.bed, script.arrange(victim).await);
+        let reactor = bed.choose(0..victim.plan.reactors).expect("there is a reactor");
+        let healthy = script.all_but(std::slice::from_ref(&victim));
+        let probes = script.probes(&healthy).await;
+        let hang = async {
+            bed.sleep_below(Duration::from_millis(300)).await;
+            victim.log(format_args!("reactor {reactor} hangs"));
+            bed.control.set_reactor_hung(victim.id, reactor, true);
+            // It may fail with the owner's lease.
+            let _ = script.try_snapshot(&healthy[0], "early").await;
+            let has_lapsed = || bed.state().is_some_and(|it| it.incarnation_of(node_id(&victim)).is_none());
+            bed.in_time("the resignation", bed.wait_until(has_lapsed)).await;
+            probes.progress().await;
+            script.snapshot_everywhere("hung").await;
+            script.await_warning(&[victim.name.as_str(), &format!("reactor {reactor} hangs")]).await;
+            bed.control.set_reactor_hung(victim.id, reactor, false);
+            bed.await_health().await;
+        };
+        let gap = probes.during(hang).await;
+        script.audit().await;
+        gap
+    })
+}
+
+/// Hangs a reactor of every node at once, as an overload would. No node may lose its lease.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn all_reactors_stall(test: &str, seed: u64) -> Measured {
+    run(test, seed, 3, Planted::default(), async |script| {
+        let (bed, before) = (&script.bed, script.incarnations());
+        for is_hung in [true, false] {
+            bed.machines.iter().for_each(|machine| bed.control.set_reactor_hung(machine.id, 0, is_hung));
+            bed.sleep(Duration::from_secs(if is_hung { 8 } else { 2 })).await;
+        }
+        script.ensure("liveness", script.incarnations() == before, "a node has resigned").await;
+        bed.await_health().await;
+        Duration::ZERO
+    })
+}
+
+/// Disables the device of `victim`, one of 4 nodes. Commands must work, the replica must move to the spare node, and
+/// the device must return by itself.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn faulty_device(test: &str, seed: u64, victim: Victim, fault: DeviceFault) -> Measured {
+    let short_grace = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
+        nodes.iter_mut().for_each(|node| node.repair.grace = Duration::from_secs(2));
+    };
+    run_adjusted(test, seed, 4, Planted::default(), short_grace, async move |script| {
+        let (bed, victim) = (&script.bed, script.arrange(victim).await);
+        let (node, disk) = (node_id(&victim), victim.bays.disks()[0]);
+        let probes = script.probes(&[Rc::clone(&victim), script.replicas().remove(1)]).await;
+        let inject = async {
+            match fault {
+                DeviceFault::Hang => script.hang_disk(&victim, true),
+                DeviceFault::HangInTakeover => {
+                    let hang = async {
+                        while script.group().owner != node {
+                            bed.sleep(Duration::from_micros(200)).await;
+                        }
+                        bed.sleep_below(Duration::from_millis(12)).await;
+                        script.hang_disk(&victim, true);
+                    };
+                    zip(script.move_to(&victim), hang).await;
+                }
+                DeviceFault::Crawl => {
+                    let (slow, slow_max) = (Rate::percent(100), Duration::from_secs(60));
+                    let faults = DiskFaults { slow, slow_max, ..Profile::fault_free().disk };
+                    bed.control.set_disk_faults(disk, Some(faults));
+                }
+            }
+            script.snapshot_everywhere("early").await;
+            script.await_warning(&[victim.name.as_str(), &victim.bays.path_of(disk)]).await;
+            bed.in_time("the healing", bed.wait_until(|| script.group().nodes().all(|it| it != node))).await;
+            script.snapshot_everywhere("late").await;
+        };
+        let gap = probes.during(inject).await;
+        script.hang_disk(&victim, false);
+        bed.control.set_disk_faults(disk, None);
+        // The last slow operation may take another minute.
+        if fault != DeviceFault::Crawl {
+            bed.await_health().await;
+        }
+        script.audit().await;
+        gap
+    })
+}
+
+/// Hangs one of the two devices of a single node, both of which have a replica of the group.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn hung_mirror(test: &str, seed: u64) -> Measured {
+    let mirror = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        (nodes[0].devices, group.replicas, group.min_replicas, group.label) = (2, 2, 1, Some("device"));
+    };
+    run_adjusted(test, seed, 1, Planted::default(), mirror, async |script| {
+        let (bed, machine) = (&script.bed, script.owner());
+        let probes = script.probes(&[Rc::clone(&machine), Rc::clone(&machine)]).await;
+        let disk = bed.choose(machine.bays.disks()).expect("there are disks");
+        let hang = async {
+            bed.control.set_disk_hung(disk, true);
+            script.await_warning(&["stopped completing I/O"]).await;
+            script.snapshot_everywhere("hung").await;
+            bed.control.set_disk_hung(disk, false);
+            bed.await_health().await;
+        };
+        let gap = probes.during(hang).await;
+        script.audit().await;
+        gap
+    })
+}
+
+/// Hangs the only device of a single node twice. A short hang must be a mere pause. After a long one, the group must
+/// return without a restart, and the late write must do no harm.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn hung_only_device(test: &str, seed: u64) -> Measured {
+    let unreplicated = |_: &mut [NodePlan], group: &mut GroupPlan| {
+        (group.replicas, group.min_replicas, group.label) = (1, 1, Some("device"));
+    };
+    run_adjusted(test, seed, 1, Planted::default(), unreplicated, async |script| {
+        let (bed, machine) = (&script.bed, script.owner());
+        script.fill(&machine, 20).await;
+        let host = script.host().await;
+        let link = script.link(&host, &machine).await;
+        script.hang_disk(&machine, true);
+        let resume = async {
+            bed.sleep(Duration::from_secs(20)).await;
+            script.hang_disk(&machine, false);
+        };
+        zip(script.write(&link, 0), resume).await;
+
+        script.hang_disk(&machine, true);
+        let _ = bed.in_time("the failure of a write", link.write(0)).await;
+        drop(link);
+        script.await_warning(&["stopped completing I/O"]).await;
+        bed.sleep(Duration::from_secs(5)).await;
+        script.hang_disk(&machine, false);
+        let began = bed.now();
+        bed.await_health().await;
+        let took = bed.now().since(began);
+        script.fill(&machine, 20).await;
+        script.audit().await;
+        took
+    })
+}
+
+/// Drops the large packets of an owner, to which the group is pinned. Measures the time until a write through another
+/// node succeeds. The group must then stay away until the links are repaired.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn owner_drops_large_packets(test: &str, seed: u64, drops: Drops, planted: Planted) -> Measured {
+    run(test, seed, 3, planted, async move |script| {
+        let (bed, owner) = (&script.bed, script.arrange(Victim::Owner).await);
+        let (node, others) = (node_id(&owner), script.replicas());
+        script.submit(Action::PinGroup { group: script.tenant.name().clone(), node: Some(node) }).await;
+        script.fill(&others[0], 10).await;
+        let set_fault = |fault| {
+            for other in &others {
+                bed.control.set_link_fault(owner.id, other.id, fault);
+                bed.control.set_link_fault(other.id, owner.id, fault.filter(|_| drops == Drops::Both));
+            }
+        };
+        let host = script.host().await;
+        let link = script.link(&host, &others[0]).await;
+        let (disruption, began) = (bed.disrupt(), bed.now());
+        set_fault(Some(LinkFault::DropsAbove { bytes: 3000 }));
+        let resumed = async {
+            if link.write(0).await.is_err() {
+                drop(link);
+                script.write_eventually(&others[0]).await;
+            }
+        };
+        let is_resumed = within(&bed.env, RESUMPTION_MAX, resumed).await.is_some();
+        script.ensure("liveness", is_resumed, "writes do not resume").await;
+        let took = bed.now().since(began);
+        for _ in 0..30 {
+            script.ensure("liveness", script.group().owner != node, "the group has returned").await;
+            bed.sleep(Duration::from_secs(1)).await;
+        }
+        set_fault(None);
+        bed.in_time("the return of the group", bed.wait_until(|| script.group().owner == node)).await;
+        bed.await_health().await;
+        drop(disruption);
+        script.audit().await;
+        took
+    })
+}
+
+/// Cuts an owner off from the other replica nodes while a hung disk blocks its intents, so that it cannot hand the group
+/// over. Measures the time until a write succeeds.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn blocked_handover(test: &str, seed: u64) -> Measured {
+    let separate_roles = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
+        nodes.iter_mut().for_each(|node| node.roles = &[NodeRole::Storage, NodeRole::Gateway]);
+        nodes[0].roles = &[NodeRole::Control, NodeRole::Gateway];
+    };
+    run_adjusted(test, seed, 4, Planted::default(), separate_roles, async |script| {
+        let (bed, owner, others) = (&script.bed, script.owner(), script.replicas());
+        let (path, disk) = ("/dev/hung".to_owned(), bed.control.disk("hung", owner.plan.disk));
+        bed.control.set_disk_hung(disk, true);
+        owner.bays.plug(&path, disk);
+        let id = script.tenant.operator().new_id();
+        let new = NewDevice { id, path, size_bytes: None, force: false, identity: DiskIdentity::default() };
+        let add = owner.call(async |control| control.submit(Action::AddDevice(new)).await.map(drop));
+        let (disruption, began) = (bed.disrupt(), bed.now());
+        others.iter().for_each(|other| bed.control.set_partition(owner.id, other.id, true));
+        let write = async {
+            bed.in_time("writing", script.write_eventually(&bed.machines[0])).await;
+            bed.now().since(began)
+        };
+        let (_, took) = zip(add, write).await;
+        others.iter().for_each(|other| bed.control.set_partition(owner.id, other.id, false));
+        bed.await_health().await;
+        drop(disruption);
+        script.audit().await;
+        took
+    })
+}

@@ -1,1 +1,89 @@
-//! Hung reactors, and hung or slow devices.
+//! Hung reactors, hung or slow devices, and owners that cannot complete I/O.
+
+use std::time::Duration;
+
+use ashlar_cluster_sim::cluster::directed::{Measured, Victim};
+use ashlar_cluster_sim::cluster::partial::owners::{self, DeviceFault, Drops, RESUMPTION_MAX};
+use ashlar_cluster_sim::nodes::Planted;
+
+/// The time within which I/O must resume after one reactor or device has hung.
+const HANG_PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// Runs `seeds` seeds by default, and asserts that none measures more than `limit`.
+fn assert_within(limit: Duration, seeds: u64, run: impl Fn(u64) -> Measured) {
+    crate::run_seeds(seeds, &[], |seed| {
+        let (report, time) = run(seed)?;
+        println!("seed {seed}: {time:?}");
+        assert!(time <= limit, "seed {seed} took {time:?}, more than {limit:?}");
+        Ok(report)
+    });
+}
+
+#[test]
+fn a_node_with_a_hung_reactor_resigns() {
+    let victims = [Victim::Owner, Victim::LeadingOwner, Victim::Replica];
+    assert_within(HANG_PAUSE_MAX, 3, |seed| {
+        owners::hung_reactor("a_node_with_a_hung_reactor_resigns", seed, victims[seed as usize % 3])
+    });
+}
+
+#[test]
+fn nodes_that_stall_together_keep_their_leases() {
+    crate::run_seeds(1, &[], |seed| {
+        Ok(owners::all_reactors_stall("nodes_that_stall_together_keep_their_leases", seed)?.0)
+    });
+}
+
+#[test]
+fn a_hung_or_slow_device_is_left_behind_and_replaced() {
+    let cases = [
+        (Victim::Owner, DeviceFault::Hang),
+        (Victim::Replica, DeviceFault::HangInTakeover),
+        (Victim::Replica, DeviceFault::Hang),
+        (Victim::Owner, DeviceFault::Crawl),
+    ];
+    assert_within(HANG_PAUSE_MAX, 4, |seed| {
+        let (victim, fault) = cases[seed as usize % cases.len()];
+        owners::faulty_device("a_hung_or_slow_device_is_left_behind_and_replaced", seed, victim, fault)
+    });
+}
+
+#[test]
+fn a_local_group_continues_without_a_hung_device() {
+    assert_within(HANG_PAUSE_MAX, 1, |seed| {
+        owners::hung_mirror("a_local_group_continues_without_a_hung_device", seed)
+    });
+}
+
+#[test]
+fn an_only_device_returns_after_a_hang() {
+    assert_within(HANG_PAUSE_MAX, 2, |seed| {
+        owners::hung_only_device("an_only_device_returns_after_a_hang", seed)
+    });
+}
+
+#[test]
+fn an_owner_without_large_packets_loses_its_group() {
+    assert_within(RESUMPTION_MAX, 2, |seed| {
+        let (test, drops) =
+            ("an_owner_without_large_packets", [Drops::Outbound, Drops::Both][seed as usize % 2]);
+        owners::owner_drops_large_packets(test, seed, drops, Planted::default())
+    });
+}
+
+#[test]
+fn planted_owner_that_never_hands_over_is_found() {
+    let mut planted = Planted::default();
+    planted.node.never_hand_over = true;
+    let result = owners::owner_drops_large_packets("planted_owner", 0, Drops::Outbound, planted);
+    let failure = result.expect_err("the owner keeps its group");
+    assert_eq!(failure.message, "writes do not resume", "{failure}");
+}
+
+#[test]
+fn an_owner_that_cannot_hand_over_resigns() {
+    // The intent that blocks the handover times out after 30 s.
+    assert_within(Duration::from_secs(29), 1, |seed| {
+        owners::blocked_handover("an_owner_that_cannot_hand_over", seed)
+    });
+}
