@@ -233,6 +233,7 @@ fn settings(config: &Config, machine: &Machine, embedded: bool, drop_newer: bool
         // The startup time in microseconds exceeds all session numbers of earlier runs.
         first_session: u64::try_from(wall_time().as_micros()).unwrap_or(1),
         targets: budget.targets.clone(),
+        flow: ashlar_node::FlowLimits::default(),
         lanes,
         slot_bytes: FormatOptions::new(Uuid::nil(), Uuid::nil()).slot_bytes,
         reduced_limits: budget.reduced.clone(),

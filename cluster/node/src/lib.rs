@@ -36,5 +36,5 @@ pub use exports::{Addresses, CannotListen, Protocol};
 pub use node::Node;
 pub use platform::Platform;
 pub use reactor::Message;
-pub use settings::{Planted, Settings, TargetLimits};
+pub use settings::{FlowLimits, Planted, Settings, TargetLimits};
 pub use storage::{EngineCounters, check_offline};

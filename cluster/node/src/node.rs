@@ -87,7 +87,7 @@ impl<P: Platform> Node<P> {
             Rc::new(Monitor::new(disks.clone(), storage.clone(), volumes.clone(), &control, &settings));
 
         let routes = port.as_ref().map(|port| port.transport().routes.clone()).unwrap_or_default();
-        let peers = port.as_ref().map(|port| PeerSetup::new(port, settings.config.cluster.encrypt_data));
+        let peers = port.as_ref().map(|port| PeerSetup::new(port, &settings));
         let common = Common::new(
             platform.dh_worker(),
             &settings,
@@ -135,6 +135,12 @@ impl<P: Platform> Node<P> {
     #[cfg(feature = "testing")]
     pub async fn scrub(&self, key: ashlar_engine::ids::LaneKey) {
         self.storage.scrub(key).await;
+    }
+
+    /// Returns the number of buffers that forwarded reads and reads of bases hold.
+    #[cfg(feature = "testing")]
+    pub async fn read_buffers_in_use(&self) -> usize {
+        self.reactors.run_on_all(|it| it.volumes().read_pools().in_use()).await.into_iter().sum()
     }
 
     /// Returns the node's counters.

@@ -2,6 +2,7 @@
 
 use ashlar_config::Config;
 use ashlar_engine::lane::LaneConfig;
+use ashlar_env::buf::PoolPlan;
 
 /// The configuration of a node, after the platform has fitted it to the machine.
 #[derive(Clone, Debug)]
@@ -21,6 +22,8 @@ pub struct Settings {
     pub first_session: u64,
     /// The limits of both targets.
     pub targets: TargetLimits,
+    /// The limits of the requests on behalf of hosts. The simulator lowers them to provoke cyclic waits.
+    pub flow: FlowLimits,
     /// The engine's memory limits and checkpoint interval.
     pub lanes: LaneConfig,
     /// The slot size of newly formatted devices, in bytes. The simulator lowers it to reach compaction sooner.
@@ -41,10 +44,33 @@ ashlar_env::planted_bugs! {
         release_pin_early,
         /// A session counts as confirmed without a round trip to its host.
         skip_confirmation,
+        /// Forwarded reads take their buffers from the pool for hosts.
+        share_host_buffers,
         /// Startup deletes the lanes that the local control state does not list, although that may lag.
         delete_on_lagging_state,
         /// An owner that makes no progress neither hands its groups over nor resigns.
         never_hand_over,
+    }
+}
+
+/// One reactor's limits of the requests that commands wait for. See `docs/design/flow-control.md`.
+#[derive(Clone, Copy, Debug)]
+pub struct FlowLimits {
+    /// The limits of forwarded operations, and of reads of bases.
+    pub forwarding: ashlar_forwarding::Limits,
+    /// The buffers for the reads of each rank but that of hosts.
+    pub read_pool: PoolPlan,
+    /// The window of a connection for accesses to block stores, in bytes; not 0.
+    pub block_store_window_bytes: u32,
+}
+
+impl Default for FlowLimits {
+    fn default() -> Self {
+        Self {
+            forwarding: ashlar_forwarding::Limits::default(),
+            read_pool: PoolPlan::for_bytes(64 << 20),
+            block_store_window_bytes: 32 << 20,
+        }
     }
 }
 

@@ -404,6 +404,17 @@ impl BufPool {
         Alloc { pool: self.clone(), len }
     }
 
+    /// Allocates `len` bytes with unspecified contents, from the heap if the pool is exhausted. For callers that must
+    /// not wait, and whose number is bounded by other means.
+    ///
+    /// # Panics
+    /// If `len` is above [`MAX_BYTES`].
+    #[must_use]
+    pub fn alloc_now(&self, len: usize) -> BufMut {
+        let overflow = || Self::on_heap(PoolPlan { limits: [1; _] }).try_alloc(len);
+        self.try_alloc(len).or_else(overflow).expect("a new pool has a buffer of every size")
+    }
+
     /// Returns the number of buffers that are free or not yet allocated, over all classes. For tests and
     /// metrics.
     #[must_use]

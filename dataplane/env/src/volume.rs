@@ -26,6 +26,48 @@ pub struct Issuer {
     pub initiator: InitiatorKey,
     /// The host's identity for buffer quotas.
     pub owner: BufOwner,
+    /// Selects the buffers and windows for which the operation may wait.
+    pub rank: Rank,
+}
+
+/// The class of an operation in the order that rules out cyclic waits. Each rank has its own buffers and windows.
+/// An operation that holds some of them waits only for operations of higher ranks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Rank(u8);
+
+impl Rank {
+    /// The number of ranks.
+    pub const COUNT: usize = 18;
+
+    /// A command on the node to which its host is connected.
+    pub const HOST: Self = Self(0);
+
+    /// An operation on behalf of a command: on the volume's owner, or as a step of a copy.
+    pub const FORWARDED: Self = Self(1);
+
+    /// Returns the rank of a clone's read of a base that itself has `ancestors`, or `None` if those are too many.
+    #[must_use]
+    pub const fn of_base(ancestors: usize) -> Option<Self> {
+        if ancestors < Self::COUNT - 2 { Some(Self((Self::COUNT - 1 - ancestors) as u8)) } else { None }
+    }
+
+    /// Returns the rank for a result of [`Self::index`].
+    #[must_use]
+    pub const fn from_index(index: usize) -> Option<Self> {
+        if index < Self::COUNT { Some(Self(index as u8)) } else { None }
+    }
+
+    /// Returns the position in the order, which is below [`Self::COUNT`].
+    #[must_use]
+    pub const fn index(self) -> usize {
+        self.0 as usize
+    }
+
+    /// Returns true for the read of a base.
+    #[must_use]
+    pub const fn is_base(self) -> bool {
+        self.0 > Self::FORWARDED.0
+    }
 }
 
 impl Issuer {
@@ -52,7 +94,20 @@ impl Issuer {
     /// Creates an issuer that has no host rate limit and whose buffers are charged to the node.
     #[must_use]
     pub const fn new(host: HostId, session: u64) -> Self {
-        Self { host, session, queue: 0, initiator: InitiatorKey::NODE, owner: BufOwner::NODE }
+        Self {
+            host,
+            session,
+            queue: 0,
+            initiator: InitiatorKey::NODE,
+            owner: BufOwner::NODE,
+            rank: Rank::HOST,
+        }
+    }
+
+    /// Returns the issuer of an operation on behalf of one of this issuer, which may hold buffers for hosts.
+    #[must_use]
+    pub fn forwarded(self) -> Self {
+        Self { rank: self.rank.max(Rank::FORWARDED), ..self }
     }
 }
 

@@ -1,25 +1,26 @@
 //! The gateway's side: a volume that sends every operation to the owner, whichever node that is.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
 use std::rc::Rc;
-use std::task::{Poll, Waker};
+use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_env::reservation::NexusAction;
-use ashlar_env::sync::{PooledDetacher, WaitList};
+use ashlar_env::sync::PooledDetacher;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
-use ashlar_env::{BufPool, Env, Instant, Volume, VolumeError};
-use ashlar_peer::{CallError, Client, Outgoing, ReplySpace, ServiceId};
+use ashlar_env::{Env, Instant, Volume, VolumeError};
+use ashlar_peer::{CallError, Cause, Client, Outgoing, ReplySpace, ServiceId};
 use ashlar_volume::check::check;
 use ashlar_volume::{Lease, OperationFuture, Start};
 use futures_lite::future::or;
 
+use crate::in_flight::{InFlight, Phase};
+use crate::limits::{Limits, OPERATION_BYTES_MIN, Occupied, Window};
 use crate::order::updated_range;
 use crate::route::{Link, Route, Way};
 use crate::wire::{ITEMS_MAX, LIST_REPLY_BYTES_MAX, Reply, Request, Target, decode, encode};
-use crate::{BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, before};
+use crate::{BASE_READS, BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, before};
 
 /// How long an operation keeps trying after its first failure. Several times the duration of a takeover.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,21 +28,17 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// planned move is noticed quickly.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
-/// How long a call waits for an owner that keeps its connection alive.
-const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The transport's deadline. An operation is overdue much sooner.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long an update that cannot be resent waits for its answer after the epoch has changed. A dead owner delays the
 /// path error by this much.
 const LATE_ANSWER_TIMEOUT: Duration = Duration::from_millis(250);
-/// The share of a connection's window from which a volume sends no more, so that a stalled or throttled volume
-/// does not block the others.
-const SENT_BYTES_MAX: usize = 12 << 20;
-/// The least that an operation counts against [`SENT_BYTES_MAX`], which also limits the number of calls.
-const OPERATION_BYTES_MIN: usize = 16 << 10;
 
 /// A volume whose owner may change. Clones refer to the same handle. `L` leads to an owner on this node.
 ///
 /// An update completes only when it can no longer take effect, so a target that waits for the commands that it
 /// aborts also waits for the owner. If no owner confirms that in time, the session is disconnected first.
+/// Every operation ends within 72 s, and within 15 s of its abort.
 /// [`Volume::set_write_policy`] has no effect, because the owner orders a late write before its retry.
 #[derive(Clone)]
 pub struct Forwarded<E, L>(Rc<Shared<E, L>>);
@@ -57,46 +54,14 @@ struct Shared<E, L> {
     /// The reactor of the other node that serves the volume, or 0 until that node has named one.
     reactor: Cell<u16>,
     is_isolated: Cell<bool>,
-    window: Window,
-    in_flight: RefCell<BTreeMap<u64, InFlight>>,
-    next_id: Cell<u64>,
+    limits: Limits,
+    /// Reads wait for a buffer while they occupy their window, and writes hold a buffer while they wait for theirs.
+    read_window: Window,
+    write_window: Window,
+    in_flight: Rc<InFlight>,
     futures: PooledDetacher,
-    /// Replaces the reactor's pool for the data of reads.
-    read_pool: OnceCell<BufPool>,
     /// See [`Forwarded::set_access_lease`].
     access_lease: OnceCell<Lease>,
-}
-
-/// The bytes that a volume's unanswered requests occupy.
-#[derive(Default)]
-struct Window {
-    bytes: Cell<usize>,
-    opened: WaitList,
-}
-
-/// One request's part of a [`Window`].
-struct Occupied<'a>(&'a Window, usize);
-
-impl Window {
-    async fn occupy(&self, bytes: usize) -> Occupied<'_> {
-        self.opened.wait_until(|| self.bytes.get() < SENT_BYTES_MAX).await;
-        self.bytes.update(|total| total + bytes);
-        Occupied(self, bytes)
-    }
-}
-
-impl Drop for Occupied<'_> {
-    fn drop(&mut self) {
-        self.0.bytes.update(|total| total - self.1);
-        self.0.opened.notify();
-    }
-}
-
-struct InFlight {
-    issuer: Issuer,
-    is_aborted: bool,
-    /// Woken when the route changes. A shared list would grow with every operation until then.
-    waker: Option<Waker>,
 }
 
 /// An operation's entry in [`Shared::in_flight`].
@@ -109,12 +74,15 @@ struct Execution<E, L> {
     retry_delay: Duration,
     /// Set by the first failure.
     retry_deadline: Option<Instant>,
+    phase: Phase,
 }
 
 /// Why an attempt has no result.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Failure {
     NotExecuted,
+    /// Not executed because of the load, which is no reason to give up.
+    Busy,
     /// The operation may have taken effect, or may still do so.
     Unknown,
 }
@@ -123,8 +91,9 @@ type Attempt = Result<Result<Outcome, VolumeError>, Failure>;
 
 impl<E: Env, L: Volume> Forwarded<E, L> {
     /// Creates this reactor's handle to a volume. Operations wait for the first route.
-    pub fn new(env: E, boot: BootId, hosts: Rc<dyn Hosts>, info: VolumeInfo) -> Self {
-        let (changes, reactor, is_isolated, window, in_flight, next_id, futures) = Default::default();
+    pub fn new(env: E, boot: BootId, hosts: Rc<dyn Hosts>, info: VolumeInfo, limits: Limits) -> Self {
+        let (changes, reactor, is_isolated, read_window, write_window, in_flight, futures) =
+            Default::default();
         let (info, route) = (Cell::new(info), RefCell::new(Route { epoch: 0, way: Way::Closed }));
         Self(Rc::new(Shared {
             env,
@@ -135,19 +104,13 @@ impl<E: Env, L: Volume> Forwarded<E, L> {
             changes,
             reactor,
             is_isolated,
-            window,
+            limits,
+            read_window,
+            write_window,
             in_flight,
-            next_id,
             futures,
-            read_pool: OnceCell::new(),
             access_lease: OnceCell::new(),
         }))
-    }
-
-    /// Receives the data of reads into `pool`, for callers that hold buffers of the reactor's pool while they
-    /// wait. Later calls have no effect.
-    pub fn set_read_pool(&self, pool: BufPool) {
-        self.0.read_pool.get_or_init(|| pool);
     }
 
     /// Sends and confirms operations for another node only while `lease` is valid. It must not be valid while the
@@ -183,15 +146,13 @@ impl<E: Env, L: Volume> Forwarded<E, L> {
 
     fn announce_change(&self) {
         self.0.changes.update(|changes| changes + 1);
-        let wakers: Vec<_> =
-            self.0.in_flight.borrow_mut().values_mut().filter_map(|entry| entry.waker.take()).collect();
-        wakers.into_iter().for_each(Waker::wake);
+        self.0.in_flight.wake_all();
     }
 
     /// Returns true if an operation is waiting for this node to open the volume.
     #[must_use]
     pub fn is_waiting_for_volume(&self) -> bool {
-        matches!(self.0.route.borrow().way, Way::Closed) && !self.0.in_flight.borrow().is_empty()
+        matches!(self.0.route.borrow().way, Way::Closed) && !self.0.in_flight.is_empty()
     }
 
     /// Updates the properties, as after a resize.
@@ -201,21 +162,20 @@ impl<E: Env, L: Volume> Forwarded<E, L> {
 
     /// Aborts the operations in flight instead of retrying them, because the volume was detached.
     pub fn abort_all(&self) {
-        self.0.in_flight.borrow_mut().values_mut().for_each(|entry| entry.is_aborted = true);
+        self.0.in_flight.abort(|_| true);
     }
 }
 
 impl<E: Env, L: Volume> Start for Forwarded<E, L> {
     fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, L> {
-        let id = self.0.next_id.replace(self.0.next_id.get() + 1);
-        self.0.in_flight.borrow_mut().insert(id, InFlight { issuer, is_aborted: false, waker: None });
         let execution = Execution {
             shared: Rc::clone(&self.0),
-            id,
+            id: self.0.in_flight.insert(&self.0.env, issuer),
             issuer,
             changes: 0,
             retry_delay: RETRY_DELAY_MIN,
             retry_deadline: None,
+            phase: Phase::Executing,
         };
         let detach_on_drop = !matches!(operation, Operation::Read { .. });
         self.0.futures.start(&self.0.env, execution.run(operation), detach_on_drop)
@@ -236,11 +196,7 @@ impl<E: Env, L: Volume> Volume for Forwarded<E, L> {
     }
 
     fn abort_queued(&self, issuer: Issuer) {
-        let mut is_affected = false;
-        for entry in self.0.in_flight.borrow_mut().values_mut().filter(|entry| issuer.aborts(entry.issuer)) {
-            entry.is_aborted = true;
-            is_affected = true;
-        }
+        let is_affected = self.0.in_flight.abort(|other| issuer.aborts(other));
         let route = self.0.route.borrow();
         if is_affected
             && let Way::Peer(link) = &route.way
@@ -257,7 +213,7 @@ impl<E: Env, L: Volume> Volume for Forwarded<E, L> {
 
 impl<E, L> Drop for Execution<E, L> {
     fn drop(&mut self) {
-        self.shared.in_flight.borrow_mut().remove(&self.id);
+        self.shared.in_flight.remove(self.id);
     }
 }
 
@@ -272,6 +228,13 @@ fn is_idempotent(operation: &Operation) -> bool {
         O::ReserveNexus(action) => matches!(**action, NexusAction::ReserveUnit | NexusAction::ReleaseUnit),
         _ => false,
     }
+}
+
+/// Returns the space for the reply to an operation other than a read.
+fn list_space(operation: &Operation) -> ReplySpace {
+    use Operation as O;
+    let has_list = matches!(operation, O::Allocation { .. } | O::Reserve(_) | O::ReserveNexus(_));
+    ReplySpace::UpTo(if has_list { LIST_REPLY_BYTES_MAX } else { 0 })
 }
 
 impl<E: Env, L: Volume> Execution<E, L> {
@@ -290,21 +253,29 @@ impl<E: Env, L: Volume> Execution<E, L> {
             if let Err(error) = check(&self.shared.info.get(), &operation) {
                 break Err(error);
             }
-            match self.attempt(&operation).await {
+            let failure = match self.attempt(&operation).await {
                 // The owner applies a resize shortly after the gateways learn of it.
-                Ok(Err(VolumeError::OutOfRange)) if !matches!(operation, Operation::CopyFrom { .. }) => {}
-                Ok(result) => break result,
-                Err(Failure::Unknown) if is_update => {
-                    may_have_run = true;
-                    if !(Box::pin(self.settle()).await && is_idempotent(&operation)) {
-                        break Err(VolumeError::NotServed);
-                    }
+                Ok(Err(VolumeError::OutOfRange)) if !matches!(operation, Operation::CopyFrom { .. }) => {
+                    Failure::NotExecuted
                 }
-                Err(_) => {}
+                Ok(result) => break result,
+                Err(failure) => failure,
+            };
+            if failure == Failure::Unknown && is_update {
+                may_have_run = true;
+                if self.is_overdue() || !is_idempotent(&operation) {
+                    // It is not sent again, so its buffers need not wait for the owner.
+                    drop(operation);
+                    Box::pin(self.settle()).await;
+                    break Err(VolumeError::NotServed);
+                }
+                if !Box::pin(self.settle()).await {
+                    break Err(VolumeError::NotServed);
+                }
             }
             // The usage is optional information, and hosts ask for it while they scan for volumes.
             let is_optional = matches!(operation, Operation::Usage) && self.retry_delay == RETRY_DELAY_MAX;
-            if is_optional || !self.back_off().await {
+            if is_optional || !self.back_off(failure).await {
                 break Err(VolumeError::NotServed);
             }
         };
@@ -316,14 +287,21 @@ impl<E: Env, L: Volume> Execution<E, L> {
     /// barrier after the update, if it receives that at all, and a later owner has fenced it. Disconnects the
     /// session and returns false if no owner answers in time.
     async fn settle(&mut self) -> bool {
-        while !matches!(self.attempt(&Operation::Barrier).await, Ok(Ok(_))) {
-            if !self.back_off().await {
+        self.phase = Phase::Settling;
+        loop {
+            let failure = match self.attempt(&Operation::Barrier).await {
+                Ok(Ok(_)) => break,
+                Ok(Err(_)) => Failure::NotExecuted,
+                Err(failure) => failure,
+            };
+            if !self.back_off(failure).await {
                 self.shared.hosts.disconnect(self.issuer.session);
                 // The command must not complete before the session has ended.
                 self.confirm().await;
                 return false;
             }
         }
+        self.phase = Phase::Executing;
         true
     }
 
@@ -362,15 +340,8 @@ impl<E: Env, L: Volume> Execution<E, L> {
     /// Sends the operation once, and has its session confirmed if the owner asks for that.
     async fn attempt_on_peer(&self, epoch: u64, link: &Link<E>, operation: &Operation) -> Attempt {
         let shared = &*self.shared;
-        let bytes = match operation {
-            Operation::Read { range } | Operation::Write { range, .. } | Operation::Compare { range, .. } => {
-                self.bytes(range.blocks())
-            }
-            Operation::CompareAndWrite { range, .. } => 2 * self.bytes(range.blocks()),
-            _ => 0,
-        };
-        let occupied = async { Some(shared.window.occupy(bytes.max(OPERATION_BYTES_MIN)).await) };
-        let _occupied = or(self.superseded(epoch), occupied).await.ok_or(Failure::NotExecuted)?;
+        let admitted = async { Some(self.admit(link, operation).await) };
+        let (_occupied, space) = or(self.superseded(epoch), admitted).await.ok_or(Failure::NotExecuted)?;
         if !matches!(operation, Operation::Barrier) && !self.is_access_current() {
             return Err(Failure::NotExecuted);
         }
@@ -378,12 +349,13 @@ impl<E: Env, L: Volume> Execution<E, L> {
         let target = Target { volume: shared.info.get().id, epoch };
         let request =
             Request::Execute { target, boot: shared.boot, issuer: self.issuer, operation: operation.clone() };
-        let mut reply = self.call(epoch, &client, OPERATIONS, &request, operation).await?;
+        let service = if self.issuer.rank.is_base() { BASE_READS } else { OPERATIONS };
+        let mut reply = self.call(epoch, &client, service, &request, operation, space).await?;
         if let Reply::Confirm { ticket } = reply {
             let answer = or(self.confirm(), self.superseded(epoch)).await;
             let is_confirmed = answer == Some(true) && !self.is_aborted() && self.is_access_current();
             let decide = Request::Decide { ticket, is_confirmed };
-            let decided = self.call(epoch, &client, CONTROL, &decide, operation).await;
+            let decided = self.call(epoch, &client, CONTROL, &decide, operation, list_space(operation)).await;
             if answer == Some(false) {
                 return Ok(Err(if self.is_aborted() {
                     VolumeError::Aborted
@@ -400,6 +372,7 @@ impl<E: Env, L: Volume> Execution<E, L> {
             Reply::Done { outcome } if self.is_answer(operation, &outcome) => Ok(Ok(outcome)),
             Reply::Failed { error } if error != VolumeError::NotServed => Ok(Err(error)),
             Reply::Rejected => Err(Failure::NotExecuted),
+            Reply::Busy => Err(Failure::Busy),
             Reply::Moved { reactor } => {
                 if shared.route.borrow().epoch == epoch && shared.reactor.replace(reactor) != reactor {
                     shared.changes.update(|changes| changes + 1);
@@ -410,13 +383,40 @@ impl<E: Env, L: Volume> Execution<E, L> {
         }
     }
 
+    /// Waits until the operation may be sent. Returns its part of a window, and the space for its reply.
+    async fn admit<'a>(&'a self, link: &'a Link<E>, operation: &Operation) -> (Occupied<'a>, ReplySpace) {
+        let Shared { env, limits, read_window, write_window, .. } = &*self.shared;
+        let Issuer { rank, owner, .. } = self.issuer;
+        let bytes = match operation {
+            Operation::Read { range } | Operation::Write { range, .. } | Operation::Compare { range, .. } => {
+                self.bytes(range.blocks())
+            }
+            Operation::CompareAndWrite { range, .. } => 2 * self.bytes(range.blocks()),
+            _ => 0,
+        };
+        let is_read = matches!(operation, Operation::Read { .. });
+        let (window, cost, limit) = match rank.is_base() {
+            true => (link.base_reads(rank), 1, limits.base_reads),
+            false if is_read => (read_window, bytes.max(OPERATION_BYTES_MIN), limits.volume_bytes),
+            false => (write_window, bytes.max(OPERATION_BYTES_MIN), limits.volume_bytes),
+        };
+        let occupied = window.occupy(cost, limit).await;
+        let space = match is_read {
+            // The reader of the clone holds a buffer of this size, and that bounds the memory.
+            true if rank.is_base() => ReplySpace::UpTo(bytes),
+            true => ReplySpace::Buffer(env.buffers().for_owner(owner).alloc(bytes).await),
+            false => list_space(operation),
+        };
+        (occupied, space)
+    }
+
     /// Returns whether the host still uses the session, or `None` if it does not answer in time.
     async fn confirm(&self) -> Option<bool> {
         let Shared { env, hosts, .. } = &*self.shared;
         before(env, env.now().plus(CONFIRM_TIMEOUT), hosts.confirm(self.issuer.session)).await
     }
 
-    /// Makes one call for `operation`, which ends early if the epoch changes.
+    /// Makes one call for `operation`, which ends early if it is superseded.
     async fn call(
         &self,
         epoch: u64,
@@ -424,19 +424,9 @@ impl<E: Env, L: Volume> Execution<E, L> {
         service: ServiceId,
         request: &Request,
         operation: &Operation,
+        space: ReplySpace,
     ) -> Result<Reply, Failure> {
         let env = &self.shared.env;
-        let space = match operation {
-            Operation::Read { range } => {
-                let pool =
-                    self.shared.read_pool.get().unwrap_or_else(|| env.buffers()).for_owner(self.issuer.owner);
-                ReplySpace::Buffer(pool.alloc(self.bytes(range.blocks())).await)
-            }
-            Operation::Allocation { .. } | Operation::Reserve(_) | Operation::ReserveNexus(_) => {
-                ReplySpace::UpTo(LIST_REPLY_BYTES_MAX)
-            }
-            _ => ReplySpace::UpTo(0),
-        };
         let mut call = {
             let (encoded, deadline) = (encode(request), env.now().plus(CALL_TIMEOUT));
             client.call(Outgoing { service, args: &encoded.args, payload: &encoded.payload, deadline }, space)
@@ -447,6 +437,7 @@ impl<E: Env, L: Volume> Execution<E, L> {
         }
         match replied {
             Some(Ok(message)) => decode(message).ok_or(Failure::Unknown),
+            Some(Err(CallError::NotSent(Cause::QueueFull))) => Err(Failure::Busy),
             Some(Err(CallError::NotSent(_))) => Err(Failure::NotExecuted),
             None if call.is_queued() => Err(Failure::NotExecuted),
             Some(Err(CallError::OutcomeUnknown(_))) | None => Err(Failure::Unknown),
@@ -468,10 +459,11 @@ impl<E: Env, L: Volume> Execution<E, L> {
     }
 
     /// Waits for the next attempt after a failure. Returns false if the time is up.
-    async fn back_off(&mut self) -> bool {
+    async fn back_off(&mut self, failure: Failure) -> bool {
         let (env, now) = (&self.shared.env, self.shared.env.now());
-        let deadline = *self.retry_deadline.get_or_insert(now.plus(RETRY_TIMEOUT));
-        if now >= deadline || self.shared.is_isolated.get() {
+        let has_expired =
+            failure != Failure::Busy && now >= *self.retry_deadline.get_or_insert(now.plus(RETRY_TIMEOUT));
+        if has_expired || self.is_overdue() || self.shared.is_isolated.get() {
             return false;
         }
         let changed = self.wait_until(|| self.shared.changes.get() != self.changes);
@@ -482,9 +474,11 @@ impl<E: Env, L: Volume> Execution<E, L> {
         true
     }
 
-    /// Waits until the route has another epoch than `epoch` or the node is isolated, and returns `None`.
+    /// Waits until the route has another epoch than `epoch`, the node is isolated or the operation is overdue, and
+    /// returns `None`.
     async fn superseded<T>(&self, epoch: u64) -> Option<T> {
-        self.wait_until(|| self.shared.route.borrow().epoch != epoch || self.shared.is_isolated.get()).await;
+        let Shared { route, is_isolated, .. } = &*self.shared;
+        self.wait_until(|| route.borrow().epoch != epoch || is_isolated.get() || self.is_overdue()).await;
         None
     }
 
@@ -499,15 +493,13 @@ impl<E: Env, L: Volume> Execution<E, L> {
         None
     }
 
-    /// Waits for a condition on the route.
+    /// Waits for a condition on the route or on the time that is left.
     async fn wait_until(&self, condition: impl Fn() -> bool) {
         poll_fn(|cx| {
             if condition() {
                 return Poll::Ready(());
             }
-            let mut in_flight = self.shared.in_flight.borrow_mut();
-            in_flight.get_mut(&self.id).expect("the entry lives as long as self").waker =
-                Some(cx.waker().clone());
+            self.shared.in_flight.register(self.id, cx.waker());
             Poll::Pending
         })
         .await;
@@ -518,7 +510,11 @@ impl<E: Env, L: Volume> Execution<E, L> {
     }
 
     fn is_aborted(&self) -> bool {
-        self.shared.in_flight.borrow()[&self.id].is_aborted
+        self.shared.in_flight.is_aborted(self.id)
+    }
+
+    fn is_overdue(&self) -> bool {
+        self.shared.in_flight.is_overdue(self.id, self.phase)
     }
 
     fn bytes(&self, blocks: u64) -> usize {

@@ -11,6 +11,8 @@
 //! **Architecture invariant:** this crate has no `unsafe` and does all I/O through the environment.
 
 mod gateway;
+mod in_flight;
+mod limits;
 mod notices;
 mod order;
 mod owner;
@@ -27,16 +29,19 @@ use ashlar_env::{Clock, Instant};
 use ashlar_peer::{Encryption, NodeId, Service, ServiceId};
 
 pub use gateway::Forwarded;
+pub use limits::Limits;
 pub use notices::{NoticeBatch, watch_notices};
 pub use owner::{Local, Owner};
 pub use route::{Link, Route, Way};
 #[doc(hidden)]
 pub use wire::fuzz;
 
-/// The service for operations.
-const OPERATIONS: ServiceId = ServiceId::new(8).unwrap();
+/// The service for the operations of hosts.
+const OPERATIONS: ServiceId = ServiceId::new(12).unwrap();
 /// The service for messages that operations wait for, and that therefore must not share their window.
-const CONTROL: ServiceId = ServiceId::new(9).unwrap();
+const CONTROL: ServiceId = ServiceId::new(13).unwrap();
+/// The service for reads of bases, which operations wait for too.
+const BASE_READS: ServiceId = ServiceId::new(14).unwrap();
 
 /// How long a write holds its place in the owner's order while its session is being confirmed. A dead
 /// gateway delays overlapping writes for this long, so it is shorter than a failover.
@@ -44,13 +49,10 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the services that the endpoint of an [`Owner`] must offer.
 #[must_use]
-pub fn services(encryption: Encryption) -> [Service; 2] {
-    // Control messages have no payload, and their window must never be the limit.
-    [(OPERATIONS, 64 << 20), (CONTROL, 1 << 30)].map(|(id, window_bytes)| Service {
-        id,
-        window_bytes,
-        encryption,
-    })
+pub fn services(encryption: Encryption, limits: Limits) -> [Service; 3] {
+    // The other two windows must never be the limit. Their requests have no payload.
+    let windows = [(OPERATIONS, limits.connection_bytes), (CONTROL, 1 << 30), (BASE_READS, u32::MAX)];
+    windows.map(|(id, window_bytes)| Service { id, window_bytes, encryption })
 }
 
 /// Distinguishes the processes that have run on one node, because session numbers restart. All reactors

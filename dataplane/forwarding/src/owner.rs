@@ -3,29 +3,25 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
 use ashlar_env::reservation::NexusAction;
 use ashlar_env::sync::{PooledDetacher, WaitList};
 use ashlar_env::units::VolumeId;
-use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
+use ashlar_env::volume::{Issuer, Operation, Outcome, Rank, VolumeInfo};
 use ashlar_env::{Env, Volume, VolumeError};
 use ashlar_peer::{Endpoint, NodeId, Request as Call};
 use ashlar_volume::{OperationFuture, Start};
 use futures_lite::future::{or, zip};
 
+use crate::limits::{Limits, OPERATION_BYTES_MIN};
 use crate::notices::{NoticeBatch, NoticeLog, deliver, reset_notice};
 use crate::order::{Order, Place};
 use crate::wire::{Reply, Request, Target, decode, encode};
-use crate::{BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, Origin, before};
+use crate::{BASE_READS, BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, Origin, before};
 
-/// The memory that forwarded operations may occupy on one reactor, in bytes. The transport's windows do not
-/// cover operations that await a confirmation, or whose connection has closed.
-const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
-/// The least that an operation counts against [`IN_FLIGHT_BYTES_MAX`].
-const OPERATION_BYTES_MIN: usize = 16 << 10;
 /// Maximum number of nodes whose operations on one volume are counted separately. Further ones count as local.
 const COUNTED_GATEWAYS_MAX: usize = 16;
 /// Maximum number of volumes in [`Owner::requested_volumes`].
@@ -51,7 +47,9 @@ struct Shared<E, V> {
     undecided: RefCell<BTreeMap<(NodeId, u64), Rc<Decision>>>,
     /// Starts at a random value, so that a restarted owner does not accept a ticket of its predecessor.
     next_ticket: Cell<u64>,
-    in_flight_bytes: Cell<usize>,
+    /// The memory that forwarded operations occupy, by rank.
+    in_flight_bytes: [Cell<usize>; Rank::COUNT],
+    in_flight_bytes_max: usize,
     notices: NoticeLog,
     /// Replaces `notices`, if another reactor has the node's log.
     notice_sink: OnceCell<NoticeSink>,
@@ -97,7 +95,7 @@ struct Decision {
 
 impl<E: Env, V: Volume> Owner<E, V> {
     /// Creates an owner without volumes.
-    pub fn new(env: E, hosts: Rc<dyn Hosts>) -> Self {
+    pub fn new(env: E, hosts: Rc<dyn Hosts>, limits: Limits) -> Self {
         Self(Rc::new(Shared {
             hosts,
             volumes: RefCell::default(),
@@ -107,7 +105,8 @@ impl<E: Env, V: Volume> Owner<E, V> {
             undecided: RefCell::default(),
             notice_sink: OnceCell::new(),
             next_ticket: Cell::new(env.random_u64()),
-            in_flight_bytes: Cell::new(0),
+            in_flight_bytes: Default::default(),
+            in_flight_bytes_max: limits.owner_bytes,
             notices: NoticeLog::new(env.random_u64()),
             local_futures: PooledDetacher::default(),
             env,
@@ -219,7 +218,7 @@ impl<E: Env, V: Volume> Owner<E, V> {
                 self.0.dispatch(endpoint.receive(service).await);
             }
         };
-        zip(receive(CONTROL), receive(OPERATIONS)).await;
+        zip(receive(CONTROL), zip(receive(BASE_READS), receive(OPERATIONS))).await;
     }
 }
 
@@ -228,7 +227,7 @@ fn respond(call: Call, reply: &Reply) {
     call.reply(&encoded.args, &encoded.payload);
 }
 
-/// Returns `issuer` with a session number for the owner's volumes. The sessions of one process stay distinct.
+/// Returns `issuer` with a rank and a session number for the owner's volumes. The sessions of one process stay distinct.
 /// Two sessions of different processes collide with probability 2^-64.
 fn localize(node: NodeId, boot: BootId, issuer: Issuer) -> Issuer {
     // The output function of SplitMix64, a bijection.
@@ -238,7 +237,7 @@ fn localize(node: NodeId, boot: BootId, issuer: Issuer) -> Issuer {
         let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         value ^ (value >> 31)
     };
-    Issuer { session: mix(mix(node.0) ^ boot.0).wrapping_add(issuer.session), ..issuer }
+    Issuer { session: mix(mix(node.0) ^ boot.0).wrapping_add(issuer.session), ..issuer.forwarded() }
 }
 
 impl<E: Env, V: Volume> Shared<E, V> {
@@ -271,19 +270,22 @@ impl<E: Env, V: Volume> Shared<E, V> {
                 {
                     return respond(call, &Reply::Moved { reactor });
                 }
-                let cost = (payload_bytes + call.reply_bytes_max()).max(OPERATION_BYTES_MIN);
-                let fits = self.in_flight_bytes.get() + cost <= IN_FLIGHT_BYTES_MAX;
                 let is_admitted =
                     matches!(operation, Operation::Barrier) || !self.suspended.borrow().contains(&node);
-                let Some(served) = self.find(target).filter(|_| fits && is_admitted) else {
+                let Some(served) = self.find(target).filter(|_| is_admitted) else {
                     self.note_request(target);
                     return respond(call, &Reply::Rejected);
                 };
-                self.in_flight_bytes.update(|bytes| bytes + cost);
+                let rank = issuer.forwarded().rank.index();
+                if self.in_flight_bytes[rank].get() >= self.in_flight_bytes_max {
+                    return respond(call, &Reply::Busy);
+                }
+                let cost = (payload_bytes + call.reply_bytes_max()).max(OPERATION_BYTES_MIN);
+                self.in_flight_bytes[rank].update(|bytes| bytes + cost);
                 let this = Rc::clone(self);
                 let mut task = Box::pin(async move {
                     this.execute_forwarded(call, boot, &served, issuer, operation).await;
-                    this.in_flight_bytes.update(|bytes| bytes - cost);
+                    this.in_flight_bytes[rank].update(|bytes| bytes - cost);
                 });
                 // The first poll takes the place. Spawned tasks start in no particular order.
                 if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
@@ -333,7 +335,18 @@ impl<E: Env, V: Volume> Shared<E, V> {
             }
             place.confirm();
         }
-        let reply = match self.execute(origin, served, place, issuer, operation).await {
+        let mut execution = pin!(self.execute(origin, served, place, issuer, operation));
+        let cancelled = async {
+            call.cancelled().await;
+            None
+        };
+        let Some(result) = or(async { Some(execution.as_mut().await) }, cancelled).await else {
+            // Return the credit, so that a stalled volume does not fill the connection with what has been given up.
+            drop(call);
+            execution.await;
+            return;
+        };
+        let reply = match result {
             Some(Ok(outcome)) => Reply::Done { outcome },
             Some(Err(error)) => Reply::Failed { error },
             None => Reply::Rejected,

@@ -4,7 +4,10 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use ashlar_env::volume::Rank;
 use ashlar_peer::Client;
+
+use crate::limits::Window;
 
 /// The way to a volume's owner under one epoch.
 #[derive(Clone)]
@@ -32,12 +35,22 @@ type Connect<E> = Box<dyn Fn(u16) -> Option<Rc<Client<E>>>>;
 pub struct Link<E> {
     connect: Connect<E>,
     clients: RefCell<BTreeMap<u16, Rc<Client<E>>>>,
+    /// The reads of bases in flight, by rank.
+    base_reads: [Window; Rank::COUNT],
 }
 
 impl<E> Link<E> {
     /// Creates a link that calls `connect` with a reactor's number when it first needs that reactor.
     pub fn new(connect: impl Fn(u16) -> Option<Rc<Client<E>>> + 'static) -> Rc<Self> {
-        Rc::new(Self { connect: Box::new(connect), clients: RefCell::default() })
+        Rc::new(Self {
+            connect: Box::new(connect),
+            clients: RefCell::default(),
+            base_reads: Default::default(),
+        })
+    }
+
+    pub(crate) fn base_reads(&self, rank: Rank) -> &Window {
+        &self.base_reads[rank.index()]
     }
 
     /// Returns the client for `reactor`. It is never replaced, because safety depends on the order of one

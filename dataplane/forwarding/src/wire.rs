@@ -13,7 +13,7 @@ use ashlar_env::reservation::{
     ReservationType,
 };
 use ashlar_env::units::{BlockRange, Lba, VolumeId};
-use ashlar_env::volume::{Extent, InitiatorKey, Issuer, Operation, Outcome};
+use ashlar_env::volume::{Extent, InitiatorKey, Issuer, Operation, Outcome, Rank};
 use ashlar_env::{Buf, BufMut, VolumeError};
 use ashlar_peer::{ARGS_BYTES_MAX, Message};
 use smallvec::SmallVec;
@@ -87,6 +87,8 @@ pub(crate) enum Reply {
     Moved {
         reactor: u16,
     },
+    /// The operation was not executed, because the owner has too many others.
+    Busy,
 }
 
 /// The arguments and the payload of a frame.
@@ -302,6 +304,7 @@ wire_as! {
     VolumeId: |id| id.0.into_bytes(), |bytes| Some(VolumeId(uuid::Uuid::from_bytes(bytes)));
     InitiatorKey: InitiatorKey::to_bits, |bits| Some(InitiatorKey::from_bits(bits));
     BufOwner: BufOwner::to_bits, |bits| Some(BufOwner::from_bits(bits));
+    Rank: |rank| rank.index() as u8, |index: u8| Rank::from_index(index.into());
     ReservationType: |kind| kind as u8, ReservationType::from_code;
 }
 
@@ -323,7 +326,7 @@ macro_rules! wire_structs {
 wire_structs! {
     Target { volume, epoch }
     Cursor { log, next }
-    Issuer { host, session, queue, initiator, owner }
+    Issuer { host, session, queue, initiator, owner, rank }
     Extent { range, allocated }
     Notice { volume, host, kind }
     Registrant { host, key, holder, nexus }
@@ -376,6 +379,7 @@ wire_enums! {
         4 Confirm { ticket },
         5 Notices { cursor, notices },
         6 Moved { reactor },
+        7 Busy,
     }
     Operation {
         1 Read { range },

@@ -138,7 +138,6 @@ impl Buffers {
 
     /// Allocates without waiting, which would let later requests overtake this one.
     fn allocate(&self, len: usize) -> BufMut {
-        let overflow = || BufPool::on_heap(PoolPlan { limits: [1; _] }).try_alloc(len);
-        self.0.try_alloc(len).or_else(overflow).expect("a new pool has a buffer of every size")
+        self.0.alloc_now(len)
     }
 }

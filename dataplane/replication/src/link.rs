@@ -3,6 +3,7 @@
 //! A task of the link awaits all replies, so they update the cached listings even if the caller has gone.
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -24,6 +25,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of requests in flight, which is also the transport's limit.
 const IN_FLIGHT_MAX: usize = 4096;
+
+/// The number of requests in flight from which reads wait. Hosts decide how many reads there are, and an append that
+/// finds no slot costs its lane a replica.
+const READS_WAIT_AT: usize = IN_FLIGHT_MAX / 2;
 
 /// The offset of a chunk's first append that failed or has an unknown outcome.
 pub(crate) type FailedAt = Rc<Cell<Option<u32>>>;
@@ -65,6 +70,8 @@ pub(crate) struct Link<E> {
     waker: RefCell<Waker>,
     appends: Rc<CallTable<Result<(), StoreError>>>,
     reads: Rc<CallTable<Result<BufMut, StoreError>>>,
+    /// The reads that wait for a slot, oldest first. Each has a buffer, so the pools bound their number.
+    waiting_reads: RefCell<VecDeque<(CallId, Request, BufMut)>>,
     is_down: Cell<bool>,
     /// The last reported status. `None` after a failure, and if the pool cannot hold shared lanes.
     status: Cell<Option<PoolStatus>>,
@@ -85,6 +92,7 @@ impl<E: Env> Link<E> {
             waker: RefCell::new(Waker::noop().clone()),
             appends: Rc::default(),
             reads: Rc::default(),
+            waiting_reads: RefCell::default(),
             is_down: Cell::new(false),
             status: Cell::new(None),
             needs_update: Cell::new(false),
@@ -132,6 +140,7 @@ impl<E: Env> Link<E> {
                 self.calls.borrow_mut().cancel(id);
                 self.complete(completion, Err(NoResponse::OutcomeUnknown));
             }
+            self.send_reads();
         }
         self.request_update();
     }
@@ -180,9 +189,17 @@ impl<E: Env> Link<E> {
     /// Sends a read, whose data is received directly into `buf`.
     pub fn read(&self, request: Request, buf: BufMut) -> Call<Result<BufMut, StoreError>> {
         let call = self.reads.call();
-        let completion = Completion::Read { caller: call.id(), len: buf.len() };
-        self.send(request, &[], ReplySpace::Buffer(buf), completion);
+        self.waiting_reads.borrow_mut().push_back((call.id(), request, buf));
+        self.send_reads();
         call
+    }
+
+    fn send_reads(&self) {
+        while self.calls.borrow().len() < READS_WAIT_AT {
+            let Some((caller, request, buf)) = self.waiting_reads.borrow_mut().pop_front() else { return };
+            let completion = Completion::Read { caller, len: buf.len() };
+            self.send(request, &[], ReplySpace::Buffer(buf), completion);
+        }
     }
 
     /// Sends any other request, and returns the future of the result of `apply`. The link calls `apply` even
@@ -241,6 +258,7 @@ impl<E: Env> Link<E> {
             // Slots are not polled in the order in which their replies arrived.
             updates.sort_by_key(|(sequence, ..)| *sequence);
             updates.drain(..).for_each(|(_, completion, outcome)| self.complete(completion, outcome));
+            self.send_reads();
             Poll::Pending
         })
         .await

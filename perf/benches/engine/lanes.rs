@@ -25,7 +25,7 @@ use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Buf, Env, Rng, Spawn, Volume};
 use ashlar_runtime::{Device, MeshEnd, OpenDevice, OpenOptions, ReactorEnv, ReactorHandle};
-use ashlar_volume::remote::{Event, Limits};
+use ashlar_volume::remote::Event;
 use ashlar_volume::striped::{Components, FifoMutex, Part, assembly_pool, info_of};
 use ashlar_volume::{
     AnyVolume, Exchange, PassThrough, Reservations, Settings, Striped, VolumeMessage, scratch_pool,
@@ -131,7 +131,7 @@ pub fn main(mut arguments: Arguments) {
 
 /// Sets up one reactor's engine. The first reactor owns the devices.
 async fn set_up(env: ReactorEnv, mesh: MeshEnd<Message>, device: Option<Device>, size_bytes: u64) {
-    let exchange = Exchange::new(mesh.clone(), Limits::default());
+    let exchange = Exchange::new(mesh.clone());
     let receive: Box<dyn Fn(ReactorId, StoreMessage)>;
     let groups = if mesh.local_id() == ReactorId(0) {
         let groups = LaneSet::new(env.clone(), uuid::Uuid::nil(), LaneConfig::default());

@@ -90,8 +90,7 @@ impl Service {
     /// Starts the node's tasks. `incarnation` counts the node's startups.
     pub fn start(&self, control: &Control, incarnation: u64) -> Instance {
         let endpoints = control.mesh::<NodeMessage>(self.node);
-        let exchanges: Vec<_> =
-            endpoints.iter().map(|end| Exchange::new(end.clone(), remote::Limits::default())).collect();
+        let exchanges: Vec<_> = endpoints.iter().map(|end| Exchange::new(end.clone())).collect();
         let envs: Vec<SimEnv> = (0..endpoints.len()).map(|n| control.env(self.node, n as u16)).collect();
         let throttles: Vec<_> = envs.iter().cloned().map(Throttle::new).collect();
         let volumes = self.open(&envs, &exchanges).into_iter().zip(&throttles);

@@ -97,7 +97,7 @@ impl<V: Volume> IoQueue<V> {
         let entries = usize::from(connected.queue_entries);
         let initiator = InitiatorKey::from_name(&connected.host_nqn);
         let (host, session, queue) = (connected.host, connected.session, connected.qid);
-        let issuer = Issuer { host, session, queue, initiator, owner };
+        let issuer = Issuer { queue, initiator, owner, ..Issuer::new(host, session) };
         liveness.queue.get_or_init(|| Arc::clone(&connected));
         Self {
             connected,

@@ -112,7 +112,7 @@ impl NodePlan {
         for (env, mesh) in envs.iter().zip(control.mesh::<NodeMessage>(self.node)) {
             let manager = (env.reactor() == MANAGER_REACTOR.0).then(|| manager_config(&limits, incarnations));
             let server = Server::new(env.clone(), mesh.clone(), limits.clone(), MANAGER_REACTOR, manager);
-            let exchange: Exchange<Mesh, NodeMessage, Any> = Exchange::new(mesh, remote::Limits::default());
+            let exchange: Exchange<Mesh, NodeMessage, Any> = Exchange::new(mesh);
             let deliver = server.clone();
             env.spawn(exchange.clone().run(move |event| {
                 if let remote::Event::Other(_, NodeMessage::Target(message)) = event {

@@ -53,7 +53,7 @@ pub(crate) use self::volume_table::{Part, VolumeSpec, VolumeTable};
 use crate::counters::TargetCounters;
 use crate::exports::Protocol;
 use crate::platform::{DiskAccess, MeshMessage, Platform};
-use crate::settings::{Planted, Settings, TargetLimits};
+use crate::settings::{FlowLimits, Planted, Settings, TargetLimits};
 use crate::storage::{Engine, EngineSetup};
 
 /// The reactor that accepts connections and runs the NVMe controller manager and the iSCSI session registry.
@@ -79,6 +79,7 @@ type IscsiServer<P> = ashlar_iscsi::server::Server<
 #[derive(Clone)]
 pub(crate) struct Common {
     limits: TargetLimits,
+    flow: FlowLimits,
     first_session: u64,
     control: ControlHandle,
     access_lease: Lease,
@@ -105,6 +106,7 @@ impl Common {
         scsi.set_notice_forwarder(move |notices| hosts::notify_nvme(&manager, notices.to_vec()));
         Self {
             limits: settings.targets.clone(),
+            flow: settings.flow,
             first_session: settings.first_session,
             control,
             access_lease,
@@ -152,6 +154,7 @@ impl<P: Platform> Reactor<P> {
     ) {
         let Common {
             limits,
+            flow,
             first_session,
             control,
             access_lease,
@@ -205,6 +208,8 @@ impl<P: Platform> Reactor<P> {
             peers: Rc::clone(&peers),
             scsi: Arc::clone(&scsi),
             cross_stripe_lock,
+            flow,
+            planted,
         };
         let volumes = VolumeTable::new(env, mesh, setup);
         // Other nodes watch the notices of one reactor only.

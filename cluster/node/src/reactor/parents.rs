@@ -1,52 +1,22 @@
 //! How a clone reads the blocks that it inherits: like a host, from a base volume, through its owner.
 //!
-//! The reader of a clone already holds a buffer and a share of the reactor while it waits for the base. Bases
-//! therefore have their own buffers, and bypass the fair-share scheduler. See `docs/design/clones.md`.
+//! The reader of a clone holds buffers and windows while it waits for the base, so the read of the base has a higher
+//! [`Rank`]. See `docs/design/flow-control.md`.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
-use std::time::Duration;
 
 use ashlar_engine::lane::{Parent, ParentReply};
-use ashlar_env::buf::{Buf, PoolPlan};
+use ashlar_env::buf::Buf;
 use ashlar_env::disk::{DiskError, DiskExtent};
 use ashlar_env::reservation::HostId;
 use ashlar_env::stripes::{STRIPE_BYTES, Stripes};
 use ashlar_env::units::{BlockRange, ByteRange, Lba, VolumeId};
-use ashlar_env::volume::{Extent, Issuer, Operation, Outcome};
-use ashlar_env::{BufPool, Clock, Env, Volume, VolumeError};
-use futures_lite::future::or;
+use ashlar_env::volume::{Extent, Issuer, Operation, Outcome, Rank};
+use ashlar_env::{Volume, VolumeError};
 
 use super::Reactor;
 use super::volume_table::BaseVolume;
 use crate::platform::Platform;
-
-/// How long a request to a base may take. It exceeds the time for which a gateway retries, and ends the wait for
-/// a bounded queue that the readers of clones have filled.
-const TIMEOUT: Duration = Duration::from_secs(12);
-
-/// The limit of each of the [`BasePools`], in bytes. Their memory is allocated on demand.
-const POOL_BYTES: usize = 32 << 20;
-
-/// The two ends of a read of a base.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum End {
-    Owner,
-    Gateway,
-}
-
-/// The buffers for reads of bases. A gateway waits for an owner, and an owner for the gateway of a base with fewer
-/// ancestors, so a pool for each end and number of ancestors rules out a deadlock.
-#[derive(Default)]
-pub(super) struct BasePools(RefCell<BTreeMap<(usize, End), BufPool>>);
-
-impl BasePools {
-    pub fn get(&self, env: &impl Env, ancestors: usize, end: End) -> BufPool {
-        let mut pools = self.0.borrow_mut();
-        pools.entry((ancestors, end)).or_insert_with(|| env.pool(PoolPlan::for_bytes(POOL_BYTES))).clone()
-    }
-}
 
 /// A base, as one lane of a clone sees it.
 struct BaseReader<P: Platform> {
@@ -59,8 +29,8 @@ struct BaseReader<P: Platform> {
 
 /// A request to a base.
 struct Request<P: Platform> {
-    env: P::Env,
     base: BaseVolume<P>,
+    rank: Rank,
     /// `None` beyond the end of the base.
     blocks: Option<BlockRange>,
 }
@@ -77,7 +47,7 @@ impl<P: Platform> BaseReader<P> {
     /// maximum length.
     fn locate(&self, range: ByteRange, bytes_max: impl FnOnce(u64) -> u64) -> Result<Request<P>, DiskError> {
         let reactor = self.reactor.upgrade().ok_or(DiskError::Gone)?;
-        let base = reactor.volumes.base(self.base).ok_or(DiskError::Gone)?;
+        let (base, rank) = reactor.volumes.base(self.base).ok_or(DiskError::Gone)?;
         if reactor.volumes.routing().has_paths() {
             reactor.follow_state();
         }
@@ -86,7 +56,7 @@ impl<P: Platform> BaseReader<P> {
         let count =
             (range.len.min(bytes_max(start)) >> shift).min(info.blocks.saturating_sub(start >> shift));
         let blocks = BlockRange::new(Lba(start >> shift), count).filter(|_| count > 0);
-        Ok(Request { env: reactor.env.clone(), base, blocks })
+        Ok(Request { base, rank, blocks })
     }
 }
 
@@ -96,11 +66,8 @@ const fn rest_of_stripe(offset: u64) -> u64 {
 
 impl<P: Platform> Request<P> {
     async fn execute(&self, operation: Operation) -> Result<Outcome, DiskError> {
-        let expired = async {
-            self.env.sleep_until(self.env.now().plus(TIMEOUT)).await;
-            Err(VolumeError::NotServed)
-        };
-        let outcome = or(self.base.execute(Issuer::new(HostId::default(), 0), operation), expired).await;
+        let issuer = Issuer { rank: self.rank, ..Issuer::new(HostId::default(), 0) };
+        let outcome = self.base.execute(issuer, operation).await;
         outcome.map_err(|error| match error {
             VolumeError::NotServed | VolumeError::Aborted => DiskError::Gone,
             error => DiskError::Medium(format!("cannot read the origin of the clone: {error}")),

@@ -18,7 +18,8 @@ use ashlar_state::{NodeId, State};
 use super::routing::has_peers;
 use super::{Reactor, Reactors, echo};
 use crate::platform::Platform;
-use crate::storage::lane_call_service;
+use crate::settings::{FlowLimits, Settings};
+use crate::storage::lane_call_services;
 
 /// The delays before a client reconnects. I/O may be waiting for a node that has just returned.
 const BACKOFF: std::ops::RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_millis(200);
@@ -31,13 +32,10 @@ const RECEIVE_POOL_BYTES: usize = 64 << 20;
 const HANDOVERS_MAX: usize = 64;
 
 /// Returns the services that every data reactor offers.
-fn services(encryption: Encryption) -> Vec<Service> {
-    let mut services = vec![
-        ashlar_replication::service(encryption),
-        lane_call_service(encryption),
-        echo::service(encryption),
-    ];
-    services.extend(ashlar_forwarding::services(encryption));
+fn services(encryption: Encryption, limits: &FlowLimits) -> Vec<Service> {
+    let mut services = vec![ashlar_replication::service(encryption), echo::service(encryption)];
+    services.extend(lane_call_services(encryption, limits.block_store_window_bytes));
+    services.extend(ashlar_forwarding::services(encryption, limits.forwarding));
     services
 }
 
@@ -50,10 +48,11 @@ pub(crate) struct PeerSetup {
 }
 
 impl PeerSetup {
-    pub fn new<E: Env>(port: &DataPort<E>, encrypt_data: bool) -> Self {
+    pub fn new<E: Env>(port: &DataPort<E>, settings: &Settings) -> Self {
+        let encrypt_data = settings.config.cluster.encrypt_data;
         let encryption = if encrypt_data { Encryption::Required } else { Encryption::Optional };
         let config = Config {
-            services: services(encryption),
+            services: services(encryption, &settings.flow),
             backoff: BACKOFF,
             receive_pool: PoolPlan::for_bytes(RECEIVE_POOL_BYTES),
             ..port.transport().clone()

@@ -11,14 +11,15 @@ use ashlar_env::stripes::{PARTS_MAX, STRIPE_BYTES, part_id};
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::VolumeInfo;
 use ashlar_env::{Clock, ReactorId, Spawn};
-use ashlar_forwarding::{BootId, Forwarded, Hosts, Link, Local, Owner, Route, Way, watch_notices};
+use ashlar_forwarding::{BootId, Forwarded, Hosts, Limits, Link, Local, Owner, Route, Way, watch_notices};
 use ashlar_iscsi::scsi::Shared;
 use ashlar_peer::Destination;
 use ashlar_state::{self as state, Backing, NodeId, State};
 use ashlar_volume::qos::{Limited, Throttle};
 use ashlar_volume::striped::info_of;
 use ashlar_volume::{
-    AnyVolume, Gated, Lease, Leased, Observed, OneOf, Progress, Switch, Symptom, Watched, Watcher, volume_info,
+    AnyVolume, Gated, Lease, Leased, Observed, OneOf, Progress, Switch, Symptom, Watched, Watcher,
+    volume_info,
 };
 use futures_lite::future::or;
 
@@ -80,6 +81,7 @@ pub(super) struct Context<P: Platform> {
     pub claims: Claims,
     pub control: ControlHandle,
     pub hosts: Rc<dyn Hosts>,
+    pub limits: Limits,
     /// Valid while the targets have every revocation that the cluster has acknowledged.
     pub access_lease: Lease,
     pub peers: Rc<Peers<P::Env>>,
@@ -127,7 +129,7 @@ pub(super) struct Routing<P: Platform> {
 impl<P: Platform> Routing<P> {
     /// Starts to answer the operations that other nodes forward to this reactor.
     pub fn start(context: Context<P>) -> Self {
-        let owner = Owner::new(context.env.clone(), Rc::clone(&context.hosts));
+        let owner = Owner::new(context.env.clone(), Rc::clone(&context.hosts), context.limits);
         if let Some(endpoint) = context.peers.endpoint().cloned() {
             let owner = owner.clone();
             context.env.spawn(async move { owner.run(&endpoint).await });
@@ -181,7 +183,7 @@ impl<P: Platform> Routing<P> {
         let info =
             if self.has_had_peers.get() { log_info(state, volume) } else { routed_info(state, volume) }?;
         let Context { env, boot, hosts, access_lease, .. } = &self.context;
-        let handle = Forwarded::new(env.clone(), *boot, Rc::clone(hosts), info);
+        let handle = Forwarded::new(env.clone(), *boot, Rc::clone(hosts), info, self.context.limits);
         if !volume.is_base() {
             handle.set_access_lease(access_lease.clone());
         }

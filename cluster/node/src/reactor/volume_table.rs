@@ -9,26 +9,26 @@ use ashlar_control::service::ControlHandle;
 use ashlar_env::reservation::HostId;
 use ashlar_env::stripes::Stripes;
 use ashlar_env::units::{BlockSize, VolumeId};
-use ashlar_env::volume::{Issuer, Operation, VolumeInfo};
+use ashlar_env::volume::{Issuer, Operation, Rank, VolumeInfo};
 use ashlar_env::{BufPool, Mesh, ReactorId, Spawn, Volume};
 use ashlar_forwarding::{BootId, Hosts};
 use ashlar_iscsi::scsi::Shared;
 use ashlar_nvmeof::view::Targets;
 use ashlar_state::State;
 use ashlar_volume::qos::{FairShare, Limited, Limits, Throttle};
-use ashlar_volume::remote::{self, Exchange};
+use ashlar_volume::remote::Exchange;
 use ashlar_volume::striped::{self, Components, FifoMutex, Striped};
 use ashlar_volume::{
-    AnyVolume, Gated, Lease, Null, Observed, OneOf, PassThrough, ReflinkGroup, Replaceable, Settings,
-    SharedReservations, Switch, Symptom, Watched, Watcher, WriteGated, scratch_pool,
+    AnyVolume, Gated, Lease, Null, Observed, OneOf, PassThrough, ReadPools, ReflinkGroup, Replaceable,
+    Settings, SharedReservations, Switch, Symptom, Watched, Watcher, WriteGated, scratch_pool,
 };
 
 use super::disk::NodeDisk;
-use super::parents::{BasePools, End};
 use super::reservations::{ControlReservationStore, ReservationStores, restore};
 use super::routing::{Context, Published, Routed, Routing};
 use super::{Claim, Claims, Peers, Writer};
 use crate::platform::{DiskAccess, MeshMessage, OpenDisk, Platform};
+use crate::settings::{FlowLimits, Planted};
 
 /// The number of operations that the volumes of a reactor have in flight while several compete: about the
 /// parallelism of one NVMe drive.
@@ -73,8 +73,8 @@ pub(crate) struct VolumeSpec {
     pub shared_epoch: Option<u64>,
     /// The base from which it may inherit blocks.
     pub parent: Option<VolumeId>,
-    /// The number of its ancestors, if it is a base itself.
-    pub base_depth: Option<usize>,
+    /// True if it is a base itself.
+    pub is_base: bool,
 }
 
 impl VolumeSpec {
@@ -95,7 +95,7 @@ impl VolumeSpec {
             ),
             shared_epoch: group.is_shared().then_some(group.epoch),
             parent: volume.parent.map(|base| VolumeId(base.0)),
-            base_depth: volume.is_base().then(|| state.ancestors_of(volume).count()),
+            is_base: volume.is_base(),
         })
     }
 }
@@ -111,6 +111,8 @@ pub(super) struct TableSetup<P: Platform> {
     pub scsi: Arc<Shared>,
     /// The same on all reactors of the node.
     pub cross_stripe_lock: FifoMutex,
+    pub flow: FlowLimits,
+    pub planted: Planted,
 }
 
 /// A reactor's handles to all open volumes of the node, and to all that its targets export. A volume whose home
@@ -130,9 +132,10 @@ pub(crate) struct VolumeTable<P: Platform> {
     /// The detached volumes that had a routed handle. The targets have their counters until they are deleted.
     detached: RefCell<BTreeSet<VolumeId>>,
     routing: Routing<P>,
-    /// The routed handles of the bases that this reactor's clones have read.
-    bases: RefCell<BTreeMap<VolumeId, Routed<P>>>,
-    base_pools: BasePools,
+    /// The routed handles of the bases that this reactor's clones have read, each with the rank of those reads.
+    bases: RefCell<BTreeMap<VolumeId, (Routed<P>, Rank)>>,
+    read_pools: ReadPools,
+    planted: Planted,
     /// The disks of the pass-through volumes whose home is this reactor.
     images: RefCell<BTreeMap<VolumeId, Replaceable<P::Disk>>>,
     reservations: ReservationStores<P::Env>,
@@ -151,8 +154,19 @@ pub(crate) struct VolumeTable<P: Platform> {
 impl<P: Platform> VolumeTable<P> {
     /// Creates an empty table.
     pub(super) fn new(env: &P::Env, mesh: &P::Mesh, setup: TableSetup<P>) -> Self {
-        let TableSetup { boot, claims, control, hosts, access_lease, peers, scsi, cross_stripe_lock } = setup;
-        let exchange = Exchange::new(mesh.clone(), remote::Limits::default());
+        let TableSetup {
+            boot,
+            claims,
+            control,
+            hosts,
+            access_lease,
+            peers,
+            scsi,
+            cross_stripe_lock,
+            flow,
+            planted,
+        } = setup;
+        let exchange = Exchange::new(mesh.clone());
         let (throttle, watcher) =
             (Throttle::new(env.clone()), Watcher::new(scsi.tokens.watch(), env.clone()));
         let routing = Routing::start(Context {
@@ -162,6 +176,7 @@ impl<P: Platform> VolumeTable<P> {
             claims: claims.clone(),
             control: control.clone(),
             hosts,
+            limits: flow.forwarding,
             access_lease,
             peers,
             scsi,
@@ -182,7 +197,8 @@ impl<P: Platform> VolumeTable<P> {
             detached: RefCell::default(),
             routing,
             bases: RefCell::default(),
-            base_pools: BasePools::default(),
+            read_pools: ReadPools::new(flow.read_pool),
+            planted,
             images: RefCell::default(),
             reservations: ReservationStores::new(env.clone(), control),
             throttle,
@@ -204,6 +220,11 @@ impl<P: Platform> VolumeTable<P> {
         &self.reservations
     }
 
+    #[cfg(feature = "testing")]
+    pub fn read_pools(&self) -> &ReadPools {
+        &self.read_pools
+    }
+
     /// Opens a volume on `disk`, with this reactor as its home.
     pub fn open(&self, spec: &VolumeSpec, disk: NodeDisk<P>) -> Result<VolumeInfo, String> {
         let settings = Settings {
@@ -215,9 +236,12 @@ impl<P: Platform> VolumeTable<P> {
         };
         let volume = PassThrough::new(self.env.clone(), disk, settings, self.reservations.open(spec));
         let volume = volume.map_err(|error| error.to_string())?;
-        match spec.base_depth {
-            Some(depth) => volume.set_read_pool(self.base_pools.get(&self.env, depth, End::Owner)),
-            None => volume.share(&self.fair_share),
+        if spec.is_base || !self.planted.share_host_buffers() {
+            volume.set_read_pools(&self.read_pools);
+        }
+        // The readers of its clones hold shares of the reactor while they wait for a base.
+        if !spec.is_base {
+            volume.share(&self.fair_share);
         }
         volume.join_reflink_group(&self.reflink_group);
         Ok(self.publish(AnyVolume::PassThrough(volume)))
@@ -367,19 +391,21 @@ impl<P: Platform> VolumeTable<P> {
         self.detached.borrow_mut().extract_if(.., is_deleted).collect()
     }
 
-    /// Returns the handle through which clones read a base, unless that is deleted or not open on a single node.
-    pub(super) fn base(&self, id: VolumeId) -> Option<BaseVolume<P>> {
-        if let Some(routed) = self.bases.borrow().get(&id) {
-            return Some(OneOf::Second(routed.clone()));
+    /// Returns the handle through which clones read a base, and the rank of their reads, unless the base is deleted or
+    /// not open on a single node.
+    pub(super) fn base(&self, id: VolumeId) -> Option<(BaseVolume<P>, Rank)> {
+        const _: () = assert!(Rank::of_base(ashlar_state::ANCESTORS_MAX - 1).is_some());
+        if let Some((routed, rank)) = self.bases.borrow().get(&id) {
+            return Some((OneOf::Second(routed.clone()), *rank));
         }
         let state = self.control.state();
         let base = state.volumes().get(&ashlar_state::VolumeId(id.0))?;
+        let rank = Rank::of_base(state.ancestors_of(base).count())?;
         let Some(routed) = self.routing.add_path(&state, base) else {
-            return self.bare(id).map(OneOf::First);
+            return Some((OneOf::First(self.bare(id)?), rank));
         };
-        routed.set_read_pool(self.base_pools.get(&self.env, state.ancestors_of(base).count(), End::Gateway));
-        self.bases.borrow_mut().insert(id, routed.clone());
-        Some(OneOf::Second(routed))
+        self.bases.borrow_mut().insert(id, (routed.clone(), rank));
+        Some((OneOf::Second(routed), rank))
     }
 
     /// Closes a volume. Operations in flight complete normally. Returns false if hosts still have a path to it.

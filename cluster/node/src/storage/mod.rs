@@ -74,7 +74,7 @@ pub use counters::EngineCounters;
 use devices::{Devices, MissingDevices};
 use dispatch::Dispatcher;
 use engine::{DataKeys, SharedInventory};
-pub(crate) use engine::{DeviceDisk, Engine, EngineSetup, lane_call_service};
+pub(crate) use engine::{DeviceDisk, Engine, EngineSetup, lane_call_services};
 pub use engine::{DeviceMessage, check_offline};
 use free_space::FreeSpace;
 use groups::Groups;

@@ -11,6 +11,8 @@ use super::{Host, Initiator, Path, Protocol};
 pub enum Request {
     /// Reads one block.
     Read(u64),
+    /// Reads a number of blocks.
+    ReadBlocks(u64, u32),
     /// Writes whole blocks.
     Write(u64, Vec<u8>),
     Register,

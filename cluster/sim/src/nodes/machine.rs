@@ -237,6 +237,7 @@ impl Machine {
             drop_newer: false,
             first_session: self.starts.get() << 32 | 1,
             targets: TargetLimits::of(&config),
+            flow: self.plan.flow,
             lanes,
             planted: self.planted.node,
             slot_bytes: SLOT_BYTES,
@@ -339,6 +340,12 @@ impl Machine {
             }
         })
         .await;
+    }
+
+    /// Returns the number of buffers that forwarded reads and reads of bases hold, unless the node is down.
+    pub async fn read_buffers_in_use(&self) -> Option<usize> {
+        let node = self.node.borrow().clone();
+        self.call(async move |_| Some(node.upgrade()?.read_buffers_in_use().await)).await?
     }
 
     /// Makes all later processes take part in the replication with other clusters.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ashlar_config::{Placement, Repair};
 use ashlar_engine::lane::LaneConfig;
+use ashlar_node::FlowLimits;
 use ashlar_sim::{Crash, DiskGeometry, Prng, Rate};
 use ashlar_state::{Compression, ErasureCode, NodeRole};
 
@@ -110,6 +111,7 @@ pub struct NodePlan {
     pub devices: u8,
     pub disk: DiskGeometry,
     pub lanes: LaneConfig,
+    pub flow: FlowLimits,
     pub groups: Vec<GroupPlan>,
     /// Number of disk faults and maintenance tasks.
     pub disk_events: u64,
@@ -219,6 +221,7 @@ impl NodePlan {
             devices: 1,
             disk,
             lanes,
+            flow: FlowLimits::default(),
             groups: Vec::new(),
             disk_events: 0,
             redundancy: 0,

@@ -95,8 +95,7 @@ impl Service {
     /// Starts the node's tasks for the given incarnation. Returns the targets of each reactor.
     pub fn start(&self, control: &Control, incarnation: u64) -> Vec<Reactor> {
         let endpoints = control.mesh::<NodeMessage>(self.node);
-        let exchanges: Vec<_> =
-            endpoints.iter().map(|end| Exchange::new(end.clone(), remote::Limits::default())).collect();
+        let exchanges: Vec<_> = endpoints.iter().map(|end| Exchange::new(end.clone())).collect();
         let envs: Vec<SimEnv> = (0..endpoints.len()).map(|n| control.env(self.node, n as u16)).collect();
         let volumes = self.open(&envs, &exchanges);
         let shared = Arc::new(Shared::default());

@@ -163,6 +163,13 @@ impl Request {
         }
     }
 
+    /// Returns true if the `encoded` request only accesses the blocks of a store. Host I/O waits for such requests,
+    /// and so do the others, which belong to rounds.
+    #[must_use]
+    pub fn is_block_access(encoded: &[u8]) -> bool {
+        matches!(encoded.first(), Some(1..=4))
+    }
+
     /// Encodes the request.
     #[must_use]
     pub fn encode(&self) -> Buf {

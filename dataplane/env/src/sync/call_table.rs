@@ -6,8 +6,6 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use super::WaitList;
-
 /// Identifies a call in its [`CallTable`]. Not reused for at least 2^32 calls. May be sent to other reactors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallId {
@@ -22,14 +20,12 @@ pub struct CallId {
 ///
 /// * **Wake order:** completing a call wakes its caller immediately, so callers are woken in completion
 ///   order.
-/// * **Fairness:** freeing a slot wakes all tasks in [`Self::poll_open`], and the first one polled gets it.
 /// * **Cancellation:** abandoning a call does not cancel the request. The slot stays in use until the result
 ///   arrives, and the result is dropped.
 ///
 /// Slots are reused, so the steady state allocates nothing.
 pub struct CallTable<T> {
     slab: RefCell<Slab<T>>,
-    slot_freed: WaitList,
 }
 
 struct Slab<T> {
@@ -64,7 +60,7 @@ impl<T> Slab<T> {
 impl<T> Default for CallTable<T> {
     fn default() -> Self {
         let slab = Slab { slots: Vec::new(), free: Vec::new() };
-        Self { slab: RefCell::new(slab), slot_freed: WaitList::default() }
+        Self { slab: RefCell::new(slab) }
     }
 }
 
@@ -75,17 +71,9 @@ impl<T> CallTable<T> {
         Call { table: Rc::clone(self), id: self.open(), is_finished: false }
     }
 
-    /// Opens a call as soon as fewer than `calls_max` slots are in use. The caller must end it with
-    /// [`Self::poll_result`], [`Self::abandon`] or [`Self::cancel`].
-    pub fn poll_open(&self, cx: &mut Context<'_>, calls_max: usize) -> Poll<CallId> {
-        if self.in_use() < calls_max {
-            return Poll::Ready(self.open());
-        }
-        self.slot_freed.register(cx.waker());
-        Poll::Pending
-    }
-
-    fn open(&self) -> CallId {
+    /// Opens a call. The caller must end it with [`Self::poll_result`], [`Self::abandon`] or [`Self::cancel`].
+    #[must_use]
+    pub fn open(&self) -> CallId {
         let slab = &mut *self.slab.borrow_mut();
         let index = slab.free.pop().unwrap_or_else(|| {
             slab.slots.push(Slot { generation: 0, state: State::Free });
@@ -185,10 +173,7 @@ impl<T> CallTable<T> {
         slab.free.push(id.index);
         let slot = &mut slab.slots[id.index as usize];
         slot.generation = slot.generation.wrapping_add(1);
-        let state = std::mem::replace(&mut slot.state, State::Free);
-        drop(slab);
-        self.slot_freed.notify();
-        state
+        std::mem::replace(&mut slot.state, State::Free)
     }
 }
 
@@ -271,19 +256,14 @@ mod tests {
     }
 
     #[test]
-    fn opening_waits_for_a_free_slot() {
-        let (table, log) = (CallTable::default(), WakeLog::default());
-        let waker = log.waker(1);
-        let open = || table.poll_open(&mut Context::from_waker(&waker), 1);
-        let Poll::Ready(unsent) = open() else { panic!("the table is empty") };
-        assert!(open().is_pending());
-        table.cancel(unsent);
-        assert_eq!(log.take(), [1]);
-        let Poll::Ready(sent) = open() else { panic!("cancelling frees the slot") };
+    fn only_a_sent_call_keeps_its_slot_without_its_caller() {
+        let table = CallTable::default();
+        table.cancel(table.open());
+        assert_eq!(table.in_use(), 0);
+        let sent = table.open();
         table.abandon(sent);
-        assert!(open().is_pending());
+        assert_eq!(table.in_use(), 1);
         assert!(table.complete(sent, ()));
-        assert_eq!(log.take(), [1]);
-        assert!(open().is_ready());
+        assert_eq!(table.in_use(), 0);
     }
 }

@@ -12,7 +12,7 @@ use ashlar_env::reservation::{HostId, Notice};
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{InitiatorKey, Issuer, Operation, VolumeInfo};
 use ashlar_env::{Buf, Net, Rng, Spawn, Volume};
-use ashlar_forwarding::{BootId, Forwarded, Hosts, Link, Local, Owner, Route, Way, services};
+use ashlar_forwarding::{BootId, Forwarded, Hosts, Limits, Link, Local, Owner, Route, Way, services};
 use ashlar_peer::{
     Client, ClusterCa, ClusterId, Config, Encryption, Endpoint, Identity, JoinFuture, JoinRequest,
     Membership, NodeId, PrivateKey, Refusal,
@@ -129,6 +129,10 @@ impl<V: Volume> Node<V> {
 }
 
 pub fn start<V: Volume>(control: &Control) -> [Node<V>; NODES] {
+    start_with(control, Limits::default())
+}
+
+pub fn start_with<V: Volume>(control: &Control, limits: Limits) -> [Node<V>; NODES] {
     let key = |number: usize| PrivateKey::from_secret_bytes([number as u8; 32]);
     let id = |index: usize| NodeId(index as u64 + 1);
     let ca = ClusterCa::create(ClusterId(1), key(NODES));
@@ -136,7 +140,7 @@ pub fn start<V: Volume>(control: &Control) -> [Node<V>; NODES] {
     std::array::from_fn(|index| {
         let env = control.env(machines[index], 0);
         let identity = Identity::new(ca.issue(id(index), &key(index).public_key()), key(index)).unwrap();
-        let config = Config { services: services(Encryption::Optional).into(), ..Config::default() };
+        let config = Config { services: services(Encryption::Optional, limits).into(), ..Config::default() };
         let endpoint = Endpoint::new(env.clone(), &identity, Rc::new(Everyone), config);
         let clients: [_; NODES] = std::array::from_fn(|to| {
             Rc::new(endpoint.client(id(to), &[(machines[to].ip(0), PORT).into()], Encryption::Optional))
@@ -150,8 +154,8 @@ pub fn start<V: Volume>(control: &Control) -> [Node<V>; NODES] {
             confirmations,
             skips_round_trip,
         });
-        let owner = Owner::new(env.clone(), sessions.clone());
-        let forwarded = Forwarded::new(env.clone(), BOOT, sessions.clone(), info());
+        let owner = Owner::new(env.clone(), sessions.clone(), limits);
+        let forwarded = Forwarded::new(env.clone(), BOOT, sessions.clone(), info(), limits);
         let (listener, server) = (env.listen(([0, 0, 0, 0], PORT).into()).unwrap(), owner.clone());
         env.spawn(async move {
             futures_lite::future::zip(endpoint.serve(listener), server.run(&endpoint)).await;

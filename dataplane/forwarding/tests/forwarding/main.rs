@@ -1,5 +1,6 @@
 //! Forwarding over simulated peer connections.
 
 mod cluster;
+mod deadlines;
 mod random;
 mod scenarios;

@@ -98,6 +98,19 @@ fn data_survives_any_buffer_boundaries_and_padding() {
 }
 
 #[test]
+fn more_reads_than_the_link_has_slots_fail_neither_themselves_nor_an_append() {
+    run(1, async |cluster| {
+        let (_store, chunk) = cluster.written().await;
+        let pool = BufPool::on_heap(PoolPlan { limits: [5000, 0, 0, 0, 0] });
+        let reads: Vec<_> = (0..5000).map(|_| chunk.read(0, pool.try_alloc(4096).unwrap())).collect();
+        chunk.append(FIRST, 4096, &[page(2)]).await.unwrap();
+        for read in reads {
+            assert_eq!(read.await.unwrap()[0], 1);
+        }
+    });
+}
+
+#[test]
 fn a_listing_spans_pages_and_shows_only_its_replica_index() {
     run_with_slots(1, 640, async |cluster| {
         let server = cluster.node(1);

@@ -9,7 +9,7 @@
 //! range lock, one disk call and no allocation. Data that the disk holds in memory is returned without a copy
 //! ([`Disk::peek`]). Module `unaligned` handles unaligned I/O, and module `multi_step` multi-step operations.
 //!
-//! Deadlock avoidance: a read allocates its buffer from the reactor's pool before it requests its range lock,
+//! Deadlock avoidance: a read allocates its buffer from the pool of its rank before it requests its range lock,
 //! because writes waiting for that range hold buffers too. Code that needs memory while it holds a range lock
 //! uses a separate scratch pool, one buffer at a time, and never waits for a range lock while it holds a
 //! scratch buffer.
@@ -19,6 +19,7 @@
 
 mod allocation;
 mod multi_step;
+mod read_pools;
 mod reflink;
 mod unaligned;
 
@@ -41,6 +42,7 @@ use crate::reservation::persist::{NoStore, ReservationManager, ReservationStore}
 use crate::reservation::shared::SharedReservations;
 use crate::reservation::{Access, Reservations};
 
+pub use read_pools::ReadPools;
 pub use reflink::ReflinkGroup;
 
 /// The largest scratch buffer, in bytes.
@@ -140,8 +142,8 @@ pub(crate) struct Inner<E, D, S> {
     detacher: PooledDetacher,
     /// Membership in the reactor's fair-share scheduler, if enabled.
     member: OnceCell<Member>,
-    /// Replaces the reactor's pool for aligned reads.
-    read_pool: OnceCell<BufPool>,
+    /// Without them, all reads use the reactor's pool.
+    read_pools: OnceCell<ReadPools>,
     /// The volumes from which this one can reflink.
     reflink_group: OnceCell<ReflinkGroup<E, D, S>>,
     /// Serializes resizes.
@@ -199,7 +201,7 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
             scratch: settings.scratch,
             detacher: PooledDetacher::default(),
             member: OnceCell::new(),
-            read_pool: OnceCell::new(),
+            read_pools: OnceCell::new(),
             reflink_group: OnceCell::new(),
             resizing: RangeLock::default(),
         };
@@ -218,10 +220,9 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
         self.inner.member.get_or_init(|| shares.join());
     }
 
-    /// Makes aligned reads allocate from `pool`, for callers that hold buffers of the reactor's pool while they
-    /// wait. Later calls have no effect.
-    pub fn set_read_pool(&self, pool: BufPool) {
-        self.inner.read_pool.get_or_init(|| pool);
+    /// Makes each read allocate from the pool of its rank. Later calls have no effect.
+    pub fn set_read_pools(&self, pools: &ReadPools) {
+        self.inner.read_pools.get_or_init(|| pools.clone());
     }
 
     /// Returns the current reservation state.
@@ -356,7 +357,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 if let Some(data) = self.peek(issuer, range) {
                     return Ok(Outcome::Data(data));
                 }
-                let pool = self.read_pool.get().unwrap_or_else(|| self.env.buffers());
+                let pool = self.read_pool(issuer);
                 let len = self.byte_len(range) as usize;
                 let buf = match pool.try_alloc_for(issuer.owner, len) {
                     Some(buf) => buf,
@@ -387,6 +388,10 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 Box::pin(self.run_slow_path(issuer, other)).await
             }
         }
+    }
+
+    fn read_pool(&self, issuer: Issuer) -> &BufPool {
+        self.read_pools.get().map_or_else(|| self.env.buffers(), |pools| pools.get(&self.env, issuer.rank))
     }
 
     /// Waits for admission by the reactor's fair-share scheduler, if enabled.
@@ -464,7 +469,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             return None;
         }
         let len = self.byte_len(range) as usize;
-        let mut buf = self.env.buffers().try_alloc_for(issuer.owner, len)?;
+        let mut buf = self.read_pool(issuer).try_alloc_for(issuer.owner, len)?;
         let permit = self.member.get().map(|member| member.enter(len as u64, self.env.now()));
         if permit.is_some_and(|permit| permit.is_queued()) {
             return None;

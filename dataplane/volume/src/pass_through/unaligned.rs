@@ -71,7 +71,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
     ) -> Result<Outcome, VolumeError> {
         let wanted = self.bytes(range);
         let wide = self.bytes(self.widen(range));
-        let pool = self.env.buffers().for_owner(issuer.owner);
+        let pool = self.read_pool(issuer).for_owner(issuer.owner);
         if wide.len <= MAX_BYTES as u64 {
             let buf = pool.alloc(wide.len as usize).await;
             let _guard = self.lock_range(issuer, range, LockMode::Shared, Access::Read).await?;

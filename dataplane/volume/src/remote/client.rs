@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 
 use ashlar_env::VolumeError;
 use ashlar_env::mesh::{Mesh, ReactorId};
-use ashlar_env::sync::{CallId, CallTable};
+use ashlar_env::sync::CallTable;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Outcome, VolumeInfo};
 
@@ -18,15 +18,14 @@ type InfoCell = std::cell::Cell<VolumeInfo>;
 pub(super) struct Client<X, M> {
     mesh: X,
     pub calls: CallTable<Result<Outcome, VolumeError>>,
-    calls_max: usize,
     /// The cached properties of each volume that has a remote handle on this reactor.
     infos: RefCell<BTreeMap<VolumeId, Weak<InfoCell>>>,
     message: PhantomData<fn() -> M>,
 }
 
 impl<X: Mesh<M>, M: Send + 'static> Client<X, M> {
-    pub(super) fn new(mesh: X, calls_max: usize) -> Self {
-        Self { mesh, calls: CallTable::default(), calls_max, infos: RefCell::default(), message: PhantomData }
+    pub(super) fn new(mesh: X) -> Self {
+        Self { mesh, calls: CallTable::default(), infos: RefCell::default(), message: PhantomData }
     }
 
     pub(super) fn mesh(&self) -> &X {
@@ -54,11 +53,6 @@ impl<X: Mesh<M>, M: Send + 'static> Client<X, M> {
             cell.set(info);
         }
         cell.is_some()
-    }
-
-    /// Allocates a call slot; waits while all are in use.
-    pub(super) fn poll_open(&self, cx: &mut Context<'_>) -> Poll<CallId> {
-        self.calls.poll_open(cx, self.calls_max)
     }
 
     /// Sends the message in `unsent`; waits while the link is full.

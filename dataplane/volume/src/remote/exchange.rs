@@ -19,20 +19,8 @@ use super::{MeshMessage, Remote, VolumeMessage};
 /// Messages received per time slice, before yielding to other tasks.
 const SLICE_MESSAGES_MAX: usize = 128;
 
-/// The bounds of a reactor's exchange.
-#[derive(Clone, Copy, Debug)]
-pub struct Limits {
-    /// Maximum number of this reactor's operations in flight on other reactors. Further ones wait.
-    pub calls_max: usize,
-    /// Maximum number of other reactors' operations executing here. Further ones are queued.
-    pub serving_max: usize,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self { calls_max: 4096, serving_max: 4096 }
-    }
-}
+/// The number of operations by which the set of those in execution grows.
+const SERVING_STEP: usize = 4096;
 
 /// An event that the exchange's task passes to the rest of the node.
 #[derive(Debug)]
@@ -62,7 +50,6 @@ struct Shared<X, M, V> {
     unsent: RefCell<Vec<VecDeque<M>>>,
     /// Wakes the exchange's task.
     waker: Cell<Option<Waker>>,
-    limits: Limits,
 }
 
 struct Request {
@@ -76,14 +63,13 @@ struct Request {
 impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
     /// Creates the exchange for the reactor that owns this end of the mesh.
     #[must_use]
-    pub fn new(mesh: X, limits: Limits) -> Self {
+    pub fn new(mesh: X) -> Self {
         let unsent = (0..mesh.reactors()).map(|_| VecDeque::new()).collect();
         let shared = Shared {
-            client: Rc::new(Client::new(mesh, limits.calls_max)),
+            client: Rc::new(Client::new(mesh)),
             volumes: RefCell::default(),
             unsent: RefCell::new(unsent),
             waker: Cell::default(),
-            limits,
         };
         Self { shared: Rc::new(shared) }
     }
@@ -133,8 +119,7 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
     /// Runs the reactor's receive loop forever: executes requests, delivers replies and passes other messages
     /// to `events`. Spawn it once, as a task.
     pub async fn run(self, mut events: impl FnMut(Event<M>)) {
-        let mut serving = Slots::new(self.shared.limits.serving_max);
-        let mut backlog = VecDeque::new();
+        let mut serving = Vec::new();
         let mut start = |request: Request| {
             let Request { from, call, volume, issuer, operation } = request;
             let volume = self.shared.volumes.borrow().get(&volume).cloned();
@@ -146,15 +131,14 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
                 (from, call, result)
             }
         };
-        poll_fn(|cx| self.poll_once(cx, &mut serving, &mut backlog, &mut start, &mut events)).await
+        poll_fn(|cx| self.poll_once(cx, &mut serving, &mut start, &mut events)).await
     }
 
     /// Does all work that is currently possible. Always returns `Pending`.
     fn poll_once<F>(
         &self,
         cx: &mut Context<'_>,
-        serving: &mut Slots<F>,
-        backlog: &mut VecDeque<Request>,
+        serving: &mut Vec<Slots<F>>,
         start: &mut impl FnMut(Request) -> F,
         events: &mut impl FnMut(Event<M>),
     ) -> Poll<()>
@@ -164,12 +148,13 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
         self.shared.waker.set(Some(cx.waker().clone()));
         let mut received = 0;
         while let Poll::Ready((from, message)) = self.shared.client.mesh().poll_recv(cx) {
-            self.receive(from, message, backlog, events);
-            while !serving.is_full()
-                && let Some(request) = backlog.pop_front()
-            {
-                let id = serving.insert(start(request)).unwrap_or_else(|_| unreachable!("a slot is free"));
-                if let Poll::Ready(done) = serving.poll_one(id, cx) {
+            if let Some(request) = self.receive(from, message, events) {
+                let at = serving.iter().position(|slots| !slots.is_full()).unwrap_or_else(|| {
+                    serving.push(Slots::new(SERVING_STEP));
+                    serving.len() - 1
+                });
+                let id = serving[at].insert(start(request)).ok().expect("a slot is free");
+                if let Poll::Ready(done) = serving[at].poll_one(id, cx) {
                     self.reply(done);
                 }
             }
@@ -179,27 +164,20 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
                 break;
             }
         }
-        while let Poll::Ready(Some((_, done))) = serving.poll_next(cx) {
-            self.reply(done);
-            if let Some(request) = backlog.pop_front() {
-                // The next poll starts it.
-                serving.insert(start(request)).unwrap_or_else(|_| unreachable!("a slot was just freed"));
+        for slots in serving {
+            while let Poll::Ready(Some((_, done))) = slots.poll_next(cx) {
+                self.reply(done);
             }
         }
         self.flush_unsent(cx);
         Poll::Pending
     }
 
-    fn receive(
-        &self,
-        from: ReactorId,
-        message: M,
-        backlog: &mut VecDeque<Request>,
-        events: &mut impl FnMut(Event<M>),
-    ) {
+    /// Returns `message` if it is a request, and otherwise handles it.
+    fn receive(&self, from: ReactorId, message: M, events: &mut impl FnMut(Event<M>)) -> Option<Request> {
         match message.try_into() {
             Ok(VolumeMessage::Request { call, volume, issuer, operation }) => {
-                backlog.push_back(Request { from, call, volume, issuer, operation });
+                return Some(Request { from, call, volume, issuer, operation });
             }
             Ok(VolumeMessage::Reply { call, result }) => {
                 // A reply that matches no pending call is ignored.
@@ -212,6 +190,7 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
             }
             Err(other) => events(Event::Other(from, other)),
         }
+        None
     }
 
     fn reply(&self, (to, call, result): (ReactorId, CallId, Result<Outcome, VolumeError>)) {

@@ -5,9 +5,9 @@
 //! value, its buffers by reference, and the result returns to a slot in the pending-call table. The steady
 //! state allocates nothing.
 //!
-//! No message is lost and there is no deadlock, because a reactor never stops receiving. Its backlog is
-//! bounded by its peers' pending calls ([`Limits::calls_max`] each), and only senders wait for space in a
-//! link.
+//! No message is lost and there is no deadlock, because a reactor never stops receiving, and starts every request
+//! at once. Only senders wait, for space in a link. The queues of the hosts and the limits of forwarding bound the
+//! requests. A limit here could be used up by operations that wait for a call of their own, to a part or a base.
 
 mod client;
 mod exchange;
@@ -26,7 +26,7 @@ use ashlar_env::{Volume, VolumeError};
 
 use crate::any::OperationFuture;
 use client::Client;
-pub use exchange::{Event, Exchange, Limits};
+pub use exchange::{Event, Exchange};
 
 /// A volume message between reactors. The node's message type embeds it as a variant; see [`MeshMessage`].
 #[derive(Debug)]
@@ -113,7 +113,7 @@ struct RemoteCall<X: Mesh<M>, M: MeshMessage> {
 }
 
 enum Step<M> {
-    /// Waiting for a slot in the pending-call table.
+    /// Not polled yet.
     Open { volume: VolumeId, issuer: Issuer, operation: Operation },
     /// Waiting for space in the link.
     Send { id: CallId, request: Option<M> },
@@ -132,7 +132,7 @@ impl<X: Mesh<M>, M: MeshMessage> Future for RemoteCall<X, M> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { client, home, step } = &mut *self;
         if let Step::Open { .. } = step {
-            let call = ready!(client.poll_open(cx));
+            let call = client.calls.open();
             let Step::Open { volume, issuer, operation } = std::mem::replace(step, Step::Done) else {
                 unreachable!("matched above")
             };

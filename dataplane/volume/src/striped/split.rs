@@ -16,7 +16,7 @@ use ashlar_env::volume::{EXTENTS_MAX, Extent, Issuer, Operation, Outcome};
 use ashlar_env::vote::CommitVote;
 use ashlar_env::{Disk, Env, VolumeError};
 
-use super::{Inner, assembly_pool};
+use super::Inner;
 use crate::check::check;
 use crate::remote::MeshMessage;
 use crate::reservation::persist::ReservationStore;
@@ -178,8 +178,7 @@ where
         let shift = self.components.info.block_size.shift();
         let len = (range.blocks() << shift) as usize;
         // The buffer is held until the host has received the data. Other reads must not wait for that.
-        let temporary = || assembly_pool().try_alloc(len).expect("a new pool has a free buffer");
-        let mut whole = self.components.assembly_pool.try_alloc(len).unwrap_or_else(temporary);
+        let mut whole = self.components.assembly_pool.alloc_now(len);
         for piece in self.pieces(range) {
             let read = Operation::Read { range: piece.range };
             let Outcome::Data(data) = self.components.parts[piece.part].start(issuer, read).await? else {
@@ -241,8 +240,9 @@ where
                     let copy = Operation::Copy { sources, to, durability };
                     self.components.parts[part].start(issuer, copy).await?;
                 } else {
-                    let read = Operation::Read { range: range(first) };
-                    let Outcome::Data(data) = self.components.parts[part].start(issuer, read).await? else {
+                    // The writes that are ordered after this copy may hold all buffers for hosts.
+                    let (reader, read) = (issuer.forwarded(), Operation::Read { range: range(first) });
+                    let Outcome::Data(data) = self.components.parts[part].start(reader, read).await? else {
                         return Err(VolumeError::ReadFault);
                     };
                     let write = Operation::Write { range: range(part_offset), data, durability };

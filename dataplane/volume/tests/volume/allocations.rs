@@ -15,7 +15,7 @@ use ashlar_env::units::BlockSize;
 use ashlar_env::volume::{Operation, Outcome};
 use ashlar_env::{Env, Volume};
 use ashlar_sim::no_alloc::NoAllocDisk;
-use ashlar_volume::remote::{Limits, MeshMessage};
+use ashlar_volume::remote::MeshMessage;
 use ashlar_volume::{AnyVolume, Exchange, Null, PassThrough, Reservations, VolumeMessage};
 
 const DEPTH: u64 = 32;
@@ -135,8 +135,7 @@ type Any = AnyVolume<TestEnv, NoAllocDisk, TestMesh<Message>, Message>;
 fn a_remote_volume_does_not_allocate() {
     let env = env();
     let ends = mesh::<Message>(2, 4);
-    let nodes: Vec<Exchange<_, _, Any>> =
-        ends.iter().map(|end| Exchange::new(end.clone(), Limits::default())).collect();
+    let nodes: Vec<Exchange<_, _, Any>> = ends.iter().map(|end| Exchange::new(end.clone())).collect();
     let volume = pass_through(&env, true);
     let remote: Any = AnyVolume::Remote(nodes[1].remote(ReactorId(0), volume.info()));
     nodes[0].publish(AnyVolume::PassThrough(volume));

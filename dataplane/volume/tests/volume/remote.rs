@@ -14,7 +14,7 @@ use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::units::BlockSize;
 use ashlar_env::volume::{Operation, Outcome};
 use ashlar_env::{Slots, Spawn, Volume, VolumeError};
-use ashlar_volume::remote::{Event, Limits};
+use ashlar_volume::remote::Event;
 use ashlar_volume::{AnyVolume, Exchange, Null, VolumeMessage};
 
 #[derive(Debug)]
@@ -45,15 +45,10 @@ type Node = Exchange<TestMesh<NodeMessage>, NodeMessage, Any>;
 type EventLog = Rc<RefCell<Vec<String>>>;
 
 /// Creates reactors with running exchanges, and a log of the events that they receive.
-fn reactors(
-    env: &TestEnv,
-    n: u16,
-    capacity: usize,
-    limits: Limits,
-) -> (Vec<Node>, Vec<TestMesh<NodeMessage>>, EventLog) {
+fn reactors(env: &TestEnv, n: u16, capacity: usize) -> (Vec<Node>, Vec<TestMesh<NodeMessage>>, EventLog) {
     let ends = mesh(n, capacity);
     let events = EventLog::default();
-    let nodes: Vec<Node> = ends.iter().map(|end| Exchange::new(end.clone(), limits)).collect();
+    let nodes: Vec<Node> = ends.iter().map(|end| Exchange::new(end.clone())).collect();
     for (node, end) in nodes.iter().zip(&ends) {
         let (events, here) = (Rc::clone(&events), end.local_id().0);
         env.spawn(node.clone().run(move |event| {
@@ -71,8 +66,7 @@ fn reactors(
 fn many_operations_from_all_reactors_reach_the_owner_through_short_links() {
     for seed in 0..30 {
         let env = TestEnv::with_pool(seed, BufPool::on_heap(PoolPlan { limits: [400, 0, 0, 0, 0] }));
-        let limits = Limits { calls_max: 5, serving_max: 3 };
-        let (nodes, ..) = reactors(&env, 3, 2, limits);
+        let (nodes, ..) = reactors(&env, 3, 2);
         let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
         let info = volume.info();
         nodes[0].publish(AnyVolume::PassThrough(volume));
@@ -108,9 +102,26 @@ fn many_operations_from_all_reactors_reach_the_owner_through_short_links() {
 }
 
 #[test]
+fn any_number_of_waiting_operations_leaves_room_for_the_one_that_they_wait_for() {
+    let pool = BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] });
+    let env = TestEnv::with_pool(1, pool.clone());
+    let (nodes, ..) = reactors(&env, 2, 8192);
+    let (volume, _disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
+    let remote = nodes[1].remote(ReactorId(0), volume.info());
+    nodes[0].publish(AnyVolume::PassThrough(volume));
+    let data = pool.try_zeroed(4096).unwrap().freeze();
+    for _ in 0..5000 {
+        let read = pin!(remote.execute(issuer(1), Operation::Read { range: range(0, 1) }));
+        assert!(read.poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    }
+    let write = Operation::Write { range: range(1, 1), data, durability: Durability::Cached };
+    env.run(remote.execute(issuer(1), write)).unwrap();
+}
+
+#[test]
 fn a_dropped_call_completes_and_frees_its_slot() {
     let env = TestEnv::new(1);
-    let (nodes, ..) = reactors(&env, 2, 4, Limits { calls_max: 1, serving_max: 1 });
+    let (nodes, ..) = reactors(&env, 2, 4);
     let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());
     nodes[0].publish(AnyVolume::PassThrough(volume));
@@ -121,8 +132,8 @@ fn a_dropped_call_completes_and_frees_its_slot() {
         assert!(call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     }
     assert_eq!(nodes[1].pending_calls(), 1);
-    // The only call slot stays in use until the abandoned call's reply arrives.
-    env.run(remote.execute(issuer(1), Operation::Flush)).unwrap();
+    // The slot stays in use until the abandoned call's reply arrives.
+    env.run(remote.execute(issuer(1), Operation::Barrier)).unwrap();
     assert_eq!(disk.bytes()[8192], 7);
     assert_eq!(nodes[1].pending_calls(), 0);
 }
@@ -130,7 +141,7 @@ fn a_dropped_call_completes_and_frees_its_slot() {
 #[test]
 fn errors_are_forwarded_and_a_missing_volume_is_reported() {
     let env = TestEnv::new(2);
-    let (nodes, ..) = reactors(&env, 2, 4, Limits::default());
+    let (nodes, ..) = reactors(&env, 2, 4);
     let null = Null::new(volume_id(9), BlockSize::B512, 100).unwrap();
     let remote = nodes[1].remote(ReactorId(0), null.info());
     let read = |blocks| Operation::Read { range: range(0, blocks) };
@@ -146,7 +157,7 @@ fn errors_are_forwarded_and_a_missing_volume_is_reported() {
 #[test]
 fn a_resize_is_announced_to_reactors_with_a_remote_handle() {
     let env = TestEnv::new(3);
-    let (nodes, ends, events) = reactors(&env, 3, 1, Limits::default());
+    let (nodes, ends, events) = reactors(&env, 3, 1);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());
     let again = remote.clone();
@@ -166,7 +177,7 @@ fn a_resize_is_announced_to_reactors_with_a_remote_handle() {
 #[test]
 fn any_volume_fits_the_slots_of_a_connection() {
     let env = TestEnv::new(4);
-    let (nodes, ..) = reactors(&env, 2, 4, Limits::default());
+    let (nodes, ..) = reactors(&env, 2, 4);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());
     nodes[0].publish(AnyVolume::PassThrough(volume.clone()));

@@ -22,7 +22,6 @@ use ashlar_sim::check::crash::Oracle;
 use ashlar_sim::check::register::Checker;
 use ashlar_sim::check::stamp::{Stamp, value_of};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv, SimMesh};
-use ashlar_volume::remote::Limits;
 use ashlar_volume::striped::{Components, FifoMutex, Part, assembly_pool};
 use ashlar_volume::{
     AnyVolume, Exchange, NoStore, PassThrough, Reservations, Settings, SharedReservations, Striped,
@@ -80,8 +79,7 @@ impl Run {
     /// Serves each disk on the reactor with the same index. Returns each reactor's handle to the volume.
     fn serve(&self) -> Vec<Any> {
         let ends = self.control.mesh::<Message>(self.node);
-        let nodes: Vec<Node> =
-            ends.into_iter().map(|end| Exchange::new(end, Limits { calls_max: 4, serving_max: 8 })).collect();
+        let nodes: Vec<Node> = ends.into_iter().map(Exchange::new).collect();
         for (reactor, node) in nodes.iter().enumerate() {
             let node = node.clone();
             self.control.spawn_on(self.node, reactor as u16, |_| node.run(|_| {}));

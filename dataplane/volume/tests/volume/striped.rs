@@ -13,7 +13,6 @@ use ashlar_env::stripes::{Stripes, part_id};
 use ashlar_env::units::{BlockRange, BlockSize, Lba};
 use ashlar_env::volume::{Extent, Operation, Outcome};
 use ashlar_env::{Spawn, Volume, VolumeError};
-use ashlar_volume::remote::Limits;
 use ashlar_volume::striped::{Components, FifoMutex, Part, assembly_pool, info_of};
 use ashlar_volume::{
     AnyVolume, Exchange, NoStore, PassThrough, Reservations, Settings, SharedReservations, Striped,
@@ -31,8 +30,7 @@ type Any = AnyVolume<TestEnv, MemoryDisk, TestMesh<Message>, Message>;
 /// Returns each reactor's handle to the volume.
 fn volumes(env: &TestEnv) -> Vec<Any> {
     let ends = mesh(PARTS as u16, 2);
-    let nodes: Vec<Exchange<_, _, Any>> =
-        ends.iter().map(|end| Exchange::new(end.clone(), Limits { calls_max: 5, serving_max: 3 })).collect();
+    let nodes: Vec<Exchange<_, _, Any>> = ends.iter().map(|end| Exchange::new(end.clone())).collect();
     nodes.iter().for_each(|node| env.spawn(node.clone().run(|_| {})));
     let shared = SharedReservations::of_parts(volume_id(1), Reservations::default());
     let stripes = Stripes::new(PARTS, SHIFT);

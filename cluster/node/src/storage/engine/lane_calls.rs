@@ -11,7 +11,7 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_engine::dedup::{Call, CallError, Domains, Membership};
+use ashlar_engine::dedup::{Call, CallError, Domains, Membership, message};
 use ashlar_engine::ids::LaneKey;
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Buf, Clock, Instant, ReactorId, Spawn};
@@ -27,8 +27,10 @@ use crate::platform::Platform;
 use crate::reactor::{Peers, Reactors};
 use crate::storage::ownership::lane_keys;
 
+/// The services of the requests of rounds, and of the accesses to block stores that those wait for.
+const SERVICES: [ServiceId; 2] = [ServiceId::new(15).unwrap(), ServiceId::new(10).unwrap()];
+
 /// A request has the lane's key as its arguments. A reply has one of the following codes.
-const SERVICE: ServiceId = ServiceId::new(10).unwrap();
 const DONE: u8 = 0;
 const UNAVAILABLE: u8 = 1;
 /// The payload is the cause.
@@ -40,15 +42,24 @@ const CAUSE_BYTES_MAX: usize = 512;
 /// The transport's deadline. Callers have their own, and a call also ends when its lane changes owner.
 const CALL_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Maximum number of requests that a reactor executes at a time.
+/// Maximum number of requests of each service that a reactor executes at a time.
 const REQUESTS_MAX: usize = 4096;
 
 /// How long writes use one copy of the control state. Taking a new one contends with the other reactors.
 const STATE_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// Returns the service that every data reactor offers.
-pub(crate) const fn lane_call_service(encryption: Encryption) -> Service {
-    Service { id: SERVICE, window_bytes: 32 << 20, encryption }
+/// Returns the services that every data reactor offers. `window_bytes` limits the accesses to block stores.
+pub(crate) const fn lane_call_services(encryption: Encryption, window_bytes: u32) -> [Service; 2] {
+    // The requests of rounds also wait for each other, so their window must never be the limit.
+    [
+        Service { id: SERVICES[0], window_bytes: u32::MAX, encryption },
+        Service { id: SERVICES[1], window_bytes, encryption },
+    ]
+}
+
+/// Returns the index of the service of `request` in [`SERVICES`].
+fn service_index(request: &[u8]) -> usize {
+    message::Request::is_block_access(request).into()
 }
 
 /// The control reactor's view of the node's lanes, for the data reactors. Clones share state.
@@ -110,7 +121,8 @@ struct Inner<P: Platform> {
     clients: RefCell<BTreeMap<NodeId, Rc<Client<P::Env>>>>,
     /// A recent control state, and when it expires.
     recent: RefCell<(Arc<State>, Instant)>,
-    requests: Cell<usize>,
+    /// Indexed like [`SERVICES`].
+    requests: [Cell<usize>; 2],
 }
 
 impl<P: Platform> LaneCalls<P> {
@@ -132,13 +144,14 @@ impl<P: Platform> LaneCalls<P> {
             directory,
             peers: Rc::clone(peers),
             clients: RefCell::default(),
-            requests: Cell::new(0),
+            requests: Default::default(),
         }));
-        if let Some(endpoint) = peers.endpoint().cloned() {
+        for service in SERVICES {
+            let Some(endpoint) = peers.endpoint().cloned() else { break };
             let calls = calls.clone();
             env.spawn(async move {
                 loop {
-                    let request = endpoint.receive(SERVICE).await;
+                    let request = endpoint.receive(service).await;
                     calls.0.env.spawn(calls.clone().answer(request));
                 }
             });
@@ -194,7 +207,8 @@ impl<P: Platform> LaneCalls<P> {
     ) -> Result<Buf, CallError> {
         let client = self.client(node).ok_or(CallError::Unavailable)?;
         let (args, deadline) = (key.0.to_le_bytes(), self.0.env.now().plus(CALL_TIMEOUT));
-        let request = Outgoing { service: SERVICE, args: &args, payload: &[request], deadline };
+        let service = SERVICES[service_index(&request)];
+        let request = Outgoing { service, args: &args, payload: &[request], deadline };
         let reply = client.call(request, ReplySpace::UpTo(reply_bytes_max.max(CAUSE_BYTES_MAX))).await;
         let reply = reply.map_err(|_| CallError::Unavailable)?;
         match (&reply.args[..], single_buffer(reply.payload)) {
@@ -242,10 +256,11 @@ async fn serve<P: Platform>(engine: &Engine<P>, key: LaneKey, request: Buf) -> R
         true => get(&calls.directory.0.leases, key),
         false => Some(Lease::unlimited()),
     };
-    let lease = lease.filter(|_| calls.requests.get() < REQUESTS_MAX).ok_or(CallError::Unavailable)?;
-    calls.requests.update(|count| count + 1);
+    let requests = &calls.requests[service_index(&request)];
+    let lease = lease.filter(|_| requests.get() < REQUESTS_MAX).ok_or(CallError::Unavailable)?;
+    requests.update(|count| count + 1);
     let reply = engine.lanes().serve(key, &request).await;
-    calls.requests.update(|count| count - 1);
+    requests.update(|count| count - 1);
     if lease.is_valid(&calls.env) { reply } else { Err(CallError::Unavailable) }
 }
 

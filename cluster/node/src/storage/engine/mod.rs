@@ -42,7 +42,7 @@ use hangs::WatchedDisk;
 pub(super) use keys::DataKeys;
 use lane_calls::LaneCalls;
 pub(super) use lane_calls::LaneDirectory;
-pub(crate) use lane_calls::lane_call_service;
+pub(crate) use lane_calls::lane_call_services;
 use peers::{ChunkService, ControlCluster};
 pub(super) use pool::{DevicePool, FENCES_MIN};
 use served::ServedDisks;

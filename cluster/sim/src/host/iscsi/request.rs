@@ -20,6 +20,9 @@ impl IscsiInitiator<'_> {
         let reserve_in = |action| (report_cdb([0x5E, action, 0], 7), Vec::new(), REPORT_BYTES.into());
         let (cdb, out, into) = match request {
             Request::Read(lba) => (cdb16(0x88, 0, *lba, 1), Vec::new(), self.host.volume.block_bytes),
+            Request::ReadBlocks(lba, blocks) => {
+                (cdb16(0x88, 0, *lba, *blocks), Vec::new(), blocks * self.host.volume.block_bytes)
+            }
             Request::Write(lba, data) => {
                 (cdb16(0x8A, 0, *lba, self.host.blocks_in(data) as u32), data.clone(), 0)
             }
@@ -37,7 +40,7 @@ impl IscsiInitiator<'_> {
             Answer::Keys(entries.map(|it| u64::from_be_bytes(it[..8].try_into().expect("8 bytes"))).collect())
         };
         match (reply.status, request) {
-            (0, Request::Read(_)) => Answer::Data(reply.data),
+            (0, Request::Read(_) | Request::ReadBlocks(..)) => Answer::Data(reply.data),
             (0, Request::ReadKeys) => keys(8),
             (0, Request::ReadHolder) => keys(16),
             (0, _) => Answer::Done,

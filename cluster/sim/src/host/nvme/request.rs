@@ -28,6 +28,10 @@ impl NvmeInitiator<'_> {
         };
         let (sqe, out, into) = match request {
             Request::Read(lba) => (self.ranged(io::READ, *lba, 1, 0), Vec::new(), self.host.bytes_of(1)),
+            Request::ReadBlocks(lba, blocks) => {
+                let blocks = u64::from(*blocks);
+                (self.ranged(io::READ, *lba, blocks, 0), Vec::new(), self.host.bytes_of(blocks))
+            }
             Request::Write(lba, data) => {
                 (self.ranged(io::WRITE, *lba, self.host.blocks_in(data), 0), data.clone(), 0)
             }
@@ -47,7 +51,7 @@ impl NvmeInitiator<'_> {
             return Answer::Lost;
         };
         match (reply.status(), request) {
-            (Status::SUCCESS, Request::Read(_)) => Answer::Data(reply.data),
+            (Status::SUCCESS, Request::Read(_) | Request::ReadBlocks(..)) => Answer::Data(reply.data),
             (Status::SUCCESS, Request::ReadKeys | Request::ReadHolder) => {
                 let count = u16::from_le_bytes([reply.data[5], reply.data[6]]).into();
                 let registrants = reply.data.chunks(REPORT_ENTRY_BYTES).skip(1).take(count);

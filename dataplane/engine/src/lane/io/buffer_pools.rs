@@ -21,8 +21,8 @@ pub(super) struct Buffers {
     pub partial_writes: BufPool,
     /// For compressed blocks: held until the log append completes.
     pub compressed: BufPool,
-    /// For reads of partial blocks: held during the read.
-    pub partial_reads: BufPool,
+    /// For reads of partial blocks, and for reads whose buffer a device has kept. Nothing waits for it.
+    pub spares: BufPool,
     /// For device I/O. The holder waits for nothing else.
     pub device: BufPool,
     /// The total number of buffers in all pools but the last, which only host operations use.
@@ -38,7 +38,7 @@ impl Buffers {
             blocks: pool(bytes / RARE_POOL_DIVISOR),
             partial_writes: pool(bytes / RARE_POOL_DIVISOR),
             compressed: pool(bytes),
-            partial_reads: pool(bytes / RARE_POOL_DIVISOR),
+            spares: pool(bytes / RARE_POOL_DIVISOR),
             device: pool(bytes),
             host_buffers: 0,
         };
@@ -47,7 +47,7 @@ impl Buffers {
     }
 
     fn free_count(&self) -> usize {
-        [&self.copies, &self.blocks, &self.partial_writes, &self.compressed, &self.partial_reads]
+        [&self.copies, &self.blocks, &self.partial_writes, &self.compressed, &self.spares]
             .map(BufPool::free_count)
             .iter()
             .sum()

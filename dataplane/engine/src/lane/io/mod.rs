@@ -67,6 +67,12 @@ impl Pools {
         self.buffers.copies.alloc(len).await
     }
 
+    /// Allocates `len` bytes in place of, or in addition to, the buffer that a reader has brought. It never waits: the
+    /// holders of other buffers may be waiting for this read, or for its range lock.
+    fn spare_buffer(&self, len: usize) -> BufMut {
+        self.buffers.spares.alloc_now(len)
+    }
+
     /// Returns the pool for device I/O. A task that holds one of its buffers must wait for nothing else.
     pub(crate) const fn device(&self) -> &BufPool {
         &self.buffers.device

@@ -381,7 +381,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     self.skips_checksums() || entries.iter().zip(buf.chunks_exact(BLOCK_BYTES)).all(is_valid);
                 (buf, (!all).then_some(Fault::Checksum))
             }
-            Err(error) => (self.env.buffers().alloc(len).await, Some(Fault::Store(error))),
+            Err(error) => (self.pools.spare_buffer(len), Some(Fault::Store(error))),
         }
     }
 

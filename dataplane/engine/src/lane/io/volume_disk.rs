@@ -144,8 +144,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let from = start + done as u64;
             let (first, end) = blocks(from, from + (buf.len() - done).min(MAX_BYTES / 2) as u64);
             let len = ((end - first) as usize) << BLOCK_SHIFT;
-            let cover =
-                self.read_blocks(volume, first, self.pools.buffers.partial_reads.alloc(len).await).await?;
+            let cover = self.read_blocks(volume, first, self.pools.spare_buffer(len)).await?;
             let skip = (from - (first << BLOCK_SHIFT)) as usize;
             let piece_bytes = (len - skip).min(buf.len() - done);
             memcpy::copy(
@@ -326,7 +325,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
                 Some(direct) => match inner.read_direct(direct, buf).await {
                     Ok(buf) => return inner.check_owner().map(|()| buf).map_err(disk_error),
                     Err(Some(buf)) => buf,
-                    Err(None) => inner.env.buffers().alloc(len).await,
+                    Err(None) => inner.pools.spare_buffer(len),
                 },
             };
             let pool = Rc::clone(&inner.pools.reads);
