@@ -3,6 +3,7 @@
 pub mod erasure;
 pub mod links;
 pub mod owners;
+pub mod random;
 pub mod redundancy;
 pub mod saturation;
 pub mod state_disks;

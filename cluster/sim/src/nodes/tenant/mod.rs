@@ -369,12 +369,15 @@ impl Tenant {
         }
     }
 
+    /// Returns the size of a new volume. With several lanes, its middle is the first stripe boundary.
+    pub fn initial_size_bytes(&self) -> u64 {
+        2 * if self.plan.lanes > 1 { STRIPE_BYTES } else { 64 << 10 }
+    }
+
     async fn create_volume(&mut self) -> Rc<Volume> {
         let name = self.new_volume_name(&self.name.clone());
         let block_bytes: u32 = if self.random_below(2) == 0 { 512 } else { 4096 };
-        // With several lanes, hosts work on both sides of the first stripe boundary.
-        let middle_bytes = if self.plan.lanes > 1 { STRIPE_BYTES } else { 64 << 10 };
-        let size_bytes = 2 * middle_bytes;
+        let size_bytes = self.initial_size_bytes();
         let wants_thick = if self.is_tour { !self.volumes.is_empty() } else { self.random_below(3) == 0 };
         let thick = wants_thick && !self.plan.is_thin;
         let new = NewVolume {
@@ -388,7 +391,7 @@ impl Tenant {
         };
         self.operator.change(Object::Volume(name.clone()), Some(size_bytes), Action::CreateVolume(new)).await;
         self.env().marks().hit(if thick { "tenant: thick volume" } else { "tenant: thin volume" });
-        let middle = middle_bytes / u64::from(block_bytes);
+        let middle = size_bytes / 2 / u64::from(block_bytes);
         let extent = middle - 1 - self.random_below(16)..middle + 1 + self.random_below(16);
         let checker = VolumeChecker::new(self.env().random_u64(), block_bytes, false);
         let model = self.attach(&name, block_bytes, checker, vec![extent]).await;

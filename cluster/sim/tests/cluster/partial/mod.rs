@@ -3,6 +3,7 @@
 mod erasure;
 mod links;
 mod owners;
+mod random;
 mod redundancy;
 mod saturation;
 mod state_disks;
