@@ -50,7 +50,7 @@ pub(crate) const TABLES: [Table; 15] = [
         path: "cluster",
         keys: &["listen", "advertise", "encrypt_data", "max_version", "certificate_lifetime"],
     },
-    Table { path: "repair", keys: &["automatic", "grace", "bandwidth"] },
+    Table { path: "repair", keys: &["automatic", "grace", "bandwidth", "device_timeout"] },
     Table { path: "placement", keys: &["rebalance", "follow_hosts", "follow_after"] },
     Table { path: "security", keys: &["master_key_file", "master_key_command"] },
     Table { path: "log", keys: &["format", "level"] },

@@ -53,7 +53,7 @@ fn status(phase: &str) -> Value {
         },
         "counts": { "volumes": 1, "targets": 1, "hosts": 0, "connections": 3, "controllers": 1, "sessions": 2 },
         "capacity": { "provisioned_bytes": 1u64 << 30 }, "warnings": ["one", "two"], "health": "ok",
-        "cluster_version": 11,
+        "cluster_version": 12,
     })
 }
 

@@ -13,7 +13,7 @@ use super::{MANAGER_REACTOR, Peers, Reactors};
 use crate::platform::Platform;
 
 /// Requests and replies have no arguments, and a payload of zeros.
-const SERVICE: ServiceId = ServiceId::new(13).unwrap();
+const SERVICE: ServiceId = ServiceId::new(7).unwrap();
 
 /// The size of both payloads. It exceeds a jumbo frame.
 const PAYLOAD_BYTES: usize = 12 << 10;

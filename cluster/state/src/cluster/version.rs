@@ -12,7 +12,7 @@ use crate::machine::apply::Outcome;
 use crate::{Action, ApiErrorKind, Change, Event, Map, Node, NodeProfile, Proposal, Reason, State};
 
 /// The cluster version of this release. Development builds have used the lower numbers, and are refused by them.
-pub const CLUSTER_VERSION: u16 = 11;
+pub const CLUSTER_VERSION: u16 = 12;
 /// The cluster versions that this build supports.
 pub const CLUSTER_VERSIONS: RangeInclusive<u16> = CLUSTER_VERSION..=LATEST_VERSION;
 const LATEST_VERSION: u16 =

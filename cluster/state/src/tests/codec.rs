@@ -67,8 +67,8 @@ fn golden_state_hashes() {
     assert_eq!(
         [sample(), sample_with_chap()].map(|state| state.limited_to(CLUSTER_VERSION).hash().to_string()),
         [
-            "417a79157259c4ccc4ce34978d68eb8ec0faa27a02786fa9decd407c4cefe562",
-            "3e0afd5fb56b2f429155b1a48eeddabde75895fcd325a696a19e9ad78f407e53",
+            "b81802662f9537bbd0f9e8a84998727351ebe426186fd820b8ed2b759a8c4207",
+            "86f590ea38919d1bbbee047ab5a360a0721134fc12ed92ee0bbd361a391b809f",
         ]
     );
 }
@@ -78,7 +78,7 @@ fn decode_rejects_other_versions_by_their_number_alone() {
     let decode =
         |found: u16| State::decode(format!(r#"{{"format_version":{found},"x":[]}}"#).as_bytes()).unwrap_err();
     // Development builds wrote these.
-    for found in 1..=10 {
+    for found in 1..CLUSTER_VERSION {
         assert_eq!(decode(found), DecodeError::Older { found });
         assert!(decode(found).to_string().contains("ashlar backup create"));
     }

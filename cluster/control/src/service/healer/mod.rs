@@ -153,7 +153,7 @@ impl<'a, E: Env> Healer<'a, E> {
                 self.outages.borrow_mut().adopt(&report, self.replica.env().now());
             }
         };
-        join(voters.into_iter().map(|node| compare(node))).await;
+        join(voters.into_iter().map(compare)).await;
     }
 
     /// Returns `None` unless this node is the leader.

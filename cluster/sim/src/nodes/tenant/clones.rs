@@ -93,14 +93,6 @@ impl Tenant {
         self.await_hosts().await;
     }
 
-    /// Clones the only volume into a new group. Returns that group, and the model of the clone.
-    pub async fn clone_into_new_group(&mut self) -> (Name, Rc<Volume>) {
-        let snapshot = self.create_snapshot(self.name.clone()).await;
-        let (volume, group) = (self.images().remove(0).1, self.new_group_name());
-        let clone = self.clone_volume(&snapshot, &volume, &group).await;
-        (group, Rc::clone(&self.volumes[&clone].model))
-    }
-
     /// Deletes all snapshots and starts to flatten all volumes, so that no base remains in use.
     pub async fn release_origins(&mut self) {
         for name in self.volumes.keys() {

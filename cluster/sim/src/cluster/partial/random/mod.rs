@@ -31,7 +31,7 @@ use crate::cluster::healing::scripts::destroy;
 use crate::cluster::testbed::{Testbed, simulate};
 use crate::host::Tolerance;
 use crate::nodes::Planted;
-use crate::nodes::plan::{GroupPlan, NodePlan};
+use crate::nodes::plan::{DEFAULT_MINIMUM, GroupPlan, NodePlan};
 use crate::nodes::tenant::Tenant;
 
 /// The number of episodes in a run.
@@ -92,7 +92,7 @@ impl Plan {
         let group = GroupPlan {
             erasure_code: ErasureCode::parse(code).ok().filter(|_| workload == Workload::Erasure),
             is_thin: true,
-            ..group_plan(replicas, 0, rng.between(1, reactors) as u8)
+            ..group_plan(replicas, DEFAULT_MINIMUM, rng.between(1, reactors) as u8)
         };
         let mut profile = Profile::fault_free();
         profile.schedule.policy = Profile::swarm(seed).schedule.policy;
