@@ -5,7 +5,8 @@
 //! slots, and all others a further 1/8; status and health checks are exempt.
 //!
 //! An evicted connection gets no answer, and a burst of busy clients looks like a flood at first. New connections
-//! therefore wait in the listen backlog, and eviction begins only once they or an idle one have waited too long.
+//! therefore wait in the listen backlog, and eviction begins only once an idle one has waited too long, or they have while
+//! hardly any authenticated client was served.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,7 +24,7 @@ use ashlar_state::{ApiError, ApiErrorKind};
 const GRACE: Duration = Duration::from_millis(50);
 
 /// How long connections may queue for a slot, or one may wait for its client, before any is evicted.
-const PATIENCE: Duration = Duration::from_secs(2);
+const EVICTION_DELAY: Duration = Duration::from_secs(2);
 
 /// Paths that are answered within seconds, however busy the node is.
 const ALWAYS_SERVED: [&str; 4] = ["/healthz", "/readyz", "/metrics", "/v1/status"];
@@ -39,6 +40,10 @@ pub(super) struct Slots {
 struct Table {
     entries: BTreeMap<u64, Entry>,
     next_id: u64,
+    /// The authenticated connections that have ended since `turned_over_at`.
+    served: usize,
+    /// When authenticated clients had last freed a quarter of the slots. No flood can bring that about.
+    turned_over_at: Option<Instant>,
 }
 
 impl Table {
@@ -96,9 +101,10 @@ impl Slots {
                         .insert(id, Entry { address, sender, waiting_since, evict: Arc::clone(&evict) });
                     return Slot { slots: Arc::clone(self), id, evict };
                 }
+                let queued_since = table.turned_over_at.map_or(queued_since, |at| at.max(queued_since));
                 match table.victim() {
                     Some((since, _)) if now < since + GRACE => since + GRACE,
-                    Some((since, _)) if now < since.min(queued_since) + PATIENCE => now + GRACE,
+                    Some((since, _)) if now < since.min(queued_since) + EVICTION_DELAY => now + GRACE,
                     Some((_, entry)) => {
                         entry.evict.notify_one();
                         now + GRACE
@@ -174,7 +180,13 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.slots.lock().entries.remove(&self.id);
+        let mut table = self.slots.lock();
+        if table.entries.remove(&self.id).is_some_and(|entry| entry.sender == Sender::Authenticated) {
+            table.served += 1;
+            if table.served * 4 >= self.slots.capacity {
+                (table.served, table.turned_over_at) = (0, Some(Instant::now()));
+            }
+        }
         self.slots.freed.notify_one();
     }
 }
@@ -192,12 +204,24 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn evicts_promptly_only_while_connections_have_queued_for_long() {
         let (slots, queued_since) = (Slots::new(1), Instant::now());
-        for patience in [PATIENCE, GRACE, GRACE] {
+        for delay in [EVICTION_DELAY, GRACE, GRACE] {
             let (idle, began) = (acquire(&slots, CLIENT).await, Instant::now());
             tokio::select! {
                 _ = slots.acquire(CLIENT, queued_since) => panic!("there are more connections than slots"),
-                () = idle.evicted() => assert!((patience..=patience + GRACE).contains(&began.elapsed())),
+                () = idle.evicted() => assert!((delay..=delay + GRACE).contains(&began.elapsed())),
             }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_burst_of_authenticated_clients_is_no_flood() {
+        let (slots, queued_since) = (Slots::new(1), Instant::now());
+        tokio::time::sleep(2 * EVICTION_DELAY).await;
+        acquire(&slots, CLIENT).await.begin_work("test", "/healthz", Sender::Authenticated).unwrap();
+        let (slow, began) = (acquire(&slots, CLIENT).await, Instant::now());
+        tokio::select! {
+            _ = slots.acquire(CLIENT, queued_since) => panic!("there are more connections than slots"),
+            () = slow.evicted() => assert!(began.elapsed() >= EVICTION_DELAY),
         }
     }
 
