@@ -20,7 +20,7 @@
 //! ```text
 //! command:  Free -> Arrived -+-> Executing -> Free            no data, or data to the host
 //!                            +-> Executing                    in-capsule data, buffer available
-//!                            +-> WaitBuffer -> Executing      in-capsule data, pool empty (receive stalls)
+//!                            +-> WaitBuffer -> Executing      in-capsule data, pool empty, no R2T (receive stalls)
 //!                            +-> WaitBuffer -> Receiving -> Executing       R2T sent, H2CData arriving
 //! ```
 

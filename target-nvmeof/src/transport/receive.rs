@@ -241,7 +241,12 @@ impl Transport {
             unreachable!("a capsule stays staged while its command is admitted")
         };
         let slot = *slot;
-        let Some(buf) = self.urgent_buffers.try_alloc(*len) else {
+        // The data for the buffers of outstanding R2Ts is behind this capsule, and they may be all that the pool has.
+        let buf = match self.receiving_bytes {
+            0 => self.urgent_buffers.try_alloc(*len),
+            _ => Some(self.urgent_buffers.alloc_now(*len)),
+        };
+        let Some(buf) = buf else {
             *wants_buffer = true;
             self.commands.get_mut(slot).state = State::WaitInCapsuleBuffer;
             return Admission::Waiting;

@@ -239,6 +239,19 @@ fn an_exhausted_pool_delays_commands_without_losing_them() {
 }
 
 #[test]
+fn in_capsule_data_does_not_wait_for_the_buffers_of_data_behind_it() {
+    let host = ALL[0];
+    let mut transport = connected(host);
+    let solicited = bytes::capsule(host, &sqe(1, io::WRITE, SGL_TRANSPORT, 512), &[]);
+    feed(&mut transport, &solicited, 10_000, Transfer::FromHost(512));
+    assert!(transport.has_output(), "the R2T has its buffer");
+    let _hold: Vec<_> = std::iter::from_fn(|| transport.buffers.try_alloc(1)).collect();
+    let capsule = bytes::capsule(host, &sqe(2, io::WRITE, SGL_IN_CAPSULE, 512), &[2; 512]);
+    let events = feed(&mut transport, &capsule, 10_000, Transfer::FromHost(512));
+    assert!(matches!(&events[0], Event::Data(_, data) if data[..] == [2; 512]), "{events:?}");
+}
+
+#[test]
 fn an_unresponsive_host_times_out() {
     let mut transport = transport();
     let limit = NOW.plus(Limits::default().handshake_timeout);
