@@ -58,7 +58,7 @@ ashlar_env::planted_bugs! {
 pub struct FlowLimits {
     /// The limits of forwarded operations, and of reads of bases.
     pub forwarding: ashlar_forwarding::Limits,
-    /// The buffers for the reads of each rank but that of hosts.
+    /// The buffers that are kept for forwarded reads and reads of bases. Further ones come from the heap.
     pub read_pool: PoolPlan,
     /// The window of a connection for accesses to block stores, in bytes; not 0.
     pub block_store_window_bytes: u32,

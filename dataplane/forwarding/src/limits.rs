@@ -18,8 +18,8 @@ pub struct Limits {
     /// The number of reads of bases that may be in flight to one node, for each rank. Those of all ranks together
     /// must not use up the 4096 calls of a service.
     pub base_reads: usize,
-    /// The memory at which an owner admits no more operations of a rank, in bytes. The transport's windows do not cover
-    /// operations that await a confirmation, or that have been cancelled.
+    /// The memory at which an owner admits only one operation of a rank for each volume, in bytes. One volume may use a
+    /// quarter. The transport's windows do not cover operations that await a confirmation, or that have been cancelled.
     pub owner_bytes: usize,
 }
 

@@ -24,6 +24,8 @@ use crate::{BASE_READS, BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, Ori
 
 /// Maximum number of nodes whose operations on one volume are counted separately. Further ones count as local.
 const COUNTED_GATEWAYS_MAX: usize = 16;
+/// One volume may use this fraction of [`Limits::owner_bytes`].
+const VOLUME_SHARE_DIVISOR: usize = 4;
 /// Maximum number of volumes in [`Owner::requested_volumes`].
 const REQUESTED_MAX: usize = 4096;
 
@@ -68,6 +70,8 @@ struct Served<V> {
     unit_holder: Cell<Option<(NodeId, Issuer)>>,
     /// See [`Owner::take_traffic`].
     traffic: RefCell<Vec<(Option<NodeId>, u64)>>,
+    /// Its part of [`Shared::in_flight_bytes`].
+    in_flight_bytes: [Cell<usize>; Rank::COUNT],
 }
 
 impl<V> Served<V> {
@@ -128,8 +132,17 @@ impl<E: Env, V: Volume> Owner<E, V> {
         let unit_holder =
             self.0.find(Target { volume: id, epoch }).and_then(|it| it.unit_holder.get()).into();
         self.withdraw(id);
-        let (order, is_withdrawn, traffic) = Default::default();
-        let served = Rc::new(Served { epoch, volume, local, order, is_withdrawn, unit_holder, traffic });
+        let (order, is_withdrawn, traffic, in_flight_bytes) = Default::default();
+        let served = Rc::new(Served {
+            epoch,
+            volume,
+            local,
+            order,
+            is_withdrawn,
+            unit_holder,
+            traffic,
+            in_flight_bytes,
+        });
         self.0.volumes.borrow_mut().insert(id, Rc::clone(&served));
         Local { shared: Rc::clone(&self.0), served }
     }
@@ -277,15 +290,19 @@ impl<E: Env, V: Volume> Shared<E, V> {
                     return respond(call, &Reply::Rejected);
                 };
                 let rank = issuer.forwarded().rank.index();
-                if self.in_flight_bytes[rank].get() >= self.in_flight_bytes_max {
+                let (own, max) = (served.in_flight_bytes[rank].get(), self.in_flight_bytes_max);
+                // Volumes that are stalled must not shut out the others.
+                if own > 0 && (own >= max / VOLUME_SHARE_DIVISOR || self.in_flight_bytes[rank].get() >= max) {
                     return respond(call, &Reply::Busy);
                 }
                 let cost = (payload_bytes + call.reply_bytes_max()).max(OPERATION_BYTES_MIN);
                 self.in_flight_bytes[rank].update(|bytes| bytes + cost);
+                served.in_flight_bytes[rank].set(own + cost);
                 let this = Rc::clone(self);
                 let mut task = Box::pin(async move {
                     this.execute_forwarded(call, boot, &served, issuer, operation).await;
                     this.in_flight_bytes[rank].update(|bytes| bytes - cost);
+                    served.in_flight_bytes[rank].update(|bytes| bytes - cost);
                 });
                 // The first poll takes the place. Spawned tasks start in no particular order.
                 if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {

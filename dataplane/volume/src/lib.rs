@@ -37,7 +37,7 @@ pub use leased::{Lease, LeasePublisher, Leased};
 pub use null::Null;
 pub use observed::{Observed, Symptom};
 pub use pass_through::{
-    OpenError, PassThrough, ReadPools, ReflinkGroup, ResizeError, Settings, scratch_pool, volume_info,
+    OpenError, PassThrough, ReflinkGroup, ResizeError, Settings, scratch_pool, volume_info,
 };
 pub use remote::{Exchange, Remote, VolumeMessage};
 pub use replaceable::Replaceable;

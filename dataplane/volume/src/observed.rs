@@ -21,7 +21,7 @@ const STUCK_TICKS: u64 = 7;
 /// appears between an operation that has failed and its stuck retry.
 const MEMORY_TICKS: u64 = 10;
 
-/// What is wrong with the operations on a volume. Errors and late completions count for 5 s.
+/// A problem with the operations on a volume. Errors and late completions count for 5 s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Symptom {
     /// An operation has ended after it was stuck.

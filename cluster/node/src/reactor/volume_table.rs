@@ -19,8 +19,8 @@ use ashlar_volume::qos::{FairShare, Limited, Limits, Throttle};
 use ashlar_volume::remote::Exchange;
 use ashlar_volume::striped::{self, Components, FifoMutex, Striped};
 use ashlar_volume::{
-    AnyVolume, Gated, Lease, Null, Observed, OneOf, PassThrough, ReadPools, ReflinkGroup, Replaceable,
-    Settings, SharedReservations, Switch, Symptom, Watched, Watcher, WriteGated, scratch_pool,
+    AnyVolume, Gated, Lease, Null, Observed, OneOf, PassThrough, ReflinkGroup, Replaceable, Settings,
+    SharedReservations, Switch, Symptom, Watched, Watcher, WriteGated, scratch_pool,
 };
 
 use super::disk::NodeDisk;
@@ -134,7 +134,7 @@ pub(crate) struct VolumeTable<P: Platform> {
     routing: Routing<P>,
     /// The routed handles of the bases that this reactor's clones have read, each with the rank of those reads.
     bases: RefCell<BTreeMap<VolumeId, (Routed<P>, Rank)>>,
-    read_pools: ReadPools,
+    read_pool: BufPool,
     planted: Planted,
     /// The disks of the pass-through volumes whose home is this reactor.
     images: RefCell<BTreeMap<VolumeId, Replaceable<P::Disk>>>,
@@ -197,7 +197,7 @@ impl<P: Platform> VolumeTable<P> {
             detached: RefCell::default(),
             routing,
             bases: RefCell::default(),
-            read_pools: ReadPools::new(flow.read_pool),
+            read_pool: ashlar_env::Env::pool(env, flow.read_pool),
             planted,
             images: RefCell::default(),
             reservations: ReservationStores::new(env.clone(), control),
@@ -221,8 +221,8 @@ impl<P: Platform> VolumeTable<P> {
     }
 
     #[cfg(feature = "testing")]
-    pub fn read_pools(&self) -> &ReadPools {
-        &self.read_pools
+    pub fn read_pool(&self) -> &BufPool {
+        &self.read_pool
     }
 
     /// Opens a volume on `disk`, with this reactor as its home.
@@ -237,7 +237,7 @@ impl<P: Platform> VolumeTable<P> {
         let volume = PassThrough::new(self.env.clone(), disk, settings, self.reservations.open(spec));
         let volume = volume.map_err(|error| error.to_string())?;
         if spec.is_base || !self.planted.share_host_buffers() {
-            volume.set_read_pools(&self.read_pools);
+            volume.set_read_pool(&self.read_pool);
         }
         // The readers of its clones hold shares of the reactor while they wait for a base.
         if !spec.is_base {

@@ -129,6 +129,20 @@ fn a_busy_owner_fails_no_operation() {
 }
 
 #[test]
+fn a_stalled_volume_does_not_shut_out_the_others() {
+    run(Limits { owner_bytes: 1, ..Limits::default() }, async |_, env, [owner, gateway, _]| {
+        owner.owner.serve(Slow::new(&owner.env, NEVER), 1);
+        let other = async {
+            sleep(&env, ms(500)).await;
+            // It takes the place of the first, whose read still counts against the owner's limit.
+            owner.owner.serve(Slow::new(&owner.env, Duration::ZERO), 1);
+            assert_eq!(timed(&gateway, 2, read(1)).await, (None, 0));
+        };
+        zip(timed(&gateway, 1, read(0)), other).await;
+    });
+}
+
+#[test]
 fn a_pause_of_the_gateway_does_not_count_against_an_operation() {
     run(Limits::default(), async |control, env, [owner, ..]| {
         let local = owner.owner.serve(Slow::new(&owner.env, ms(110_000)), 2);

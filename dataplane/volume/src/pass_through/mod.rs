@@ -19,7 +19,6 @@
 
 mod allocation;
 mod multi_step;
-mod read_pools;
 mod reflink;
 mod unaligned;
 
@@ -27,12 +26,12 @@ use std::cell::{Cell, OnceCell};
 use std::future::Future;
 use std::rc::Rc;
 
-use ashlar_env::buf::{Buf, BufPool, PoolPlan};
+use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::reservation::HostId;
 use ashlar_env::sync::{LockGuard, LockMode, PooledDetacher, RangeLock};
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
-use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
+use ashlar_env::volume::{Issuer, Operation, Outcome, Rank, VolumeInfo};
 use ashlar_env::{Env, Volume, VolumeError};
 
 use crate::any::OperationFuture;
@@ -42,7 +41,6 @@ use crate::reservation::persist::{NoStore, ReservationManager, ReservationStore}
 use crate::reservation::shared::SharedReservations;
 use crate::reservation::{Access, Reservations};
 
-pub use read_pools::ReadPools;
 pub use reflink::ReflinkGroup;
 
 /// The largest scratch buffer, in bytes.
@@ -142,8 +140,9 @@ pub(crate) struct Inner<E, D, S> {
     detacher: PooledDetacher,
     /// Membership in the reactor's fair-share scheduler, if enabled.
     member: OnceCell<Member>,
-    /// Without them, all reads use the reactor's pool.
-    read_pools: OnceCell<ReadPools>,
+    /// The buffers of reads on behalf of other operations. Without it, all reads use the reactor's pool.
+    read_pool: OnceCell<BufPool>,
+    spare_buffers: OnceCell<BufPool>,
     /// The volumes from which this one can reflink.
     reflink_group: OnceCell<ReflinkGroup<E, D, S>>,
     /// Serializes resizes.
@@ -201,7 +200,8 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
             scratch: settings.scratch,
             detacher: PooledDetacher::default(),
             member: OnceCell::new(),
-            read_pools: OnceCell::new(),
+            read_pool: OnceCell::new(),
+            spare_buffers: OnceCell::new(),
             reflink_group: OnceCell::new(),
             resizing: RangeLock::default(),
         };
@@ -220,9 +220,10 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
         self.inner.member.get_or_init(|| shares.join());
     }
 
-    /// Makes each read allocate from the pool of its rank. Later calls have no effect.
-    pub fn set_read_pools(&self, pools: &ReadPools) {
-        self.inner.read_pools.get_or_init(|| pools.clone());
+    /// Makes the reads of every [`Rank`] but that of hosts allocate from `pool`, or else from the heap. Their callers
+    /// may hold buffers, also on other nodes, so they must not wait for one. Later calls have no effect.
+    pub fn set_read_pool(&self, pool: &BufPool) {
+        self.inner.read_pool.get_or_init(|| pool.clone());
     }
 
     /// Returns the current reservation state.
@@ -357,11 +358,10 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 if let Some(data) = self.peek(issuer, range) {
                     return Ok(Outcome::Data(data));
                 }
-                let pool = self.read_pool(issuer);
                 let len = self.byte_len(range) as usize;
-                let buf = match pool.try_alloc_for(issuer.owner, len) {
+                let buf = match self.try_read_buffer(issuer, len) {
                     Some(buf) => buf,
-                    None => pool.for_owner(issuer.owner).alloc(len).await,
+                    None => Box::pin(self.await_read_buffer(issuer, len)).await,
                 };
                 // Allocate the buffer first: writes queued in the scheduler hold buffers too.
                 let _permit = self.admit(len as u64).await;
@@ -390,8 +390,23 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         }
     }
 
-    fn read_pool(&self, issuer: Issuer) -> &BufPool {
-        self.read_pools.get().map_or_else(|| self.env.buffers(), |pools| pools.get(&self.env, issuer.rank))
+    /// Returns a buffer for a read, or `None` if the read must wait for the reactor's pool.
+    fn try_read_buffer(&self, issuer: Issuer, len: usize) -> Option<BufMut> {
+        match self.read_pool.get().filter(|_| issuer.rank != Rank::HOST) {
+            Some(pool) => Some(pool.alloc_now(len)),
+            None => self.env.buffers().try_alloc_for(issuer.owner, len),
+        }
+    }
+
+    /// Waits for a buffer for the read of a host. The reactor's pool may be full of commands that wait for this
+    /// volume to be drained and reopened, so a volume with a read pool also has a spare buffer of each size.
+    async fn await_read_buffer(&self, issuer: Issuer, len: usize) -> BufMut {
+        let pooled = self.env.buffers().for_owner(issuer.owner).alloc(len);
+        if self.read_pool.get().is_none() {
+            return pooled.await;
+        }
+        let spare = self.spare_buffers.get_or_init(|| BufPool::on_heap(PoolPlan { limits: [1; _] }));
+        futures_lite::future::or(pooled, spare.alloc(len)).await
     }
 
     /// Waits for admission by the reactor's fair-share scheduler, if enabled.
@@ -469,7 +484,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             return None;
         }
         let len = self.byte_len(range) as usize;
-        let mut buf = self.read_pool(issuer).try_alloc_for(issuer.owner, len)?;
+        let mut buf = self.try_read_buffer(issuer, len)?;
         let permit = self.member.get().map(|member| member.enter(len as u64, self.env.now()));
         if permit.is_some_and(|permit| permit.is_queued()) {
             return None;

@@ -71,15 +71,18 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
     ) -> Result<Outcome, VolumeError> {
         let wanted = self.bytes(range);
         let wide = self.bytes(self.widen(range));
-        let pool = self.read_pool(issuer).for_owner(issuer.owner);
+        let alloc = async |len| match self.try_read_buffer(issuer, len) {
+            Some(buf) => buf,
+            None => self.await_read_buffer(issuer, len).await,
+        };
         if wide.len <= MAX_BYTES as u64 {
-            let buf = pool.alloc(wide.len as usize).await;
+            let buf = alloc(wide.len as usize).await;
             let _guard = self.lock_range(issuer, range, LockMode::Shared, Access::Read).await?;
             let buf = self.read_disk(wide.start, buf).await?;
             let skip = (wanted.start - wide.start) as usize;
             return Ok(Outcome::Data(buf.freeze().slice(skip, wanted.len as usize)));
         }
-        let mut whole = pool.alloc(wanted.len as usize).await;
+        let mut whole = alloc(wanted.len as usize).await;
         let _guard = self.lock_range(issuer, range, LockMode::Shared, Access::Read).await?;
         for window in windows(wanted, self.disk_block) {
             let part = self.read_disk(window.start, self.scratch.alloc(window.len).await).await?;
