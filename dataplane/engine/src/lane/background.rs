@@ -138,8 +138,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         inner.env.spawn(Rc::clone(&inner).serve_gc_requests(0));
         if inner.segments.is_replicated() {
             inner.env.spawn(Rc::clone(&inner).run_repairs());
-            inner.env.spawn(Rc::clone(&inner).watch_reads());
         }
+        inner.env.spawn(Rc::clone(&inner).watch_reads());
         if inner.segments.stripes().has_stores() {
             inner.env.spawn(Rc::clone(&inner).run_encoder());
             inner.env.spawn(Rc::clone(&inner).maintain_shards());

@@ -252,7 +252,7 @@ impl<C: Chunks> Segments<C> {
     ) -> Option<Result<BufMut, StoreError>> {
         let inner = &*self.inner;
         let is_last_resort = inner.watchdog.is_unresponsive(chunk.device());
-        let may_abandon = || {
+        let may_abandon = |_| {
             !is_last_resort && chunk.device().is_some() && inner.can_decode_without(stripe, chunk.device())
         };
         let read = inner.watchdog.watch(chunk.read(offset, buf), may_abandon).await;

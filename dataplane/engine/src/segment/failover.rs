@@ -22,6 +22,9 @@ use crate::timeout::with_deadline;
 /// Watchdog ticks after which a read times out. 2 ticks guarantee at least one full interval.
 const TIMEOUT_TICKS: u64 = 2;
 
+/// Watchdog ticks after which a direct read is abandoned even if no other device has its data.
+const DIRECT_TICKS_MAX: u64 = 8;
+
 /// Tracks pending reads and unresponsive devices.
 #[derive(Default)]
 pub(super) struct ReadWatchdog {
@@ -63,15 +66,16 @@ impl ReadWatchdog {
         all.iter().flatten().for_each(Waker::wake_by_ref);
     }
 
-    /// Awaits `read`. Returns `None` if it has timed out and `may_abandon` returns true.
-    pub async fn watch<F: Future>(&self, read: F, may_abandon: impl Fn() -> bool) -> Option<F::Output> {
+    /// Awaits `read`. Returns `None` if it has timed out and `may_abandon` returns true for its age in ticks.
+    pub async fn watch<F: Future>(&self, read: F, may_abandon: impl Fn(u64) -> bool) -> Option<F::Output> {
         let mut read = pin!(read);
         let mut pending_read = PendingRead { of: self, since: self.ticks.get(), at: None };
         poll_fn(|cx| {
             if let Poll::Ready(read) = read.as_mut().poll(cx) {
                 return Poll::Ready(Some(read));
             }
-            if self.ticks.get() >= pending_read.since + TIMEOUT_TICKS && may_abandon() {
+            let age = self.ticks.get() - pending_read.since;
+            if age >= TIMEOUT_TICKS && may_abandon(age) {
                 return Poll::Ready(None);
             }
             pending_read.register(cx);
@@ -141,8 +145,24 @@ impl<C: Chunks> Segments<C> {
             // An unresponsive device is read only as a last resort, so wait without a timeout.
             return Some(read.await);
         };
-        let output = watchdog.watch(read, || self.inner.has_other_replica(segment, device)).await;
+        let output = watchdog.watch(read, |_| self.inner.has_other_replica(segment, device)).await;
         if output.is_none() {
+            self.inner.mark_unresponsive(chunk);
+        }
+        output
+    }
+
+    /// Like [`Self::watch_read`], for a read that may bypass the reactor of its device. It always times out, because
+    /// only the reads of that reactor end when the node abandons a hung device.
+    pub(crate) async fn watch_direct_read<F: Future>(
+        &self,
+        segment: SegmentId,
+        chunk: &C::Chunk,
+        read: F,
+    ) -> Option<F::Output> {
+        let can_fail_over = || chunk.device().is_some_and(|it| self.inner.has_other_replica(segment, it));
+        let output = self.inner.watchdog.watch(read, |age| age >= DIRECT_TICKS_MAX || can_fail_over()).await;
+        if output.is_none() && can_fail_over() {
             self.inner.mark_unresponsive(chunk);
         }
         output
@@ -186,9 +206,10 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    /// Waits for one interval and ticks. With a lag timeout, a read times out within that time.
+    /// Waits for one interval and ticks. A read times out within the lag timeout, or else the store timeout.
     async fn tick_later(&self) {
-        self.lag_timer(TIMEOUT_TICKS as u32).unwrap_or_else(|| self.timer()).await;
+        let divisor = TIMEOUT_TICKS as u32;
+        self.lag_timer(divisor).unwrap_or_else(|| self.divided_timer(divisor)).await;
         self.inner.watchdog.tick();
     }
 

@@ -197,13 +197,13 @@ impl<C: Chunks> Segments<C> {
     /// Completes once a device of the owner's own node has stopped responding, unless the lane cannot
     /// do without that store. Unlike requests to other nodes, those to local devices have no deadline.
     pub(crate) async fn local_device_hung(&self) {
-        let patience = || async {
+        let timeout = || async {
             for _ in 0..HANG_LAG_TIMEOUTS {
                 self.lag_timer(1).unwrap_or_else(|| self.timer()).await;
             }
         };
         loop {
-            patience().await;
+            timeout().await;
             let can_spare_one = self.visible().len() > self.min_replicas();
             let stores = self.visible().iter().map(|replica_index| self.store(replica_index));
             let mut by_device = BTreeMap::new();
@@ -215,7 +215,7 @@ impl<C: Chunks> Segments<C> {
             let reads = by_device.into_values().map(|chunk| async move {
                 drop(chunk.read(0, heap_buffer(self.align_bytes() as usize).await).await);
             });
-            if with_deadline(patience(), join(reads)).await.is_none() {
+            if with_deadline(timeout(), join(reads)).await.is_none() {
                 return;
             }
         }

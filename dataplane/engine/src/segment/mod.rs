@@ -128,7 +128,7 @@ pub(crate) async fn heap_buffer(len: usize) -> BufMut {
 type Timer = Pin<Box<dyn Future<Output = ()>>>;
 
 /// Creates timers for the store timeout, which applies once another store has responded.
-type TimerFactory = Rc<dyn Fn() -> Timer>;
+type TimerFactory = Rc<dyn Fn(u32) -> Timer>;
 
 /// Lists a segment as one with a chunk that is being created, until it is dropped.
 pub(crate) struct Creation<'a>(&'a RefCell<Vec<SegmentId>>, SegmentId);
@@ -225,18 +225,27 @@ impl<C: Chunks> Segments<C> {
         Self { inner: Rc::new(inner) }
     }
 
-    /// Sets the store timeout. A store that has not responded when a future from `make_timer` completes is
-    /// treated as failed, provided that another store has responded.
-    pub fn set_timeout<F: Future<Output = ()> + 'static>(&self, make_timer: impl Fn() -> F + 'static) {
-        let timer_factory: TimerFactory = Rc::new(move || Box::pin(make_timer()));
+    /// Sets the store timeout. A store that has not responded within it is treated as failed, provided that
+    /// another store has responded. `make_timer` returns a timer for the timeout divided by its argument.
+    pub fn set_timeout<F: Future<Output = ()> + 'static>(&self, make_timer: impl Fn(u32) -> F + 'static) {
+        let timer_factory: TimerFactory = Rc::new(move |divisor| Box::pin(make_timer(divisor)));
         *self.inner.timer_factory.borrow_mut() = Some(timer_factory);
     }
 
     /// Returns a timer for the store timeout. It never expires for an unreplicated lane that is not shared.
     pub(crate) fn timer(&self) -> Timer {
+        if self.is_replicated() || self.is_shared() {
+            self.divided_timer(1)
+        } else {
+            Box::pin(std::future::pending())
+        }
+    }
+
+    /// Returns a timer for the store timeout divided by `divisor`, if the lane has one.
+    pub(super) fn divided_timer(&self, divisor: u32) -> Timer {
         match &*self.inner.timer_factory.borrow() {
-            Some(make_timer) if self.is_replicated() || self.is_shared() => make_timer(),
-            _ => Box::pin(std::future::pending()),
+            Some(make_timer) => make_timer(divisor),
+            None => Box::pin(std::future::pending()),
         }
     }
 

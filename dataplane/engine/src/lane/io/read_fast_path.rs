@@ -102,18 +102,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }))
     }
 
-    /// Runs [`DirectRead::read`]. On a replicated lane it also fails on a timeout, so that another replica is
-    /// tried.
+    /// Runs [`DirectRead::read`]. It also fails on a timeout, so that the general path takes over.
     pub(super) async fn read_direct(
         &self,
         direct: DirectRead<C::Chunk>,
         buf: BufMut,
     ) -> Result<BufMut, Option<BufMut>> {
         let cipher = self.segments.cipher();
-        if !self.segments.is_replicated() {
-            return direct.read(cipher, buf).await;
-        }
-        let read = self.segments.watch_read(direct.segment, &direct.chunk, direct.read(cipher, buf)).await;
+        let read =
+            self.segments.watch_direct_read(direct.segment, &direct.chunk, direct.read(cipher, buf)).await;
         read.unwrap_or(Err(None))
     }
 

@@ -446,7 +446,7 @@ fn segments_of<E: Env, C: Chunks>(
         segments.set_lag_timeout(env.clone(), time, config.log.stand_in_timeout);
     }
     let (env, time) = (env.clone(), config.log.response_timeout);
-    segments.set_timeout(move || pause_tolerant_sleep(env.clone(), time));
+    segments.set_timeout(move |divisor| pause_tolerant_sleep(env.clone(), time / divisor));
     segments
 }
 
