@@ -113,11 +113,6 @@ impl Policy {
     pub fn usual_min_replicas(&self) -> u8 {
         self.min_replicas.max(1 + u8::from(self.avoids_single_copy))
     }
-
-    /// Returns the `min_replicas` with which a request obtains this policy.
-    pub(crate) fn requested_min_replicas(&self) -> Option<u8> {
-        (self.usual_min_replicas() == self.min_replicas).then_some(self.min_replicas)
-    }
 }
 
 /// Maximum replica count of a group.

@@ -54,7 +54,8 @@ impl Group {
             label @ FailureDomain::Label(_) => self.failure_domain == *label,
         };
         covers_domain
-            && self.policy.replicas >= other.policy.replicas
+            && redundancy(&self.policy) >= redundancy(&other.policy)
+            && self.policy.usual_min_replicas() >= other.policy.usual_min_replicas()
             && self.policy.min_replicas >= other.policy.min_replicas
     }
 }
@@ -171,7 +172,9 @@ impl State {
             compression: Some(compression),
             replicas: Some(model.policy.replicas).filter(|_| model.policy.erasure_code.is_none()),
             erasure_code: model.policy.erasure_code,
-            min_replicas: model.policy.requested_min_replicas(),
+            // A later member may have the default, which cannot be requested afterwards.
+            min_replicas: Some(model.policy.min_replicas)
+                .filter(|min| *min > 1 || model.policy.replicas != 2),
             failure_domain: Some(model.failure_domain.clone()),
             dedup: Some(DedupRole::Store(domain.clone())),
             encrypt: model.is_encrypted(),
@@ -298,14 +301,18 @@ fn strengthen<'a>(
     model: &Group,
     members: impl Iterator<Item = &'a Group>,
 ) -> Option<Action> {
-    let (needed, min_replicas) = members.chain([store]).fold(((0, 1), 1), |(needed, min_replicas), group| {
-        (redundancy(&group.policy).max(needed), group.policy.min_replicas.max(min_replicas))
-    });
+    let policies: Vec<_> = members.chain([store]).map(|group| group.policy).collect();
+    let needed = policies.iter().map(redundancy).max()?;
     let (_, replicas) = needed;
     // Two labels cannot both be honoured, and the present one stays.
     let has_label = matches!(store.failure_domain, FailureDomain::Label(_));
     let widens = model.is_shared() && !has_label && store.failure_domain != model.failure_domain;
     let grows = needed > redundancy(&store.policy);
+    // The default minimum of a new replica count avoids single copies. Otherwise only a higher minimum does.
+    let is_default = grows || store.policy.avoids_single_copy;
+    let minimum =
+        |policy: &Policy| if is_default { policy.min_replicas } else { policy.usual_min_replicas() };
+    let min_replicas = policies.iter().map(minimum).max()?;
     // A wider form of the store's own code might not fit into the cluster.
     let erasure_code = model.policy.erasure_code.filter(|_| grows && redundancy(&model.policy) == needed);
     (widens || grows || min_replicas > store.policy.min_replicas).then(|| Action::SetGroupPolicy {

@@ -82,6 +82,29 @@ fn domains_have_separate_stores_and_that_of_a_local_group_is_on_its_node() {
 }
 
 #[test]
+fn a_block_store_writes_no_single_copy_for_a_member_that_does_not() {
+    for replicas in [2, 3] {
+        let mut state = storage_cluster_of(3);
+        create(&mut state, NewVolume { min_replicas: Some(1), ..member("a", replicas) });
+        maintain(&mut state);
+        create(&mut state, member("b", 2));
+        assert_eq!(store(&state).is_as_redundant_as(&state.groups()[&name("b")]), replicas == 2);
+        maintain(&mut state);
+        assert_eq!(store(&state).policy.usual_min_replicas(), 2);
+    }
+}
+
+#[test]
+fn a_block_store_with_single_parity_does_not_cover_three_replicas() {
+    let mut state = storage_cluster_of(3);
+    let erasure_code = ErasureCode::parse("2+1").ok();
+    create(&mut state, NewVolume { replicas: None, erasure_code, ..member("a", 3) });
+    maintain(&mut state);
+    create(&mut state, member("b", 3));
+    assert!(!store(&state).is_as_redundant_as(&state.groups()[&name("b")]));
+}
+
+#[test]
 fn a_block_store_becomes_as_redundant_as_every_member() {
     let mut state = storage_cluster_of(3);
     create(&mut state, NewVolume { replicas: Some(1), failure_domain: None, ..member("a", 1) });
