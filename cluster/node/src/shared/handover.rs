@@ -57,7 +57,9 @@ impl<P: Platform> SharedGroups<P> {
                 self.release_members(group, lanes.verify_shard_release(group.id, *indexes)).await
             }
             (true, Action::ReplaceMember { cause: MoveCause::Heal | MoveCause::Full, .. }) => {
-                self.release_impaired(group).await
+                let is_unresponsive =
+                    after.members.iter().any(|it| it.node == group.owner && it.unresponsive_in.is_some());
+                self.release_impaired(group, is_unresponsive).await
             }
             (true, _) if after.policy.replicas < group.policy.replicas => {
                 self.release_shared(group, CloseMode::CompleteOn(after.policy.replicas)).await
@@ -83,11 +85,14 @@ impl<P: Platform> SharedGroups<P> {
         self.close_and_hold(&task, group.epoch, mode).await
     }
 
-    /// Closes a group whose checkpoint may wait for the very change that is to be committed.
-    async fn release_impaired(&self, group: &Group) -> Result<(), Reason> {
+    /// Closes a group whose checkpoint may wait for the very change that is to be committed. If the node's
+    /// store `is_unresponsive`, the close would even have to wait until that checkpoint has timed out.
+    async fn release_impaired(&self, group: &Group, is_unresponsive: bool) -> Result<(), Reason> {
         let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
-        let prepared = self.host.storage.shared().prepare_close(group.id, CloseMode::Checkpoint);
-        within(&self.host.env, IMPAIRED_CHECKPOINT_TIMEOUT, prepared).await;
+        if task.is_open() && !is_unresponsive {
+            let prepared = self.host.storage.shared().prepare_close(group.id, CloseMode::Checkpoint);
+            within(&self.host.env, IMPAIRED_CHECKPOINT_TIMEOUT, prepared).await;
+        }
         self.close_and_hold(&task, group.epoch, CloseMode::Abandon).await
     }
 

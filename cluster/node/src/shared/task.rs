@@ -147,7 +147,8 @@ impl<P: Platform> Host<P> {
         let nodes = (0..total).flat_map(|index| group.writable_nodes(index));
         let down = nodes.filter(|node| state.incarnation_of(*node).is_none());
         let down: Vec<_> = down.map(|node| state.node_name(node)).collect();
-        let lacking = state.stale_replicas(group) | group.usage.incomplete;
+        // The draining members of a replica have what it lacks.
+        let lacking = state.stale_replicas(group) | (group.usage.incomplete & !group.draining_indexes());
         let remedy = match state.live_replicas(group) & !lacking {
             0 => "No replica that is up has all its data, so one of these must return",
             _ => "Restore a node, or lower the group's minimum with `ashlar group set --min-replicas`",

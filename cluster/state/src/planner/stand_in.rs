@@ -38,17 +38,21 @@ impl State {
             // The owner does not know which of several nodes does not respond.
             let only = group.extensions(index).next().is_none().then_some(group.replica_nodes[index]);
             let from = failed.or(only)?;
-            // Two nodes that do not respond must not take turns.
-            let unresponsive = group.members.iter().filter(|it| failed.is_none() && self.is_unresponsive(it));
-            let seen =
-                Observations { excluded: unresponsive.map(|it| it.node).collect(), ..Default::default() };
-            let settings = PlannerSettings::default();
-            let mut proposed = Pass::run_with(self, &seen, &settings, |pass| {
-                let request =
-                    Request { may_wait: false, ..pass.request(group, from, MoveCause::Heal, FULL_PERCENT) };
-                pass.evacuate(name, request, format!("writes wait for node {}", self.node_name(from)));
-            });
-            proposed.moves.pop()
+            let search = |excluded| {
+                let (seen, settings) =
+                    (Observations { excluded, ..Default::default() }, PlannerSettings::default());
+                let mut proposed = Pass::run_with(self, &seen, &settings, |pass| {
+                    let request = Request {
+                        may_wait: false,
+                        ..pass.request(group, from, MoveCause::Heal, FULL_PERCENT)
+                    };
+                    pass.evacuate(name, request, format!("writes wait for node {}", self.node_name(from)));
+                });
+                proposed.moves.pop()
+            };
+            // A node that did not respond may have recovered, and is still better than a single copy.
+            let unresponsive = group.members.iter().filter(|it| self.is_unresponsive(it));
+            search(unresponsive.map(|it| it.node).collect()).or_else(|| search(Default::default()))
         })
     }
 }

@@ -223,7 +223,12 @@ impl State {
         if before.as_ref() == Some(&record) {
             return Ok(Vec::new());
         }
-        if let (LaneUpdate::Seal { seal, .. }, Some(replicas)) = (update, shared) {
+        // A log that has a provisional end has continued on no replica.
+        let is_provisional = |seal: &LaneSeal| seal.next_replicas == 0;
+        if let (LaneUpdate::Seal { seal, .. }, Some(replicas)) = (update, shared)
+            && !is_provisional(seal)
+            && !record.seals.get(&seal.next).is_some_and(is_provisional)
+        {
             let stale = !seal.next_replicas & ((1 << replicas) - 1);
             self.update_writer(group, lane, |writer| writer.stale_replicas = stale);
         }

@@ -135,7 +135,8 @@ pub trait Coordinator: 'static {
         None
     }
 
-    /// Asks for a way to continue without the stores `lacking`, for which the lane has `waited` already.
+    /// Asks for a way to continue without the stores `lacking`, for which the lane has `waited` already. The future is
+    /// ready at once, unless it is arranging a stand-in.
     fn find_remedy(
         &self,
         lane: LaneId,

@@ -109,7 +109,13 @@ impl<'a> Redundancy<'a> {
         let may_lack_data = is_below_minimum || !self.is_open && usable < self.group.replica_nodes.len();
         let has_node = |index: &usize| self.shard_nodes(*index).any(|node| self.can_use(node));
         let shards = (0..self.group.shard_nodes.len()).filter(has_node).count();
-        if may_lack_data && self.current_replicas().next().is_none() {
+        // A replica that is being rebuilt counts as incomplete, although its draining members have the rest.
+        let is_moving = |index: usize| {
+            let mut draining = self.group.draining_nodes(index).peekable();
+            !self.is_stale(index) && draining.peek().is_some() && draining.all(|node| self.can_use(node))
+        };
+        if may_lack_data && self.current_replicas().next().is_none() && !self.usable_replicas().any(is_moving)
+        {
             Some(Outage::NoCurrentReplica)
         } else if self.needed_shards().is_some_and(|needed| shards < needed) {
             Some(Outage::TooFewShards)

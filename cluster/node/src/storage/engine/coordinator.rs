@@ -31,7 +31,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 const RECONNECT_TIME: Duration = Duration::from_millis(500);
 
 /// How long a lane waits for a stand-in to delete its former replica, before it continues on one replica.
-const DELETION_TIME: Duration = Duration::from_secs(1);
+const DELETION_TIME: Duration = Duration::from_secs(8);
 
 /// Whether the pool lists every chunk. The control reactor sets it before it opens lanes, and the
 /// coordinators on all reactors read it.

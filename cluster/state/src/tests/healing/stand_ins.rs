@@ -56,7 +56,6 @@ fn a_stand_in_needs_space_and_a_remaining_replica() {
 fn an_unresponsive_node_gets_its_replica_back_only_in_a_later_incarnation() {
     let mut world = world(&[100; 3]);
     assert_eq!(replace(&mut world), Some(NodeId(3)));
-    assert_eq!(world.state.stand_in(&name("db"), 0b10), None);
     let destinations = |world: &World| -> Vec<_> {
         let moves = world.state.plan(&Observations::default(), &PlannerSettings::default());
         moves.into_iter().map(|step| step.to).collect()
@@ -64,4 +63,12 @@ fn an_unresponsive_node_gets_its_replica_back_only_in_a_later_incarnation() {
     assert_eq!(destinations(&world), []);
     world.state.begin_incarnation(NodeId(2), 2);
     assert_eq!(destinations(&world), [Some(NodeId(2))]);
+}
+
+#[test]
+fn an_unresponsive_node_stands_in_only_if_no_other_can() {
+    for (nodes, second) in [(3, NodeId(2)), (4, NodeId(4))] {
+        let mut world = world(&vec![100; nodes]);
+        assert_eq!([(); 2].map(|()| replace(&mut world)), [Some(NodeId(3)), Some(second)]);
+    }
 }

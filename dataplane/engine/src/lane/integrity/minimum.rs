@@ -2,13 +2,15 @@
 //!
 //! The lane asks only once an operation waits. Until then it changes nothing that the absent replica would miss.
 
+use std::future::poll_fn;
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_env::Env;
 
 use crate::chunks::Chunks;
-use crate::lane::Inner;
+use crate::lane::{Inner, LaneError};
 use crate::log::Remedy;
 use crate::segment::ReplicaSet;
 
@@ -42,11 +44,24 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     async fn seek_remedy(&self, waited: Duration) {
         let lacking = self.lacking_stores();
-        if lacking != self.segments.all()
-            && self.checkpointer.coordinator().find_remedy(self.id, lacking, waited).await
-                == Remedy::OneReplica
-            && !self.lacking_stores().is_empty()
-        {
+        if lacking == self.segments.all() {
+            return;
+        }
+        let mut answer = self.checkpointer.coordinator().find_remedy(self.id, lacking, waited);
+        let remedy = match poll_fn(|cx| Poll::Ready(answer.as_mut().poll(cx))).await {
+            Poll::Ready(remedy) => remedy,
+            Poll::Pending => {
+                // The commit of a stand-in can take seconds.
+                self.segments.set_minimum_waived(false);
+                // The owner replaces its own replica only after its earlier requests, which may wait for this lane.
+                if lacking.iter().any(|index| self.segments.store(index).is_local()) {
+                    self.fail(LaneError::Closed);
+                    self.log().stop();
+                }
+                answer.await
+            }
+        };
+        if remedy == Remedy::OneReplica && !self.lacking_stores().is_empty() {
             self.segments.set_minimum_waived(true);
         }
     }

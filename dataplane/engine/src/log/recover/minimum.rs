@@ -42,8 +42,11 @@ impl<C: Chunks> Recovery<'_, C> {
         if targets.is_empty() || visited.end == 0 {
             return Ok(());
         }
-        // Damage before the start of the replay does not prevent a recovery.
-        let Ok(contents) = self.read_segment(visited).await else { return Ok(()) };
+        let contents = match self.read_segment(visited).await {
+            // Damage before the start of the replay does not prevent a recovery.
+            Err(_) if visited.entered.offset > 0 => return Ok(()),
+            contents => contents?,
+        };
         for replica_index in targets.iter() {
             match self.rebuild(visited, replica_index, &contents).await {
                 Ok(()) => visited.lost = visited.lost.without(ReplicaSet::single(replica_index)),
