@@ -163,6 +163,10 @@ impl<E: Env, M: Machine> Driver<E, M> {
         node.lease()
     }
 
+    pub fn set_cut_off(&self, is_cut_off: bool) {
+        self.node.borrow_mut().set_cut_off(is_cut_off);
+    }
+
     pub fn set_resigned(&self, has_resigned: bool) {
         self.node.borrow_mut().set_resigned(has_resigned);
     }

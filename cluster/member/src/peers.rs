@@ -275,6 +275,9 @@ impl<E: Env, M: Machine> Peers<E, M> {
                     .map(|(node, it)| (peer_id(*node), it.addresses.clone()))
                     .collect(),
             );
+            let voters: Vec<_> = self.driver.with_node(|node| node.members().voters().collect());
+            let unreachable = voters.iter().filter(|voter| links.has_no_path(peer_id(**voter))).count();
+            self.driver.set_cut_off(unreachable > 0 && 2 * unreachable >= voters.len());
             self.driver.wait_for(|| (!self.is_alone()).then_some(())).await;
             let members: Vec<_> =
                 self.driver.with_node(|node| node.members().iter().map(|(id, _)| id).collect());

@@ -17,6 +17,9 @@ use crate::replica::StateMachine;
 /// Maximum number of times that failed terms double the addition to the timeout. It then lasts up to 5 s.
 const BACKOFF_DOUBLINGS_MAX: u64 = 3;
 
+/// The ticks (3 s) by which a node that is cut off lets the others go first.
+const CUT_OFF_DELAY_TICKS: usize = 60;
+
 #[derive(Default)]
 pub struct Election {
     /// The random part of the next timeout, in ticks.
@@ -66,7 +69,7 @@ impl<M: StateMachine> Node<M> {
                 ELECTION_TICKS + 1 + jitter + self.backoff_ticks(jitter)
             }
         };
-        if self.raw.raft.election_elapsed < timeout {
+        if self.raw.raft.election_elapsed < timeout + usize::from(self.is_cut_off) * CUT_OFF_DELAY_TICKS {
             return;
         }
         if self.may_campaign() {

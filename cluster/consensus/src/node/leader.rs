@@ -30,6 +30,10 @@ const STORE_STALL_TICKS: u32 = 100;
 /// write, while another node reaches some that can.
 const COMMIT_STALL_TICKS: u32 = 600;
 
+/// The ticks (2 s and 3 s) after which a leader that is cut off hands over, and after which it steps down.
+const CUT_OFF_TICKS: u32 = 40;
+const CUT_OFF_TICKS_MAX: u32 = 60;
+
 /// Measures for how long an index has not advanced. It counts ticks, so a pause of this process does not count.
 #[derive(Default)]
 struct Stall {
@@ -64,6 +68,7 @@ pub struct Leader {
     appended: BTreeMap<(NodeId, u64, u64), u64>,
     store_stall: Stall,
     commit_stall: Stall,
+    cut_off_ticks: u32,
 }
 
 impl Leader {
@@ -225,10 +230,13 @@ impl<M: StateMachine> Node<M> {
         let log = &raft.raft_log;
         let store_ticks = leader.store_stall.tick(log.persisted, best.map_or(0, |(matched, _)| matched));
         let commit_ticks = leader.commit_stall.tick(log.committed, log.last_index());
-        if commit_ticks >= COMMIT_STALL_TICKS && !is_sole_voter {
+        leader.cut_off_ticks = if self.is_cut_off { leader.cut_off_ticks + 1 } else { 0 };
+        let should_hand_over = store_ticks >= STORE_STALL_TICKS || leader.cut_off_ticks >= CUT_OFF_TICKS;
+        if (commit_ticks >= COMMIT_STALL_TICKS || leader.cut_off_ticks >= CUT_OFF_TICKS_MAX) && !is_sole_voter
+        {
             self.step_down();
             self.follow_role();
-        } else if let Some((_, successor)) = best.filter(|_| store_ticks >= STORE_STALL_TICKS) {
+        } else if let Some((_, successor)) = best.filter(|_| should_hand_over) {
             self.raw.transfer_leader(successor.get());
         }
     }
@@ -237,14 +245,14 @@ impl<M: StateMachine> Node<M> {
         self.tick_transfers();
         self.tick_stalls();
         let ready = self.ready_members();
-        let (id, own) = (self.id(), self.active_incarnation());
+        let (id, own) = (self.id(), self.active_incarnation().filter(|_| !self.has_resigned));
         let Some(leader) = self.leader.as_mut().filter(|leader| leader.decided <= self.replica.index())
         else {
             return;
         };
         let members = self.replica.members();
         let mut operations = leader.tally.decide(self.timer.now, members);
-        // A leader has a majority, and will regain its own lease.
+        // A leader has a majority, and will regain its own lease unless it has resigned.
         operations.retain(|operation| own.is_none_or(|own| *operation != Operation::Revoke(own)));
         operations.extend(members.droppable().map(Operation::Drop));
         // A cluster of one need not wait for the lease of its earlier process: that process has released the

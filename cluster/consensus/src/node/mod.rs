@@ -114,6 +114,7 @@ pub struct Node<M: StateMachine> {
     reads: Reads,
     holder: Holder,
     has_resigned: bool,
+    is_cut_off: bool,
     grantor: Grantor,
     receiver: Receiver,
     /// Messages from this node to itself, in its roles as proposer, holder or voter.
@@ -180,6 +181,7 @@ impl<M: StateMachine> Node<M> {
             reads: Reads::new(identity.boot),
             holder: Holder::default(),
             has_resigned: false,
+            is_cut_off: false,
             receiver: Receiver::default(),
             loopback: VecDeque::new(),
             outbox: VecDeque::new(),
@@ -280,6 +282,12 @@ impl<M: StateMachine> Node<M> {
             self.request_lease();
             self.advance();
         }
+    }
+
+    /// Sets whether full-size packets reach no majority of the voters. Heartbeats may still pass, so this node could
+    /// remain a leader from which the others get no entries. It gives up the leadership, and campaigns late.
+    pub fn set_cut_off(&mut self, is_cut_off: bool) {
+        self.is_cut_off = is_cut_off;
     }
 
     /// Sets whether this node lets its lease lapse and asks for no new incarnation. It keeps its role in Raft.

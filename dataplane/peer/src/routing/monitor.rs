@@ -26,6 +26,8 @@ const MARGIN: Duration = Duration::from_millis(100);
 const FULL_PROBE_SLOW: Duration = Duration::from_millis(12);
 /// The number of consecutive observations that a conclusion needs.
 const CONFIRMATIONS: u32 = 3;
+/// The same for trials that are only slow, as those of a busy node can be.
+const SLOW_CONFIRMATIONS: u32 = 10;
 /// The most paths that a search tries between two pauses.
 const PATHS_PER_SWEEP: usize = 5;
 /// The first and the longest pause of a search. Each is also the time that it gives a path to answer.
@@ -50,6 +52,12 @@ impl<E: Env> LinkMonitor<E> {
     #[must_use]
     pub fn new(endpoint: &Endpoint<E>) -> Self {
         Self { shared: Rc::clone(&endpoint.shared), watchers: BTreeMap::new() }
+    }
+
+    /// See [`Routes::has_no_path`](crate::Routes::has_no_path).
+    #[must_use]
+    pub fn has_no_path(&self, peer: NodeId) -> bool {
+        self.shared.config.routes.has_no_path(peer)
     }
 
     /// Sets the peers and their addresses. These are also the only addresses that this node relays to.
@@ -188,16 +196,18 @@ impl<E: Env> Watcher<E> {
         let (symptom, mut stalls, mut pause) = (Cell::new(Symptom::Unreachable), 0, PROBE_INTERVAL);
         loop {
             let probe = trial(&self.shared, self.peer, relay, &symptom).await.ok();
+            let is_fast = probe.as_ref().is_some_and(|it| it.trial_time <= MARGIN + 16 * it.round_trip);
             // A completed handshake shows that the peer runs.
-            stalls = if probe.is_none() && symptom.get() > Symptom::Silent { stalls + 1 } else { 0 };
+            stalls = if !is_fast && symptom.get() > Symptom::Silent { stalls + 1 } else { 0 };
+            let needed = if probe.is_some() { SLOW_CONFIRMATIONS } else { CONFIRMATIONS };
             self.shared.config.routes.update(self.peer, |entry| {
                 entry.is_working = probe.is_some();
                 entry.has_no_path &= probe.is_none();
                 if relay.is_none() {
-                    entry.symptom = (stalls >= CONFIRMATIONS).then(|| symptom.get());
+                    entry.symptom = (stalls >= needed).then(|| symptom.get());
                 }
             });
-            if let Some(probe) = probe.filter(|probe| probe.trial_time <= MARGIN + 16 * probe.round_trip) {
+            if let Some(probe) = probe.filter(|_| is_fast) {
                 return probe;
             }
             self.sleep(pause).await;

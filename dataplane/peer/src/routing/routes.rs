@@ -37,7 +37,7 @@ impl fmt::Display for Symptom {
 pub struct BadLink {
     /// The other end.
     pub peer: NodeId,
-    /// What the latest probes have shown. The cause may be in either direction.
+    /// The result of the latest probes. The cause may be in either direction.
     pub symptom: Symptom,
     /// The node that relays the traffic, or `None` if no path is better.
     pub relay: Option<NodeId>,
@@ -51,7 +51,7 @@ pub(crate) struct Route {
     pub failures: u64,
 }
 
-/// What the monitor knows about one peer.
+/// The monitor's record of one peer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Entry {
     /// The one that has last worked comes first.

@@ -148,7 +148,7 @@ fn a_moderately_slow_link_is_found_while_it_is_idle() {
         let [from, to] = [1, 0].map(|index: usize| mesh.nodes[index].env.node());
         mesh.cluster.control.set_link_fault(from, to, Some(LinkFault::Crawls { bytes_per_second: 800_000 }));
         let expected = [BadLink { peer: NodeId(1), symptom: Symptom::Slow, relay: Some(NodeId(2)) }];
-        eventually(&env, ms(6_000), "the detour", || mesh.routes[0].bad_links() == expected).await;
+        eventually(&env, ms(6_000), "the relay", || mesh.routes[0].bad_links() == expected).await;
     });
 }
 
@@ -185,7 +185,7 @@ fn a_link_that_keeps_failing_is_trusted_ever_later() {
         let mesh = Mesh::start(cluster, 3, 16).await;
         for probation_ms in [2_000, 5_000, 11_000] {
             mesh.cut(0, 1, true);
-            eventually(&env, ms(2_000), "the detour", || !mesh.routes[0].bad_links().is_empty()).await;
+            eventually(&env, ms(2_000), "the relay", || !mesh.routes[0].bad_links().is_empty()).await;
             mesh.cut(0, 1, false);
             sleep(&env, ms(probation_ms - 100)).await;
             assert_eq!(mesh.routes[0].bad_links().len(), 1);
@@ -220,7 +220,7 @@ fn a_node_that_stalls_or_dies_has_no_bad_link() {
 }
 
 #[test]
-fn a_bad_link_without_a_detour_is_reported() {
+fn a_bad_link_without_a_relay_is_reported() {
     run(async |cluster, env| {
         let mesh = Mesh::start(cluster, 2, 16).await;
         let [from, to] = [0, 1].map(|index: usize| mesh.nodes[index].env.node());
@@ -230,6 +230,17 @@ fn a_bad_link_without_a_detour_is_reported() {
         assert!(mesh.routes[0].has_no_path(NodeId(1)));
         mesh.cluster.control.heal_network();
         eventually(&env, ms(3_000), "the repair", || !mesh.has_bad_links()).await;
+    });
+}
+
+#[test]
+fn a_slow_link_without_a_relay_is_reported() {
+    run(async |cluster, env| {
+        let mesh = Mesh::start(cluster, 2, 16).await;
+        let [from, to] = [0, 1].map(|index: usize| mesh.nodes[index].env.node());
+        mesh.cluster.control.set_link_fault(from, to, Some(LinkFault::Crawls { bytes_per_second: 400_000 }));
+        let expected = [BadLink { peer: NodeId(1), symptom: Symptom::Slow, relay: None }];
+        eventually(&env, ms(30_000), "the report", || mesh.routes[0].bad_links() == expected).await;
     });
 }
 
