@@ -1,4 +1,4 @@
-//! What the node reports about its links to other nodes.
+//! Warnings about the links to other nodes.
 
 use ashlar_peer::{BadLink, Routes, Symptom};
 use ashlar_state::{NodeId, State};
@@ -8,16 +8,18 @@ pub(crate) fn warnings(routes: &Routes, state: &State) -> Vec<String> {
     let name = |node: ashlar_peer::NodeId| state.node_name(NodeId(node.0));
     let warning = |BadLink { peer, symptom, relay }| {
         let (local, other) = (state.node_name(state.local_node()), name(peer));
-        let detour = match relay {
+        let route = match relay {
             Some(relay) => format!("its traffic goes through node {} until it works again", name(relay)),
             None => "no other node offers a better path".to_owned(),
         };
         let address = state.nodes().get(&NodeId(peer.0)).and_then(|node| node.profile.peer_address);
         let address = address.map_or_else(|| "its peer address".to_owned(), |address| address.to_string());
         let advice = match symptom {
-            Symptom::Unreachable | Symptom::Silent => {
+            Symptom::Unreachable => {
                 format!("Check the cables, routes and firewalls between node {local} and {address}")
             }
+            // A handshake can fill a packet.
+            Symptom::Silent => format!("Check the firewalls and the MTU between node {local} and {address}"),
             Symptom::DropsLargePackets => {
                 "Check that both nodes and all switches between them have the same MTU".to_owned()
             }
@@ -25,7 +27,7 @@ pub(crate) fn warnings(routes: &Routes, state: &State) -> Vec<String> {
                 "Check the interfaces and switches between them for errors and congestion".to_owned()
             }
         };
-        format!("the link from node {local} to node {other} {symptom}; {detour}. {advice}")
+        format!("the link from node {local} to node {other} {symptom}; {route}. {advice}")
     };
     routes.bad_links().into_iter().map(warning).collect()
 }

@@ -140,7 +140,12 @@ impl<P: Platform> Node<P> {
     /// Returns the number of buffers that forwarded reads and reads of bases hold.
     #[cfg(feature = "testing")]
     pub async fn read_buffers_in_use(&self) -> usize {
-        self.reactors.run_on_all(|it| it.volumes().read_pools().in_use()).await.into_iter().sum()
+        let limit: usize = self.settings.flow.read_pool.limits.iter().sum();
+        self.reactors
+            .run_on_all(move |it| limit - it.volumes().read_pool().free_count())
+            .await
+            .into_iter()
+            .sum()
     }
 
     /// Returns the node's counters.
@@ -168,7 +173,7 @@ impl<P: Platform> Node<P> {
             }
         }
         self.storage.start(&state, self.settings.drop_newer).await;
-        self.shared.start(self.settings.config.placement);
+        self.shared.start(self.settings.config.placement, self.routes.clone());
         self.storage.recover(&state).await;
         let mut resident: Vec<_> =
             state.local_volumes().filter(|volume| is_resident(&state, volume)).collect();

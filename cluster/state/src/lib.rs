@@ -107,6 +107,7 @@ pub use security::nvme_keys::{
 };
 pub use security::secret::{KeyId, Secret, SecretValue, Wrapped};
 pub use shared::conversion::MeasuredSpace;
+pub use shared::dependencies::Dependency;
 pub use shared::domain::FailureDomain;
 pub use shared::members::{MEMBERS_MAX, Member, MemberRole, MoveCause};
 pub use shared::usage::{FULL_PERCENT, GroupUsage, NodeLoad, USAGE_REPORTS_MAX, UsageReport};

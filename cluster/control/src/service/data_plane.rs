@@ -171,7 +171,7 @@ pub struct Live {
     pub io: BTreeMap<VolumeId, VolumeCounts>,
     /// The sum of the I/O statistics of the other nodes. Filled in by the control plane.
     pub remote_io: BTreeMap<VolumeId, IoReport>,
-    /// What is wrong with the I/O of each volume, and the node that has observed it.
+    /// The symptoms of the I/O of each volume, with the nodes that have observed them.
     pub symptoms: BTreeMap<VolumeId, BTreeSet<(IoSymptom, NodeId)>>,
     /// The volumes whose operations wait for a QoS limit on their owner.
     pub throttled: BTreeSet<VolumeId>,

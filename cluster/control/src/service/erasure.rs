@@ -1,4 +1,4 @@
-//! What the control plane makes of the live space of erasure-coded groups.
+//! Warnings and checks that depend on the measured space of erasure-coded groups.
 
 use ashlar_state::{Action, Group, MeasuredSpace, NodeId, NodeLoad, Reason, State};
 

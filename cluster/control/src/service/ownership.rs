@@ -32,7 +32,7 @@ pub struct NodeLease {
     pub expires: Instant,
 }
 
-/// What the data plane knows about its own ability to serve.
+/// The data plane's assessment of its own ability to serve.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fitness {
     /// What keeps it from serving, with advice for the operator.
@@ -66,9 +66,12 @@ impl ControlHandle {
         }
     }
 
-    /// Returns true if `node` answers, is ready, and knows of no problem of its own.
-    pub async fn is_fit(&self, node: NodeId) -> bool {
-        self.ask(node, Request::Probe).await.is_ok()
+    /// Returns whether `node` knows of no problem of its own, or `None` if it does not answer or is not ready.
+    pub async fn is_fit(&self, node: NodeId) -> Option<bool> {
+        let Ok(super::peer::Response::IsFit(is_fit)) = self.ask(node, Request::IsFit).await else {
+            return None;
+        };
+        Some(is_fit)
     }
 
     /// Waits until this node's data plane hangs, and returns the error for the requests that wait for it.

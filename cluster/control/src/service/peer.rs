@@ -48,6 +48,8 @@ pub(super) enum Request {
     /// Succeeds if the node is ready, has caught up with the caller, can write its control state, and its data
     /// plane reports no problem.
     Probe,
+    /// Returns whether a probe would succeed.
+    IsFit,
     Live(Scope),
     /// Returns for how long the node has seen others not working.
     Outages,
@@ -115,6 +117,7 @@ impl Request {
         match self {
             Request::Reconcile
             | Request::Probe
+            | Request::IsFit
             | Request::Outages
             | Request::Certify { .. }
             | Request::Live(_) => LIVE_TIMEOUT,
@@ -130,6 +133,7 @@ impl Request {
 #[serde(rename_all = "snake_case")]
 pub(super) enum Response {
     Done,
+    IsFit(bool),
     Live(Box<Live>),
     Outages(Vec<(NodeId, Outage)>),
     Diff(Diff),
@@ -373,17 +377,19 @@ impl<'a, E: Env> Peers<'a, E> {
 
     async fn execute(&self, control: &ControlHandle, request: Request) -> Result<Response, Reason> {
         let storage = self.data_plane.storage();
+        let problem = || {
+            let error = self.replica.member().status().storage_error.map(|error| error.to_string());
+            error.or_else(|| control.fitness().problem)
+        };
         Ok(match request {
             Request::Reconcile => Response::Done,
             Request::Outages => Response::Outages(self.healer.outages()),
             Request::Wrap(action) => Response::Wrapped(Box::new(wrap(self.replica, *action).await?)),
-            Request::Probe => {
-                let error = self.replica.member().status().storage_error.map(|error| error.to_string());
-                match error.or_else(|| control.fitness().problem) {
-                    Some(problem) => return Err(control.local_problem(&problem)),
-                    None => Response::Done,
-                }
-            }
+            Request::Probe => match problem() {
+                Some(problem) => return Err(control.local_problem(&problem)),
+                None => Response::Done,
+            },
+            Request::IsFit => Response::IsFit(problem().is_none()),
             Request::Live(scope) => {
                 let state = control.state();
                 let owned = scope.clone().restricted_to(&state, self.replica.id());

@@ -3,7 +3,6 @@
 mod calls;
 mod claims;
 pub(crate) mod disk;
-mod echo;
 mod hosts;
 mod message;
 mod parents;
@@ -41,7 +40,6 @@ use ashlar_volume::{Lease, Symptom};
 pub(crate) use self::calls::{Inbox, Reactors, Stopped};
 pub(crate) use self::claims::{Claim, Claims, Writer};
 pub(crate) use self::disk::{LogDisk, NodeDisk};
-use self::echo::Echo;
 pub use self::message::Message;
 pub(crate) use self::peers::{PeerSetup, Peers, open_data_port};
 use self::port_groups::PortGroupChanges;
@@ -131,7 +129,6 @@ pub(crate) struct Reactor<P: Platform> {
     engine: Rc<Engine<P>>,
     control: ControlHandle,
     peers: Rc<Peers<P::Env>>,
-    echo: Echo<P::Env>,
     /// Wakes the task that follows the control state. A node without peers leaves it asleep.
     follow: Rc<Follow>,
 }
@@ -230,7 +227,6 @@ impl<P: Platform> Reactor<P> {
             volumes,
             engine,
             control,
-            echo: Echo::start(env, &peers),
             peers,
             follow: Rc::default(),
         });

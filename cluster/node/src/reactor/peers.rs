@@ -16,7 +16,7 @@ use ashlar_peer::{
 use ashlar_state::{NodeId, State};
 
 use super::routing::has_peers;
-use super::{Reactor, Reactors, echo};
+use super::{Reactor, Reactors};
 use crate::platform::Platform;
 use crate::settings::{FlowLimits, Settings};
 use crate::storage::lane_call_services;
@@ -33,7 +33,7 @@ const HANDOVERS_MAX: usize = 64;
 
 /// Returns the services that every data reactor offers.
 fn services(encryption: Encryption, limits: &FlowLimits) -> Vec<Service> {
-    let mut services = vec![ashlar_replication::service(encryption), echo::service(encryption)];
+    let mut services = vec![ashlar_replication::service(encryption)];
     services.extend(lane_call_services(encryption, limits.block_store_window_bytes));
     services.extend(ashlar_forwarding::services(encryption, limits.forwarding));
     services

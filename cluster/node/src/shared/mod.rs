@@ -85,13 +85,13 @@ impl<P: Platform> SharedGroups<P> {
     }
 
     /// Starts to follow the lease and the control state. The devices must be open.
-    pub fn start(self: &Rc<Self>, placement: Placement) {
+    pub fn start(self: &Rc<Self>, placement: Placement, routes: ashlar_peer::Routes) {
         self.is_started.set(true);
         self.host.env.spawn(Rc::clone(self).follow_lease());
         self.host.env.spawn(Rc::clone(self).follow_assignments());
         if !self.planted.never_hand_over() {
             self.host.env.spawn(Rc::clone(self).watch_stalls());
-            self.host.env.spawn(Rc::clone(self).watch_fitness());
+            self.host.env.spawn(Rc::clone(self).watch_fitness(routes));
         }
         if placement.follow_hosts {
             self.host.env.spawn(Rc::clone(self).follow_hosts(placement.follow_after));

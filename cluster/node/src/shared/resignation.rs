@@ -3,7 +3,6 @@
 //! The node then counts as down: other nodes take over its groups, leave its stores behind, and stop waiting for it in
 //! commands. It still votes. Time is counted in ticks of the control reactor, so a pause of the whole node does not count.
 
-use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,8 +10,8 @@ use std::time::Duration;
 use ashlar_control::service::Fitness;
 use ashlar_env::Clock;
 use ashlar_env::join::join;
-use ashlar_state::{Group, NodeId, State};
-use futures_lite::future::zip;
+use ashlar_peer::Routes;
+use ashlar_state::{Group, Name, NodeId, State};
 
 use super::{SharedGroups, within};
 use crate::platform::Platform;
@@ -24,14 +23,11 @@ const TICKS_PER_SECOND: u32 = 4;
 /// The ticks without an answer after which a reactor counts as hung, and after which the node resigns. In between,
 /// nodes that stall together learn of each other.
 const HUNG_TICKS: u32 = 8;
-const PATIENCE_TICKS: u32 = 10;
+const TIMEOUT_TICKS: u32 = 10;
 
-/// The interval and the timeout of the checks for full-size packets.
-const ECHO_INTERVAL: Duration = Duration::from_secs(3);
-
-/// The failed checks after which the node counts as cut off, and after which it resigns.
-const CUT_ECHOES: u32 = 3;
-const PATIENCE_ECHOES: u32 = 5;
+/// The ticks without a path for full-size packets after which the node counts as cut off, and after which it resigns.
+const CUT_TICKS: u32 = 4 * TICKS_PER_SECOND;
+const CUT_TIMEOUT_TICKS: u32 = 6 * TICKS_PER_SECOND;
 
 /// How long another node may take to confirm its fitness.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -46,13 +42,33 @@ const LAPSE_TICKS: u32 = 3 * TICKS_PER_SECOND;
 /// The time in service after which earlier resignations are forgotten.
 const MEMORY_TICKS: u32 = 60 * TICKS_PER_SECOND;
 
-/// The number of recent resignations from which the patience with a reactor doubles. A group whose recovery stalls
+/// The number of recent resignations from which the timeout for a reactor doubles. A group whose recovery stalls
 /// the reactor of every owner must open eventually.
 const STRIKES_MAX: u32 = 3;
-const PATIENCE_DOUBLINGS_MAX: u32 = 6;
+const TIMEOUT_DOUBLINGS_MAX: u32 = 6;
 
-const CUT: &str = "no other node answers its large packets, although small ones pass; check the MTU and the error \
+const CUT: &str = "most other nodes do not answer its large packets, although small ones pass; check the MTU and the error \
      counters of its network interfaces and switch ports";
+
+/// The ticks in which a reactor has not answered.
+#[derive(Clone, Copy, Default)]
+struct Silence {
+    consecutive_ticks: u32,
+    /// Each answer cancels two silent ticks, so this also grows for a reactor that runs only now and then.
+    recent_ticks: u32,
+}
+
+impl Silence {
+    fn tick(&mut self, is_silent: bool, recent_ticks_max: u32) {
+        *self = match is_silent {
+            true => Self {
+                consecutive_ticks: self.consecutive_ticks.saturating_add(1),
+                recent_ticks: (self.recent_ticks + 1).min(recent_ticks_max),
+            },
+            false => Self { consecutive_ticks: 0, recent_ticks: self.recent_ticks.saturating_sub(2) },
+        };
+    }
+}
 
 /// Whether the node has resigned, and its recent history.
 #[derive(Default)]
@@ -65,9 +81,8 @@ struct Standing {
 
 impl Standing {
     /// Returns the ticks for which a reactor may hang.
-    fn patience_ticks(&self) -> u32 {
-        PATIENCE_TICKS
-            << (self.recent_resignations + 1).saturating_sub(STRIKES_MAX).min(PATIENCE_DOUBLINGS_MAX)
+    fn timeout_ticks(&self) -> u32 {
+        TIMEOUT_TICKS << (self.recent_resignations + 1).saturating_sub(STRIKES_MAX).min(TIMEOUT_DOUBLINGS_MAX)
     }
 
     fn resign(&mut self) {
@@ -77,7 +92,7 @@ impl Standing {
     /// Counts a tick in service.
     fn serve(&mut self) {
         self.ticks = self.ticks.saturating_add(1);
-        if self.ticks >= MEMORY_TICKS.max(2 * self.patience_ticks()) {
+        if self.ticks >= MEMORY_TICKS.max(2 * self.timeout_ticks()) {
             self.recent_resignations = 0;
         }
     }
@@ -95,18 +110,13 @@ impl Standing {
 
 impl<P: Platform> SharedGroups<P> {
     /// Publishes the node's fitness, and resigns if necessary. Never returns.
-    pub(super) async fn watch_fitness(self: Rc<Self>) {
-        let failed_echoes = Cell::new(0);
-        zip(self.watch_network(&failed_echoes), self.watch_node(&failed_echoes)).await;
-    }
-
-    async fn watch_node(&self, failed_echoes: &Cell<u32>) {
+    pub(super) async fn watch_fitness(self: Rc<Self>, routes: Routes) {
         let (env, control, reactors) = (&self.host.env, &self.host.control, &self.host.reactors);
         let mut standing = Standing::default();
-        // The last answer of each reactor, and the ticks since it has changed.
-        let mut pings = vec![(None, 0_u32); reactors.count().into()];
+        let mut pings = vec![(None, Silence::default()); reactors.count().into()];
         // The ticks until the next decision, after one against a resignation.
         let mut cooldown = 0_u32;
+        let mut cut_ticks = 0_u32;
         loop {
             // A single node has no successor, and should not wake up while it is idle.
             if !has_peers(&control.state()) {
@@ -115,28 +125,29 @@ impl<P: Platform> SharedGroups<P> {
                 control.wait_for(|| has_peers(&control.state()).then_some(())).await;
             }
             env.sleep_until(env.now().plus(TICK)).await;
-            for (id, (last, ticks)) in reactors.ids().zip(&mut pings) {
+            for (id, (last, silence)) in reactors.ids().zip(&mut pings) {
                 let ping = reactors.ping(id);
-                *ticks = if ping.is_some() && ping == *last { ticks.saturating_add(1) } else { 0 };
+                silence.tick(ping.is_some() && ping == *last, standing.timeout_ticks());
                 *last = ping;
             }
-            let silent = pings.iter().map(|(_, ticks)| *ticks).zip(0_u16..);
+            let silent = pings.iter().map(|(_, silence)| silence.recent_ticks).zip(0_u16..);
             let (silent_ticks, reactor) = silent.max().unwrap_or_default();
-            let is_hung = silent_ticks >= HUNG_TICKS;
-            let problem = match is_hung {
+            let is_hung = pings.iter().any(|(_, silence)| silence.consecutive_ticks >= HUNG_TICKS);
+            cut_ticks = if is_cut_off(&control.state(), &routes) { cut_ticks.saturating_add(1) } else { 0 };
+            let problem = match silent_ticks >= HUNG_TICKS {
                 true => Some(format!("reactor {reactor} hangs; restart the node if that lasts")),
-                false => (failed_echoes.get() >= CUT_ECHOES).then(|| CUT.to_owned()),
+                false => (cut_ticks >= CUT_TICKS).then(|| CUT.to_owned()),
             };
 
             let is_blocked = self.are_handovers_blocked.take();
             cooldown = cooldown.saturating_sub(1);
-            let is_due = silent_ticks >= standing.patience_ticks() || failed_echoes.get() >= PATIENCE_ECHOES;
+            let is_due = silent_ticks >= standing.timeout_ticks() || cut_ticks >= CUT_TIMEOUT_TICKS;
             if standing.has_resigned {
                 let state = control.state();
                 let has_lease = state.incarnation_of(state.local_node()).is_some();
                 standing.wait(problem.is_some(), has_lease, || is_needed(&state, &live_peers(&state)));
             } else if (is_blocked || (is_due && cooldown == 0))
-                && self.are_others_better_placed(&mut cooldown).await
+                && self.are_others_better_placed(&mut cooldown, silent_ticks < HUNG_TICKS).await
             {
                 let cause = problem.as_deref().unwrap_or("its stalled groups cannot be handed over");
                 tracing::error!("the node gives up its lease: {cause}");
@@ -148,39 +159,29 @@ impl<P: Platform> SharedGroups<P> {
         }
     }
 
-    /// Returns true if the cluster is better off without this node, judging by the nodes that confirm their fitness.
-    async fn are_others_better_placed(&self, cooldown: &mut u32) -> bool {
+    /// Returns true if the cluster is better off without this node, judging by the nodes that are fit. A node that does
+    /// not answer may be overloaded like this one, unless the fault `may_be_links` of this node.
+    async fn are_others_better_placed(&self, cooldown: &mut u32, may_be_links: bool) -> bool {
         *cooldown = TICKS_PER_SECOND;
         let (env, control) = (&self.host.env, &self.host.control);
         let peers = live_peers(&control.state());
         let answers = join(peers.iter().map(|node| within(env, PROBE_TIMEOUT, control.is_fit(*node)))).await;
-        let fit = peers.iter().zip(answers).filter(|(_, is_fit)| *is_fit == Some(true));
+        let fit = peers.iter().zip(answers).filter(|(_, is_fit)| is_fit.flatten().unwrap_or(may_be_links));
         let (fit, state): (BTreeSet<_>, _) = (fit.map(|(node, _)| *node).collect(), control.state());
-        state.owned_shared_groups().any(|(_, group)| suffice(group, &fit)) || !is_needed(&state, &fit)
+        let has_stand_in =
+            |(name, group): (&Name, &Group)| state.stand_in(name, !present(group, &fit)).is_some();
+        state.owned_shared_groups().any(|(_, group)| suffice(&state, group, &fit))
+            || !is_needed(&state, &fit)
+            || state.owned_shared_groups().any(has_stand_in)
     }
+}
 
-    /// Counts the consecutive checks in which no other node answers a full-size request. Operations that never arrive,
-    /// and replies that never leave, do not look stuck to their owner.
-    async fn watch_network(&self, failed: &Cell<u32>) {
-        let (env, control) = (&self.host.env, &self.host.control);
-        loop {
-            if !has_peers(&control.state()) {
-                failed.set(0);
-                control.wait_for(|| has_peers(&control.state()).then_some(())).await;
-            }
-            let (state, next) = (control.state(), env.now().plus(ECHO_INTERVAL));
-            let peers = live_peers(&state);
-            let is_serving = self.host.has_valid_lease() && state.owned_shared_groups().next().is_some();
-            let is_waiting = failed.get() > 0 && control.fitness().has_resigned;
-            drop(state);
-            // Of two nodes, neither can tell which one is at fault.
-            let is_cut = peers.len() > 1
-                && (is_serving || is_waiting || (failed.get() > 0 && self.host.has_valid_lease()))
-                && !self.host.reactors.reaches_any(peers.into_iter().collect(), ECHO_INTERVAL).await;
-            failed.set(if is_cut { failed.get().saturating_add(1) } else { 0 });
-            env.sleep_until(next).await;
-        }
-    }
+/// Returns true if full-size packets reach only a minority of the live nodes. Operations that never arrive, and replies
+/// that never leave, do not look stuck to their owner.
+fn is_cut_off(state: &State, routes: &Routes) -> bool {
+    let peers = live_peers(state);
+    let unreachable = peers.iter().filter(|node| routes.has_no_path(ashlar_peer::NodeId(node.0))).count();
+    2 * unreachable > peers.len() + 1
 }
 
 /// Returns the other nodes that have an incarnation.
@@ -191,13 +192,23 @@ fn live_peers(state: &State) -> BTreeSet<NodeId> {
 
 /// Returns true if `others` are none, or too few for a group that this node stores.
 fn is_needed(state: &State, others: &BTreeSet<NodeId>) -> bool {
-    others.is_empty() || state.stored_groups().any(|(_, group)| !suffice(group, others))
+    others.is_empty() || state.stored_groups().any(|(_, group)| !suffice(state, group, others))
 }
 
 /// Returns true if `nodes` have enough replicas of `group` to serve it.
-fn suffice(group: &Group, nodes: &BTreeSet<NodeId>) -> bool {
+fn suffice(state: &State, group: &Group, nodes: &BTreeSet<NodeId>) -> bool {
+    let present = present(group, nodes);
+    match group.policy.min_replicas {
+        1 => present & !state.stale_replicas(group) != 0,
+        // Each lane has that many current replicas, but not necessarily the same.
+        min => present.count_ones() >= min.into(),
+    }
+}
+
+/// Returns the bit mask of the replica indexes of `group` that `nodes` can write.
+fn present(group: &Group, nodes: &BTreeSet<NodeId>) -> u8 {
     let is_present = |index: &usize| group.writable_nodes(*index).all(|node| nodes.contains(&node));
-    (0..group.replica_nodes.len()).filter(is_present).count() >= group.policy.min_replicas.into()
+    (0..group.replica_nodes.len()).filter(is_present).fold(0, |mask, index| mask | 1 << index)
 }
 
 #[cfg(test)]
@@ -217,11 +228,24 @@ mod tests {
     #[test]
     fn repeated_resignations_last_longer_and_come_later() {
         let mut standing = Standing::default();
-        let rounds = [(); 6].map(|()| (standing.patience_ticks(), absence(&mut standing, false)));
+        let rounds = [(); 6].map(|()| (standing.timeout_ticks(), absence(&mut standing, false)));
         assert_eq!(rounds, [(10, 8), (10, 16), (10, 32), (20, 64), (40, 128), (80, 128)]);
         assert_eq!(absence(&mut standing, true), 1);
         (0..1000).for_each(|_| standing.serve());
-        assert_eq!((standing.patience_ticks(), absence(&mut standing, false)), (10, 8));
+        assert_eq!((standing.timeout_ticks(), absence(&mut standing, false)), (10, 8));
+    }
+
+    #[test]
+    fn a_reactor_that_is_mostly_silent_exhausts_the_timeout() {
+        let worst = |silent_ticks: u32| {
+            let mut silence = Silence::default();
+            let after = |tick| {
+                silence.tick(tick % (silent_ticks + 1) > 0, TIMEOUT_TICKS);
+                silence.recent_ticks
+            };
+            (0..100).map(after).max().unwrap()
+        };
+        assert_eq!([2, 3, 9].map(worst), [2, TIMEOUT_TICKS, TIMEOUT_TICKS]);
     }
 
     #[test]

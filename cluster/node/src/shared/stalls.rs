@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::{Clock, Instant, Spawn, units};
-use ashlar_state::{Action, Group, GroupId, NodeId, State, VolumeId};
+use ashlar_state::{Action, Group, GroupId, Name, NodeId, State, VolumeId};
 use ashlar_volume::{Flow, Progress};
 
 use super::SharedGroups;
@@ -135,10 +135,11 @@ impl Streaks {
         });
         for (volume, Progress { reads, writes }) in progress {
             let Some(volume) = state.volumes().get(&VolumeId(volume.0)) else { continue };
-            let group = &state.groups()[&volume.group()];
+            let name = volume.group();
+            let group = &state.groups()[&name];
             for (is_write, flow) in [(false, reads), (true, writes)] {
                 let key = (group.id, group.epoch, volume.id, is_write);
-                if flow == Flow::Stuck && could_others_serve(state, group, is_write) {
+                if flow == Flow::Stuck && could_others_serve(state, &name, is_write) {
                     let streak = self.0.entry(key).or_default();
                     *streak = Streak { stuck: streak.stuck + 1, idle: 0 };
                 } else if flow != Flow::Idle {
@@ -248,15 +249,21 @@ impl<P: Platform> SharedGroups<P> {
     }
 }
 
-/// Returns true if the other nodes of an open `group` should be able to do what its owner cannot. Otherwise a handover
-/// could only lose what still works, because the next owner might not open the group.
-fn could_others_serve(state: &State, group: &Group, is_write: bool) -> bool {
+/// Returns true if the other nodes of the open group `name` should be able to do what its owner cannot. Otherwise a
+/// handover could only lose what still works, because the next owner might not open the group.
+fn could_others_serve(state: &State, name: &Name, is_write: bool) -> bool {
+    let group = &state.groups()[name];
     let is_working =
         |node: NodeId| state.incarnation_of(node).is_some() && state.node_load(node).capacity_bytes > 0;
     let others = group.replica_nodes.iter().filter(|node| **node != group.owner && is_working(**node));
-    // The data that a read waits for may be on any node.
+    // The data that a read waits for may be on any node. A write to part of a block reads it too.
+    let is_intact = |other: &Name| {
+        let other = &state.groups()[other];
+        other.nodes().chain([other.owner]).all(is_working) && state.can_open(other.owner, other)
+    };
     others.count() >= group.policy.min_replicas.into()
         && (is_write || group.nodes().all(|node| node == group.owner || is_working(node)))
+        && state.dependencies(name).keys().all(is_intact)
 }
 
 fn epoch_of(state: &State, id: GroupId) -> Option<u64> {

@@ -238,13 +238,13 @@ impl<P: Platform> Groups<P> {
                 }
             }
         }
-        if has_all_devices && !is_rolled_back {
+        if has_all_devices && (!is_rolled_back || self.planted.delete_on_lagging_state()) {
             for key in state.log_groups().chain(state.stored_groups()).flat_map(|(_, group)| lane_keys(group))
             {
                 stored.remove(&key);
             }
             self.rollback.audit_pool(&stored).await;
-            if !self.rollback.is_rolled_back() {
+            if !self.rollback.is_rolled_back() || self.planted.delete_on_lagging_state() {
                 self.discard_unknown(stored).await;
             }
         }

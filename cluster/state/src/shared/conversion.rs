@@ -7,7 +7,7 @@ use crate::{
     ApiErrorKind, ErasureCode, FULL_PERCENT, FailureDomain, Group, NodeId, NodeLoad, Policy, Reason, State,
 };
 
-/// What the control state does not know about the space of a group.
+/// The space figures of a group that only its owner knows.
 #[derive(Debug, Clone, Copy)]
 pub struct MeasuredSpace {
     /// One copy of its live data, in bytes. Its reported usage does not tell that while it has stripes of another code.

@@ -2,6 +2,7 @@
 //! replication. `docs/design/cluster-state.md` has the safety arguments.
 
 pub(super) mod conversion;
+pub(super) mod dependencies;
 pub(super) mod domain;
 pub(super) mod members;
 mod ownership;

@@ -34,7 +34,7 @@ impl Outage {
     }
 }
 
-/// The current outages, each as of the time beside it.
+/// The current outages, each with the time at which it was measured.
 #[derive(Default)]
 pub(super) struct Outages(BTreeMap<NodeId, (Outage, Instant)>);
 

@@ -5,25 +5,7 @@ use std::collections::BTreeMap;
 use super::{listing, own_health};
 use crate::api::Health;
 use crate::service::Live;
-use ashlar_state::{FailureDomain, Group, Name, State, Volume};
-
-/// Why a group needs another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Dependency {
-    Base,
-    BlockStore,
-}
-
-/// Returns the groups other than `name` that its reads need, directly or not.
-pub(super) fn dependencies(state: &State, name: &Name) -> BTreeMap<Name, Dependency> {
-    let bases = state.volumes_of(name).flat_map(|volume| state.ancestors_of(volume));
-    let mut groups: BTreeMap<_, _> = bases.map(|base| (base.group(), Dependency::Base)).collect();
-    let stores = groups.keys().chain([name]).filter_map(|name| state.block_store_of(name));
-    let stores: Vec<_> = stores.map(|(store, _)| (store.clone(), Dependency::BlockStore)).collect();
-    groups.extend(stores);
-    groups.remove(name);
-    groups
-}
+use ashlar_state::{Dependency, FailureDomain, Group, Name, State, Volume};
 
 /// Describes the groups that the group `name` needs and that are not ok.
 pub(in crate::service) fn dependency_warnings(state: &State, live: &Live, name: &Name) -> Vec<String> {
@@ -33,14 +15,14 @@ pub(in crate::service) fn dependency_warnings(state: &State, live: &Live, name: 
         let blocks = if dependency == Dependency::Base { "inherited" } else { "deduplicated" };
         Some(format!("it reads {blocks} blocks from group {other}, which is {}", health.as_str()))
     };
-    dependencies(state, name).into_iter().filter_map(warning).collect()
+    state.dependencies(name).into_iter().filter_map(warning).collect()
 }
 
 /// Names the groups that are unavailable because a group that they need is.
 pub(super) fn dependents_warning(state: &State, live: &Live) -> Option<String> {
     let mut is_down = BTreeMap::new();
     let mut needs_one = |name: &&Name| {
-        dependencies(state, name).into_keys().any(|other| {
+        state.dependencies(name).into_keys().any(|other| {
             let health = |it: &Name| own_health(state, live, it, &state.groups()[it]);
             *is_down.entry(other).or_insert_with_key(|it| health(it) == Health::Unavailable)
         })
@@ -55,12 +37,6 @@ pub(super) fn dependents_warning(state: &State, live: &Live) -> Option<String> {
     })
 }
 
-/// Returns the number of devices, or of failure domains, whose loss `group` survives.
-fn tolerance(group: &Group) -> u8 {
-    let of_replicas = group.policy.replicas.saturating_sub(1);
-    group.policy.erasure_code.map_or(of_replicas, |code| code.parity().min(of_replicas))
-}
-
 /// Describes a loss that `group` survives and `other` does not, if there is one.
 fn weakness(group: &Group, other: &Group) -> Option<String> {
     let covers_domain = match &group.failure_domain {
@@ -68,8 +44,9 @@ fn weakness(group: &Group, other: &Group) -> Option<String> {
         FailureDomain::Node => other.is_shared(),
         label @ FailureDomain::Label(_) => other.failure_domain == *label,
     };
-    let (survived, domain) = (if covers_domain { tolerance(other) } else { 0 }, &group.failure_domain);
-    (survived < tolerance(group)).then(|| match survived {
+    let (survived, domain) =
+        (if covers_domain { other.policy.tolerated_failures() } else { 0 }, &group.failure_domain);
+    (survived < group.policy.tolerated_failures()).then(|| match survived {
         0 => format!("one {domain}"),
         _ => format!("{} {domain}s", survived + 1),
     })

@@ -12,7 +12,7 @@ mod tests;
 
 use std::fmt::Display;
 
-use self::dependencies::{dependencies, dependents_warning};
+use self::dependencies::dependents_warning;
 pub(super) use self::dependencies::{dependency_warnings, weak_base_warning};
 use self::redundancy::Outage;
 pub(super) use self::redundancy::Redundancy;
@@ -83,7 +83,7 @@ fn placement_health(state: &State, live: &Live, name: &Name, group: &Group) -> H
 /// Returns the health of one group, which is no better than its hosts find it, and than that of the groups that
 /// it depends on.
 pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
-    let needed = dependencies(state, name).into_keys();
+    let needed = state.dependencies(name).into_keys();
     let needed = needed.map(|name| own_health(state, live, &name, &state.groups()[&name]));
     let observed = state.volumes_of(name).map(|volume| io_health(state, live, volume));
     needed.chain(observed).fold(own_health(state, live, name, group), Health::max)
@@ -161,7 +161,9 @@ pub(super) fn node_health(state: &State, live: &Live) -> Health {
         || has_locked_group(state)
         || live.faults.keys().any(|volume| state.volumes().contains_key(volume))
         || live.unknown.keys().any(|node| state.usage_of(*node).volumes > 0)
-        || (storage.is_incomplete && state.usage().log_volumes > 0)
+        || (storage.is_incomplete
+            && !live.unknown.contains_key(&state.local_node())
+            && state.usage().log_volumes > 0)
         || state.nodes().keys().any(lacks_devices)
         || failed_replica_nodes(state, live).any(|node| blocked_groups(state, live, node).next().is_some())
     {

@@ -5,11 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::dependencies::{Dependency, dependencies};
 use super::{Redundancy, listing};
 use crate::api::RiskView;
 use crate::service::{ClusterStatus, Live};
-use ashlar_state::{Group, Name, NodeId, State};
+use ashlar_state::{Dependency, Group, Name, NodeId, State};
 
 /// How a group depends on one node, from the most to the least severe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,7 +96,7 @@ fn exposures<'a>(state: &'a State, live: &Live) -> Vec<(&'a Name, Exposures)> {
     let own: BTreeMap<_, _> = own.collect();
     let with_dependencies = |(name, exposures): (&&'a Name, &Exposures)| {
         let mut all = exposures.clone();
-        for (other, dependency) in dependencies(state, name) {
+        for (other, dependency) in state.dependencies(name) {
             let exposure = if dependency == Dependency::Base { Exposure::Base } else { Exposure::BlockStore };
             for node in own.get(&other).into_iter().flat_map(BTreeMap::keys) {
                 all.entry(*node).and_modify(|it| *it = exposure.min(*it)).or_insert(exposure);

@@ -10,7 +10,7 @@ use ashlar_state::{NodeId, State, Volume};
 /// Maximum number of volumes that get a warning of their own.
 const WARNINGS_MAX: usize = 10;
 
-/// What a node has observed of the I/O on a volume, in the order of severity.
+/// A problem that a node has observed with the I/O on a volume, in the order of severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IoSymptom {

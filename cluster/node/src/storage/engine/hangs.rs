@@ -2,7 +2,7 @@
 //!
 //! Time is counted in the *ticks* of a caller, so a pause of the node does not count and an operation needs no timer.
 //! Each tick wakes the pending operations, and those that are still pending report their age. An operation that
-//! nobody polls, and that may have completed long ago, therefore says nothing about its device.
+//! is not polled, and that may have completed long ago, therefore says nothing about its device.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
