@@ -29,6 +29,18 @@ pub fn check(pages: &BTreeMap<&str, &str>, names: &[String]) -> Vec<Violation> {
     found
 }
 
+/// Checks that each row of the first table in `text` names existing tests, as in `<!-- tests: NAME... -->`.
+pub fn check_named_tests(path: &str, text: &str, is_test: impl Fn(&str) -> bool) -> Vec<Violation> {
+    let rows = prose(text).skip_while(|(_, line)| !line.starts_with("|---")).skip(1);
+    let check = |(number, row): (usize, &str)| {
+        let names = row.split_once("<!-- tests: ").and_then(|(_, rest)| rest.split_once(" -->"));
+        let Some((names, _)) = names else { return Some(Violation::new(path, number, "names no test")) };
+        let missing = names.split(' ').find(|name| !is_test(name))?;
+        Some(Violation::new(path, number, format!("there is no test {missing}")))
+    };
+    rows.take_while(|(_, line)| line.starts_with('|')).filter_map(check).collect()
+}
+
 /// Returns the lines outside of code blocks, with their numbers.
 fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut in_block = false;
@@ -144,5 +156,12 @@ mod tests {
     #[test]
     fn a_page_outside_the_table_of_contents_is_reported() {
         assert_eq!(check(&[(SUMMARY, ""), ("docs/a.md", "")].into(), &[]).len(), 1);
+    }
+
+    #[test]
+    fn rows_without_a_test_are_found() {
+        let text = "| a |\n|---|\n| <!-- tests: one --> |\n| b |\n| <!-- tests: one two --> |\n\n| c |";
+        let found = check_named_tests("page.md", text, |name| name == "one");
+        assert_eq!(Vec::from_iter(found.iter().map(|it| it.line)), [4, 5]);
     }
 }

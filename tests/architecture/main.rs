@@ -131,6 +131,17 @@ fn every_fuzz_target_is_listed_and_has_a_corpus() {
 }
 
 #[test]
+fn every_documented_failure_names_its_tests() {
+    let (workspace, path) = (Workspace::load(), "docs/failures.md");
+    let page = workspace.files.iter().find(|file| file.path == path).expect("the chapter exists");
+    let is_test = |name: &str| {
+        let definition = format!("#[test]\nfn {name}()");
+        workspace.files.iter().any(|file| file.text.contains(&definition))
+    };
+    assert_no_violations(documents::check_named_tests(path, &page.text, is_test));
+}
+
+#[test]
 fn links_and_paths_in_documents_exist() {
     let workspace = Workspace::load();
     let pages = workspace.files.iter().filter(|file| file.path.ends_with(".md"));

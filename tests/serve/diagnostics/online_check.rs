@@ -99,7 +99,8 @@ fn online_check_reports_corruption_without_disrupting_hosts() {
     let (code, output) = node.cli(&["debug", "check", "--output", "json"]);
     // Progress messages precede and follow the JSON output.
     assert!(code == 0 && output.contains("\"healthy\": true"), "{code} {output}");
-    assert_eq!(node.client.status().unwrap().warnings, [""; 0]);
+    // The failed read is reported for some seconds.
+    node.wait_until("the warnings end", || node.client.status().unwrap().warnings.is_empty());
     let (code, output) = node.cli(&["debug", "check", "none"]);
     assert!(code == 3 && output.contains("none"), "{code} {output}");
     node.assert_running();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, Prng, Profile};
-use ashlar_state::{Action, QosChange, SnapshotName};
+use ashlar_state::{Action, NodeRole, QosChange, SnapshotName};
 use futures_lite::future::{or, zip};
 
 use super::directed::{Measured, Script, Victim, group_plan, run, run_adjusted};
@@ -173,10 +173,10 @@ pub fn detach_while_paused(test: &str, seed: u64) -> Measured {
 /// # Errors
 /// Returns the first checker failure.
 pub fn revocation(test: &str, seed: u64) -> Measured {
-    let without_healing = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
-        nodes.iter_mut().for_each(|node| node.repair.automatic = false);
+    let without_spares = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
+        nodes[3..].iter_mut().for_each(|node| node.roles = &[NodeRole::Control, NodeRole::Gateway]);
     };
-    run_adjusted(test, seed, 5, Planted::default(), without_healing, async |script| {
+    run_adjusted(test, seed, 5, Planted::default(), without_spares, async |script| {
         let (bed, name, host) = (&script.bed, script.tenant.name(), script.host().await);
         script.replicas().iter().for_each(|replica| replica.crash(Crash::Power));
         bed.sleep(Duration::from_secs(4)).await;

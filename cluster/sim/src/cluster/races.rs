@@ -37,10 +37,12 @@ fn run(
         script.audit().await;
         Duration::ZERO
     };
-    // The races cut single links to keep news from a node.
-    let without_relays =
-        |nodes: &mut [NodePlan], _: &mut GroupPlan| nodes.iter_mut().for_each(|it| it.relays = false);
-    Ok(directed::run_adjusted(test, seed, nodes, planted, without_relays, script)?.0)
+    // The races cut single links to keep news from a node, and need the replicas to stay where they are.
+    let without_remedies = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
+        nodes.iter_mut().for_each(|it| it.relays = false);
+        nodes.iter_mut().skip(3).for_each(|it| it.roles = &[Control, Gateway]);
+    };
+    Ok(directed::run_adjusted(test, seed, nodes, planted, without_remedies, script)?.0)
 }
 
 /// Cuts the owner off from the other nodes, but not from a host. That host reads a block that another host has

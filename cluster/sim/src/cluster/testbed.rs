@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::api::Health;
+use ashlar_control::api::{Health, StatusView};
 use ashlar_control::service::{Scope, status_view};
 use ashlar_env::{Instant, Rng};
 use ashlar_sim::conformance::{join_all, sleep, within};
@@ -65,6 +65,17 @@ pub fn simulate(
         scenario(Testbed { env, control, machines, clients, damage: Ledger::default(), disk_faults }).await;
     });
     sim.run()
+}
+
+impl Machine {
+    /// Returns what `ashlar status` shows on this node, or `None` if it is down or goes down.
+    pub async fn status(&self) -> Option<StatusView> {
+        self.call(async |control| {
+            let state = control.state();
+            status_view(&state, &control.live(&state, Scope::All).await, None, control.phase())
+        })
+        .await
+    }
 }
 
 impl Testbed {

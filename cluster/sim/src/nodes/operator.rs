@@ -267,7 +267,8 @@ impl Operator {
         let Some(state) = machine.state() else { return };
         let (found, expected, pending) = (catalog_of(&state), self.expected.borrow(), self.pending.borrow());
         // In a cluster, the objects of the other nodes' operators are checked by those.
-        let (is_alone, changed) = (state.nodes().len() == 1, self.changed.borrow());
+        let is_alone = state.nodes().len() == 1 && matches!(self.site, Site::Node(_));
+        let changed = self.changed.borrow();
         for object in found.keys().filter(|_| is_alone).chain(changed.iter()) {
             let (found, expected) = (found.get(object).copied(), expected.get(object).copied());
             if found != expected && pending.get(object) != Some(&found) {

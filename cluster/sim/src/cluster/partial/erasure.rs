@@ -3,7 +3,6 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::service::{Scope, status_view};
 use ashlar_sim::{Crash, DiskGeometry, Failure, Report};
 use ashlar_state::ErasureCode;
 
@@ -134,9 +133,5 @@ pub fn overwrites(test: &str, seed: u64, outage: Outage) -> Measured {
 
 async fn warnings(script: &Script) -> String {
     let machine = script.bed.any_ready().expect("a node is up");
-    let warnings = machine.call(async |control| {
-        let state = control.state();
-        status_view(&state, &control.live(&state, Scope::All).await, None, control.phase()).warnings
-    });
-    warnings.await.expect("the node stays up").join("; ")
+    machine.status().await.expect("the node stays up").warnings.join("; ")
 }

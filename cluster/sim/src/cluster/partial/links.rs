@@ -40,12 +40,12 @@ impl Fault {
         [Self::Cut, Self::OneWay, Self::DropsLarge, Self::Crawls][(seed % 4) as usize]
     }
 
-    /// Returns what the status must say about the link.
-    fn symptom(self) -> &'static str {
+    /// Returns the symptoms of which the status must name one. Their advice fits the fault.
+    fn symptoms(self) -> &'static [&'static str] {
         match self {
-            Self::Cut | Self::OneWay => "is down",
-            Self::DropsLarge => "drops large packets",
-            Self::Crawls => "is very slow",
+            Self::Cut | Self::OneWay => &["is down"],
+            Self::DropsLarge => &["drops large packets", "accepts connections but carries no data"],
+            Self::Crawls => &["is very slow"],
         }
     }
 }
@@ -89,9 +89,11 @@ async fn break_and_repair(
     loop {
         let problem = bed.problem().await.unwrap_or_default();
         let names = |from: &Machine, to: &Machine| {
-            let (from, to, symptom) = (&from.name, &to.name, fault.symptom());
-            problem
-                .contains(&format!("link from node {from} to node {to} {symptom}; its traffic goes through"))
+            let link = format!("link from node {} to node {}", from.name, to.name);
+            fault
+                .symptoms()
+                .iter()
+                .any(|it| problem.contains(&format!("{link} {it}; its traffic goes through")))
         };
         if problem.starts_with("Degraded") && others.iter().all(|it| names(node, it) && names(it, node)) {
             break;

@@ -2,6 +2,7 @@
 
 pub mod erasure;
 pub mod links;
+pub mod outages;
 pub mod owners;
 pub mod random;
 pub mod redundancy;

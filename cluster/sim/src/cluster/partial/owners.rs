@@ -3,12 +3,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_sim::conformance::within;
-use ashlar_sim::{DiskFaults, LinkFault, Profile, Rate};
+use ashlar_sim::conformance::{join_all, within};
+use ashlar_sim::{Crash, DiskFaults, LinkFault, Profile, Rate};
 use ashlar_state::{Action, DiskIdentity, NewDevice, NodeId, NodeRole, SnapshotName};
 use futures_lite::future::zip;
 
 use crate::cluster::directed::{Measured, Script, Victim, run, run_adjusted};
+use crate::host::{Answer, Multipath, Request};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
 use crate::nodes::plan::{GroupPlan, NodePlan};
@@ -22,6 +23,7 @@ pub const RESUMPTION_MAX: Duration = Duration::from_secs(45);
 /// A way in which the only device of a node stops working.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeviceFault {
+    /// It completes nothing.
     Hang,
     /// It hangs while its node recovers the group.
     HangInTakeover,
@@ -118,6 +120,25 @@ pub fn hung_reactor(test: &str, seed: u64, victim: Victim) -> Measured {
         let gap = probes.during(hang).await;
         script.audit().await;
         gap
+    })
+}
+
+/// Hangs the owner's reactors while another replica node is down, so that the third needs a stand-in. Measures the time
+/// until a write succeeds.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn hung_owner_without_a_replica(test: &str, seed: u64) -> Measured {
+    run(test, seed, 5, Planted::default(), async move |script| {
+        let (bed, owner, replicas) = (&script.bed, script.owner(), script.replicas());
+        let _disruption = bed.disrupt();
+        replicas[0].crash(Crash::Power);
+        bed.sleep(Duration::from_secs(3)).await;
+        script.fill(&owner, 5).await;
+        let began = bed.now();
+        (0..owner.plan.reactors).for_each(|reactor| bed.control.set_reactor_hung(owner.id, reactor, true));
+        bed.in_time("writing", script.write_eventually(&replicas[1])).await;
+        bed.now().since(began)
     })
 }
 
@@ -218,14 +239,23 @@ pub fn hung_mirror(test: &str, seed: u64) -> Measured {
 /// # Errors
 /// Returns the first checker failure.
 pub fn hung_only_device(test: &str, seed: u64) -> Measured {
-    let unreplicated = |_: &mut [NodePlan], group: &mut GroupPlan| {
+    // The lane that is not on the device's reactor reads through a handle of its own.
+    let unreplicated = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        (nodes[0].reactors, group.lanes) = (2, 2);
         (group.replicas, group.min_replicas, group.label) = (1, 1, Some("device"));
     };
     run_adjusted(test, seed, 1, Planted::default(), unreplicated, async |script| {
         let (bed, machine) = (&script.bed, script.owner());
         script.fill(&machine, 20).await;
-        let host = script.host().await;
+        let patient = Multipath { timeout: Some(Duration::from_secs(55)), ..Multipath::default() };
+        let host = script.host().await.with(patient);
         let link = script.link(&host, &machine).await;
+        let (extent, blocks) = (script.volume.extents()[0].clone(), 4096 / script.volume.block_bytes);
+        let mut reads = Vec::new();
+        for lba in [extent.start, extent.end - 1] {
+            script.write(&link, lba).await;
+            reads.push(Request::ReadBlocks(lba - lba % u64::from(blocks), blocks));
+        }
         script.hang_disk(&machine, true);
         let resume = async {
             bed.sleep(Duration::from_secs(20)).await;
@@ -234,7 +264,9 @@ pub fn hung_only_device(test: &str, seed: u64) -> Measured {
         zip(script.write(&link, 0), resume).await;
 
         script.hang_disk(&machine, true);
-        let _ = bed.in_time("the failure of a write", link.write(0)).await;
+        let reads = join_all(reads.iter().map(|read| link.send(read)));
+        let (answers, _) = bed.in_time("the failure of the commands", zip(reads, link.write(0))).await;
+        script.ensure("liveness", !answers.contains(&Answer::Lost), "a read was never answered").await;
         drop(link);
         script.await_warning(&["stopped completing I/O"]).await;
         bed.sleep(Duration::from_secs(5)).await;
@@ -268,7 +300,7 @@ pub fn owner_drops_large_packets(test: &str, seed: u64, drops: Drops, planted: P
         let host = script.host().await;
         let link = script.link(&host, &others[0]).await;
         let (disruption, began) = (bed.disrupt(), bed.now());
-        set_fault(Some(LinkFault::DropsAbove { bytes: 3000 }));
+        set_fault(Some(LinkFault::DropsAbove { bytes: 600 }));
         let resumed = async {
             if link.write(0).await.is_err() {
                 drop(link);
@@ -298,7 +330,9 @@ pub fn owner_drops_large_packets(test: &str, seed: u64, drops: Drops, planted: P
 /// Returns the first checker failure.
 pub fn blocked_handover(test: &str, seed: u64) -> Measured {
     let separate_roles = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
-        nodes.iter_mut().for_each(|node| node.roles = &[NodeRole::Storage, NodeRole::Gateway]);
+        nodes
+            .iter_mut()
+            .for_each(|node| (node.roles, node.relays) = (&[NodeRole::Storage, NodeRole::Gateway], false));
         nodes[0].roles = &[NodeRole::Control, NodeRole::Gateway];
     };
     run_adjusted(test, seed, 4, Planted::default(), separate_roles, async |script| {

@@ -78,7 +78,7 @@ pub fn pause_then_loss(test: &str, seed: u64, planted: Planted) -> Result<Report
     let measured = run_adjusted(test, seed, 3, planted, two_replicas, async move |script| {
         let (bed, [owner, replica, third]) = (&script.bed, script.roles());
         script.fill(&owner, 60).await;
-        let (paused, other) = if seed % 2 == 0 { (replica, owner) } else { (owner, replica) };
+        let (paused, other) = if seed.is_multiple_of(2) { (replica, owner) } else { (owner, replica) };
         let (lost, gateway) = if seed % 5 == 4 { (third, other) } else { (other, third) };
         let pause = Duration::from_millis([2_500, 500, 2_000, 1_400, 4_000][(seed / 2 % 5) as usize]);
         script.tolerate_errors();
@@ -215,7 +215,7 @@ pub fn short_outage(test: &str, seed: u64) -> Measured {
 pub fn no_stand_in(test: &str, seed: u64) -> Measured {
     run_adjusted(test, seed, 3, Planted::default(), two_replicas_and_a_witness, async move |script| {
         let (bed, [owner, replica, _]) = (&script.bed, script.roles());
-        let (victim, other) = if seed % 2 == 0 { (replica, owner) } else { (owner, replica) };
+        let (victim, other) = if seed.is_multiple_of(2) { (replica, owner) } else { (owner, replica) };
         let probes = script.probes(std::slice::from_ref(&other)).await;
         let outage = async {
             victim.crash(Crash::Power);

@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::service::{Scope, status_view};
 use ashlar_sim::Crash;
 use ashlar_state::{Action, NodeId, SecretHash};
 use futures_lite::future::or;
@@ -53,11 +52,7 @@ async fn keep_serving(script: &Script, time: Duration) -> Duration {
 
 /// Returns the nodes whose state disk the status on `machine` describes with `symptom`.
 async fn accused(script: &Script, machine: &Machine, symptom: &str) -> Vec<NodeId> {
-    let warnings = machine.call(async |control| {
-        let state = control.state();
-        status_view(&state, &control.live(&state, Scope::All).await, None, control.phase()).warnings
-    });
-    let warnings = warnings.await.expect("the node is up");
+    let warnings = machine.status().await.expect("the node is up").warnings;
     let is_accused = |it: &&Rc<Machine>| {
         warnings
             .iter()
@@ -76,10 +71,10 @@ pub fn slow_disks(test: &str, seed: u64) -> Measured {
         let (bed, leader) = (&script.bed, script.arrange(Victim::LeadingOwner).await);
         let others = script.all_but(std::slice::from_ref(&leader));
         let (write_ms, mut slow) = match seed % 4 {
-            0 => (2000, bed.machines.clone()),
+            0 => (1000, bed.machines.clone()),
             1 => (250, bed.machines.clone()),
             2 => (1000, vec![Rc::clone(&leader), Rc::clone(&others[0])]),
-            _ => (2000, vec![Rc::clone(&others[1])]),
+            _ => (1000, vec![Rc::clone(&others[1])]),
         };
         slow.sort_by_key(|machine| machine.name.clone());
         let write_time = Duration::from_millis(write_ms);

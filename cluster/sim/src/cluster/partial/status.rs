@@ -1,4 +1,4 @@
-//! What the cluster reports during faults, compared with what hosts experience.
+//! The status during faults, compared with the results of host commands.
 //!
 //! Each script measures the time from the end of its fault until the health is `ok` again.
 
@@ -9,7 +9,7 @@ use ashlar_control::api::{ExplanationView, Health, StatusView};
 use ashlar_control::service::{Scope, explanation_view, status_view};
 use ashlar_sim::Crash;
 use ashlar_sim::conformance::{join_all, within};
-use ashlar_state::{Action, Name, QosChange};
+use ashlar_state::{Action, Name, NodeRole, QosChange};
 use futures_lite::future::{or, zip};
 
 use crate::cluster::directed::{Measured, Script, Victim, group_plan, run, run_adjusted};
@@ -17,6 +17,7 @@ use crate::cluster::testbed::Cut;
 use crate::host::{Answer, Multipath, Request};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
+use crate::nodes::plan::{GroupPlan, NodePlan};
 
 /// The time after which stuck I/O shows.
 const DETECTION: Duration = Duration::from_millis(3_600);
@@ -190,7 +191,7 @@ pub fn lost_base(test: &str, seed: u64) -> Measured {
         }
         let (clone, model) = script.tenant.clone_into_new_group().await;
         let (bed, gateway) = (&script.bed, script.all_but(std::slice::from_ref(&base)).remove(0));
-        script.submit(set_policy(&clone, Some(3), None)).await;
+        script.submit(set_policy(&clone, Some(3), Some(1))).await;
         bed.await_health().await;
         let report = ask(script, &gateway, &clone).await;
         expect(script, &report, report.health() == [Health::Ok; 2] && report.says("less redundant")).await;
@@ -204,7 +205,10 @@ pub fn lost_base(test: &str, seed: u64) -> Measured {
         let report = ask(script, &gateway, &clone).await;
         let is_named = report.says(&format!("from group {}, which is unavailable", script.tenant.name()));
         expect(script, &report, report.health() == [Health::Unavailable; 2] && is_named).await;
+        // No other owner of the clone could do better.
+        let epoch = bed.group(&clone).map(|it| it.epoch);
         let answer = link.send(&Request::Read(lba)).await;
+        script.ensure("deposed", bed.group(&clone).map(|it| it.epoch) == epoch, "the clone has moved").await;
         script.ensure("status", !matches!(answer, Answer::Data(_)), "an inherited block is readable").await;
         let report = ask(script, &gateway, &clone).await;
         expect(script, &report, report.says(&format!("errors on node {}", gateway.name))).await;
@@ -219,13 +223,16 @@ pub fn lost_base(test: &str, seed: u64) -> Measured {
     })
 }
 
-/// Loses 2 of the 3 replicas in a cluster of 5. A lower minimum must be advised if and only if the survivor is
+/// Loses 2 of the 3 replicas in a cluster of 5 without spares. A lower minimum must be advised if and only if the survivor is
 /// current, and must then work.
 ///
 /// # Errors
 /// Returns the first checker failure.
 pub fn last_replica(test: &str, seed: u64, is_stale: bool) -> Measured {
-    run(test, seed, 5, Planted::default(), async move |script| {
+    let without_spares = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
+        nodes[3..].iter_mut().for_each(|node| node.roles = &[NodeRole::Control, NodeRole::Gateway]);
+    };
+    run_adjusted(test, seed, 5, Planted::default(), without_spares, async move |script| {
         let (bed, name, replicas) = (&script.bed, script.tenant.name(), script.replicas());
         let (survivor, lost) = (&replicas[..1], [script.owner(), Rc::clone(&replicas[1])]);
         script.fill(&lost[0], 2).await;

@@ -2,28 +2,27 @@
 
 use std::time::Duration;
 
-use ashlar_cluster_sim::cluster::directed::{Measured, Victim};
+use ashlar_cluster_sim::cluster::directed::Victim;
 use ashlar_cluster_sim::cluster::partial::owners::{self, DeviceFault, Drops, RESUMPTION_MAX};
 use ashlar_cluster_sim::nodes::Planted;
 
+use super::assert_within;
+
 /// The time within which I/O must resume after one reactor or device has hung.
 const HANG_PAUSE_MAX: Duration = Duration::from_secs(5);
-
-/// Runs `seeds` seeds by default, and asserts that none measures more than `limit`.
-fn assert_within(limit: Duration, seeds: u64, run: impl Fn(u64) -> Measured) {
-    crate::run_seeds(seeds, &[], |seed| {
-        let (report, time) = run(seed)?;
-        println!("seed {seed}: {time:?}");
-        assert!(time <= limit, "seed {seed} took {time:?}, more than {limit:?}");
-        Ok(report)
-    });
-}
 
 #[test]
 fn a_node_with_a_hung_reactor_resigns() {
     let victims = [Victim::Owner, Victim::LeadingOwner, Victim::Replica];
     assert_within(HANG_PAUSE_MAX, 3, |seed| {
         owners::hung_reactor("a_node_with_a_hung_reactor_resigns", seed, victims[seed as usize % 3])
+    });
+}
+
+#[test]
+fn a_hung_owner_resigns_in_favour_of_a_stand_in() {
+    assert_within(RESUMPTION_MAX, 1, |seed| {
+        owners::hung_owner_without_a_replica("a_hung_owner_resigns", seed)
     });
 }
 

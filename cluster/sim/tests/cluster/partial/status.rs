@@ -1,4 +1,4 @@
-//! What the cluster reports during faults.
+//! The status during faults.
 
 use std::ops::RangeBounds;
 use std::time::Duration;
@@ -40,5 +40,7 @@ fn clone_is_unavailable_without_its_base() {
 
 #[test]
 fn lower_minimum_is_advised_only_if_it_works() {
-    assert_takes(2, .., |seed| status::last_replica("lower_minimum_is_advised", seed, seed % 2 == 0));
+    assert_takes(2, .., |seed| {
+        status::last_replica("lower_minimum_is_advised", seed, seed.is_multiple_of(2))
+    });
 }

@@ -3,8 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::api::Health;
-use ashlar_control::service::{Scope, status_view};
+use ashlar_control::api::{Health, StatusView};
 use ashlar_env::Rng;
 use ashlar_sim::conformance::{join_all, within};
 use ashlar_state::{Action, Name, SnapshotName};
@@ -119,14 +118,9 @@ impl<'a> Episode<'a> {
         let bed = self.bed;
         while let Some(witness) = bed.choose(witnesses) {
             bed.sleep(STATUS_INTERVAL).await;
-            let status = witness.call(async |control| {
-                let state = control.state();
-                let status =
-                    status_view(&state, &control.live(&state, Scope::All).await, None, control.phase());
-                (status.health, status.warnings)
-            });
             let began = bed.now();
-            let Some(Some((health, warnings))) = within(&bed.env, STATUS_TIMEOUT, status).await else {
+            let status = within(&bed.env, STATUS_TIMEOUT, witness.status()).await;
+            let Some(Some(StatusView { health, warnings, .. })) = status else {
                 return self.fail("health", format!("{} does not report its status", witness.name)).await;
             };
             // Only the hosts count that have waited during the whole request.

@@ -47,7 +47,7 @@ pub const MARKS: &[&str] = &[
     "loss: an owner",
 ];
 
-/// What the hosts' volumes depend on.
+/// The kind of group that the hosts use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Workload {
     Replicas(u8),

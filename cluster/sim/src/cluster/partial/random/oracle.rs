@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_sim::NodeId;
-use ashlar_state::{Group, Name, State, Volume};
+use ashlar_state::{Group, Name, State};
 
 use super::faults::Fault;
 use crate::cluster::testbed::Testbed;
@@ -57,10 +57,7 @@ impl<'a> Oracle<'a> {
     /// Returns true if the reads and writes of `group` through `gateway` must complete.
     pub fn must_serve(&self, gateway: NodeId, group: &Name) -> bool {
         let state = self.state;
-        let bases = state.volumes_of(group).flat_map(|volume| state.ancestors_of(volume)).map(Volume::group);
-        let mut needed: Vec<Name> = bases.chain([group.clone()]).collect();
-        let stores = needed.iter().filter_map(|name| state.block_store_of(name));
-        needed.extend(stores.map(|(name, _)| name.clone()).collect::<Vec<_>>());
+        let needed: Vec<Name> = state.dependencies(group).into_keys().chain([group.clone()]).collect();
         let suffices = |nodes| needed.iter().all(|name| self.has_enough(nodes, &state.groups()[name]));
         self.quorums.iter().any(|nodes| nodes.contains(&gateway) && suffices(nodes))
     }
