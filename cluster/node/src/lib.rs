@@ -20,7 +20,9 @@
 
 mod counters;
 mod disks;
+mod either;
 mod exports;
+mod hangs;
 mod links;
 mod node;
 pub mod platform;

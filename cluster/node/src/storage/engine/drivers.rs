@@ -10,11 +10,9 @@ use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
 
 use ashlar_control::api::DeviceBackend;
 use ashlar_engine::debug::{ControlState, StoreCheck, check_overlays};
@@ -25,8 +23,9 @@ use ashlar_env::sync::{Call, CallId, CallTable};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, BufMut, Disk, DiskInfo, Mesh, ReactorId, Spawn};
 
-use super::hangs::WatchedDisk;
 use crate::counters::StorageCounters;
+use crate::either::Either;
+use crate::hangs::WatchedDisk;
 use crate::platform::{OpenDisk, Platform};
 
 /// The number of operations that run on one device at once. Further ones are queued.
@@ -278,26 +277,6 @@ impl<D> Remote<D> {
 impl<D> Drop for Remote<D> {
     fn drop(&mut self) {
         self.sender.send(DeviceMessage(Message::Detach(self.number)));
-    }
-}
-
-pin_project_lite::pin_project! {
-    /// One of two futures with the same output.
-    #[project = EitherProjection]
-    pub(super) enum Either<L, R> {
-        Left { #[pin] future: L },
-        Right { #[pin] future: R },
-    }
-}
-
-impl<L: Future, R: Future<Output = L::Output>> Future for Either<L, R> {
-    type Output = L::Output;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<L::Output> {
-        match self.project() {
-            EitherProjection::Left { future } => future.poll(cx),
-            EitherProjection::Right { future } => future.poll(cx),
-        }
     }
 }
 

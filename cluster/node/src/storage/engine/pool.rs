@@ -17,9 +17,9 @@ use uuid::Uuid;
 
 use super::backing::BackingMonitor;
 use super::drivers::Drivers;
-use super::hangs::{HangWatch, WatchedDisk};
 use super::{DeviceDisk, Lanes};
 use crate::disks::check_not_member;
+use crate::hangs::{HangWatch, WatchedDisk};
 use crate::platform::{DiskAccess, OpenDisk, Platform};
 use crate::storage::rollback::has_newer_history;
 

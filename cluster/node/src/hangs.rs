@@ -16,7 +16,7 @@ use ashlar_env::sync::{PooledDetacher, PooledOperation};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, BufMut, Disk, DiskInfo, Spawn};
 
-use super::drivers::Either;
+use crate::either::Either;
 
 /// How much longer one operation may take while others of its class complete.
 const STRAGGLER_FACTOR: u64 = 3;
@@ -57,7 +57,7 @@ impl Spawn for Spawner {
 }
 
 /// The progress of one attachment of a device.
-pub(super) struct HangWatch {
+pub(crate) struct HangWatch {
     spawner: Spawner,
     phase: Cell<Phase>,
     ticks: Cell<u64>,
@@ -220,12 +220,12 @@ pub(crate) struct WatchedDisk<D> {
 }
 
 impl<D> WatchedDisk<D> {
-    pub(super) fn new(disk: D, watch: &Rc<HangWatch>) -> Self {
+    pub(crate) fn new(disk: D, watch: &Rc<HangWatch>) -> Self {
         Self { disk, watch: Some(Rc::clone(watch)) }
     }
 
     /// Wraps a handle whose users have their own timeouts.
-    pub(super) fn unwatched(disk: D) -> Self {
+    pub(crate) fn unwatched(disk: D) -> Self {
         Self { disk, watch: None }
     }
 }
