@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_sim::conformance::{join_all, within};
 use ashlar_sim::{Crash, DiskFaults, LinkFault, Profile, Rate};
-use ashlar_state::{Action, DiskIdentity, NewDevice, NodeId, NodeRole, SnapshotName};
+use ashlar_state::{Action, DiskIdentity, Name, NewDevice, NodeChange, NodeId, NodeRole, SnapshotName};
 use futures_lite::future::zip;
 
 use crate::cluster::directed::{Measured, Script, Victim, run, run_adjusted};
@@ -319,6 +319,42 @@ pub fn owner_drops_large_packets(test: &str, seed: u64, drops: Drops, planted: P
         bed.await_health().await;
         drop(disruption);
         script.audit().await;
+        took
+    })
+}
+
+/// Drops the large packets of the Raft leader, whose heartbeats still arrive. Another node must take its office, and no
+/// healthy node may lose its lease. Measures the time until a command succeeds.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn leader_drops_large_packets(test: &str, seed: u64) -> Measured {
+    run(test, seed, 3, Planted::default(), async move |script| {
+        let (bed, leader) = (&script.bed, script.arrange(Victim::LeadingReplica).await);
+        let others = script.all_but(std::slice::from_ref(&leader));
+        let leases = || others.iter().map(|it| it.state()?.incarnation_of(node_id(it))).collect::<Vec<_>>();
+        let (before, began) = (leases(), bed.now());
+        for other in &others {
+            bed.control.set_link_fault(leader.id, other.id, Some(LinkFault::DropsAbove { bytes: 600 }));
+        }
+        let succeeded = async {
+            for attempt in 0.. {
+                // Its log entry does not fit a small packet.
+                let key = |at| Name::parse(&format!("key-{at}")).expect("a valid name");
+                let labels = (0..16).map(|at| (key(at), Some(format!("{attempt:060}")))).collect();
+                let change = NodeChange { labels, ..NodeChange::default() };
+                let action = Action::UpdateNode { node: node_id(&others[0]), change };
+                if others[0].call(async |control| control.submit(action).await.is_ok()).await == Some(true) {
+                    break;
+                }
+            }
+        };
+        bed.in_time("a command", succeeded).await;
+        let took = bed.now().since(began);
+        script.fill(&others[1], 5).await;
+        script.ensure("liveness", leases() == before, "a healthy node has lost its lease").await;
+        bed.control.heal_network();
+        bed.await_health().await;
         took
     })
 }

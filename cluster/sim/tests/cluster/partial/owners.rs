@@ -71,6 +71,13 @@ fn an_owner_without_large_packets_loses_its_group() {
 }
 
 #[test]
+fn a_leader_without_large_packets_loses_its_office() {
+    assert_within(RESUMPTION_MAX, 2, |seed| {
+        owners::leader_drops_large_packets("a_leader_without_large_packets", seed)
+    });
+}
+
+#[test]
 fn planted_owner_that_never_hands_over_is_found() {
     let mut planted = Planted::default();
     planted.node.never_hand_over = true;

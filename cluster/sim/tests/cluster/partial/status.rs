@@ -44,3 +44,8 @@ fn lower_minimum_is_advised_only_if_it_works() {
         status::last_replica("lower_minimum_is_advised", seed, seed.is_multiple_of(2))
     });
 }
+
+#[test]
+fn lower_minimum_is_advised_while_a_replica_moves() {
+    assert_takes(1, ..RECOVERY_MAX, |seed| status::loss_during_a_move("advised_while_a_replica_moves", seed));
+}
