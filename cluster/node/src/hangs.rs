@@ -9,14 +9,22 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use ashlar_control::service::LocalBoxFuture;
-use ashlar_env::disk::{DiskError, DiskProbe, Durability};
+use ashlar_env::disk::{DiskError, DiskExtent, DiskProbe, Durability};
 use ashlar_env::sync::{PooledDetacher, PooledOperation};
 use ashlar_env::units::ByteRange;
-use ashlar_env::{Buf, BufMut, Disk, DiskInfo, Spawn};
+use ashlar_env::{Buf, BufMut, Disk, DiskInfo, Env, Spawn};
 
 use crate::either::Either;
+
+/// How much longer a device may hang if it has data that no other node can serve. Giving up on it can turn a pause
+/// into errors.
+pub(crate) const LOCAL_DATA_FACTOR: u32 = 3;
+
+/// The length of a tick of [`WatchedDisk::with_timeout`].
+const TICK: Duration = Duration::from_millis(500);
 
 /// How much longer one operation may take while others of its class complete.
 const STRAGGLER_FACTOR: u64 = 3;
@@ -224,6 +232,32 @@ impl<D> WatchedDisk<D> {
         Self { disk, watch: Some(Rc::clone(watch)) }
     }
 
+    /// Wraps a disk whose operations fail once it has made no progress for `timeout`, and until the abandoned ones
+    /// have ended. A late write therefore precedes every operation that succeeds. `on_hang` runs when they start to fail.
+    pub(crate) fn with_timeout(
+        env: &impl Env,
+        disk: D,
+        timeout: Duration,
+        on_hang: impl Fn() + 'static,
+    ) -> Self {
+        let watch = HangWatch::new(env.clone());
+        let (clock, weak) = (env.clone(), Rc::downgrade(&watch));
+        env.spawn(async move {
+            loop {
+                clock.sleep_until(clock.now().plus(TICK)).await;
+                let Some(watch) = weak.upgrade() else { return };
+                watch.tick();
+                if TICK * watch.stalled_ticks() as u32 >= timeout {
+                    on_hang();
+                    watch.abandon();
+                } else if !watch.is_hung() {
+                    watch.phase.set(Phase::InUse);
+                }
+            }
+        });
+        Self { disk, watch: Some(watch) }
+    }
+
     /// Wraps a handle whose users have their own timeouts.
     pub(crate) fn unwatched(disk: D) -> Self {
         Self { disk, watch: None }
@@ -299,6 +333,13 @@ impl<D: Disk> Disk for WatchedDisk<D> {
 
     fn preallocate(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
         watched!(self, Class::Change, self.disk.preallocate(range), boxed)
+    }
+
+    fn allocation(
+        &self,
+        range: ByteRange,
+    ) -> impl Future<Output = Result<Box<[DiskExtent]>, DiskError>> + 'static {
+        watched!(self, Class::Read, self.disk.allocation(range), boxed)
     }
 
     fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {

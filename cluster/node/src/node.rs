@@ -66,7 +66,9 @@ impl<P: Platform> Node<P> {
         let disks = Disks::new(platform.clone());
         let storage =
             NodeStorage::new(platform.clone(), disks.clone(), reactors.clone(), control.clone(), &settings);
-        let volumes = Volumes::new(platform.clone(), reactors.clone(), disks.clone(), storage.clone());
+        let device_timeout = settings.config.repair.device_timeout;
+        let volumes =
+            Volumes::new(platform.clone(), reactors.clone(), disks.clone(), storage.clone(), device_timeout);
         let exports = Exports::new(
             platform.clone(),
             settings.clone(),

@@ -9,6 +9,7 @@ use std::process::Command;
 
 use ashlar_control::api::UpdateVolumeRequest;
 use ashlar_nvmeof::wire::Status;
+use ashlar_perf::client::{Data, io};
 use ashlar_state::Backing;
 
 use crate::harness::node::{Node, NodeDir, cli_ok, volume};
@@ -153,6 +154,40 @@ fn unresponsive_image_does_not_block_other_requests() {
     });
     disk.thaw();
     node.wait_until("the volume is online", || node.client.volume("late").unwrap().fault.is_none());
+    node.stop();
+}
+
+#[test]
+fn hung_image_fails_its_io_and_commands_until_it_responds() {
+    let dir = NodeDir::new();
+    let Some(disk) = FreezableFs::mount(&dir) else { return };
+    let config = std::fs::read_to_string(dir.config()).unwrap();
+    std::fs::write(dir.config(), config + "[repair]\ndevice_timeout = \"1s\"\n").unwrap();
+    let node = dir.start();
+    let block = node.image("legacy", &dir.image("freezing/image", MIB)).block_size_bytes;
+    node.target("vm", &["legacy"]);
+    let mut host = node.connect("vm");
+    let (old, new) = (vec![1; block as usize], vec![2; block as usize]);
+    // Drop the disk before the node, which cannot exit while it is blocked.
+    let disk = disk;
+    disk.freeze();
+    let is_path_error = |status: Status| status.sct() == 3;
+    assert!(is_path_error(host.write(1, 0, &old)));
+    // That write may still take effect, so nothing else may succeed.
+    assert!(is_path_error(host.write(1, 0, &new)));
+    assert!(is_path_error(host.call(io::read(1, 0, 1), Data::FromController(block), &[]).0));
+    let larger = UpdateVolumeRequest { size_bytes: Some(2 * MIB), ..UpdateVolumeRequest::default() };
+    assert!(node.client.update_volume("legacy", &larger).is_err());
+    node.client.create_volume(&volume("another", Backing::Null, Some(MIB))).unwrap();
+    node.wait_until("a warning names the volume", || {
+        node.client.status().unwrap().warnings.iter().any(|line| line.contains("legacy"))
+    });
+
+    disk.thaw();
+    node.wait_until("a write succeeds", || host.write(1, 0, &new) == Status::SUCCESS);
+    assert_eq!(host.read(1, 0, block), new);
+    node.client.update_volume("legacy", &larger).unwrap();
+    drop(host);
     node.stop();
 }
 

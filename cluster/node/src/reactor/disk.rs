@@ -12,6 +12,7 @@ use ashlar_env::disk::{Disk, DiskError, DiskExtent, DiskInfo, Durability};
 use ashlar_env::units::ByteRange;
 use ashlar_volume::Replaceable;
 
+use crate::hangs::WatchedDisk;
 use crate::platform::{DiskAccess, Platform};
 use crate::storage::DeviceDisk;
 
@@ -42,8 +43,8 @@ impl<P: Platform> LogDisk<P> {
 /// The disk below a volume of any kind.
 pub(crate) enum NodeDisk<P: Platform> {
     Memory(P::Disk),
-    /// A pass-through disk, which can be hot-removed and reinserted.
-    Image(Replaceable<P::Disk>),
+    /// A pass-through disk, which can hang, or be hot-removed and reinserted.
+    Image(WatchedDisk<Replaceable<P::Disk>>),
     /// A log-structured volume. The cell's contents are replaced when its lane is reopened.
     Log(Rc<RefCell<LogDisk<P>>>),
 }
@@ -61,7 +62,7 @@ impl<P: Platform> Clone for NodeDisk<P> {
 /// The disk that one operation uses.
 enum Current<P: Platform> {
     Memory(P::Disk),
-    Image(Replaceable<P::Disk>),
+    Image(WatchedDisk<Replaceable<P::Disk>>),
     Log(LaneDisk<P>),
     Unwritten(UnwrittenDisk<P::Env, DeviceDisk<P>>),
 }

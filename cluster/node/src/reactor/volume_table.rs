@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
 use ashlar_env::reservation::HostId;
@@ -27,6 +28,7 @@ use super::disk::NodeDisk;
 use super::reservations::{ControlReservationStore, ReservationStores, restore};
 use super::routing::{Context, Published, Routed, Routing};
 use super::{Claim, Claims, Peers, Writer};
+use crate::hangs::WatchedDisk;
 use crate::platform::{DiskAccess, MeshMessage, OpenDisk, Platform};
 use crate::settings::{FlowLimits, Planted};
 
@@ -263,11 +265,20 @@ impl<P: Platform> VolumeTable<P> {
         self.open(spec, NodeDisk::Memory(P::memory_disk(&self.env, spec.size_bytes)))
     }
 
-    /// Opens a pass-through volume.
-    pub fn open_image(&self, spec: &VolumeSpec, disk: P::OpenDisk) -> Result<VolumeInfo, String> {
+    /// Opens a pass-through volume, whose operations fail while its disk has hung for longer than `timeout`.
+    pub fn open_image(
+        &self,
+        spec: &VolumeSpec,
+        disk: P::OpenDisk,
+        timeout: Duration,
+    ) -> Result<VolumeInfo, String> {
         let disk =
             Replaceable::new(self.env.clone(), disk.attach(&self.env).map_err(|error| error.to_string())?);
-        let info = self.open(spec, NodeDisk::Image(disk.clone()))?;
+        let volume = spec.id.0;
+        let watched = WatchedDisk::with_timeout(&self.env, disk.clone(), timeout, move || {
+            tracing::error!(%volume, "disk has made no progress for {timeout:?}; failing its I/O until it responds");
+        });
+        let info = self.open(spec, NodeDisk::Image(watched))?;
         self.images.borrow_mut().insert(spec.id, disk);
         Ok(info)
     }

@@ -19,12 +19,9 @@ use super::ownership::{self, lane_keys};
 use super::placement::DevicePlacement;
 use super::shared::SharedLanes;
 use crate::disks::{Disks, POLL_INTERVAL, Wait};
+use crate::hangs::LOCAL_DATA_FACTOR;
 use crate::platform::{OpenDisk, Platform, is_pci_path};
 use crate::reactor::Stopped;
-
-/// How much longer a device may hang if it has data that no other node can serve. Giving up on it can turn a pause
-/// into errors.
-const LOCAL_DATA_FACTOR: u32 = 3;
 
 /// The fault of a device that was abandoned because it hung.
 const HUNG: &str = "the disk stopped completing I/O; it comes back online by itself once it responds again. \

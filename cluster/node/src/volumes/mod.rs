@@ -6,6 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ashlar_control::api::DeviceBackend;
 use ashlar_control::service::ControlHandle;
@@ -19,6 +20,7 @@ use ashlar_volume::striped::info_of;
 
 use self::images::{Images, failure_fault};
 use crate::disks::{Backoff, Disks, POLL_INTERVAL};
+use crate::hangs::LOCAL_DATA_FACTOR;
 use crate::platform::{OpenDisk, Platform};
 use crate::reactor::{Part, Reactors, VolumeSpec};
 use crate::storage::NodeStorage;
@@ -53,6 +55,8 @@ pub(crate) struct Volumes<P: Platform> {
     reactors: Reactors<P>,
     storage: Rc<NodeStorage<P>>,
     images: Images<P>,
+    /// How long the disk of a pass-through volume may hang.
+    image_timeout: Duration,
     open: RefCell<BTreeMap<VolumeId, OpenVolume>>,
     /// Why a volume cannot be served.
     faults: RefCell<BTreeMap<VolumeId, String>>,
@@ -68,12 +72,14 @@ impl<P: Platform> Volumes<P> {
         reactors: Reactors<P>,
         disks: Rc<Disks<P>>,
         storage: Rc<NodeStorage<P>>,
+        device_timeout: Duration,
     ) -> Rc<Self> {
         Rc::new(Self {
             platform,
             reactors,
             storage,
             images: Images::new(disks),
+            image_timeout: device_timeout * LOCAL_DATA_FACTOR,
             open: RefCell::default(),
             faults: RefCell::default(),
             in_memory: RefCell::default(),
@@ -190,9 +196,11 @@ impl<P: Platform> Volumes<P> {
                 // One reactor drives an NVMe controller, and its other namespaces may be pool devices.
                 let is_vfio = disk.backend().backend == DeviceBackend::Vfio;
                 let home = if is_vfio { self.storage.device_reactor() } else { self.next_home() };
-                let attached = disk.clone();
-                let info =
-                    self.reactors.run(home, move |it| it.volumes().open_image(&spec, attached)).await??;
+                let (attached, timeout) = (disk.clone(), self.image_timeout);
+                let info = self
+                    .reactors
+                    .run(home, move |it| it.volumes().open_image(&spec, attached, timeout))
+                    .await??;
                 self.images.set_open(info.id, disk);
                 (home, info)
             }
