@@ -81,10 +81,14 @@ fn table(status: &StatusView) -> String {
         [] => "none".to_owned(),
         sentences => sentences.join("\n"),
     };
+    let (uptime, reactors) = match node.reactors {
+        0 => ("uptime unknown".to_owned(), "reactors unknown".to_owned()),
+        reactors => (format!("up {}", age(node.uptime_ms)), count(reactors.into(), "reactor")),
+    };
     let mut rows = vec![
-        ("Node", format!("{}, {}, up {}", node.name, node.phase.as_str(), age(node.uptime_ms))),
+        ("Node", format!("{}, {}, {uptime}", node.name, node.phase.as_str())),
         ("Health", status.health.as_str().to_owned()),
-        ("Version", format!("{}, {}", node.version, count(node.reactors.into(), "reactor"))),
+        ("Version", format!("{}, {reactors}", node.version)),
         ("NVMe/TCP", listen(&node.nvme_listen)),
         ("iSCSI", listen(&node.iscsi_listen)),
         ("Volumes", format!("{}, {provisioned} provisioned", counts.volumes)),

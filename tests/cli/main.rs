@@ -315,6 +315,10 @@ Warnings  one
           two
 ";
     assert_eq!(stdout, expected);
+    let mut hung = status("ready");
+    hung["node"]["reactors"] = json!(0);
+    let (stdout, _, _) = run_with(&["status"], vec![(200, hung)], 0);
+    assert!(stdout.contains("ready, uptime unknown") && stdout.contains("reactors unknown"), "{stdout}");
     let mut full = status("ready");
     full["counts"]["devices"] = json!(2);
     full["capacity"] =
