@@ -264,6 +264,8 @@ fn replica_node_warning(state: &State, live: &Live, node: NodeId) -> String {
         format!("If its data is lost for good, run `ashlar node remove --force {name}`")
     } else if live.healing.as_ref().is_some_and(|leader| leader.lost_in_ms.contains_key(&node)) {
         format!("The node is down; {}", live.outlook(node))
+    } else if state.incarnation_of(node).is_some() {
+        "The node still has its lease; check its links and its devices".to_owned()
     } else {
         format!(
             "Restore the node and its devices; if it is lost for good, run `ashlar node remove --force {name}`"

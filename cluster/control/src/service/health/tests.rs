@@ -143,6 +143,16 @@ fn stale_replica_is_neither_complete_nor_a_way_out() {
 }
 
 #[test]
+fn removal_is_not_advised_for_a_node_with_a_lease() {
+    let (mut state, mut live) = (cluster(), Live::default());
+    live.set_unknown(N2, "node n2 is unreachable".into());
+    let text = warnings(&state, &live);
+    assert!(text.contains("still has its lease") && !text.contains("--force"), "{text}");
+    state.end_incarnation(N2);
+    assert!(warnings(&state, &live).contains("`ashlar node remove --force n2`"));
+}
+
+#[test]
 fn current_replica_is_a_way_out() {
     let mut state = cluster();
     state.end_incarnation(N2);
