@@ -389,7 +389,9 @@ impl State {
             let is_candidate = |node: &Node| {
                 domain.of(node).is_some_and(|own| !is_confined || Some(own) == domain.of(largest))
             };
-            let candidates = nodes.iter().filter(|(node, _)| is_candidate(node)).count();
+            // More space would not make up for a node that is down.
+            let is_up = |node: &Node| node.node_id == lost || self.incarnation_of(node.node_id).is_some();
+            let candidates = nodes.iter().filter(|(node, _)| is_candidate(node) && is_up(node)).count();
             if candidates > if is_confined { domain.replicas_per_domain(replicas) } else { replicas.into() } {
                 total_bytes = total_bytes.saturating_add(bytes);
                 shortfall = shortfall.max(bytes.saturating_sub(free_bytes(&is_candidate).unwrap_or(0)));

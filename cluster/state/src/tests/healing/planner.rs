@@ -365,6 +365,9 @@ fn drain_that_would_strand_data_is_refused() {
     world.add_device(NodeId(4), 20);
     assert!(refusal(&world).contains("enough free space"));
     assert_eq!(world.state.loss_shortfall().map(|(_, bytes)| bytes), Some(33 * GIB));
+    let mut without_spare = world.state.clone();
+    without_spare.end_incarnation(NodeId(4));
+    assert_eq!(without_spare.loss_shortfall(), None, "a node is lacking, not space");
     perform(&mut world.state, N1, Action::CreateVolume(new_volume("memory")));
     assert!(refusal(&world).contains("all data of group memory"));
     assert_eq!(world.state.check_removal(N2).unwrap_err().kind, ApiErrorKind::InUse);
