@@ -44,9 +44,9 @@ pub struct RuntimeConfig {
     pub link_capacity: usize,
     /// Maximum number of queued requests from other threads, per reactor.
     pub inbox_capacity: usize,
-    /// Maximum number of disk operations that a reactor has in the kernel; further ones wait. A power of two.
+    /// Maximum number of disk operations that a reactor has in the kernel for one disk; further ones wait. A power of two.
     pub ring_depth: u32,
-    /// Maximum number of io_uring worker threads per reactor; `None` uses the kernel's default.
+    /// Maximum number of io_uring worker threads per reactor; `None` allows one per operation.
     pub ring_workers_max: Option<u32>,
     /// Fixed size of each buffer of an accepted socket, in bytes; `None` lets the kernel autotune them.
     pub socket_buffer_bytes: Option<u32>,

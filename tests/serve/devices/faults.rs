@@ -191,6 +191,39 @@ fn hung_image_fails_its_io_and_commands_until_it_responds() {
     node.stop();
 }
 
+#[test]
+fn hung_image_does_not_delay_another_disk() {
+    let dir = NodeDir::new();
+    let Some(disk) = FreezableFs::mount(&dir) else { return };
+    let config = std::fs::read_to_string(dir.config()).unwrap();
+    std::fs::write(dir.config(), config + "[reactors]\ncores = 1\n[repair]\ndevice_timeout = \"1h\"\n")
+        .unwrap();
+    let node = dir.start();
+    // More than the kernel's default number of workers. It would run the writes to one file on one worker.
+    let count = (4 * std::thread::available_parallelism().unwrap().get() + 1).min(40);
+    let names = Vec::from_iter((0..=count).map(|number| format!("v{number}")));
+    node.image(&names[0], &dir.image("healthy", MIB));
+    for name in &names[1..] {
+        node.image(name, &dir.image(&format!("freezing/{name}"), 64 << 10));
+    }
+    node.target("vm", &Vec::from_iter(names.iter().map(String::as_str)));
+    let (hosts, mut other) = (Vec::from_iter((0..count).map(|_| node.connect("vm"))), node.connect("vm"));
+    let block = |nsid| vec![1; other.controller.namespace(nsid).unwrap().block_bytes as usize];
+    let [healthy, hung] = &[1, 2].map(block);
+    std::thread::scope(|scope| {
+        let disk = disk;
+        disk.freeze();
+        for (nsid, mut host) in (2..).zip(hosts) {
+            scope.spawn(move || assert_eq!(host.write(nsid, 0, hung), Status::SUCCESS));
+        }
+        node.wait_until("all writes are blocked", || blocked_threads(&node).len() >= count);
+        assert_eq!((other.write(1, 0, healthy), other.flush(1)), (Status::SUCCESS, Status::SUCCESS));
+        disk.thaw();
+    });
+    drop(other);
+    node.stop();
+}
+
 /// A loop device over a file. It is detached when dropped.
 pub struct LoopDevice(pub PathBuf);
 

@@ -16,14 +16,14 @@ use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::units::ByteRange;
 use ashlar_env::volume::EXTENTS_MAX;
 
+use super::blocking::BlockingThread;
 use super::open::OpenDevice;
 use super::{check_range, identity};
 use crate::messaging::reply::spawn_blocking;
 use crate::reactor::Reactor;
-use crate::reactor::blocking;
 use crate::sys;
-use crate::uring::RingFuture;
 use crate::uring::op::{Kind, Op, OpBuffer};
+use crate::uring::{InFlight, RingFuture};
 
 /// The bounce buffers per size class that a device may use for misaligned data.
 const BOUNCE: PoolPlan = PoolPlan { limits: [16, 8, 4, 4, 4] };
@@ -158,11 +158,19 @@ impl Shared {
 
 /// A reactor-local reference to the device, so that the per-operation reference count needs no atomics.
 #[derive(Debug)]
-pub(crate) struct Target(Arc<Shared>);
+pub(crate) struct Target {
+    shared: Arc<Shared>,
+    in_flight: InFlight,
+    helper: BlockingThread,
+}
 
 impl Target {
     pub(crate) fn new(shared: Arc<Shared>) -> Rc<Self> {
-        Rc::new(Self(shared))
+        Rc::new(Self { shared, in_flight: InFlight::default(), helper: BlockingThread::default() })
+    }
+
+    pub(crate) fn in_flight(&self) -> &InFlight {
+        &self.in_flight
     }
 }
 
@@ -170,7 +178,7 @@ impl Deref for Target {
     type Target = Shared;
 
     fn deref(&self) -> &Shared {
-        &self.0
+        &self.shared
     }
 }
 
@@ -188,7 +196,7 @@ impl KernelDisk {
     }
 
     pub(crate) fn share(&self) -> OpenDevice {
-        OpenDevice::shared(Arc::clone(&self.shared.0))
+        OpenDevice::shared(Arc::clone(&self.shared.shared))
     }
 
     fn run(&self, kind: Kind, start: u64, buffer: OpBuffer) -> RingFuture<Op> {
@@ -393,8 +401,8 @@ impl Disk for KernelDisk {
             if disk.shared.discard_zeroes {
                 return disk.zero(range, true).await;
             }
-            let shared = Arc::clone(&disk.shared.0);
-            let done = blocking::run(&disk.reactor, move || {
+            let shared = Arc::clone(&disk.shared.shared);
+            let done = disk.shared.helper.run(move || {
                 sys::fs::block_discard(&shared.file, range.start, range.len)
                     .map_err(|error| disk_error(&shared, &error))
             });
@@ -437,9 +445,9 @@ impl Disk for KernelDisk {
     }
 
     fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
-        let shared = Arc::clone(&self.shared.0);
+        let shared = Arc::clone(&self.shared.shared);
         // The kernel answers from memory for block devices and local file systems. A network file system may
-        // hang, so it gets its own thread: on the shared helper thread it would delay other devices.
+        // hang, so it gets its own thread: on the helper thread it would delay discards.
         let is_local = shared.is_block || shared.is_memory || shared.reserves_on_write;
         let probe = move || shared.probe().map_err(|error| disk_error(&shared, &error));
         async move {
@@ -459,11 +467,11 @@ impl Disk for KernelDisk {
         let disk = self.clone();
         async move {
             disk.shared.check_range(range.start, range.len)?;
-            let shared = Arc::clone(&disk.shared.0);
+            let shared = Arc::clone(&disk.shared.shared);
             if shared.is_block {
                 return Ok(Box::from([DiskExtent { range, allocated: true }]));
             }
-            let found = blocking::run(&disk.reactor, move || {
+            let found = disk.shared.helper.run(move || {
                 sys::fs::runs(&shared.file, range.start, range.end(), EXTENTS_MAX)
                     .map_err(|error| disk_error(&shared, &error))
             });
@@ -476,8 +484,8 @@ impl Disk for KernelDisk {
         async move {
             disk.shared.check_writable()?;
             check_range(0, size_bytes, disk.shared.block_bytes, u64::MAX)?;
-            let shared = Arc::clone(&disk.shared.0);
-            let done = blocking::run(&disk.reactor, move || {
+            let shared = Arc::clone(&disk.shared.shared);
+            let done = disk.shared.helper.run(move || {
                 let failed = |error: std::io::Error| disk_error(&shared, &error);
                 if shared.is_block {
                     let device_bytes = super::block::size_bytes(&shared.file).map_err(failed)?;

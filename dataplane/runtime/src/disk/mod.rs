@@ -3,6 +3,7 @@
 
 pub(crate) mod backend;
 pub(crate) mod block;
+mod blocking;
 mod bounce;
 mod identity;
 pub(crate) mod kernel;

@@ -1,6 +1,5 @@
 //! A reactor's event sources: its epoll set, timers and rings. One instance is shared by all its tasks.
 
-pub(crate) mod blocking;
 pub(crate) mod poller;
 mod random;
 pub(crate) mod task;
@@ -21,7 +20,6 @@ use crate::disk::passthrough::Command;
 use crate::memory::BufferMemory;
 use crate::messaging::doorbell::Doorbell;
 use crate::net::readiness::{Readiness, Registry};
-use crate::reactor::blocking::BlockingThread;
 use crate::reactor::random::Random;
 use crate::reactor::task::{RemoteWakeups, Tasks};
 use crate::reactor::timers::Timers;
@@ -71,8 +69,6 @@ pub(crate) struct Reactor {
     ring_config: RingConfig,
     /// The controllers driven by this reactor. A controller with no other reference is closed.
     devices: RefCell<Vec<Rc<NvmeDevice>>>,
-    /// Started on the first blocking call.
-    blocking_thread: OnceCell<BlockingThread>,
     pub(crate) tasks: Tasks,
     pub(crate) yield_queue: YieldQueue,
     pub(crate) remote_wakeups: Arc<RemoteWakeups>,
@@ -100,7 +96,6 @@ impl Reactor {
             passthrough_ring: OnceCell::new(),
             ring_config,
             devices: RefCell::default(),
-            blocking_thread: OnceCell::new(),
             tasks: Tasks::default(),
             yield_queue: YieldQueue::default(),
             remote_wakeups: Arc::new(RemoteWakeups::new(Arc::clone(&doorbell))),
@@ -249,9 +244,7 @@ impl Reactor {
             return Ok(());
         }
         let ring = Ring::new(self.ring_config.depth, &self.ring_config.slabs, Arc::clone(&self.stats))?;
-        if let Some(workers_max) = self.ring_config.workers_max {
-            ring.limit_workers(workers_max);
-        }
+        ring.set_worker_limit(self.ring_config.workers_max);
         self.epoll.add(ring.event(), EVENTFD_EVENTS, INTERNAL_TOKEN)?;
         assert!(cell.set(ring).is_ok(), "the ring is created only once");
         Ok(())
@@ -347,17 +340,6 @@ impl Reactor {
         let now = self.now_ns.get();
         let devices = self.devices.borrow();
         devices.iter().map(|device| device.next_ns(now)).min().unwrap_or(u64::MAX)
-    }
-
-    /// Returns the thread for blocking calls, starting it if necessary.
-    pub(crate) fn blocking_thread(&self) -> io::Result<&BlockingThread> {
-        if self.blocking_thread.get().is_none() {
-            assert!(
-                self.blocking_thread.set(BlockingThread::start()?).is_ok(),
-                "the thread is started only once"
-            );
-        }
-        Ok(self.blocking_thread.get().expect("started above"))
     }
 }
 

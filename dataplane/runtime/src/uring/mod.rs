@@ -2,10 +2,9 @@
 //! (`disk/passthrough`). Each is created for the first disk that needs it.
 //!
 //! A ring has one slot per operation in flight; further operations wait for a free slot. A slot owns its
-//! operation and buffer until the kernel completes it, even if the future is dropped. A spare slot then
-//! replaces it, so that an unresponsive disk does not use up the slots of other disks. There are
-//! [`SPARES_PER_SLOT`] spares per slot. Tasks queue operations, and once per loop iteration a single system
-//! call submits them all and reaps completions.
+//! operation and buffer until the kernel completes it, even if the future is dropped. A disk gets another slot only
+//! while it has fewer than are free, so disks that hang always leave some to the others. Tasks queue operations, and
+//! once per loop iteration a single system call submits them all and reaps completions.
 
 pub(crate) mod op;
 
@@ -30,8 +29,11 @@ use crate::uring::op::{OpBuffer, Step};
 /// `IORING_ENTER_GETEVENTS`: also run this thread's deferred completion work.
 const GET_EVENTS: u32 = 1;
 
-/// Spare slots per regular slot, for abandoned operations.
-const SPARES_PER_SLOT: u32 = 3;
+/// The slots of a ring, as a multiple of those that one disk may have.
+const SLOTS_PER_DEPTH: u32 = 4;
+
+/// The number of operations that one disk has in a ring.
+pub(crate) type InFlight = Rc<Cell<u32>>;
 
 /// An operation that a ring can execute. It owns its buffer.
 pub(crate) trait RingOp: Sized + 'static {
@@ -59,6 +61,9 @@ pub(crate) trait RingOp: Sized + 'static {
     /// core.
     fn is_threaded(&self) -> bool;
 
+    /// Returns the counter of the operation's disk.
+    fn in_flight(&self) -> &InFlight;
+
     /// Returns the reactor's ring for this type of operation. A matching disk must be attached.
     fn ring(reactor: &Reactor) -> &Ring<Self>;
 }
@@ -71,10 +76,7 @@ enum Caller {
     /// Not polled yet.
     NotPolled,
     Waiting(Waker),
-    /// Dropped. `replaced` is true if a spare slot has taken this slot's place.
-    Dropped {
-        replaced: bool,
-    },
+    Dropped,
 }
 
 /// The state of a slot.
@@ -92,10 +94,10 @@ struct Inner<W: RingOp> {
     uring: IoUring<W::Entry, W::Completion>,
     slots: Vec<Slot<W>>,
     free: Vec<u32>,
-    /// Slots that are released to replace those of abandoned operations.
-    spare: Vec<u32>,
-    /// Tasks waiting for a free slot, keyed by arrival number (FIFO).
-    waiting: BTreeMap<u64, Waker>,
+    /// The number of slots that one disk may have.
+    depth: u32,
+    /// Tasks waiting for a slot, each with the counter of its disk, keyed by arrival number (FIFO).
+    waiting: BTreeMap<u64, (Waker, InFlight)>,
     next_waiting: u64,
     /// Operations queued but not yet submitted to the kernel.
     unsubmitted: u32,
@@ -122,10 +124,10 @@ pub(crate) struct SlabRange {
 }
 
 impl<W: RingOp> Ring<W> {
-    /// Creates a ring for `depth` concurrent operations, and registers `slabs` if the kernel allows it.
+    /// Creates a ring for `depth` concurrent operations per disk, and registers `slabs` if the kernel allows it.
     pub(crate) fn new(depth: u32, slabs: &[SlabRange], stats: Arc<ReactorStats>) -> io::Result<Self> {
         let depth = depth.clamp(1, 4096).next_power_of_two();
-        let slots = depth * (1 + SPARES_PER_SLOT);
+        let slots = depth * SLOTS_PER_DEPTH;
         let mut uring = build::<W>(slots)?;
         // Saves one descriptor lookup per system call. Older kernels do not support it.
         let _ = uring.submitter().register_ring_fd();
@@ -136,8 +138,8 @@ impl<W: RingOp> Ring<W> {
         let inner = Inner {
             uring,
             slots: (0..slots).map(|_| Slot::Free).collect(),
-            free: (0..depth).rev().collect(),
-            spare: (depth..slots).collect(),
+            free: (0..slots).rev().collect(),
+            depth,
             waiting: BTreeMap::new(),
             next_waiting: 0,
             unsubmitted: 0,
@@ -146,15 +148,14 @@ impl<W: RingOp> Ring<W> {
         Ok(Self { inner: inner.into(), running: Cell::new(0), registered, event, stats })
     }
 
-    /// Lowers the number of kernel threads that work for this reactor, since they count against `pids.max`.
-    /// Kernels before 5.15 cannot, and use their default.
-    pub(crate) fn limit_workers(&self, workers_max: u32) {
+    /// Sets how many kernel threads may work for this reactor: one per slot, or at most `workers_max`. The kernel starts
+    /// one only if all others are blocked. Its default follows from the size of the thread's first ring, and is
+    /// at most 4 per processor, so a hung disk would block them all. Kernels before 5.15 keep that default.
+    pub(crate) fn set_worker_limit(&self, workers_max: Option<u32>) {
         let inner = self.inner.borrow();
-        // Zeros only query the limits: of workers for files, and of those for sockets and pipes.
-        let mut limits = [0, 0];
-        if inner.uring.submitter().register_iowq_max_workers(&mut limits).is_ok() && workers_max < limits[0] {
-            let _ = inner.uring.submitter().register_iowq_max_workers(&mut [workers_max, 0]);
-        }
+        let workers = workers_max.unwrap_or(u32::MAX).min(inner.slots.len() as u32);
+        // The zero leaves the limit for sockets and pipes unchanged.
+        let _ = inner.uring.submitter().register_iowq_max_workers(&mut [workers, 0]);
     }
 
     /// Returns the eventfd that signals completions after [`Self::prepare_sleep`].
@@ -219,14 +220,14 @@ impl<W: RingOp> Ring<W> {
         }
     }
 
-    fn is_full(&self) -> bool {
-        self.inner.borrow().free.is_empty()
-    }
-
-    /// Queues `op` in a free slot. Returns it in `Err` if there is none.
+    /// Queues `op` in a free slot. Returns it in `Err` if its disk must wait.
     fn start(&self, op: W) -> Result<u32, W> {
         let mut inner = self.inner.borrow_mut();
-        let Some(slot) = inner.free.pop() else { return Err(op) };
+        if !inner.admits(op.in_flight()) {
+            return Err(op);
+        }
+        let slot = inner.free.pop().expect("an admitted operation has a slot");
+        op.in_flight().update(|count| count + 1);
         inner.threaded += u32::from(op.is_threaded());
         inner.slots[slot as usize] = Slot::Running { op, caller: Caller::NotPolled };
         inner.queue(slot, self.registered);
@@ -236,14 +237,14 @@ impl<W: RingOp> Ring<W> {
 
     /// Registers `waker` for the next free slot and returns its waiter number. Pass the earlier `number` if
     /// already waiting.
-    fn wait_for_slot(&self, number: Option<u64>, waker: &Waker) -> u64 {
+    fn wait_for_slot(&self, number: Option<u64>, waker: &Waker, disk: &InFlight) -> u64 {
         let mut inner = self.inner.borrow_mut();
         let number = number.unwrap_or_else(|| {
             self.stats.disk_waited.add(1);
             inner.next_waiting += 1;
             inner.next_waiting
         });
-        inner.waiting.insert(number, waker.clone());
+        inner.waiting.insert(number, (waker.clone(), Rc::clone(disk)));
         number
     }
 
@@ -262,7 +263,7 @@ impl<W: RingOp> Ring<W> {
         if let Slot::Running { caller, .. } = state {
             match caller {
                 Caller::Waiting(old) => old.clone_from(waker),
-                Caller::NotPolled | Caller::Dropped { .. } => *caller = Caller::Waiting(waker.clone()),
+                Caller::NotPolled | Caller::Dropped => *caller = Caller::Waiting(waker.clone()),
             }
             return Poll::Pending;
         }
@@ -279,14 +280,9 @@ impl<W: RingOp> Ring<W> {
     /// Abandons an operation whose future was dropped.
     fn abandon(&self, slot: u32) {
         let mut inner = self.inner.borrow_mut();
-        let spare = inner.spare.last().copied();
         let dropped = match &mut inner.slots[slot as usize] {
             Slot::Running { caller, .. } => {
-                let caller = std::mem::replace(caller, Caller::Dropped { replaced: spare.is_some() });
-                if let Some(spare) = spare {
-                    inner.spare.pop();
-                    inner.release(spare);
-                }
+                let caller = std::mem::replace(caller, Caller::Dropped);
                 drop(inner);
                 drop(caller);
                 return;
@@ -365,14 +361,11 @@ impl<W: RingOp> Inner<W> {
             panic!("a completion belongs to a running operation");
         };
         self.threaded -= u32::from(op.is_threaded());
+        op.in_flight().update(|count| count - 1);
         let buffer = op.into_buffer();
-        if let Caller::Dropped { replaced } = caller {
+        if let Caller::Dropped = caller {
             drop(buffer);
-            if replaced {
-                self.spare.push(slot);
-            } else {
-                self.release(slot);
-            }
+            self.release(slot);
             return true;
         }
         *state = Slot::Done((buffer, result));
@@ -388,8 +381,14 @@ impl<W: RingOp> Inner<W> {
         self.wake_next();
     }
 
+    fn admits(&self, disk: &InFlight) -> bool {
+        disk.get() < self.depth.min(self.free.len() as u32)
+    }
+
+    /// Wakes the first waiter whose disk may have another slot.
     fn wake_next(&mut self) {
-        if let Some((_, waker)) = self.waiting.pop_first() {
+        let next = self.waiting.iter().find(|(_, (_, disk))| self.admits(disk)).map(|(number, _)| *number);
+        if let Some((waker, _)) = next.and_then(|number| self.waiting.remove(&number)) {
             waker.wake();
         }
     }
@@ -471,16 +470,20 @@ impl<W: RingOp> Future for RingFuture<W> {
         let this = &mut *self;
         let ring = W::ring(&this.reactor);
         if let FutureState::Unstarted { op, waiter } = &mut this.state {
-            if ring.is_full() {
-                *waiter = Some(ring.wait_for_slot(*waiter, cx.waker()));
+            let waiting = op.take().expect("an unstarted future holds its operation");
+            if !ring.inner.borrow().admits(waiting.in_flight()) {
+                if let Some(number) = *waiter {
+                    ring.stop_waiting(number);
+                }
+                *waiter = Some(ring.wait_for_slot(*waiter, cx.waker(), waiting.in_flight()));
+                *op = Some(waiting);
                 return Poll::Pending;
             }
-            if let Some(number) = waiter.take() {
-                ring.inner.borrow_mut().waiting.remove(&number);
+            let number = waiter.take();
+            this.state = FutureState::Running(ring.start(*waiting).ok().expect("the disk is admitted"));
+            if let Some(number) = number {
+                ring.stop_waiting(number);
             }
-            let op = op.take().expect("an unstarted future holds its operation");
-            let started = ring.start(*op);
-            this.state = FutureState::Running(started.ok().expect("a slot is free"));
         }
         let FutureState::Running(slot) = this.state else { panic!("an operation's outcome is taken once") };
         let outcome = std::task::ready!(ring.poll_done(slot, cx.waker()));
@@ -512,10 +515,14 @@ mod tests {
     use crate::disk::kernel::{Shared, Target};
     use crate::uring::op::{Kind, Op};
 
-    /// A read of 4 KiB of `file`.
-    fn read(file: File) -> Op {
+    fn target(file: File) -> Rc<Target> {
+        Target::new(Arc::new(Shared::for_test(file)))
+    }
+
+    /// A read of 4 KiB of `disk`.
+    fn read(disk: &Rc<Target>) -> Op {
         let buf = BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] }).try_alloc(4096).unwrap();
-        Op::new(Target::new(Arc::new(Shared::for_test(file))), Kind::Read, 0, OpBuffer::Read(buf))
+        Op::new(Rc::clone(disk), Kind::Read, 0, OpBuffer::Read(buf))
     }
 
     fn poll_until(ring: &Ring<Op>, condition: impl Fn() -> bool) {
@@ -530,28 +537,24 @@ mod tests {
     }
 
     #[test]
-    fn an_unresponsive_disk_does_not_use_up_the_slots() {
-        let ring = Ring::new(2, &[], Arc::default()).unwrap();
+    fn unresponsive_disks_do_not_use_up_the_slots() {
+        let ring = Ring::new(4, &[], Arc::default()).unwrap();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&[7; 4096]).unwrap();
-        let (unresponsive, mut pipe) = io::pipe().unwrap();
-        let unresponsive = File::from(OwnedFd::from(unresponsive));
-        let start = |file: &File| ring.start(read(file.try_clone().unwrap())).ok();
-        for _ in 0..SPARES_PER_SLOT {
-            let stuck = [start(&unresponsive).unwrap(), start(&unresponsive).unwrap()];
-            assert!(start(&file).is_none());
-            stuck.into_iter().for_each(|slot| ring.abandon(slot));
-            let slot = start(&file).unwrap();
+        let (healthy, (unresponsive, mut pipe)) = (target(file), io::pipe().unwrap());
+        let mut stuck = Vec::new();
+        for share in [4, 4, 4, 2, 1] {
+            let disk = target(File::from(OwnedFd::from(unresponsive.try_clone().unwrap())));
+            let slots: Vec<_> = std::iter::from_fn(|| ring.start(read(&disk)).ok()).collect();
+            assert_eq!(slots.len(), share);
+            stuck.extend(slots);
+            let slot = ring.start(read(&healthy)).ok().unwrap();
             poll_until(&ring, || is_done(&ring, slot));
         }
-        // Once the spares are used up, an abandoned operation holds its slot until it completes.
-        let stuck = [start(&unresponsive).unwrap(), start(&unresponsive).unwrap()];
+        pipe.write_all(&vec![0; 4096 * stuck.len()]).unwrap();
         stuck.into_iter().for_each(|slot| ring.abandon(slot));
-        assert!(start(&file).is_none());
-        pipe.write_all(&[0; 4096 * 8]).unwrap();
         poll_until(&ring, || ring.running() == 0);
-        let inner = ring.inner.borrow();
-        assert_eq!((inner.free.len(), inner.spare.len()), (2, 2 * SPARES_PER_SLOT as usize));
+        assert_eq!(ring.inner.borrow().free.len(), 16);
     }
 
     #[test]
@@ -566,9 +569,11 @@ mod tests {
         let tasks = [(); 3].map(|()| Arc::new(Woken(0.into())));
         let wakers = tasks.clone().map(Waker::from);
         let woken = || tasks.each_ref().map(|task| task.0.load(Ordering::Relaxed));
-        let numbers = wakers.each_ref().map(|waker| ring.wait_for_slot(None, waker));
+        // The waiter of a disk that has all its slots is skipped.
+        let (hung, disk) = (ring.wait_for_slot(None, Waker::noop(), &Rc::new(1.into())), InFlight::default());
+        let numbers = wakers.each_ref().map(|waker| ring.wait_for_slot(None, waker, &disk));
         // Repeated registration, as with many futures in one task.
-        (0..5).for_each(|_| _ = ring.wait_for_slot(Some(numbers[0]), &wakers[0]));
+        (0..5).for_each(|_| _ = ring.wait_for_slot(Some(numbers[0]), &wakers[0], &disk));
         ring.inner.borrow_mut().wake_next();
         assert_eq!(woken(), [1, 0, 0]);
         // The woken waiter leaves without taking the slot; then a waiter that was never woken leaves.
@@ -576,6 +581,6 @@ mod tests {
         assert_eq!(woken(), [1, 1, 0]);
         ring.stop_waiting(numbers[2]);
         assert_eq!(woken(), [1, 1, 0]);
-        assert!(ring.inner.borrow().waiting.is_empty());
+        assert!(ring.inner.borrow().waiting.keys().eq([&hung]));
     }
 }

@@ -12,7 +12,7 @@ use io_uring::{cqueue, opcode, squeue, types};
 
 use crate::disk::kernel::{Shared, Target};
 use crate::reactor::Reactor;
-use crate::uring::{Ring, RingOp};
+use crate::uring::{InFlight, Ring, RingOp};
 
 /// The buffer an operation owns.
 #[derive(Debug)]
@@ -191,6 +191,10 @@ impl RingOp for Op {
             Kind::Write(Durability::Fua) => !self.target.is_block,
             Kind::Sync | Kind::Allocate { .. } => true,
         }
+    }
+
+    fn in_flight(&self) -> &InFlight {
+        self.target.in_flight()
     }
 
     fn into_buffer(self) -> OpBuffer {

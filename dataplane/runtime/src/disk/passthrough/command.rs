@@ -10,7 +10,7 @@ use io_uring::{cqueue, squeue};
 use super::{Target, ioctl};
 use crate::reactor::Reactor;
 use crate::uring::op::{OpBuffer, Step};
-use crate::uring::{Ring, RingOp};
+use crate::uring::{InFlight, Ring, RingOp};
 
 /// The backoff before each retry. The kernel retries its own commands immediately, but a controller may need
 /// time after a reset, and a hot-removal is detected only after some seconds.
@@ -224,6 +224,10 @@ impl RingOp for Command {
         false
     }
 
+    fn in_flight(&self) -> &InFlight {
+        &self.target.in_flight
+    }
+
     fn into_buffer(self) -> OpBuffer {
         self.buffer
     }
@@ -273,7 +277,7 @@ mod tests {
         };
         let generic = Arc::new(tempfile::tempfile().unwrap());
         let open = OpenGeneric { block: Arc::new(block), generic, nsid: 1, info: info(), limits };
-        Rc::new(Target { open, fixed: Cell::new(true) })
+        Rc::new(Target { open, fixed: Cell::new(true), in_flight: InFlight::default() })
     }
 
     fn command(target: &Rc<Target>, operation: Operation, len: u64, attempt: usize) -> Command {

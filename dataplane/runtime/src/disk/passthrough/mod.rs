@@ -25,8 +25,8 @@ use super::make_durable;
 use super::open::OpenDevice;
 use crate::env;
 use crate::reactor::Reactor;
-use crate::uring::RingFuture;
 use crate::uring::op::OpBuffer;
+use crate::uring::{InFlight, RingFuture};
 
 pub(crate) use command::Command;
 pub(super) use find::{Unsuitable, disk_of, find};
@@ -80,6 +80,7 @@ pub(crate) struct Target {
     /// Whether the kernel accepts registered buffers in passthrough commands. Requires Linux 6.1, and not
     /// every buffer is accepted.
     fixed: Cell<bool>,
+    in_flight: InFlight,
 }
 
 /// One reactor's handle to a namespace.
@@ -94,7 +95,11 @@ pub(crate) struct PassthroughDisk {
 impl PassthroughDisk {
     pub(crate) fn new(reactor: Rc<Reactor>, open: OpenGeneric) -> Self {
         let block = KernelDisk::new(Rc::clone(&reactor), Arc::clone(&open.block));
-        Self { reactor, target: Rc::new(Target { open, fixed: Cell::new(true) }), block }
+        Self {
+            reactor,
+            target: Rc::new(Target { open, fixed: Cell::new(true), in_flight: InFlight::default() }),
+            block,
+        }
     }
 
     pub(crate) fn share(&self) -> OpenDevice {
