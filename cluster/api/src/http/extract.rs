@@ -70,7 +70,17 @@ async fn read_json_body(request: Request, what: &str) -> Result<Bytes, HttpError
     if let Some(slot) = &slot {
         slot.await_client();
     }
-    let read = tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await;
+    let refusal = async {
+        match &slot {
+            Some(slot) => slot.refusal(what).await,
+            None => std::future::pending().await,
+        }
+    };
+    let read = tokio::select! {
+        biased;
+        error = refusal => return Err(error),
+        read = tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())) => read,
+    };
     let bytes = match read {
         Ok(Ok(bytes)) => bytes,
         Ok(Err(rejection)) => {

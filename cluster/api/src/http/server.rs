@@ -1,5 +1,6 @@
 //! The accept loop and connection handling, with bounds on all resources that a client can hold.
 
+use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
@@ -262,7 +263,10 @@ async fn connection(stream: TcpStream, router: Router, tls: Arc<Tls>, shutdown: 
         biased;
         () = deadline => {}
         _ = connection.as_mut() => {}
-        () = slot.evicted() => {}
+        // Polls once more, which sends the refusal of a request that waits for its body.
+        () = slot.evicted() => {
+            let _ = poll_fn(|cx| Poll::Ready(connection.as_mut().poll(cx))).await;
+        }
         () = shutdown.wait() => {
             // Ends after the request in flight, or at once if there is none.
             connection.as_mut().graceful_shutdown();

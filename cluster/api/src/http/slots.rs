@@ -4,7 +4,7 @@
 //! that has the most. Requests in progress are never evicted. Those with a known token may take only 3/4 of the
 //! slots, and all others a further 1/8; status and health checks are exempt.
 //!
-//! An evicted connection gets no answer, and a burst of busy clients looks like a flood at first. New connections
+//! An evicted connection gets an answer only if its request has begun, and a burst of busy clients looks like a flood at first. New connections
 //! therefore wait in the listen backlog, and eviction begins only once an idle one has waited too long, or they have while
 //! hardly any authenticated client was served.
 
@@ -79,6 +79,7 @@ pub(super) struct Slot {
     slots: Arc<Slots>,
     id: u64,
     evict: Arc<Notify>,
+    closing: Notify,
 }
 
 impl Slots {
@@ -99,7 +100,7 @@ impl Slots {
                     table
                         .entries
                         .insert(id, Entry { address, sender, waiting_since, evict: Arc::clone(&evict) });
-                    return Slot { slots: Arc::clone(self), id, evict };
+                    return Slot { slots: Arc::clone(self), id, evict, closing: Notify::new() };
                 }
                 let queued_since = table.turned_over_at.map_or(queued_since, |at| at.max(queued_since));
                 match table.victim() {
@@ -172,9 +173,17 @@ impl Slot {
             tokio::task::yield_now().await;
             if self.slots.lock().entries[&self.id].waiting_since.is_some_and(|since| since.elapsed() >= GRACE)
             {
-                return;
+                return self.closing.notify_one();
             }
         }
+    }
+
+    /// Completes after [`Self::evicted`], with the answer to the request `what`, whose body has not arrived.
+    pub async fn refusal(&self, what: &str) -> HttpError {
+        self.closing.notified().await;
+        let cause = "the API is overloaded, and the body of the request has not arrived";
+        let error = ApiError::new(ApiErrorKind::Unavailable, what, cause).impact("nothing was changed");
+        error.hint("retry later, with fewer requests at a time").into()
     }
 }
 

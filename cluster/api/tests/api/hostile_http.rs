@@ -220,7 +220,7 @@ fn a_flood_of_idle_and_slow_connections_does_not_block_new_clients() {
                      content-length: 100\r\n\r\n{";
     for sent in ["", "GET /healthz HTTP/1.1\r\nhost: loc", TLS_PREFIX, slow_body] {
         let server = Server::start();
-        let sent = server.authorized(sent);
+        let (expected, sent) = (if sent == slow_body { "HTTP/1.1 503" } else { "" }, server.authorized(sent));
         let connect = |_| {
             let mut stream = server.connect();
             stream.write_all(sent.as_bytes()).unwrap();
@@ -231,7 +231,8 @@ fn a_flood_of_idle_and_slow_connections_does_not_block_new_clients() {
         // The oldest connection was evicted: a timeout would have answered a slow body with 408.
         let mut reply = Vec::new();
         let _ = flood[0].read_to_end(&mut reply);
-        assert_eq!(String::from_utf8_lossy(&reply), "");
+        reply.truncate(12);
+        assert_eq!(String::from_utf8_lossy(&reply), expected);
     }
 }
 
