@@ -276,8 +276,9 @@ fn replica_views(
             FailureDomain::Label(label) => node.profile.labels.get(label).cloned(),
             FailureDomain::Device | FailureDomain::Node => None,
         };
-        let is_filling = role != ReplicaRole::Draining && group.draining_indexes() >> index & 1 == 1;
-        let complete = redundancy.is_complete(index.into()) && !is_filling && !node.abandoned;
+        // New data is only on the primary, and old data may be only on the draining members.
+        let is_moving = group.draining_indexes() >> index & 1 == 1;
+        let complete = redundancy.is_complete(index.into()) && !is_moving && !node.abandoned;
         ReplicaView {
             index,
             node: node.name.to_string(),

@@ -296,6 +296,9 @@ pub fn loss_during_a_move(test: &str, seed: u64) -> Measured {
         };
         bed.in_time("the restart", bed.wait_until(|| replica.is_ready())).await;
         bed.in_time("waiting for the advice", advised).await;
+        let report = ask(script, &stand_in, name).await;
+        let is_partial = report.why.replicas.iter().all(|it| it.node == owner.name.as_str() || !it.complete);
+        expect(script, &report, is_partial).await;
         let began = bed.now();
         script.submit(set_policy(name, None, Some(1))).await;
         script.fill(&stand_in, 2).await;
