@@ -18,7 +18,7 @@ use ashlar_control::api::{
     ErrorBody, ExplanationView, MaintenanceRequest, MemberView, PlanView, PlannedChange,
 };
 use ashlar_control::service::{
-    ClusterStatus, ControlHandle, Scope, add_loss_to_plan, explanation_view, member_view, plan_view,
+    ClusterStatus, ControlHandle, Live, Scope, add_loss_to_plan, explanation_view, member_view, plan_view,
 };
 use ashlar_state::{Action, ApiError, ApiErrorKind, Name, NodeId, Reason, Scenario, VolumeName};
 
@@ -121,8 +121,9 @@ async fn start_maintenance(
         return Err(ApiError::new(ApiErrorKind::Invalid, what, "it must last from 1 s to 7 days").into());
     }
     if !force {
-        let cluster = control.cluster_status().await;
-        let checked = cluster.and_then(|cluster| check_quorum_without(&state, &cluster, node));
+        let (live, cluster) =
+            tokio::join!(report(&control, &state, Scope::Summary), control.cluster_status());
+        let checked = cluster.and_then(|cluster| check_quorum_without(&state, &live, &cluster, node));
         let checked = checked.and_then(|()| state.check_maintenance(node));
         checked.map_err(|reason| {
             let error = reason.into_error(what);
@@ -136,21 +137,22 @@ async fn start_maintenance(
 /// Checks that a majority of the voters remains if `node` and all others in maintenance are stopped.
 fn check_quorum_without(
     state: &ashlar_state::State,
+    live: &Live,
     cluster: &ClusterStatus,
     node: NodeId,
 ) -> Result<(), Reason> {
     let voters = || cluster.members.iter().filter(|(_, member)| member.is_voter);
     let stays =
         |id: NodeId| id != node && state.nodes().get(&id).is_some_and(|it| it.maintenance_until_ms.is_none());
-    let remaining = voters().filter(|(id, member)| member.unreachable.is_none() && stays(**id)).count();
+    let remaining = cluster.working_voters(live).filter(|id| stays(*id)).count();
     let all = voters().count();
-    if 2 * remaining > all || voters().all(|(id, _)| *id != node) {
+    if remaining >= cluster.majority() || voters().all(|(id, _)| *id != node) {
         return Ok(());
     }
     let cause =
         format!("the cluster would have no quorum without it: {remaining} of {all} voters would remain");
     Err(Reason::new(ApiErrorKind::Conflict, cause)
-        .hint("restore the other voters and end their maintenance first"))
+        .hint("restore the other voters and end their maintenance first; `ashlar status` names them"))
 }
 
 /// End the maintenance of a node

@@ -50,6 +50,21 @@ pub struct ClusterStatus {
     pub members: BTreeMap<NodeId, MemberStatus>,
 }
 
+impl ClusterStatus {
+    /// Returns the number of votes that a change needs.
+    #[must_use]
+    pub fn majority(&self) -> usize {
+        self.members.values().filter(|member| member.is_voter).count() / 2 + 1
+    }
+
+    /// Returns the voters that can be reached, and that can write their control state as far as `live` tells.
+    pub fn working_voters<'a>(&'a self, live: &'a Live) -> impl Iterator<Item = NodeId> + 'a {
+        let reachable =
+            self.members.iter().filter(|(_, member)| member.is_voter && member.unreachable.is_none());
+        reachable.map(|(node, _)| *node).filter(|node| !live.hung_stores.contains(node))
+    }
+}
+
 /// A member of the cluster, as one node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {

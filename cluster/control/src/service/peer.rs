@@ -401,6 +401,7 @@ impl<'a, E: Env> Peers<'a, E> {
                 live.io.retain(|volume, _| scope.has_volume(*volume));
                 live.warnings.extend(control.metrics().credentials().warnings());
                 live.warnings.extend(self.replica.store_warning());
+                live.hung_stores.extend(self.replica.is_store_hung().then(|| self.replica.id()));
                 live.impairments.extend(control.fitness().warning());
                 live.healing = self.healer.report();
                 Response::Live(Box::new(live))

@@ -190,6 +190,11 @@ impl<E: Env> Replica<E> {
         }
     }
 
+    /// Returns true if the disk of this node's data directory hangs.
+    pub fn is_store_hung(&self) -> bool {
+        matches!(self.member.status().store_delay, Some(StoreDelay::Hung(_)))
+    }
+
     /// Returns a warning if the disk of this node's data directory is slow, or hangs.
     pub fn store_warning(&self) -> Option<String> {
         let delay = self.member.status().store_delay?;

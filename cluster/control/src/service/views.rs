@@ -8,9 +8,9 @@ use super::revocation::stale_access_warning;
 use super::upgrade::version_warning;
 use super::{ClusterStatus, Live, LiveTarget};
 use crate::api::{
-    AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, DhchapView, HostView,
-    LoadView, MemberState, MemberView, NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView,
-    TargetView, VolumeLoadView, VolumeView,
+    AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, DhchapView, Health,
+    HostView, LoadView, MemberState, MemberView, NamespaceView, NodeView, Phase, ScrubView, SessionView,
+    StatusView, TargetView, VolumeLoadView, VolumeView,
 };
 use ashlar_state::{DeviceState, Host, Node, NodeLoad, State, Target, TlsPolicy, Volume};
 
@@ -274,6 +274,15 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
     let active_devices = || {
         state.devices().values().filter(|it| it.state == DeviceState::Active && !live.is_replaced(it.node))
     };
+    let (mut health, mut warnings) = (node_health(state, live), warnings(state, live));
+    // Such voters still renew leases and confirm reads, so nothing else shows it.
+    if !live.hung_stores.is_empty()
+        && cluster.is_some_and(|it| it.working_voters(live).count() < it.majority())
+    {
+        health = Health::Unavailable;
+        let warning = "too few voters can write their control state, so no command or failover can complete";
+        warnings.insert(0, warning.to_owned());
+    }
     StatusView {
         node: NodeView {
             id,
@@ -291,7 +300,7 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         leader: cluster.and_then(|cluster| cluster.leader).map(|leader| state.node_name(leader)),
         cluster_version: state.cluster_version(),
         nodes: member_views(state, cluster),
-        health: node_health(state, live),
+        health,
         counts: CountsView {
             volumes: state.visible_volume_count() as u64,
             snapshots: usage.snapshots as u64,
@@ -316,7 +325,7 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         scrub: live.storage.scrubs.values().copied().reduce(ScrubView::with_group),
         rebuild: None,
         single_points_of_failure: Vec::new(),
-        warnings: warnings(state, live),
+        warnings,
     }
 }
 

@@ -170,6 +170,7 @@ pub(super) fn node_health(state: &State, live: &Live) -> Health {
         Health::Unavailable
     } else if observed == Some(Health::Degraded)
         || !live.impairments.is_empty()
+        || !live.hung_stores.is_empty()
         || !storage.degraded.is_empty()
         || storage.is_incomplete
         || live.unknown.keys().any(|node| !live.is_replaced(*node))

@@ -108,16 +108,15 @@ fn exposures<'a>(state: &'a State, live: &Live) -> Vec<(&'a Name, Exposures)> {
 }
 
 /// Returns the roles that the cluster cannot lose, each with the nodes that have it.
-fn critical_roles(state: &State, cluster: Option<&ClusterStatus>) -> Vec<(String, Vec<NodeId>)> {
+fn critical_roles(state: &State, live: &Live, cluster: Option<&ClusterStatus>) -> Vec<(String, Vec<NodeId>)> {
     let members = || state.nodes().values().filter(|node| !node.removed).map(|node| node.node_id);
     if members().count() == 1 {
         return vec![("the only node".to_owned(), members().collect())];
     }
     let mut roles = Vec::new();
     if let Some(cluster) = cluster {
-        let voters = || cluster.members.iter().filter(|(_, member)| member.is_voter);
-        let up: Vec<_> = voters().filter(|(_, it)| it.unreachable.is_none()).map(|(node, _)| *node).collect();
-        if up.len() == voters().count() / 2 + 1 {
+        let up: Vec<_> = cluster.working_voters(live).collect();
+        if up.len() == cluster.majority() {
             roles.push(("a vote that the quorum needs".to_owned(), up));
         }
     }
@@ -153,7 +152,7 @@ pub fn single_points_of_failure(state: &State, live: &Live, cluster: Option<&Clu
     let line = |(subject, nodes): (String, Vec<NodeId>)| {
         format!("{}: {subject}", listing("node", nodes.into_iter().map(|node| state.node_name(node))))
     };
-    critical_roles(state, cluster).into_iter().chain(of_groups).map(line).collect()
+    critical_roles(state, live, cluster).into_iter().chain(of_groups).map(line).collect()
 }
 
 /// Returns the groups that the loss of `node` would make unavailable, and a sentence for each role that the
@@ -175,7 +174,7 @@ pub(in crate::service) fn consequences_of_loss(
         };
         Some(RiskView { group: name.to_string(), replicas_left, reason })
     };
-    let roles = critical_roles(state, cluster).into_iter().filter(|(_, nodes)| nodes.contains(&node));
+    let roles = critical_roles(state, live, cluster).into_iter().filter(|(_, nodes)| nodes.contains(&node));
     let roles = roles.map(|(role, _)| format!("the cluster would lose {role}"));
     (exposures(state, live).into_iter().filter_map(risk).collect(), roles.collect())
 }

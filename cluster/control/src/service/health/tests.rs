@@ -265,6 +265,19 @@ fn quorum_and_gateway_are_single_points_once_the_others_are_down() {
 }
 
 #[test]
+fn voter_with_a_hung_state_disk_does_not_count() {
+    let state = storage_cluster_of(3);
+    let members = [N1, N2, N3].map(|node| (node, MemberStatus { is_voter: true, unreachable: None })).into();
+    let cluster = ClusterStatus { leader: Some(N3), term: 1, commit_index: 1, applied_index: 1, members };
+    let mut live = Live { hung_stores: [N1].into(), ..Live::default() };
+    let lines = single_points_of_failure(&state, &live, Some(&cluster));
+    assert_eq!(lines, ["nodes n2, n3: a vote that the quorum needs"]);
+    assert_eq!(status_view(&state, &live, Some(&cluster), Phase::Ready).health, Health::Degraded);
+    live.hung_stores.insert(N2);
+    assert_eq!(status_view(&state, &live, Some(&cluster), Phase::Ready).health, Health::Unavailable);
+}
+
+#[test]
 fn deliberate_single_copies_are_summarized_and_ok() {
     let mut state = storage_cluster_of(3);
     for number in 0..200 {
