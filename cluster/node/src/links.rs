@@ -1,7 +1,14 @@
 //! Warnings about the links to other nodes.
 
+use std::collections::BTreeSet;
+
 use ashlar_peer::{BadLink, Routes, Symptom};
 use ashlar_state::{NodeId, State};
+
+/// Returns both ends of each faulty link from this node.
+pub(crate) fn bad_links(routes: &Routes, state: &State) -> BTreeSet<(NodeId, NodeId)> {
+    routes.bad_links().into_iter().map(|link| (state.local_node(), NodeId(link.peer.0))).collect()
+}
 
 /// Returns a warning for each faulty link from this node.
 pub(crate) fn warnings(routes: &Routes, state: &State) -> Vec<String> {

@@ -385,6 +385,7 @@ impl<P: Platform> Node<P> {
             nvme_listen,
             iscsi_listen,
             faults: self.volumes.faults(),
+            bad_links: crate::links::bad_links(&self.routes, state),
             impairments: crate::links::warnings(&self.routes, state),
             warnings: [self.exports.warnings(), self.monitor.warnings()].concat(),
             ..Live::default()

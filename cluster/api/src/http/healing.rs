@@ -19,6 +19,7 @@ use ashlar_control::api::{
 };
 use ashlar_control::service::{
     ClusterStatus, ControlHandle, Live, Scope, add_loss_to_plan, explanation_view, member_view, plan_view,
+    sole_relays,
 };
 use ashlar_state::{Action, ApiError, ApiErrorKind, Name, NodeId, Reason, Scenario, VolumeName};
 
@@ -134,13 +135,18 @@ async fn start_maintenance(
     change(&control, node, Action::SetMaintenance { node, until_ms: Some(now_ms() + duration_ms) }).await
 }
 
-/// Checks that a majority of the voters remains if `node` and all others in maintenance are stopped.
+/// Checks that a majority of the voters remains if `node` and all others in maintenance are stopped, and that
+/// the other nodes still reach each other.
 fn check_quorum_without(
     state: &ashlar_state::State,
     live: &Live,
     cluster: &ClusterStatus,
     node: NodeId,
 ) -> Result<(), Reason> {
+    if let Some(path) = sole_relays(state, live).get(&node) {
+        let reason = Reason::new(ApiErrorKind::Conflict, format!("it is {path}"));
+        return Err(reason.hint("repair the link between them first"));
+    }
     let voters = || cluster.members.iter().filter(|(_, member)| member.is_voter);
     let stays =
         |id: NodeId| id != node && state.nodes().get(&id).is_some_and(|it| it.maintenance_until_ms.is_none());
@@ -262,4 +268,25 @@ async fn explain(
     let volume = state.find_volume(&name).map_err(|reason| reason.into_error(what))?;
     let (live, cluster) = tokio::join!(report(&control, &state, Scope::Summary), cluster::status(&control));
     Ok(Json(explanation_view(&state, &live, cluster.as_ref(), volume)))
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_control::service::MemberStatus;
+    use ashlar_state::testing::{N1, N2, N3, storage_cluster_of};
+
+    use super::*;
+
+    #[test]
+    fn maintenance_is_refused_while_another_voter_works_only_partly() {
+        let members =
+            [N1, N2, N3].map(|node| (node, MemberStatus { is_voter: true, unreachable: None })).into();
+        let cluster = ClusterStatus { leader: Some(N3), term: 1, commit_index: 1, applied_index: 1, members };
+        let state = storage_cluster_of(3);
+        let allowed =
+            |live| [N1, N2, N3].map(|node| check_quorum_without(&state, &live, &cluster, node).is_ok());
+        assert_eq!(allowed(Live::default()), [true; 3]);
+        assert_eq!(allowed(Live { hung_stores: [N1].into(), ..Live::default() }), [true, false, false]);
+        assert_eq!(allowed(Live { bad_links: [(N2, N1)].into(), ..Live::default() }), [true, true, false]);
+    }
 }

@@ -186,6 +186,8 @@ pub struct Live {
     pub impairments: Vec<String>,
     /// Other warnings, one sentence each. They do not affect the health.
     pub warnings: Vec<String>,
+    /// The faulty links between nodes, each from the node that reports it to the other end.
+    pub bad_links: BTreeSet<(NodeId, NodeId)>,
     /// The nodes that cannot vote, because the disk with their control state hangs. Filled in by the control plane.
     pub hung_stores: BTreeSet<NodeId>,
     /// The leader's report, if it has answered. Filled in by the control plane.

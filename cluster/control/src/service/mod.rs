@@ -43,7 +43,7 @@ pub use erasure::check_conversion_space;
 pub use handle::{Applied, ClusterStatus, ControlHandle, MemberStatus};
 pub use healer::HealingReport;
 pub use healing_views::{add_loss_to_plan, explanation_view, healing_warnings, plan_view, rebuild_view};
-pub use health::{IoSymptom, single_points_of_failure};
+pub use health::{IoSymptom, single_points_of_failure, sole_relays};
 pub use metrics::ControlMetrics;
 pub use ownership::{Fitness, NodeLease, OwnershipChanges, OwnershipFeed};
 pub use peer::decode_peer_message;

@@ -17,7 +17,7 @@ pub(super) use self::dependencies::{dependency_warnings, weak_base_warning};
 use self::redundancy::Outage;
 pub(super) use self::redundancy::Redundancy;
 pub(super) use self::single_points::consequences_of_loss;
-pub use self::single_points::single_points_of_failure;
+pub use self::single_points::{single_points_of_failure, sole_relays};
 pub use self::symptoms::IoSymptom;
 use self::symptoms::{io_health, suspects};
 pub(super) use self::symptoms::{io_warning, io_warnings};

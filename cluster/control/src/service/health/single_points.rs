@@ -107,6 +107,22 @@ fn exposures<'a>(state: &'a State, live: &Live) -> Vec<(&'a Name, Exposures)> {
     own.iter().filter_map(with_dependencies).collect()
 }
 
+/// Returns the nodes that alone can relay the traffic of a faulty link, each with a description of one such link.
+/// Nodes in maintenance are no alternative.
+pub fn sole_relays(state: &State, live: &Live) -> BTreeMap<NodeId, String> {
+    let is_up = |node: NodeId| state.incarnation_of(node).is_some();
+    let is_bad = |a, b| a == b || live.bad_links.contains(&(a, b)) || live.bad_links.contains(&(b, a));
+    let sole_relay = |&(from, to): &(NodeId, NodeId)| {
+        let nodes =
+            state.nodes().values().filter(|it| is_up(it.node_id) && it.maintenance_until_ms.is_none());
+        let mut relays = nodes.map(|it| it.node_id).filter(|node| !is_bad(from, *node) && !is_bad(*node, to));
+        let relay = relays.next().filter(|_| relays.next().is_none())?;
+        let [from, to] = [from.min(to), from.max(to)].map(|node| state.node_name(node));
+        Some((relay, format!("the only path between nodes {from} and {to}")))
+    };
+    live.bad_links.iter().filter(|(from, to)| is_up(*from) && is_up(*to)).filter_map(sole_relay).collect()
+}
+
 /// Returns the roles that the cluster cannot lose, each with the nodes that have it.
 fn critical_roles(state: &State, live: &Live, cluster: Option<&ClusterStatus>) -> Vec<(String, Vec<NodeId>)> {
     let members = || state.nodes().values().filter(|node| !node.removed).map(|node| node.node_id);
@@ -120,6 +136,7 @@ fn critical_roles(state: &State, live: &Live, cluster: Option<&ClusterStatus>) -
             roles.push(("a vote that the quorum needs".to_owned(), up));
         }
     }
+    roles.extend(sole_relays(state, live).into_iter().map(|(node, path)| (path, vec![node])));
     let is_up = |node: &NodeId| state.incarnation_of(*node).is_some();
     let gateways: Vec<_> = state.gateways().map(|node| node.node_id).filter(is_up).collect();
     if gateways.len() == 1 {

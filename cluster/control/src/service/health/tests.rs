@@ -278,6 +278,14 @@ fn voter_with_a_hung_state_disk_does_not_count() {
 }
 
 #[test]
+fn only_relay_is_a_single_point() {
+    let live = Live { bad_links: [(N1, N2), (N2, N1)].into(), ..Live::default() };
+    let lines = |nodes| single_points_of_failure(&storage_cluster_of(nodes), &live, None);
+    assert_eq!(lines(3), ["node n3: the only path between nodes n1 and n2"]);
+    assert!(lines(4).is_empty());
+}
+
+#[test]
 fn deliberate_single_copies_are_summarized_and_ok() {
     let mut state = storage_cluster_of(3);
     for number in 0..200 {
