@@ -47,8 +47,8 @@ const MEMORY_TICKS: u32 = 60 * TICKS_PER_SECOND;
 const STRIKES_MAX: u32 = 3;
 const TIMEOUT_DOUBLINGS_MAX: u32 = 6;
 
-const CUT: &str = "most other nodes do not answer its large packets, although small ones pass; check the MTU and the error \
-     counters of its network interfaces and switch ports";
+const CUT: &str = "most other nodes do not answer its full-size probes; check the cables, the MTU and the error counters of \
+     its network interfaces and switch ports";
 
 /// The ticks in which a reactor has not answered.
 #[derive(Clone, Copy, Default)]
