@@ -58,6 +58,8 @@ pub(crate) struct SharedGroups<P: Platform> {
     paths_changed: WaitList,
     /// Set when stalled groups cannot be handed over, until the next decision on a resignation.
     are_handovers_blocked: Cell<bool>,
+    /// True if the latest poll has found a group that is stuck, or that is not open yet.
+    has_stalled_io: Cell<bool>,
     planted: Planted,
 }
 
@@ -71,7 +73,7 @@ impl<P: Platform> SharedGroups<P> {
         planted: Planted,
     ) -> Rc<Self> {
         let host = Rc::new(Host::new(env, control, reactors, storage, volumes));
-        let (tasks, is_started, have_paths_changed, paths_changed, are_handovers_blocked) =
+        let (tasks, is_started, have_paths_changed, paths_changed, are_handovers_blocked, has_stalled_io) =
             Default::default();
         Rc::new(Self {
             host,
@@ -80,6 +82,7 @@ impl<P: Platform> SharedGroups<P> {
             have_paths_changed,
             paths_changed,
             are_handovers_blocked,
+            has_stalled_io,
             planted,
         })
     }

@@ -29,6 +29,11 @@ const TIMEOUT_TICKS: u32 = 10;
 const CUT_TICKS: u32 = 4 * TICKS_PER_SECOND;
 const CUT_TIMEOUT_TICKS: u32 = 6 * TICKS_PER_SECOND;
 
+/// The same for the ticks with stalled I/O and slow paths. Each other tick cancels one, because a link that limits its
+/// rate by dropping packets is fast now and then.
+const SLOW_TICKS: u32 = 6 * TICKS_PER_SECOND;
+const SLOW_TIMEOUT_TICKS: u32 = 8 * TICKS_PER_SECOND;
+
 /// How long another node may take to confirm its fitness.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -49,6 +54,9 @@ const TIMEOUT_DOUBLINGS_MAX: u32 = 6;
 
 const CUT: &str = "most other nodes do not answer its full-size probes; check the cables, the MTU and the error counters of \
      its network interfaces and switch ports";
+
+const SLOW: &str = "its I/O stalls, and its links to most other nodes are very slow; check its network interfaces and \
+     switch ports for errors, congestion and rate limits";
 
 /// The ticks in which a reactor has not answered.
 #[derive(Clone, Copy, Default)]
@@ -116,7 +124,7 @@ impl<P: Platform> SharedGroups<P> {
         let mut pings = vec![(None, Silence::default()); reactors.count().into()];
         // The ticks until the next decision, after one against a resignation.
         let mut cooldown = 0_u32;
-        let mut cut_ticks = 0_u32;
+        let (mut cut_ticks, mut slow_ticks) = (0_u32, 0_u32);
         loop {
             // A single node has no successor, and should not wake up while it is idle.
             if !has_peers(&control.state()) {
@@ -133,21 +141,35 @@ impl<P: Platform> SharedGroups<P> {
             let silent = pings.iter().map(|(_, silence)| silence.recent_ticks).zip(0_u16..);
             let (silent_ticks, reactor) = silent.max().unwrap_or_default();
             let is_hung = pings.iter().any(|(_, silence)| silence.consecutive_ticks >= HUNG_TICKS);
-            cut_ticks = if is_cut_off(&control.state(), &routes) { cut_ticks.saturating_add(1) } else { 0 };
-            let problem = match silent_ticks >= HUNG_TICKS {
-                true => Some(format!("reactor {reactor} hangs; restart the node if that lasts")),
-                false => (cut_ticks >= CUT_TICKS).then(|| CUT.to_owned()),
+            let state = control.state();
+            // Operations that never arrive, and replies that never leave, do not look stuck to their owner.
+            let is_cut_off = holds_for_most_peers(&state, |peer| routes.has_no_path(peer));
+            cut_ticks = if is_cut_off { cut_ticks.saturating_add(1) } else { 0 };
+            let are_links_slow = holds_for_most_peers(&state, |peer| routes.is_slow(peer));
+            slow_ticks = match are_links_slow && self.has_stalled_io.get() {
+                true => (slow_ticks + 1).min(SLOW_TIMEOUT_TICKS),
+                false => slow_ticks.saturating_sub(1),
             };
+            let problem = if silent_ticks >= HUNG_TICKS {
+                Some(format!("reactor {reactor} hangs; restart the node if that lasts"))
+            } else if cut_ticks >= CUT_TICKS {
+                Some(CUT.to_owned())
+            } else {
+                (slow_ticks >= SLOW_TICKS).then(|| SLOW.to_owned())
+            };
+            let may_be_links = silent_ticks < HUNG_TICKS || cut_ticks >= CUT_TICKS;
 
             let is_blocked = self.are_handovers_blocked.take();
             cooldown = cooldown.saturating_sub(1);
-            let is_due = silent_ticks >= standing.timeout_ticks() || cut_ticks >= CUT_TIMEOUT_TICKS;
+            let is_due = silent_ticks >= standing.timeout_ticks()
+                || cut_ticks >= CUT_TIMEOUT_TICKS
+                || slow_ticks >= SLOW_TIMEOUT_TICKS;
             if standing.has_resigned {
-                let state = control.state();
                 let has_lease = state.incarnation_of(state.local_node()).is_some();
-                standing.wait(problem.is_some(), has_lease, || is_needed(&state, &live_peers(&state)));
+                let is_needed = || is_needed(&state, &live_peers(&state));
+                standing.wait(problem.is_some() || (are_links_slow && !is_needed()), has_lease, is_needed);
             } else if (is_blocked || (is_due && cooldown == 0))
-                && self.are_others_better_placed(&mut cooldown, silent_ticks < HUNG_TICKS).await
+                && self.are_others_better_placed(&mut cooldown, may_be_links).await
             {
                 let cause = problem.as_deref().unwrap_or("its stalled groups cannot be handed over");
                 tracing::error!("the node gives up its lease: {cause}");
@@ -176,12 +198,10 @@ impl<P: Platform> SharedGroups<P> {
     }
 }
 
-/// Returns true if full-size packets reach only a minority of the live nodes. Operations that never arrive, and replies
-/// that never leave, do not look stuck to their owner.
-fn is_cut_off(state: &State, routes: &Routes) -> bool {
+/// Returns true if the other live nodes for which `condition` holds are a majority of all live nodes.
+fn holds_for_most_peers(state: &State, condition: impl Fn(ashlar_peer::NodeId) -> bool) -> bool {
     let peers = live_peers(state);
-    let unreachable = peers.iter().filter(|node| routes.has_no_path(ashlar_peer::NodeId(node.0))).count();
-    2 * unreachable > peers.len() + 1
+    2 * peers.iter().filter(|node| condition(ashlar_peer::NodeId(node.0))).count() > peers.len() + 1
 }
 
 /// Returns the other nodes that have an incarnation.

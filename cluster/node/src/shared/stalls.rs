@@ -176,12 +176,15 @@ impl<P: Platform> SharedGroups<P> {
                 history.insert(id, Handovers { count, last: now, checkpoint: checkpoint_of(&state, id) });
                 blocked_polls = 0;
             }
+            self.has_stalled_io.set(false);
             // Without a lease, no I/O is expected to complete.
             if !self.host.may_reassign() {
                 (streaks, blocked_polls) = (Streaks::default(), 0);
                 continue;
             }
             streaks.update(&state, progress);
+            let is_opening = self.tasks.borrow().values().any(|task| task.attempts(&self.host).is_some());
+            self.has_stalled_io.set(is_opening || streaks.0.values().any(|streak| streak.idle == 0));
             let handovers = |id: GroupId| history.get(&id).map_or(0, |it| it.count);
             let stalled = self.stalled_groups(&state, &streaks, handovers);
 

@@ -165,7 +165,10 @@ impl<E: Env> Watcher<E> {
                 Ok(probe) => self.await_suspicion(&probe).await,
                 Err(winner) => return winner,
             }
-            self.shared.config.routes.update(self.peer, |entry| entry.is_working = false);
+            self.shared
+                .config
+                .routes
+                .update(self.peer, |entry| (entry.is_working, entry.is_slow) = (false, true));
         }
     }
 
@@ -201,7 +204,7 @@ impl<E: Env> Watcher<E> {
             stalls = if !is_fast && symptom.get() > Symptom::Silent { stalls + 1 } else { 0 };
             let needed = if probe.is_some() { SLOW_CONFIRMATIONS } else { CONFIRMATIONS };
             self.shared.config.routes.update(self.peer, |entry| {
-                entry.is_working = probe.is_some();
+                (entry.is_working, entry.is_slow) = (probe.is_some(), !is_fast);
                 entry.has_no_path &= probe.is_none();
                 if relay.is_none() {
                     entry.symptom = (stalls >= needed).then(|| symptom.get());

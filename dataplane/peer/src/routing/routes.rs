@@ -61,6 +61,8 @@ pub(super) struct Entry {
     pub is_working: bool,
     /// True if every other path has failed since then too.
     pub has_no_path: bool,
+    /// True from a late probe along `route` until a trial is fast.
+    pub is_slow: bool,
     /// The fault of the direct link.
     pub symptom: Option<Symptom>,
 }
@@ -94,6 +96,12 @@ impl Routes {
     #[must_use]
     pub fn has_no_path(&self, peer: NodeId) -> bool {
         self.entries().get(&peer).is_some_and(|entry| entry.has_no_path)
+    }
+
+    /// Returns true if the path to `peer` carries less than about 1 MB/s right now, or nothing. Load has that effect too.
+    #[must_use]
+    pub fn is_slow(&self, peer: NodeId) -> bool {
+        self.entries().get(&peer).is_some_and(|entry| entry.is_slow)
     }
 
     fn entries(&self) -> MutexGuard<'_, BTreeMap<NodeId, Entry>> {

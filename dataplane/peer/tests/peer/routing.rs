@@ -241,6 +241,9 @@ fn a_slow_link_without_a_relay_is_reported() {
         mesh.cluster.control.set_link_fault(from, to, Some(LinkFault::Crawls { bytes_per_second: 400_000 }));
         let expected = [BadLink { peer: NodeId(1), symptom: Symptom::Slow, relay: None }];
         eventually(&env, ms(30_000), "the report", || mesh.routes[0].bad_links() == expected).await;
+        assert!(mesh.routes[0].is_slow(NodeId(1)) && !mesh.routes[0].has_no_path(NodeId(1)));
+        mesh.cluster.control.heal_network();
+        eventually(&env, ms(3_000), "the repair", || !mesh.routes[0].is_slow(NodeId(1))).await;
     });
 }
 

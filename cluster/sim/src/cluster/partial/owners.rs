@@ -85,7 +85,7 @@ impl Script {
     }
 
     /// Writes through `gateway` until a write succeeds, reconnecting after each error.
-    async fn write_eventually(&self, gateway: &Machine) {
+    pub(super) async fn write_eventually(&self, gateway: &Machine) {
         let host = self.host().await;
         while self.link(&host, gateway).await.write(0).await.is_err() {
             self.bed.sleep(Duration::from_millis(100)).await;
@@ -138,6 +138,25 @@ pub fn hung_owner_without_a_replica(test: &str, seed: u64) -> Measured {
         let began = bed.now();
         (0..owner.plan.reactors).for_each(|reactor| bed.control.set_reactor_hung(owner.id, reactor, true));
         bed.in_time("writing", script.write_eventually(&replicas[1])).await;
+        bed.now().since(began)
+    })
+}
+
+/// Hangs the reactors of an owner that cannot ask the others about their fitness, because its large packets are lost.
+/// Measures the time until a write succeeds.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn hung_owner_with_bad_links(test: &str, seed: u64) -> Measured {
+    run(test, seed, 3, Planted::default(), async move |script| {
+        let (bed, owner) = (&script.bed, script.arrange(Victim::Owner).await);
+        let leader = bed.leader().await.expect("a healthy cluster has a leader");
+        let third = script.all_but(&[Rc::clone(&owner), Rc::clone(&leader)]).remove(0);
+        let (_disruption, began) = (bed.disrupt(), bed.now());
+        (0..owner.plan.reactors).for_each(|reactor| bed.control.set_reactor_hung(owner.id, reactor, true));
+        bed.control.set_partition(owner.id, third.id, true);
+        bed.control.set_link_fault(leader.id, owner.id, Some(LinkFault::DropsAbove { bytes: 600 }));
+        bed.in_time("writing", script.write_eventually(&third)).await;
         bed.now().since(began)
     })
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use ashlar_config::Bytes;
 use ashlar_sim::conformance::within;
-use ashlar_sim::{Crash, Failure, Report};
+use ashlar_sim::{Crash, Failure, LinkFault, Report};
 use ashlar_state::NodeRole;
-use futures_lite::future::zip;
+use futures_lite::future::{or, zip};
 
 use crate::cluster::directed::{Loss, Measured, Script, run, run_adjusted};
 use crate::host::Tolerance;
@@ -160,6 +160,38 @@ pub fn stand_in_for_a_hung_node(test: &str, seed: u64) -> Measured {
             script.bed.sleep(Duration::from_secs(3)).await;
         };
         probes.during(outage).await
+    })
+}
+
+/// Stalls the large packets on all links of an owner, with short breaks, as a rate limit that drops packets does. No
+/// stand-in can help it. Measures the time until it has resigned and a write has succeeded.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn owner_with_slow_links(test: &str, seed: u64) -> Measured {
+    run_adjusted(test, seed, 3, Planted::default(), two_replicas, async move |script| {
+        let (bed, [owner, replica, third]) = (&script.bed, script.roles());
+        let node = owner.state().expect("the node is up").local_node();
+        script.tolerate_errors();
+        let (_disruption, began) = (bed.disrupt(), bed.now());
+        let limit = async {
+            loop {
+                for (fault, time_ms) in [(Some(LinkFault::DropsAbove { bytes: 600 }), 3_500), (None, 500)] {
+                    for other in [&replica, &third] {
+                        bed.control.set_link_fault(owner.id, other.id, fault);
+                        bed.control.set_link_fault(other.id, owner.id, fault);
+                    }
+                    bed.sleep(Duration::from_millis(time_ms)).await;
+                }
+            }
+        };
+        let resumed = async {
+            let has_resigned = || third.state().is_some_and(|it| it.incarnation_of(node).is_none());
+            or(bed.wait_until(has_resigned), script.load(&owner, &Cell::new(false))).await;
+            script.write_eventually(&third).await;
+        };
+        bed.in_time("resuming", or(resumed, limit)).await;
+        bed.now().since(began)
     })
 }
 

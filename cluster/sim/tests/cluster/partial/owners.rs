@@ -27,6 +27,11 @@ fn a_hung_owner_resigns_in_favour_of_a_stand_in() {
 }
 
 #[test]
+fn a_hung_owner_resigns_despite_bad_links() {
+    assert_within(RESUMPTION_MAX, 2, |seed| owners::hung_owner_with_bad_links("despite_bad_links", seed));
+}
+
+#[test]
 fn nodes_that_stall_together_keep_their_leases() {
     crate::run_seeds(1, &[], |seed| {
         Ok(owners::all_reactors_stall("nodes_that_stall_together_keep_their_leases", seed)?.0)

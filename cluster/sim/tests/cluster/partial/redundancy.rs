@@ -40,6 +40,11 @@ fn a_stand_in_replaces_one_of_two_lost_nodes() {
 }
 
 #[test]
+fn an_owner_with_only_slow_links_resigns() {
+    assert_within(Duration::from_secs(45), |seed| scripts::owner_with_slow_links("only_slow_links", seed));
+}
+
+#[test]
 fn a_node_that_returns_soon_gets_its_replica_back() {
     run_seeds(1, &[], |seed| Ok(scripts::short_outage("returns_soon", seed)?.0));
 }
