@@ -390,6 +390,7 @@ impl<P: Platform> Node<P> {
             warnings: [self.exports.warnings(), self.monitor.warnings()].concat(),
             ..Live::default()
         };
+        live.impairments.extend(self.exports.isolation_warning());
         let reports = match reports {
             Ok(reports) => reports,
             Err(cause) => return Live { unknown: [(state.local_node(), cause)].into(), ..live },

@@ -320,11 +320,14 @@ impl<P: Platform> Exports<P> {
         self.portals.borrow().iter().map(|portal| portal.tag).collect()
     }
 
-    /// Returns a warning for each configured address at which the node does not listen yet, and one if the
-    /// node is isolated.
+    /// Returns a warning for each configured address at which the node does not listen yet.
     pub fn warnings(&self) -> Vec<String> {
-        let isolated = self.is_isolated.get().then(|| isolation::WARNING.to_owned());
-        self.pending.borrow().iter().map(PendingAddress::warning).chain(isolated).collect()
+        self.pending.borrow().iter().map(PendingAddress::warning).collect()
+    }
+
+    /// Returns a warning if the node is isolated.
+    pub fn isolation_warning(&self) -> Option<String> {
+        self.is_isolated.get().then(|| isolation::WARNING.to_owned())
     }
 }
 
