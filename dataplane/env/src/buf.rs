@@ -133,6 +133,8 @@ struct Class {
     /// Chunks that may still be borrowed or allocated on the heap. 0 for a slab pool, unless chunks were
     /// leaked.
     unallocated: AtomicUsize,
+    /// The number of chunks, free or not.
+    limit: usize,
 }
 
 /// The memory of one buffer.
@@ -219,11 +221,6 @@ impl Class {
     fn len(&self) -> usize {
         self.free.lock().map_or(0, |free| free.len()) + self.returned.len()
     }
-
-    /// Returns the class's chunk limit, at least 1.
-    fn limit(&self) -> usize {
-        self.returned.capacity()
-    }
 }
 
 impl Pool {
@@ -279,8 +276,12 @@ impl Pool {
 
     /// Registers `waker` to be woken when a buffer of this class or larger may be available for `owner`.
     fn register_waiter(&self, owner: BufOwner, class: usize, waker: &Waker) {
-        let limit = self.classes[class].limit();
-        match self.account(owner).filter(|(all, account)| all.is_near_quota(*account, class, limit)) {
+        // A larger buffer would do as well.
+        let is_near_quotas = |(all, account): &(&Accounts, usize)| {
+            let mut classes = self.classes.iter().enumerate().skip(class);
+            classes.all(|(at, class)| all.is_near_quota(*account, at, class.limit))
+        };
+        match self.account(owner).filter(is_near_quotas) {
             Some((accounts, account)) => {
                 self.waiting_for_own.add(waker);
                 accounts.wait(account);
@@ -354,6 +355,7 @@ impl BufPool {
             free: Mutex::new(Vec::with_capacity(if on_demand { 0 } else { limit })),
             returned: ArrayQueue::new(limit.max(1)),
             unallocated: AtomicUsize::new(if on_demand { limit } else { 0 }),
+            limit,
         });
         let (waiting, waiting_for_own) = Default::default();
         let inner = Pool { classes, parent, accounts: OnceLock::new(), waiting, waiting_for_own };

@@ -244,6 +244,17 @@ mod tests {
     }
 
     #[test]
+    fn a_host_at_its_quota_of_one_size_is_woken_by_a_larger_buffer() {
+        let pool = BufPool::on_heap(PoolPlan { limits: [1, 1, 0, 0, 0] });
+        let [_own, larger] = [1, 2].map(|last| pool.try_alloc_for(host(last), 1).unwrap());
+        let wakes = Arc::new(Wakes::default());
+        let mut more = pin!(pool.for_owner(host(1)).alloc(1));
+        assert!(more.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&wakes)))).is_pending());
+        drop(larger);
+        assert_eq!(wakes.0.load(Ordering::Relaxed), 1);
+    }
+
+    #[test]
     fn hosts_in_one_network_have_different_owners() {
         let at = |text: &str| BufOwner::for_address(text.parse().unwrap());
         assert_eq!(at("192.0.2.1"), at("::ffff:192.0.2.1"));
