@@ -86,6 +86,9 @@ use table::{Allocation, Table};
 /// Timeout for creating a chunk, after which new chunks are placed on other devices.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The duration of a creation from which any other device is preferred. It is less than a lane waits for a replica.
+const CREATION_LAG: Duration = Duration::from_millis(500);
+
 /// A chunk store on a disk. Clones refer to the same store.
 pub struct ChunkStore<E, D> {
     inner: Rc<Inner<E, D>>,
@@ -235,6 +238,12 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         !self.inner.table.borrow().creating.is_empty()
     }
 
+    /// Returns true if a chunk creation in flight has taken longer than [`CREATION_LAG`].
+    pub(crate) fn is_lagging(&self) -> bool {
+        let table = self.inner.table.borrow();
+        table.creating.values().any(|(_, began)| self.inner.env.now().since(*began) >= CREATION_LAG)
+    }
+
     /// Returns true if a chunk creation in flight has timed out, which suggests that the device hangs.
     pub(crate) fn is_unresponsive(&self) -> bool {
         self.inner.timed_out_creations.get() > 0
@@ -366,7 +375,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         if table.chunks.contains_key(&label.id) || table.creating.contains_key(&label.id) {
             return Err(StoreError::Exists);
         }
-        table.creating.insert(label.id, label.epoch);
+        table.creating.insert(label.id, (label.epoch, self.inner.env.now()));
         Ok(())
     }
 }

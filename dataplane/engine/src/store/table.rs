@@ -4,6 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::rc::Rc;
 
+use ashlar_env::Instant;
+
 use super::chunk::ChunkEntry;
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 
@@ -20,7 +22,7 @@ pub(crate) enum Allocation {
 pub(crate) struct Table {
     pub chunks: BTreeMap<ChunkId, Rc<ChunkEntry>>,
     /// Chunks whose first header is being written, or that wait for a slot.
-    pub creating: BTreeMap<ChunkId, Epoch>,
+    pub creating: BTreeMap<ChunkId, (Epoch, Instant)>,
     pub free: BinaryHeap<Reverse<u32>>,
     /// Free slots that were not discarded. They are allocated first, most recently freed first.
     pub undiscarded: Vec<u32>,
@@ -61,7 +63,7 @@ impl Table {
     /// Returns true if a writer with an epoch below `epoch` is creating a chunk of lane `key`.
     pub fn is_creating(&self, key: LaneKey, epoch: Epoch) -> bool {
         let mut creating = self.creating.range(first_of(key)..).take_while(|(id, _)| id.lane.key == key);
-        creating.any(|(_, &writer)| writer < epoch)
+        creating.any(|(_, &(writer, _))| writer < epoch)
     }
 }
 

@@ -606,7 +606,12 @@ impl<E: Env, D: Disk> Inner<E, D> {
             let is_usable = member.is_open() && !hint.avoid.contains(&device);
             let has_slot = for_chunk > 0 && (from_reserve || self.can_spare(device));
             let free = FreeSlots { for_hosts, for_chunk };
-            (is_usable && has_slot).then(|| Candidate { device, free, is_busy: store.is_creating() })
+            (is_usable && has_slot).then(|| Candidate {
+                device,
+                free,
+                is_busy: store.is_creating(),
+                is_lagging: store.is_lagging(),
+            })
         };
         let candidates: Vec<_> = self.members.borrow().iter().filter_map(candidate).collect();
         let mut excluded = self.siblings(id);

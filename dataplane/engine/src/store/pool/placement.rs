@@ -31,6 +31,8 @@ pub(super) struct Candidate {
     /// True while the device is creating another chunk. It may be hanging, so idle devices are preferred: a
     /// segment whose other replicas timed out on a device must not have its only replica there.
     pub is_busy: bool,
+    /// True if that has lasted long. It tells a device that hangs from one that is busy for a moment.
+    pub is_lagging: bool,
 }
 
 /// An open chunk of a lane's log.
@@ -86,7 +88,8 @@ impl Request<'_> {
 pub(super) fn choose(request: &Request<'_>, candidates: &[Candidate]) -> Option<Uuid> {
     let allowed = candidates.iter().filter(|candidate| request.allows(candidate.device));
     // Reversed, so that the first of equal devices wins.
-    let best = allowed.rev().max_by_key(|candidate| (!candidate.is_busy, candidate.free))?;
+    let best =
+        allowed.rev().max_by_key(|candidate| (!candidate.is_lagging, !candidate.is_busy, candidate.free))?;
     let current = request.current(request.replica, candidates);
     let Some(current) = current.filter(|current| request.allows(current.device)) else {
         return Some(best.device);
@@ -113,6 +116,7 @@ mod tests {
             device: Uuid::from_u128(at as u128),
             free: FreeSlots { for_hosts: slots, for_chunk: slots },
             is_busy: false,
+            is_lagging: false,
         };
         free.iter().enumerate().filter(|(_, slots)| **slots > 0).map(candidate).collect()
     }
