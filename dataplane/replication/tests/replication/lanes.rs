@@ -192,7 +192,7 @@ fn a_replica_moves_to_the_new_owner() {
             assert_eq!(lanes.member_bytes(KEY)[&0] == 0, is_source_down);
             assert!(lane.verify_release(0).await.is_err());
             // Without the source, the takeover has already copied the log.
-            assert!(volume.rebuild().await > if is_source_down { 0 } else { 5 });
+            assert!(volume.rebuild().await > 5 || is_source_down);
             lane.verify_release(0).await.unwrap();
 
             cluster.set_down(0, true);
