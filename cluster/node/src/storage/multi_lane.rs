@@ -3,6 +3,8 @@
 //! Each runs as a task on the reactor of the group's first lane. It therefore always resumes the writers that
 //! it has paused, even if the caller is dropped, and a busy control reactor does not prolong the pause.
 
+use std::time::Duration;
+
 use ashlar_engine::ids::{LaneKey, SnapshotNumber};
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::lane::multi_lane::{self, GroupMember, RestoreError};
@@ -70,8 +72,8 @@ impl<P: Platform> Member<P> {
 }
 
 impl<P: Platform> GroupMember for Member<P> {
-    async fn pause(&self) -> Result<SnapshotNumber, LaneError> {
-        self.call(async |lane| GroupMember::pause(lane).await).await
+    async fn pause(&self, timeout: Duration) -> Result<Option<SnapshotNumber>, LaneError> {
+        self.call(async move |lane| GroupMember::pause(lane, timeout).await).await
     }
 
     async fn resume(&self) {

@@ -5,9 +5,11 @@ use std::cell::Cell;
 use ashlar_env::sync::WaitList;
 
 /// Writers hold the lock in shared mode. A pending exclusive request blocks new ones, so it cannot starve.
+/// The writers that it has blocked go before the next one, so they cannot starve either.
 #[derive(Default)]
 pub struct RwLock {
     shared_count: Cell<usize>,
+    blocked_count: Cell<usize>,
     is_exclusive: Cell<bool>,
     changed: WaitList,
 }
@@ -18,10 +20,15 @@ pub struct SharedGuard<'a>(&'a RwLock);
 /// The exclusive guard.
 pub struct ExclusiveGuard<'a>(&'a RwLock);
 
+/// Counts a writer while it waits for shared access.
+struct Blocked<'a>(&'a RwLock);
+
 impl RwLock {
     /// Acquires shared access, waiting while the lock is held or requested exclusively.
     pub async fn shared(&self) -> SharedGuard<'_> {
         if self.is_exclusive.get() {
+            self.blocked_count.set(self.blocked_count.get() + 1);
+            let _blocked = Blocked(self);
             self.changed.wait_until(|| !self.is_exclusive.get()).await;
         }
         self.shared_count.set(self.shared_count.get() + 1);
@@ -35,7 +42,7 @@ impl RwLock {
 
     /// Acquires exclusive access: blocks new shared guards and waits until all shared guards are dropped.
     pub async fn exclusive(&self) -> ExclusiveGuard<'_> {
-        self.changed.wait_until(|| !self.is_exclusive.get()).await;
+        self.changed.wait_until(|| !self.is_exclusive.get() && self.blocked_count.get() == 0).await;
         self.is_exclusive.set(true);
         let exclusive = ExclusiveGuard(self);
         self.changed.wait_until(|| self.shared_count.get() == 0).await;
@@ -63,6 +70,15 @@ impl Drop for SharedGuard<'_> {
         self.0.shared_count.set(self.0.shared_count.get().checked_sub(1).expect("each guard is counted"));
         // An exclusive request may wait although the flag is clear: abandoning a lane unlocks it by force.
         if self.0.shared_count.get() == 0 {
+            self.0.changed.notify();
+        }
+    }
+}
+
+impl Drop for Blocked<'_> {
+    fn drop(&mut self) {
+        self.0.blocked_count.set(self.0.blocked_count.get() - 1);
+        if self.0.blocked_count.get() == 0 {
             self.0.changed.notify();
         }
     }

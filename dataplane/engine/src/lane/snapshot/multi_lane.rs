@@ -16,6 +16,7 @@
 //! Writers stay paused until all lanes are restored, so restoring a lane twice is harmless.
 
 use std::future::Future;
+use std::time::Duration;
 
 use ashlar_env::Env;
 use ashlar_env::join::join;
@@ -24,12 +25,16 @@ use crate::chunks::Chunks;
 use crate::format::control::Control;
 use crate::ids::SnapshotNumber;
 use crate::lane::{Lane, LaneError};
+use crate::timeout::with_deadline;
+
+/// The time for which the first attempt to pause a lane waits for its writes in flight.
+const DRAIN_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
 /// A lane of a group, on this reactor or another.
 pub trait GroupMember {
     /// Blocks new writes until [`Self::resume`] and drains those in flight. Returns the lowest available
-    /// snapshot number.
-    fn pause(&self) -> impl Future<Output = Result<SnapshotNumber, LaneError>>;
+    /// snapshot number, or `None` without blocking further writes if the drain takes longer than `timeout`.
+    fn pause(&self, timeout: Duration) -> impl Future<Output = Result<Option<SnapshotNumber>, LaneError>>;
 
     /// Resumes writes.
     fn resume(&self) -> impl Future<Output = ()>;
@@ -79,19 +84,35 @@ where
 }
 
 /// Pauses all lanes or none. Returns the lowest snapshot number that is available in all of them.
+///
+/// A lane that waits for a hung device must not hold back the writes of the others, which may have to wait for
+/// that device themselves afterwards. The timeout grows, so that slow lanes are paused eventually.
 async fn pause<M: GroupMember>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
+    let mut timeout = DRAIN_TIMEOUT_MIN;
+    loop {
+        if let Some(number) = try_pause(lanes, timeout).await? {
+            return Ok(number);
+        }
+        timeout += timeout / 8;
+    }
+}
+
+async fn try_pause<M: GroupMember>(
+    lanes: &[M],
+    timeout: Duration,
+) -> Result<Option<SnapshotNumber>, LaneError> {
     // Pause sequentially, so that a failure leaves a known set of lanes to resume.
     let mut number = SnapshotNumber::NONE;
     for (at, lane) in lanes.iter().enumerate() {
-        match lane.pause().await {
-            Ok(next) => number = number.max(next),
-            Err(error) => {
+        match lane.pause(timeout).await {
+            Ok(Some(next)) => number = number.max(next),
+            not_paused => {
                 resume(&lanes[..at]).await;
-                return Err(error);
+                return not_paused;
             }
         }
     }
-    Ok(number)
+    Ok(Some(number))
 }
 
 async fn resume<M: GroupMember>(lanes: &[M]) {
@@ -163,13 +184,16 @@ pub async fn finish<M: GroupMember>(lanes: &[M]) -> Result<(), RestoreError> {
 }
 
 impl<E: Env, C: Chunks> GroupMember for Lane<E, C> {
-    async fn pause(&self) -> Result<SnapshotNumber, LaneError> {
+    async fn pause(&self, timeout: Duration) -> Result<Option<SnapshotNumber>, LaneError> {
         self.0.check()?;
-        let exclusive = self.0.write_lock.exclusive().await;
+        let deadline = self.0.env.sleep_until(self.0.env.now().plus(timeout));
+        let exclusive = with_deadline(deadline, self.0.write_lock.exclusive()).await;
         // Nothing resumes a lane that was closed during the wait.
         self.0.check()?;
-        exclusive.keep_locked();
-        Ok(self.next_snapshot())
+        Ok(exclusive.map(|exclusive| {
+            exclusive.keep_locked();
+            self.next_snapshot()
+        }))
     }
 
     async fn resume(&self) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::multi_lane::{self, RestoreError};
 use ashlar_engine::lane::{LaneError, VolumeNumber};
-use ashlar_env::{Clock, Rng};
+use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::faulty_disk::InjectedFault;
@@ -105,6 +105,31 @@ fn multi_lane_snapshot_is_consistent() {
             }
         });
     }
+}
+
+#[test]
+fn a_snapshot_that_waits_for_a_hung_lane_does_not_stall_the_others() {
+    simulate(0, async |world: World, env: SimEnv| {
+        let hung = World::new(&world.control, world.config, DiskGeometry::of_bytes(201 << 16));
+        let lanes = [create(&world).await.remove(0), create(&hung).await.remove(1)];
+        world.control.set_disk_hung(hung.disks[0], true);
+        let stuck = lanes[1].clone();
+        env.spawn(async move { write(&stuck, 1, 0, 512, 1).await });
+        env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+        let taken = Rc::new(Cell::new(false));
+        let (all, is_taken) = (lanes.clone(), Rc::clone(&taken));
+        env.spawn(async move { is_taken.set(multi_lane::snapshot(&all).await.is_ok()) });
+        env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+
+        let start = env.now();
+        write(&lanes[0], 1, 0, 512, 2).await;
+        assert!(env.now().since(start) < Duration::from_millis(300));
+        assert!(!taken.get());
+
+        world.control.set_disk_hung(hung.disks[0], false);
+        env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
+        assert!(taken.get());
+    });
 }
 
 /// The outcome of restoring all lanes from pattern 2 to pattern 1.
