@@ -24,7 +24,7 @@ pub struct Limits {
     /// Whether logins may negotiate immediate and unsolicited data. These save a round trip per write, but
     /// backpressure cannot delay them: a command whose data find no buffer ends with BUSY.
     pub unsolicited_data: bool,
-    /// Maximum buffers per reactor and size class for the first bursts of writes that wait for an R2T.
+    /// Maximum buffers per reactor and size class for the first bursts of writes that are dormant or wait for an R2T.
     pub first_bursts_max: usize,
 }
 
@@ -45,7 +45,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Returns the plan of a reactor's pool for the first bursts of writes that wait for an R2T.
+    /// Returns the plan of a reactor's pool for the first bursts of writes that are dormant or wait for an R2T.
     #[must_use]
     pub fn first_burst_plan(&self) -> PoolPlan {
         let is_needed = |bytes| bytes <= FIRST_BURST_BYTES_MAX as usize;

@@ -154,9 +154,11 @@ impl<V: Volume> Commands<V> {
         link: &mut ConnectionContext<'_, '_, '_, F>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
-        let first = link.session.request(id).attribute == Attribute::HeadOfQueue;
-        let next =
-            first || self.deferred.is_empty() && link.session.is_enabled(id, link.session.task_order());
+        let request = link.session.request(id);
+        let first = request.attribute == Attribute::HeadOfQueue;
+        // A write must not hold its buffers behind deferred reads, because the executing ones may wait for those.
+        let is_its_turn = self.deferred.is_empty() || request.in_bytes == 0;
+        let next = first || is_its_turn && link.session.is_enabled(id, link.session.task_order());
         if next && self.fits_read_budget(id, link.session) {
             self.start(id, data, link, execute);
         } else if first {

@@ -64,15 +64,17 @@ impl Session {
     fn allocate_first_burst(&mut self, id: TaskId, now: Instant) {
         let (others, unsolicited_bytes) = (self.incoming_bytes, self.unsolicited_bytes);
         let may_pause = others == 0 && !self.awaits_probe_response();
+        let is_enabled = self.is_enabled(id, self.task_order());
         let Some(incoming) = self.tasks.incoming(id) else { return };
         let (take, first) = (incoming.take as usize, incoming.take.min(incoming.burst_end) as usize);
-        let eager = take > first && others + take <= EAGER_BYTES_MAX && self.waiting.is_empty();
+        let eager = is_enabled && take > first && others + take <= EAGER_BYTES_MAX && self.waiting.is_empty();
         if unsolicited_bytes > 0 && unsolicited_bytes + first > UNSOLICITED_BYTES_MAX {
             incoming.waited_for_buffer = true;
             return self.resume_receiving(id, now);
         }
         let buffer = if eager { DataOutBuffer::try_new(&self.buffers, take) } else { None };
-        let pool = if take > first { &self.first_burst_buffers } else { &self.unsolicited_buffers };
+        let pool =
+            if take > first || !is_enabled { &self.first_burst_buffers } else { &self.unsolicited_buffers };
         let buffer = buffer.or_else(|| DataOutBuffer::try_new(pool, first));
         match buffer {
             Some(buffer) => {
@@ -175,17 +177,23 @@ impl Session {
         }
     }
 
-    /// Returns the oldest command that waits for an R2T, unless other commands have used up the memory
-    /// budget.
+    /// Returns the oldest enabled command that waits for an R2T.
+    fn oldest_waiting(&self) -> Option<TaskId> {
+        self.waiting.front()?;
+        let order = self.task_order();
+        self.waiting.iter().copied().find(|id| self.is_enabled(*id, order))
+    }
+
+    /// Returns the command that gets the next R2T, unless other commands have used up the memory budget.
     fn next_waiting(&self) -> Option<TaskId> {
-        let &id = self.waiting.front()?;
+        // The data would be behind the paused command, and could take the buffer that this is waiting for.
+        let id = self.oldest_waiting().filter(|_| self.awaiting_buffer.is_none())?;
         let State::Incoming(incoming) = &self.tasks.get(id).state else {
             unreachable!("a command that waits for an R2T is in state Incoming")
         };
         let others = self.incoming_bytes - incoming.buffer.len();
         let fits = others + incoming.take as usize <= RECEIVING_BYTES_MAX;
-        let may_solicit = || fits || !self.has_outstanding_r2t() && self.is_enabled(id, self.task_order());
-        (self.phase == Phase::Full && may_solicit()).then_some(id)
+        (self.phase == Phase::Full && (fits || !self.has_outstanding_r2t())).then_some(id)
     }
 
     /// Returns true if any R2T is outstanding. If none is, the next enabled command must get its R2T
@@ -207,9 +215,10 @@ impl Session {
         self.incoming_bytes = self.incoming_bytes - held + grown;
     }
 
-    /// Dequeues the first waiting command, `id`, and solicits its data (RFC 7143, section 11.8).
+    /// Dequeues the waiting command `id`, and solicits its data (RFC 7143, section 11.8).
     fn send_r2t(&mut self, id: TaskId, now: Instant) {
-        self.waiting.pop_front();
+        let at = self.waiting.iter().position(|other| *other == id).expect("the command is waiting");
+        self.waiting.remove(at);
         self.timeouts.awaiting_buffer_since = None;
         self.send_first_r2t(id, now);
     }
@@ -251,12 +260,12 @@ impl Session {
     /// Returns the pool from which to allocate the buffer for [`Self::wants_buffer`].
     #[must_use]
     pub fn buffers(&self) -> &BufPool {
-        match self.awaiting_buffer.map(|id| &self.tasks.get(id).state) {
-            Some(State::Incoming(incoming)) if incoming.take > incoming.burst_end => {
-                &self.first_burst_buffers
-            }
-            Some(_) => &self.unsolicited_buffers,
-            None => &self.buffers,
+        let Some(id) = self.awaiting_buffer else { return &self.buffers };
+        let needs_r2t = matches!(&self.tasks.get(id).state, State::Incoming(it) if it.take > it.burst_end);
+        if needs_r2t || !self.is_enabled(id, self.task_order()) {
+            &self.first_burst_buffers
+        } else {
+            &self.unsolicited_buffers
         }
     }
 
@@ -293,7 +302,7 @@ impl Session {
     /// memory to commands that are closer to completion.
     pub(super) fn time_out_buffer_wait(&mut self, now: Instant) {
         self.timeouts.awaiting_buffer_since = None;
-        if let Some(&id) = self.waiting.front() {
+        if let Some(id) = self.oldest_waiting() {
             self.fail(id, Completion { status: Status::Busy, sense: None, data: Data::None }, now);
         }
     }

@@ -29,10 +29,10 @@
 //! **Deadlock avoidance.** Unsolicited data precedes, in the TCP stream, data that other commands are waiting
 //! for. If no buffer is available for it, receiving pauses only if no other command of this session is
 //! waiting for data, and no confirmation for a response. Otherwise the command fails with BUSY and its data is
-//! discarded.
+//! discarded. No R2T is sent during a pause.
 //!
-//! A write that waits for the buffer for its R2T holds no buffer of that pool: its first burst is in a
-//! separate pool. Conversely, a write that has buffers for its whole transfer never queues for its R2T.
+//! A write that is dormant, or waits for the buffer for its R2T, holds no buffer of that pool: its first burst is
+//! in a separate pool. Conversely, a write that has buffers for its whole transfer never queues for its R2T.
 //! Otherwise waiting writes could hold all the buffers that they are waiting for.
 
 mod admission;

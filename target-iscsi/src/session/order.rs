@@ -3,8 +3,8 @@
 //! are always enabled.
 //!
 //! Order is determined by arrival: a write keeps its position while its Data-Out is in flight, even if later
-//! commands are ready. To guarantee progress, older commands get their R2Ts first, and the data of dormant
-//! commands counts against the same budget as data in flight.
+//! commands are ready. To guarantee progress, older commands get their R2Ts first, dormant commands get none,
+//! and their first bursts count against the same budget as data in flight.
 
 use super::tasks::Task;
 use super::{Session, TaskId};

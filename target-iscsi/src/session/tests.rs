@@ -204,7 +204,26 @@ fn a_write_with_its_whole_buffer_does_not_queue_behind_one_without() {
 }
 
 #[test]
-fn data_of_dormant_commands_stays_within_the_budget() {
+fn no_data_is_solicited_while_receiving_is_paused_for_a_buffer() {
+    let mut host = Host::with_pool("InitialR2T=No", [0, 0, 0, 0, 1]);
+    let held = host.pool.try_alloc(512);
+    host.manual = true;
+    host.command(1, 0, 0, 0);
+    host.command(2, ScsiCommand::WRITE, 512, 512);
+    host.write(3, 512, &[], false);
+    drop(held);
+    let running = host.running.pop().unwrap();
+    let good = Completion { status: Status::Good, sense: None, data: Data::None };
+    host.session.complete(running, good, host.now);
+    let buffer = host.pool.try_alloc(512).expect("no R2T has taken it");
+    host.manual = false;
+    host.session.supply_buffer(buffer, host.now);
+    host.data_out(3, NO_TAG, 0, 0, &pattern(512), true);
+    assert_eq!(host.written.len(), 1);
+}
+
+#[test]
+fn dormant_commands_hold_no_buffer_that_earlier_ones_could_need() {
     let mut host = Host::with_pool("MaxBurstLength=1048576", [200, 200, 200, 200, 40]);
     let mut header = host.command_header(1, ScsiCommand::WRITE, 512, 512);
     header.flags = header.flags & !7 | 2;
@@ -225,12 +244,11 @@ fn data_of_dormant_commands_stays_within_the_budget() {
         }
         solicited.len()
     };
-    let before: usize =
-        std::iter::from_fn(|| Some(serve_r2ts(&mut host)).filter(|solicited| *solicited > 0)).sum();
-    assert_eq!((before, host.written.len()), (15, 0), "16 MiB including the first command");
-    assert!(host.session.incoming_bytes <= RECEIVING_BYTES_MAX);
+    host.write(50, 512, &pattern(512), true);
+    assert_eq!((serve_r2ts(&mut host), host.written.len()), (0, 0));
+    assert_eq!(host.pool.free_count(), 4 * 200 + 40 - 1, "only the first command has a buffer");
     host.data_out(1, first.ttt.get(), 0, 0, &pattern(512), true);
-    while host.written.len() < 41 {
+    while host.written.len() < 42 {
         assert!(host.session.outstanding() > 0);
         serve_r2ts(&mut host);
     }

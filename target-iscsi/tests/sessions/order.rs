@@ -65,7 +65,7 @@ fn aborting_an_ordered_command_unblocks_later_commands() {
 }
 
 #[test]
-fn dormant_commands_receive_their_data() {
+fn dormant_commands_receive_their_data_once_they_are_enabled() {
     run(Access::any_host(), |fixture| async move {
         let mut raw = fixture.log_in("iqn.a", 1).await;
         let first = begin_write(&mut raw, 1, ORDERED, 1).await;
@@ -74,12 +74,8 @@ fn dormant_commands_receive_their_data() {
             let write = [0x2A, 0, 0, 0, 0, 0, 0, 8, 0, 0];
             raw.command(tag, ScsiCommand::WRITE, &write, 1 << 20).await;
         }
-        // This uses all buffers of this size.
-        for _ in 0..4 * 4 {
-            let r2t: R2t = raw.take(opcode::R2T).await.header();
-            raw.data(&r2t, &[r2t.itt.get() as u8; 256 << 10], true).await;
-        }
         fixture.pause(1).await;
+        assert_eq!(fixture.buffers_held(), 1);
         let mut ended = Vec::new();
         raw.data(&first, &[7; 512], true).await;
         while ended.len() < 41 {
@@ -94,5 +90,21 @@ fn dormant_commands_receive_their_data() {
         }
         assert_eq!(ended[0], 1);
         assert_eq!(fixture.buffers_held(), 0);
+    });
+}
+
+#[test]
+fn a_write_does_not_wait_behind_reads_that_exceed_the_budget() {
+    run(Access::any_host(), |fixture| async move {
+        let mut raw = fixture.log_in("iqn.a", 1).await;
+        fixture.control.set_disk_hung(fixture.service.disk, true);
+        for tag in 10..16 {
+            raw.command(tag, ScsiCommand::READ, &[0x28, 0, 0, 0, 0, 0, 0, 8, 0, 0], 1 << 20).await;
+        }
+        // MODE SELECT with an empty header needs no disk.
+        raw.command(1, ScsiCommand::WRITE, &[0x15, 0x10, 0, 0, 4, 0], 4).await;
+        let r2t: R2t = raw.take(opcode::R2T).await.header();
+        raw.data(&r2t, &[0; 4], true).await;
+        assert_eq!(raw.take(opcode::SCSI_RESPONSE).await.bhs.itt.get(), 1);
     });
 }
