@@ -63,7 +63,7 @@ const TABLE: &[Row] = &[
     // TLS draws its own random numbers, but they change no message size and no decision.
     row("ashlar-peer", &["ashlar-env", "ashlar-codec"], &["ashlar-peer", "ashlar-sim"], true),
     row("ashlar-forwarding", &["ashlar-env", "ashlar-peer", "ashlar-volume"], &["ashlar-sim"], true),
-    row("ashlar-replication", &["ashlar-engine", "ashlar-env", "ashlar-peer"], &["ashlar-sim"], true),
+    row("ashlar-chunk-service", &["ashlar-engine", "ashlar-env", "ashlar-peer"], &["ashlar-sim"], true),
     row("ashlar-target-common", &["ashlar-env", "ashlar-codec"], &[], true),
     row(
         "ashlar-nvmeof",
@@ -129,7 +129,7 @@ const TABLE: &[Row] = &[
             "ashlar-iscsi",
             "ashlar-nvmeof",
             "ashlar-peer",
-            "ashlar-replication",
+            "ashlar-chunk-service",
             "ashlar-state",
             "ashlar-volume",
         ],

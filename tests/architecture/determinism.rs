@@ -19,7 +19,7 @@ const DETERMINISTIC: &[&str] = &[
     "dataplane/erasure/src/",
     "dataplane/forwarding/src/",
     "dataplane/peer/src/",
-    "dataplane/replication/src/",
+    "dataplane/chunk-service/src/",
     "dataplane/sim/src/",
     "dataplane/tls/src/",
     "protection/mirror/src/",

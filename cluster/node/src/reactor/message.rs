@@ -1,9 +1,9 @@
 //! The messages between the data reactors of a node.
 
+use ashlar_chunk_service::RelayMessage;
 use ashlar_engine::remote::StoreMessage;
 use ashlar_iscsi::server::message::Message as IscsiMessage;
 use ashlar_nvmeof::server::message::Message as NvmeMessage;
-use ashlar_replication::RelayMessage;
 use ashlar_volume::remote::VolumeMessage;
 
 use crate::storage::DeviceMessage;

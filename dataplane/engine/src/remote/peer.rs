@@ -1,4 +1,4 @@
-//! The interface to the pools of other nodes, which `ashlar-replication` implements.
+//! The interface to the pools of other nodes, which `ashlar-chunk-service` implements.
 //!
 //! These traits mirror [`Chunks`](crate::chunks::Chunks) and [`Chunk`](crate::chunks::Chunk), which document
 //! the methods. They are dyn compatible, so that local and shared lanes are one type. Appends and reads

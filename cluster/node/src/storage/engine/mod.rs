@@ -18,6 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_chunk_service::{Clients, RelayMessage};
 use ashlar_control::service::{ControlHandle, Progress};
 use ashlar_engine::format::store::SLOT_HEADERS_BYTES;
 use ashlar_engine::ids::SnapshotNumber;
@@ -25,7 +26,6 @@ use ashlar_engine::lane::{Compression, LaneConfig};
 use ashlar_engine::lane_set::{LaneSet, PoolLane};
 use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
 use ashlar_env::{Mesh, ReactorId};
-use ashlar_replication::{Clients, RelayMessage};
 use uuid::Uuid;
 
 use super::dispatch::Dispatcher;

@@ -3,13 +3,13 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use ashlar_chunk_service::{Cluster, Relay, RelayMessage, RelayServer, Server};
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_engine::log::Planted;
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::{Disk, Env, ReactorId, Spawn};
 use ashlar_peer::{Client, Destination, Endpoint};
-use ashlar_replication::{Cluster, Relay, RelayMessage, RelayServer, Server};
 use ashlar_state::{GroupId, NodeId, State};
 
 use super::DeviceDisk;

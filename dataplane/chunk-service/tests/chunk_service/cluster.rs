@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use ashlar_chunk_service::{Clients, Relay, RelayMessage, RelayServer, Server, service};
 use ashlar_engine::chunks::Inventory;
 use ashlar_engine::format::store::SLOT_HEADERS_BYTES;
 use ashlar_engine::ids::Epoch;
@@ -20,7 +21,6 @@ use ashlar_peer::{
     Client, ClusterCa, ClusterId, Config, Encryption, Endpoint, Identity, JoinFuture, JoinRequest,
     Membership, NodeId, PrivateKey, Refusal,
 };
-use ashlar_replication::{Clients, Relay, RelayMessage, RelayServer, Server, service};
 use ashlar_sim::conformance::sleep;
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, Profile, Sim, SimDisk, SimEnv};
 use futures_lite::future::or;
@@ -61,7 +61,7 @@ pub struct View {
     down: Rc<RefCell<BTreeSet<u64>>>,
 }
 
-impl ashlar_replication::Cluster<SimEnv> for View {
+impl ashlar_chunk_service::Cluster<SimEnv> for View {
     fn is_local(&self, node: u64) -> bool {
         node == self.local
     }

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_chunk_service::{Clients, Cluster as _, service};
 use ashlar_engine::chunks::{Chunk, Chunks, Inventory, Reservation, Seal, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::remote::{PeerChunk, PeerPools, PeerStore};
@@ -10,7 +11,6 @@ use ashlar_env::buf::PoolPlan;
 use ashlar_env::disk::DiskError;
 use ashlar_env::{Buf, BufPool, Clock, Rng};
 use ashlar_peer::{Encryption, Outgoing, ReplySpace};
-use ashlar_replication::{Clients, Cluster as _, service};
 use ashlar_sim::conformance::{join_all, sleep, within};
 use ashlar_sim::{DiskFaults, Profile};
 
