@@ -25,7 +25,7 @@ pub const DATA_PATH: [&str; 28] = [
     "dataplane/runtime/src/net/",
     "dataplane/runtime/src/uring/mod.rs",
     "dataplane/runtime/src/uring/op.rs",
-    "dataplane/volume/src/pass_through",
+    "dataplane/volume/src/block",
     "dataplane/volume/src/remote",
     "dataplane/volume/src/striped/",
     "target-common/src/",

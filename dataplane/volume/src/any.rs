@@ -8,19 +8,19 @@ use ashlar_env::mesh::Mesh;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Disk, Env, Volume, VolumeError};
 
+use crate::block::BlockVolume;
 use crate::null::Null;
-use crate::pass_through::PassThrough;
 use crate::remote::{MeshMessage, Remote};
 use crate::reservation::persist::{NoStore, ReservationStore};
 use crate::striped::Striped;
 
 /// A volume of any kind, with static dispatch.
 ///
-/// `E`, `D` and `S` are environment, disk and reservation store of pass-through volumes; `X` and `M` the mesh
+/// `E`, `D` and `S` are environment, disk and reservation store of block volumes; `X` and `M` the mesh
 /// and the message by which other reactors are reached.
 pub enum AnyVolume<E, D, X, M, S = NoStore> {
-    /// A pass-through volume on this reactor.
-    PassThrough(PassThrough<E, D, S>),
+    /// A block volume on this reactor.
+    Block(BlockVolume<E, D, S>),
     /// A null volume, which has no disk.
     Null(Null),
     /// A volume on another reactor.
@@ -32,7 +32,7 @@ pub enum AnyVolume<E, D, X, M, S = NoStore> {
 impl<E, D, X, M, S> Clone for AnyVolume<E, D, X, M, S> {
     fn clone(&self) -> Self {
         match self {
-            Self::PassThrough(volume) => Self::PassThrough(volume.clone()),
+            Self::Block(volume) => Self::Block(volume.clone()),
             Self::Null(volume) => Self::Null(*volume),
             Self::Remote(volume) => Self::Remote(volume.clone()),
             Self::Striped(volume) => Self::Striped(volume.clone()),
@@ -42,7 +42,7 @@ impl<E, D, X, M, S> Clone for AnyVolume<E, D, X, M, S> {
 
 /// The operation future of each [`AnyVolume`] variant.
 enum Either<A, B, C, D> {
-    PassThrough(A),
+    Block(A),
     Null(B),
     Remote(C),
     Striped(D),
@@ -59,7 +59,7 @@ where
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
         match &mut *self {
-            Self::PassThrough(execution) => Pin::new(execution).poll(cx),
+            Self::Block(execution) => Pin::new(execution).poll(cx),
             Self::Null(execution) => Pin::new(execution).poll(cx),
             Self::Remote(execution) => Pin::new(execution).poll(cx),
             Self::Striped(execution) => Pin::new(execution).poll(cx),
@@ -88,7 +88,7 @@ where
 {
     fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, D, X, M, S> {
         match self {
-            Self::PassThrough(volume) => Either::PassThrough(volume.start(issuer, operation)),
+            Self::Block(volume) => Either::Block(volume.start(issuer, operation)),
             Self::Null(volume) => Either::Null(volume.start(&operation)),
             Self::Remote(volume) => Either::Remote(volume.start(issuer, operation)),
             Self::Striped(volume) => Either::Striped(volume.start(issuer, operation)),
@@ -106,7 +106,7 @@ where
 {
     fn info(&self) -> VolumeInfo {
         match self {
-            Self::PassThrough(volume) => volume.info(),
+            Self::Block(volume) => volume.info(),
             Self::Null(volume) => volume.info(),
             Self::Remote(volume) => volume.info(),
             Self::Striped(volume) => volume.info(),
@@ -123,7 +123,7 @@ where
 
     fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
         match self {
-            Self::PassThrough(volume) => volume.try_execute(issuer, operation),
+            Self::Block(volume) => volume.try_execute(issuer, operation),
             Self::Null(volume) => volume.try_execute(issuer, operation),
             Self::Remote(_) => None,
             Self::Striped(volume) => volume.try_execute(issuer, operation),

@@ -1,6 +1,6 @@
 //! Implementations of [`ashlar_env::Volume`].
 //!
-//! * [`PassThrough`] exposes a disk of the environment directly.
+//! * [`BlockVolume`] serves any disk.
 //! * [`Replaceable`] wraps such a disk so that it can be hot-removed and reinserted.
 //! * [`Null`] discards writes and reads zeros.
 //! * [`Remote`] forwards to a volume on another reactor, through one [`Exchange`] per reactor.
@@ -17,12 +17,12 @@
 //! **Architecture invariant:** this crate has no `unsafe` and does all I/O through the environment.
 
 pub mod any;
+pub mod block;
 pub mod check;
 mod gated;
 mod leased;
 pub mod null;
 mod observed;
-pub mod pass_through;
 pub mod qos;
 pub mod remote;
 mod replaceable;
@@ -32,13 +32,11 @@ mod switch;
 mod watched;
 
 pub use any::{AnyVolume, OperationFuture, Start};
+pub use block::{BlockVolume, OpenError, ReflinkGroup, ResizeError, Settings, scratch_pool, volume_info};
 pub use gated::{Flow, Gated, Progress, WriteGated};
 pub use leased::{Lease, LeasePublisher, Leased};
 pub use null::Null;
 pub use observed::{Observed, Symptom};
-pub use pass_through::{
-    OpenError, PassThrough, ReflinkGroup, ResizeError, Settings, scratch_pool, volume_info,
-};
 pub use remote::{Exchange, Remote, VolumeMessage};
 pub use replaceable::Replaceable;
 pub use reservation::Reservations;

@@ -28,7 +28,7 @@ use ashlar_runtime::{Device, MeshEnd, OpenDevice, OpenOptions, ReactorEnv, React
 use ashlar_volume::remote::Event;
 use ashlar_volume::striped::{Components, FifoMutex, Part, assembly_pool, info_of};
 use ashlar_volume::{
-    AnyVolume, Exchange, PassThrough, Reservations, Settings, Striped, VolumeMessage, scratch_pool,
+    AnyVolume, BlockVolume, Exchange, Reservations, Settings, Striped, VolumeMessage, scratch_pool,
 };
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(2));
@@ -78,7 +78,7 @@ type LaneLocation = (ReactorId, VolumeInfo);
 struct ReactorState {
     groups: LaneSet<ReactorEnv, Device>,
     exchange: Exchange<MeshEnd<Message>, Message, Any>,
-    parts: Rc<RefCell<Vec<PassThrough<ReactorEnv, LogDisk>>>>,
+    parts: Rc<RefCell<Vec<BlockVolume<ReactorEnv, LogDisk>>>>,
 }
 
 thread_local! {
@@ -215,8 +215,8 @@ async fn part(env: ReactorEnv, key: LaneKey, at: usize, size_bytes: u64) -> Volu
         reservations: Reservations::default().into(),
         scratch: scratch_pool(),
     };
-    let part = PassThrough::new(env, disk, settings, ashlar_volume::NoStore).expect("it has blocks");
-    reactor_state.exchange.publish(AnyVolume::PassThrough(part.clone()));
+    let part = BlockVolume::new(env, disk, settings, ashlar_volume::NoStore).expect("it has blocks");
+    reactor_state.exchange.publish(AnyVolume::Block(part.clone()));
     let info = part.info();
     reactor_state.parts.borrow_mut().push(part);
     info
@@ -242,7 +242,7 @@ fn open_volume(
     let mut parts: Vec<_> = locations.iter().map(open_volume).collect();
     if parts.len() == 1 {
         return match parts.remove(0) {
-            Part::Local(volume) => AnyVolume::PassThrough(volume),
+            Part::Local(volume) => AnyVolume::Block(volume),
             Part::Remote(volume) => AnyVolume::Remote(volume),
         };
     }

@@ -25,7 +25,7 @@ use ashlar_iscsi::view::{Access, AluaState, Portal, Target, Targets, Unit};
 use ashlar_iscsi::wire::bhs::{FINAL, opcode};
 use ashlar_iscsi::wire::request::{DataOut, Login, ScsiCommand};
 use ashlar_iscsi::wire::response::{R2t, ScsiResponse};
-use ashlar_volume::{NoStore, PassThrough, Reservations, Settings, scratch_pool};
+use ashlar_volume::{BlockVolume, NoStore, Reservations, Settings, scratch_pool};
 use zerocopy::big_endian::{U16, U32, U64};
 use zerocopy::{FromZeros, IntoBytes};
 
@@ -72,7 +72,7 @@ const PLAIN_DATA_BYTES_MAX: usize = 8192;
 /// Time allowed for the server to clean up after the initiators have left.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-type TestVolume = PassThrough<ScriptEnv, ScriptDisk, NoStore>;
+type TestVolume = BlockVolume<ScriptEnv, ScriptDisk, NoStore>;
 type TestServer = Server<ScriptEnv, TestVolume, Message<usize>, SingleReactorMesh>;
 
 struct Host {
@@ -135,7 +135,7 @@ impl Fixture {
             reservations: Reservations::default().into(),
             scratch: scratch_pool(),
         };
-        let volume = PassThrough::new(env.clone(), disk.clone(), settings, NoStore).expect("a valid disk");
+        let volume = BlockVolume::new(env.clone(), disk.clone(), settings, NoStore).expect("a valid disk");
         let limits = Limits { sessions_max: 8, queue_depth: 16, ..Limits::default() };
         let server = TestServer::new(
             env.clone(),

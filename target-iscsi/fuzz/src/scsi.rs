@@ -20,13 +20,13 @@ use ashlar_iscsi::scsi::{
     Attribute, Cdb, Completion, Data, Nexus, NexusName, Request, Shared, Status, Step, Units,
 };
 use ashlar_iscsi::view::{Access, AluaState, Portal, Target, Unit};
-use ashlar_volume::{NoStore, PassThrough, Reservations, Settings, scratch_pool};
+use ashlar_volume::{BlockVolume, NoStore, Reservations, Settings, scratch_pool};
 
 use crate::disk::ScriptDisk;
 use crate::env::{ADDRESS, ScriptEnv};
 use crate::script::Script;
 
-type TestVolume = PassThrough<ScriptEnv, ScriptDisk, NoStore>;
+type TestVolume = BlockVolume<ScriptEnv, ScriptDisk, NoStore>;
 
 const DISK_BYTES: usize = 128 << 10;
 const NAME: &str = "iqn.2026-11.io.ashlar:one";
@@ -174,7 +174,7 @@ fn volume(env: &ScriptEnv, number: u128) -> TestVolume {
         reservations: Reservations::default().into(),
         scratch: scratch_pool(),
     };
-    PassThrough::new(env.clone(), ScriptDisk::new(DISK_BYTES, false), settings, NoStore)
+    BlockVolume::new(env.clone(), ScriptDisk::new(DISK_BYTES, false), settings, NoStore)
         .expect("a valid disk")
 }
 

@@ -22,7 +22,7 @@ use ashlar_iscsi::wire::request::ScsiCommand;
 use ashlar_sim::{
     Control, DiskGeometry, DiskId, NodeId, Profile, Sim, SimAccepted, SimDisk, SimEnv, SimMesh,
 };
-use ashlar_volume::{NoStore, PassThrough, Reservations, Settings, scratch_pool};
+use ashlar_volume::{BlockVolume, NoStore, Reservations, Settings, scratch_pool};
 
 use super::raw::Raw;
 use crate::bytes::Digests;
@@ -52,7 +52,7 @@ const REACTORS: u16 = 2;
 const SETTLE: Duration = Duration::from_secs(30);
 
 type MeshMessage = Message<SimAccepted>;
-type TestVolume = PassThrough<SimEnv, SimDisk, NoStore>;
+type TestVolume = BlockVolume<SimEnv, SimDisk, NoStore>;
 type TestServer = Server<SimEnv, TestVolume, MeshMessage, SimMesh<MeshMessage>>;
 
 /// Limits small enough to be reached.
@@ -177,7 +177,7 @@ fn open(sim: &Sim, fixture: &Fixture) -> Vec<TestVolume> {
                 reservations: Reservations::default().into(),
                 scratch: scratch_pool(),
             };
-            PassThrough::new(here.clone(), here.open_disk(*disk), settings, NoStore).expect("a valid disk")
+            BlockVolume::new(here.clone(), here.open_disk(*disk), settings, NoStore).expect("a valid disk")
         })
         .collect()
 }

@@ -1,4 +1,4 @@
-//! The node under test: the iSCSI server and one pass-through volume, assembled as in a real node.
+//! The node under test: the iSCSI server and one block volume, assembled as in a real node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use ashlar_sim::{Control, DiskId, NodeId, SimAccepted, SimDisk, SimEnv, SimMesh}
 use ashlar_volume::qos::{Limited, Throttle};
 use ashlar_volume::remote::{self, VolumeMessage};
 use ashlar_volume::{
-    AnyVolume, Exchange, NoStore, PassThrough, Reservations, Settings, Watched, Watcher, scratch_pool,
+    AnyVolume, BlockVolume, Exchange, NoStore, Reservations, Settings, Watched, Watcher, scratch_pool,
 };
 
 pub const TARGET: &str = "iqn.2026-11.io.ashlar:simulated";
@@ -129,9 +129,9 @@ impl Service {
             scratch: scratch_pool(),
         };
         let disk = envs[home].open_disk(self.disk);
-        let volume = PassThrough::new(envs[home].clone(), disk, settings, NoStore).expect("a volume");
+        let volume = BlockVolume::new(envs[home].clone(), disk, settings, NoStore).expect("a volume");
         let info = volume.info();
-        let volume = AnyVolume::PassThrough(volume);
+        let volume = AnyVolume::Block(volume);
         exchanges[home].publish(volume.clone());
         let open_handle = |(reactor, exchange): (usize, &Exchange<_, _, _>)| {
             if reactor == home {

@@ -24,7 +24,7 @@ use ashlar_nvmeof::transport::STAGING_BYTES_BEFORE_CONNECT;
 use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, io as opcode};
 use ashlar_nvmeof::wire::{Sqe, Status};
-use ashlar_volume::{NoStore, PassThrough, Reservations, Settings, scratch_pool};
+use ashlar_volume::{BlockVolume, NoStore, Reservations, Settings, scratch_pool};
 
 use crate::bytes::{self, Digests, Identity};
 use crate::disk::ScriptDisk;
@@ -68,7 +68,7 @@ const SERVER_OVERHEAD_BYTES: i64 = 16 << 10;
 /// Timeout for releasing resources after the hosts have disconnected.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-type TestVolume = PassThrough<ScriptEnv, ScriptDisk, NoStore>;
+type TestVolume = BlockVolume<ScriptEnv, ScriptDisk, NoStore>;
 type TestServer = Server<ScriptEnv, TestVolume, Message<usize>, SingleReactorMesh>;
 
 struct Host {
@@ -129,7 +129,7 @@ impl Fixture {
             reservations: Reservations::default().into(),
             scratch: scratch_pool(),
         };
-        let volume = PassThrough::new(env.clone(), disk.clone(), settings, NoStore).expect("a valid disk");
+        let volume = BlockVolume::new(env.clone(), disk.clone(), settings, NoStore).expect("a valid disk");
         let limits = Limits { controllers_max: 8, io_queues_max: 4, ..Limits::default() };
         let manager = ManagerConfig {
             limits: limits.clone(),

@@ -18,7 +18,7 @@ use ashlar_nvmeof::server::message::Message;
 use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
 use ashlar_nvmeof::wire::sqe::io;
 use ashlar_sim::no_alloc::{ADDRESS, NoAllocDisk, NoAllocEnv, SingleReactorMesh};
-use ashlar_volume::{NoStore, Null, PassThrough, Reservations, Settings, scratch_pool};
+use ashlar_volume::{BlockVolume, NoStore, Null, Reservations, Settings, scratch_pool};
 use host::Host;
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
@@ -98,7 +98,7 @@ fn null(_: &NoAllocEnv) -> Null {
     Null::new(VOLUME, BlockSize::B512, BLOCKS).unwrap()
 }
 
-fn memory(env: &NoAllocEnv, deferred: bool) -> PassThrough<NoAllocEnv, NoAllocDisk> {
+fn memory(env: &NoAllocEnv, deferred: bool) -> BlockVolume<NoAllocEnv, NoAllocDisk> {
     let settings = Settings {
         id: VOLUME,
         block_size: BlockSize::B512,
@@ -106,7 +106,7 @@ fn memory(env: &NoAllocEnv, deferred: bool) -> PassThrough<NoAllocEnv, NoAllocDi
         reservations: Reservations::default().into(),
         scratch: scratch_pool(),
     };
-    PassThrough::new(env.clone(), NoAllocDisk::new(BLOCKS * 512, deferred), settings, NoStore).unwrap()
+    BlockVolume::new(env.clone(), NoAllocDisk::new(BLOCKS * 512, deferred), settings, NoStore).unwrap()
 }
 
 #[test]

@@ -27,7 +27,7 @@ use ashlar_sim::{Control, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, S
 use ashlar_volume::qos::{self, Limited, Limiter, RateLimit, RateLimits, Throttle};
 use ashlar_volume::reservation::record::ReservationRecord;
 use ashlar_volume::{
-    AnyVolume, PassThrough, ReservationStore, Reservations, Settings, StoreError, VolumeMessage, scratch_pool,
+    AnyVolume, BlockVolume, ReservationStore, Reservations, Settings, StoreError, VolumeMessage, scratch_pool,
 };
 
 use crate::bytes::{self, Digests, Identity};
@@ -248,8 +248,8 @@ fn open(sim: &Sim, fixture: &Fixture) -> Vec<TestVolume> {
                 scratch: scratch_pool(),
             };
             let disk = here.open_disk(*disk);
-            let volume = PassThrough::new(here.clone(), disk, settings, fixture.store.clone());
-            let volume = AnyVolume::PassThrough(volume.expect("a valid disk"));
+            let volume = BlockVolume::new(here.clone(), disk, settings, fixture.store.clone());
+            let volume = AnyVolume::Block(volume.expect("a valid disk"));
             Limited::new(volume, fixture.throttle.clone())
         })
         .collect()

@@ -19,7 +19,7 @@ use ashlar_nvmeof::server::message::Message;
 use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
 use ashlar_sim::{Control, DiskId, NodeId, SimAccepted, SimDisk, SimEnv, SimMesh};
 use ashlar_volume::remote::{self, Exchange};
-use ashlar_volume::{AnyVolume, NoStore, PassThrough, Reservations, Settings, VolumeMessage, scratch_pool};
+use ashlar_volume::{AnyVolume, BlockVolume, NoStore, Reservations, Settings, VolumeMessage, scratch_pool};
 
 use super::bugs::{Bug, BuggyVolume};
 
@@ -149,8 +149,8 @@ impl NodePlan {
                 scratch: scratch_pool(),
             };
             let disk = env.open_disk(plan.disk);
-            let volume = PassThrough::new(env, disk, settings, NoStore).expect("a valid disk");
-            let volume = BuggyVolume::new(AnyVolume::PassThrough(volume), self.bug);
+            let volume = BlockVolume::new(env, disk, settings, NoStore).expect("a valid disk");
+            let volume = BuggyVolume::new(AnyVolume::Block(volume), self.bug);
             let info = volume.info();
             exchanges[home].publish(volume.clone());
             let handle = |(at, exchange): (usize, &Exchange<Mesh, NodeMessage, Any>)| {

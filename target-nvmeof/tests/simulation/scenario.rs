@@ -170,7 +170,7 @@ fn random_node(control: &Control, rng: &mut Prng, bug: Bug) -> NodePlan {
 
 fn random_volume(control: &Control, rng: &mut Prng, number: u64, reactors: u16) -> VolumePlan {
     // (volume block size, disk block size, disk sector size). A volume's block is never larger than a sector,
-    // because a power failure could tear it, and pass-through volumes do not protect against that.
+    // because a power failure could tear it, and block volumes do not protect against that.
     let shapes = [(BlockSize::B512, 512, 512), (BlockSize::B512, 4096, 512), (BlockSize::B4096, 4096, 4096)];
     let (block, block_bytes, sector_bytes) = shapes[rng.index(shapes.len())];
     let blocks = PRIVATE + 8 * rng.between(1, 16);

@@ -20,7 +20,7 @@ use ashlar_volume::qos::{FairShare, Limited, Limits, Throttle};
 use ashlar_volume::remote::Exchange;
 use ashlar_volume::striped::{self, Components, FifoMutex, Striped};
 use ashlar_volume::{
-    AnyVolume, Gated, Lease, Null, Observed, OneOf, PassThrough, ReflinkGroup, Replaceable, Settings,
+    AnyVolume, BlockVolume, Gated, Lease, Null, Observed, OneOf, ReflinkGroup, Replaceable, Settings,
     SharedReservations, Switch, Symptom, Watched, Watcher, WriteGated, scratch_pool,
 };
 
@@ -236,7 +236,7 @@ impl<P: Platform> VolumeTable<P> {
             reservations: spec.reservations.clone(),
             scratch: self.scratch.clone(),
         };
-        let volume = PassThrough::new(self.env.clone(), disk, settings, self.reservations.open(spec));
+        let volume = BlockVolume::new(self.env.clone(), disk, settings, self.reservations.open(spec));
         let volume = volume.map_err(|error| error.to_string())?;
         if spec.is_base || !self.planted.share_host_buffers() {
             volume.set_read_pool(&self.read_pool);
@@ -246,7 +246,7 @@ impl<P: Platform> VolumeTable<P> {
             volume.share(&self.fair_share);
         }
         volume.join_reflink_group(&self.reflink_group);
-        Ok(self.publish(AnyVolume::PassThrough(volume)))
+        Ok(self.publish(AnyVolume::Block(volume)))
     }
 
     /// Opens a null volume.
@@ -314,7 +314,7 @@ impl<P: Platform> VolumeTable<P> {
             [(home, part)] => AnyVolume::Remote(self.exchange.remote(home, part)),
             _ => {
                 let part = |&(home, info): &Part| match self.bare(info.id) {
-                    Some(AnyVolume::PassThrough(part)) if home == self.reactor => striped::Part::Local(part),
+                    Some(AnyVolume::Block(part)) if home == self.reactor => striped::Part::Local(part),
                     _ => striped::Part::Remote(self.exchange.remote(home, info)),
                 };
                 let components = Components {
@@ -514,7 +514,7 @@ impl<P: Platform> VolumeTable<P> {
     /// Grows the disk below a volume of this reactor. Hosts see the new size only after [`Self::resize`].
     pub async fn grow_disk(&self, id: VolumeId, size_bytes: u64) -> Result<(), String> {
         match self.bare(id) {
-            Some(AnyVolume::PassThrough(volume)) => {
+            Some(AnyVolume::Block(volume)) => {
                 volume.grow_disk(size_bytes).await.map_err(|error| error.to_string())
             }
             _ => Ok(()),
@@ -524,7 +524,7 @@ impl<P: Platform> VolumeTable<P> {
     /// Resizes a volume of this reactor.
     pub async fn resize(&self, id: VolumeId, size_bytes: u64) -> Result<VolumeInfo, String> {
         let info = match self.bare(id) {
-            Some(AnyVolume::PassThrough(volume)) => {
+            Some(AnyVolume::Block(volume)) => {
                 volume.resize(size_bytes, true).await.map_err(|error| error.to_string())?
             }
             Some(AnyVolume::Null(null)) => self.open_null(id, null.info().block_size, size_bytes)?,
@@ -552,7 +552,7 @@ impl<P: Platform> VolumeTable<P> {
     pub async fn flush(&self) {
         let issuer = Issuer::new(HostId::default(), 0);
         let all: Vec<_> = self.volumes.borrow().values().map(|(_, volume)| volume.clone()).collect();
-        for volume in all.into_iter().filter(|volume| matches!(volume, AnyVolume::PassThrough(_))) {
+        for volume in all.into_iter().filter(|volume| matches!(volume, AnyVolume::Block(_))) {
             // A volume reports a failed flush to the hosts whose writes it affects.
             let _ = volume.execute(issuer, Operation::Flush).await;
         }

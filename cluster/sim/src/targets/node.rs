@@ -12,7 +12,7 @@ use ashlar_iscsi::scsi::Shared;
 use ashlar_nvmeof::controller_manager::ManagerConfig;
 use ashlar_sim::{Control, DiskId, NodeId, SimAccepted, SimDisk, SimEnv, SimMesh};
 use ashlar_volume::remote::{self, VolumeMessage};
-use ashlar_volume::{AnyVolume, Exchange, NoStore, PassThrough, Reservations, Settings, scratch_pool};
+use ashlar_volume::{AnyVolume, BlockVolume, Exchange, NoStore, Reservations, Settings, scratch_pool};
 
 use crate::host::{ISCSI_PORT, NVME_PORT};
 
@@ -130,9 +130,9 @@ impl Service {
             scratch: scratch_pool(),
         };
         let disk = envs[home].open_disk(self.disk);
-        let volume = PassThrough::new(envs[home].clone(), disk, settings, NoStore).expect("a volume");
+        let volume = BlockVolume::new(envs[home].clone(), disk, settings, NoStore).expect("a volume");
         let info = volume.info();
-        let volume = AnyVolume::PassThrough(volume);
+        let volume = AnyVolume::Block(volume);
         exchanges[home].publish(volume.clone());
         let open_handle = |(reactor, exchange): (usize, &Exchange<_, _, _>)| {
             if reactor == home {

@@ -14,18 +14,18 @@ use ashlar_forwarding::{Route, Way, watch_notices};
 use ashlar_sim::conformance::sleep;
 use ashlar_sim::no_alloc::NoAllocDisk;
 use ashlar_sim::{Control, Crash, Profile, Sim, SimEnv};
-use ashlar_volume::{NoStore, PassThrough, Reservations, Settings, scratch_pool};
+use ashlar_volume::{BlockVolume, NoStore, Reservations, Settings, scratch_pool};
 use futures_lite::future::zip;
 
 use crate::cluster::{BOOT, NODES, Node, VOLUME, block, data, info, issuer, ms, number, start, write};
 
-type Real = PassThrough<SimEnv, NoAllocDisk>;
+type Real = BlockVolume<SimEnv, NoAllocDisk>;
 
 fn real(env: &SimEnv) -> Real {
     let (block_size, reservations) = (BlockSize::B512, Reservations::default().into());
     let settings =
         Settings { id: VOLUME, block_size, read_only: false, reservations, scratch: scratch_pool() };
-    PassThrough::new(env.clone(), NoAllocDisk::new(info().blocks * 512, true), settings, NoStore).unwrap()
+    BlockVolume::new(env.clone(), NoAllocDisk::new(info().blocks * 512, true), settings, NoStore).unwrap()
 }
 
 fn run<V: Volume>(test: impl AsyncFnOnce(Control, SimEnv, [Node<V>; NODES]) + 'static) {

@@ -26,7 +26,7 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Disk, Env, Volume, VolumeError};
 
 use crate::any::OperationFuture;
-use crate::pass_through::PassThrough;
+use crate::block::BlockVolume;
 use crate::remote::{MeshMessage, Remote};
 use crate::reservation::persist::{NoStore, ReservationStore};
 
@@ -56,7 +56,7 @@ pub fn info_of(id: VolumeId, stripe_blocks: u64, parts: &[VolumeInfo]) -> Volume
 /// A reactor's handle to one part of a striped volume.
 pub enum Part<E, D, X, M, S = NoStore> {
     /// A part on this reactor.
-    Local(PassThrough<E, D, S>),
+    Local(BlockVolume<E, D, S>),
     /// A part on another reactor.
     Remote(Remote<X, M>),
 }

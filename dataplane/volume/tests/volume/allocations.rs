@@ -1,4 +1,4 @@
-//! Reads and writes allocate nothing after warm-up: on the null volume, on a pass-through volume with a
+//! Reads and writes allocate nothing after warm-up: on the null volume, on a block volume with a
 //! synchronous or asynchronous disk, and on a remote volume.
 
 use std::future::Future;
@@ -16,7 +16,7 @@ use ashlar_env::volume::{Operation, Outcome};
 use ashlar_env::{Env, Volume};
 use ashlar_sim::no_alloc::NoAllocDisk;
 use ashlar_volume::remote::MeshMessage;
-use ashlar_volume::{AnyVolume, Exchange, Null, PassThrough, Reservations, VolumeMessage};
+use ashlar_volume::{AnyVolume, BlockVolume, Exchange, Null, Reservations, VolumeMessage};
 
 const DEPTH: u64 = 32;
 
@@ -24,10 +24,10 @@ fn env() -> TestEnv {
     TestEnv::with_pool(1, BufPool::on_heap(PoolPlan { limits: [3 * DEPTH as usize, 0, 0, 0, 0] }))
 }
 
-fn pass_through(env: &TestEnv, yields: bool) -> PassThrough<TestEnv, NoAllocDisk> {
+fn block_volume(env: &TestEnv, yields: bool) -> BlockVolume<TestEnv, NoAllocDisk> {
     let disk = NoAllocDisk::new(1 << 20, yields);
     let settings = settings(BlockSize::B4096, Reservations::default());
-    PassThrough::new(env.clone(), disk, settings, ashlar_volume::NoStore).unwrap()
+    BlockVolume::new(env.clone(), disk, settings, ashlar_volume::NoStore).unwrap()
 }
 
 /// Runs reads, writes and flushes at full queue depth, some of them overlapping. `background` polls other
@@ -96,7 +96,7 @@ fn the_null_volume_does_not_allocate() {
 fn a_memory_disk_does_not_allocate_whether_or_not_it_yields() {
     for yields in [false, true] {
         let env = env();
-        let volume = pass_through(&env, yields);
+        let volume = block_volume(&env, yields);
         let mut slots = Slots::new(DEPTH as usize);
         let start = |operation| volume.execute(issuer(1), operation);
         assert_eq!(allocations(|| rounds(&env, &mut slots, start, |_| {}, assert_ok)), 0, "yields: {yields}");
@@ -136,9 +136,9 @@ fn a_remote_volume_does_not_allocate() {
     let env = env();
     let ends = mesh::<Message>(2, 4);
     let nodes: Vec<Exchange<_, _, Any>> = ends.iter().map(|end| Exchange::new(end.clone())).collect();
-    let volume = pass_through(&env, true);
+    let volume = block_volume(&env, true);
     let remote: Any = AnyVolume::Remote(nodes[1].remote(ReactorId(0), volume.info()));
-    nodes[0].publish(AnyVolume::PassThrough(volume));
+    nodes[0].publish(AnyVolume::Block(volume));
     let mut home = pin!(nodes[0].clone().run(|_| {}));
     let mut here = pin!(nodes[1].clone().run(|_| {}));
     let mut slots = Slots::new(DEPTH as usize);

@@ -1,4 +1,4 @@
-//! Concurrent commands on one pass-through volume: no torn writes, lost updates or leaked locks. The disk
+//! Concurrent commands on one block volume: no torn writes, lost updates or leaked locks. The disk
 //! transfers one block at a time in random order, which exposes any missing lock.
 
 use std::cell::{Cell, RefCell};
@@ -17,9 +17,9 @@ use ashlar_env::spawn::yield_now;
 use ashlar_env::units::{BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, Outcome};
 use ashlar_env::{Spawn, Volume, VolumeError};
-use ashlar_volume::{PassThrough, ReservationStore, Reservations, StoreError};
+use ashlar_volume::{BlockVolume, ReservationStore, Reservations, StoreError};
 
-type Served = PassThrough<TestEnv, MemoryDisk>;
+type Served = BlockVolume<TestEnv, MemoryDisk>;
 
 async fn read(volume: &Served, first: u64, blocks: u64) -> Vec<u8> {
     match volume.execute(issuer(1), Operation::Read { range: range(first, blocks) }).await {

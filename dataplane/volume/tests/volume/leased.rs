@@ -14,7 +14,7 @@ use ashlar_sim::conformance::sleep;
 use ashlar_sim::no_alloc::NoAllocDisk;
 use ashlar_sim::{Control, Profile, Sim, SimEnv, SimMesh};
 use ashlar_volume::qos::{Limited, Throttle};
-use ashlar_volume::{AnyVolume, Gated, Lease, LeasePublisher, Leased, NoStore, PassThrough, Reservations};
+use ashlar_volume::{AnyVolume, BlockVolume, Gated, Lease, LeasePublisher, Leased, NoStore, Reservations};
 
 type Any = AnyVolume<SimEnv, NoAllocDisk, SimMesh<Message>, Message>;
 type Guarded = Leased<SimEnv, Limited<SimEnv, Any>>;
@@ -23,8 +23,8 @@ const SECOND: Duration = Duration::from_secs(1);
 
 fn volume(env: &SimEnv, lease: Lease, yields: bool) -> Guarded {
     let settings = settings(BlockSize::B512, Reservations::default());
-    let volume = PassThrough::new(env.clone(), NoAllocDisk::new(1 << 16, yields), settings, NoStore).unwrap();
-    Leased::new(env.clone(), Limited::new(Any::PassThrough(volume), Throttle::new(env.clone())), lease)
+    let volume = BlockVolume::new(env.clone(), NoAllocDisk::new(1 << 16, yields), settings, NoStore).unwrap();
+    Leased::new(env.clone(), Limited::new(Any::Block(volume), Throttle::new(env.clone())), lease)
 }
 
 fn read() -> Operation {

@@ -1,10 +1,10 @@
 //! Volume tests: on one reactor, across reactors, and under faults.
 
 mod allocations;
+mod block;
 mod common;
 mod concurrent;
 mod leased;
-mod pass_through;
 mod qos;
 mod reflink;
 mod remote;

@@ -16,7 +16,7 @@ use ashlar_env::volume::{InitiatorKey, Issuer, Operation, Outcome, WritePolicy};
 use ashlar_env::{Buf, BufMut, Clock, Instant, Spawn, Volume, VolumeError};
 use ashlar_sim::{Profile, Sim, SimEnv, SimMesh};
 use ashlar_volume::qos::{FairShare, Limited, Limiter, Limits, RateLimit, RateLimits, Throttle};
-use ashlar_volume::{AnyVolume, NoStore, PassThrough, Reservations, Settings, scratch_pool};
+use ashlar_volume::{AnyVolume, BlockVolume, NoStore, Reservations, Settings, scratch_pool};
 
 const BLOCK: u64 = 4096;
 
@@ -119,11 +119,11 @@ fn serve(
         reservations: Reservations::default().into(),
         scratch: scratch_pool(),
     };
-    let volume = PassThrough::new(env.clone(), disk, settings, NoStore).unwrap();
+    let volume = BlockVolume::new(env.clone(), disk, settings, NoStore).unwrap();
     if let Some(shares) = shares {
         volume.share(shares);
     }
-    Limited::new(AnyVolume::PassThrough(volume), throttle.clone())
+    Limited::new(AnyVolume::Block(volume), throttle.clone())
 }
 
 fn host(name: &str, queue: u16) -> Issuer {

@@ -10,7 +10,7 @@ use ashlar_env::units::{BlockRange, BlockSize, ByteRange, Lba, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, Outcome};
 use ashlar_env::{Buf, BufMut, Spawn, Volume, VolumeError};
 use ashlar_sim::{Profile, Sim, SimEnv};
-use ashlar_volume::{NoStore, PassThrough, ReflinkGroup, Reservations, Settings, scratch_pool};
+use ashlar_volume::{BlockVolume, NoStore, ReflinkGroup, Reservations, Settings, scratch_pool};
 
 const BYTES: usize = 4 << 20;
 
@@ -93,7 +93,7 @@ impl Disk for Page {
     }
 }
 
-type TestVolume = PassThrough<SimEnv, Page>;
+type TestVolume = BlockVolume<SimEnv, Page>;
 
 fn id(n: u128) -> VolumeId {
     VolumeId(uuid::Uuid::from_u128(n))
@@ -113,7 +113,7 @@ fn serve(
         reservations: Reservations::default().into(),
         scratch: scratch_pool(),
     };
-    let volume = PassThrough::new(env.clone(), disk.clone(), settings, NoStore).unwrap();
+    let volume = BlockVolume::new(env.clone(), disk.clone(), settings, NoStore).unwrap();
     volume.join_reflink_group(others);
     volume
 }

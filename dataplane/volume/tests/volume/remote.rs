@@ -69,7 +69,7 @@ fn many_operations_from_all_reactors_reach_the_owner_through_short_links() {
         let (nodes, ..) = reactors(&env, 3, 2);
         let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
         let info = volume.info();
-        nodes[0].publish(AnyVolume::PassThrough(volume));
+        nodes[0].publish(AnyVolume::Block(volume));
         let done = Rc::new(RefCell::new(0));
         for writer in 0..15_u8 {
             let remote = nodes[usize::from(writer % 3)].remote(ReactorId(0), info);
@@ -108,7 +108,7 @@ fn any_number_of_waiting_operations_leaves_room_for_the_one_that_they_wait_for()
     let (nodes, ..) = reactors(&env, 2, 8192);
     let (volume, _disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());
-    nodes[0].publish(AnyVolume::PassThrough(volume));
+    nodes[0].publish(AnyVolume::Block(volume));
     let data = pool.try_zeroed(4096).unwrap().freeze();
     for _ in 0..5000 {
         let read = pin!(remote.execute(issuer(1), Operation::Read { range: range(0, 1) }));
@@ -124,7 +124,7 @@ fn a_dropped_call_completes_and_frees_its_slot() {
     let (nodes, ..) = reactors(&env, 2, 4);
     let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());
-    nodes[0].publish(AnyVolume::PassThrough(volume));
+    nodes[0].publish(AnyVolume::Block(volume));
     let data = filled(&env, &[7; 4096]);
     let write = Operation::Write { range: range(2, 1), data, durability: Durability::Cached };
     {
@@ -180,9 +180,9 @@ fn any_volume_fits_the_slots_of_a_connection() {
     let (nodes, ..) = reactors(&env, 2, 4);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());
-    nodes[0].publish(AnyVolume::PassThrough(volume.clone()));
+    nodes[0].publish(AnyVolume::Block(volume.clone()));
     let null = Null::new(volume_id(2), BlockSize::B4096, 16).unwrap();
-    let all: [Any; 3] = [AnyVolume::PassThrough(volume), AnyVolume::Null(null), AnyVolume::Remote(remote)];
+    let all: [Any; 3] = [AnyVolume::Block(volume), AnyVolume::Null(null), AnyVolume::Remote(remote)];
     let mut slots = Slots::new(8);
     for volume in &all {
         let operation = Operation::Read { range: range(3, 1) };

@@ -1,4 +1,4 @@
-//! Runs a pass-through volume on a simulated disk, or a volume striped over one disk per reactor, from 3
+//! Runs a block volume on a simulated disk, or a volume striped over one disk per reactor, from 3
 //! reactors through a power failure. Each block must be a linearizable register, and durable data must
 //! survive.
 
@@ -24,7 +24,7 @@ use ashlar_sim::check::stamp::{Stamp, value_of};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv, SimMesh};
 use ashlar_volume::striped::{Components, FifoMutex, Part, assembly_pool};
 use ashlar_volume::{
-    AnyVolume, Exchange, NoStore, PassThrough, Reservations, Settings, SharedReservations, Striped,
+    AnyVolume, BlockVolume, Exchange, NoStore, Reservations, Settings, SharedReservations, Striped,
     scratch_pool,
 };
 
@@ -87,7 +87,7 @@ impl Run {
         let shared = SharedReservations::of_parts(VOLUME, Reservations::default());
         let parts: Vec<_> = (0..self.disks.len()).map(|at| self.part(at, &shared)).collect();
         for (node, part) in nodes.iter().zip(&parts) {
-            node.publish(AnyVolume::PassThrough(part.clone()));
+            node.publish(AnyVolume::Block(part.clone()));
         }
         let reach = |node: &Node, here: usize, at: usize| match here == at {
             true => Part::Local(parts[at].clone()),
@@ -98,7 +98,7 @@ impl Run {
             let mut all: Vec<_> = (0..parts.len()).map(|at| reach(node, here, at)).collect();
             if all.len() == 1 {
                 return match all.remove(0) {
-                    Part::Local(volume) => AnyVolume::PassThrough(volume),
+                    Part::Local(volume) => AnyVolume::Block(volume),
                     Part::Remote(volume) => AnyVolume::Remote(volume),
                 };
             }
@@ -111,7 +111,7 @@ impl Run {
         nodes.iter().enumerate().map(volume).collect()
     }
 
-    fn part(&self, at: usize, shared: &SharedReservations) -> PassThrough<SimEnv, SimDisk> {
+    fn part(&self, at: usize, shared: &SharedReservations) -> BlockVolume<SimEnv, SimDisk> {
         let env = self.control.env(self.node, at as u16);
         let settings = Settings {
             id: part_id(VOLUME, at),
@@ -121,7 +121,7 @@ impl Run {
             scratch: scratch_pool(),
         };
         let disk = env.open_disk(self.disks[at]);
-        PassThrough::new(env, disk, settings, NoStore).unwrap()
+        BlockVolume::new(env, disk, settings, NoStore).unwrap()
     }
 
     fn host(&self, volumes: &[Any], reactor: u16, writer: u32) -> Host {
@@ -346,7 +346,7 @@ async fn run_with_power_failure(run: Run, env: SimEnv) {
 
 fn run(seed: u64, disks: usize) -> u64 {
     // Block size of the volume, block and sector of the disk. A volume's block is no larger than a sector:
-    // otherwise a power failure may tear it, and pass-through volumes do not promise that it will not.
+    // otherwise a power failure may tear it, and block volumes do not promise that it will not.
     let shapes = [(BlockSize::B512, 512, 512), (BlockSize::B512, 4096, 512), (BlockSize::B4096, 4096, 4096)];
     let (block, block_bytes, sector_bytes) = shapes[(seed % 3) as usize];
     let sim = Sim::new(seed, Profile::swarm(seed));

@@ -15,7 +15,7 @@ use ashlar_env::volume::{Extent, Operation, Outcome};
 use ashlar_env::{Spawn, Volume, VolumeError};
 use ashlar_volume::striped::{Components, FifoMutex, Part, assembly_pool, info_of};
 use ashlar_volume::{
-    AnyVolume, Exchange, NoStore, PassThrough, Reservations, Settings, SharedReservations, Striped,
+    AnyVolume, BlockVolume, Exchange, NoStore, Reservations, Settings, SharedReservations, Striped,
     scratch_pool,
 };
 
@@ -43,11 +43,11 @@ fn volumes(env: &TestEnv) -> Vec<Any> {
             scratch: scratch_pool(),
         };
         let disk = env.disk(disk_info(stripes.len_in_part(at, BLOCKS) * BLOCK as u64, 512));
-        PassThrough::new(env.clone(), disk, settings, NoStore).unwrap()
+        BlockVolume::new(env.clone(), disk, settings, NoStore).unwrap()
     };
     let parts: Vec<_> = (0..PARTS).map(part).collect();
     for (node, part) in nodes.iter().zip(&parts) {
-        node.publish(AnyVolume::PassThrough(part.clone()));
+        node.publish(AnyVolume::Block(part.clone()));
     }
     let cross_stripe_lock = FifoMutex::default();
     let volume = |(node, end): (&Exchange<_, _, Any>, &TestMesh<_>)| {

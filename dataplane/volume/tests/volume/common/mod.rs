@@ -19,31 +19,31 @@ use ashlar_env::reservation::HostId;
 use ashlar_env::units::{BlockRange, BlockSize, ByteRange, Lba, VolumeId};
 use ashlar_env::volume::Issuer;
 use ashlar_env::{Clock, Env, Instant, Net, Rng, Spawn};
-use ashlar_volume::{NoStore, PassThrough, ReservationStore, Reservations, Settings, scratch_pool};
+use ashlar_volume::{BlockVolume, NoStore, ReservationStore, Reservations, Settings, scratch_pool};
 
 pub mod mesh;
 pub mod no_net;
 use no_net::{NoListener, NoStream};
 
-/// A pass-through volume over a fresh disk.
+/// A block volume over a fresh disk.
 pub fn serve(
     env: &TestEnv,
     info: DiskInfo,
     block_size: BlockSize,
-) -> (PassThrough<TestEnv, MemoryDisk>, MemoryDisk) {
+) -> (BlockVolume<TestEnv, MemoryDisk>, MemoryDisk) {
     serve_with(env, info, block_size, Reservations::default(), NoStore)
 }
 
-/// Creates a pass-through volume on a fresh disk, with the given reservations and store.
+/// Creates a block volume on a fresh disk, with the given reservations and store.
 pub fn serve_with<S: ReservationStore>(
     env: &TestEnv,
     info: DiskInfo,
     block_size: BlockSize,
     reservations: Reservations,
     store: S,
-) -> (PassThrough<TestEnv, MemoryDisk, S>, MemoryDisk) {
+) -> (BlockVolume<TestEnv, MemoryDisk, S>, MemoryDisk) {
     let disk = env.disk(info);
-    let volume = PassThrough::new(env.clone(), disk.clone(), settings(block_size, reservations), store);
+    let volume = BlockVolume::new(env.clone(), disk.clone(), settings(block_size, reservations), store);
     (volume.unwrap(), disk)
 }
 

@@ -11,7 +11,7 @@ use ashlar_env::units::{BlockRange, Lba, VolumeId};
 use ashlar_env::volume::Issuer;
 use ashlar_env::{Env, VolumeError};
 
-use super::{Inner, PassThrough};
+use super::{BlockVolume, Inner};
 use crate::reservation::Access;
 use crate::reservation::persist::ReservationStore;
 
@@ -43,7 +43,7 @@ impl<E, D, S> ReflinkGroup<E, D, S> {
     }
 }
 
-impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
+impl<E: Env, D: Disk, S: ReservationStore> BlockVolume<E, D, S> {
     /// Adds the volume to `reflink_group`, allowing reflinks to and from its members. Later calls have no
     /// effect.
     pub fn join_reflink_group(&self, reflink_group: &ReflinkGroup<E, D, S>) {

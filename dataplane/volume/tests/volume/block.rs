@@ -1,4 +1,4 @@
-//! Compares a pass-through volume with a byte array, one operation at a time.
+//! Compares a block volume with a byte array, one operation at a time.
 
 use crate::common::{MemoryDisk, TestEnv, disk_info, filled, issuer, range, serve, settings};
 use ashlar_env::buf::{Buf, MAX_BYTES};
@@ -7,10 +7,10 @@ use ashlar_env::reservation::ReservationAction;
 use ashlar_env::units::{BlockSize, Lba};
 use ashlar_env::volume::{Operation, Outcome};
 use ashlar_env::{Volume, VolumeError};
-use ashlar_volume::{NoStore, OpenError, PassThrough, Reservations, ResizeError};
+use ashlar_volume::{BlockVolume, NoStore, OpenError, Reservations, ResizeError};
 use proptest::prelude::*;
 
-type Served = PassThrough<TestEnv, MemoryDisk, NoStore>;
+type Served = BlockVolume<TestEnv, MemoryDisk, NoStore>;
 
 fn execute(env: &TestEnv, volume: &Served, operation: Operation) -> Result<Outcome, VolumeError> {
     env.run(volume.execute(issuer(1), operation))
@@ -225,7 +225,7 @@ fn a_disk_smaller_than_one_block_is_rejected() {
     let env = TestEnv::new(6);
     let disk = env.disk(disk_info(3584, 512));
     let error =
-        PassThrough::new(env.clone(), disk, settings(BlockSize::B4096, Reservations::default()), NoStore)
+        BlockVolume::new(env.clone(), disk, settings(BlockSize::B4096, Reservations::default()), NoStore)
             .err()
             .unwrap();
     assert_eq!(error, OpenError::TooSmall { size_bytes: 3584, block_bytes: 4096 });

@@ -1,4 +1,4 @@
-//! Pass-through volumes, which expose a raw image, a block device or memory directly.
+//! Block volumes, which serve a `Disk`: a raw image, a block device, memory, or a volume of a lane.
 //!
 //! Every command locks its range: exclusively to write, shared to read ([`RangeLock`]). Overlapping
 //! commands are therefore totally ordered and atomic with respect to each other. The exceptions are long
@@ -49,14 +49,14 @@ pub(crate) const SCRATCH_BYTES: u64 = 256 << 10;
 /// The host id under which the node itself takes range locks.
 const NODE_HOST: HostId = HostId([0; 16]);
 
-/// Creates the scratch pool for all pass-through volumes of one reactor: at most 1.2 MiB, allocated on
+/// Creates the scratch pool for all block volumes of one reactor: at most 1.2 MiB, allocated on
 /// demand.
 #[must_use]
 pub fn scratch_pool() -> BufPool {
     BufPool::on_heap(PoolPlan { limits: [16, 8, 0, 4, 0] })
 }
 
-/// The configuration of a pass-through volume.
+/// The configuration of a block volume.
 pub struct Settings {
     /// The volume's id.
     pub id: VolumeId,
@@ -115,12 +115,12 @@ pub enum ResizeError {
     Disk(#[from] DiskError),
 }
 
-/// A pass-through volume. Clones refer to the same volume.
-pub struct PassThrough<E, D, S = NoStore> {
+/// A block volume. Clones refer to the same volume.
+pub struct BlockVolume<E, D, S = NoStore> {
     inner: Rc<Inner<E, D, S>>,
 }
 
-impl<E, D, S> Clone for PassThrough<E, D, S> {
+impl<E, D, S> Clone for BlockVolume<E, D, S> {
     fn clone(&self) -> Self {
         Self { inner: Rc::clone(&self.inner) }
     }
@@ -149,7 +149,7 @@ pub(crate) struct Inner<E, D, S> {
     resizing: RangeLock<HostId>,
 }
 
-/// Returns the properties of a pass-through volume with blocks of size `block` on `disk`.
+/// Returns the properties of a block volume with blocks of size `block` on `disk`.
 #[must_use]
 pub fn volume_info(
     id: VolumeId,
@@ -174,7 +174,7 @@ pub fn volume_info(
     }
 }
 
-impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
+impl<E: Env, D: Disk, S: ReservationStore> BlockVolume<E, D, S> {
     /// Creates a volume on `disk`. Reservations that persist through power loss are saved to `store`.
     ///
     /// # Errors
@@ -321,7 +321,7 @@ impl Drop for SizeChange<'_> {
     }
 }
 
-impl<E: Env, D: Disk, S: ReservationStore> Volume for PassThrough<E, D, S> {
+impl<E: Env, D: Disk, S: ReservationStore> Volume for BlockVolume<E, D, S> {
     fn info(&self) -> VolumeInfo {
         self.inner.info.get()
     }
