@@ -157,16 +157,16 @@ impl<E: Env, M: Machine> Gate<E, M> {
 
     /// Returns the chain for a node that this one has admitted.
     fn endorse(&self, node: NodeId, key: &PublicKey) -> Endorsements {
-        let (sponsor, signature) =
+        let (admitting_node, signature) =
             (self.driver.with_node(|own| own.id()), self.identity.endorse(peer_id(node), key));
-        self.evidence.endorsements.extended(Endorsement { sponsor, node, key: key.0, signature })
+        self.evidence.endorsements.extended(Endorsement { admitting_node, node, key: key.0, signature })
     }
 
-    /// Returns the end of `chain` from its last listed sponsor, if that part is valid.
+    /// Returns the end of `chain` from its last listed admitting node, if that part is valid.
     fn verify<'a>(&self, chain: &'a [Endorsement]) -> Option<&'a [Endorsement]> {
-        let chain = &chain[chain.iter().rposition(|it| self.pinned_key(it.sponsor).is_some())?..];
+        let chain = &chain[chain.iter().rposition(|it| self.pinned_key(it.admitting_node).is_some())?..];
         let cluster = self.identity.credentials().cluster;
-        chain.iter().try_fold(self.pinned_key(chain[0].sponsor)?, |signer, it| {
+        chain.iter().try_fold(self.pinned_key(chain[0].admitting_node)?, |signer, it| {
             PublicKey(signer)
                 .has_endorsed(cluster, peer_id(it.node), &PublicKey(it.key), &it.signature)
                 .then_some(it.key)
@@ -174,9 +174,9 @@ impl<E: Env, M: Machine> Gate<E, M> {
         self.has_no_removed_node(chain).then_some(chain)
     }
 
-    /// A genuine join precedes the removal of its sponsor, so a state that has the removal lists the joiner.
+    /// A genuine join precedes the removal of its admitting node, so a state that has the removal lists the joiner.
     fn has_no_removed_node(&self, chain: &[Endorsement]) -> bool {
-        let mut nodes = chain.iter().flat_map(|it| [it.sponsor, it.node]);
+        let mut nodes = chain.iter().flat_map(|it| [it.admitting_node, it.node]);
         self.driver.with_node(|own| !nodes.any(|node| own.members().is_removed(node)))
     }
 

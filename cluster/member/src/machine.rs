@@ -15,15 +15,15 @@ use crate::records::Admission;
 ///
 /// On [`Notice::Removed`](crate::Notice::Removed), drop all tokens: a token trusts the nodes that it names.
 pub trait Machine: StateMachine<Output: 'static> + Default {
-    /// Records a new cluster whose only member is `founder`. Called at a bootstrap, a rebuild and a restore,
+    /// Records a new cluster whose only member is `bootstrap_node`. Called at a bootstrap, a rebuild and a restore,
     /// after the notices about the former members. Must replace the authority and drop all tokens. After a
-    /// rebuild, the founder already has a record.
-    fn found(&mut self, authority: Authority, founder: &NewNode);
+    /// rebuild, the bootstrap node already has a record.
+    fn bootstrap(&mut self, authority: Authority, bootstrap_node: &NewNode);
 
     /// Returns the authority that [`Self::found`] recorded.
     fn authority(&self) -> Option<Authority>;
 
-    /// Returns the public key with which a member has founded or joined the cluster.
+    /// Returns the public key with which a member has created or joined the cluster.
     fn public_key(&self, node: NodeId) -> Option<[u8; 32]>;
 
     /// Returns false if `node` is not expected to have the authority's key. Join tokens name such nodes last.
@@ -88,14 +88,14 @@ pub struct Token {
     pub used_by: Option<([u8; 32], NodeId)>,
 }
 
-/// A node that founds or joins a cluster.
+/// A node that creates or joins a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewNode {
     /// The id that the cluster has assigned.
     pub id: NodeId,
     /// The node's public Ed25519 key.
     pub key: [u8; 32],
-    /// The address at which peers reach the node. Only a founder may lack one.
+    /// The address at which peers reach the node. Only a bootstrap node may lack one.
     pub address: Option<SocketAddr>,
     /// The node's [`Config::details`](crate::Config::details). Those of a joiner are untrusted input.
     pub details: Vec<u8>,

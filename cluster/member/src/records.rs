@@ -148,21 +148,21 @@ impl Roster {
     }
 }
 
-/// A sponsor's signed statement that it has admitted `node` with `key`.
+/// An admitting node's signed statement that it has admitted `node` with `key`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Endorsement {
-    pub sponsor: NodeId,
+    pub admitting_node: NodeId,
     pub node: NodeId,
     pub key: [u8; 32],
     pub signature: [u8; 64],
 }
 
-/// A chain in which each node is the sponsor of the next. The last one is the chain's holder.
+/// A chain in which each node has admitted the next. The last one is the chain's holder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Endorsements(pub Vec<Endorsement>);
 
 impl Endorsements {
-    /// Returns the chain of a node that the holder has sponsored. A full chain loses its oldest entry.
+    /// Returns the chain of a node that the holder has admitted. A full chain loses its oldest entry.
     pub fn extended(&self, next: Endorsement) -> Self {
         let dropped = self.0.len().saturating_sub(ENDORSEMENTS_MAX - 1);
         Self(self.0[dropped..].iter().cloned().chain([next]).collect())
@@ -171,7 +171,7 @@ impl Endorsements {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for it in &self.0 {
-            out.node(it.sponsor).node(it.node).raw(&it.key).raw(&it.signature);
+            out.node(it.admitting_node).node(it.node).raw(&it.key).raw(&it.signature);
         }
         out
     }
@@ -182,7 +182,7 @@ impl Endorsements {
         let read = |entry| {
             Reader::all(entry, |r| {
                 Ok(Endorsement {
-                    sponsor: r.node()?,
+                    admitting_node: r.node()?,
                     node: r.node()?,
                     key: r.array()?,
                     signature: r.array()?,
@@ -190,7 +190,7 @@ impl Endorsements {
             })
         };
         let chain: Vec<_> = bytes.chunks(ENTRY_BYTES).map(read).collect::<Result<_>>()?;
-        require(chain.windows(2).all(|pair| pair[0].node == pair[1].sponsor), "a broken chain")?;
+        require(chain.windows(2).all(|pair| pair[0].node == pair[1].admitting_node), "a broken chain")?;
         Ok(Self(chain))
     }
 }
@@ -214,7 +214,7 @@ impl Grant {
     }
 }
 
-/// The evidence from a node's join. Empty for a founder.
+/// The evidence from a node's join. Empty for a bootstrap node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct JoinEvidence {
     /// The keys in the join token, which count until the node has a state.
@@ -314,7 +314,7 @@ mod tests {
         let id = |number| NodeId::new(number).unwrap();
         let endorsements = (1..40).fold(Endorsements::default(), |chain, number| {
             chain.extended(Endorsement {
-                sponsor: id(number),
+                admitting_node: id(number),
                 node: id(number + 1),
                 key: [1; 32],
                 signature: [2; 64],

@@ -1,4 +1,4 @@
-//! Brings a store to the point at which a consensus node can start: by founding a cluster, by joining one, or
+//! Brings a store to the point at which a consensus node can start: by creating a cluster, by joining one, or
 //! by loading it.
 //!
 //! Each step changes the store in one atomic write, so a crash leaves it before or after a step.
@@ -34,7 +34,7 @@ pub struct Config {
     pub listen: Option<SocketAddr>,
     /// The address that peers connect to. Default: the bound address, which must then be a specific one.
     pub advertise: Option<SocketAddr>,
-    /// The failure domain and the eligibility as a voter with which the node joins. A founder is eligible.
+    /// The failure domain and the eligibility as a voter with which the node joins. A bootstrap node is eligible.
     pub profile: Profile,
     /// Becomes [`NewNode::details`]. At most [`DETAILS_BYTES_MAX`].
     pub details: Vec<u8>,
@@ -125,7 +125,7 @@ pub(crate) async fn prepare<E: Env, M: Machine>(
     let address = listener.as_ref().map(|(_, address)| *address);
     let mut setup = Setup { env, config, address, store: Draft::read(executor).await? };
     let local = setup.run(start).await?;
-    let credentials = local.credentials.expect("the node has founded or joined a cluster");
+    let credentials = local.credentials.expect("the node has created or joined a cluster");
     let identity = Identity::new(credentials, PrivateKey::from_secret_bytes(local.key)).map_err(corrupt)?;
     let stored = Stored::load(&setup.store)?;
     drop(setup);
@@ -183,18 +183,18 @@ impl<E: Env> Setup<'_, E> {
             (Start::Rebuild, None) => {
                 Err(StartError::invalid("this node has no control state to rebuild from"))
             }
-            (start, _) => self.found(start, &key).await,
+            (start, _) => self.bootstrap(start, &key).await,
         }
     }
 
-    async fn found<M: Machine>(&mut self, start: Start<M>, key: &PrivateKey) -> Result<Local, StartError> {
+    async fn bootstrap<M: Machine>(&mut self, start: Start<M>, key: &PrivateKey) -> Result<Local, StartError> {
         let (env, config, address) = (self.env, self.config, self.address);
         let cluster = ClusterId(u128::from(env.random_u64()) << 64 | u128::from(env.random_u64()));
         let ca = ClusterCa::create(ashlar_peer::ClusterId(cluster.0), PrivateKey::generate(env));
         let expires_at_ms = certificate_expiry_ms(env.wall_ms(), config.certificate_lifetime);
         let found = |machine: &mut Replicated<M>, id| {
             let (key, details, time_ms) = (key.public_key().0, config.details.clone(), env.wall_ms());
-            machine.0.found(Authority::of(&ca), &NewNode { id, key, address, details, time_ms });
+            machine.0.bootstrap(Authority::of(&ca), &NewNode { id, key, address, details, time_ms });
         };
         let (store, domain) = (&mut self.store, &config.profile.domain);
         let node = match start {
@@ -208,7 +208,7 @@ impl<E: Env> Setup<'_, E> {
                     other => other.into(),
                 })?
             }
-            Start::Join(_) => unreachable!("a joiner founds no cluster"),
+            Start::Join(_) => unreachable!("a joiner creates no cluster"),
         };
         let credentials = Some(ca.issue_until(peer_id(node), &key.public_key(), expires_at_ms));
         self.store.commit(Local::new(*key.secret_bytes(), credentials)).await

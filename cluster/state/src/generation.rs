@@ -80,9 +80,9 @@ impl State {
         self.unconfirmed_pool == Some(self.local_node())
     }
 
-    /// Marks the pool of `founder`, and all groups that have lanes, as unconfirmed.
-    pub(crate) fn require_confirmation(&mut self, founder: NodeId) {
-        self.unconfirmed_pool = Some(founder);
+    /// Marks the pool of `bootstrap_node`, and all groups that have lanes, as unconfirmed.
+    pub(crate) fn require_confirmation(&mut self, bootstrap_node: NodeId) {
+        self.unconfirmed_pool = Some(bootstrap_node);
         for name in self.groups.keys().filter(|name| self.has_log_volume(name)).cloned().collect::<Vec<_>>() {
             self.groups.get_mut(&name).expect("listed above").is_unconfirmed = true;
         }

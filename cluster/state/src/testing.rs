@@ -162,7 +162,7 @@ pub fn device_on(node: NodeId, path: &str) -> NewDevice {
 /// Returns a cluster of the nodes 1 to `count`.
 pub fn cluster_of(count: u64) -> State {
     let mut state = State::default();
-    state.found(new_cluster("cluster"), new_node(N1), TIME_MS).unwrap();
+    state.bootstrap(new_cluster("cluster"), new_node(N1), TIME_MS).unwrap();
     for node in (2..=count).map(NodeId) {
         let hash = SecretHash::of(&node.0.to_le_bytes());
         perform(

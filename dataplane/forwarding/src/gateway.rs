@@ -266,10 +266,10 @@ impl<E: Env, L: Volume> Execution<E, L> {
                 if self.is_overdue() || !is_idempotent(&operation) {
                     // It is not sent again, so its buffers need not wait for the owner.
                     drop(operation);
-                    Box::pin(self.settle()).await;
+                    Box::pin(self.await_barrier()).await;
                     break Err(VolumeError::NotServed);
                 }
-                if !Box::pin(self.settle()).await {
+                if !Box::pin(self.await_barrier()).await {
                     break Err(VolumeError::NotServed);
                 }
             }
@@ -286,8 +286,8 @@ impl<E: Env, L: Volume> Execution<E, L> {
     /// Waits until an update with an unknown outcome can no longer take effect. The same owner receives the
     /// barrier after the update, if it receives that at all, and a later owner has fenced it. Disconnects the
     /// session and returns false if no owner answers in time.
-    async fn settle(&mut self) -> bool {
-        self.phase = Phase::Settling;
+    async fn await_barrier(&mut self) -> bool {
+        self.phase = Phase::AwaitingBarrier;
         loop {
             let failure = match self.attempt(&Operation::Barrier).await {
                 Ok(Ok(_)) => break,

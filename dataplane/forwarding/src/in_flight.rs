@@ -18,8 +18,8 @@ const TICK: Duration = Duration::from_secs(1);
 const ATTEMPT_TICKS: u8 = 60;
 /// The ticks after which an aborted operation is given up. An owner that works answers sooner.
 const ABORTED_TICKS: u8 = 3;
-/// The further ticks that an update has to be settled.
-const SETTLE_TICKS: u8 = 10;
+/// The further ticks for which an update waits for its barrier.
+const BARRIER_TICKS: u8 = 10;
 
 /// What an operation is waiting for.
 #[derive(Clone, Copy)]
@@ -27,7 +27,7 @@ pub(crate) enum Phase {
     /// Its result.
     Executing,
     /// The proof that it can no longer take effect.
-    Settling,
+    AwaitingBarrier,
 }
 
 #[derive(Default)]
@@ -40,7 +40,7 @@ pub(crate) struct InFlight {
 struct Entry {
     issuer: Issuer,
     is_aborted: bool,
-    /// Until the end of [`Phase::Settling`].
+    /// Until the end of [`Phase::AwaitingBarrier`].
     ticks_left: u8,
     /// A shared list would grow with every operation until its next notification.
     waker: Option<Waker>,
@@ -51,7 +51,7 @@ impl InFlight {
     pub fn insert(self: &Rc<Self>, env: &impl Env, issuer: Issuer) -> u64 {
         let id = self.next_id.replace(self.next_id.get() + 1);
         let entry =
-            Entry { issuer, is_aborted: false, ticks_left: ATTEMPT_TICKS + SETTLE_TICKS, waker: None };
+            Entry { issuer, is_aborted: false, ticks_left: ATTEMPT_TICKS + BARRIER_TICKS, waker: None };
         self.entries.borrow_mut().insert(id, entry);
         if !self.is_ticking.replace(true) {
             env.spawn(Rc::clone(self).tick(env.clone()));
@@ -67,7 +67,7 @@ impl InFlight {
             }
             self.wake(|entry| {
                 entry.ticks_left = entry.ticks_left.saturating_sub(1);
-                entry.ticks_left <= SETTLE_TICKS
+                entry.ticks_left <= BARRIER_TICKS
             });
         }
     }
@@ -85,7 +85,7 @@ impl InFlight {
         let mut is_affected = false;
         for entry in self.entries.borrow_mut().values_mut().filter(|entry| selected(entry.issuer)) {
             entry.is_aborted = true;
-            entry.ticks_left = entry.ticks_left.min(ABORTED_TICKS + SETTLE_TICKS);
+            entry.ticks_left = entry.ticks_left.min(ABORTED_TICKS + BARRIER_TICKS);
             is_affected = true;
         }
         is_affected
@@ -99,8 +99,8 @@ impl InFlight {
     pub fn is_overdue(&self, id: u64, phase: Phase) -> bool {
         let ticks_left = self.entries.borrow()[&id].ticks_left;
         match phase {
-            Phase::Executing => ticks_left <= SETTLE_TICKS,
-            Phase::Settling => ticks_left == 0,
+            Phase::Executing => ticks_left <= BARRIER_TICKS,
+            Phase::AwaitingBarrier => ticks_left == 0,
         }
     }
 

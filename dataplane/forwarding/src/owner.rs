@@ -180,7 +180,7 @@ impl<E: Env, V: Volume> Owner<E, V> {
     }
 
     /// Rejects the operations of `gateways`, and of no others. A node that does not follow the control state may
-    /// still admit a host whose access has been revoked. It may still settle its earlier updates.
+    /// still admit a host whose access has been revoked. It may still send barriers for its earlier updates.
     pub fn suspend_gateways(&self, gateways: BTreeSet<NodeId>) {
         self.0.suspended.replace(gateways);
     }

@@ -17,7 +17,7 @@ use crate::config::Config;
 
 /// How long a handshake keeps its place against others from its address, even if it fails. This limits the
 /// rate of failed handshakes, and so the CPU time, that one address can cause.
-const TENURE: Duration = Duration::from_millis(500);
+const GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// The handshakes in progress, by source address, oldest first.
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(crate) struct Admission(RefCell<BTreeMap<IpAddr, VecDeque<Rc<Permit>>>>);
 /// The place of one handshake.
 pub(crate) struct Permit {
     source: IpAddr,
-    pub tenure_end: Instant,
+    pub grace_end: Instant,
     is_evicted: Cell<bool>,
     eviction: WaitList,
 }
@@ -44,10 +44,10 @@ impl Admission {
             let sources = self.0.borrow();
             match sources.get(&source) {
                 Some(own) if own.len() >= config.handshakes_per_source_max => {
-                    Some(own.front().filter(|oldest| oldest.tenure_end <= now).cloned()?)
+                    Some(own.front().filter(|oldest| oldest.grace_end <= now).cloned()?)
                 }
                 _ if self.len() >= config.handshakes_max => {
-                    let busiest = sources.values().max_by_key(|all| (all.len(), Reverse(all[0].tenure_end)));
+                    let busiest = sources.values().max_by_key(|all| (all.len(), Reverse(all[0].grace_end)));
                     busiest.map(|all| Rc::clone(&all[0]))
                 }
                 _ => None,
@@ -59,7 +59,7 @@ impl Admission {
             victim.eviction.notify();
         }
         let (is_evicted, eviction) = Default::default();
-        let permit = Rc::new(Permit { source, tenure_end: now.plus(TENURE), is_evicted, eviction });
+        let permit = Rc::new(Permit { source, grace_end: now.plus(GRACE_PERIOD), is_evicted, eviction });
         self.0.borrow_mut().entry(source).or_default().push_back(Rc::clone(&permit));
         Some(permit)
     }

@@ -287,7 +287,7 @@ impl<E: Env> Endpoint<E> {
                 .await;
         if let Err(error) = &greeted {
             self.record_failed_handshake(source, error.clone());
-            race(permit.evicted(), env.sleep_until(permit.tenure_end)).await;
+            race(permit.evicted(), env.sleep_until(permit.grace_end)).await;
         }
         self.incoming.admission.release(permit);
         match greeted {

@@ -41,5 +41,5 @@ spec:
       volumes:
         - { name: data, hostPath: { path: /var/lib/ashlar, type: DirectoryOrCreate } }
         - { name: dev, hostPath: { path: /dev } }
-        # Only the founder starts before this secret exists.
+        # Only the bootstrap node starts before this secret exists.
         - { name: join, secret: { secretName: ashlar-join, optional: true } }

@@ -125,7 +125,7 @@ fn a_node_without_the_master_key_renews_through_another_even_after_the_expiry() 
 }
 
 #[test]
-fn a_node_without_the_master_key_sponsors_a_join_and_one_that_lost_it_serves_https() {
+fn a_node_without_the_master_key_admits_a_join_and_one_that_lost_it_serves_https() {
     let (dirs, [a, b]) = holder_and_keyless("90d");
     let third = member("c");
     configure(&third, "c", "roles = [\"storage\"]");

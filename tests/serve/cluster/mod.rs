@@ -89,9 +89,9 @@ fn join_token(node: &Node) -> String {
     run(node, "cluster join-token").trim_end().to_owned()
 }
 
-fn join(dir: &NodeDir, sponsor: &Node) -> Node {
+fn join(dir: &NodeDir, admitting_node: &Node) -> Node {
     let mut command = dir.command();
-    command.env("ASHLAR_JOIN_TOKEN", join_token(sponsor));
+    command.env("ASHLAR_JOIN_TOKEN", join_token(admitting_node));
     dir.start_with(command)
 }
 

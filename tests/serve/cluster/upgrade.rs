@@ -28,9 +28,9 @@ fn command(dir: &NodeDir, index: usize, is_previous: bool) -> Command {
 #[ignore = "restarts five times under load; part of the full tier"]
 fn every_node_is_upgraded_in_turn_under_load() {
     let dirs = NAMES.map(|_| NodeDir::new());
-    let joining = |index: usize, sponsor: Option<&Node>| {
+    let joining = |index: usize, admitting_node: Option<&Node>| {
         let mut command = command(&dirs[index], index, true);
-        command.envs(sponsor.map(|sponsor| ("ASHLAR_JOIN_TOKEN", join_token(sponsor))));
+        command.envs(admitting_node.map(|admitting_node| ("ASHLAR_JOIN_TOKEN", join_token(admitting_node))));
         command
     };
     let mut nodes = Vec::new();

@@ -38,10 +38,10 @@ fn failed_resize_keeps_the_old_size() {
     node.image("image", &dir.image("image.raw", 64 * MIB));
     node.target("t", &["log", "image"]);
 
-    let ballast = scratch.0.join("ballast");
-    let _ = fs::write(&ballast, vec![1; 6 << 20]);
+    let filler = scratch.0.join("filler");
+    let _ = fs::write(&filler, vec![1; 6 << 20]);
     let sizes = ["log", "image"].map(|name| grow_until_error(&node, name, 64 * MIB));
-    fs::remove_file(ballast).unwrap();
+    fs::remove_file(filler).unwrap();
 
     // Hosts learn the sizes with the next change.
     node.client.create_volume(&volume("other", Backing::Null, Some(MIB))).unwrap();

@@ -98,7 +98,7 @@ pub struct MemberView {
     /// Number of these groups that it serves.
     #[serde(default)]
     pub owned_groups: u64,
-    /// When it founded or joined the cluster, in milliseconds since 1970 UTC.
+    /// When it created or joined the cluster, in milliseconds since 1970 UTC.
     pub created_ms: u64,
 }
 

@@ -25,7 +25,7 @@ pub(crate) struct Transition {
     pub nodes: BTreeSet<NodeId>,
 }
 
-/// A node's description of itself when it founds or joins a cluster.
+/// A node's description of itself when it creates or joins a cluster.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NodeDetails {
@@ -40,7 +40,7 @@ pub(crate) struct ControlMachine {
     state: State,
     /// `None` until the first [`ControlMachine::collect`], so that replaying the log retains nothing.
     transitions: Option<Vec<Transition>>,
-    /// The master keys of a founder.
+    /// The master keys of a bootstrap node.
     keys: KeyRing,
 }
 
@@ -145,16 +145,17 @@ impl StateMachine for ControlMachine {
 }
 
 impl Machine for ControlMachine {
-    fn found(&mut self, authority: Authority, founder: &ashlar_member::NewNode) {
+    fn bootstrap(&mut self, authority: Authority, bootstrap_node: &ashlar_member::NewNode) {
         let cluster = Cluster {
             id: Uuid::from_u128(authority.cluster.0),
             ca_certificate: authority.certificate,
             ca_key: SecretKey::new(authority.key.expect("a new authority has its key")).into(),
         };
-        let node = new_node(founder).expect("the founder is this process, which encoded the details");
-        let founded = self.state.found(cluster, node, founder.time_ms);
-        founded.expect("the founder's profile was validated, and it replaces a node with its name");
-        self.state.wrap_founder_secrets(&self.keys);
+        let node =
+            new_node(bootstrap_node).expect("the bootstrap node is this process, which encoded the details");
+        let result = self.state.bootstrap(cluster, node, bootstrap_node.time_ms);
+        result.expect("the bootstrap node's profile was validated, and it replaces a node with its name");
+        self.state.wrap_initial_secrets(&self.keys);
     }
 
     fn authority(&self) -> Option<Authority> {

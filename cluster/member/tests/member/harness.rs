@@ -144,10 +144,10 @@ impl StateMachine for Ledger {
 }
 
 impl Machine for Ledger {
-    fn found(&mut self, authority: Authority, founder: &NewNode) {
+    fn bootstrap(&mut self, authority: Authority, bootstrap_node: &NewNode) {
         self.authority = Some(authority);
         self.tokens.clear();
-        self.record(founder);
+        self.record(bootstrap_node);
     }
 
     fn authority(&self) -> Option<Authority> {
@@ -329,7 +329,7 @@ impl Host {
         async { result.await.expect("no crash") }
     }
 
-    /// Founds a cluster, or restarts.
+    /// Creates a cluster, or restarts.
     pub async fn create(&self) -> Result<(), StartError> {
         self.start(Start::Create(Ledger::default())).await
     }

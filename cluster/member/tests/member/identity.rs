@@ -28,16 +28,16 @@ fn a_majority_restarts_with_new_addresses() {
 #[test]
 fn a_cluster_of_one_gains_a_listener_and_grows() {
     run(async |world| {
-        let (founder, joiner) = (world.host("founder"), world.host("joiner"));
-        founder.port.set(None);
-        founder.create().await.unwrap();
-        founder.port.set(Some(7000));
-        founder.restart().await;
-        joiner.start(Start::Join(founder.token().await)).await.unwrap();
-        let id = founder.id();
+        let (bootstrap_node, joiner) = (world.host("bootstrap_node"), world.host("joiner"));
+        bootstrap_node.port.set(None);
+        bootstrap_node.create().await.unwrap();
+        bootstrap_node.port.set(Some(7000));
+        bootstrap_node.restart().await;
+        joiner.start(Start::Join(bootstrap_node.token().await)).await.unwrap();
+        let id = bootstrap_node.id();
         assert_eq!(
             joiner.member().with_machine(|ledger| ledger.peer_address(id)),
-            founder.member().address()
+            bootstrap_node.member().address()
         );
     });
 }
@@ -141,11 +141,14 @@ fn after_a_rebuild_former_members_can_only_join_as_new_nodes() {
 #[test]
 fn a_backup_restores_a_cluster_of_one() {
     run(async |world| {
-        let ([founder], restored) = (world.cluster().await, world.host("restored"));
-        founder.append(1).await.unwrap();
-        let backup = founder.ask(async |member| member.backup().await).await.unwrap();
-        founder.crash(Crash::Process);
-        assert!(matches!(founder.start(Start::Restore(backup.clone())).await, Err(StartError::Invalid(_))));
+        let ([bootstrap_node], restored) = (world.cluster().await, world.host("restored"));
+        bootstrap_node.append(1).await.unwrap();
+        let backup = bootstrap_node.ask(async |member| member.backup().await).await.unwrap();
+        bootstrap_node.crash(Crash::Process);
+        assert!(matches!(
+            bootstrap_node.start(Start::Restore(backup.clone())).await,
+            Err(StartError::Invalid(_))
+        ));
         for start in [Start::Rebuild, Start::Restore(backup.slice(1..))] {
             assert!(matches!(restored.start(start).await, Err(StartError::Invalid(_))));
         }

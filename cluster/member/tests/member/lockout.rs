@@ -104,9 +104,9 @@ fn an_impostor_at_a_members_address_halts_no_member() {
 #[test]
 fn an_impostor_receives_no_join_token() {
     run(async |world| {
-        let [founder] = world.cluster().await;
-        let token = founder.token().await;
-        impersonate(&founder);
+        let [bootstrap_node] = world.cluster().await;
+        let token = bootstrap_node.token().await;
+        impersonate(&bootstrap_node);
         let joined = world.host("joiner").start(Start::Join(token)).await;
         assert!(matches!(joined, Err(StartError::Join(ConnectionError::Untrusted(_)))), "{joined:?}");
     });
@@ -188,9 +188,10 @@ impl Membership for Endorsed {
 fn an_endorsement_counts_only_if_a_current_member_has_signed_it() {
     run(async |world| {
         let hosts = world.cluster::<3>().await;
-        let (ca, sponsor) = (steal_ca(&hosts[0]), world.host("sponsor"));
-        sponsor.start(Start::Join(hosts[0].token().await)).await.unwrap();
-        let (id, identity) = (sponsor.id(), sponsor.member().data_port().unwrap().identity().clone());
+        let (ca, admitting_node) = (steal_ca(&hosts[0]), world.host("admitting"));
+        admitting_node.start(Start::Join(hosts[0].token().await)).await.unwrap();
+        let (id, identity) =
+            (admitting_node.id(), admitting_node.member().data_port().unwrap().identity().clone());
         let is_admitted = async |signer: u64, key_byte: u8| {
             let (node, key) = (PeerId(99), PrivateKey::from_secret_bytes([key_byte; 32]).public_key());
             let signature = identity.endorse(node, &key);
@@ -204,6 +205,6 @@ fn an_endorsement_counts_only_if_a_current_member_has_signed_it() {
         assert!(is_admitted(id.get(), 66).await);
         hosts[0].ask(async move |member| member.remove(id).await).await.unwrap();
         world.eventually("the removal", || hosts[0].member().members().is_removed(id)).await;
-        assert!(!is_admitted(id.get(), 66).await, "a removed sponsor");
+        assert!(!is_admitted(id.get(), 66).await, "a removed admitting node");
     });
 }

@@ -51,7 +51,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(4);
 /// Maximum number of handovers in flight. They are intents, which the node performs one at a time.
 const HANDOVERS_MAX: usize = 32;
 
-/// The attempts to open a group under one tenure, none of which has succeeded.
+/// The attempts to open a group under one ownership, none of which has succeeded.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Attempts {
     began: Instant,

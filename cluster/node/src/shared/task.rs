@@ -46,7 +46,7 @@ pub(super) struct Host<P: Platform> {
 
 /// One period in which this process may serve a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Tenure {
+struct Ownership {
     epoch: u64,
     incarnation: u64,
 }
@@ -100,13 +100,13 @@ impl<P: Platform> Host<P> {
     }
 
     /// Returns this process's right to serve a group. An earlier process of this node may still have it.
-    fn tenure(&self, id: GroupId) -> Option<(Tenure, Lease)> {
+    fn ownership(&self, id: GroupId) -> Option<(Ownership, Lease)> {
         let (state, (incarnation, lease)) = (self.control.state(), self.lease.borrow().clone()?);
         let (name, group) = state.group_by_id(id)?;
         let is_assigned =
             group.owner == state.local_node() && state.incarnation_of(group.owner) == Some(incarnation);
         (is_assigned && state.has_log_volume(name))
-            .then_some((Tenure { epoch: group.epoch, incarnation }, lease))
+            .then_some((Ownership { epoch: group.epoch, incarnation }, lease))
     }
 
     /// Stops the host I/O of `volumes`, and closes them with the lanes of their group. Hosts wait meanwhile.
@@ -177,7 +177,7 @@ impl<P: Platform> Host<P> {
 
 /// A group whose lanes are open.
 struct Opening {
-    tenure: Tenure,
+    ownership: Ownership,
     lease: Lease,
     opened_at: Instant,
     /// The volumes that were opened, or have a fault.
@@ -208,7 +208,7 @@ pub(super) struct Task {
     open_epoch: Cell<Option<u64>>,
     /// The number of recoveries that have begun.
     recoveries: Cell<u64>,
-    attempts: Cell<Option<(Tenure, Attempts)>>,
+    attempts: Cell<Option<(Ownership, Attempts)>>,
     /// True while the group is handed over because it makes no progress.
     is_stalled: Cell<bool>,
     changed: WaitList,
@@ -245,10 +245,10 @@ impl Task {
 
     /// Returns the unsuccessful attempts to open the group, if it should be open and enough of its nodes are up.
     pub fn attempts<P: Platform>(&self, host: &Host<P>) -> Option<Attempts> {
-        let (tenure, attempts) = self.attempts.get()?;
+        let (ownership, attempts) = self.attempts.get()?;
         let attempts = attempts.observe(&host.control.state(), self.id, host.env.now());
-        self.attempts.set(Some((tenure, attempts)));
-        (self.wanted(host)?.0 == tenure && host.check_nodes(self.id).is_ok()).then_some(attempts)
+        self.attempts.set(Some((ownership, attempts)));
+        (self.wanted(host)?.0 == ownership && host.check_nodes(self.id).is_ok()).then_some(attempts)
     }
 
     /// Returns true if no checkpoint can be expected to complete.
@@ -330,9 +330,9 @@ impl Task {
         if let Some(mode) = opening.as_ref().and_then(|open| self.close_mode(host, open))
             && let Some(open) = opening.take()
         {
-            let (epoch, failure) = (open.tenure.epoch, open.failure.borrow().clone());
-            let is_flapping =
-                open.is_flapping(host.env.now()) && self.wanted(host).is_some_and(|it| it.0 == open.tenure);
+            let (epoch, failure) = (open.ownership.epoch, open.failure.borrow().clone());
+            let is_flapping = open.is_flapping(host.env.now())
+                && self.wanted(host).is_some_and(|it| it.0 == open.ownership);
             tracing::info!(group = %describe(host, id), epoch, ?mode, failure, "closing group");
             lanes.set_status(id, failure.map(Err));
             let closed = host.close(id, &open.volumes, mode).await;
@@ -346,7 +346,7 @@ impl Task {
             }
         }
         if opening.is_none() {
-            let Some((tenure, lease)) = self.wanted(host) else { return true };
+            let Some((ownership, lease)) = self.wanted(host) else { return true };
             self.have_replicas_changed.set(false);
             if let Err(cause) = host.check_nodes(id) {
                 // The return of a node requests another pass.
@@ -354,13 +354,13 @@ impl Task {
                 host.record_outage(id, cause);
                 return true;
             }
-            if !self.recover(host, tenure).await {
+            if !self.recover(host, ownership).await {
                 return false;
             }
-            tracing::info!(group = %describe(host, id), epoch = tenure.epoch, "opened group");
+            tracing::info!(group = %describe(host, id), epoch = ownership.epoch, "opened group");
             let (failure, opened_at) = (self.watch_lanes(host), host.env.now());
             *opening = Some(Opening {
-                tenure,
+                ownership,
                 lease,
                 opened_at,
                 volumes: BTreeSet::new(),
@@ -375,7 +375,7 @@ impl Task {
         lanes.serve_calls(id, Some(&open.lease));
         let has_all_volumes = open.update_volumes(host, id).await;
         open.is_clean = open.is_clean || lanes.clean_up(id).await;
-        lanes.set_status(id, Some(Ok(open.tenure.epoch)));
+        lanes.set_status(id, Some(Ok(open.ownership.epoch)));
         if self.have_replicas_changed.take() {
             let storage = Rc::clone(&host.storage);
             host.env.spawn(async move { storage.shared().refresh_replicas(id).await });
@@ -384,38 +384,39 @@ impl Task {
     }
 
     /// Makes one attempt to open the lanes, and records its outcome.
-    async fn recover<P: Platform>(&self, host: &Host<P>, tenure: Tenure) -> bool {
-        let earlier = self.attempts.get().filter(|(of, _)| *of == tenure);
+    async fn recover<P: Platform>(&self, host: &Host<P>, ownership: Ownership) -> bool {
+        let earlier = self.attempts.get().filter(|(of, _)| *of == ownership);
         let attempts = earlier.map_or_else(|| Attempts::new(host.env.now()), |(_, attempts)| attempts);
-        self.attempts.set(Some((tenure, attempts)));
+        self.attempts.set(Some((ownership, attempts)));
         self.recoveries.update(|count| count + 1);
-        if let Err(cause) = host.recover(self.id, tenure.epoch).await {
-            self.attempts.set(Some((tenure, attempts.failed(host.env.now()))));
+        if let Err(cause) = host.recover(self.id, ownership.epoch).await {
+            self.attempts.set(Some((ownership, attempts.failed(host.env.now()))));
             host.record_outage(self.id, cause);
             return false;
         }
         self.attempts.set(None);
-        self.open_epoch.set(Some(tenure.epoch));
+        self.open_epoch.set(Some(ownership.epoch));
         host.last_opened.set(host.env.now());
         true
     }
 
-    /// Returns the tenure under which the group should be open now.
-    fn wanted<P: Platform>(&self, host: &Host<P>) -> Option<(Tenure, Lease)> {
-        let is_held = |tenure: &Tenure| self.hold.get().is_some_and(|hold| hold.epoch == tenure.epoch);
-        host.tenure(self.id).filter(|(tenure, _)| !host.is_stopping.get() && !is_held(tenure))
+    /// Returns the ownership under which the group should be open now.
+    fn wanted<P: Platform>(&self, host: &Host<P>) -> Option<(Ownership, Lease)> {
+        let is_held =
+            |ownership: &Ownership| self.hold.get().is_some_and(|hold| hold.epoch == ownership.epoch);
+        host.ownership(self.id).filter(|(ownership, _)| !host.is_stopping.get() && !is_held(ownership))
     }
 
     /// Returns how `open` must be closed, unless it can stay open.
     fn close_mode<P: Platform>(&self, host: &Host<P>, open: &Opening) -> Option<CloseMode> {
-        if host.tenure(self.id).is_none_or(|(tenure, _)| tenure != open.tenure)
+        if host.ownership(self.id).is_none_or(|(ownership, _)| ownership != open.ownership)
             || open.failure.borrow().is_some()
         {
             Some(CloseMode::Abandon)
         } else if host.is_stopping.get() {
             Some(if host.has_valid_lease() { CloseMode::Checkpoint } else { CloseMode::Abandon })
         } else {
-            self.hold.get().filter(|hold| hold.epoch == open.tenure.epoch).map(|hold| hold.mode)
+            self.hold.get().filter(|hold| hold.epoch == open.ownership.epoch).map(|hold| hold.mode)
         }
     }
 
@@ -447,7 +448,7 @@ impl Opening {
     async fn update_volumes<P: Platform>(&mut self, host: &Host<P>, id: GroupId) -> bool {
         // This state follows the issue of the lanes' epochs, so it has every reservation of earlier owners.
         let state = host.control.state();
-        let Some((name, _)) = state.group_by_id(id).filter(|(_, it)| it.epoch == self.tenure.epoch) else {
+        let Some((name, _)) = state.group_by_id(id).filter(|(_, it)| it.epoch == self.ownership.epoch) else {
             return false;
         };
         let listed: BTreeSet<_> = state.volumes_of(name).map(|volume| volume.id).collect();
@@ -472,7 +473,7 @@ impl Opening {
             }
         }
         if !opened.is_empty() {
-            host.reactors.serve(&opened, self.tenure.epoch, self.lease.clone()).await;
+            host.reactors.serve(&opened, self.ownership.epoch, self.lease.clone()).await;
         }
         is_complete
     }

@@ -130,11 +130,11 @@ pub fn run_unencrypted(compression: Compression) -> Result<Report, Failure> {
 /// Runs the healing scenario with master keys, but with unencrypted groups.
 ///
 /// # Errors
-/// Always, because the search must find the ballast.
-pub fn run_with_unencrypted_ballast() -> Result<Report, Failure> {
+/// Always, because the search must find the filler.
+pub fn run_with_unencrypted_filler() -> Result<Report, Failure> {
     let mut plan = HealingPlan::keyless_storage(0, false);
     plan.cluster.encrypts = false;
-    plan.ballast.iter_mut().for_each(|(_, bytes)| *bytes = 64 << 10);
+    plan.filler.iter_mut().for_each(|(_, bytes)| *bytes = 64 << 10);
     simulate_plan("plaintext_is_found", 0, plan)
 }
 

@@ -160,7 +160,7 @@ pub fn throttled_move(test: &str, seed: u64) -> Measured {
         let (bed, id) = (&script.bed, script.group().id);
         script.submit(set_replicas(script.tenant.name(), 1, 1)).await;
         let (from, to) = (script.owner(), spares(script).remove(0));
-        let ballast = script.ballast(3 << 20).await;
+        let filler = script.filler(3 << 20).await;
         await_empty(script, &to).await;
         script.submit(replacement(script, node_of(&from), &to, MoveCause::Balance)).await;
         let (began, mut has_progress) = (bed.now(), false);
@@ -179,7 +179,7 @@ pub fn throttled_move(test: &str, seed: u64) -> Measured {
         let message = format!("{bytes} bytes in {took:?}; progress: {has_progress}");
         script.ensure("budget", is_paced && has_progress, message).await;
         await_empty(script, &from).await;
-        ballast.verify().await;
+        filler.verify().await;
         script.audit().await;
         Duration::ZERO
     })

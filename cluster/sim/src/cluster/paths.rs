@@ -48,7 +48,7 @@ pub fn isolated_owner(test: &str, seed: u64) -> Measured {
         script
             .ensure("status", matches!(answer, Answer::PathError | Answer::Lost), format!("{answer:?}"))
             .await;
-        // A write that cannot be settled also ends its session.
+        // A write whose barrier gets no answer also ends its session.
         let found = link.is_optimized().await;
         let is_closed = found == Some(false) || is_write && found.is_none();
         script.ensure("path state", is_closed, format!("optimized is {found:?}")).await;
@@ -214,9 +214,9 @@ pub fn joining(test: &str, seed: u64) -> Measured {
     let measured = Rc::new(Cell::new(Duration::ZERO));
     let result = Rc::clone(&measured);
     let report = simulate(test, seed, &profile, nodes, Planted::default(), async move |bed| {
-        let founder = &bed.machines[0];
-        let operator = Operator::new(bed.env.clone(), Site::Node(Rc::clone(founder)));
-        founder.start();
+        let bootstrap_node = &bed.machines[0];
+        let operator = Operator::new(bed.env.clone(), Site::Node(Rc::clone(bootstrap_node)));
+        bootstrap_node.start();
         DiskAdmin::new(bed.control.clone(), Rc::clone(&operator), profile.disk).add_initial_devices().await;
         let mut tenant = Tenant::new(operator, Rc::clone(&bed.clients), "g", plan, Tolerance::default());
         let volume = bed.in_time("creating the group", tenant.set_up()).await;

@@ -102,7 +102,7 @@ impl Testbed {
             while self.voters().await.map(|voters| voters.len()) != Some(self.planned_voters()) {
                 self.sleep(POLL_INTERVAL).await;
             }
-            // A founder without a master key adopts that of the other nodes.
+            // A bootstrap node without a master key adopts that of the other nodes.
             for machine in self.members().iter().filter(|_| self.has_master_keys()) {
                 self.wait_until(|| machine.state().is_some_and(|state| state.master_key().is_some())).await;
             }

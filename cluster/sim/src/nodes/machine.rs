@@ -73,7 +73,7 @@ pub struct Machine {
     control_disk: RefCell<MemoryDisk>,
     /// The duration of a write to the control store, which a restart does not change.
     control_sync_time: Cell<Duration>,
-    /// The token with which the node joins its cluster, unless it is the founder.
+    /// The token with which the node joins its cluster, unless it is the bootstrap node.
     join_token: RefCell<Option<JoinToken>>,
     starts: Cell<u64>,
     /// False until a spare has joined, and again once the node is lost or about to be removed.

@@ -43,7 +43,7 @@ fn encryption_is_deterministic() {
 fn plaintext_is_found_without_encryption() {
     let stamped = Compression::ALL.map(|it| (encryption::run_unencrypted(it), "a stamped sector"));
     for (result, kind) in
-        stamped.into_iter().chain([(encryption::run_with_unencrypted_ballast(), "a repeated word")])
+        stamped.into_iter().chain([(encryption::run_with_unencrypted_filler(), "a repeated word")])
     {
         let Err(failure) = result else { panic!("{kind} was not found") };
         assert!(failure.check == "plaintext" && failure.message.contains(kind), "{failure}");

@@ -1,4 +1,4 @@
-//! Changes that the consensus layer decides, and that therefore are not actions: the founding of a cluster
+//! Changes that the consensus layer decides, and that therefore are not actions: the creation of a cluster
 //! and the removal of a member.
 
 use std::collections::BTreeSet;
@@ -9,18 +9,24 @@ use crate::{
 };
 
 impl State {
-    /// Makes `founder` a member of the new `cluster`, and drops all join tokens. Takes linear time.
+    /// Makes `bootstrap_node` a member of the new `cluster`, and drops all join tokens. Takes linear time.
     ///
-    /// An existing record of the founder gets only its key and peer address. If that record has another id,
-    /// as after the restore of a backup, the founder takes over everything that it owns.
+    /// An existing record of the bootstrap node gets only its key and peer address. If that record has another id,
+    /// as after the restore of a backup, the bootstrap node takes over everything that it owns.
     ///
     /// # Errors
-    /// If the cluster or the founder is invalid. The state is then unchanged.
-    pub fn found(&mut self, cluster: Cluster, founder: NewNode, time_ms: u64) -> Result<(), Reason> {
+    /// If the cluster or the bootstrap node is invalid. The state is then unchanged.
+    pub fn bootstrap(
+        &mut self,
+        cluster: Cluster,
+        bootstrap_node: NewNode,
+        time_ms: u64,
+    ) -> Result<(), Reason> {
         cluster.check()?;
-        let node_id = founder.node_id;
-        let former = self.nodes.get(&node_id).or_else(|| self.find_node(&founder.name).ok());
-        let former = former.or_else(|| self.nodes.values().find(|node| node.id == founder.id)).cloned();
+        let node_id = bootstrap_node.node_id;
+        let former = self.nodes.get(&node_id).or_else(|| self.find_node(&bootstrap_node.name).ok());
+        let former =
+            former.or_else(|| self.nodes.values().find(|node| node.id == bootstrap_node.id)).cloned();
         let former_id = former.as_ref().map(|node| node.node_id);
         let mut after = self.clone();
         if let Some(from) = former_id.or(self.nodes.is_empty().then_some(NodeId::FIRST))
@@ -28,7 +34,7 @@ impl State {
         {
             after.reassign(from, node_id);
         }
-        let new = Node::joined(founder, after.free_slot(), time_ms);
+        let new = Node::joined(bootstrap_node, after.free_slot(), time_ms);
         let (peer_address, public_key) = (new.profile.peer_address, new.public_key);
         let (removed, abandoned) = (false, false);
         let mut node =

@@ -27,7 +27,7 @@ const ADDRESSES_MAX: usize = 256;
 pub struct NodeId(pub u64);
 
 impl NodeId {
-    /// The node that founds a cluster.
+    /// The node that creates a cluster.
     pub const FIRST: Self = Self(1);
 }
 

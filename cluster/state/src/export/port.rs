@@ -33,7 +33,7 @@ pub struct ScsiPortIds {
     /// because hosts treat a volume as one logical unit across all targets, and assume that port groups with
     /// the same id have the same state.
     pub port_group_offset: u16,
-    /// The offsets on the nodes that have joined the cluster, by node id. `port_group_offset` is the founder's.
+    /// The offsets on the nodes that have joined the cluster, by node id. `port_group_offset` is the bootstrap node's.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub node_offsets: BTreeMap<u64, u16>,
 }

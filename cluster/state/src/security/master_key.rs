@@ -153,9 +153,9 @@ impl State {
         reports.map(|(_, keys)| keys).min_by_key(rank)?.listed.last().copied()
     }
 
-    /// Protects a cluster that was just [founded](State::found) with the newest of the founder's `keys`, if it has
+    /// Protects a cluster that was just [created](State::bootstrap) with the newest of the bootstrap node's `keys`, if it has
     /// any, so that the key of its authority is never stored plain.
-    pub fn wrap_founder_secrets(&mut self, keys: &KeyRing) {
+    pub fn wrap_initial_secrets(&mut self, keys: &KeyRing) {
         let newest = keys.report().listed.last().copied();
         let Some(key) = self.master_key().or(newest) else { return };
         self.master_keys.current = Some(key);

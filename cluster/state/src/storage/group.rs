@@ -181,7 +181,7 @@ pub struct Group {
     pub ana_group_id: u32,
     /// The node that serves its volumes.
     pub owner: NodeId,
-    /// Identifies the owner's tenure, from 1. Reports from another epoch are refused.
+    /// Identifies one period of ownership, from 1. Reports from another epoch are refused.
     pub epoch: u64,
     /// The unit of failure that no two replicas have in common.
     #[serde(default, skip_serializing_if = "FailureDomain::is_device")]

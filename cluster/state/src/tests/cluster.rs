@@ -234,13 +234,13 @@ fn removed_node_keeps_its_data_and_blocks_nothing() {
 }
 
 #[test]
-fn founder_of_a_restored_cluster_takes_over_its_former_record() {
+fn bootstrap_node_of_a_restored_cluster_takes_over_its_former_record() {
     let mut state = cluster_with_volumes();
     let (generation, new_id) = (state.seen_from(N2).generation(), NodeId(1 << 20));
     for node in [N1, N2, N3] {
         state.remove_node(node, TIME_MS);
     }
-    state.found(new_cluster("new"), NewNode { name: name("n2"), ..new_node(new_id) }, TIME_MS).unwrap();
+    state.bootstrap(new_cluster("new"), NewNode { name: name("n2"), ..new_node(new_id) }, TIME_MS).unwrap();
     let state = State::decode(&state.encode()).unwrap().seen_from(new_id);
     let node = state.node().unwrap();
     assert_eq!(

@@ -118,7 +118,7 @@ fn session_does_not_change_under_an_intent() {
 #[test]
 fn every_rollback_suspends_imports_until_an_operator_decides() {
     let [mut restored, mut accepted, mut detected] = [importing(), importing(), importing()];
-    restored.found(new_cluster("restored"), new_node(N1), TIME_MS).unwrap();
+    restored.bootstrap(new_cluster("restored"), new_node(N1), TIME_MS).unwrap();
     let generation = StateGeneration { current: 1000, at_last_device: 1 };
     perform(&mut accepted, N1, Action::AcceptRollback { generation });
     perform(&mut detected, N1, Action::Import(ImportAction::SuspendAll));

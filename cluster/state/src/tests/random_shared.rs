@@ -13,7 +13,7 @@ use crate::*;
 const NODES: u64 = 5;
 
 /// The owner of a group, its incarnation, and the replica nodes.
-type Tenure = (NodeId, Option<u64>, Vec<NodeId>, Vec<Member>);
+type Ownership = (NodeId, Option<u64>, Vec<NodeId>, Vec<Member>);
 
 struct Bench {
     state: State,
@@ -23,7 +23,7 @@ struct Bench {
     /// The nodes that may have chunks of each group.
     chunks: BTreeSet<(NodeId, GroupId)>,
     /// The only owner, incarnation and replica nodes that each epoch of a group may have.
-    tenures: BTreeMap<(GroupId, u64), Tenure>,
+    ownerships: BTreeMap<(GroupId, u64), Ownership>,
     /// The situations that were reached.
     seen: BTreeSet<&'static str>,
 }
@@ -62,13 +62,16 @@ impl Bench {
             events.iter().any(|it| matches!(it, Event::GroupsReassigned { groups } if groups.contains(&id)))
         };
         for group in state.groups().values().filter(|group| group.is_shared()) {
-            let tenure = (
+            let ownership = (
                 group.owner,
                 state.incarnation_of(group.owner),
                 group.replica_nodes.clone(),
                 group.members.clone(),
             );
-            assert_eq!(*self.tenures.entry((group.id, group.epoch)).or_insert(tenure.clone()), tenure);
+            assert_eq!(
+                *self.ownerships.entry((group.id, group.epoch)).or_insert(ownership.clone()),
+                ownership
+            );
             let earlier = before.group_by_id(group.id).map(|(_, group)| group.epoch);
             assert!(earlier <= Some(group.epoch) && (earlier == Some(group.epoch) || is_named(group.id)));
             let has_candidate = group.replica_nodes.iter().any(|node| state.incarnation_of(*node).is_some());
@@ -236,9 +239,16 @@ fn each_epoch_has_one_owner_and_nodes_end_up_with_exactly_their_replicas() {
     let mut seen = BTreeSet::new();
     for seed in 0..12 {
         let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]);
-        let (prepared, chunks, tenures) = Default::default();
-        let mut bench =
-            Bench { state: storage_cluster_of(NODES), rng, last_number: 0, prepared, chunks, tenures, seen };
+        let (prepared, chunks, ownerships) = Default::default();
+        let mut bench = Bench {
+            state: storage_cluster_of(NODES),
+            rng,
+            last_number: 0,
+            prepared,
+            chunks,
+            ownerships,
+            seen,
+        };
         (0..800).for_each(|_| bench.step());
         while (1..=NODES).any(|node| bench.work(NodeId(node))) {}
         for node in bench.state.nodes().values().filter(|node| !node.removed).map(|node| node.node_id) {

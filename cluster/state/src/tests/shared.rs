@@ -305,7 +305,7 @@ fn empty_replica_does_not_make_up_the_minimum() {
 }
 
 #[test]
-fn founder_of_a_restored_cluster_keeps_its_replicas_and_skips_epochs() {
+fn bootstrap_node_of_a_restored_cluster_keeps_its_replicas_and_skips_epochs() {
     let mut state = cluster_with_db(4);
     perform(&mut state, N1, set(None, Some(1), None));
     submit(&mut state, N2, create("unfinished")).unwrap();
@@ -313,16 +313,18 @@ fn founder_of_a_restored_cluster_keeps_its_replicas_and_skips_epochs() {
         state.end_incarnation(node);
         state.remove_node(node, TIME_MS);
     }
-    let founder = NodeId(1 << 20);
-    state.found(new_cluster("restored"), NewNode { node_id: founder, ..new_node(N2) }, TIME_MS).unwrap();
-    state.begin_incarnation(founder, 1);
+    let bootstrap_node = NodeId(1 << 20);
+    state
+        .bootstrap(new_cluster("restored"), NewNode { node_id: bootstrap_node, ..new_node(N2) }, TIME_MS)
+        .unwrap();
+    state.begin_incarnation(bootstrap_node, 1);
     let db = group(&state, "db");
-    assert_eq!((db.owner, &db.replica_nodes[..]), (founder, &[N1, founder, N3][..]));
+    assert_eq!((db.owner, &db.replica_nodes[..]), (bootstrap_node, &[N1, bootstrap_node, N3][..]));
     assert_eq!(db.policy.min_replicas, 2);
     let writer = state.lane_writer(db.id, 0);
     // The engine takes a lane with an epoch of 2^31 or more for corrupt.
     assert!((1 << 20..1 << 30).contains(&writer.epoch) && writer.segments_end > 1 << 20, "{writer:?}");
-    assert_eq!((tombstones(&state, founder), state.check()), (vec![], Ok(())));
+    assert_eq!((tombstones(&state, bootstrap_node), state.check()), (vec![], Ok(())));
 }
 
 #[test]
@@ -352,7 +354,7 @@ fn rebuilt_state_orders_no_deletion_and_is_unconfirmed() {
     }
     state.end_incarnation(N2);
     assert_ne!(tombstones(&state, N2), []);
-    state.found(new_cluster("rebuilt"), new_node(N2), TIME_MS).unwrap();
+    state.bootstrap(new_cluster("rebuilt"), new_node(N2), TIME_MS).unwrap();
     assert_eq!((tombstones(&state, N2), state.check()), (vec![], Ok(())));
     assert_eq!(unconfirmed(&State::decode(&state.encode()).unwrap()), (true, true));
 

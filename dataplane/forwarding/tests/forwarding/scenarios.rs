@@ -223,7 +223,7 @@ fn a_late_write_cannot_overwrite_the_data_of_a_hosts_successor() {
 }
 
 #[test]
-fn a_write_that_no_owner_settles_ends_its_session() {
+fn a_write_without_a_barrier_ends_its_session() {
     run(async |control, env, [owner, gateway, _]| {
         owner.owner.serve(real(&owner.env), 1);
         read(&gateway.forwarded, 0).await;

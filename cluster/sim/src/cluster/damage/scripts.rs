@@ -17,8 +17,8 @@ use super::{Fault, SCRUB_INTERVAL, await_repair, inject, review};
 use crate::cluster::admin::set_replicas;
 use crate::cluster::directed::{Script, run_adjusted};
 use crate::cluster::healing::admin::remove;
-use crate::cluster::healing::ballast::PIECE_BYTES;
 use crate::cluster::healing::checks;
+use crate::cluster::healing::filler::PIECE_BYTES;
 use crate::cluster::healing::scripts::destroy;
 use crate::host::Tolerance;
 use crate::nodes::Planted;
@@ -78,12 +78,12 @@ impl Script {
 /// Returns the first checker failure.
 pub fn corrupt_source(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
     run(test, seed, planted, 3, async |script| {
-        let (ballast, lost) = (script.ballast(1 << 20).await, script.replicas().remove(0));
+        let (filler, lost) = (script.filler(1 << 20).await, script.replicas().remove(0));
         script.damage_log(&script.owner(), Fault::BitRot).await;
         destroy(&lost);
         checks::await_repair(&script.bed).await;
         review(&script.bed);
-        ballast.verify().await;
+        filler.verify().await;
         script.bed.in_time("removing the lost node", remove(&script.bed, &lost, false)).await;
     })
 }
@@ -96,11 +96,11 @@ pub fn corrupt_source(test: &str, seed: u64, planted: Planted) -> Result<Report,
 pub fn unreachable_intact_replica(test: &str, seed: u64) -> Result<Report, Failure> {
     run(test, seed, Planted::default(), 2, async |script| {
         let (bed, intact, damaged) = (&script.bed, script.owner(), script.replicas().remove(0));
-        let (ballast, lane) = (script.ballast(2 << 20).await, LaneKey(script.group().id.0));
+        let (filler, lane) = (script.filler(2 << 20).await, LaneKey(script.group().id.0));
         // A scrub ends with a checkpoint, so the takeover will not replay the damaged segments.
         intact.scrub(lane).await;
         script.damage_log(&damaged, Fault::LostWrite).await;
-        // Hosts would not encounter the loss of any record but a piece of the ballast.
+        // Hosts would not encounter the loss of any record but a piece of the filler.
         for entry in
             bed.damage.entries.borrow_mut().extract_if(.., |it| it.bytes.end - it.bytes.start < PIECE_BYTES)
         {
@@ -116,8 +116,8 @@ pub fn unreachable_intact_replica(test: &str, seed: u64) -> Result<Report, Failu
             intact.start();
             drop(disruption);
         };
-        zip(ballast.verify(), restart).await;
-        ballast.verify().await;
+        zip(filler.verify(), restart).await;
+        filler.verify().await;
         bed.await_health().await;
     })
 }
@@ -193,14 +193,14 @@ pub fn corrupt_remaining_replica(test: &str, seed: u64) -> Result<Report, Failur
     run(test, seed, Planted::default(), 2, async |script| {
         let first = script.bed.machine_of(script.group().replica_nodes[0]).expect("the node exists");
         script.move_to(&first).await;
-        let ballast = script.ballast(1 << 20).await;
+        let filler = script.filler(1 << 20).await;
         script.damage_log(&first, Fault::BitRot).await;
         script.submit(set_replicas(script.tenant.name(), 1, 1)).await;
         script.bed.await_health().await;
         review(&script.bed);
         let is_repaired = script.bed.damage.entries.borrow().is_empty();
         script.ensure("repair", is_repaired, "the only replica is damaged").await;
-        ballast.verify().await;
+        filler.verify().await;
     })
 }
 
@@ -213,7 +213,7 @@ pub fn destroyed_headers(test: &str, seed: u64, is_lowered: bool) -> Result<Repo
     run(test, seed, Planted::default(), 2, async move |script| {
         let first = script.bed.machine_of(script.group().replica_nodes[0]).expect("the node exists");
         script.move_to(&first).await;
-        let (bed, ballast) = (&script.bed, script.ballast(1 << 20).await);
+        let (bed, filler) = (&script.bed, script.filler(1 << 20).await);
         let mut chunks: Vec<_> = review(bed).into_values().flatten().collect();
         chunks.retain(|it| {
             it.id.kind == SegmentKind::Log && it.seal.is_some() && (!is_lowered || it.node == first.name)
@@ -234,7 +234,7 @@ pub fn destroyed_headers(test: &str, seed: u64, is_lowered: bool) -> Result<Repo
         bed.machines.iter().for_each(|machine| machine.crash(Crash::Power));
         bed.machines.iter().for_each(|machine| machine.start());
         bed.await_health().await;
-        ballast.verify().await;
+        filler.verify().await;
     })
 }
 
@@ -245,13 +245,13 @@ pub fn destroyed_headers(test: &str, seed: u64, is_lowered: bool) -> Result<Repo
 pub fn unreadable_drain_source(test: &str, seed: u64) -> Result<Report, Failure> {
     run(test, seed, Planted::default(), 2, async |script| {
         let admins = [script.replicas().remove(0), script.owner()].map(|it| script.take_disks(&it));
-        let ballast = script.ballast(1 << 20).await;
+        let filler = script.filler(1 << 20).await;
         for mut admin in admins {
             script.damage_log(admin.machine(), Fault::BadSector).await;
             script.bed.in_time("replacing the disk", admin.run_event(Some(DiskEvent::Replacement))).await;
             await_repair(&script.bed).await;
         }
-        ballast.verify().await;
+        filler.verify().await;
     })
 }
 

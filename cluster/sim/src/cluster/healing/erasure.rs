@@ -94,12 +94,12 @@ pub fn power_failure(test: &str, seed: u64, planted: Planted) -> Result<Report, 
     };
     let measured = run_adjusted(test, seed, 4, planted, adjust, async move |script| {
         let (bed, group) = (&script.bed, script.tenant.name());
-        let ballast = script.ballast(3 << 20).await;
+        let filler = script.filler(3 << 20).await;
         bed.in_time("encoding", bed.wait_until(|| script.group().usage.shard_bytes > 0)).await;
         let lost = bed.machine_of(script.group().shard_nodes[0]).expect("the node exists");
         bed.machines.iter().for_each(|machine| machine.crash(Crash::Power));
         script.all_but(std::slice::from_ref(&lost)).iter().for_each(|machine| machine.start());
-        ballast.verify().await;
+        filler.verify().await;
         lost.start();
         for conversion in [set_code(group, code("3+1")), set_replicas(group, 3, 2)] {
             await_repair(bed).await;
@@ -107,7 +107,7 @@ pub fn power_failure(test: &str, seed: u64, planted: Planted) -> Result<Report, 
             while bed.submit(conversion.clone()).await != Some(Ok(())) {
                 bed.sleep(Duration::from_secs(1)).await;
             }
-            ballast.verify().await;
+            filler.verify().await;
         }
         await_repair(bed).await;
         await_exact_chunks(bed).await;
@@ -130,12 +130,12 @@ pub fn loss_while_narrowing(test: &str, seed: u64) -> Result<Report, Failure> {
         }
     };
     let measured = run_adjusted(test, seed, 4, Planted::default(), adjust, async move |script| {
-        let (bed, ballast) = (&script.bed, script.ballast(3 << 20).await);
+        let (bed, filler) = (&script.bed, script.filler(3 << 20).await);
         bed.in_time("encoding", bed.wait_until(|| script.group().usage.shard_bytes > 0)).await;
         script.submit(set_code(script.tenant.name(), code("2+1"))).await;
         destroy(&bed.machine_of(script.group().shard_nodes[0]).expect("the node exists"));
         await_repair(bed).await;
-        ballast.verify().await;
+        filler.verify().await;
         Duration::ZERO
     });
     measured.map(|(report, _)| report)

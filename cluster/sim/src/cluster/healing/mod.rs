@@ -10,9 +10,9 @@
 //! [`scripts`] has the directed runs, and [`erasure`] those with erasure coding.
 
 pub(crate) mod admin;
-pub(super) mod ballast;
 pub(super) mod checks;
 pub mod erasure;
+pub(super) mod filler;
 pub(super) mod plan;
 pub mod regressions;
 pub mod scripts;
@@ -28,7 +28,7 @@ use super::testbed::{Testbed, simulate};
 use crate::host::Tolerance;
 use crate::nodes::Planted;
 use admin::Admin;
-use ballast::Ballast;
+use filler::Filler;
 use plan::HealingPlan;
 pub use plan::MARKS;
 
@@ -61,7 +61,7 @@ pub fn run_with_dedup(seed: u64) -> Result<Report, Failure> {
     simulate_plan("dedup_during_healing", seed, plan)
 }
 
-/// Runs one seed with erasure-coded groups in a dedup domain, whose block store also takes the ballast.
+/// Runs one seed with erasure-coded groups in a dedup domain, whose block store also takes the filler.
 ///
 /// # Errors
 /// Returns the first checker failure, with the command that reproduces it.
@@ -82,16 +82,16 @@ pub(super) fn simulate_plan(test: &str, seed: u64, plan: HealingPlan) -> Result<
 async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
     bed.env.marks().hit(&format!("layout: {}", plan.layout));
     let mut scenario = Scenario::new(bed, &plan.cluster).await;
-    let ballast = join_all((1..).zip(&plan.ballast).map(async |(number, (group, bytes))| {
+    let filler = join_all((1..).zip(&plan.filler).map(async |(number, (group, bytes))| {
         let tolerance = Tolerance { path_errors: true, ..Tolerance::default() };
         let tenant =
-            bed.tenant(&format!("ballast{number}"), *group, tolerance).with_encryption(plan.cluster.encrypts);
+            bed.tenant(&format!("filler{number}"), *group, tolerance).with_encryption(plan.cluster.encrypts);
         let mut tenant =
             if plan.cluster.has_dedup && !plan.codes.is_empty() { tenant.with_dedup() } else { tenant };
         let volume = tenant.set_up().await;
-        Ballast::write(bed, &tenant, &volume, *bytes).await
+        Filler::write(bed, &tenant, &volume, *bytes).await
     }));
-    let mut ballast = bed.in_time("writing the ballast", ballast).await;
+    let mut filler = bed.in_time("writing the filler", filler).await;
     super::encryption::check_devices(bed);
     scenario
         .work_under_faults(async |nemesis, disks| {
@@ -101,8 +101,8 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
                     false => Admin::new(bed, plan, nemesis, disks).run().await,
                 }
             };
-            let encoded = ballast.iter_mut().filter(|_| !plan.codes.is_empty());
-            zip(zip(admin, erasure::convert_at_random(bed, plan)), join_all(encoded.map(Ballast::churn)))
+            let encoded = filler.iter_mut().filter(|_| !plan.codes.is_empty());
+            zip(zip(admin, erasure::convert_at_random(bed, plan)), join_all(encoded.map(Filler::churn)))
                 .await;
         })
         .await;
@@ -117,7 +117,7 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
     }
     checks::await_repair(bed).await;
     scenario.audit().await;
-    join_all(ballast.iter().map(Ballast::verify)).await;
+    join_all(filler.iter().map(Filler::verify)).await;
 }
 
 /// Records the cause of each change of a group's members as a mark. Never returns.

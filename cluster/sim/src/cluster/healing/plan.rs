@@ -150,8 +150,8 @@ const KEYLESS_STORAGE: Layout = Layout {
 pub struct HealingPlan {
     pub layout: &'static str,
     pub cluster: Plan,
-    /// The groups that hold only ballast, each with its size in bytes.
-    pub ballast: Vec<(GroupPlan, u64)>,
+    /// The groups that hold only filler, each with its size in bytes.
+    pub filler: Vec<(GroupPlan, u64)>,
     /// The erasure codes that the groups may have, all with the same number of parity shards.
     pub codes: Vec<ErasureCode>,
 }
@@ -170,7 +170,7 @@ impl HealingPlan {
             plan.cluster.agenda.healing,
             [NodeLoss { .. } | DeviceLoss | Outage { is_long: true }, ..]
         ) {
-            for group in plan.cluster.groups.iter_mut().chain(plan.ballast.iter_mut().map(|(group, _)| group))
+            for group in plan.cluster.groups.iter_mut().chain(plan.filler.iter_mut().map(|(group, _)| group))
             {
                 (group.replicas, group.min_replicas) = (3, 2);
             }
@@ -197,8 +197,8 @@ impl HealingPlan {
         let rng = &mut Prng::split(seed, "erasure", 0);
         let mut plan = Self::with_layout(seed, layout);
         plan.codes = codes.iter().map(|text| ErasureCode::parse(text).expect("a valid code")).collect();
-        plan.ballast.truncate(1);
-        for group in plan.cluster.groups.iter_mut().chain(plan.ballast.iter_mut().map(|(group, _)| group)) {
+        plan.filler.truncate(1);
+        for group in plan.cluster.groups.iter_mut().chain(plan.filler.iter_mut().map(|(group, _)| group)) {
             let code = plan.codes[rng.index(codes.len())];
             (group.replicas, group.min_replicas, group.is_thin) =
                 (code.replicas(&FailureDomain::Node), 2, true);
@@ -229,7 +229,7 @@ impl HealingPlan {
             }
         };
         let groups = vec![group(rng)];
-        let ballast = (0..rng.between(1, 3))
+        let filler = (0..rng.between(1, 3))
             .map(|_| (GroupPlan { is_thin: true, ..group(rng) }, rng.between(1, 3) << 20))
             .collect();
         let repair = Repair {
@@ -267,10 +267,10 @@ impl HealingPlan {
             encrypts: false,
             profile: profile(seed, rng),
         };
-        Self { layout: layout.name, cluster, ballast, codes: Vec::new() }
+        Self { layout: layout.name, cluster, filler, codes: Vec::new() }
     }
 
     pub fn groups(&self) -> impl Iterator<Item = &GroupPlan> {
-        self.cluster.groups.iter().chain(self.ballast.iter().map(|(group, _)| group))
+        self.cluster.groups.iter().chain(self.filler.iter().map(|(group, _)| group))
     }
 }

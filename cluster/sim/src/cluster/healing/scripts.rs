@@ -8,8 +8,8 @@ use ashlar_sim::{Crash, DiskGeometry, Failure, Report};
 use ashlar_state::{Action, NodeId, NodeRole};
 
 use super::admin::id_in;
-use super::ballast::{Ballast, PIECE_BYTES};
 use super::checks::{await_exact_chunks, await_quiet, await_repair};
+use super::filler::{Filler, PIECE_BYTES};
 use crate::cluster::directed::{Loss, Measured, Script, run_adjusted};
 use crate::cluster::testbed::Cut;
 use crate::nodes::Planted;
@@ -20,11 +20,11 @@ const GRACE: Duration = Duration::from_secs(3);
 /// The number of slots of a small device, and its size in bytes.
 const SMALL_SLOTS: u64 = 96;
 const SMALL_BYTES: u64 = SMALL_SLOTS * SLOT_BYTES as u64;
-/// The pause between two writes of ballast that fills a small device by 1.25 % per second. Owners report their
+/// The pause between two writes of filler that fills a small device by 1.25 % per second. Owners report their
 /// usage only every 5 s.
 const FILL_PAUSE: Duration = Duration::from_millis(80_000 * PIECE_BYTES / SMALL_BYTES);
 
-/// Runs `script` with a thin volume, because ballast makes it larger than some nodes.
+/// Runs `script` with a thin volume, because filler makes it larger than some nodes.
 fn run(
     test: &str,
     seed: u64,
@@ -51,9 +51,9 @@ fn shrink(node: &mut NodePlan) {
 }
 
 impl Script {
-    pub(in crate::cluster) async fn ballast(&self, bytes: u64) -> Ballast<'_> {
-        let write = Ballast::write(&self.bed, &self.tenant, &self.volume, bytes);
-        self.bed.in_time("writing the ballast", write).await
+    pub(in crate::cluster) async fn filler(&self, bytes: u64) -> Filler<'_> {
+        let write = Filler::write(&self.bed, &self.tenant, &self.volume, bytes);
+        self.bed.in_time("writing the filler", write).await
     }
 
     pub(super) fn id_of(&self, machine: &Machine) -> NodeId {
@@ -86,7 +86,7 @@ pub fn lost_voter(test: &str, seed: u64) -> Measured {
     let adjust = |nodes: &mut [NodePlan], _: &mut GroupPlan| set_grace(nodes, GRACE);
     run(test, seed, 4, Planted::default(), adjust, async |script| {
         let bed = &script.bed;
-        let ballast = script.ballast(2 << 20).await;
+        let filler = script.filler(2 << 20).await;
         let mut victims = bed.voters().await.expect("the cluster is healthy");
         victims.retain(|voter| script.group().replica_index(script.id_of(voter)).is_some());
         victims.truncate(2);
@@ -97,7 +97,7 @@ pub fn lost_voter(test: &str, seed: u64) -> Measured {
             destroy(&victims[1]);
         };
         let gap = probes.during(losses).await;
-        ballast.verify().await;
+        filler.verify().await;
         script.audit().await;
         gap
     })
@@ -116,7 +116,7 @@ pub fn short_outage(test: &str, seed: u64) -> Measured {
     };
     run(test, seed, 4, Planted::default(), adjust, async |script| {
         let (bed, owner, outsider) = (&script.bed, script.owner(), script.outsider());
-        let ballast = script.ballast(8 << 20).await;
+        let filler = script.filler(8 << 20).await;
         let victim = script.replicas().remove(0);
         let written = || [&owner, &victim, &outsider].map(|machine| machine.bays.written_bytes());
         bed.await_health().await;
@@ -134,7 +134,7 @@ pub fn short_outage(test: &str, seed: u64) -> Measured {
         let message = format!("the node missed {missed} bytes and received {received}; another, {elsewhere}");
         tracing::info!("{message}");
         script.ensure("catch-up", (1..=missed + open).contains(&received) && elsewhere == 0, message).await;
-        ballast.verify().await;
+        filler.verify().await;
         Duration::ZERO
     })
 }
@@ -185,7 +185,7 @@ pub fn site_loss(test: &str, seed: u64) -> Measured {
     };
     run(test, seed, 5, Planted::default(), adjust, async move |script| {
         let bed = &script.bed;
-        let ballast = script.ballast(1 << 20).await;
+        let filler = script.filler(1 << 20).await;
         let mut gap = Duration::ZERO;
         // First the owner's site, and then the site that has taken over.
         for _ in 0..2 {
@@ -209,7 +209,7 @@ pub fn site_loss(test: &str, seed: u64) -> Measured {
             gap = gap.max(probes.during(outage).await);
         }
         await_repair(bed).await;
-        ballast.verify().await;
+        filler.verify().await;
         script.audit().await;
         gap
     })
@@ -251,11 +251,11 @@ pub fn full_node(test: &str, seed: u64) -> Measured {
 async fn overfill(script: &Script) -> Duration {
     let bed = &script.bed;
     let probes = script.probes(&bed.machines[..1]).await;
-    let mut ballast = script.ballast(SMALL_BYTES * 3 / 8).await;
-    let gap = probes.during(bed.in_time("filling", ballast.append(SMALL_BYTES * 5 / 8, FILL_PAUSE))).await;
+    let mut filler = script.filler(SMALL_BYTES * 3 / 8).await;
+    let gap = probes.during(bed.in_time("filling", filler.append(SMALL_BYTES * 5 / 8, FILL_PAUSE))).await;
     await_quiet(bed).await;
     await_exact_chunks(bed).await;
-    ballast.verify().await;
+    filler.verify().await;
     gap
 }
 
@@ -273,14 +273,14 @@ fn slow_drain(
     };
     let measured = run(test, seed, 3, planted, adjust, async move |script| {
         let (bed, drained) = (&script.bed, script.owner());
-        let ballast = script.ballast(4 << 20).await;
+        let filler = script.filler(4 << 20).await;
         let node = script.id_of(&drained);
         script.submit(Action::DrainNode { node, draining: true }).await;
         bed.in_time("the handover", bed.wait_until(|| script.owner().id != drained.id)).await;
         during(script, &drained).await;
         bed.in_time("the drain", bed.wait_until(|| script.group().replica_index(node).is_none())).await;
         destroy(&drained);
-        ballast.verify().await;
+        filler.verify().await;
         Duration::ZERO
     });
     measured.map(|(report, _)| report)

@@ -38,7 +38,7 @@ pub fn loss_after_a_pause(test: &str, seed: u64) -> Result<Report, Failure> {
         nodes.iter_mut().for_each(|node| node.lanes.checkpoint_bytes = 512 << 10);
     };
     let measured = run_adjusted(test, seed, nodes, Planted::default(), adjust, async |script| {
-        let (bed, ballast) = (&script.bed, script.ballast(3 << 20).await);
+        let (bed, filler) = (&script.bed, script.filler(3 << 20).await);
         bed.in_time("encoding", bed.wait_until(|| script.group().usage.shard_bytes > 0)).await;
         // Excluding a replica takes a commit.
         let leader = bed.leader().await.expect("a healthy cluster has a leader");
@@ -54,7 +54,7 @@ pub fn loss_after_a_pause(test: &str, seed: u64) -> Result<Report, Failure> {
         drop(link);
         destroy(&owner);
         bed.in_time("the takeover", bed.wait_until(|| script.owner().id != owner.id)).await;
-        ballast.verify().await;
+        filler.verify().await;
         script.audit().await;
         script.fill(&paused, 10).await;
         Duration::ZERO
@@ -92,7 +92,7 @@ pub fn overwrites(test: &str, seed: u64, outage: Outage) -> Measured {
         }
     };
     run_adjusted(test, seed, width + 1, Planted::default(), adjust, async move |script| {
-        let (bed, mut ballast) = (&script.bed, script.ballast(data_bytes).await);
+        let (bed, mut filler) = (&script.bed, script.filler(data_bytes).await);
         bed.sleep(Duration::from_secs(3)).await;
         let homes: Vec<_> = script.group().shard_nodes.iter().filter_map(|it| bed.machine_of(*it)).collect();
         let mut down = vec![Rc::clone(&homes[(seed % 3) as usize])];
@@ -100,16 +100,16 @@ pub fn overwrites(test: &str, seed: u64, outage: Outage) -> Measured {
         down.iter().for_each(|machine| machine.crash(Crash::Power));
         bed.sleep(Duration::from_secs(3)).await;
 
-        ballast.overwrite(512 << 10).await;
+        filler.overwrite(512 << 10).await;
         let early = warnings(script).await;
         script.ensure("status", !early.contains(WARNING), format!("replicas would fit: {early}")).await;
-        let slowest = ballast.overwrite(data_bytes).await;
+        let slowest = filler.overwrite(data_bytes).await;
         let late = warnings(script).await;
         let names_nodes = down.iter().all(|it| late.contains(&format!("node {}", it.name)));
         script
             .ensure("status", late.contains(WARNING) && late.contains("Restore node") && names_nodes, late)
             .await;
-        ballast.verify().await;
+        filler.verify().await;
 
         if outage == Outage::OneIsReplaced {
             destroy(&down[0]);
@@ -121,12 +121,12 @@ pub fn overwrites(test: &str, seed: u64, outage: Outage) -> Measured {
         } else {
             down.iter().for_each(|machine| machine.start());
         }
-        ballast.overwrite(1 << 20).await;
+        filler.overwrite(1 << 20).await;
         await_repair(bed).await;
         await_exact_chunks(bed).await;
         let healed = warnings(script).await;
         script.ensure("status", !healed.contains(WARNING), healed).await;
-        ballast.verify().await;
+        filler.verify().await;
         slowest
     })
 }

@@ -225,7 +225,7 @@ pub fn short_outage(test: &str, seed: u64) -> Measured {
     };
     run_adjusted(test, seed, 3, Planted::default(), adjust, async |script| {
         let [owner, replica, _] = script.roles();
-        let ballast = script.ballast(2 << 20).await;
+        let filler = script.filler(2 << 20).await;
         // The planner knows the size from the next usage report.
         script.bed.sleep(Duration::from_secs(6)).await;
         replica.crash(Crash::Power);
@@ -233,7 +233,7 @@ pub fn short_outage(test: &str, seed: u64) -> Measured {
         script.ensure("stand-in", !script.is_primary(&replica), "writes continue without a stand-in").await;
         replica.start();
         script.bed.in_time("swapping back", script.bed.wait_until(|| script.is_primary(&replica))).await;
-        ballast.verify().await;
+        filler.verify().await;
         script.audit().await;
         Duration::ZERO
     })

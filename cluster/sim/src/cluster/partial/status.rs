@@ -284,7 +284,7 @@ pub fn loss_during_a_move(test: &str, seed: u64) -> Measured {
         let (bed, name) = (&script.bed, script.tenant.name());
         let (owner, replica) = (script.owner(), script.replicas().remove(0));
         let stand_in = script.all_but(&[Rc::clone(&owner), Rc::clone(&replica)]).remove(0);
-        let ballast = script.ballast(1 << 20).await;
+        let filler = script.filler(1 << 20).await;
         replica.crash(Crash::Power);
         script.fill(&owner, 5).await;
         owner.crash(Crash::Power);
@@ -303,7 +303,7 @@ pub fn loss_during_a_move(test: &str, seed: u64) -> Measured {
         script.submit(set_policy(name, None, Some(1))).await;
         script.fill(&stand_in, 2).await;
         let time = bed.now().since(began);
-        ballast.verify().await;
+        filler.verify().await;
         script.audit().await;
         time
     })

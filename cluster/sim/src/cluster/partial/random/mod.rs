@@ -25,8 +25,8 @@ use self::faults::Kind;
 use self::hosts::{Blocks, Observer};
 use crate::cluster::dedup::optimize;
 use crate::cluster::directed::group_plan;
-use crate::cluster::healing::ballast::Ballast;
 use crate::cluster::healing::checks::await_repair;
+use crate::cluster::healing::filler::Filler;
 use crate::cluster::healing::scripts::destroy;
 use crate::cluster::testbed::{Testbed, simulate};
 use crate::host::Tolerance;
@@ -114,8 +114,7 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
         let tolerance = Tolerance { path_errors: true, resent_writes: true, stale_reads: false };
         let tenant = bed.tenant("g", plan.group, tolerance);
         let mut tenant = if plan.workload == Workload::Dedup { tenant.with_dedup() } else { tenant };
-        let (observers, ballast) =
-            bed.in_time("setting up", Box::pin(set_up(&bed, &plan, &mut tenant))).await;
+        let (observers, filler) = bed.in_time("setting up", Box::pin(set_up(&bed, &plan, &mut tenant))).await;
         let is_over = Cell::new(false);
         let script = async {
             for kind in plan.episodes {
@@ -128,7 +127,7 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
         };
         zip(script, join_all(observers.iter().map(|observer| observer.run(&is_over)))).await;
         bed.in_time("reading all blocks", tenant.audit()).await;
-        join_all(ballast.iter().map(Ballast::verify)).await;
+        join_all(filler.iter().map(Filler::verify)).await;
     })
 }
 
@@ -137,13 +136,13 @@ async fn set_up<'a>(
     bed: &'a Testbed,
     plan: &Plan,
     tenant: &mut Tenant,
-) -> (Vec<Observer<'a>>, Option<Ballast<'a>>) {
+) -> (Vec<Observer<'a>>, Option<Filler<'a>>) {
     let (volume, group, gateways) =
         (tenant.set_up().await, tenant.name().clone(), bed.with_role(NodeRole::Gateway));
     let blocks = Blocks::of(&volume, tenant.initial_size_bytes());
     let mut observers = Observer::on_each(bed, &gateways, tenant, (&group, &volume), &blocks).await;
     observers[0].write_cold().await;
-    let mut ballast = None;
+    let mut filler = None;
     match plan.workload {
         Workload::Replicas(_) => {}
         Workload::Clone => {
@@ -155,11 +154,11 @@ async fn set_up<'a>(
             optimize(bed, &group).await;
         }
         Workload::Erasure => {
-            ballast = Some(Ballast::write(bed, tenant, &volume, 2 << 20).await);
+            filler = Some(Filler::write(bed, tenant, &volume, 2 << 20).await);
             optimize(bed, &group).await;
         }
     }
-    (observers, ballast)
+    (observers, filler)
 }
 
 /// Waits until the cluster has recovered by itself and serves all hosts. Meanwhile gives some groups another owner.

@@ -11,13 +11,13 @@ use crate::host::{Answer, Host, Link, Path, Request, Volume};
 use crate::nodes::operator::Object;
 use crate::nodes::tenant::Tenant;
 
-/// The offset of the ballast in its volume, beyond the blocks that other hosts use.
+/// The offset of the filler in its volume, beyond the blocks that other hosts use.
 const START_BYTES: u64 = 4 << 20;
 const VOLUME_BYTES: u64 = 32 << 20;
 /// The size of each write.
 pub const PIECE_BYTES: u64 = 64 << 10;
 
-pub struct Ballast<'a> {
+pub struct Filler<'a> {
     bed: &'a Testbed,
     host: Host,
     volume: Rc<Volume>,
@@ -26,7 +26,7 @@ pub struct Ballast<'a> {
     versions: BTreeMap<u64, u64>,
 }
 
-impl<'a> Ballast<'a> {
+impl<'a> Filler<'a> {
     /// Grows `volume`, the tenant's first, and writes `bytes` to it.
     pub async fn write(bed: &'a Testbed, tenant: &Tenant, volume: &Rc<Volume>, bytes: u64) -> Self {
         let name = VolumeName::parse(&format!("{}/v1", tenant.name())).expect("a valid name");
@@ -34,9 +34,9 @@ impl<'a> Ballast<'a> {
             Action::ResizeVolume { volume: name.clone(), size_bytes: VOLUME_BYTES, allow_shrink: false };
         tenant.operator().change(Object::Volume(name), Some(VOLUME_BYTES), resize).await;
         let host = tenant.new_host_on(bed.env.clone(), tenant.any_protocol(), volume).await;
-        let mut ballast = Self { bed, host, volume: Rc::clone(volume), pieces: 0, versions: BTreeMap::new() };
-        ballast.append(bytes, Duration::ZERO).await;
-        ballast
+        let mut filler = Self { bed, host, volume: Rc::clone(volume), pieces: 0, versions: BTreeMap::new() };
+        filler.append(bytes, Duration::ZERO).await;
+        filler
     }
 
     /// Writes `bytes` more, with a `pause` after each piece.
@@ -83,7 +83,7 @@ impl<'a> Ballast<'a> {
 
     /// Reads and checks one random block of each piece.
     pub async fn verify(&self) {
-        self.bed.in_time("reading the ballast", self.read(Duration::ZERO)).await;
+        self.bed.in_time("reading the filler", self.read(Duration::ZERO)).await;
     }
 
     async fn read(&self, pause: Duration) {
@@ -92,7 +92,7 @@ impl<'a> Ballast<'a> {
             let blocks = self.first_block(piece)..self.first_block(piece + 1);
             let lba = self.bed.choose(blocks).expect("a piece is not empty");
             if self.send(&mut link, &Request::Read(lba)).await != Answer::Data(self.block(piece, lba)) {
-                return self.bed.fail("register", format!("block {lba} of the ballast has changed")).await;
+                return self.bed.fail("register", format!("block {lba} of the filler has changed")).await;
             }
             if !pause.is_zero() {
                 self.bed.sleep(pause).await;
@@ -130,7 +130,7 @@ impl<'a> Ballast<'a> {
                         *link = None;
                     }
                     _ if self.volume.tolerance.get().path_errors => *link = None,
-                    answer => return self.bed.fail("status", format!("the ballast: {answer:?}")).await,
+                    answer => return self.bed.fail("status", format!("the filler: {answer:?}")).await,
                 }
             }
             self.bed.sleep(Duration::from_millis(100)).await;
