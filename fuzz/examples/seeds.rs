@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::{fs, io};
 
-use ashlar_control::api::{AllowHostRequest, CreateHostRequest, CreateTargetRequest};
+use ashlar_api::{AllowHostRequest, CreateHostRequest, CreateTargetRequest};
 use ashlar_state::{
     Action, Backing, ChapSecret, Command, Compression, NewClone, NewDevice, NewHost, NewTarget, NewVolume,
     QosLimits, State,

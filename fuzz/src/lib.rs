@@ -1,12 +1,12 @@
 //! Fuzz targets for input from files, disks and the API, as functions. `examples/seeds.rs` writes the
 //! corpora.
 
-use ashlar_config::{Bytes, Config, duration};
-use ashlar_control::api::{
+use ashlar_api::{
     AddDeviceRequest, AllowHostRequest, AnaStateRequest, AttachVolumeRequest, CloneVolumeRequest,
     CreateHostRequest, CreateSnapshotRequest, CreateTargetRequest, CreateTokenRequest, CreateVolumeRequest,
     RestoreSnapshotRequest, TokenSecret, UpdateGroupRequest, UpdateTargetRequest, UpdateVolumeRequest,
 };
+use ashlar_config::{Bytes, Config, duration};
 use ashlar_env::reservation::{HostId, ReservationAction, ReservationType};
 use ashlar_state::{Command, NodeId, Proposal, SnapshotName, SnapshotVolumeName, State};
 use ashlar_volume::Reservations;

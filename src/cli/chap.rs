@@ -7,8 +7,8 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use ashlar_api::client::ClientError;
-use ashlar_control::api::HostView;
+use ashlar_api::HostView;
+use ashlar_client::ClientError;
 use ashlar_state::{CHAP_SECRET_CHARS_MAX, CHAP_SECRET_CHARS_USUAL_MAX, ChapSecret};
 use serde::Serialize;
 

@@ -6,8 +6,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ashlar_api::{CreateJoinTokenRequest, JoinTokenList};
 use ashlar_config::{Bytes, duration};
-use ashlar_control::api::{CreateJoinTokenRequest, JoinTokenList};
 use clap::Subcommand;
 use serde::Serialize;
 

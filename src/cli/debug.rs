@@ -5,8 +5,8 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use ashlar_api::{CheckRequest, CheckView, CheckedGroupView, OperationState};
 use ashlar_config::Bytes;
-use ashlar_control::api::{CheckRequest, CheckView, CheckedGroupView, OperationState};
 use ashlar_control::store::{FILE_NAME, read_state};
 use ashlar_engine::debug::{ControlState, DumpError, DumpTarget, Finding, StoreCheck};
 use ashlar_engine::encryption::XtsKey;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use ashlar_api::client::Client;
+use ashlar_api::{AddDeviceRequest, DeviceBackend, DeviceList, DeviceState, DeviceView};
+use ashlar_client::Client;
 use ashlar_config::Bytes;
-use ashlar_control::api::{AddDeviceRequest, DeviceBackend, DeviceList, DeviceState, DeviceView};
 use clap::{Args, Subcommand};
 use uuid::Uuid;
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use ashlar_api::client::ClientError;
+use ashlar_client::ClientError;
 
 /// Exit codes for errors that the command line itself detects. The numbers are a stable interface for
 /// scripts.
@@ -91,7 +91,7 @@ impl fmt::Display for CliError {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::api::{ApiError, ApiErrorKind};
+    use ashlar_api::{ApiError, ApiErrorKind};
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! `ashlar group`: volume groups and their storage policy.
 
+use ashlar_api::{Compression, GroupList, GroupView, UpdateGroupRequest};
 use ashlar_config::Bytes;
-use ashlar_control::api::{Compression, GroupList, GroupView, UpdateGroupRequest};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand};
 

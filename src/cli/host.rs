@@ -1,7 +1,7 @@
 //! `ashlar host`: initiators that may connect.
 
-use ashlar_api::client::{Client, Reply};
-use ashlar_control::api::{ChapMode, ChapRequest, CreateHostRequest, HostList, HostView, UpdateHostRequest};
+use ashlar_api::{ChapMode, ChapRequest, CreateHostRequest, HostList, HostView, UpdateHostRequest};
+use ashlar_client::{Client, Reply};
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::chap::{SecretPair, SecretSource, show_once};

@@ -30,8 +30,8 @@ mod volume;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use ashlar_api::client::Client;
-use ashlar_api::credentials::Credentials;
+use ashlar_client::Client;
+use ashlar_client::credentials::Credentials;
 use ashlar_config::Config;
 use ashlar_state::Name;
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};

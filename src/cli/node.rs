@@ -3,10 +3,8 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use ashlar_api::{ApiErrorKind, MaintenanceRequest, MemberList, MemberView, NodeRole, UpdateNodeRequest};
 use ashlar_config::{Bytes, duration};
-use ashlar_control::api::{
-    ApiErrorKind, MaintenanceRequest, MemberList, MemberView, NodeRole, UpdateNodeRequest,
-};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand};
 

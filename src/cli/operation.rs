@@ -4,8 +4,8 @@ use std::io::{IsTerminal, stderr};
 use std::thread::sleep;
 use std::time::Duration;
 
+use ashlar_api::{OperationList, OperationState, OperationView};
 use ashlar_config::Bytes;
-use ashlar_control::api::{OperationList, OperationState, OperationView};
 use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
 

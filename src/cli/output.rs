@@ -3,8 +3,8 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use ashlar_api::{ScrubView, SpaceView};
 use ashlar_config::Bytes;
-use ashlar_control::api::{ScrubView, SpaceView};
 use comfy_table::{CellAlignment, Table, presets};
 use serde::Serialize;
 

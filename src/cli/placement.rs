@@ -1,7 +1,7 @@
 //! `ashlar plan` and `ashlar why`: where data would go, and why it is where it is.
 
+use ashlar_api::{ExplanationView, PlanView, PlannedChange};
 use ashlar_config::Bytes;
-use ashlar_control::api::{ExplanationView, PlanView, PlannedChange};
 use clap::Subcommand;
 
 use super::error::CliError;

@@ -1,7 +1,7 @@
 //! Command-line options and formatting of the QoS limits of volumes and hosts.
 
+use ashlar_api::{QosChange, QosLimits};
 use ashlar_config::Bytes;
-use ashlar_control::api::{QosChange, QosLimits};
 use clap::{ArgGroup, Args};
 
 /// QoS limit options of the commands that create or change a volume or host.

@@ -1,8 +1,8 @@
 //! `ashlar snapshot`: snapshots of volume groups.
 
-use ashlar_api::client::Client;
+use ashlar_api::{DiffView, ExtentView, SnapshotList, SnapshotView};
+use ashlar_client::Client;
 use ashlar_config::Bytes;
-use ashlar_control::api::{DiffView, ExtentView, SnapshotList, SnapshotView};
 use ashlar_state::{SnapshotVolumeName, VolumeName, name_in_group};
 use clap::{Args, Subcommand};
 use serde::Serialize;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
+use ashlar_api::{MemberState, Phase, RebuildView, StatusView};
 use ashlar_config::Bytes;
-use ashlar_control::api::{MemberState, Phase, RebuildView, StatusView};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::error::CliError;

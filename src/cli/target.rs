@@ -2,11 +2,11 @@
 
 use std::net::{SocketAddr, ToSocketAddrs};
 
-use ashlar_api::connect_help::ConnectHelp;
-use ashlar_config::Bytes;
-use ashlar_control::api::{
+use ashlar_api::{
     AnaState, AttachVolumeRequest, CreateTargetRequest, TargetList, TargetView, UpdateTargetRequest,
 };
+use ashlar_client::connect_help::ConnectHelp;
+use ashlar_config::Bytes;
 use ashlar_state::TlsPolicy;
 use clap::{ArgGroup, Args, Subcommand};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_control::api::{CreateTokenRequest, Role, TokenList};
+use ashlar_api::{CreateTokenRequest, Role, TokenList};
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 

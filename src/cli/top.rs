@@ -5,8 +5,8 @@ use std::io::{IsTerminal, stdout};
 use std::thread::sleep;
 use std::time::Duration;
 
+use ashlar_api::{IoCountersView, LatencyView, LoadView, ReactorLoadView, VolumeLoadView};
 use ashlar_config::Bytes;
-use ashlar_control::api::{IoCountersView, LatencyView, LoadView, ReactorLoadView, VolumeLoadView};
 use clap::Args;
 use serde::Serialize;
 
@@ -231,7 +231,7 @@ fn table(rates: &Rates) -> String {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::api::LatencyBucketView;
+    use ashlar_api::LatencyBucketView;
 
     use super::*;
 

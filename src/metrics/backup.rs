@@ -2,7 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use ashlar_backup::views::{BackupGroupView, repository_list};
+use ashlar_api::BackupGroupView;
+use ashlar_backup::views::repository_list;
 use ashlar_state::State;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};

@@ -5,7 +5,7 @@ use std::fmt::Error;
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use ashlar_control::api::master_key_problem;
+use ashlar_api::master_key_problem;
 use ashlar_state::{Node, State};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};

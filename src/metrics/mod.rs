@@ -8,7 +8,7 @@ mod volumes;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use ashlar_control::api::LoadView;
+use ashlar_api::LoadView;
 use ashlar_control::service::{Live, load_view};
 use ashlar_env::memcpy::{CopyPath, total_copied_bytes};
 use ashlar_node::{Counters, EngineCounters, StorageCounters, TargetCounters, ThrottleTable};

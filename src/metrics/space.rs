@@ -3,7 +3,7 @@
 use std::fmt::Error;
 use std::sync::{Arc, Mutex};
 
-use ashlar_control::api::{DeviceState, DeviceView, GroupView, Health, VolumeView};
+use ashlar_api::{DeviceState, DeviceView, GroupView, Health, VolumeView};
 use ashlar_control::service::{Live, device_view, group_view, volume_view};
 use ashlar_state::State;
 use prometheus_client::collector::Collector;

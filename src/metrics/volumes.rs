@@ -3,7 +3,7 @@
 use std::fmt::Error;
 use std::sync::{Arc, Mutex};
 
-use ashlar_control::api::{IoCountersView, LatencyView, VolumeLoadView};
+use ashlar_api::{IoCountersView, LatencyView, VolumeLoadView};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -94,7 +94,7 @@ impl Collector for Volumes {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::api::{LatencyBucketView, LoadView};
+    use ashlar_api::{LatencyBucketView, LoadView};
     use prometheus_client::registry::Registry;
 
     use super::*;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use ashlar_api::http::{self, Unanswered};
+use ashlar_api_server::http::{self, Unanswered};
 use ashlar_control::service::{ControlHandle, Live};
 use ashlar_state::{ApiError, State};
 

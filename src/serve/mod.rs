@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use ashlar_api::http::{CertificateOptions, Keyring};
+use ashlar_api_server::http::{CertificateOptions, Keyring};
 use ashlar_config::{Config, Role};
 use ashlar_control::service::{ControlMetrics, HealingConfig, Lifetime, NodeConfig, Startup};
 use ashlar_control::store;

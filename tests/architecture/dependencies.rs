@@ -1,6 +1,6 @@
 //! Allowed dependencies between crates. `env` and `codec` depend on no workspace crate. Targets, volumes and
 //! the engine depend on `env` and `codec`, and both targets on `target-common`. `runtime` and `sim` implement
-//! `env`. Only the binary and `platform` depend on `runtime`.
+//! `env`. Only the binary and `platform` depend on `runtime`. The host drivers use the API without its server.
 
 use crate::Violation;
 
@@ -80,6 +80,7 @@ const TABLE: &[Row] = &[
     row(
         "ashlar-cluster-sim",
         &[
+            "ashlar-api",
             "ashlar-codec",
             "ashlar-config",
             "ashlar-control",
@@ -101,15 +102,31 @@ const TABLE: &[Row] = &[
     row("ashlar-config", &[], &[], true),
     row("ashlar-console", &[], &[], true),
     row("ashlar-state", &["ashlar-crypto", "ashlar-env"], &[], true),
-    row("ashlar-control", &["ashlar-env", "ashlar-member", "ashlar-state"], &["ashlar-sim"], false),
-    row("ashlar-mirror", &["ashlar-control", "ashlar-state"], &[], true),
+    row("ashlar-api", &["ashlar-env", "ashlar-state"], &[], true),
+    row("ashlar-client", &["ashlar-api", "ashlar-state"], &[], false),
     row(
-        "ashlar-api",
-        &["ashlar-backup", "ashlar-control", "ashlar-env", "ashlar-mirror", "ashlar-peer", "ashlar-state"],
+        "ashlar-control",
+        &["ashlar-api", "ashlar-env", "ashlar-member", "ashlar-state"],
+        &["ashlar-sim"],
+        false,
+    ),
+    row("ashlar-mirror", &["ashlar-api", "ashlar-control", "ashlar-state"], &[], true),
+    row(
+        "ashlar-api-server",
+        &[
+            "ashlar-api",
+            "ashlar-backup",
+            "ashlar-client",
+            "ashlar-control",
+            "ashlar-env",
+            "ashlar-mirror",
+            "ashlar-peer",
+            "ashlar-state",
+        ],
         &[],
         false,
     ),
-    row("ashlar-backup", &["ashlar-control", "ashlar-state"], &[], false),
+    row("ashlar-backup", &["ashlar-api", "ashlar-control", "ashlar-state"], &[], false),
     // Depends on redb for one module. The determinism rule covers its sources.
     row("ashlar-consensus", &["ashlar-env"], &["ashlar-consensus", "ashlar-sim"], false),
     row(
@@ -121,6 +138,7 @@ const TABLE: &[Row] = &[
     row(
         "ashlar-node",
         &[
+            "ashlar-api",
             "ashlar-config",
             "ashlar-control",
             "ashlar-engine",
@@ -139,6 +157,7 @@ const TABLE: &[Row] = &[
     row(
         "ashlar-platform",
         &[
+            "ashlar-api",
             "ashlar-config",
             "ashlar-control",
             "ashlar-engine",
@@ -152,15 +171,15 @@ const TABLE: &[Row] = &[
     ),
     row(
         "ashlar-attach",
-        &["ashlar-api", "ashlar-config", "ashlar-control", "ashlar-state", "ashlar-tls"],
+        &["ashlar-api", "ashlar-client", "ashlar-config", "ashlar-state", "ashlar-tls"],
         &[],
         false,
     ),
-    row("ashlar-csi", &["ashlar-attach", "ashlar-control", "ashlar-state"], &[], false),
+    row("ashlar-csi", &["ashlar-api", "ashlar-attach", "ashlar-state"], &[], false),
     row("ashlar-docker", &["ashlar-attach"], &[], false),
     row(
         "ashlar-image",
-        &["ashlar-api", "ashlar-control", "ashlar-initiator", "ashlar-nvmeof", "ashlar-state"],
+        &["ashlar-api", "ashlar-client", "ashlar-initiator", "ashlar-nvmeof", "ashlar-state"],
         &[],
         false,
     ),
@@ -186,8 +205,10 @@ const TABLE: &[Row] = &[
         "ashlar",
         &[
             "ashlar-api",
+            "ashlar-api-server",
             "ashlar-attach",
             "ashlar-backup",
+            "ashlar-client",
             "ashlar-codec",
             "ashlar-config",
             "ashlar-console",
@@ -319,7 +340,7 @@ mod tests {
     fn deterministic_crates_have_no_impure_dependencies() {
         assert_eq!(count(&[package("ashlar-env", &[("tokio", false)])]), 1);
         assert_eq!(count(&[package("ashlar-env", &[("tokio", true)])]), 0);
-        assert_eq!(count(&[package("ashlar-api", &[("tokio", false)])]), 0);
+        assert_eq!(count(&[package("ashlar-api-server", &[("tokio", false)])]), 0);
         assert_eq!(count(&[package("ashlar-api", &[("openssl", true)])]), 1);
     }
 

@@ -7,7 +7,7 @@ use crate::scan::{is_allowed, is_word, line_of, scan, without_tests, words};
 /// Directories that this rule covers. The other modules of `cluster` are glue code.
 const DETERMINISTIC: &[&str] = &[
     "cluster/consensus/src/",
-    "cluster/control/src/api/",
+    "cluster/api/src/",
     "cluster/control/src/service/",
     "cluster/member/src/",
     "cluster/node/src/",
@@ -244,7 +244,7 @@ mod tests {
         );
         assert!(
             !is_deterministic("dataplane/runtime/src/sys/mod.rs")
-                && !is_deterministic("cluster/api/src/http/mod.rs")
+                && !is_deterministic("cluster/api-server/src/http/mod.rs")
         );
         assert!(!is_deterministic("target-nvmeof/src/transport/tests.rs"));
         assert!(!is_deterministic("dataplane/sim/src/bin/sim.rs"));

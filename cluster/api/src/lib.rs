@@ -1,44 +1,75 @@
-//! The HTTP API of a node, as an adapter around the control plane, and its client.
+//! The contract of the HTTP API `/v1`: the types of its requests and responses, and its limits.
 //!
-//! | Module | Contents |
-//! |---|---|
-//! | [`http`] | the server: `/v1`, `/healthz`, `/readyz`, `/metrics` |
-//! | [`client`] | a blocking client of `/v1` for the command line |
-//! | [`connect_help`] | the commands that connect a host to a target |
-//! | [`credentials`] | the token and CA files that the client reads |
+//! Requests carry names as plain strings, so that an invalid name gets an error that explains the problem.
+//! Sizes are in bytes and times in milliseconds since 1970 UTC. Field names end in the unit.
 
-pub mod client;
-pub mod connect_help;
-pub mod credentials;
-pub mod http;
-mod timeout;
+mod check;
+mod cluster;
+mod healing;
+mod load;
+mod protection;
+mod requests;
+mod scrub;
+mod security;
+mod space;
+mod storage;
+pub mod timeout;
+mod tokens;
+mod views;
 
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+pub use check::{CheckRequest, CheckView, CheckedGroupView, CorruptionView};
+pub use cluster::{
+    CreateJoinTokenRequest, JoinTokenList, JoinTokenSummary, JoinTokenView, MemberList, MemberState,
+    MemberView, UpdateNodeRequest,
+};
+pub use healing::{
+    ExplanationView, MaintenanceRequest, MoveView, NodePlanView, PinGroupRequest, PlanView, PlannedChange,
+    RebuildView, ReplicaRole, ReplicaView, RiskView,
+};
+pub use load::{LatencyBucketView, LatencyView, LoadView, ReactorLoadView, TotalLoadView, VolumeLoadView};
+pub use protection::backups::{
+    AddRepositoryRequest, BackupGroupView, BackupJobList, BackupJobRequest, BackupJobState, BackupJobView,
+    BackupList, BackupView, RepositoryList, RepositoryView,
+};
+pub use protection::events::{EventList, EventQuery, EventView};
+pub use protection::replication::{
+    AddRemoteRequest, CreatePairingTokenRequest, EnableReplicationRequest, PairingTokenText,
+    PairingTokenView, RemoteList, RemoteView, ReplicationCommand, ReplicationList, ReplicationState,
+    ReplicationView, TestFailoverRequest, TestFailoverView, UpdateRemoteRequest,
+};
+pub use protection::schedules::{ScheduleList, ScheduleView, SetScheduleRequest};
+pub use requests::{
+    AllowHostRequest, AnaStateRequest, AttachVolumeRequest, ChapRequest, CreateHostRequest,
+    CreateTargetRequest, CreateVolumeRequest, ReopenVolumeRequest, UpdateHostRequest, UpdateTargetRequest,
+    UpdateVolumeRequest,
+};
+pub use scrub::ScrubView;
+pub use security::master_keys::master_key_warnings;
+pub use security::master_keys::{MasterKeyView, NodeKeysView, RotateMasterKeyRequest, master_key_problem};
+pub use security::nvme::{DhchapView, NvmeKeysRequest, TlsPolicyRequest};
+pub use space::{DedupDomainView, SpaceView};
+pub use storage::{
+    AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,
+    DeviceView, DiffView, ExtentView, GroupList, GroupView, MoveGroupRequest, OperationList, OperationState,
+    OperationView, RenameGroupRequest, RestoreSnapshotRequest, SelectedBackend, SnapshotList, SnapshotView,
+    SnapshotVolumeView, UpdateGroupRequest,
+};
+pub use tokens::{
+    CallerView, CreateTokenRequest, CreatedTokenView, MalformedToken, TokenList, TokenSecret, TokenView,
+};
+pub use views::{
+    AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, ErrorBody, Health,
+    HostList, HostView, IoCountersView, NamespaceView, NodeView, Phase, SessionView, StatusView, TargetList,
+    TargetView, VolumeList, VolumeView,
+};
+
+pub use ashlar_state::{
+    AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, Flatten, NodeRole, QosChange,
+    QosLimits, Role,
+};
+
+/// Maximum number of concurrent connections, given enough file descriptors and memory.
+pub const CONNECTIONS_MAX: usize = 256;
 
 /// The cause in the response to an expired token.
-const TOKEN_EXPIRED: &str = "the token has expired";
-
-/// Returns the TLS primitives of the server and the client.
-#[allow(deprecated, reason = "the provider lacks post-quantum key exchange, as in the peer transport")]
-fn crypto_provider() -> std::sync::Arc<rustls::crypto::CryptoProvider> {
-    rustls::crypto::ring::default_provider().into()
-}
-
-/// Returns the settings of a client that trusts `roots`, in DER encoding.
-///
-/// A client that trusts only CAs of clusters offers only Ed25519 signatures. A node then presents its certificate
-/// from the cluster's CA, even if it has an operator's certificate for the same name.
-fn client_tls(roots: &[&[u8]]) -> TlsConfig {
-    let mut provider = std::sync::Arc::unwrap_or_clone(crypto_provider());
-    let schemes = provider.signature_verification_algorithms.mapping;
-    if roots.iter().all(|der| ashlar_peer::Certificate(der.to_vec()).names_cluster_ca())
-        && let Some(ed25519) = schemes.iter().find(|(scheme, _)| *scheme == rustls::SignatureScheme::ED25519)
-    {
-        provider.signature_verification_algorithms.mapping = std::slice::from_ref(ed25519);
-    }
-    let roots: Vec<_> = roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
-    TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(provider.into())
-        .root_certs(RootCerts::new_with_certs(&roots))
-        .build()
-}
+pub const TOKEN_EXPIRED: &str = "the token has expired";

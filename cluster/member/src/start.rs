@@ -187,7 +187,11 @@ impl<E: Env> Setup<'_, E> {
         }
     }
 
-    async fn bootstrap<M: Machine>(&mut self, start: Start<M>, key: &PrivateKey) -> Result<Local, StartError> {
+    async fn bootstrap<M: Machine>(
+        &mut self,
+        start: Start<M>,
+        key: &PrivateKey,
+    ) -> Result<Local, StartError> {
         let (env, config, address) = (self.env, self.config, self.address);
         let cluster = ClusterId(u128::from(env.random_u64()) << 64 | u128::from(env.random_u64()));
         let ca = ClusterCa::create(ashlar_peer::ClusterId(cluster.0), PrivateKey::generate(env));

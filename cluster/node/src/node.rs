@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_api::Phase;
 use ashlar_config::{Bytes, Config};
-use ashlar_control::api::Phase;
 use ashlar_control::service::{
     ControlHandle, DataPlane, DataPort, Live, LiveStorage, LocalBoxFuture, Scope, Storage,
 };

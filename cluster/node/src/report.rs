@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_control::api::ReactorLoadView;
+use ashlar_api::ReactorLoadView;
 use ashlar_control::service::{IoSymptom, Live, LiveController, LiveSession};
 use ashlar_env::join::join;
 use ashlar_env::{Clock, Instant, ReactorId};

@@ -5,8 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use ashlar_api::{DeviceBackend, SelectedBackend};
 use ashlar_config::Device as ConfiguredDevice;
-use ashlar_control::api::{DeviceBackend, SelectedBackend};
 use ashlar_env::DiskInfo;
 use ashlar_node::platform::{DiskAccess, DiskMetadata, OpenDisk, OpenError, OpenErrorKind, OpenMode};
 use ashlar_runtime::{

@@ -25,6 +25,7 @@ const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2E, 2, 1, 0, 0x30, 5, 6, 3, 0x2B, 0x65, 
 const NODE_DOMAIN: &str = ".ashlar.invalid";
 
 /// The start of the common name of every cluster's authority.
+/// Clients of the API recognise the CA of a cluster by this.
 const CA_NAME_PREFIX: &str = "Ashlar cluster ";
 
 /// The latest expiry of a certificate: 9999-12-31, in milliseconds since 1970.
@@ -58,12 +59,6 @@ impl Certificate {
     #[must_use]
     pub fn expires_at_ms(&self) -> Option<u64> {
         tls::expires_at_ms(&self.der())
-    }
-
-    /// Returns true if the certificate names the authority of some cluster. Verifies nothing.
-    #[must_use]
-    pub fn names_cluster_ca(&self) -> bool {
-        self.0.windows(CA_NAME_PREFIX.len()).any(|bytes| bytes == CA_NAME_PREFIX.as_bytes())
     }
 
     pub(crate) fn der(&self) -> CertificateDer<'static> {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use ashlar_api::client::ClientError;
+use ashlar_client::ClientError;
 use ashlar_state::{ApiError, ApiErrorKind};
 
 /// The result of a call to the cluster or the host.

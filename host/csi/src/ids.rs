@@ -4,8 +4,8 @@
 
 use std::fmt;
 
+use ashlar_api::{SnapshotView, VolumeView};
 use ashlar_attach::{Cluster, object_name};
-use ashlar_control::api::{SnapshotView, VolumeView};
 use uuid::Uuid;
 
 use crate::error::{Error, Result};

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use ashlar_api::VolumeView;
 use ashlar_attach::{Access, Cluster, ErrorKind, Host, Mount, Transport, VolumeLocks, VolumeOptions};
-use ashlar_control::api::VolumeView;
 use tonic::Code;
 use uuid::Uuid;
 

@@ -2,10 +2,8 @@
 
 use std::net::SocketAddr;
 
-use ashlar_api::client::{Client, Reply};
-use ashlar_control::api::{
-    AttachVolumeRequest, CreateHostRequest, CreateTargetRequest, NvmeKeysRequest, VolumeView,
-};
+use ashlar_api::{AttachVolumeRequest, CreateHostRequest, CreateTargetRequest, NvmeKeysRequest, VolumeView};
+use ashlar_client::{Client, Reply};
 use ashlar_initiator::Digests;
 use ashlar_initiator::iscsi::{self, InitiatorOptions};
 use ashlar_initiator::nvme::HostOptions;

@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-use ashlar_api::client::{ClientError, Reply};
-use ashlar_control::api::VolumeView;
+use ashlar_api::VolumeView;
+use ashlar_client::{ClientError, Reply};
 use ashlar_initiator::ClientError as PathError;
 use ashlar_initiator::nvme::{Completion, Controller, Data, HostOptions, Queue, RX_BYTES, io};
 use ashlar_nvmeof::wire::Status;

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use ashlar_api::client::{ClientError, Reply};
+use ashlar_client::{ClientError, Reply};
 use ashlar_state::{ApiError, ApiErrorKind};
 
 use crate::Monitor;

@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use ashlar_api::client::{Client, Reply};
-use ashlar_control::api::{CloneVolumeRequest, VolumeView};
+use ashlar_api::{CloneVolumeRequest, VolumeView};
+use ashlar_client::{Client, Reply};
 use ashlar_state::ApiErrorKind;
 use tempfile::{NamedTempFile, TempDir};
 

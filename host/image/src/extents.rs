@@ -4,8 +4,8 @@ use std::fs::File;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use ashlar_api::client::Reply;
-use ashlar_control::api::VolumeView;
+use ashlar_api::VolumeView;
+use ashlar_client::Reply;
 use ashlar_initiator::ClientError;
 use ashlar_initiator::iscsi::{Data, InitiatorOptions, Session, SessionOptions, cdb};
 use rustix::fs::{SeekFrom, seek};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use ashlar_api::client::{ClientError, Reply};
+use ashlar_client::{ClientError, Reply};
 use ashlar_state::ApiErrorKind;
 
 use crate::error::error;

@@ -6,8 +6,8 @@ use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use ashlar_api::client::{Client, Reply};
-use ashlar_control::api::{CreateVolumeRequest, UpdateVolumeRequest, VolumeView};
+use ashlar_api::{CreateVolumeRequest, UpdateVolumeRequest, VolumeView};
+use ashlar_client::{Client, Reply};
 use ashlar_state::{ApiErrorKind, VolumeName};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::io::Errno;

@@ -8,7 +8,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use ashlar_api::client::Reply;
+use ashlar_client::Reply;
 use ashlar_state::ApiErrorKind;
 
 use crate::error::{check_cancelled, error, io_error};

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use ashlar_api::client::{Client, Reply};
+use ashlar_client::{Client, Reply};
 use ashlar_state::ApiErrorKind;
 use uuid::Uuid;
 

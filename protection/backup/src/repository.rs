@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_api::{BackupList, BackupView};
 use ashlar_state::{ApiErrorKind, BackupLocation, Name, SecretKey, SnapshotName};
 use futures_util::TryStreamExt;
 use object_store::ObjectStoreExt;
@@ -13,7 +14,6 @@ use crate::format::{
     Descriptor, Entry, Index, Keys, Kind, Manifest, Reference, VERSION, group_path, to_json,
 };
 use crate::store::Store;
-use crate::views::{BackupList, BackupView};
 use crate::{Error, Result, blocking};
 
 const DESCRIPTOR: &str = "repository.json";

@@ -1,6 +1,6 @@
 //! The requests of operators about replications. Most only commit a decision, which the worker then carries out.
 
-use ashlar_control::api::{EnableReplicationRequest, ReplicationCommand, ReplicationView, TestFailoverView};
+use ashlar_api::{EnableReplicationRequest, ReplicationCommand, ReplicationView, TestFailoverView};
 use ashlar_state::ReplicationRole::{Demoting, HandingOver, Primary, Promoting, Replica, Suspended};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Group, Name, NewReplication, NewVolume, Reason, Replication,

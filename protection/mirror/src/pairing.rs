@@ -1,7 +1,7 @@
 //! Pairing. A token has the addresses and the CA of its issuer, and a one-time secret. Its holder redeems it with its
 //! own addresses and CA, and with the lasting secret of the pair.
 
-use ashlar_control::api::{
+use ashlar_api::{
     AddRemoteRequest, CreatePairingTokenRequest, PairingTokenText, PairingTokenView, RemoteView,
 };
 use ashlar_state::{

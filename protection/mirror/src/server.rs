@@ -3,7 +3,7 @@
 //! A remote can read the recovery points of the groups that are replicated with it, and create an empty replica under
 //! an unused name. It can change nothing else, and never names an existing group.
 
-use ashlar_control::api::Phase;
+use ashlar_api::Phase;
 use ashlar_control::service::{Scope, status_view};
 use ashlar_state::{
     ApiErrorKind, Group, Name, NewReplication, PointLayout, REPLICATED_VOLUMES_MAX, Reason, RecoveryPoint,

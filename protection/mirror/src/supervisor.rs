@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ashlar_control::api::Phase;
+use ashlar_api::Phase;
 use ashlar_state::{Name, ReplicationRole, State};
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, abortable};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_control::api::{RemoteList, RemoteView, ReplicationList, ReplicationState, ReplicationView};
+use ashlar_api::{RemoteList, RemoteView, ReplicationList, ReplicationState, ReplicationView};
 use ashlar_state::ReplicationRole::{Demoting, HandingOver, Primary, Replica, Suspended};
 use ashlar_state::{ApiError, Name, Reason, Replication};
 use futures_util::future::join_all;

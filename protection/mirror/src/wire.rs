@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_control::api::{ExtentView, Health};
+use ashlar_api::{ExtentView, Health};
 use ashlar_control::service::{Diff, TRANSFER_BYTES_MAX};
 use ashlar_state::{
     ApiErrorKind, FAILURE_BYTES_MAX, Name, PointLayout, RECOVERY_POINTS_MAX, REPLICATED_VOLUMES_MAX,

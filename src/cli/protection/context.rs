@@ -8,8 +8,8 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use ashlar_api::credentials::CA_FILE;
-use ashlar_control::api::TokenSecret;
+use ashlar_api::TokenSecret;
+use ashlar_client::credentials::CA_FILE;
 use ashlar_state::Name;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Subcommand};

@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use ashlar_api::client::Client;
-use ashlar_control::api::{EventList, EventQuery, EventView};
+use ashlar_api::{EventList, EventQuery, EventView};
+use ashlar_client::Client;
 use ashlar_state::{Severity, format_utc};
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};

@@ -1,6 +1,6 @@
 //! `ashlar remote`: paired clusters.
 
-use ashlar_control::api::{
+use ashlar_api::{
     AddRemoteRequest, CreatePairingTokenRequest, PairingTokenText, RemoteView, UpdateRemoteRequest,
 };
 use clap::{Args, Subcommand};

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use ashlar_control::api::{
+use ashlar_api::{
     ApiErrorKind, EnableReplicationRequest, ReplicationCommand, ReplicationList, ReplicationState,
     ReplicationView, TestFailoverRequest,
 };

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use ashlar_api::{ScheduleList, ScheduleView, SetScheduleRequest};
 use ashlar_config::duration;
-use ashlar_control::api::{ScheduleList, ScheduleView, SetScheduleRequest};
 use ashlar_state::{Retention, format_utc};
 use clap::{Args, Subcommand};
 

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use ashlar_control::api::{MasterKeyView, RotateMasterKeyRequest};
+use ashlar_api::{MasterKeyView, RotateMasterKeyRequest};
 use ashlar_platform::master_keys::read_file;
 use ashlar_state::{KeyId, MASTER_KEYS_MAX, MasterKey, parse_master_keys};
 use clap::Subcommand;

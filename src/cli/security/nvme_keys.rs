@@ -6,9 +6,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use ashlar_api::client::Client;
+use ashlar_api::{HostView, NvmeKeysRequest};
 use ashlar_attach::{CONTROLLER_KEY_FILE, HOST_KEY_FILE, TLS_KEY_FILE, read_key};
-use ashlar_control::api::{HostView, NvmeKeysRequest};
+use ashlar_client::Client;
 use ashlar_state::{DhchapGroup, DhchapHash, NvmeKey, contains_nvme_key};
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};

@@ -4,11 +4,11 @@ mod image;
 
 use std::path::{Path, PathBuf};
 
-use ashlar_config::Bytes;
-use ashlar_control::api::{
+use ashlar_api::{
     Backing, CloneVolumeRequest, Compression, CreateVolumeRequest, Flatten, ReopenVolumeRequest,
     UpdateVolumeRequest, VolumeList, VolumeView,
 };
+use ashlar_config::Bytes;
 use ashlar_state::round_up_to_block;
 use clap::{ArgGroup, Args, Subcommand};
 

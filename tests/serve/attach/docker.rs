@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use ashlar_api::client::Client;
-use ashlar_api::credentials::Credentials;
 use ashlar_attach::{FakeHost, Host as _, Transport};
+use ashlar_client::Client;
+use ashlar_client::credentials::Credentials;
 use ashlar_docker::{Plugin, Settings};
 use serde_json::{Value, json};
 

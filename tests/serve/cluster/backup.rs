@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
-use ashlar_backup::views::BackupJobState;
+use ashlar_api::BackupJobState;
 
 use super::failover::{name_of, owner_of, run_eventually};
 use super::*;

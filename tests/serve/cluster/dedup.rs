@@ -2,7 +2,7 @@
 //!
 //! The ignored test writes the disk image that `ASHLAR_IMAGE` names, or random data without it.
 
-use ashlar_control::api::SpaceView;
+use ashlar_api::SpaceView;
 
 use super::failover::{name_of, owner_of, run_eventually};
 use super::*;

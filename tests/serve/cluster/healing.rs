@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_control::api::{PlanView, PlannedChange};
+use ashlar_api::{PlanView, PlannedChange};
 
 use super::failover::run_eventually;
 use super::testbed::{ALL_ROLES, Testbed};

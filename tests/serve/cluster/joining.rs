@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use ashlar_control::api::NodeRole;
+use ashlar_api::NodeRole;
 
 use super::*;
 use crate::harness::node::expect_startup_error;

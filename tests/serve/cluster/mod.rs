@@ -27,7 +27,7 @@ mod upgrade;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use ashlar_control::api::{Health, MemberState};
+use ashlar_api::{Health, MemberState};
 use ashlar_nvmeof::wire::{Sqe, Status};
 use ashlar_perf::client::{Data, io};
 use ashlar_perf::load::multipath::{HostPlan, Multipath, Paths, Plan};

@@ -1,6 +1,6 @@
 //! The event log, snapshot schedules and metrics through the loss of a node.
 
-use ashlar_control::api::{EventQuery, EventView};
+use ashlar_api::{EventQuery, EventView};
 
 use super::{add_device, assert_fails, run, three_nodes};
 use crate::harness::node::Node;

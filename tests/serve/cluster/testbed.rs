@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_control::api::{NodeRole, StatusView};
+use ashlar_api::{NodeRole, StatusView};
 use ashlar_control::store::{FILE_NAME, read_state};
 use ashlar_state::{GroupId, Name};
 

@@ -1,7 +1,7 @@
 //! A rolling upgrade under load, to the next cluster version of test builds. The same binary stands in for the
 //! previous release, limited by `max_version`.
 
-use ashlar_control::api::CreateTargetRequest;
+use ashlar_api::CreateTargetRequest;
 use ashlar_state::CLUSTER_VERSION;
 use ashlar_state::testing::NEXT_VERSION;
 

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::Instant;
 
-use ashlar_control::api::{CreateVolumeRequest, DeviceState};
+use ashlar_api::{CreateVolumeRequest, DeviceState};
 use ashlar_nvmeof::wire::Status;
 use ashlar_state::Backing;
 

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ashlar_control::api::{AttachVolumeRequest, CreateVolumeRequest};
+use ashlar_api::{AttachVolumeRequest, CreateVolumeRequest};
 use ashlar_state::Backing;
 
 use super::load::{Load, Shared, verify, verify_snapshot_data};

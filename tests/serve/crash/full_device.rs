@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use ashlar_control::api::{AddDeviceRequest, DeviceState};
+use ashlar_api::{AddDeviceRequest, DeviceState};
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Controller, Data, Queue, io};
 use ashlar_state::Backing;

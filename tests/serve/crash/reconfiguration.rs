@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use ashlar_control::api::{AddDeviceRequest, UpdateGroupRequest};
+use ashlar_api::{AddDeviceRequest, UpdateGroupRequest};
 use ashlar_nvmeof::wire::Status;
 use ashlar_state::Compression;
 

@@ -6,9 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use ashlar_control::api::{
-    CheckRequest, CreateHostRequest, CreateVolumeRequest, DeviceState, Health, OperationState,
-};
+use ashlar_api::{CheckRequest, CreateHostRequest, CreateVolumeRequest, DeviceState, Health, OperationState};
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 use ashlar_state::Backing;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 use std::thread;
 
-use ashlar_api::client::Client;
-use ashlar_api::credentials::Credentials;
 use ashlar_attach::{Cluster, FakeHost, HostId};
+use ashlar_client::Client;
+use ashlar_client::credentials::Credentials;
 use ashlar_csi::proto::controller_client::ControllerClient;
 use ashlar_csi::proto::node_client::NodeClient;
 use ashlar_csi::proto::*;

@@ -7,7 +7,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use ashlar_control::api::UpdateVolumeRequest;
+use ashlar_api::UpdateVolumeRequest;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 use ashlar_state::Backing;

@@ -6,9 +6,9 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
-use ashlar_api::client::Client;
-use ashlar_api::credentials::Credentials;
-use ashlar_control::api::{Backing, Phase};
+use ashlar_api::{Backing, Phase};
+use ashlar_client::Client;
+use ashlar_client::credentials::Credentials;
 use ashlar_nvmeof::wire::Status;
 
 use super::faults::LoopDevice;

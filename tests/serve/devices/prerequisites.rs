@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use ashlar_control::api::ApiErrorKind;
+use ashlar_api::ApiErrorKind;
 use ashlar_state::Backing;
 
 use crate::harness::node::{NodeDir, volume};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ashlar_control::api::{CheckRequest, CreateHostRequest, OperationState};
+use ashlar_api::{CheckRequest, CreateHostRequest, OperationState};
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 use ashlar_state::Backing;

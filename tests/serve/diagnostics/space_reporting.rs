@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use ashlar_control::api::Backing;
+use ashlar_api::Backing;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 use serde_json::Value;

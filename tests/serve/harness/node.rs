@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use ashlar_api::client::Client;
-use ashlar_api::credentials::{Credentials, TOKEN_FILE};
-use ashlar_control::api::{
+use ashlar_api::{
     AttachVolumeRequest, CreateHostRequest, CreateTargetRequest, CreateVolumeRequest, TargetView, VolumeView,
 };
+use ashlar_client::Client;
+use ashlar_client::credentials::{Credentials, TOKEN_FILE};
 use ashlar_nvmeof::wire::{Sqe, Status};
 use ashlar_perf::client::{Controller, Data, HostOptions, Queue, io};
 use ashlar_state::{Backing, QosLimits};

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use ashlar_control::api::UpdateVolumeRequest;
+use ashlar_api::UpdateVolumeRequest;
 use ashlar_state::Backing;
 
 use crate::harness::node::{Node, NodeDir, cli_ok, volume};

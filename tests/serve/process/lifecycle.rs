@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use ashlar_control::api::{HostList, TargetView, UpdateTargetRequest, VolumeView};
+use ashlar_api::{HostList, TargetView, UpdateTargetRequest, VolumeView};
 use ashlar_nvmeof::wire::Status;
 use ashlar_nvmeof::wire::sqe::io as opcode;
 use ashlar_perf::client::fabrics::command;

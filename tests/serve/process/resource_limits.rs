@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use ashlar_api::client::Client;
-use ashlar_api::credentials::Credentials;
+use ashlar_client::Client;
+use ashlar_client::credentials::Credentials;
 use ashlar_nvmeof::wire::Status;
 use ashlar_state::Backing;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};

@@ -4,8 +4,8 @@ use std::io::Read;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use ashlar_api::client::Client;
-use ashlar_api::credentials::Credentials;
+use ashlar_client::Client;
+use ashlar_client::credentials::Credentials;
 
 use crate::harness::node::{NodeDir, TIMEOUT};
 

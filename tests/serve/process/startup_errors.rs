@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use ashlar_control::api::{ApiErrorKind, CreateVolumeRequest};
+use ashlar_api::{ApiErrorKind, CreateVolumeRequest};
 use ashlar_nvmeof::wire::Status;
 use ashlar_state::Backing;
 

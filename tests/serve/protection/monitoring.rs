@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_api::client::Client;
-use ashlar_api::credentials::Credentials;
-use ashlar_control::api::{EventQuery, EventView};
+use ashlar_api::{EventQuery, EventView};
+use ashlar_client::Client;
+use ashlar_client::credentials::Credentials;
 
 use crate::harness::node::{NodeDir, cli_ok};
 

@@ -1,6 +1,6 @@
 //! iSCSI from the initiator's side: served volumes, access control, and the handling of secrets.
 
-use ashlar_control::api::{
+use ashlar_api::{
     ApiErrorKind, ChapMode, ChapRequest, CreateHostRequest, UpdateTargetRequest, UpdateVolumeRequest,
 };
 use ashlar_nvmeof::wire::Status;

@@ -3,8 +3,8 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use ashlar_api::Backing;
 use ashlar_attach::KeyDirectory;
-use ashlar_control::api::Backing;
 use ashlar_nvmeof::view::DhchapKeys;
 use ashlar_perf::client::HostOptions;
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::{Child, Command};
 
-use ashlar_api::client::Reply;
+use ashlar_client::Reply;
 use ashlar_image::{ExportOptions, ExportedImage, Monitor};
 use rustix::process::{Pid, Signal, kill_process};
 

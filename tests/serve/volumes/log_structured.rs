@@ -5,7 +5,7 @@ use std::fs;
 use std::io::Read;
 use std::time::{Duration, Instant};
 
-use ashlar_control::api::{
+use ashlar_api::{
     ApiErrorKind, AttachVolumeRequest, Backing, DeviceState, OperationState, UpdateVolumeRequest, VolumeView,
 };
 use ashlar_nvmeof::wire::Status;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_control::api::{ApiErrorKind, Backing, CreateVolumeRequest, UpdateVolumeRequest};
+use ashlar_api::{ApiErrorKind, Backing, CreateVolumeRequest, UpdateVolumeRequest};
 use ashlar_perf::client::HostOptions;
 
 use crate::harness::initiator::Initiator;

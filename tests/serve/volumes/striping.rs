@@ -1,6 +1,6 @@
 //! A volume striped over several reactors behaves like any other volume for hosts and operators.
 
-use ashlar_control::api::{AttachVolumeRequest, Backing, CreateVolumeRequest, UpdateVolumeRequest};
+use ashlar_api::{AttachVolumeRequest, Backing, CreateVolumeRequest, UpdateVolumeRequest};
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use ashlar_control::api::Backing;
+use ashlar_api::Backing;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::api::{CheckView, CheckedGroupView, CorruptionView, OperationState};
+use ashlar_api::{CheckView, CheckedGroupView, CorruptionView, OperationState};
 use ashlar_state::{Group, GroupId, Name, Operation, State, VolumeId};
 
 /// The result of checking one group.

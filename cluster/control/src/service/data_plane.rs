@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::healing_views::duration;
 use super::{HealingReport, IoSymptom, LiveStorage, Storage};
-use crate::api::{IoCountersView, LatencyView, ReactorLoadView};
+use ashlar_api::{IoCountersView, LatencyView, ReactorLoadView};
 use ashlar_state::{Action, ApiError, Device, Event, GroupId, Name, NodeId, State, Volume, VolumeId};
 
 /// A boxed future that stays on its reactor.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::replica::Replica;
 use super::{DataPlane, Live};
-use crate::api::{DedupDomainView, Phase, SpaceView};
+use ashlar_api::{DedupDomainView, Phase, SpaceView};
 use ashlar_env::Env;
 use ashlar_state::{Action, Group, Name, State, VolumeId};
 

@@ -14,7 +14,7 @@ use super::submit::SaveKey;
 use super::{
     CheckedGroup, ControlMetrics, Diff, DiffQuery, HealingConfig, JoinToken, Live, Scope, SnapshotSpace,
 };
-use crate::api::Phase;
+use ashlar_api::Phase;
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Event, GroupId, KeyRing, LaneUpdate, LogAction, MoveCause, Name, NodeId,
     RESERVED_SEGMENTS, Reason, Severity, State, VolumeId,

@@ -7,7 +7,7 @@ use super::healer::millis;
 use super::health::{Redundancy, consequences_of_loss, group_health, warnings_of_group};
 use super::views::member_state;
 use super::{ClusterStatus, HealingConfig, Live};
-use crate::api::{
+use ashlar_api::{
     ExplanationView, MoveView, NodePlanView, PlanView, PlannedChange, RebuildView, ReplicaRole, ReplicaView,
     RiskView,
 };

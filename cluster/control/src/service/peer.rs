@@ -22,7 +22,7 @@ use super::security::certificates::{self, Lifetime, Subject};
 use super::security::master_keys::wrap;
 use super::startup::random_uuid;
 use super::{CheckedGroup, ControlHandle, DataPlane, Diff, DiffQuery, Live, Scope, SnapshotSpace, devices};
-use crate::api::Phase;
+use ashlar_api::Phase;
 use ashlar_env::Env;
 use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, NodeId, Reason};
 

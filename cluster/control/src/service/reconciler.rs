@@ -15,7 +15,7 @@ use futures_lite::FutureExt;
 use super::machine::Transition;
 use super::replica::{IntentResult, ProposeError, Replica};
 use super::{DataPlane, storage};
-use crate::api::Phase;
+use ashlar_api::Phase;
 use ashlar_env::{Env, Instant};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, CLEARED_TOMBSTONES_MAX, Change, Event, Intent, KeyId, KeyRing, Reason,

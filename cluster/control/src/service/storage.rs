@@ -30,7 +30,7 @@ use uuid::Uuid;
 
 use super::protection::transfer::{Transfers, check_not_rolled_back};
 use super::{CheckedGroup, LocalBoxFuture};
-use crate::api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceView};
+use ashlar_api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceView};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, DataKey, DiskIdentity, Event, GroupId, NewClone, NewDevice, NewVolume,
     OperationKind, Origin, Policy, Reason, Secret, State, StateGeneration, Tombstone, Volume, VolumeId,

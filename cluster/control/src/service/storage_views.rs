@@ -2,7 +2,7 @@
 
 use super::health::{group_health, warnings_of_group};
 use super::{Live, SnapshotSpace};
-use crate::api::{DeviceView, GroupView, OperationState, OperationView, SnapshotView, SnapshotVolumeView};
+use ashlar_api::{DeviceView, GroupView, OperationState, OperationView, SnapshotView, SnapshotVolumeView};
 use ashlar_state::{Device, Group, MemberRole, Name, Operation, OperationKind, Snapshot, State, Volume};
 
 /// Returns the view of one device.

@@ -15,7 +15,7 @@ use super::reconciler::{Report, is_for_data_plane};
 use super::replica::{IntentResult, OUTCOME_UNKNOWN, Replica};
 use super::revocation::Revocation;
 use super::security::master_keys::protect;
-use crate::api::Phase;
+use ashlar_api::Phase;
 use ashlar_env::Env;
 use ashlar_env::join::join;
 use ashlar_state::{

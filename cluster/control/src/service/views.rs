@@ -7,7 +7,7 @@ use super::health::{group_warnings, io_warning, io_warnings, node_health, weak_b
 use super::revocation::stale_access_warning;
 use super::upgrade::version_warning;
 use super::{ClusterStatus, Live, LiveTarget};
-use crate::api::{
+use ashlar_api::{
     AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, DhchapView, Health,
     HostView, LoadView, MemberState, MemberView, NamespaceView, NodeView, Phase, ScrubView, SessionView,
     StatusView, TargetView, VolumeLoadView, VolumeView,
@@ -364,7 +364,7 @@ fn warnings(state: &State, live: &Live) -> Vec<String> {
     warnings.extend(dedup_warnings(state));
     warnings.extend(super::erasure::undersized_warnings(state, live));
     warnings.extend(version_warning(state));
-    warnings.extend(crate::api::master_key_warnings(state));
+    warnings.extend(ashlar_api::master_key_warnings(state));
     for target in state.targets().values() {
         let admits_hosts = live.open_to_all || target.access.any_host || !target.access.hosts.is_empty();
         if !target.namespaces.is_empty() && !admits_hosts {

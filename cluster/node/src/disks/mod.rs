@@ -26,7 +26,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::api::{DeviceBackend, SelectedBackend};
+use ashlar_api::{DeviceBackend, SelectedBackend};
 use ashlar_control::service::DiskContents;
 use ashlar_env::{Clock, Instant};
 use ashlar_state::{ApiErrorKind, NewDevice, Reason, State, Volume, is_same_disk};

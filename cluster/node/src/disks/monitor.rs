@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ashlar_control::api::Phase;
+use ashlar_api::Phase;
 use ashlar_control::service::ControlHandle;
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Instant};

@@ -196,7 +196,7 @@ impl<A: DiskAccess + 'static> Prober<A> {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::api::SelectedBackend;
+    use ashlar_api::SelectedBackend;
     use ashlar_env::DiskInfo;
     use ashlar_sim::{Profile, Sim, SimDisk, SimEnv};
     use ashlar_state::DiskIdentity;

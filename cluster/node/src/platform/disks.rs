@@ -8,7 +8,7 @@ use std::future::Future;
 use std::io;
 use std::path::PathBuf;
 
-use ashlar_control::api::SelectedBackend;
+use ashlar_api::SelectedBackend;
 use ashlar_env::{Disk, DiskInfo, Env};
 use ashlar_state::{ApiErrorKind, DiskIdentity, Reason};
 

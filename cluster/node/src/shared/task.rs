@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::api::Phase;
+use ashlar_api::Phase;
 use ashlar_control::service::ControlHandle;
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Clock, Instant, Spawn, units};

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ashlar_control::api::ScrubView;
+use ashlar_api::ScrubView;
 use ashlar_engine::ids::LaneKey;
 use ashlar_env::Clock;
 

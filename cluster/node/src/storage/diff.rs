@@ -1,6 +1,6 @@
 //! Changed-block queries: the extents in which a volume differs between two points in time.
 
-use ashlar_control::api::ExtentView;
+use ashlar_api::ExtentView;
 use ashlar_control::service::{Diff, DiffQuery};
 use ashlar_engine::lane::LaneError;
 use ashlar_env::units::VolumeId;

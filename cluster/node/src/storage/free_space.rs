@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::api::Phase;
+use ashlar_api::Phase;
 use ashlar_control::service::{ControlHandle, PoolSpace, Scope};
 use ashlar_engine::store::pool::{Capacity, Pool};
 use ashlar_env::{Clock, Disk, Env, Instant};

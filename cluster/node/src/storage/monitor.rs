@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_control::api::Phase;
+use ashlar_api::Phase;
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::LaneKey;

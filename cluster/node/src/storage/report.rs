@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_control::api::{DeviceSpaceView, ScrubView, SpaceView};
+use ashlar_api::{DeviceSpaceView, ScrubView, SpaceView};
 use ashlar_control::service::{LiveStorage, Progress};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::LaneKey;

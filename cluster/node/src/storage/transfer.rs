@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_control::api::ExtentView;
+use ashlar_api::ExtentView;
 use ashlar_control::service::{
     ChangesQuery, ControlHandle, Diff, ImportWrite, LocalBoxFuture, SnapshotRead, TRANSFER_BYTES_MAX,
     Transfers,

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::api::DeviceBackend;
+use ashlar_api::DeviceBackend;
 use ashlar_control::service::ControlHandle;
 use ashlar_env::stripes::{STRIPE_BYTES, Stripes};
 use ashlar_env::units::VolumeId;

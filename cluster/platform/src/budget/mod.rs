@@ -7,8 +7,8 @@
 #[cfg(test)]
 mod tests;
 
+use ashlar_api as api;
 use ashlar_config::{Bytes, Config, Cores, Memory, Spin};
-use ashlar_control::api;
 use ashlar_engine::dedup::DedupConfig;
 use ashlar_engine::lane::LaneConfig;
 use ashlar_env::buf::PoolPlan;

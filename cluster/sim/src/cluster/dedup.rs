@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use ashlar_control::api::SpaceView;
+use ashlar_api::SpaceView;
 use ashlar_control::service::{Scope, status_view};
 use ashlar_env::Rng;
 use ashlar_sim::{Failure, Report};

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::api::{Health, StatusView};
+use ashlar_api::{Health, StatusView};
 use ashlar_control::service::{Scope, status_view};
 use ashlar_env::{Instant, Rng};
 use ashlar_sim::conformance::{join_all, sleep, within};

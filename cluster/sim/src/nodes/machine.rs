@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use ashlar_api::Phase;
 use ashlar_config::{Bytes, Config};
-use ashlar_control::api::Phase;
 use ashlar_control::service::{
     ControlHandle, ControlMetrics, ControlPlane, HealingConfig, JoinToken, NodeConfig, Startup,
 };

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use ashlar_control::api::{DeviceBackend, SelectedBackend};
+use ashlar_api::{DeviceBackend, SelectedBackend};
 use ashlar_env::disk::{DiskError, DiskProbe, Durability};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, BufMut, Disk, DiskInfo, Env, ReactorId};

@@ -1,6 +1,6 @@
 //! Gives the cluster the NVMe keys of a machine.
 
-use ashlar_control::api::{ChapMode, ChapRequest, NvmeKeysRequest};
+use ashlar_api::{ChapMode, ChapRequest, NvmeKeysRequest};
 use ashlar_state::ChapSecret;
 use uuid::Uuid;
 

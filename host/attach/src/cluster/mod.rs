@@ -8,8 +8,8 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use ashlar_api::client::{Client, Reply};
-use ashlar_control::api::{MemberState, MemberView, VolumeView};
+use ashlar_api::{MemberState, MemberView, VolumeView};
+use ashlar_client::{Client, Reply};
 use ashlar_state::VolumeName;
 use uuid::Uuid;
 

@@ -2,11 +2,11 @@
 //!
 //! A volume that takes several steps to create is named `NAME/incomplete` until a rename commits it.
 
-use ashlar_api::client::Client;
-use ashlar_config::Bytes;
-use ashlar_control::api::{
+use ashlar_api::{
     Backing, CloneVolumeRequest, CreateVolumeRequest, GroupView, QosLimits, UpdateVolumeRequest, VolumeView,
 };
+use ashlar_client::Client;
+use ashlar_config::Bytes;
 use ashlar_state::{Name, SnapshotVolumeName, VOLUME_BYTES_MAX};
 
 use super::{Cluster, find_volume, publish};

@@ -16,10 +16,8 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use ashlar_api::client::Client;
-use ashlar_control::api::{
-    AttachVolumeRequest, CreateHostRequest, CreateTargetRequest, TargetView, VolumeView,
-};
+use ashlar_api::{AttachVolumeRequest, CreateHostRequest, CreateTargetRequest, TargetView, VolumeView};
+use ashlar_client::Client;
 use uuid::Uuid;
 
 use super::{Cluster, find_volume};

@@ -5,8 +5,8 @@ mod snapshots;
 
 use std::collections::BTreeSet;
 
+use ashlar_api::{DeviceState, VolumeView};
 use ashlar_attach::{Cluster, HostId, Takeover, VolumeLocks};
-use ashlar_control::api::{DeviceState, VolumeView};
 use ashlar_state::ErasureCode;
 
 use crate::error::{Error, Result, lock};

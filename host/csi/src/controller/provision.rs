@@ -1,7 +1,7 @@
 //! Creation, cloning and deletion of volumes.
 
+use ashlar_api::{UpdateVolumeRequest, VolumeView};
 use ashlar_attach::{Takeover, VolumeOptions};
-use ashlar_control::api::{UpdateVolumeRequest, VolumeView};
 use tonic::Code;
 
 use super::{Controller, snapshots};

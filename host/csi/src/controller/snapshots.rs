@@ -2,8 +2,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use ashlar_api::VolumeView;
 use ashlar_attach::{Cluster, ErrorKind};
-use ashlar_control::api::VolumeView;
 use tonic::Code;
 
 use super::Controller;

@@ -65,7 +65,7 @@ struct Slots {
 
 /// Waits until the node is ready and has a repository.
 async fn wait_until_needed(control: &ControlHandle) {
-    let is_ready = || control.phase() == ashlar_control::api::Phase::Ready;
+    let is_ready = || control.phase() == ashlar_api::Phase::Ready;
     control
         .wait_for_state(|state| (is_ready() && !state.backup_repositories().is_empty()).then_some(()))
         .await;

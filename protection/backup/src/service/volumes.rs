@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use ashlar_control::api::ExtentView;
+use ashlar_api::ExtentView;
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{
     Action, ApiErrorKind, Group, GroupId, Name, NewVolume, Reason, Snapshot, SnapshotName, State, VolumeId,

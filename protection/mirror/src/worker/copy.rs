@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use ashlar_control::api::ExtentView;
+use ashlar_api::ExtentView;
 use ashlar_control::service::{Diff, TRANSFER_EXTENTS_MAX, TRANSFER_ZERO_BYTES_MAX};
 use ashlar_state::{IncomingPoint, Reason, ReplicatedVolume, TransferCursor, VolumeId};
 use futures_util::future::join_all;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use ashlar_backup::views::{BackupJobList, BackupJobRequest, BackupJobState, BackupJobView};
+use ashlar_api::{BackupJobList, BackupJobRequest, BackupJobState, BackupJobView};
 use ashlar_config::Bytes;
 use clap::Args;
 

@@ -6,9 +6,9 @@ mod repository;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ashlar_api::client::ClientError;
-use ashlar_backup::views::{BackupJobRequest, BackupJobState, BackupList, RepositoryList};
+use ashlar_api::{BackupJobRequest, BackupJobState, BackupList, RepositoryList};
 use ashlar_backup::{Progress, Repository};
+use ashlar_client::ClientError;
 use ashlar_config::{Bytes, duration};
 use ashlar_state::{BackupLocation, BackupSchedule, Name, Retention, SnapshotName, format_utc};
 use clap::{Args, Subcommand};

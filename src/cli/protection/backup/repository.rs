@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use ashlar_backup::views::{AddRepositoryRequest, RepositoryList};
+use ashlar_api::{AddRepositoryRequest, RepositoryList};
 use ashlar_config::Bytes;
 use ashlar_state::{BackupKey, BackupLocation, S3Credentials, SecretKey};
 use clap::{Args, Subcommand};

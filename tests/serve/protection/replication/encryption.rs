@@ -1,7 +1,7 @@
 //! Copies of an encrypted group: replicas, backups, clones and imports.
 
+use ashlar_api::ReplicationState;
 use ashlar_attach::{Cluster, ErrorKind, VolumeOptions};
-use ashlar_control::api::ReplicationState;
 
 use super::site::{Contents, MIB, Site};
 

@@ -4,8 +4,8 @@ mod access;
 mod encryption;
 mod site;
 
-use ashlar_control::api::Health;
-use ashlar_control::api::ReplicationState::{self, BothPrimary, SplitBrain, Unreachable};
+use ashlar_api::Health;
+use ashlar_api::ReplicationState::{self, BothPrimary, SplitBrain, Unreachable};
 use ashlar_control::store::FILE_NAME;
 use ashlar_state::ReplicationRole;
 

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-use ashlar_control::api::{ReplicationState, ReplicationView};
+use ashlar_api::{ReplicationState, ReplicationView};
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 

@@ -22,7 +22,7 @@ use super::plane::for_each;
 use super::replica::Replica;
 use super::startup::voter_profile;
 use super::{DataPlane, HealingConfig};
-use crate::api::Phase;
+use ashlar_api::Phase;
 use ashlar_env::join::join;
 use ashlar_env::{Env, Instant};
 use ashlar_member::Profile;

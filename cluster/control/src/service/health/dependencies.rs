@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{listing, own_health};
-use crate::api::Health;
 use crate::service::Live;
+use ashlar_api::Health;
 use ashlar_state::{Dependency, FailureDomain, Group, Name, State, Volume};
 
 /// Describes the groups that the group `name` needs and that are not ok.

@@ -22,7 +22,7 @@ pub use self::symptoms::IoSymptom;
 use self::symptoms::{io_health, suspects};
 pub(super) use self::symptoms::{io_warning, io_warnings};
 use super::Live;
-use crate::api::Health;
+use ashlar_api::Health;
 use ashlar_state::{Device, Group, Name, NodeId, State, Volume};
 
 /// Maximum number of groups that get a warning of their own.

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Redundancy, listing};
-use crate::api::RiskView;
 use crate::service::{ClusterStatus, Live};
+use ashlar_api::RiskView;
 use ashlar_state::{Dependency, Group, Name, NodeId, State};
 
 /// How a group depends on one node, from the most to the least severe.

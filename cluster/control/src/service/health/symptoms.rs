@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::listing;
-use crate::api::Health;
 use crate::service::Live;
+use ashlar_api::Health;
 use ashlar_state::{NodeId, State, Volume};
 
 /// Maximum number of volumes that get a warning of their own.

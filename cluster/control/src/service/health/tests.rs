@@ -1,8 +1,8 @@
 //! The health that follows from a state and a report.
 
 use super::*;
-use crate::api::{Phase, SpaceView};
 use crate::service::*;
+use ashlar_api::{Phase, SpaceView};
 use ashlar_state::testing::*;
 use ashlar_state::*;
 

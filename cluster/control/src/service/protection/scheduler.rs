@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use crate::api::Phase;
 use crate::service::Storage;
 use crate::service::replica::Replica;
+use ashlar_api::Phase;
 use ashlar_env::{Env, Instant};
 use ashlar_state::{
     Action, ApiErrorKind, Group, GroupId, Name, Schedule, ScheduleAction, SnapshotName, State,

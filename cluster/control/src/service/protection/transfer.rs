@@ -7,10 +7,10 @@ use ashlar_env::Env;
 use ashlar_state::{ApiErrorKind, Group, GroupId, Name, Reason, Snapshot, State, Volume, VolumeId};
 use serde::{Deserialize, Serialize};
 
-use crate::api::{ExtentView, Phase};
 use crate::service::peer::{Request, Response, unexpected_response};
 use crate::service::replica::Replica;
 use crate::service::{ControlHandle, Diff, LocalBoxFuture, Storage};
+use ashlar_api::{ExtentView, Phase};
 
 /// Maximum amount of data in one read or write, in bytes.
 pub const TRANSFER_BYTES_MAX: usize = 1 << 20;

@@ -10,9 +10,9 @@ use futures_lite::future::zip;
 
 use super::model::{Cluster, Objects, simulate};
 use super::{DISK_FULL, sleep_ms, wait_until};
-use crate::api::{Health, Phase};
 use crate::service::replica::OUTCOME_UNKNOWN;
 use crate::service::*;
+use ashlar_api::{Health, Phase};
 use ashlar_env::join::join;
 use ashlar_env::{Clock, Rng};
 use ashlar_state::testing::{log_volume, name, new_host, snapshot_name, volume_name};

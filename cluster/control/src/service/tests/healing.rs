@@ -3,8 +3,8 @@
 use super::cluster::node_id;
 use super::model::{Cluster, GRACE, simulate};
 use super::{sleep_ms, wait_until};
-use crate::api::{Health, Phase};
 use crate::service::*;
+use ashlar_api::{Health, Phase};
 use ashlar_env::Clock;
 use ashlar_state::testing::{log_volume, name};
 use ashlar_state::{Action, NodeId};

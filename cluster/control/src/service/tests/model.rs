@@ -9,9 +9,9 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::{sleep_ms, wait_until};
-use crate::api::Phase;
 use crate::service::*;
 use crate::store::Store;
+use ashlar_api::Phase;
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::{Rng, Spawn};
 use ashlar_member::testing::MemoryDisk;

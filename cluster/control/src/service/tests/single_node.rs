@@ -10,9 +10,9 @@ use futures_lite::future::poll_once;
 use uuid::Uuid;
 
 use super::{DISK_FULL, wait_until};
-use crate::api::Phase;
 use crate::service::*;
 use crate::store::Store;
+use ashlar_api::Phase;
 use ashlar_env::Spawn;
 use ashlar_member::testing::MemoryDisk;
 use ashlar_sim::{Profile, Sim, SimEnv};

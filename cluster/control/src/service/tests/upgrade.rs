@@ -2,8 +2,8 @@
 
 use super::model::{Cluster, simulate_at};
 use super::{sleep_ms, wait_until};
-use crate::api::Phase;
 use crate::service::*;
+use ashlar_api::Phase;
 use ashlar_state::testing::{NEXT_VERSION, new_host};
 use ashlar_state::{Action, CLUSTER_VERSION};
 

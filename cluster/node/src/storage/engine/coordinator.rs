@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ashlar_control::api::Phase;
+use ashlar_api::Phase;
 use ashlar_control::service::{ControlHandle, LocalBoxFuture};
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{Epoch, LaneId, SegmentId};

@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use ashlar_control::api::DeviceBackend;
+use ashlar_api::DeviceBackend;
 use ashlar_engine::debug::{ControlState, StoreCheck, check_overlays};
 use ashlar_engine::remote::{RequestQueue, Sender, spawn_sender};
 use ashlar_env::disk::{DiskError, DiskProbe, Durability};

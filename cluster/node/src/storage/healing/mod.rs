@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_control::api::Phase;
+use ashlar_api::Phase;
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::ReplicationStatus;

@@ -12,7 +12,7 @@ mod rebuild_queue;
 
 use std::time::Duration;
 
-use ashlar_control::api::Phase;
+use ashlar_api::Phase;
 use ashlar_control::service::ControlHandle;
 use ashlar_env::Env;
 use ashlar_state::Action;

@@ -5,8 +5,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_api::{ExplanationView, Health, StatusView};
 use ashlar_config::Bytes;
-use ashlar_control::api::{ExplanationView, Health, StatusView};
 use ashlar_control::service::{Scope, explanation_view, status_view};
 use ashlar_sim::Crash;
 use ashlar_sim::conformance::{join_all, within};

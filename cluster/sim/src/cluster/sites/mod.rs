@@ -14,10 +14,8 @@ use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::api::ReplicationCommand::{Demote, Failover, Promote};
-use ashlar_control::api::{
-    AddRemoteRequest, CreatePairingTokenRequest, EnableReplicationRequest, ReplicationState,
-};
+use ashlar_api::ReplicationCommand::{Demote, Failover, Promote};
+use ashlar_api::{AddRemoteRequest, CreatePairingTokenRequest, EnableReplicationRequest, ReplicationState};
 use ashlar_control::service::LocalBoxFuture;
 use ashlar_env::{Clock, Rng};
 use ashlar_mirror::Mirror;

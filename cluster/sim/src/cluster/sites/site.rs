@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::api::{ReplicationCommand, ReplicationView};
+use ashlar_api::{ReplicationCommand, ReplicationView};
 use ashlar_env::stripes::STRIPE_BYTES;
 use ashlar_env::{Clock, Rng};
 use ashlar_mirror::Mirror;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ashlar_control::api::ExtentView;
+use ashlar_api::ExtentView;
 use ashlar_control::service::{ControlHandle, Scope};
 use ashlar_engine::dedup::DedupConfig;
 use ashlar_env::Rng;

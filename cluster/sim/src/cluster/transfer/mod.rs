@@ -8,7 +8,7 @@ pub mod fencing;
 
 use std::time::Duration;
 
-use ashlar_control::api::ExtentView;
+use ashlar_api::ExtentView;
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{
     Action, ApiErrorKind, GroupId, ImportAction, ImportPurpose, Name, Reason, SnapshotName, Volume,

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::api::{Health, StatusView};
+use ashlar_api::{Health, StatusView};
 use ashlar_env::Rng;
 use ashlar_sim::conformance::{join_all, within};
 use ashlar_state::{Action, Name, SnapshotName};

@@ -1,0 +1,220 @@
+//! `/v1/groups`
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::cluster::named_node;
+use super::error::HttpError;
+use super::extract::{ApiJson, ApiPath, Caller};
+use super::{optional, parse, report};
+use ashlar_api::{
+    ErrorBody, GroupList, GroupView, MoveGroupRequest, OperationView, PinGroupRequest, RenameGroupRequest,
+    UpdateGroupRequest,
+};
+use ashlar_control::service::{ControlHandle, Scope, check_conversion_space, group_view, operation_view};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, ErasureCode, FailureDomain, Name, Operation, OperationKind,
+};
+
+pub fn routes() -> OpenApiRouter<ControlHandle> {
+    OpenApiRouter::new()
+        .routes(routes!(list))
+        .routes(routes!(show, update))
+        .routes(routes!(rename))
+        .routes(routes!(move_group))
+        .routes(routes!(optimize))
+        .routes(routes!(pin, unpin))
+}
+
+/// List volume groups
+#[utoipa::path(
+    get, path = "/v1/groups", operation_id = "list_groups",
+    tag = "groups", responses((status = 200, body = GroupList))
+)]
+async fn list(State(control): State<ControlHandle>) -> Json<GroupList> {
+    let state = control.state();
+    let live = report(&control, &state, Scope::All).await;
+    // A shared group has no volume while it is being created.
+    let groups = state.groups().iter().filter(|(name, _)| state.volumes_of(name).next().is_some());
+    let groups = groups.map(|(name, group)| group_view(&state, &live, name, group));
+    Json(GroupList { groups: groups.collect() })
+}
+
+async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<GroupView>, HttpError> {
+    let state = control.state();
+    let group = state.find_group(name).map_err(|reason| reason.into_error(what))?;
+    let volumes = state.volumes_of(name).map(|volume| volume.id).collect();
+    let scope = Scope::Objects { volumes, groups: vec![group.id] };
+    let live = report(control, &state, scope).await;
+    Ok(Json(group_view(&state, &live, name, group)))
+}
+
+/// Get a volume group
+#[utoipa::path(
+    get, path = "/v1/groups/{name}", operation_id = "show_group",
+    tag = "groups",
+    params(("name" = String, Path, description = "Name of the group")),
+    responses((status = 200, body = GroupView), (status = 404, body = ErrorBody))
+)]
+async fn show(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+) -> Result<Json<GroupView>, HttpError> {
+    let what = format!("show group {name}");
+    view(&control, &parse(Name::parse(&name), &what)?, &what).await
+}
+
+/// Change a group's compression, replication, erasure code or dedup domain
+#[utoipa::path(
+    patch, path = "/v1/groups/{name}", operation_id = "update_group",
+    tag = "groups", request_body = UpdateGroupRequest,
+    params(("name" = String, Path, description = "Name of the group")),
+    responses(
+        (status = 200, body = GroupView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
+async fn update(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(request): ApiJson<UpdateGroupRequest>,
+) -> Result<Json<GroupView>, HttpError> {
+    let what = format!("change group {name}");
+    let group = parse(Name::parse(&name), &what)?;
+    if request == UpdateGroupRequest::default() {
+        return Err(ApiError::new(ApiErrorKind::Invalid, what, "the request changes nothing").into());
+    }
+    let domain = optional(request.dedup.as_deref(), Name::parse, &what)?;
+    let changes_policy =
+        UpdateGroupRequest { dedup: None, ..request.clone() } != UpdateGroupRequest::default();
+    let action = Action::SetGroupPolicy {
+        group: group.clone(),
+        compression: request.compression,
+        replicas: request.replicas,
+        erasure_code: optional(request.erasure_code.as_deref(), ErasureCode::parse, &what)?,
+        min_replicas: request.min_replicas,
+        failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
+    };
+    let state = control.state();
+    let may_convert = request.replicas.is_some() || request.erasure_code.is_some();
+    if let Some(id) = state.groups().get(&group).filter(|_| may_convert).map(|group| group.id) {
+        let live = report(&control, &state, Scope::Objects { volumes: Vec::new(), groups: vec![id] }).await;
+        check_conversion_space(&state, &live, &action).map_err(|reason| reason.into_error(what.clone()))?;
+    }
+    if changes_policy {
+        control.submit(action).await?;
+    }
+    // Last, because it cannot be undone.
+    if let Some(domain) = domain {
+        control.submit(Action::JoinDedupDomain { group: group.clone(), domain }).await?;
+    }
+    view(&control, &group, &what).await
+}
+
+/// Rename a group with all its volumes and snapshots
+#[utoipa::path(
+    post, path = "/v1/groups/{name}/rename", operation_id = "rename_group",
+    tag = "groups", request_body = RenameGroupRequest,
+    params(("name" = String, Path, description = "Name of the group")),
+    responses(
+        (status = 200, body = GroupView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
+async fn rename(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(RenameGroupRequest { to }): ApiJson<RenameGroupRequest>,
+) -> Result<Json<GroupView>, HttpError> {
+    let what = format!("rename group {name} to {to}");
+    let (group, to) = (parse(Name::parse(&name), &what)?, parse(Name::parse(&to), &what)?);
+    control.submit(Action::RenameGroup { group, to: to.clone() }).await?;
+    view(&control, &to, &what).await
+}
+
+/// Deduplicate, compact and encode a group now, instead of in the background
+///
+/// Returns the operation. The other groups of its dedup domain take part in the deduplication.
+#[utoipa::path(
+    post, path = "/v1/groups/{name}/optimize", operation_id = "optimize_group", tag = "groups",
+    params(("name" = String, Path, description = "Name of the group")),
+    responses((status = 202, body = OperationView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn optimize(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+) -> Result<(StatusCode, Json<OperationView>), HttpError> {
+    let name = parse(Name::parse(&name), &format!("optimize group {name}"))?;
+    let applied = control.submit(Action::OptimizeGroup { group: name.clone() }).await?;
+    let live = report(&control, &applied.state, Scope::NONE).await;
+    let is_this =
+        |it: &&Operation| matches!(&it.kind, OperationKind::OptimizeGroup { group, .. } if *group == name);
+    let operation = applied.state.operations().values().rev().find(is_this);
+    let operation = operation.expect("the command's resulting state contains the operation");
+    Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))))
+}
+
+/// Make another node the owner of a group
+///
+/// Responds when the new owner serves the group. If it had no replica, the data follows in the background.
+#[utoipa::path(
+    post, path = "/v1/groups/{name}/move", operation_id = "move_group",
+    tag = "groups", request_body = MoveGroupRequest,
+    params(("name" = String, Path, description = "Name of the group")),
+    responses(
+        (status = 200, body = GroupView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
+async fn move_group(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(MoveGroupRequest { to }): ApiJson<MoveGroupRequest>,
+) -> Result<Json<GroupView>, HttpError> {
+    let what = format!("move group {name}");
+    let group = parse(Name::parse(&name), &what)?;
+    let to = named_node(&control, Some(&to), &what)?.expect("a name was given");
+    control.move_group(&group, to).await?;
+    view(&control, &group, &what).await
+}
+
+/// Keep a group on one node whenever that node is up
+///
+/// The group moves there in the background.
+#[utoipa::path(
+    put, path = "/v1/groups/{name}/pin", operation_id = "pin_group",
+    tag = "groups", request_body = PinGroupRequest,
+    params(("name" = String, Path, description = "Name of the group")),
+    responses((status = 200, body = GroupView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn pin(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(PinGroupRequest { node }): ApiJson<PinGroupRequest>,
+) -> Result<Json<GroupView>, HttpError> {
+    let what = format!("pin group {name}");
+    let group = parse(Name::parse(&name), &what)?;
+    let owner = control.state().find_group(&group).map_err(|reason| reason.into_error(&what))?.owner;
+    let node = named_node(&control, node.as_deref(), &what)?.or(Some(owner));
+    control.submit(Action::PinGroup { group: group.clone(), node }).await?;
+    view(&control, &group, &what).await
+}
+
+/// Let a pinned group move again
+#[utoipa::path(
+    delete, path = "/v1/groups/{name}/pin", operation_id = "unpin_group", tag = "groups",
+    params(("name" = String, Path, description = "Name of the group")),
+    responses((status = 200, body = GroupView), (status = 404, body = ErrorBody))
+)]
+async fn unpin(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+) -> Result<Json<GroupView>, HttpError> {
+    let what = format!("unpin group {name}");
+    let group = parse(Name::parse(&name), &what)?;
+    control.submit(Action::PinGroup { group: group.clone(), node: None }).await?;
+    view(&control, &group, &what).await
+}

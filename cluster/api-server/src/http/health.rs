@@ -1,0 +1,196 @@
+//! Status, health check and Prometheus metrics endpoints.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::IntoResponse;
+use axum::{Extension, Json};
+use tokio::task::JoinHandle;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::healing::{now_ms, spawn_planner};
+use super::protection::mirror::MirrorHandle;
+use super::{cluster, report};
+use ashlar_api::{Health, LoadView, Phase, StatusView, TotalLoadView};
+use ashlar_control::metrics::CONTENT_TYPE;
+use ashlar_control::service::Unanswered;
+use ashlar_control::service::{
+    ControlHandle, Live, Scope, healing_warnings, load_view, rebuild_view, single_points_of_failure,
+    status_view,
+};
+
+/// How long a reactor may leave a probe unanswered before the node counts as hung.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// That limit during startup and shutdown, when recovery or a checkpoint may occupy a reactor for long.
+const PROBE_TIMEOUT_NOT_READY: Duration = Duration::from_secs(120);
+
+/// How long `/v1/status` waits for a quorum. Longer than an election.
+pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// How long a scrape waits for the data path.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Liveness probes and metrics of the node. They bypass the control task, so they work while it hangs. The
+/// methods must not block.
+pub trait Diagnostics: Send + Sync + 'static {
+    /// Probes the reactors that have not answered at or after `since`, and returns the one that has been
+    /// silent longest, or `None` once all have answered. `/healthz` polls it.
+    fn probe(&self, since: Instant) -> Option<Unanswered>;
+
+    /// Renders the metrics as OpenMetrics text. `live` is `None` if the data path did not answer.
+    fn metrics(&self, state: &ashlar_state::State, live: Option<&Live>) -> String;
+}
+
+/// State of the health and metrics endpoints.
+pub(super) struct Monitoring {
+    diagnostics: Arc<dyn Diagnostics>,
+    /// A report that timed out. Until it completes, scrapes do not wait for the data path.
+    overdue: Mutex<Option<JoinHandle<Option<Live>>>>,
+}
+
+impl Monitoring {
+    pub fn new(diagnostics: Arc<dyn Diagnostics>) -> Arc<Self> {
+        Arc::new(Self { diagnostics, overdue: Mutex::default() })
+    }
+
+    /// Returns the data plane's report, or `None` if the data path hangs.
+    async fn live(&self, control: &ControlHandle) -> Option<Live> {
+        let overdue = || self.overdue.lock().expect("no panic while held");
+        if overdue().as_ref().is_some_and(|report| !report.is_finished()) {
+            return None;
+        }
+        let control = control.clone();
+        let mut report =
+            tokio::spawn(async move { control.live_without_timeout(&control.state(), Scope::All).await });
+        match tokio::time::timeout(METRICS_TIMEOUT, &mut report).await {
+            Ok(live) => live.ok().flatten().filter(|live| live.unknown.is_empty()),
+            Err(_) => {
+                if let Some(previous) = overdue().replace(report) {
+                    previous.abort();
+                }
+                None
+            }
+        }
+    }
+}
+
+pub fn routes() -> OpenApiRouter<ControlHandle> {
+    OpenApiRouter::new()
+        .routes(routes!(status))
+        .routes(routes!(load))
+        .routes(routes!(total_load))
+        .routes(routes!(healthz))
+        .routes(routes!(readyz))
+        .routes(routes!(metrics))
+}
+
+/// Get the cluster's health summary
+#[utoipa::path(get, path = "/v1/status", tag = "status", responses((status = 200, body = StatusView)))]
+async fn status(
+    Extension(mirror): Extension<MirrorHandle>,
+    State(control): State<ControlHandle>,
+) -> Json<StatusView> {
+    let barrier = tokio::time::timeout(QUORUM_TIMEOUT, control.read_barrier()).await;
+    let state = control.state();
+    let (live, cluster) = tokio::join!(report(&control, &state, Scope::Summary), cluster::status(&control));
+    let mut view = status_view(&state, &live, cluster.as_ref(), control.phase());
+    view.warnings.extend(super::protection::schedules::warnings(&state, now_ms()));
+    view.warnings.extend(ashlar_backup::views::warnings(&state));
+    view.warnings.extend(mirror.warnings().await);
+    let mut view = spawn_planner(move || {
+        view.single_points_of_failure = single_points_of_failure(&state, &live, cluster.as_ref());
+        if state.nodes().len() > 1 {
+            view.rebuild = rebuild_view(&state, &live, now_ms());
+            view.warnings.extend(healing_warnings(&state, &live, now_ms()));
+        }
+        view
+    })
+    .await;
+    let cause = match barrier {
+        Ok(Ok(())) => return Json(view),
+        Ok(Err(reason)) => reason.cause,
+        Err(_) => "this node has no quorum: it cannot reach a majority of the voting nodes".to_owned(),
+    };
+    view.health = Health::Unavailable;
+    view.warnings.insert(0, format!("{cause}. It accepts no changes, and this report may be out of date"));
+    Json(view)
+}
+
+/// Get cumulative load counters per reactor and volume
+#[utoipa::path(get, path = "/v1/load", tag = "status", responses((status = 200, body = LoadView)))]
+async fn load(State(control): State<ControlHandle>) -> Json<LoadView> {
+    Json(load_of(&control).await)
+}
+
+async fn load_of(control: &ControlHandle) -> LoadView {
+    let state = control.state();
+    let live = report(control, &state, Scope::All).await;
+    load_view(&state, &live)
+}
+
+/// Get cumulative I/O counters, summed over all volumes and nodes
+#[utoipa::path(get, path = "/v1/load/total", tag = "status", responses((status = 200, body = TotalLoadView)))]
+async fn total_load(State(control): State<ControlHandle>) -> Json<TotalLoadView> {
+    let state = control.state();
+    let live = report(&control, &state, Scope::All).await;
+    let unreported = live.unknown.keys().map(|node| state.node_name(*node)).collect();
+    Json(TotalLoadView::of(&load_view(&state, &live), unreported))
+}
+
+/// Liveness check: 503 if a reactor has not answered for 2 s (120 s during startup and shutdown)
+#[utoipa::path(
+    get, path = "/healthz", tag = "status",
+    responses((status = 200, body = String), (status = 503, body = String))
+)]
+async fn healthz(
+    State(control): State<ControlHandle>,
+    Extension(monitoring): Extension<Arc<Monitoring>>,
+) -> impl IntoResponse {
+    let probed_at = Instant::now();
+    while let Some(Unanswered { reactor, waited }) = monitoring.diagnostics.probe(probed_at) {
+        let is_ready = control.phase() == Phase::Ready;
+        if waited >= if is_ready { PROBE_TIMEOUT } else { PROBE_TIMEOUT_NOT_READY } {
+            let cause = format!(
+                "the data path hangs: reactor {reactor} has not answered for {} s\n",
+                waited.as_secs()
+            );
+            return (StatusCode::SERVICE_UNAVAILABLE, cause);
+        }
+        if !is_ready {
+            break;
+        }
+        // Back off in proportion to the wait. A healthy reactor answers during the first sleep.
+        tokio::time::sleep((waited / 8).max(Duration::from_millis(1))).await;
+    }
+    (StatusCode::OK, "ok\n".to_owned())
+}
+
+/// Readiness check: 503 while the node is starting or draining
+#[utoipa::path(
+    get, path = "/readyz", tag = "status",
+    responses((status = 200, body = String), (status = 503, body = String))
+)]
+async fn readyz(State(control): State<ControlHandle>) -> impl IntoResponse {
+    let phase = control.phase();
+    let code = if phase == Phase::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (code, format!("{}\n", phase.as_str()))
+}
+
+/// Get metrics in OpenMetrics text format; volume I/O counters are omitted if the data path hangs
+#[utoipa::path(get, path = "/metrics", tag = "status", responses((status = 200, body = String)))]
+async fn metrics(
+    Extension(mirror): Extension<MirrorHandle>,
+    State(control): State<ControlHandle>,
+    Extension(monitoring): Extension<Arc<Monitoring>>,
+) -> impl IntoResponse {
+    let barrier = tokio::time::timeout(METRICS_TIMEOUT, control.read_barrier());
+    let (live, barrier) = tokio::join!(monitoring.live(&control), barrier);
+    control.metrics().set_quorum(matches!(barrier, Ok(Ok(()))));
+    (
+        [(header::CONTENT_TYPE, CONTENT_TYPE)],
+        mirror.metrics().await + &monitoring.diagnostics.metrics(&control.state(), live.as_ref()),
+    )
+}

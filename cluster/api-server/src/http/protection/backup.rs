@@ -1,0 +1,298 @@
+//! `/v1/backup`
+
+use std::time::Duration;
+
+use ashlar_api::ErrorBody;
+use ashlar_api::{
+    AddRepositoryRequest, BackupJobList, BackupJobRequest, BackupJobView, BackupList, RepositoryList,
+    RepositoryView,
+};
+use ashlar_backup::Repository;
+use ashlar_backup::views::{job_view, repository_list, repository_view};
+use ashlar_control::service::ControlHandle;
+use ashlar_state::{
+    self as state, Action, ApiError, BackupAction, BackupSchedule, BackupTask, Name, SnapshotName,
+};
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use serde::Deserialize;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+use uuid::Uuid;
+
+use crate::http::error::HttpError;
+use crate::http::extract::{ApiJson, ApiPath, ApiQuery, Caller};
+use crate::http::{optional, parse};
+
+/// Shorter than the timeout of a request, so that the error names the store.
+const STORE_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub fn routes() -> OpenApiRouter<ControlHandle> {
+    OpenApiRouter::new()
+        .routes(routes!(repositories, add_repository))
+        .routes(routes!(remove_repository))
+        .routes(routes!(backups))
+        .routes(routes!(set_schedule, remove_schedule))
+        .routes(routes!(start_job))
+        .routes(routes!(jobs))
+        .routes(routes!(job, cancel_job))
+}
+
+async fn ask_store<T>(
+    what: &str,
+    work: impl Future<Output = ashlar_backup::Result<T>>,
+) -> Result<T, ApiError> {
+    let cause = format!("the store did not answer within {} s", STORE_TIMEOUT.as_secs());
+    let result = tokio::time::timeout(STORE_TIMEOUT, work).await;
+    result.unwrap_or(Err(ashlar_backup::Error::Unavailable(cause))).map_err(|error| error.into_api(what))
+}
+
+async fn open(control: &ControlHandle, name: &Name) -> Result<Repository, ApiError> {
+    let state = control.state();
+    let what = format!("open backup repository {name}");
+    let record = state.find_backup_repository(name).map_err(|reason| reason.into_error(&what))?;
+    let location = record.location.revealed(control.keys()).map_err(|reason| reason.into_error(&what))?;
+    ask_store(&what, Repository::open(&location, Some(record.id))).await
+}
+
+fn show_repository(state: &state::State, name: &Name, what: &str) -> Result<Json<RepositoryView>, ApiError> {
+    let record = state.find_backup_repository(name).map_err(|reason| reason.into_error(what))?;
+    Ok(Json(repository_view(state, name, record)))
+}
+
+fn show_job(state: &state::State, number: u64) -> Result<Json<BackupJobView>, ApiError> {
+    let record = state.find_backup_job(number).map_err(|reason| reason.into_error("show a backup job"))?;
+    Ok(Json(job_view(state, number, record)))
+}
+
+/// List backup repositories, with the schedules and last backups of their groups
+#[utoipa::path(
+    get, path = "/v1/backup/repositories", operation_id = "list_backup_repositories",
+    tag = "backup", responses((status = 200, body = RepositoryList))
+)]
+async fn repositories(State(control): State<ControlHandle>) -> Json<RepositoryList> {
+    Json(repository_list(&control.state()))
+}
+
+/// Add a backup repository, or change how it is accessed
+#[utoipa::path(
+    post, path = "/v1/backup/repositories", operation_id = "add_backup_repository",
+    tag = "backup", request_body = AddRepositoryRequest,
+    responses((status = 200, body = RepositoryView), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn add_repository(
+    Caller(control): Caller,
+    ApiJson(AddRepositoryRequest { name, location }): ApiJson<AddRepositoryRequest>,
+) -> Result<Json<RepositoryView>, HttpError> {
+    let name = parse(Name::parse(&name), "add a backup repository")?;
+    let (state, what) = (control.state(), format!("add backup repository {name}"));
+    let id = match state.backup_repositories().contains_key(&name) {
+        true => ask_store(&format!("change backup repository {name}"), Repository::open(&location, None))
+            .await?
+            .id(),
+        false => ask_store(&what, Repository::open_or_create(&location)).await?.id(),
+    };
+    let action = BackupAction::SetRepository { repository: name.clone(), id, location: Box::new(location) };
+    Ok(show_repository(&control.submit(Action::Backup(action)).await?.state, &name, &what)?)
+}
+
+/// Remove a backup repository from the cluster, without deleting its backups
+#[utoipa::path(
+    delete, path = "/v1/backup/repositories/{name}", operation_id = "remove_backup_repository",
+    tag = "backup", params(("name" = String, Path, description = "Name of the repository")),
+    responses((status = 200, body = RepositoryView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn remove_repository(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+) -> Result<Json<RepositoryView>, HttpError> {
+    let what = "remove a backup repository";
+    let repository = parse(Name::parse(&name), what)?;
+    let view = show_repository(&control.state(), &repository, what)?;
+    control.submit(Action::Backup(BackupAction::RemoveRepository { repository })).await?;
+    Ok(view)
+}
+
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+struct ListParams {
+    /// The group whose backups are listed; by default all groups.
+    group: Option<String>,
+}
+
+/// List the backups in a repository
+#[utoipa::path(
+    get, path = "/v1/backup/repositories/{name}/backups", operation_id = "list_backups",
+    tag = "backup", params(("name" = String, Path, description = "Name of the repository"), ListParams),
+    responses((status = 200, body = BackupList), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody))
+)]
+async fn backups(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+    ApiQuery(ListParams { group }): ApiQuery<ListParams>,
+) -> Result<Json<BackupList>, HttpError> {
+    let what = "list backups";
+    let (name, group) = (parse(Name::parse(&name), what)?, optional(group.as_deref(), Name::parse, what)?);
+    let repository = open(&control, &name).await?;
+    Ok(Json(ask_store(what, repository.list(group)).await?))
+}
+
+/// Set the backup schedule of a group
+#[utoipa::path(
+    put, path = "/v1/backup/repositories/{name}/schedules/{group}", operation_id = "set_backup_schedule",
+    tag = "backup", request_body = BackupSchedule,
+    params(
+        ("name" = String, Path, description = "Name of the repository"),
+        ("group" = String, Path, description = "Name of the group")
+    ),
+    responses((status = 200, body = RepositoryView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
+)]
+async fn set_schedule(
+    Caller(control): Caller,
+    ApiPath(names): ApiPath<(String, String)>,
+    ApiJson(schedule): ApiJson<BackupSchedule>,
+) -> Result<Json<RepositoryView>, HttpError> {
+    Ok(change_schedule(&control, names, Some(schedule)).await?)
+}
+
+/// Remove the backup schedule of a group, and the warning about its last failure
+#[utoipa::path(
+    delete, path = "/v1/backup/repositories/{name}/schedules/{group}", operation_id = "remove_backup_schedule",
+    tag = "backup",
+    params(
+        ("name" = String, Path, description = "Name of the repository"),
+        ("group" = String, Path, description = "Name of the group")
+    ),
+    responses((status = 200, body = RepositoryView), (status = 404, body = ErrorBody))
+)]
+async fn remove_schedule(
+    Caller(control): Caller,
+    ApiPath(names): ApiPath<(String, String)>,
+) -> Result<Json<RepositoryView>, HttpError> {
+    Ok(change_schedule(&control, names, None).await?)
+}
+
+async fn change_schedule(
+    control: &ControlHandle,
+    (name, group): (String, String),
+    schedule: Option<BackupSchedule>,
+) -> Result<Json<RepositoryView>, ApiError> {
+    let what = "change a backup schedule";
+    let (name, group) = (parse(Name::parse(&name), what)?, parse(Name::parse(&group), what)?);
+    let action = BackupAction::SetSchedule { repository: name.clone(), group, schedule };
+    show_repository(&control.submit(Action::Backup(action)).await?.state, &name, what)
+}
+
+/// Start to create, restore, verify, delete or prune backups
+#[utoipa::path(
+    post, path = "/v1/backup/repositories/{name}/jobs", operation_id = "start_backup_job",
+    tag = "backup", request_body = BackupJobRequest,
+    params(("name" = String, Path, description = "Name of the repository")),
+    responses(
+        (status = 202, body = BackupJobView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody), (status = 503, body = ErrorBody)
+    )
+)]
+async fn start_job(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(request): ApiJson<BackupJobRequest>,
+) -> Result<(StatusCode, Json<BackupJobView>), HttpError> {
+    let (state, what) = (control.state(), "start a backup job");
+    let repository = parse(Name::parse(&name), what)?;
+    let task = resolve(&state, &open(&control, &repository).await?, request, what).await?;
+    let id = Uuid::new_v4();
+    let state = control.submit(Action::Backup(BackupAction::Start { id, repository, task })).await?.state;
+    let number = state.backup_jobs().iter().rfind(|(_, it)| it.id == id).map_or(0, |(number, _)| *number);
+    Ok((StatusCode::ACCEPTED, show_job(&state, number)?))
+}
+
+/// Replaces the names in `request` by identities, so that a resumed job cannot act on another object.
+async fn resolve(
+    state: &state::State,
+    repository: &Repository,
+    request: BackupJobRequest,
+    what: &str,
+) -> Result<BackupTask, ApiError> {
+    let find = |backup: String| async move {
+        let backup = parse(SnapshotName::parse(&backup), what)?;
+        let id = ask_store(what, repository.backup_id(&backup)).await?;
+        Ok::<_, ApiError>((backup, id))
+    };
+    Ok(match request {
+        BackupJobRequest::Create { source, full } => {
+            let (group, snapshot) =
+                source.split_once('@').map_or((source.as_str(), None), |(group, name)| (group, Some(name)));
+            let snapshot = optional(snapshot, Name::parse, what)?;
+            let backup = SnapshotName {
+                group: parse(Name::parse(group), what)?,
+                snapshot: snapshot.clone().unwrap_or_else(ashlar_backup::default_name),
+            };
+            let group = state.find_group(&backup.group).map_err(|reason| reason.into_error(what))?.id;
+            if ask_store(what, repository.backup_id(&backup)).await.is_ok() {
+                return Err(ApiError::new(
+                    state::ApiErrorKind::Exists,
+                    what,
+                    format!("backup {backup} already exists"),
+                ));
+            }
+            BackupTask::Create { backup, group, snapshot, full, scheduled: false }
+        }
+        BackupJobRequest::Restore { backup, to, replicas, encrypt } => {
+            let (backup, id) = find(backup).await?;
+            let to = optional(to.as_deref(), Name::parse, what)?.unwrap_or_else(|| backup.group.clone());
+            BackupTask::Restore { backup, id, to, replicas, encrypt }
+        }
+        BackupJobRequest::Verify { backup } => {
+            find(backup).await.map(|(backup, id)| BackupTask::Verify { backup, id })?
+        }
+        BackupJobRequest::Delete { backup } => {
+            find(backup).await.map(|(backup, id)| BackupTask::Delete { backup, id })?
+        }
+        BackupJobRequest::Prune { group, retention } => {
+            BackupTask::Prune { group: parse(Name::parse(&group), what)?, retention, scheduled_of: None }
+        }
+    })
+}
+
+/// List the running and the recently ended backup jobs
+#[utoipa::path(
+    get, path = "/v1/backup/jobs", operation_id = "list_backup_jobs",
+    tag = "backup", responses((status = 200, body = BackupJobList))
+)]
+async fn jobs(State(control): State<ControlHandle>) -> Json<BackupJobList> {
+    let state = control.state();
+    Json(BackupJobList {
+        jobs: state.backup_jobs().iter().map(|(number, it)| job_view(&state, *number, it)).collect(),
+    })
+}
+
+/// Get a backup job
+#[utoipa::path(
+    get, path = "/v1/backup/jobs/{number}", operation_id = "get_backup_job",
+    tag = "backup", params(("number" = u64, Path, description = "Number of the job")),
+    responses((status = 200, body = BackupJobView), (status = 404, body = ErrorBody))
+)]
+async fn job(
+    State(control): State<ControlHandle>,
+    ApiPath(number): ApiPath<u64>,
+) -> Result<Json<BackupJobView>, HttpError> {
+    Ok(show_job(&control.state(), number)?)
+}
+
+/// Cancel a backup job
+///
+/// The job ends once it has deleted its snapshot, or the volumes that it was restoring.
+#[utoipa::path(
+    delete, path = "/v1/backup/jobs/{number}", operation_id = "cancel_backup_job",
+    tag = "backup", params(("number" = u64, Path, description = "Number of the job")),
+    responses((status = 200, body = BackupJobView), (status = 404, body = ErrorBody))
+)]
+async fn cancel_job(
+    Caller(control): Caller,
+    ApiPath(number): ApiPath<u64>,
+) -> Result<Json<BackupJobView>, HttpError> {
+    Ok(show_job(&control.submit(Action::Backup(BackupAction::Cancel { job: number })).await?.state, number)?)
+}

@@ -1,0 +1,137 @@
+//! `/v1/schedules` and `/v1/groups/{name}/schedule`
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::http::error::HttpError;
+use crate::http::extract::{ApiJson, ApiPath, Caller};
+use crate::http::healing::now_ms;
+use crate::http::parse;
+use ashlar_api::{ErrorBody, ScheduleList, ScheduleView, SetScheduleRequest};
+use ashlar_control::service::ControlHandle;
+use ashlar_state::{self as state, Action, ApiError, ApiErrorKind, Name, ScheduleAction, format_utc};
+
+/// Maximum number of schedules that get a warning of their own.
+const WARNINGS_MAX: usize = 10;
+
+pub fn routes() -> OpenApiRouter<ControlHandle> {
+    OpenApiRouter::new().routes(routes!(list)).routes(routes!(set, remove))
+}
+
+fn view(state: &state::State, name: &Name) -> Option<ScheduleView> {
+    let group = state.groups().get(name)?;
+    let (schedule, last) = (group.schedule.as_ref()?, group.scheduled_snapshots().next_back());
+    let paused = state.is_schedule_paused(name);
+    Some(ScheduleView {
+        group: name.to_string(),
+        interval_seconds: schedule.interval_seconds,
+        retention: schedule.retention,
+        snapshots: group.scheduled_snapshots().count() as u64,
+        last_snapshot: last.map(|snapshot| format!("{name}@{}", snapshot.name)),
+        last_snapshot_ms: last.map(|snapshot| snapshot.created_ms),
+        next_ms: schedule.next_ms(),
+        paused,
+        overdue: !paused && schedule.is_overdue(now_ms()),
+        failure: schedule.failure.clone(),
+    })
+}
+
+/// Returns the warnings about schedules that are overdue or failing.
+pub fn warnings(state: &state::State, now_ms: u64) -> Vec<String> {
+    let mut late = state.schedules().filter(|(name, _, schedule)| {
+        (schedule.failure.is_some() || schedule.is_overdue(now_ms)) && !state.is_schedule_paused(name)
+    });
+    let mut warnings = Vec::new();
+    for (name, group, schedule) in late.by_ref().take(WARNINGS_MAX) {
+        let unknown = || format!("check node {} and its clock", state.node_name(group.owner));
+        let (due, cause) = (format_utc(schedule.next_ms()), schedule.failure.clone().unwrap_or_else(unknown));
+        warnings
+            .push(format!("the snapshot of group {name} that was scheduled for {due} is overdue: {cause}"));
+    }
+    let more = late.count();
+    warnings.extend(
+        (more > 0)
+            .then(|| format!("{more} more scheduled snapshots are overdue; see `ashlar schedule list`")),
+    );
+    warnings
+}
+
+/// List snapshot schedules
+#[utoipa::path(
+    get, path = "/v1/schedules", operation_id = "list_schedules", tag = "snapshots",
+    responses((status = 200, body = ScheduleList))
+)]
+async fn list(State(control): State<ControlHandle>) -> Json<ScheduleList> {
+    let state = control.state();
+    let mut schedules: Vec<_> = state.schedules().filter_map(|(name, ..)| view(&state, name)).collect();
+    schedules.sort_by(|a, b| a.group.cmp(&b.group));
+    Json(ScheduleList { schedules })
+}
+
+/// Create or replace the snapshot schedule of a group
+///
+/// Scheduled snapshots that the new retention policy does not select are deleted.
+#[utoipa::path(
+    put, path = "/v1/groups/{name}/schedule", operation_id = "set_schedule", tag = "snapshots",
+    params(("name" = String, Path, description = "Name of the group")), request_body = SetScheduleRequest,
+    responses(
+        (status = 200, body = ScheduleView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
+async fn set(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(SetScheduleRequest { interval_seconds, retention }): ApiJson<SetScheduleRequest>,
+) -> Result<Json<ScheduleView>, HttpError> {
+    let what = format!("schedule snapshots of group {name}");
+    let group = parse(Name::parse(&name), &what)?;
+    let interval_seconds = interval_seconds.or(retention.shortest_period_seconds()).ok_or_else(|| {
+        ApiError::new(
+            ApiErrorKind::Invalid,
+            &what,
+            "neither an interval nor a retention period was specified",
+        )
+        .hint("specify --every, or one of --keep-hourly, --keep-daily and --keep-weekly")
+    })?;
+    let step = ScheduleAction::Set { interval_seconds, retention };
+    let applied = control.submit(Action::Schedule { group: group.clone(), step }).await?;
+    let removed = || ApiError::new(ApiErrorKind::Conflict, what, "another request has removed the schedule");
+    Ok(Json(view(&applied.state, &group).ok_or_else(removed)?))
+}
+
+/// Remove the snapshot schedule of a group
+///
+/// Its snapshots remain, and no longer expire.
+#[utoipa::path(
+    delete, path = "/v1/groups/{name}/schedule", operation_id = "remove_schedule", tag = "snapshots",
+    params(("name" = String, Path, description = "Name of the group")),
+    responses((status = 204), (status = 404, body = ErrorBody))
+)]
+async fn remove(Caller(control): Caller, ApiPath(name): ApiPath<String>) -> Result<StatusCode, HttpError> {
+    let group = parse(Name::parse(&name), &format!("remove the snapshot schedule of group {name}"))?;
+    control.submit(Action::Schedule { group, step: ScheduleAction::Remove }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ashlar_state::Retention;
+    use ashlar_state::testing::{TIME_MS, cluster_with_volumes, name, run};
+
+    #[test]
+    fn schedule_whose_owner_is_silent_becomes_a_warning() {
+        let mut state = cluster_with_volumes();
+        let step = ScheduleAction::Set {
+            interval_seconds: 60,
+            retention: Retention { last: 1, ..Retention::default() },
+        };
+        run(&mut state, [Action::Schedule { group: name("v2"), step }]);
+        assert!(warnings(&state, TIME_MS + 60_000).is_empty());
+        assert!(warnings(&state, TIME_MS + 61_000)[0].ends_with("is overdue: check node n2 and its clock"));
+    }
+}

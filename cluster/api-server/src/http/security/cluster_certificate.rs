@@ -1,0 +1,186 @@
+//! The API's certificates from the cluster's CA.
+//!
+//! A node that can read the CA's key issues one for each local address when a client connects to it. A wildcard
+//! listener is therefore valid on every address of the machine, including those that are assigned later.
+//!
+//! While that key is wrapped, every node also stores one certificate. It serves a node that has no master key,
+//! by design or by mistake, even if no other node is reachable.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ashlar_control::service::{ControlHandle, Lifetime, Subject};
+use ashlar_peer::PrivateKey;
+use ashlar_state::PublicKey;
+use tokio::sync::{Notify, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+use super::served::Served;
+use crate::http::healing::now_ms;
+use crate::http::keyring::{pem, random_bytes, write_atomically};
+use ashlar_client::credentials::read;
+
+/// Name of the file with the stored certificate and its key, in a node's data directory.
+const FILE: &str = "api.pem";
+/// Maximum number of certified addresses. A wildcard listener is reachable on all of 127.0.0.0/8.
+const ADDRESSES_MAX: usize = 64;
+/// Minimum interval between renewals of the stored certificate. Clients need no token to cause them.
+const RENEWAL_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// The certificates of one node.
+pub struct ClusterCertificate {
+    control: ControlHandle,
+    names: Arc<[String]>,
+    lifetime: Lifetime,
+    path: PathBuf,
+    issued: Mutex<BTreeMap<IpAddr, Arc<Served>>>,
+    stored: watch::Sender<Option<Arc<Served>>>,
+    /// The addresses that the stored certificate should list.
+    addresses: Mutex<BTreeSet<IpAddr>>,
+    address_added: Notify,
+}
+
+impl ClusterCertificate {
+    /// Does no I/O. The certificates list `names`, `localhost` and the address of the listener.
+    pub fn new(
+        control: ControlHandle,
+        names: Arc<[String]>,
+        listen: IpAddr,
+        lifetime: Lifetime,
+        data_directory: &Path,
+    ) -> Self {
+        let peer = control.state().node().and_then(|node| node.profile.peer_address).map(|it| it.ip());
+        let addresses = match listen.is_unspecified() {
+            true => peer
+                .into_iter()
+                .chain([IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)])
+                .collect(),
+            false => BTreeSet::from([listen.to_canonical()]),
+        };
+        Self {
+            control,
+            names,
+            lifetime,
+            path: data_directory.join(FILE),
+            issued: Mutex::default(),
+            stored: watch::Sender::new(None),
+            addresses: Mutex::new(addresses),
+            address_added: Notify::new(),
+        }
+    }
+
+    /// Returns a certificate for a client that has connected to `address`, and will verify `name`. Waits without
+    /// a time limit if another node must issue it.
+    pub async fn get(&self, address: IpAddr, name: &str) -> io::Result<Arc<Served>> {
+        if let Some(served) = self.issue(address) {
+            return Ok(served);
+        }
+        self.add_address(address);
+        let (mut stored, address) = (self.stored.subscribe(), address.to_string());
+        let suitable =
+            stored.wait_for(|it| it.as_ref().is_some_and(|it| it.lists(name) || it.lists(&address))).await;
+        suitable.ok().and_then(|it| it.clone()).ok_or_else(|| io::Error::other("the server is stopping"))
+    }
+
+    fn issue(&self, address: IpAddr) -> Option<Arc<Served>> {
+        let mut issued = self.issued.lock().expect("no panic while held");
+        if let Some(served) =
+            issued.get(&address).filter(|it| !self.lifetime.is_due(it.expires_at_ms, now_ms()))
+        {
+            return Some(Arc::clone(served));
+        }
+        let (ca, key) = (self.control.cluster_ca().ok()?, PrivateKey::from_secret_bytes(random_bytes()));
+        let names = self.names_with(&[address].into());
+        let certificate = ca.issue_server(
+            names.iter().map(String::as_str),
+            &key.public_key(),
+            self.lifetime.expiry_ms(now_ms()),
+        );
+        let served = Served::new(vec![certificate.0.into()], key.der()).ok()?;
+        if issued.len() >= ADDRESSES_MAX {
+            issued.clear();
+        }
+        issued.insert(address, Arc::clone(&served));
+        Some(served)
+    }
+
+    fn add_address(&self, address: IpAddr) {
+        let mut addresses = self.addresses.lock().expect("no panic while held");
+        // A local user must not crowd out the addresses of the network.
+        let count_max = if address.is_loopback() { ADDRESSES_MAX / 2 } else { ADDRESSES_MAX };
+        if addresses.len() < count_max && addresses.insert(address) {
+            self.address_added.notify_one();
+        }
+    }
+
+    fn names_with(&self, addresses: &BTreeSet<IpAddr>) -> Vec<String> {
+        self.names
+            .iter()
+            .cloned()
+            .chain(["localhost".to_owned()])
+            .chain(addresses.iter().map(IpAddr::to_string))
+            .collect()
+    }
+
+    /// Reports the expiry and, once the CA's key is wrapped, loads and renews the stored certificate. Never returns.
+    pub async fn maintain(&self) {
+        loop {
+            let wrapped =
+                self.control.wait_for_state(|state| state.cluster()?.ca_key.plain().is_none().then_some(()));
+            let expires_at_ms = self.issue(Ipv4Addr::LOCALHOST.into()).map(|it| it.expires_at_ms);
+            self.control.metrics().credentials().set_certificate("api", expires_at_ms, None);
+            if timeout(self.lifetime.check_interval(), wrapped).await.is_ok() {
+                break;
+            }
+        }
+        let path = self.path.clone();
+        let text = spawn_blocking(move || read(&path).ok()).await.ok().flatten();
+        self.stored.send_replace(text.and_then(|text| Served::parse(&text, &text).ok()));
+        let expires_at_ms = || self.stored.borrow().as_ref().map(|it| it.expires_at_ms);
+        // Empty at first, because the names and the CA may have changed since the file was written.
+        let mut certified = Vec::new();
+        loop {
+            let names = self.names_with(&self.addresses.lock().expect("no panic while held"));
+            let mut failure = None;
+            if names != certified || self.lifetime.is_due(expires_at_ms().unwrap_or(0), now_ms()) {
+                match self.renew(names.clone()).await {
+                    Ok(()) => certified = names,
+                    Err(cause) => failure = Some(cause),
+                }
+            }
+            let warning = match expires_at_ms() {
+                Some(time_ms) => {
+                    self.lifetime.warning("the API's certificate", time_ms, now_ms(), failure.as_deref())
+                }
+                None => failure.as_ref().map(|cause| format!("the API has no certificate: {cause}")),
+            };
+            self.control.metrics().credentials().set_certificate("api", expires_at_ms(), warning);
+            sleep(RENEWAL_INTERVAL_MIN).await;
+            if failure.is_none() {
+                let _ = timeout(self.lifetime.check_interval(), self.address_added.notified()).await;
+            }
+        }
+    }
+
+    async fn renew(&self, names: Vec<String>) -> Result<(), String> {
+        let key = PrivateKey::from_secret_bytes(random_bytes());
+        let subject = Subject::Api { names, key: PublicKey(key.public_key().0) };
+        let certificate =
+            self.control.certify(subject, self.lifetime).await.map_err(|reason| reason.cause)?;
+        let text = [pem("CERTIFICATE", &certificate.0), pem("PRIVATE KEY", key.der().secret_der())].concat();
+        let served = Served::new(vec![certificate.0.into()], key.der()).map_err(|error| error.to_string())?;
+        self.stored.send_replace(Some(served));
+        let path = self.path.clone();
+        if let Ok(Err(cause)) =
+            spawn_blocking(move || write_atomically(&path, 0o600, &text).map_err(|it| it.cause)).await
+        {
+            tracing::warn!(file = %self.path.display(), cause, "cannot store the API's certificate");
+        }
+        Ok(())
+    }
+}

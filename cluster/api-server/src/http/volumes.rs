@@ -1,0 +1,224 @@
+//! `/v1/volumes`
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+use uuid::Uuid;
+
+use super::cluster::{named_node, preferred_owner};
+use super::error::HttpError;
+use super::extract::{ApiJson, ApiPath, Caller};
+use super::{optional, parse, report};
+use ashlar_api::{
+    CreateVolumeRequest, ErrorBody, ReopenVolumeRequest, UpdateVolumeRequest, VolumeList, VolumeView,
+};
+use ashlar_control::service::{Applied, ControlHandle, Scope, volume_view};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Backing, DedupRole, ErasureCode, FailureDomain, Name, NewVolume, Reason,
+    VolumeId, VolumeName, round_up_to_block,
+};
+
+pub fn routes() -> OpenApiRouter<ControlHandle> {
+    OpenApiRouter::new()
+        .routes(routes!(list, create))
+        .routes(routes!(show, update, delete))
+        .routes(routes!(reopen))
+        .routes(routes!(flatten))
+}
+
+async fn view(
+    control: &ControlHandle,
+    applied: &Applied,
+    id: VolumeId,
+) -> Result<Json<VolumeView>, HttpError> {
+    let live = report(control, &applied.state, Scope::volume(id)).await;
+    let volume = applied.state.volumes().get(&id).expect("the command's resulting state contains the volume");
+    Ok(Json(volume_view(&applied.state, &live, volume)))
+}
+
+/// Notes in the reply that the volume is larger than requested, if it is.
+fn report_rounding(Json(view): Json<VolumeView>, requested_bytes: Option<u64>) -> Json<VolumeView> {
+    let rounded_up_from_bytes = requested_bytes.filter(|requested| *requested < view.size_bytes);
+    Json(VolumeView { rounded_up_from_bytes, ..view })
+}
+
+/// List volumes
+#[utoipa::path(
+    get, path = "/v1/volumes", operation_id = "list_volumes",
+    tag = "volumes", responses((status = 200, body = VolumeList))
+)]
+async fn list(State(control): State<ControlHandle>) -> Json<VolumeList> {
+    let state = control.state();
+    let live = report(&control, &state, Scope::All).await;
+    let by_name =
+        state.volume_names().values().map(|id| &state.volumes()[id]).filter(|it| state.is_listed(it));
+    Json(VolumeList { volumes: by_name.map(|volume| volume_view(&state, &live, volume)).collect() })
+}
+
+/// Get a volume
+#[utoipa::path(
+    get, path = "/v1/volumes/{name}", operation_id = "show_volume",
+    tag = "volumes",
+    params(("name" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")),
+    responses((status = 200, body = VolumeView), (status = 404, body = ErrorBody))
+)]
+async fn show(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+) -> Result<Json<VolumeView>, HttpError> {
+    let what = format!("show volume {name}");
+    let name = parse(VolumeName::parse(&name), &what)?;
+    let state = control.state();
+    let volume = state.find_volume(&name).map_err(|reason| reason.into_error(what))?;
+    let live = report(&control, &state, Scope::volume(volume.id)).await;
+    Ok(Json(volume_view(&state, &live, volume)))
+}
+
+/// Create a volume
+#[utoipa::path(
+    post, path = "/v1/volumes", operation_id = "create_volume",
+    tag = "volumes", request_body = CreateVolumeRequest,
+    responses(
+        (status = 201, body = VolumeView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody), (status = 507, body = ErrorBody)
+    )
+)]
+async fn create(
+    Caller(control): Caller,
+    ApiJson(request): ApiJson<CreateVolumeRequest>,
+) -> Result<(StatusCode, Json<VolumeView>), HttpError> {
+    let what = format!("create volume {}", request.name);
+    let node = named_node(&control, request.node.as_deref(), &what)?;
+    let size_bytes = match request.backing {
+        // An image keeps its actual size, without rounding.
+        Backing::Image { .. } => request.size_bytes,
+        _ => request.size_bytes.map(|size_bytes| round_up_to_block(size_bytes, request.block_size_bytes)),
+    };
+    let new = NewVolume {
+        id: VolumeId(Uuid::new_v4()),
+        name: parse(VolumeName::parse(&request.name), &what)?,
+        lazy: request.backing == Backing::Log { thick: false },
+        backing: request.backing,
+        size_bytes,
+        block_size_bytes: request.block_size_bytes,
+        read_only: request.read_only,
+        compression: request.compression,
+        replicas: request.replicas,
+        erasure_code: optional(request.erasure_code.as_deref(), ErasureCode::parse, &what)?,
+        min_replicas: request.min_replicas,
+        failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
+        lanes: request.lanes,
+        dedup: optional(request.dedup.as_deref(), Name::parse, &what)?.map(DedupRole::Member),
+        limits: request.limits,
+        force: request.force,
+        identity: ashlar_state::DiskIdentity::default(),
+        parent: None,
+        encrypt: request.encrypt,
+        data_key: None,
+    };
+    let id = new.id;
+    let node = node.or(preferred_owner(&control, request.preferred_node.as_deref(), &new).await);
+    let applied = control.submit_on(Action::CreateVolume(new), node).await?;
+    Ok((StatusCode::CREATED, report_rounding(view(&control, &applied, id).await?, request.size_bytes)))
+}
+
+/// Resize or rename a volume, or change its limits
+#[utoipa::path(
+    patch, path = "/v1/volumes/{name}", operation_id = "update_volume",
+    tag = "volumes", request_body = UpdateVolumeRequest,
+    params(("name" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")),
+    responses(
+        (status = 200, body = VolumeView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody), (status = 507, body = ErrorBody)
+    )
+)]
+async fn update(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(request): ApiJson<UpdateVolumeRequest>,
+) -> Result<Json<VolumeView>, HttpError> {
+    let what = format!("change volume {name}");
+    let volume = parse(VolumeName::parse(&name), &what)?;
+    let requested_bytes = request.size_bytes;
+    let action = match request {
+        UpdateVolumeRequest { size_bytes: Some(size_bytes), allow_shrink, name: None, limits: None } => {
+            let block_size_bytes = control.state().volume(&volume).map(|volume| volume.block_size_bytes);
+            let size_bytes = round_up_to_block(size_bytes, block_size_bytes);
+            Action::ResizeVolume { volume: volume.clone(), size_bytes, allow_shrink }
+        }
+        UpdateVolumeRequest { size_bytes: None, allow_shrink: false, name: Some(to), limits: None } => {
+            let to = parse(VolumeName::parse(&to), &what)?;
+            Action::RenameVolume { volume: volume.clone(), to }
+        }
+        UpdateVolumeRequest { size_bytes: None, allow_shrink: false, name: None, limits: Some(change) } => {
+            Action::SetVolumeLimits { volume: volume.clone(), change }
+        }
+        _ => {
+            let cause = "a request must change exactly one of the volume's size, name and limits";
+            return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).into());
+        }
+    };
+    // Look up the id first, because a rename invalidates the name.
+    let found = control.state().find_volume(&volume).map(|volume| volume.id);
+    let id = found.map_err(|reason: Reason| reason.into_error(action.describe()))?;
+    let applied = control.submit(action).await?;
+    Ok(report_rounding(view(&control, &applied, id).await?, requested_bytes))
+}
+
+/// Bring a failed pass-through volume back online, accepting the loss of unflushed writes
+#[utoipa::path(
+    post, path = "/v1/volumes/{name}/reopen", operation_id = "reopen_volume",
+    tag = "volumes", request_body = ReopenVolumeRequest,
+    params(("name" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")),
+    responses((status = 200, body = VolumeView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn reopen(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(ReopenVolumeRequest { image }): ApiJson<ReopenVolumeRequest>,
+) -> Result<Json<VolumeView>, HttpError> {
+    let what = format!("reopen volume {name}");
+    let name = parse(VolumeName::parse(&name), &what)?;
+    let id = control.state().find_volume(&name).map_err(|reason| reason.into_error(what))?.id;
+    if let Some(path) = image {
+        let located = control.submit(Action::LocateDisk { disk: id.0, path, identity: None }).await;
+        located.map_err(|error| ApiError { request: format!("reopen volume {name}"), ..error })?;
+    }
+    let applied = control.submit(Action::ReopenVolume { volume: id }).await?;
+    view(&control, &applied, id).await
+}
+
+/// Start to make a clone independent of its origin
+///
+/// The volume's `flatten` field shows the progress. Nothing happens to a volume that is not a clone.
+#[utoipa::path(
+    post, path = "/v1/volumes/{name}/flatten", operation_id = "flatten_volume",
+    tag = "volumes",
+    params(("name" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")),
+    responses((status = 200, body = VolumeView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn flatten(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+) -> Result<Json<VolumeView>, HttpError> {
+    let what = format!("flatten volume {name}");
+    let volume = parse(VolumeName::parse(&name), &what)?;
+    let applied = control.submit(Action::FlattenVolume { volume: volume.clone() }).await?;
+    let id = applied.state.find_volume(&volume).map_err(|reason| reason.into_error(what))?.id;
+    view(&control, &applied, id).await
+}
+
+/// Delete a volume that is not attached
+#[utoipa::path(
+    delete, path = "/v1/volumes/{name}", operation_id = "delete_volume",
+    tag = "volumes",
+    params(("name" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")),
+    responses((status = 204), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn delete(Caller(control): Caller, ApiPath(name): ApiPath<String>) -> Result<StatusCode, HttpError> {
+    let volume = parse(VolumeName::parse(&name), &format!("delete volume {name}"))?;
+    control.submit(Action::DeleteVolume { volume }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,3 @@
+//! The server of the HTTP API: an adapter around the control plane of a node.
+
+pub mod http;

@@ -1,0 +1,229 @@
+//! Paired clusters, and the asynchronous replication of groups between them.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::Health;
+
+/// The text of a pairing token. `Debug` redacts it.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(transparent)]
+pub struct PairingTokenText(pub String);
+
+impl std::fmt::Debug for PairingTokenText {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("(secret)")
+    }
+}
+
+/// Request to create a token with which one other cluster can pair with this one.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CreatePairingTokenRequest {
+    /// The name that the other cluster gets here.
+    pub name: String,
+    /// API addresses of this cluster, as `HOST:PORT`. By default, its nodes with the port of this request.
+    #[serde(default)]
+    pub addresses: Vec<String>,
+    /// Whether the other cluster takes the place of the remote with that name, including its replications.
+    #[serde(default)]
+    pub replace: bool,
+}
+
+/// A new pairing token.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PairingTokenView {
+    /// The token. It is not shown again.
+    pub token: PairingTokenText,
+    /// When it expires.
+    pub expires_at_ms: u64,
+}
+
+/// Request to pair with the cluster that has issued a token.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AddRemoteRequest {
+    /// The name that the other cluster gets here.
+    pub name: String,
+    /// Its pairing token.
+    pub token: PairingTokenText,
+    /// API addresses of this cluster, as `HOST:PORT`. By default, its nodes with the port of this request.
+    #[serde(default)]
+    pub addresses: Vec<String>,
+    /// Whether the other cluster takes the place of the remote with that name, including its replications.
+    #[serde(default)]
+    pub replace: bool,
+}
+
+/// Request to change a remote.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateRemoteRequest {
+    /// API addresses of the remote cluster, as `HOST:PORT`.
+    pub addresses: Vec<String>,
+}
+
+/// A paired cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RemoteView {
+    /// Its name in this cluster.
+    pub name: String,
+    /// Its API addresses.
+    pub addresses: Vec<String>,
+    /// Whether it answers this node.
+    pub reachable: bool,
+    /// The cause, if it does not.
+    pub error: Option<String>,
+    /// The health that it reports; absent if unknown.
+    pub health: Option<Health>,
+    /// The number of groups that are replicated from or to it.
+    pub replications: usize,
+    /// The highest known lag of those groups.
+    pub lag_ms: Option<u64>,
+}
+
+/// All paired clusters.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RemoteList {
+    /// The remotes, ordered by name.
+    pub remotes: Vec<RemoteView>,
+}
+
+/// Request to replicate a group, or to change the interval of its replication.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EnableReplicationRequest {
+    /// The group.
+    pub group: String,
+    /// The remote that receives it.
+    pub remote: String,
+    /// The name of the new group in the remote cluster; by default the same.
+    #[serde(default)]
+    pub remote_group: Option<String>,
+    /// The time between snapshots: 1 s to 7 days.
+    pub interval_ms: u64,
+}
+
+/// A command for one side of a replication. It completes in the background.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
+pub enum ReplicationCommand {
+    /// On the primary: replicate the current contents now. Complete when `sync_pending` is false.
+    Sync,
+    /// Stop taking or receiving snapshots.
+    Pause,
+    /// Undo a pause.
+    Resume,
+    /// On the primary: exchange the roles without losing a write. Complete when the role is `replica`.
+    Failover,
+    /// Make this side a primary. Complete when the role is `primary`.
+    Promote {
+        /// Proceed even though the remote side is reachable and has newer data.
+        #[serde(default)]
+        force: bool,
+    },
+    /// Make this side the replica of the remote primary. Complete when the role is `replica`.
+    Demote {
+        /// Proceed even if this side has writes that the remote lacks. They are retained as a snapshot.
+        #[serde(default)]
+        discard: bool,
+    },
+}
+
+/// Request to clone the last complete snapshot of a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TestFailoverRequest {
+    /// The name of the new group.
+    pub group: String,
+}
+
+/// The result of a test failover.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TestFailoverView {
+    /// The snapshot that was cloned, as `GROUP@SNAPSHOT`.
+    pub snapshot: String,
+    /// The names of the clones.
+    pub volumes: Vec<String>,
+}
+
+/// The condition of a replication.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ReplicationState {
+    /// The remote answers, and the lag is within its limit.
+    Ok,
+    /// The replica has no complete snapshot yet.
+    Initializing,
+    /// The lag exceeds its limit.
+    Lagging,
+    /// One side is paused.
+    Paused,
+    /// One side is changing its role.
+    Switching,
+    /// The remote does not answer, so its side is unknown.
+    Unreachable,
+    /// Both sides are primaries, but at most one is known to have been written.
+    BothPrimary,
+    /// Both sides were written. Neither is overwritten.
+    SplitBrain,
+    /// An error prevents replication.
+    Failed,
+}
+
+impl ReplicationState {
+    /// Returns the name used in JSON and in tables.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Initializing => "initializing",
+            Self::Lagging => "lagging",
+            Self::Paused => "paused",
+            Self::Switching => "switching",
+            Self::Unreachable => "unreachable",
+            Self::BothPrimary => "both_primary",
+            Self::SplitBrain => "split_brain",
+            Self::Failed => "failed",
+        }
+    }
+}
+
+/// This cluster's side of the replication of a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ReplicationView {
+    /// The group.
+    pub group: String,
+    /// The other cluster.
+    pub remote: String,
+    /// The role of this side.
+    pub role: ashlar_state::ReplicationRole,
+    /// The role of the other side; absent if unknown.
+    pub remote_role: Option<ashlar_state::ReplicationRole>,
+    /// The condition.
+    pub state: ReplicationState,
+    /// An explanation of the condition, unless it is `ok`.
+    pub detail: Option<String>,
+    /// The time between snapshots.
+    pub interval_ms: u64,
+    /// The name, within the group, of the newest snapshot that is known to be complete on the replica.
+    pub snapshot: Option<String>,
+    /// The age of that snapshot. A promotion loses the writes of this period.
+    pub lag_ms: Option<u64>,
+    /// The lag above which the status has a warning.
+    pub lag_limit_ms: u64,
+    /// Whether a requested synchronization has yet to complete.
+    pub sync_pending: bool,
+    /// The data received so far, if a transfer is in progress.
+    pub transfer_bytes: Option<u64>,
+    /// The data of the last transfer that this side has received.
+    pub last_transfer_bytes: u64,
+    /// The data of all complete transfers that this side has received.
+    pub received_bytes: u64,
+}
+
+/// All replications.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ReplicationList {
+    /// The replications, ordered by group.
+    pub replications: Vec<ReplicationView>,
+}

@@ -1,0 +1,112 @@
+//! The master keys of a cluster. Keys appear only as fingerprints.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use ashlar_state::{KeyId, Node, State};
+
+/// Maximum number of nodes that get a warning of their own.
+const WARNINGS_MAX: usize = 10;
+
+/// A request to wrap all secrets with another master key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct RotateMasterKeyRequest {
+    /// The fingerprint of the key; by default the last key of the nodes' sources.
+    pub to: Option<String>,
+    /// Proceed even if some nodes that need the key lack it.
+    pub force: bool,
+}
+
+/// The master keys of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MasterKeyView {
+    /// The key that wraps new secrets. Without one, secrets are stored unwrapped.
+    pub current: Option<String>,
+    /// Whether secrets are still being rewrapped with it.
+    pub rotating: bool,
+    /// The number of objects whose secrets have yet to be rewrapped.
+    pub remaining: u64,
+    /// The keys that must not be deleted.
+    pub needed: Vec<String>,
+    /// The keys that some node has, and that wrap nothing in the control state.
+    pub unused: Vec<String>,
+    /// The gateways, and the other nodes that have a key source.
+    pub nodes: Vec<NodeKeysView>,
+}
+
+/// The master keys that a node has last reported.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NodeKeysView {
+    /// The node's name.
+    pub name: String,
+    /// The keys of its source, newest last.
+    pub keys: Vec<String>,
+    /// What an operator must correct on the node.
+    pub problem: Option<String>,
+}
+
+fn texts<'a>(keys: impl IntoIterator<Item = &'a KeyId>) -> Vec<String> {
+    keys.into_iter().map(ToString::to_string).collect()
+}
+
+impl MasterKeyView {
+    /// Returns the view of `state`. Takes linear time during a rotation.
+    pub fn of(state: &State) -> Self {
+        let (current, needed) = (state.master_key(), state.used_master_keys());
+        let nodes = || state.nodes().values().filter(|node| state.needs_master_key(node));
+        let listed =
+            |node: &Node| state.keys_of(node.node_id).map(|it| it.listed.clone()).unwrap_or_default();
+        let unused: std::collections::BTreeSet<_> =
+            nodes().flat_map(listed).filter(|key| !needed.contains(key)).collect();
+        let holders = if state.is_rewrapping() { state.secret_holders() } else { Vec::new() };
+        let view = |node: &Node| NodeKeysView {
+            name: node.name.to_string(),
+            keys: texts(&listed(node)),
+            problem: master_key_problem(state, node),
+        };
+        Self {
+            current: current.map(|key| key.to_string()),
+            rotating: state.is_rewrapping(),
+            remaining: holders.iter().filter(|(_, key)| *key != current).count() as u64,
+            needed: texts(&needed),
+            unused: texts(&unused),
+            nodes: nodes().map(view).collect(),
+        }
+    }
+}
+
+/// Describes why `node` lacks a master key that it needs, or would lack it after a restart.
+pub fn master_key_problem(state: &State, node: &Node) -> Option<String> {
+    if !state.needs_master_key(node) {
+        return None;
+    }
+    let (keys, used) = (state.keys_of(node.node_id).cloned().unwrap_or_default(), state.used_master_keys());
+    if let Some(key) = used.iter().find(|key| !keys.has(**key)) {
+        let cause =
+            if keys.listed.is_empty() { "it has no key source" } else { "its source has only other keys" };
+        return Some(format!("lacks master key {key}: {}", keys.failure.as_deref().unwrap_or(cause)));
+    }
+    if let Some(key) = used.iter().find(|key| !keys.listed.contains(key)) {
+        return Some(format!(
+            "has master key {key} only in memory; restore it to the key source before a restart"
+        ));
+    }
+    keys.failure.map(|cause| format!("would have no master key after a restart: {cause}"))
+}
+
+/// Returns the warnings of the status about master keys.
+pub fn master_key_warnings(state: &State) -> Vec<String> {
+    let warning = |node: &Node| Some(format!("node {} {}", node.name, master_key_problem(state, node)?));
+    let mut warnings: Vec<_> = state.nodes().values().filter_map(warning).take(WARNINGS_MAX).collect();
+    if state.is_rewrapping() {
+        warnings.push("secrets are being rewrapped; see `ashlar master-key status`".to_owned());
+    }
+    if state.master_key().is_none() && state.newest_master_key().is_some() {
+        warnings.push(
+            "secrets stay unwrapped until every gateway has the same master key; see `ashlar master-key status`"
+                .to_owned(),
+        );
+    }
+    warnings
+}

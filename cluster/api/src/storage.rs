@@ -1,0 +1,413 @@
+//! Request and response bodies for devices, groups, snapshots and operations.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use uuid::Uuid;
+
+use super::{ScrubView, SpaceView};
+use ashlar_state::{Compression, DeviceState, Operation};
+
+/// Space usage of a device in bytes. A field is null if unknown.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct DeviceSpaceView {
+    /// Space in use, including space that compaction has not yet reclaimed.
+    pub used_bytes: Option<u64>,
+    /// Space reserved for checkpoints and compaction.
+    pub reserved_bytes: Option<u64>,
+    /// Space available for allocation. Used, reserved and free space add up to the device size, except for
+    /// device metadata (less than 1 %) and at most one 16 MiB slot at the end.
+    pub free_bytes: Option<u64>,
+}
+
+/// The I/O backend of a device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum DeviceBackend {
+    /// io_uring on a file.
+    File,
+    /// io_uring on the block device.
+    Block,
+    /// io_uring passthrough of NVMe commands to the kernel driver.
+    Passthrough,
+    /// The node's user-space NVMe driver, over VFIO.
+    Vfio,
+}
+
+/// The backend in use for a device, with the fallback reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SelectedBackend {
+    /// The I/O backend.
+    pub backend: DeviceBackend,
+    /// Why a more direct backend is not used, if one exists.
+    pub fallback_reason: Option<String>,
+}
+
+/// A contiguous byte range of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ExtentView {
+    /// Start offset in bytes.
+    pub offset_bytes: u64,
+    /// Length in bytes.
+    pub length_bytes: u64,
+}
+
+/// A disk to add.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AddDeviceRequest {
+    /// Absolute path of a block device or a file.
+    pub path: String,
+    /// Size in bytes of the file to create, if the path does not exist.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
+    /// Whether existing data on the disk may be overwritten.
+    #[serde(default)]
+    pub force: bool,
+    /// Name of the node that has the disk; by default the responding node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+}
+
+/// A disk of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DeviceView {
+    /// UUID; also stored on the disk itself.
+    pub id: Uuid,
+    /// Name of its node.
+    #[serde(default)]
+    pub node: String,
+    /// Absolute path on the node.
+    pub path: String,
+    /// Size in bytes.
+    pub size_bytes: u64,
+    /// Lifecycle state.
+    pub state: DeviceState,
+    /// When it was added, in milliseconds since 1970 UTC.
+    pub added_ms: u64,
+    /// Space usage.
+    #[serde(default)]
+    pub space: DeviceSpaceView,
+    /// The I/O backend; absent while the device is not open.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend: Option<DeviceBackend>,
+    /// Why a more direct backend is not used; absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback_reason: Option<String>,
+    /// Why the device failed or is currently unusable; absent if it is healthy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fault: Option<String>,
+    /// The drain operation, while the device is being drained.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<u64>,
+}
+
+/// All devices, in the order of their nodes and paths.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DeviceList {
+    /// The devices.
+    pub devices: Vec<DeviceView>,
+}
+
+/// An update of a group's policy. Omitted fields are unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateGroupRequest {
+    /// Compression of future writes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Compression>,
+    /// Replica count, 1 to 4. New replicas are filled in the background. Raising it from 1 spreads a group with
+    /// the failure domain `device` over the nodes. An erasure-coded group is converted to replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u8>,
+    /// The erasure code to convert to in the background, such as `4+2`, in place of a replica count.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub erasure_code: Option<String>,
+    /// Writes wait while fewer replicas than this accept them. Returns to its default if only the replica count
+    /// changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_replicas: Option<u8>,
+    /// The failure domain: `node`, or the name of a node label.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure_domain: Option<String>,
+    /// The dedup domain to join. A group cannot leave its domain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedup: Option<String>,
+}
+
+/// A planned change of a group's owner.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MoveGroupRequest {
+    /// Name of the new owner. If it has no replica, one moves there in the background.
+    pub to: String,
+}
+
+/// A new name for a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RenameGroupRequest {
+    /// The new name.
+    pub to: String,
+}
+
+fn one() -> u8 {
+    1
+}
+
+/// A volume group: the unit of snapshots.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupView {
+    /// Name.
+    pub name: String,
+    /// Name of the node that serves it.
+    #[serde(default)]
+    pub owner: String,
+    /// How blocks are compressed.
+    pub compression: Compression,
+    /// Its erasure code, such as `4+2`; null if all its data is replicated.
+    #[serde(default)]
+    pub erasure_code: Option<String>,
+    /// Number of replicas, each in a different failure domain. With an erasure code, only recent writes and metadata
+    /// are replicated.
+    #[serde(default = "one")]
+    pub replicas: u8,
+    /// Writes wait while fewer replicas than this accept them.
+    #[serde(default = "one")]
+    pub min_replicas: u8,
+    /// The unit of failure that no two replicas have in common: `device`, `node`, or the name of a node label.
+    #[serde(default)]
+    pub failure_domain: String,
+    /// Names of the nodes that store its replicas, by replica index. Empty if the failure domain is `device`:
+    /// all replicas are then on the owner.
+    #[serde(default)]
+    pub replica_nodes: Vec<String>,
+    /// Names of the nodes that store the parts of replicas for which `replica_nodes` have no space.
+    #[serde(default)]
+    pub extension_nodes: Vec<String>,
+    /// Names of the nodes whose data of the group is being copied to others.
+    #[serde(default)]
+    pub draining_nodes: Vec<String>,
+    /// Names of the nodes that store its shards, by shard index. Empty if the failure domain is `device`.
+    #[serde(default)]
+    pub shard_nodes: Vec<String>,
+    /// Names of the nodes whose shards are being moved to others, or converted.
+    #[serde(default)]
+    pub draining_shard_nodes: Vec<String>,
+    /// Number of stripes of an earlier erasure code that have yet to be converted.
+    #[serde(default)]
+    pub outdated_stripes: u64,
+    /// Name of the node to which it is pinned; null if it is not pinned.
+    #[serde(default)]
+    pub pinned: Option<String>,
+    /// Number of reactors that its log-structured volumes are striped over.
+    #[serde(default = "one")]
+    pub lanes: u8,
+    /// Its dedup domain; null if it has none.
+    #[serde(default)]
+    pub dedup: Option<String>,
+    /// Whether it stores the shared blocks of its dedup domain. Such a group has no volumes for hosts.
+    #[serde(default)]
+    pub is_block_store: bool,
+    /// Whether it is encrypted at rest.
+    #[serde(default)]
+    pub encrypted: bool,
+    /// Whether its data is accessible and fully replicated.
+    pub health: super::Health,
+    /// Missing replicas, shards or keys that make it unavailable, I/O that is stuck or fails, groups that it needs
+    /// and that are not ok, and clones whose bases are less redundant. One sentence each; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+    /// Names of its volumes.
+    pub volumes: Vec<String>,
+    /// Sum of its volumes' sizes, in bytes.
+    pub size_bytes: u64,
+    /// Number of its snapshots.
+    pub snapshots: u64,
+    /// The volumes that share blocks of this group as clones in other groups. While there are any, the group
+    /// outlives its own volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub clones: Vec<String>,
+    /// Space of the group, snapshots included.
+    #[serde(default)]
+    pub space: SpaceView,
+    /// Scrub progress; absent if scrubbing is disabled or the group has no log-structured data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub: Option<ScrubView>,
+}
+
+/// All groups, in the order of their names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupList {
+    /// The groups.
+    pub groups: Vec<GroupView>,
+}
+
+/// A snapshot to create.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CreateSnapshotRequest {
+    /// `group@snapshot`.
+    pub name: String,
+}
+
+/// Options for restoring a group to its latest snapshot.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RestoreSnapshotRequest {
+    /// Whether to restore even if volumes are attached. Hosts must not be using them.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// A volume to clone from a snapshot.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CloneVolumeRequest {
+    /// `group@snapshot/volume`, or `group@snapshot` where the snapshot holds one volume.
+    pub from: String,
+    /// Name of the clone: `group/name` with any group, or just `name`, which implies the snapshot's group.
+    pub name: String,
+    /// Replica count of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u8>,
+    /// Name of the node that serves the clone at first, as for a new volume. Not for a clone in the snapshot's
+    /// group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// The node that should own a new group, as for a new volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preferred_node: Option<String>,
+    /// Erasure code of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub erasure_code: Option<String>,
+    /// Failure domain of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure_domain: Option<String>,
+    /// Dedup domain of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedup: Option<String>,
+    /// Fail unless the clone is encrypted. A clone is encrypted if and only if its source is.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypt: bool,
+    /// Compression of a new group; by default that of the source. Not for a clone in the snapshot's group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Compression>,
+}
+
+/// A snapshot of a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SnapshotView {
+    /// `group@snapshot`.
+    pub name: String,
+    /// The group.
+    pub group: String,
+    /// Sequence number within the group: a later snapshot has a larger one.
+    pub id: u64,
+    /// Creation time, in milliseconds since 1970 UTC.
+    pub created_ms: u64,
+    /// The volumes it holds.
+    pub volumes: Vec<SnapshotVolumeView>,
+    /// Names of the volumes that were cloned from it.
+    pub clones: Vec<String>,
+    /// Bytes that deleting the snapshot would free; null if unknown.
+    #[serde(default)]
+    pub exclusive_bytes: Option<u64>,
+    /// Bytes shared with volumes or other snapshots; null if unknown.
+    #[serde(default)]
+    pub shared_bytes: Option<u64>,
+}
+
+/// A volume within a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SnapshotVolumeView {
+    /// The volume's current name.
+    pub volume: String,
+    /// The volume's UUID.
+    pub volume_id: Uuid,
+    /// Its size in bytes when the snapshot was made.
+    pub size_bytes: u64,
+}
+
+/// Snapshots, ordered by group name and then oldest first.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SnapshotList {
+    /// The snapshots.
+    pub snapshots: Vec<SnapshotView>,
+}
+
+/// The extents of a volume that changed between two points in time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DiffView {
+    /// The volume's current name.
+    pub volume: String,
+    /// The earlier snapshot, `group@snapshot`.
+    pub from: String,
+    /// The later snapshot, `group@snapshot`; null for the live volume.
+    pub to: Option<String>,
+    /// Extents that may differ, ordered by offset.
+    pub extents: Vec<ExtentView>,
+    /// Byte offset at which to continue, if there are more results.
+    pub next_offset_bytes: Option<u64>,
+}
+
+/// State of an operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum OperationState {
+    /// In progress.
+    Running,
+    /// Completed successfully.
+    Done,
+    /// Ended without success.
+    Failed,
+}
+
+impl OperationState {
+    /// Returns the state of `operation`.
+    pub fn of(operation: &Operation) -> Self {
+        match (operation.is_running(), &operation.failure) {
+            (true, _) => Self::Running,
+            (false, None) => Self::Done,
+            (false, Some(_)) => Self::Failed,
+        }
+    }
+
+    /// Returns the name used on the command line and in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            OperationState::Running => "running",
+            OperationState::Done => "done",
+            OperationState::Failed => "failed",
+        }
+    }
+}
+
+/// A long-running operation and its progress.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct OperationView {
+    /// Number.
+    pub id: u64,
+    /// Human-readable description, e.g. `drain device /dev/nvme1n1`.
+    pub description: String,
+    /// Current state.
+    pub state: OperationState,
+    /// When it began, in milliseconds since 1970 UTC.
+    pub started_ms: u64,
+    /// When it ended, in milliseconds since 1970 UTC; null while it runs.
+    pub ended_ms: Option<u64>,
+    /// Bytes processed; null if unknown.
+    pub done_bytes: Option<u64>,
+    /// Total bytes to process, as far as known.
+    pub total_bytes: Option<u64>,
+    /// Why it failed; absent unless it did.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
+}
+
+/// Running and recently ended operations, ordered by number.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct OperationList {
+    /// The operations.
+    pub operations: Vec<OperationView>,
+}

@@ -1,0 +1,300 @@
+//! A blocking client of the HTTP API, for the command line and the host drivers.
+//!
+//! This module sends requests and interprets failures. Its submodules have one method per route.
+
+mod backup;
+pub mod connect_help;
+pub mod credentials;
+mod master_keys;
+mod nvme_keys;
+mod objects;
+mod replication;
+mod schedules;
+pub mod tls;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use ureq::http::{Method, Request, Uri, header};
+
+use crate::credentials::Credentials;
+use ashlar_api::ErrorBody;
+use ashlar_api::timeout::client_timeout;
+use ashlar_state::{ApiError, ApiErrorKind};
+
+/// Default listen address of a node's API.
+pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7070";
+/// Timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a response, in bytes.
+const REPLY_BYTES_MAX: u64 = 1 << 30;
+
+/// A failed request, with the exit code for the command line.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{detail}")]
+pub struct ClientError {
+    /// 1 failure, 2 usage error, 3 not found, 4 refused, 5 no response from a node.
+    pub exit_code: u8,
+    /// The request, the cause, what was preserved, and the suggested action.
+    pub detail: Box<ApiError>,
+    /// True if the outcome is unknown: the requested change may have been applied, or may be applied later.
+    pub outcome_unknown: bool,
+}
+
+/// Exit code when no node answered.
+pub const EXIT_NO_NODE: u8 = 5;
+
+impl From<ApiError> for ClientError {
+    fn from(error: ApiError) -> Self {
+        // After an internal timeout, the node does not claim that nothing was changed.
+        let outcome_unknown =
+            error.kind == ApiErrorKind::Unavailable && error.impact != ApiError::NOTHING_CHANGED;
+        ClientError { exit_code: error.kind.exit_code(), detail: Box::new(error), outcome_unknown }
+    }
+}
+
+/// The result of a request.
+pub type Reply<T> = Result<T, ClientError>;
+
+/// A client of one node.
+#[derive(Debug, Clone)]
+pub struct Client {
+    agent: ureq::Agent,
+    base: String,
+    credentials: Credentials,
+}
+
+impl Client {
+    /// Creates a client for the node at `address`: `HOST:PORT`, optionally after `https://` or `http://`.
+    /// Does not connect yet.
+    ///
+    /// The default is HTTPS, except on loopback if there is no CA to verify the node with. Any local process
+    /// can take the port of a stopped node, and only HTTPS keeps the token from it.
+    pub fn new(address: &str, credentials: Credentials) -> Self {
+        let trusted = credentials.ca.iter().flatten().flat_map(|(_, certificates)| certificates);
+        let trusted: Vec<_> = trusted.map(|der| &der[..]).collect();
+        let config = ureq::Agent::config_builder()
+            .tls_config(tls::client_config(&trusted))
+            .http_status_as_error(false)
+            .timeout_connect(Some(CONNECT_TIMEOUT))
+            // Connect directly: API traffic must not pass through a configured web proxy.
+            .proxy(None)
+            .max_redirects(0)
+            .user_agent(concat!("ashlar/", env!("CARGO_PKG_VERSION")))
+            .build();
+        let address = address.trim_end_matches('/');
+        let base = if address.contains("://") {
+            address.to_owned()
+        } else if credentials.ca.is_none() && address.parse().is_ok_and(|uri| is_loopback(&uri)) {
+            format!("http://{address}")
+        } else {
+            format!("https://{address}")
+        };
+        Client { agent: config.into(), base, credentials }
+    }
+
+    /// Returns the base URL of requests, without a path.
+    pub fn base(&self) -> &str {
+        &self.base
+    }
+
+    fn get<T: DeserializeOwned>(&self, path: &str) -> Reply<T> {
+        self.call(Method::GET, path)
+    }
+
+    fn call<T: DeserializeOwned>(&self, method: Method, path: &str) -> Reply<T> {
+        self.parse(path, &self.request(method, path, Vec::new())?)
+    }
+
+    fn send<T: DeserializeOwned>(&self, method: Method, path: &str, body: &impl Serialize) -> Reply<T> {
+        let body = serde_json::to_vec(body).expect("requests have string keys and no fallible values");
+        self.parse(path, &self.request(method, path, body)?)
+    }
+
+    fn delete(&self, path: &str) -> Reply<()> {
+        self.request(Method::DELETE, path, Vec::new()).map(drop)
+    }
+
+    /// Sends a request and returns the body of a successful response.
+    fn request(&self, method: Method, path: &str, body: Vec<u8>) -> Reply<Vec<u8>> {
+        let changes = method != Method::GET;
+        let mut builder = Request::builder().method(method).uri(format!("{}{path}", self.base));
+        if !body.is_empty() {
+            builder = builder.header("content-type", "application/json");
+        }
+        if let Ok((_, token)) = &self.credentials.token {
+            builder = builder.header(header::AUTHORIZATION, format!("Bearer {}", token.expose()));
+        }
+        let invalid_address = |cause: &str| {
+            ApiError::new(ApiErrorKind::Invalid, format!("reach a node at {}", self.base), cause)
+                .hint("specify the node's address as HOST:PORT")
+        };
+        let request = builder.body(body).map_err(|e| invalid_address(&e.to_string()))?;
+        if request.uri().scheme_str() != Some("https") && !is_loopback(request.uri()) {
+            return Err(invalid_address("the API requires HTTPS on every address but loopback").into());
+        }
+        let request =
+            self.agent.configure_request(request).timeout_global(Some(client_timeout(path))).build();
+        let mut response = self.agent.run(request).map_err(|e| self.no_response(&e, changes))?;
+        let status = response.status();
+        let bytes = response
+            .body_mut()
+            .with_config()
+            .limit(REPLY_BYTES_MAX)
+            .read_to_vec()
+            .map_err(|e| self.no_response(&e, changes))?;
+        if status.is_success() {
+            return Ok(bytes);
+        }
+        match serde_json::from_slice::<ErrorBody>(&bytes) {
+            Ok(body) if body.error.kind == ApiErrorKind::Unauthenticated => {
+                Err(self.unauthenticated(&body.error.cause))
+            }
+            Ok(body) => Err(body.error.into()),
+            Err(_) => Err(self
+                .invalid_response(path, &format!("the response has status {status} and no error details"))),
+        }
+    }
+
+    fn parse<T: DeserializeOwned>(&self, path: &str, bytes: &[u8]) -> Reply<T> {
+        serde_json::from_slice(bytes)
+            .map_err(|e| self.invalid_response(path, &format!("the response cannot be parsed: {e}")))
+    }
+
+    /// Builds the error for a 401 response. Unlike the node, the client knows where its token came from.
+    fn unauthenticated(&self, reported: &str) -> ClientError {
+        let cause = match &self.credentials.token {
+            Ok((path, _)) if reported == ashlar_api::TOKEN_EXPIRED => {
+                format!("the token in {} has expired", path.display())
+            }
+            Ok((path, _)) => format!("the token in {} is unknown or has been revoked", path.display()),
+            Err(cause) => cause.clone(),
+        };
+        let request = format!("authenticate to the node at {}", self.base);
+        let error = ApiError::new(ApiErrorKind::Unauthenticated, request, cause).hint(
+            "set --token-file or ASHLAR_TOKEN_FILE to admin.token in the node's data directory, or to a file \
+             with a token from `ashlar token create`",
+        );
+        error.into()
+    }
+
+    /// Builds the error for a server that failed verification, and therefore received no request.
+    fn unverified(&self, error: &rustls::Error) -> ClientError {
+        let cause = match &self.credentials.ca {
+            Some(Ok((path, _))) => format!("the CA in {} does not certify it: {error}", path.display()),
+            Some(Err(cause)) => cause.clone(),
+            None => "no CA certificate was specified or found".into(),
+        };
+        let has_expired = matches!(
+            error,
+            rustls::Error::InvalidCertificate(rustls::CertificateError::ExpiredContext { .. })
+        );
+        let error = ApiError::new(ApiErrorKind::Failed, format!("verify the node at {}", self.base), cause);
+        let hint = "set --token-file to admin.token in that node's data directory, or --ca-file to a copy of its \
+                    ca.pem; a host name must be listed in the node's [api] names";
+        let clocks = "compare the clocks of both machines, and see `ashlar status` on another node";
+        let hint = if has_expired { clocks } else { hint };
+        error.impact("nothing was changed, and no token was sent").hint(hint).into()
+    }
+
+    /// Builds the error for a missing response. If the request was sent, the outcome of a change is unknown.
+    fn no_response(&self, error: &ureq::Error, changes: bool) -> ClientError {
+        if let ureq::Error::Io(error) = error
+            && let Some(error @ rustls::Error::InvalidCertificate(_)) =
+                error.get_ref().and_then(|inner| inner.downcast_ref())
+        {
+            return self.unverified(error);
+        }
+        let never_sent = matches!(
+            error,
+            ureq::Error::HostNotFound
+                | ureq::Error::ConnectionFailed
+                | ureq::Error::BadUri(_)
+                | ureq::Error::Timeout(ureq::Timeout::Connect | ureq::Timeout::Resolve)
+        ) || matches!(error, ureq::Error::Io(e) if e.kind() == std::io::ErrorKind::ConnectionRefused);
+        let impact = match (changes, never_sent) {
+            (false, _) | (true, true) => ApiError::NOTHING_CHANGED,
+            (true, false) => "the change may or may not have been applied; earlier changes are intact",
+        };
+        let error = ApiError::new(
+            ApiErrorKind::Unavailable,
+            format!("reach the node at {}", self.base),
+            error.to_string(),
+        )
+        .impact(impact)
+        .hint("start a node with `ashlar serve`, or specify its address with --api");
+        let outcome_unknown = changes && !never_sent;
+        ClientError { exit_code: EXIT_NO_NODE, detail: Box::new(error), outcome_unknown }
+    }
+
+    fn invalid_response(&self, path: &str, cause: &str) -> ClientError {
+        let error = ApiError::new(ApiErrorKind::Failed, format!("request {}{path}", self.base), cause)
+            .impact("a requested change may or may not have been applied; earlier changes are intact")
+            .hint("check that the address belongs to an Ashlar node of the same release");
+        ClientError { outcome_unknown: true, ..error.into() }
+    }
+}
+
+fn is_loopback(uri: &Uri) -> bool {
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}
+
+/// Encodes `text` as one path segment, percent-encoding all but unreserved characters (RFC 3986, section
+/// 2.3).
+fn segment(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~') {
+            out.push(char::from(byte));
+        } else {
+            out.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_segments_are_percent_encoded() {
+        assert_eq!(segment("shop/db"), "shop%2Fdb");
+        assert_eq!(segment("a?b#c d%\u{e4}"), "a%3Fb%23c%20d%25%C3%A4");
+        assert_eq!(segment("A-Z.a_z~9"), "A-Z.a_z~9");
+    }
+
+    #[test]
+    fn no_node_is_exit_code_5() {
+        // A port that was just free, so it has no listener.
+        let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let client = Client::new(&format!("127.0.0.1:{port}"), Credentials::none());
+        let error = client.status().unwrap_err();
+        assert_eq!(error.exit_code, EXIT_NO_NODE);
+        assert!(error.detail.hint.contains("ashlar serve"), "{error:?}");
+        let error = client.delete_volume("db").unwrap_err();
+        assert_eq!((error.exit_code, error.detail.impact.as_str()), (EXIT_NO_NODE, "nothing was changed"));
+    }
+
+    #[test]
+    fn plain_http_is_used_only_on_loopback() {
+        let client = |address| Client::new(address, Credentials::none());
+        for address in ["127.0.0.1:7070", "127.9.0.1:7070", "[::1]:7070", "localhost:7070"] {
+            assert_eq!(client(address).base(), format!("http://{address}"));
+        }
+        for address in ["192.0.2.1:7070", "[fd00::1]:7070", "localhost.example:1", "127.0.0.1@192.0.2.1:1"] {
+            assert_eq!(client(address).base(), format!("https://{address}"));
+            let error = Client::new(&format!("http://{address}"), Credentials::none()).status().unwrap_err();
+            assert!(error.exit_code == 2 && error.detail.cause.contains("HTTPS"), "{error:?}");
+        }
+    }
+
+    #[test]
+    fn invalid_address_is_a_usage_error() {
+        let error = Client::new("not an address", Credentials::none()).status().unwrap_err();
+        assert_eq!(error.exit_code, 2, "{error:?}");
+    }
+}

@@ -1,0 +1,18 @@
+//! Requests about master keys.
+
+use ureq::http::Method;
+
+use crate::{Client, Reply};
+use ashlar_api::{MasterKeyView, RotateMasterKeyRequest};
+
+impl Client {
+    /// `GET /v1/master-key`
+    pub fn master_key(&self) -> Reply<MasterKeyView> {
+        self.get("/v1/master-key")
+    }
+
+    /// `POST /v1/master-key/rotate`
+    pub fn rotate_master_key(&self, request: &RotateMasterKeyRequest) -> Reply<MasterKeyView> {
+        self.send(Method::POST, "/v1/master-key/rotate", request)
+    }
+}

@@ -1,0 +1,410 @@
+//! Requests about nodes, storage, exports and tokens.
+
+use ureq::http::Method;
+
+use crate::{Client, Reply, segment};
+use ashlar_api::{
+    AddDeviceRequest, AllowHostRequest, AnaState, AnaStateRequest, AttachVolumeRequest, ChapRequest,
+    CheckRequest, CheckView, CloneVolumeRequest, CreateHostRequest, CreateJoinTokenRequest,
+    CreateSnapshotRequest, CreateTargetRequest, CreateTokenRequest, CreateVolumeRequest, CreatedTokenView,
+    DeviceList, DeviceView, DiffView, EventList, EventQuery, ExplanationView, GroupList, GroupView, HostList,
+    HostView, JoinTokenList, JoinTokenSummary, JoinTokenView, LoadView, MaintenanceRequest, MemberList,
+    MemberView, MoveGroupRequest, OperationList, OperationView, PinGroupRequest, PlanView, PlannedChange,
+    RenameGroupRequest, ReopenVolumeRequest, RestoreSnapshotRequest, SnapshotList, SnapshotView, StatusView,
+    TargetList, TargetView, TokenList, TokenView, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest,
+    UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
+};
+
+impl Client {
+    /// `GET /v1/status`
+    pub fn status(&self) -> Reply<StatusView> {
+        self.get("/v1/status")
+    }
+
+    /// `GET /v1/load`
+    pub fn load(&self) -> Reply<LoadView> {
+        self.get("/v1/load")
+    }
+
+    /// `GET /v1/events`
+    pub fn events(&self, query: &EventQuery) -> Reply<EventList> {
+        let mut parts = vec![format!("severity={}", query.severity.unwrap_or_default().as_str())];
+        parts.extend(query.before.map(|id| format!("before={id}")));
+        parts.extend(query.after.map(|id| format!("after={id}")));
+        parts.extend(query.limit.map(|limit| format!("limit={limit}")));
+        self.get(&format!("/v1/events?{}", parts.join("&")))
+    }
+
+    /// `GET /v1/openapi.json`
+    pub fn openapi(&self) -> Reply<serde_json::Value> {
+        self.get("/v1/openapi.json")
+    }
+
+    /// `GET /v1/nodes`
+    pub fn nodes(&self) -> Reply<MemberList> {
+        self.get("/v1/nodes")
+    }
+
+    /// `GET /v1/nodes/{name}`
+    pub fn node(&self, name: &str) -> Reply<MemberView> {
+        self.get(&format!("/v1/nodes/{}", segment(name)))
+    }
+
+    /// `PATCH /v1/nodes/{name}`: roles and labels.
+    pub fn update_node(&self, name: &str, request: &UpdateNodeRequest) -> Reply<MemberView> {
+        self.send(Method::PATCH, &format!("/v1/nodes/{}", segment(name)), request)
+    }
+
+    /// `DELETE /v1/nodes/{name}`; `force` also removes a node that has volumes or devices.
+    pub fn remove_node(&self, name: &str, force: bool) -> Reply<()> {
+        self.delete(&format!("/v1/nodes/{}?force={force}", segment(name)))
+    }
+
+    /// `PUT /v1/nodes/{name}/drain`, or `DELETE` if `is_draining` is false.
+    pub fn drain_node(&self, name: &str, is_draining: bool) -> Reply<MemberView> {
+        let method = if is_draining { Method::PUT } else { Method::DELETE };
+        self.call(method, &format!("/v1/nodes/{}/drain", segment(name)))
+    }
+
+    /// `PUT /v1/nodes/{name}/maintenance`
+    pub fn start_maintenance(&self, name: &str, request: &MaintenanceRequest) -> Reply<MemberView> {
+        self.send(Method::PUT, &format!("/v1/nodes/{}/maintenance", segment(name)), request)
+    }
+
+    /// `DELETE /v1/nodes/{name}/maintenance`
+    pub fn end_maintenance(&self, name: &str) -> Reply<MemberView> {
+        self.call(Method::DELETE, &format!("/v1/nodes/{}/maintenance", segment(name)))
+    }
+
+    /// `GET /v1/plan`; `capacity_bytes` and `labels` describe a node to add.
+    pub fn plan(
+        &self,
+        change: PlannedChange,
+        node: &str,
+        capacity_bytes: Option<u64>,
+        labels: &[(String, String)],
+    ) -> Reply<PlanView> {
+        let mut query = vec![format!("change={}&node={}", change.as_str(), segment(node))];
+        query.extend(capacity_bytes.map(|bytes| format!("capacity_bytes={bytes}")));
+        let labels: Vec<_> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        query.extend((!labels.is_empty()).then(|| format!("labels={}", segment(&labels.join(",")))));
+        self.get(&format!("/v1/plan?{}", query.join("&")))
+    }
+
+    /// `POST /v1/cluster/join-tokens`
+    pub fn create_join_token(&self, request: &CreateJoinTokenRequest) -> Reply<JoinTokenView> {
+        self.send(Method::POST, "/v1/cluster/join-tokens", request)
+    }
+
+    /// `GET /v1/cluster/join-tokens`
+    pub fn join_tokens(&self) -> Reply<JoinTokenList> {
+        self.get("/v1/cluster/join-tokens")
+    }
+
+    /// `DELETE /v1/cluster/join-tokens/{id}`
+    pub fn revoke_join_token(&self, id: &str) -> Reply<JoinTokenSummary> {
+        let path = format!("/v1/cluster/join-tokens/{}", segment(id));
+        self.parse(&path, &self.request(Method::DELETE, &path, Vec::new())?)
+    }
+
+    /// `GET /v1/cluster/backup`: returns the control state, including its secrets.
+    pub fn backup(&self) -> Reply<Vec<u8>> {
+        self.request(Method::GET, "/v1/cluster/backup", Vec::new())
+    }
+
+    /// `GET /v1/volumes`
+    pub fn volumes(&self) -> Reply<VolumeList> {
+        self.get("/v1/volumes")
+    }
+
+    /// `GET /v1/volumes/{name}`
+    pub fn volume(&self, name: &str) -> Reply<VolumeView> {
+        self.get(&format!("/v1/volumes/{}", segment(name)))
+    }
+
+    /// `GET /v1/volumes/{name}/explanation`
+    pub fn explain_volume(&self, name: &str) -> Reply<ExplanationView> {
+        self.get(&format!("/v1/volumes/{}/explanation", segment(name)))
+    }
+
+    /// `POST /v1/volumes`
+    pub fn create_volume(&self, request: &CreateVolumeRequest) -> Reply<VolumeView> {
+        self.send(Method::POST, "/v1/volumes", request)
+    }
+
+    /// `PATCH /v1/volumes/{name}`: resize or rename.
+    pub fn update_volume(&self, name: &str, request: &UpdateVolumeRequest) -> Reply<VolumeView> {
+        self.send(Method::PATCH, &format!("/v1/volumes/{}", segment(name)), request)
+    }
+
+    /// `POST /v1/volumes/{name}/reopen`
+    pub fn reopen_volume(&self, name: &str, request: &ReopenVolumeRequest) -> Reply<VolumeView> {
+        self.send(Method::POST, &format!("/v1/volumes/{}/reopen", segment(name)), request)
+    }
+
+    /// `DELETE /v1/volumes/{name}`
+    pub fn delete_volume(&self, name: &str) -> Reply<()> {
+        self.delete(&format!("/v1/volumes/{}", segment(name)))
+    }
+
+    /// `POST /v1/clones`
+    pub fn clone_volume(&self, from: &str, name: &str) -> Reply<VolumeView> {
+        self.create_clone(&CloneVolumeRequest { from: from.into(), name: name.into(), ..Default::default() })
+    }
+
+    /// `POST /v1/clones`, with options.
+    pub fn create_clone(&self, request: &CloneVolumeRequest) -> Reply<VolumeView> {
+        self.send(Method::POST, "/v1/clones", request)
+    }
+
+    /// `POST /v1/volumes/{name}/flatten`
+    pub fn flatten_volume(&self, name: &str) -> Reply<VolumeView> {
+        self.send(Method::POST, &format!("/v1/volumes/{}/flatten", segment(name)), &serde_json::json!({}))
+    }
+
+    /// `POST /v1/groups/{name}/rename`
+    pub fn rename_group(&self, name: &str, to: &str) -> Reply<GroupView> {
+        let request = RenameGroupRequest { to: to.to_owned() };
+        self.send(Method::POST, &format!("/v1/groups/{}/rename", segment(name)), &request)
+    }
+
+    /// `GET /v1/groups`
+    pub fn groups(&self) -> Reply<GroupList> {
+        self.get("/v1/groups")
+    }
+
+    /// `GET /v1/groups/{name}`
+    pub fn group(&self, name: &str) -> Reply<GroupView> {
+        self.get(&format!("/v1/groups/{}", segment(name)))
+    }
+
+    /// `PATCH /v1/groups/{name}`
+    pub fn update_group(&self, name: &str, request: &UpdateGroupRequest) -> Reply<GroupView> {
+        self.send(Method::PATCH, &format!("/v1/groups/{}", segment(name)), request)
+    }
+
+    /// `POST /v1/groups/{name}/move`
+    pub fn move_group(&self, name: &str, to: &str) -> Reply<GroupView> {
+        let request = MoveGroupRequest { to: to.to_owned() };
+        self.send(Method::POST, &format!("/v1/groups/{}/move", segment(name)), &request)
+    }
+
+    /// `POST /v1/groups/{name}/optimize`: returns the operation.
+    pub fn optimize_group(&self, name: &str) -> Reply<OperationView> {
+        self.call(Method::POST, &format!("/v1/groups/{}/optimize", segment(name)))
+    }
+
+    /// `PUT /v1/groups/{name}/pin`; without `node`, to the present owner.
+    pub fn pin_group(&self, name: &str, node: Option<&str>) -> Reply<GroupView> {
+        let request = PinGroupRequest { node: node.map(str::to_owned) };
+        self.send(Method::PUT, &format!("/v1/groups/{}/pin", segment(name)), &request)
+    }
+
+    /// `DELETE /v1/groups/{name}/pin`
+    pub fn unpin_group(&self, name: &str) -> Reply<GroupView> {
+        self.call(Method::DELETE, &format!("/v1/groups/{}/pin", segment(name)))
+    }
+
+    /// `GET /v1/snapshots`, of all groups or of one
+    pub fn snapshots(&self, group: Option<&str>) -> Reply<SnapshotList> {
+        match group {
+            Some(group) => self.get(&format!("/v1/snapshots?group={}", segment(group))),
+            None => self.get("/v1/snapshots"),
+        }
+    }
+
+    /// `GET /v1/snapshots/{name}`
+    pub fn snapshot(&self, name: &str) -> Reply<SnapshotView> {
+        self.get(&format!("/v1/snapshots/{}", segment(name)))
+    }
+
+    /// `POST /v1/snapshots`
+    pub fn create_snapshot(&self, name: &str) -> Reply<SnapshotView> {
+        self.send(Method::POST, "/v1/snapshots", &CreateSnapshotRequest { name: name.into() })
+    }
+
+    /// `POST /v1/snapshots/{name}/restore`
+    pub fn restore_snapshot(&self, name: &str, force: bool) -> Reply<SnapshotView> {
+        let path = format!("/v1/snapshots/{}/restore", segment(name));
+        self.send(Method::POST, &path, &RestoreSnapshotRequest { force })
+    }
+
+    /// `DELETE /v1/snapshots/{name}`
+    pub fn delete_snapshot(&self, name: &str) -> Reply<()> {
+        self.delete(&format!("/v1/snapshots/{}", segment(name)))
+    }
+
+    /// `GET /v1/snapshots/{name}/diff`: returns the extents that changed between snapshot `from` and snapshot
+    /// `to` (or the live volume), starting at `offset_bytes`. `volume` is the name within the group.
+    pub fn diff(
+        &self,
+        from: &str,
+        to: Option<&str>,
+        volume: Option<&str>,
+        offset_bytes: u64,
+    ) -> Reply<DiffView> {
+        let mut path = format!("/v1/snapshots/{}/diff?offset_bytes={offset_bytes}", segment(from));
+        for (key, value) in [("to", to), ("volume", volume)] {
+            if let Some(value) = value {
+                path.push_str(&format!("&{key}={}", segment(value)));
+            }
+        }
+        self.get(&path)
+    }
+
+    /// `GET /v1/devices`
+    pub fn devices(&self) -> Reply<DeviceList> {
+        self.get("/v1/devices")
+    }
+
+    /// `GET /v1/devices/{device}`: by UUID or path
+    pub fn device(&self, device: &str) -> Reply<DeviceView> {
+        self.get(&format!("/v1/devices/{}", segment(device)))
+    }
+
+    /// `POST /v1/devices`
+    pub fn add_device(&self, request: &AddDeviceRequest) -> Reply<DeviceView> {
+        self.send(Method::POST, "/v1/devices", request)
+    }
+
+    /// `DELETE /v1/devices/{device}`: returns the drain operation, or `None` if the device record was
+    /// removed.
+    pub fn remove_device(&self, device: &str, force: bool) -> Reply<Option<OperationView>> {
+        let path = format!("/v1/devices/{}?force={force}", segment(device));
+        let body = self.request(Method::DELETE, &path, Vec::new())?;
+        if body.is_empty() { Ok(None) } else { self.parse(&path, &body).map(Some) }
+    }
+
+    /// `GET /v1/operations`
+    pub fn operations(&self) -> Reply<OperationList> {
+        self.get("/v1/operations")
+    }
+
+    /// `GET /v1/operations/{number}`
+    pub fn operation(&self, number: u64) -> Reply<OperationView> {
+        self.get(&format!("/v1/operations/{number}"))
+    }
+
+    /// `DELETE /v1/operations/{number}`: cancels the operation.
+    pub fn stop_operation(&self, number: u64) -> Reply<OperationView> {
+        self.call(Method::DELETE, &format!("/v1/operations/{number}"))
+    }
+
+    /// `POST /v1/checks`: returns the check's operation.
+    pub fn start_check(&self, request: &CheckRequest) -> Reply<OperationView> {
+        self.send(Method::POST, "/v1/checks", request)
+    }
+
+    /// `GET /v1/checks/{number}`
+    pub fn check(&self, number: u64) -> Reply<CheckView> {
+        self.get(&format!("/v1/checks/{number}"))
+    }
+
+    /// `GET /v1/targets`
+    pub fn targets(&self) -> Reply<TargetList> {
+        self.get("/v1/targets")
+    }
+
+    /// `GET /v1/targets/{name}`
+    pub fn target(&self, name: &str) -> Reply<TargetView> {
+        self.get(&format!("/v1/targets/{}", segment(name)))
+    }
+
+    /// `POST /v1/targets`
+    pub fn create_target(&self, request: &CreateTargetRequest) -> Reply<TargetView> {
+        self.send(Method::POST, "/v1/targets", request)
+    }
+
+    /// `PATCH /v1/targets/{name}`: any host, listen addresses.
+    pub fn update_target(&self, name: &str, request: &UpdateTargetRequest) -> Reply<TargetView> {
+        self.send(Method::PATCH, &format!("/v1/targets/{}", segment(name)), request)
+    }
+
+    /// `DELETE /v1/targets/{name}`; `force` detaches its volumes and disconnects its hosts.
+    pub fn delete_target(&self, name: &str, force: bool) -> Reply<()> {
+        self.delete(&format!("/v1/targets/{}?force={force}", segment(name)))
+    }
+
+    /// `POST /v1/targets/{name}/volumes`
+    pub fn attach_volume(&self, target: &str, request: &AttachVolumeRequest) -> Reply<TargetView> {
+        self.send(Method::POST, &format!("/v1/targets/{}/volumes", segment(target)), request)
+    }
+
+    /// `DELETE /v1/targets/{name}/volumes/{volume}`
+    pub fn detach_volume(&self, target: &str, volume: &str) -> Reply<()> {
+        self.delete(&format!("/v1/targets/{}/volumes/{}", segment(target), segment(volume)))
+    }
+
+    /// `POST /v1/targets/{name}/hosts`
+    pub fn allow_host(&self, target: &str, host: &str) -> Reply<TargetView> {
+        let request = AllowHostRequest { host: host.into() };
+        self.send(Method::POST, &format!("/v1/targets/{}/hosts", segment(target)), &request)
+    }
+
+    /// `DELETE /v1/targets/{name}/hosts/{host}`
+    pub fn deny_host(&self, target: &str, host: &str) -> Reply<()> {
+        self.delete(&format!("/v1/targets/{}/hosts/{}", segment(target), segment(host)))
+    }
+
+    /// `PATCH /v1/targets/{name}` with only `any_host`.
+    pub fn set_any_host(&self, target: &str, any_host: bool) -> Reply<TargetView> {
+        self.update_target(target, &UpdateTargetRequest { any_host: Some(any_host), listen: None })
+    }
+
+    /// `PUT /v1/targets/{name}/ana/{group}`
+    pub fn set_ana_state(&self, target: &str, group: &str, state: AnaState) -> Reply<TargetView> {
+        let path = format!("/v1/targets/{}/ana/{}", segment(target), segment(group));
+        self.send(Method::PUT, &path, &AnaStateRequest { state })
+    }
+
+    /// `GET /v1/hosts`
+    pub fn hosts(&self) -> Reply<HostList> {
+        self.get("/v1/hosts")
+    }
+
+    /// `GET /v1/hosts/{name}`
+    pub fn host(&self, name: &str) -> Reply<HostView> {
+        self.get(&format!("/v1/hosts/{}", segment(name)))
+    }
+
+    /// `POST /v1/hosts`
+    pub fn create_host(&self, request: &CreateHostRequest) -> Reply<HostView> {
+        self.send(Method::POST, "/v1/hosts", request)
+    }
+
+    /// `PATCH /v1/hosts/{name}`
+    pub fn update_host(&self, name: &str, request: &UpdateHostRequest) -> Reply<HostView> {
+        self.send(Method::PATCH, &format!("/v1/hosts/{}", segment(name)), request)
+    }
+
+    /// `PUT /v1/hosts/{name}/chap`
+    pub fn set_chap(&self, name: &str, request: &ChapRequest) -> Reply<HostView> {
+        self.send(Method::PUT, &format!("/v1/hosts/{}/chap", segment(name)), request)
+    }
+
+    /// `DELETE /v1/hosts/{name}/chap`
+    pub fn clear_chap(&self, name: &str) -> Reply<()> {
+        self.delete(&format!("/v1/hosts/{}/chap", segment(name)))
+    }
+
+    /// `DELETE /v1/hosts/{name}`
+    pub fn delete_host(&self, name: &str) -> Reply<()> {
+        self.delete(&format!("/v1/hosts/{}", segment(name)))
+    }
+
+    /// `GET /v1/tokens`
+    pub fn tokens(&self) -> Reply<TokenList> {
+        self.get("/v1/tokens")
+    }
+
+    /// `POST /v1/tokens`
+    pub fn create_token(&self, request: &CreateTokenRequest) -> Reply<CreatedTokenView> {
+        self.send(Method::POST, "/v1/tokens", request)
+    }
+
+    /// `DELETE /v1/tokens/{name}`: returns the revoked token.
+    pub fn revoke_token(&self, name: &str) -> Reply<TokenView> {
+        let path = format!("/v1/tokens/{}", segment(name));
+        self.parse(&path, &self.request(Method::DELETE, &path, Vec::new())?)
+    }
+}

@@ -1,0 +1,38 @@
+//! The TLS settings of the API.
+
+use std::sync::Arc;
+
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
+
+/// The start of the name of every cluster's CA.
+const CA_NAME_PREFIX: &[u8] = b"Ashlar cluster ";
+
+/// Returns the TLS primitives of the server and the client.
+#[allow(deprecated, reason = "the provider lacks post-quantum key exchange, as in the peer transport")]
+pub fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
+    rustls::crypto::ring::default_provider().into()
+}
+
+/// Returns the settings of a client that trusts `roots`, in DER encoding.
+///
+/// A client that trusts only CAs of clusters offers only Ed25519 signatures. A node then presents its certificate
+/// from the cluster's CA, even if it has an operator's certificate for the same name.
+pub fn client_config(roots: &[&[u8]]) -> TlsConfig {
+    let mut provider = Arc::unwrap_or_clone(crypto_provider());
+    let schemes = provider.signature_verification_algorithms.mapping;
+    if roots.iter().all(|der| names_cluster_ca(der))
+        && let Some(ed25519) = schemes.iter().find(|(scheme, _)| *scheme == rustls::SignatureScheme::ED25519)
+    {
+        provider.signature_verification_algorithms.mapping = std::slice::from_ref(ed25519);
+    }
+    let roots: Vec<_> = roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
+    TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(provider.into())
+        .root_certs(RootCerts::new_with_certs(&roots))
+        .build()
+}
+
+/// Returns true if the certificate names the CA of some cluster. Verifies nothing.
+fn names_cluster_ca(der: &[u8]) -> bool {
+    der.windows(CA_NAME_PREFIX.len()).any(|bytes| bytes == CA_NAME_PREFIX)
+}
