@@ -29,6 +29,7 @@ pub mod spawn;
 pub mod stripes;
 pub mod sync;
 pub mod time_slice;
+pub mod timeout;
 pub mod units;
 pub mod volume;
 pub mod vote;

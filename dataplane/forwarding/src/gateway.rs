@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ashlar_env::reservation::NexusAction;
 use ashlar_env::sync::PooledDetacher;
+use ashlar_env::timeout::before;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Env, Instant, Volume, VolumeError};
 use ashlar_peer::{CallError, Cause, Client, Outgoing, ReplySpace, ServiceId};
@@ -20,7 +21,7 @@ use crate::limits::{Limits, OPERATION_BYTES_MIN, Occupied, Window};
 use crate::order::updated_range;
 use crate::route::{Link, Route, Way};
 use crate::wire::{ITEMS_MAX, LIST_REPLY_BYTES_MAX, Reply, Request, Target, decode, encode};
-use crate::{BASE_READS, BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, before};
+use crate::{BASE_READS, BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS};
 
 /// How long an operation keeps trying after its first failure. Several times the duration of a takeover.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -25,7 +25,6 @@ use std::time::Duration;
 
 use ashlar_env::reservation::Notice;
 use ashlar_env::units::VolumeId;
-use ashlar_env::{Clock, Instant};
 use ashlar_peer::{Encryption, NodeId, Service, ServiceId};
 
 pub use gateway::Forwarded;
@@ -80,13 +79,4 @@ pub trait Hosts: 'static {
 
     /// Reports that a host of another node has reset the logical unit of a volume. Only SCSI hosts need that.
     fn notify_reset(&self, _volume: VolumeId) {}
-}
-
-/// Returns the output of `future`, or `None` at `deadline`.
-async fn before<T>(clock: &impl Clock, deadline: Instant, future: impl Future<Output = T>) -> Option<T> {
-    let expired = async {
-        clock.sleep_until(deadline).await;
-        None
-    };
-    futures_lite::future::or(async { Some(future.await) }, expired).await
 }

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use ashlar_env::reservation::{HostId, Notice, NoticeKind};
 use ashlar_env::sync::WaitList;
+use ashlar_env::timeout::before;
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Env, Instant};
 use ashlar_peer::{Client, NodeId, Outgoing, ReplySpace};
 
 use crate::wire::{Cursor, ITEMS_MAX, LIST_REPLY_BYTES_MAX, Reply, Request, decode, encode};
-use crate::{BootId, CONTROL, Hosts, Origin, before};
+use crate::{BootId, CONTROL, Hosts, Origin};
 
 /// The maximum number of notices that an owner retains.
 const RETAINED_MAX: usize = 1 << 16;

@@ -9,6 +9,7 @@ use std::task::{Context, Waker};
 
 use ashlar_env::reservation::NexusAction;
 use ashlar_env::sync::{PooledDetacher, WaitList};
+use ashlar_env::timeout::before;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, Rank, VolumeInfo};
 use ashlar_env::{Env, Volume, VolumeError};
@@ -20,7 +21,7 @@ use crate::limits::{Limits, OPERATION_BYTES_MIN};
 use crate::notices::{NoticeBatch, NoticeLog, deliver, reset_notice};
 use crate::order::{Order, Place};
 use crate::wire::{Reply, Request, Target, decode, encode};
-use crate::{BASE_READS, BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, Origin, before};
+use crate::{BASE_READS, BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, Origin};
 
 /// Maximum number of nodes whose operations on one volume are counted separately. Further ones count as local.
 const COUNTED_GATEWAYS_MAX: usize = 16;
