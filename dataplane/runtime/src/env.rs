@@ -1,17 +1,21 @@
 //! The environment of one reactor, as the traits of `ashlar-env`.
 
 use std::future::Future;
-use std::pin::Pin;
+use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::Context;
 use std::time::SystemTime;
 
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::{BufPool, Clock, Env, Instant, ReactorId, Rng, Spawn};
 
+use crate::disk::Device;
+use crate::disk::open::OpenDevice;
+use crate::disk::queues::{DiskQueues, RingConfig};
 use crate::reactor::Reactor;
 use crate::reactor::task;
+use crate::reactor::timers::sleep_until;
 use crate::stats::ReactorStats;
 
 /// The environment handed to a reactor's tasks. Cloning increments a reference count.
@@ -23,6 +27,7 @@ pub struct ReactorEnv {
 struct Inner {
     id: ReactorId,
     reactor: Rc<Reactor>,
+    disks: DiskQueues,
     buffers: BufPool,
     /// Supplies the memory of the node's internal pools.
     internal_buffers: BufPool,
@@ -33,11 +38,13 @@ impl ReactorEnv {
     pub(crate) fn new(
         id: ReactorId,
         reactor: Rc<Reactor>,
+        ring_config: RingConfig,
         buffers: BufPool,
         internal_buffers: BufPool,
         socket_buffer_bytes: Option<u32>,
     ) -> Self {
-        Self { inner: Rc::new(Inner { id, reactor, buffers, internal_buffers, socket_buffer_bytes }) }
+        let disks = DiskQueues::new(Rc::clone(&reactor), ring_config);
+        Self { inner: Rc::new(Inner { id, reactor, disks, buffers, internal_buffers, socket_buffer_bytes }) }
     }
 
     pub(crate) fn socket_buffer_bytes(&self) -> Option<u32> {
@@ -54,6 +61,10 @@ impl ReactorEnv {
     #[must_use]
     pub fn stats(&self) -> &Arc<ReactorStats> {
         &self.inner.reactor.stats
+    }
+
+    pub(crate) fn disks(&self) -> &DiskQueues {
+        &self.inner.disks
     }
 
     pub(crate) fn reactor(&self) -> &Rc<Reactor> {
@@ -107,42 +118,21 @@ impl Clock for ReactorEnv {
     }
 }
 
-/// Sleeps until `deadline_ns` on the monotonic clock.
-pub(crate) fn sleep_until(
-    reactor: &Rc<Reactor>,
-    deadline_ns: u64,
-) -> impl Future<Output = ()> + Unpin + use<> {
-    Sleep { reactor: Rc::clone(reactor), deadline_ns, timer_id: None }
-}
-
-struct Sleep {
-    reactor: Rc<Reactor>,
-    deadline_ns: u64,
-    /// The timer's id, once it is registered.
-    timer_id: Option<u64>,
-}
-
-impl Future for Sleep {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let deadline = self.deadline_ns;
-        if self.reactor.now_ns() >= deadline {
-            return Poll::Ready(());
-        }
-        let updated =
-            self.timer_id.is_some_and(|timer_id| self.reactor.update_timer(deadline, timer_id, cx.waker()));
-        if !updated {
-            self.timer_id = Some(self.reactor.add_timer(deadline, cx.waker().clone()));
-        }
-        Poll::Pending
+impl OpenDevice {
+    /// Attaches the device to the reactor of `env`. A clone may be attached to another reactor; the callers
+    /// are then responsible for ordering their I/O.
+    ///
+    /// # Errors
+    /// The kernel refuses to create the reactor's ring, or another reactor owns the controller.
+    pub fn attach(self, env: &ReactorEnv) -> io::Result<Device> {
+        self.attach_as(env.disks(), true)
     }
-}
 
-impl Drop for Sleep {
-    fn drop(&mut self) {
-        if let Some(timer_id) = self.timer_id {
-            self.reactor.remove_timer(self.deadline_ns, timer_id);
-        }
+    /// Attaches the device to the reactor of `env` for reads, while another reactor owns it.
+    ///
+    /// # Errors
+    /// The kernel refuses to create the reactor's ring, or the controller has no free I/O queue.
+    pub fn attach_read_only(self, env: &ReactorEnv) -> io::Result<Device> {
+        self.attach_as(env.disks(), false)
     }
 }

@@ -16,18 +16,18 @@ use ashlar_env::{BufPool, ReactorId, Spawn};
 use glommio::{LocalExecutorBuilder, Placement};
 
 use crate::config::{BufferRegistration, RuntimeConfig, Spin};
+use crate::disk::queues::RingConfig;
 use crate::env::ReactorEnv;
+use crate::inbox::{Inbox, Job};
 use crate::memory::{BufferMemory, Slab};
 use crate::messaging::doorbell::Doorbell;
-use crate::messaging::inbox::{Inbox, Job};
 use crate::messaging::mesh::{self, Endpoints, MeshEnd};
 use crate::messaging::reply::{NoReply, Reply, ReplySender, reply, spawn_blocking};
-use crate::reactor::poller::Poller;
-use crate::reactor::{Reactor, RingConfig};
+use crate::poller::Poller;
+use crate::reactor::Reactor;
 use crate::stats::ReactorStats;
-use crate::sys::topology;
 use crate::uring::SlabRange;
-use crate::{memory, sys};
+use crate::{memory, sys, topology};
 
 /// The minimum size of glommio's own I/O memory, which Ashlar does not use.
 const GLOMMIO_MEMORY_BYTES: usize = 64 << 10;
@@ -376,8 +376,7 @@ fn run_reactor<M: Send + 'static>(init: ReactorInit<M>, started: &mpsc::Sender<R
     };
     let inbox = Arc::clone(&init.inbox);
     executor.run(async move {
-        let state = match Reactor::new(Arc::clone(&init.doorbell), Arc::clone(&init.stats), init.ring_config)
-        {
+        let state = match Reactor::new(Arc::clone(&init.doorbell), Arc::clone(&init.stats)) {
             Ok(state) => Rc::new(state),
             Err(source) => {
                 let _ = started.send(Err(StartError::Kernel { reactor, source }));
@@ -387,6 +386,7 @@ fn run_reactor<M: Send + 'static>(init: ReactorInit<M>, started: &mpsc::Sender<R
         let env = ReactorEnv::new(
             init.id,
             state,
+            init.ring_config,
             init.buffers,
             init.internal_buffers,
             init.config.socket_buffer_bytes,

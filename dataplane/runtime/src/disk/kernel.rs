@@ -17,13 +17,12 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::volume::EXTENTS_MAX;
 
 use super::blocking::BlockingThread;
+use super::op::{Kind, Op};
 use super::open::OpenDevice;
 use super::{check_range, identity};
 use crate::messaging::reply::spawn_blocking;
-use crate::reactor::Reactor;
 use crate::sys;
-use crate::uring::op::{Kind, Op, OpBuffer};
-use crate::uring::{InFlight, RingFuture};
+use crate::uring::{InFlight, OpBuffer, Ring, RingFuture};
 
 /// The bounce buffers per size class that a device may use for misaligned data.
 const BOUNCE: PoolPlan = PoolPlan { limits: [16, 8, 4, 4, 4] };
@@ -129,6 +128,25 @@ impl Shared {
     pub(crate) fn check_range(&self, start: u64, len: u64) -> Result<(), DiskError> {
         check_range(start, len, self.block_bytes, self.size_bytes.load(Ordering::Relaxed))
     }
+
+    /// Runs [`Disk::probe`].
+    pub(crate) fn start_probe(
+        self: &Arc<Self>,
+    ) -> impl Future<Output = Result<DiskProbe, DiskError>> + use<> {
+        let shared = Arc::clone(self);
+        // The kernel answers from memory for block devices and local file systems. A network file system may
+        // hang, so it gets its own thread: on the helper thread it would delay discards.
+        let is_local = shared.is_block || shared.is_memory || shared.reserves_on_write;
+        let probe = move || shared.probe().map_err(|error| disk_error(&shared, &error));
+        async move {
+            if is_local {
+                return probe();
+            }
+            spawn_blocking(probe)
+                .await
+                .unwrap_or_else(|_| Err(DiskError::Medium("cannot start a thread".into())))
+        }
+    }
 }
 
 #[cfg(test)]
@@ -169,6 +187,36 @@ impl Target {
         Rc::new(Self { shared, in_flight: InFlight::default(), helper: BlockingThread::default() })
     }
 
+    /// Runs [`Disk::resize`].
+    pub(crate) fn start_resize(
+        self: &Rc<Self>,
+        size_bytes: u64,
+    ) -> impl Future<Output = Result<(), DiskError>> + use<> {
+        let disk = Rc::clone(self);
+        async move {
+            disk.check_writable()?;
+            check_range(0, size_bytes, disk.block_bytes, u64::MAX)?;
+            let shared = Arc::clone(&disk.shared);
+            let done = disk.helper.run(move || {
+                let failed = |error: std::io::Error| disk_error(&shared, &error);
+                if shared.is_block {
+                    let device_bytes = super::block::size_bytes(&shared.file).map_err(failed)?;
+                    if size_bytes > device_bytes {
+                        return Err(DiskError::OutOfRange);
+                    }
+                } else {
+                    shared.file.set_len(size_bytes).map_err(failed)?;
+                    shared.file.sync_all().map_err(|error| {
+                        shared.latch(format!("flushing {} after a resize: {error}", shared.name))
+                    })?;
+                }
+                shared.size_bytes.store(size_bytes, Ordering::Relaxed);
+                Ok(())
+            });
+            done.await
+        }
+    }
+
     pub(crate) fn in_flight(&self) -> &InFlight {
         &self.in_flight
     }
@@ -185,14 +233,14 @@ impl Deref for Target {
 /// One reactor's handle to a file or block device.
 #[derive(Clone)]
 pub(crate) struct KernelDisk {
-    reactor: Rc<Reactor>,
+    ring: Rc<Ring<Op>>,
     shared: Rc<Target>,
     bounce: BufPool,
 }
 
 impl KernelDisk {
-    pub(crate) fn new(reactor: Rc<Reactor>, shared: Arc<Shared>) -> Self {
-        Self { reactor, shared: Target::new(shared), bounce: BufPool::on_heap(BOUNCE) }
+    pub(crate) fn new(ring: Rc<Ring<Op>>, shared: Arc<Shared>) -> Self {
+        Self { ring, shared: Target::new(shared), bounce: BufPool::on_heap(BOUNCE) }
     }
 
     pub(crate) fn share(&self) -> OpenDevice {
@@ -200,7 +248,7 @@ impl KernelDisk {
     }
 
     fn run(&self, kind: Kind, start: u64, buffer: OpBuffer) -> RingFuture<Op> {
-        RingFuture::new(Rc::clone(&self.reactor), Op::new(Rc::clone(&self.shared), kind, start, buffer))
+        RingFuture::new(Rc::clone(&self.ring), Op::new(Rc::clone(&self.shared), kind, start, buffer))
     }
 
     /// Writes synchronously to a memory-backed file. On false, the caller retries through the ring, which
@@ -444,22 +492,6 @@ impl Disk for KernelDisk {
         }
     }
 
-    fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
-        let shared = Arc::clone(&self.shared.shared);
-        // The kernel answers from memory for block devices and local file systems. A network file system may
-        // hang, so it gets its own thread: on the helper thread it would delay discards.
-        let is_local = shared.is_block || shared.is_memory || shared.reserves_on_write;
-        let probe = move || shared.probe().map_err(|error| disk_error(&shared, &error));
-        async move {
-            if is_local {
-                return probe();
-            }
-            spawn_blocking(probe)
-                .await
-                .unwrap_or_else(|_| Err(DiskError::Medium("cannot start a thread".into())))
-        }
-    }
-
     fn allocation(
         &self,
         range: ByteRange,
@@ -479,29 +511,11 @@ impl Disk for KernelDisk {
         }
     }
 
+    fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
+        self.shared.shared.start_probe()
+    }
+
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        let disk = self.clone();
-        async move {
-            disk.shared.check_writable()?;
-            check_range(0, size_bytes, disk.shared.block_bytes, u64::MAX)?;
-            let shared = Arc::clone(&disk.shared.shared);
-            let done = disk.shared.helper.run(move || {
-                let failed = |error: std::io::Error| disk_error(&shared, &error);
-                if shared.is_block {
-                    let device_bytes = super::block::size_bytes(&shared.file).map_err(failed)?;
-                    if size_bytes > device_bytes {
-                        return Err(DiskError::OutOfRange);
-                    }
-                } else {
-                    shared.file.set_len(size_bytes).map_err(failed)?;
-                    shared.file.sync_all().map_err(|error| {
-                        shared.latch(format!("flushing {} after a resize: {error}", shared.name))
-                    })?;
-                }
-                shared.size_bytes.store(size_bytes, Ordering::Relaxed);
-                Ok(())
-            });
-            done.await
-        }
+        self.shared.start_resize(size_bytes)
     }
 }

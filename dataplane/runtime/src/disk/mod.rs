@@ -9,10 +9,12 @@ mod identity;
 pub(crate) mod kernel;
 pub(crate) mod memory;
 pub(crate) mod nvme;
+pub(crate) mod op;
 pub(crate) mod open;
 pub(crate) mod overlaid;
 pub(crate) mod passthrough;
 pub(crate) mod probe;
+pub(crate) mod queues;
 
 use std::future::Future;
 use std::pin::Pin;

@@ -29,7 +29,7 @@ use super::bounce::Bounce;
 use super::open::OpenDevice;
 use super::{check_range, identity, make_durable};
 use crate::memory::BufferMemory;
-use crate::uring::op::OpBuffer;
+use crate::uring::OpBuffer;
 use crate::vfio::controller::{Controller, Core};
 use crate::vfio::namespaces::Latch;
 

@@ -15,8 +15,8 @@ use super::kernel::{KernelDisk, Shared};
 use super::nvme::{NvmeDevice, OpenNamespace};
 use super::passthrough::{self, OpenGeneric, PassthroughDisk, Unsuitable};
 use super::probe::DiskNames;
+use super::queues::DiskQueues;
 use super::{Device, block};
-use crate::env::ReactorEnv;
 use crate::sys;
 use crate::vfio::controller::Controller;
 use crate::vfio::{PciPath, VfioError};
@@ -293,42 +293,19 @@ impl OpenDevice {
         }
     }
 
-    /// Attaches the device to the reactor of `env`. A clone may be attached to another reactor; the callers
-    /// are then responsible for ordering their I/O.
-    ///
-    /// # Errors
-    /// The kernel refuses to create the reactor's ring, or another reactor owns the controller.
-    pub fn attach(self, env: &ReactorEnv) -> io::Result<Device> {
-        self.attach_as(env, true)
-    }
-
-    /// Attaches the device to the reactor of `env` for reads, while another reactor owns it.
-    ///
-    /// # Errors
-    /// The kernel refuses to create the reactor's ring, or the controller has no free I/O queue.
-    pub fn attach_read_only(mut self, env: &ReactorEnv) -> io::Result<Device> {
-        if let Opened::Namespace(namespace) = self.opened {
-            self.opened = Opened::Namespace(namespace.into_read_only());
-        }
-        self.attach_as(env, false)
-    }
-
     /// Attaches the device. For a VFIO namespace, `is_owner` makes this reactor the controller's owner.
-    fn attach_as(self, env: &ReactorEnv, is_owner: bool) -> io::Result<Device> {
-        let reactor = env.reactor();
+    pub(crate) fn attach_as(self, queues: &DiskQueues, is_owner: bool) -> io::Result<Device> {
         match self.opened {
-            Opened::Kernel(shared) => {
-                reactor.attach_ring()?;
-                Ok(Device::kernel(KernelDisk::new(Rc::clone(reactor), shared)))
-            }
+            Opened::Kernel(shared) => Ok(Device::kernel(KernelDisk::new(queues.ring()?, shared))),
             Opened::Generic(generic) => {
-                reactor.attach_passthrough_ring()?;
-                Ok(Device::passthrough(PassthroughDisk::new(Rc::clone(reactor), generic)))
+                let (reactor, ring) = (Rc::clone(queues.reactor()), queues.passthrough_ring()?);
+                Ok(Device::passthrough(PassthroughDisk::new(reactor, ring, generic)))
             }
             Opened::Namespace(namespace) => {
+                let namespace = if is_owner { namespace } else { namespace.into_read_only() };
                 let controller = namespace.controller();
                 let take = if is_owner { NvmeDevice::new } else { NvmeDevice::reader };
-                let device = reactor.attach_device(
+                let device = queues.attach_device(
                     |device| device.is(controller),
                     |slabs| take(Arc::clone(controller), slabs),
                 )?;

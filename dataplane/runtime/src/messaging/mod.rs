@@ -1,6 +1,5 @@
-//! Communication between threads: links between reactors, requests from other threads, and their replies.
+//! Communication between threads: wakeups, links between reactors, and replies to requests.
 
 pub(crate) mod doorbell;
-pub(crate) mod inbox;
 pub(crate) mod mesh;
 pub(crate) mod reply;

@@ -3,7 +3,6 @@
 //! Each socket is registered once, edge-triggered, for both directions. A short read has drained the socket,
 //! so the reactor waits for the next edge without reading again (`EAGAIN` costs as much as a read).
 
-pub(crate) mod readiness;
 mod socket;
 
 use std::cell::Cell;
@@ -20,8 +19,8 @@ use ashlar_env::{Listener, Net, Stream};
 use socket2::Socket;
 
 use crate::env::ReactorEnv;
-use crate::net::readiness::Readiness;
 use crate::reactor::Reactor;
+use crate::reactor::readiness::Readiness;
 
 /// Calls of `accept` after which a listener yields, so that a flood of connections does not stall I/O.
 const ACCEPT_BATCH: u32 = 32;

@@ -1,25 +1,22 @@
-//! A reactor's event sources: its epoll set, timers and rings. One instance is shared by all its tasks.
+//! A reactor's event sources: its epoll set and timers. One instance is shared by all its tasks.
 
-pub(crate) mod poller;
 mod random;
+pub(crate) mod readiness;
 pub(crate) mod task;
-mod timers;
+pub(crate) mod timers;
 mod yield_queue;
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Waker;
 
+use readiness::{Readiness, Registry};
 use rustix::event::epoll::{Event, EventFlags};
 
-use crate::disk::nvme::NvmeDevice;
-use crate::disk::passthrough::Command;
-use crate::memory::BufferMemory;
 use crate::messaging::doorbell::Doorbell;
-use crate::net::readiness::{Readiness, Registry};
 use crate::reactor::random::Random;
 use crate::reactor::task::{RemoteWakeups, Tasks};
 use crate::reactor::timers::Timers;
@@ -27,8 +24,6 @@ use crate::reactor::yield_queue::YieldQueue;
 use crate::stats::ReactorStats;
 use crate::sys;
 use crate::sys::epoll::{self, Epoll};
-use crate::uring::op::Op;
-use crate::uring::{Ring, RingOp, SlabRange};
 
 /// The epoll token of the reactor's internal descriptors. Socket tokens are smaller.
 const INTERNAL_TOKEN: u64 = u64::MAX;
@@ -38,19 +33,6 @@ const EVENTS_PER_POLL: usize = 256;
 
 /// The epoll events of an eventfd. Edge-triggered, so it need not be read: every write is a new edge.
 const EVENTFD_EVENTS: EventFlags = EventFlags::IN.union(EventFlags::ET);
-
-/// The configuration of a reactor's rings.
-#[derive(Clone, Debug)]
-pub(crate) struct RingConfig {
-    /// Maximum number of operations in flight.
-    pub(crate) depth: u32,
-    /// Maximum number of io_uring worker threads.
-    pub(crate) workers_max: Option<u32>,
-    /// The slabs to register, in index order; empty to register none.
-    pub(crate) slabs: Arc<[SlabRange]>,
-    /// The memory to map for DMA.
-    pub(crate) memory: Arc<BufferMemory>,
-}
 
 /// The event sources and task state of one reactor.
 pub(crate) struct Reactor {
@@ -62,13 +44,6 @@ pub(crate) struct Reactor {
     next_timer_ns: Cell<u64>,
     now_ns: Cell<u64>,
     random: RefCell<Random>,
-    /// Created for the first file or block device.
-    ring: OnceCell<Ring<Op>>,
-    /// Created for the first passthrough namespace.
-    passthrough_ring: OnceCell<Ring<Command>>,
-    ring_config: RingConfig,
-    /// The controllers driven by this reactor. A controller with no other reference is closed.
-    devices: RefCell<Vec<Rc<NvmeDevice>>>,
     pub(crate) tasks: Tasks,
     pub(crate) yield_queue: YieldQueue,
     pub(crate) remote_wakeups: Arc<RemoteWakeups>,
@@ -77,11 +52,7 @@ pub(crate) struct Reactor {
 }
 
 impl Reactor {
-    pub(crate) fn new(
-        doorbell: Arc<Doorbell>,
-        stats: Arc<ReactorStats>,
-        ring_config: RingConfig,
-    ) -> io::Result<Self> {
+    pub(crate) fn new(doorbell: Arc<Doorbell>, stats: Arc<ReactorStats>) -> io::Result<Self> {
         let epoll = Epoll::new()?;
         epoll.add(doorbell.event(), EVENTFD_EVENTS, INTERNAL_TOKEN)?;
         Ok(Self {
@@ -92,10 +63,6 @@ impl Reactor {
             next_timer_ns: Cell::new(u64::MAX),
             now_ns: Cell::new(sys::monotonic_ns()),
             random: RefCell::new(Random::new()),
-            ring: OnceCell::new(),
-            passthrough_ring: OnceCell::new(),
-            ring_config,
-            devices: RefCell::default(),
             tasks: Tasks::default(),
             yield_queue: YieldQueue::default(),
             remote_wakeups: Arc::new(RemoteWakeups::new(Arc::clone(&doorbell))),
@@ -118,6 +85,11 @@ impl Reactor {
 
     pub(crate) fn random_u64(&self) -> u64 {
         self.random.borrow_mut().next_u64()
+    }
+
+    /// Makes each signal of the eventfd `event` end a sleep.
+    pub(crate) fn wake_on(&self, event: impl AsFd) -> io::Result<()> {
+        self.epoll.add(event, EVENTFD_EVENTS, INTERNAL_TOKEN)
     }
 
     // --- Sockets ---
@@ -152,12 +124,12 @@ impl Reactor {
         self.dispatch(&events, count)
     }
 
-    /// Sleeps in the kernel until a socket, ring or doorbell event arrives or a deadline passes.
+    /// Sleeps in the kernel until a socket, ring or doorbell event arrives or a timer or `deadline_ns` is due.
     ///
     /// The reactor must have no runnable task, must have announced its sleep, and must have found all queues
     /// empty since then.
-    pub(crate) fn sleep(&self) {
-        let next = self.next_timer_ns.get().min(self.next_device_ns());
+    pub(crate) fn sleep(&self, deadline_ns: u64) {
+        let next = self.next_timer_ns.get().min(deadline_ns);
         let timeout = if next == u64::MAX { None } else { Some(next.saturating_sub(sys::monotonic_ns())) };
         self.stats.parks.add(1);
         let mut events = self.events.borrow_mut();
@@ -226,134 +198,16 @@ impl Reactor {
         self.next_timer_ns.set(self.timers.borrow().next_ns().unwrap_or(u64::MAX));
         did_work
     }
-
-    // --- Disks ---
-
-    /// Creates the ring for files and block devices, unless it exists.
-    pub(crate) fn attach_ring(&self) -> io::Result<()> {
-        self.ensure_ring(&self.ring)
-    }
-
-    /// Creates the ring for NVMe passthrough commands, unless it exists.
-    pub(crate) fn attach_passthrough_ring(&self) -> io::Result<()> {
-        self.ensure_ring(&self.passthrough_ring)
-    }
-
-    fn ensure_ring<W: RingOp>(&self, cell: &OnceCell<Ring<W>>) -> io::Result<()> {
-        if cell.get().is_some() {
-            return Ok(());
-        }
-        let ring = Ring::new(self.ring_config.depth, &self.ring_config.slabs, Arc::clone(&self.stats))?;
-        ring.set_worker_limit(self.ring_config.workers_max);
-        self.epoll.add(ring.event(), EVENTFD_EVENTS, INTERNAL_TOKEN)?;
-        assert!(cell.set(ring).is_ok(), "the ring is created only once");
-        Ok(())
-    }
-
-    /// Returns the ring for files and block devices. Panics if none was attached.
-    pub(crate) fn attached_ring(&self) -> &Ring<Op> {
-        self.ring.get().expect("attaching a disk creates the ring")
-    }
-
-    /// Returns the ring for NVMe passthrough commands. Panics if none was attached.
-    pub(crate) fn passthrough_ring(&self) -> &Ring<Command> {
-        self.passthrough_ring.get().expect("attaching a disk creates the ring")
-    }
-
-    /// Submits queued operations and reaps completions. Returns true if there were any.
-    #[inline]
-    pub(crate) fn poll_rings(&self) -> bool {
-        self.ring.get().is_some_and(Ring::poll) | self.passthrough_ring.get().is_some_and(Ring::poll)
-    }
-
-    /// Operations queued or in the kernel.
-    pub(crate) fn ring_ops_in_flight(&self) -> u32 {
-        self.ring.get().map_or(0, Ring::running) + self.passthrough_ring.get().map_or(0, Ring::running)
-    }
-
-    /// Returns true if a kernel worker thread is running an operation for this reactor.
-    pub(crate) fn has_worker_ops(&self) -> bool {
-        self.ring.get().is_some_and(Ring::has_worker_ops)
-    }
-
-    /// Enables completion events. Returns false if work is already pending.
-    pub(crate) fn prepare_rings_for_sleep(&self) -> bool {
-        let ready = self.ring.get().is_none_or(Ring::prepare_sleep)
-            && self.passthrough_ring.get().is_none_or(Ring::prepare_sleep);
-        if !ready {
-            self.wake_rings();
-        }
-        ready
-    }
-
-    /// Disables completion events.
-    pub(crate) fn wake_rings(&self) {
-        if let Some(ring) = self.ring.get() {
-            ring.cancel_sleep();
-        }
-        if let Some(ring) = self.passthrough_ring.get() {
-            ring.cancel_sleep();
-        }
-    }
-
-    // --- Controllers ---
-
-    /// Returns this reactor's controller that matches `matches`, or creates one with `make`.
-    pub(crate) fn attach_device(
-        &self,
-        matches: impl Fn(&NvmeDevice) -> bool,
-        make: impl FnOnce(&BufferMemory) -> io::Result<NvmeDevice>,
-    ) -> io::Result<Rc<NvmeDevice>> {
-        let mut devices = self.devices.borrow_mut();
-        if let Some(existing) = devices.iter().find(|device| matches(device)) {
-            return Ok(Rc::clone(existing));
-        }
-        let device = Rc::new(make(&self.ring_config.memory)?);
-        device.with_event(|event| self.epoll.add(event, EVENTFD_EVENTS, INTERNAL_TOKEN))?;
-        devices.push(Rc::clone(&device));
-        Ok(device)
-    }
-
-    /// Polls all controllers. Returns true if there was any work.
-    #[inline]
-    pub(crate) fn poll_devices(&self) -> bool {
-        let (mut did_work, mut is_closed) = (false, false);
-        for device in self.devices.borrow().iter() {
-            did_work |= device.poll(self.now_ns.get());
-            is_closed |= Rc::strong_count(device) == 1 && device.close(self.now_ns.get());
-        }
-        if is_closed {
-            let is_open =
-                |device: &Rc<NvmeDevice>| Rc::strong_count(device) > 1 || !device.close(self.now_ns.get());
-            self.devices.borrow_mut().retain(is_open);
-        }
-        did_work
-    }
-
-    /// Closes all controllers and blocks until they have stopped. Called when the reactor exits.
-    pub(crate) fn close_devices(&self) {
-        drop(self.devices.take());
-    }
-
-    /// Returns the earliest time at which a controller must be polled even without an interrupt.
-    fn next_device_ns(&self) -> u64 {
-        let now = self.now_ns.get();
-        let devices = self.devices.borrow();
-        devices.iter().map(|device| device.next_ns(now)).min().unwrap_or(u64::MAX)
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::fd::AsFd;
-
     use super::*;
 
     #[test]
     fn a_consumed_internal_event_counts_as_work() {
         let (doorbell, stats) = (Arc::new(Doorbell::new().unwrap()), Arc::default());
-        let plan = RingConfig { depth: 1, workers_max: None, slabs: Arc::new([]), memory: Arc::default() };
-        let reactor = Reactor::new(doorbell, stats, plan).unwrap();
+        let reactor = Reactor::new(doorbell, stats).unwrap();
         assert!(!reactor.poll_sockets());
         // A controller completes a command just after it was polled.
         let interrupt = sys::eventfd().unwrap();

@@ -1,7 +1,12 @@
 //! Deadlines of a reactor's tasks.
 
 use std::collections::BTreeMap;
-use std::task::Waker;
+use std::future::Future;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use super::Reactor;
 
 /// The deadlines that tasks wait for, soonest first.
 #[derive(Debug, Default)]
@@ -38,6 +43,46 @@ impl Timers {
     pub(crate) fn pop_due(&mut self, now_ns: u64) -> Option<Waker> {
         let entry = self.waiting.first_entry()?;
         if entry.key().0 > now_ns { None } else { Some(entry.remove()) }
+    }
+}
+
+/// Sleeps until `deadline_ns` on the monotonic clock.
+pub(crate) fn sleep_until(
+    reactor: &Rc<Reactor>,
+    deadline_ns: u64,
+) -> impl Future<Output = ()> + Unpin + use<> {
+    Sleep { reactor: Rc::clone(reactor), deadline_ns, timer_id: None }
+}
+
+struct Sleep {
+    reactor: Rc<Reactor>,
+    deadline_ns: u64,
+    /// The timer's id, once it is registered.
+    timer_id: Option<u64>,
+}
+
+impl Future for Sleep {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let deadline = self.deadline_ns;
+        if self.reactor.now_ns() >= deadline {
+            return Poll::Ready(());
+        }
+        let updated =
+            self.timer_id.is_some_and(|timer_id| self.reactor.update_timer(deadline, timer_id, cx.waker()));
+        if !updated {
+            self.timer_id = Some(self.reactor.add_timer(deadline, cx.waker().clone()));
+        }
+        Poll::Pending
+    }
+}
+
+impl Drop for Sleep {
+    fn drop(&mut self) {
+        if let Some(timer_id) = self.timer_id {
+            self.reactor.remove_timer(self.deadline_ns, timer_id);
+        }
     }
 }
 

@@ -5,7 +5,6 @@
 pub(crate) mod epoll;
 pub(crate) mod fs;
 pub(crate) mod resources;
-pub(crate) mod topology;
 
 use std::io;
 use std::num::NonZeroU64;

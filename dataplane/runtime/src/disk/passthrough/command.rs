@@ -8,9 +8,7 @@ use ashlar_nvme::{Operation, PASSTHROUGH_BLOCKS_MAX, PassthroughCommand, Status,
 use io_uring::{cqueue, squeue};
 
 use super::{Target, ioctl};
-use crate::reactor::Reactor;
-use crate::uring::op::{OpBuffer, Step};
-use crate::uring::{InFlight, Ring, RingOp};
+use crate::uring::{InFlight, OpBuffer, RingOp, Step};
 
 /// The backoff before each retry. The kernel retries its own commands immediately, but a controller may need
 /// time after a reset, and a hot-removal is detected only after some seconds.
@@ -230,10 +228,6 @@ impl RingOp for Command {
 
     fn into_buffer(self) -> OpBuffer {
         self.buffer
-    }
-
-    fn ring(reactor: &Reactor) -> &Ring<Self> {
-        reactor.passthrough_ring()
     }
 }
 

@@ -20,13 +20,12 @@ use ashlar_env::disk::{Disk, DiskError, DiskInfo, DiskProbe, Durability};
 use ashlar_env::units::ByteRange;
 use ashlar_nvme::{NamespaceInfo, Operation, PassthroughCommand, pieces};
 
-use super::kernel::{KernelDisk, Shared};
-use super::make_durable;
+use super::kernel::Shared;
 use super::open::OpenDevice;
-use crate::env;
+use super::{kernel, make_durable};
 use crate::reactor::Reactor;
-use crate::uring::op::OpBuffer;
-use crate::uring::{InFlight, RingFuture};
+use crate::reactor::timers::sleep_until;
+use crate::uring::{InFlight, OpBuffer, Ring, RingFuture};
 
 pub(crate) use command::Command;
 pub(super) use find::{Unsuitable, disk_of, find};
@@ -87,18 +86,19 @@ pub(crate) struct Target {
 #[derive(Clone)]
 pub(crate) struct PassthroughDisk {
     reactor: Rc<Reactor>,
+    ring: Rc<Ring<Command>>,
     target: Rc<Target>,
     /// Handles the operations that are not NVMe commands.
-    block: KernelDisk,
+    block: Rc<kernel::Target>,
 }
 
 impl PassthroughDisk {
-    pub(crate) fn new(reactor: Rc<Reactor>, open: OpenGeneric) -> Self {
-        let block = KernelDisk::new(Rc::clone(&reactor), Arc::clone(&open.block));
+    pub(crate) fn new(reactor: Rc<Reactor>, ring: Rc<Ring<Command>>, open: OpenGeneric) -> Self {
         Self {
+            block: kernel::Target::new(Arc::clone(&open.block)),
             reactor,
+            ring,
             target: Rc::new(Target { open, fixed: Cell::new(true), in_flight: InFlight::default() }),
-            block,
         }
     }
 
@@ -120,14 +120,14 @@ impl PassthroughDisk {
         let (mut buffer, mut attempt) = (buffer, 0);
         loop {
             let command = Command::new(Rc::clone(&self.target), operation, range, buffer, attempt);
-            let (returned, result) = RingFuture::new(Rc::clone(&self.reactor), command).await;
+            let (returned, result) = RingFuture::new(Rc::clone(&self.ring), command).await;
             match result {
                 Ok(()) => return (returned, Ok(())),
                 Err(command::Failure::Final(error)) => return (returned, Err(error)),
                 Err(command::Failure::Transient { wait_ns }) => {
                     buffer = returned;
                     attempt += 1;
-                    env::sleep_until(&self.reactor, crate::sys::monotonic_ns() + wait_ns).await;
+                    sleep_until(&self.reactor, crate::sys::monotonic_ns() + wait_ns).await;
                 }
             }
         }
@@ -252,10 +252,10 @@ impl Disk for PassthroughDisk {
     }
 
     fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
-        self.block.probe()
+        self.target.open.block.start_probe()
     }
 
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        self.block.resize(size_bytes)
+        self.block.start_resize(size_bytes)
     }
 }

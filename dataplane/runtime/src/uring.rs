@@ -6,8 +6,6 @@
 //! while it has fewer than are free, so disks that hang always leave some to the others. Tasks queue operations, and
 //! once per loop iteration a single system call submits them all and reaps completions.
 
-pub(crate) mod op;
-
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -19,12 +17,12 @@ use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 use std::task::{Context, Poll, Waker};
 
+use ashlar_env::buf::{Buf, BufMut};
+use ashlar_env::disk::DiskError;
 use io_uring::{IoUring, cqueue, squeue};
 
-use crate::reactor::Reactor;
 use crate::stats::ReactorStats;
 use crate::sys;
-use crate::uring::op::{OpBuffer, Step};
 
 /// `IORING_ENTER_GETEVENTS`: also run this thread's deferred completion work.
 const GET_EVENTS: u32 = 1;
@@ -63,9 +61,6 @@ pub(crate) trait RingOp: Sized + 'static {
 
     /// Returns the counter of the operation's disk.
     fn in_flight(&self) -> &InFlight;
-
-    /// Returns the reactor's ring for this type of operation. A matching disk must be attached.
-    fn ring(reactor: &Reactor) -> &Ring<Self>;
 }
 
 /// An operation's buffer and result.
@@ -434,7 +429,7 @@ fn register<S: squeue::EntryMarker, C: cqueue::EntryMarker>(
 /// The future of a ring operation; resolves to its buffer and result. Small, because it is moved with every
 /// enclosing future: the operation itself is stored in its slot from the start.
 pub(crate) struct RingFuture<W: RingOp> {
-    reactor: Rc<Reactor>,
+    ring: Rc<Ring<W>>,
     state: FutureState<W>,
 }
 
@@ -451,12 +446,12 @@ enum FutureState<W> {
 
 impl<W: RingOp> RingFuture<W> {
     /// Starts `op` immediately if a slot is free.
-    pub(crate) fn new(reactor: Rc<Reactor>, op: W) -> Self {
-        let state = match W::ring(&reactor).start(op) {
+    pub(crate) fn new(ring: Rc<Ring<W>>, op: W) -> Self {
+        let state = match ring.start(op) {
             Ok(slot) => FutureState::Running(slot),
             Err(op) => FutureState::Unstarted { op: Some(Box::new(op)), waiter: None },
         };
-        Self { reactor, state }
+        Self { ring, state }
     }
 }
 
@@ -468,7 +463,7 @@ impl<W: RingOp> Future for RingFuture<W> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
-        let ring = W::ring(&this.reactor);
+        let ring = &*this.ring;
         if let FutureState::Unstarted { op, waiter } = &mut this.state {
             let waiting = op.take().expect("an unstarted future holds its operation");
             if !ring.inner.borrow().admits(waiting.in_flight()) {
@@ -494,13 +489,39 @@ impl<W: RingOp> Future for RingFuture<W> {
 
 impl<W: RingOp> Drop for RingFuture<W> {
     fn drop(&mut self) {
-        let ring = W::ring(&self.reactor);
+        let ring = &*self.ring;
         match self.state {
             FutureState::Running(slot) => ring.abandon(slot),
             FutureState::Unstarted { waiter: Some(number), .. } => ring.stop_waiting(number),
             FutureState::Unstarted { .. } | FutureState::Finished => {}
         }
     }
+}
+
+/// The buffer an operation owns.
+#[derive(Debug)]
+pub(crate) enum OpBuffer {
+    None,
+    Read(BufMut),
+    Write(Buf),
+}
+
+impl OpBuffer {
+    /// Leaks the buffer's memory because the device may still access it at any time.
+    pub(crate) fn write_off(&self) {
+        match self {
+            Self::None => {}
+            Self::Read(buf) => buf.leak(),
+            Self::Write(buf) => buf.leak(),
+        }
+    }
+}
+
+/// The next step after a completion.
+pub(crate) enum Step<E = DiskError> {
+    /// Resubmit the remainder.
+    Resubmit,
+    Done(Result<(), E>),
 }
 
 #[cfg(test)]
@@ -513,7 +534,7 @@ mod tests {
 
     use super::*;
     use crate::disk::kernel::{Shared, Target};
-    use crate::uring::op::{Kind, Op};
+    use crate::disk::op::{Kind, Op};
 
     fn target(file: File) -> Rc<Target> {
         Target::new(Arc::new(Shared::for_test(file)))

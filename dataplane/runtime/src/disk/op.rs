@@ -6,32 +6,11 @@
 use std::os::fd::{AsRawFd, RawFd};
 use std::rc::Rc;
 
-use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::disk::{DiskError, Durability};
 use io_uring::{cqueue, opcode, squeue, types};
 
 use crate::disk::kernel::{Shared, Target};
-use crate::reactor::Reactor;
-use crate::uring::{InFlight, Ring, RingOp};
-
-/// The buffer an operation owns.
-#[derive(Debug)]
-pub(crate) enum OpBuffer {
-    None,
-    Read(BufMut),
-    Write(Buf),
-}
-
-impl OpBuffer {
-    /// Leaks the buffer's memory because the device may still access it at any time.
-    pub(crate) fn write_off(&self) {
-        match self {
-            Self::None => {}
-            Self::Read(buf) => buf.leak(),
-            Self::Write(buf) => buf.leak(),
-        }
-    }
-}
+use crate::uring::{InFlight, OpBuffer, RingOp, Step};
 
 /// The type of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,13 +34,6 @@ pub(crate) struct Op {
     /// Bytes transferred so far.
     done: usize,
     buffer: OpBuffer,
-}
-
-/// The next step after a completion.
-pub(crate) enum Step<E = DiskError> {
-    /// Resubmit the remainder.
-    Resubmit,
-    Done(Result<(), E>),
 }
 
 impl Op {
@@ -199,10 +171,6 @@ impl RingOp for Op {
 
     fn into_buffer(self) -> OpBuffer {
         self.buffer
-    }
-
-    fn ring(reactor: &Reactor) -> &Ring<Self> {
-        reactor.attached_ring()
     }
 }
 

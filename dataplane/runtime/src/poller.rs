@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 
 use crate::config::Spin;
 use crate::env::ReactorEnv;
-use crate::messaging::inbox::Inbox;
+use crate::inbox::Inbox;
 use crate::messaging::mesh::MeshEnd;
 
 /// Spin times below this are rounded down to 0.
@@ -98,8 +98,8 @@ impl<M: Send + 'static> Poller<M> {
         let polls = reactor.tasks.polls();
         let mut did_work = std::mem::replace(&mut self.seen_polls, polls) != polls;
         did_work |= reactor.fire_timers();
-        did_work |= reactor.poll_rings();
-        did_work |= reactor.poll_devices();
+        did_work |= self.env.disks().poll_rings();
+        did_work |= self.env.disks().poll_devices();
         did_work |= reactor.remote_wakeups.poll();
         did_work |= self.mesh.poll();
         did_work |= self.inbox.poll(&self.env, &self.mesh);
@@ -129,11 +129,11 @@ impl<M: Send + 'static> Poller<M> {
         let has_work = !reactor.remote_wakeups.is_empty()
             || self.mesh.has_work()
             || self.inbox.has_work()
-            || !reactor.prepare_rings_for_sleep();
+            || !self.env.disks().prepare_rings_for_sleep();
         if !has_work {
-            reactor.sleep();
+            reactor.sleep(self.env.disks().next_device_ns());
             self.slept = true;
-            reactor.wake_rings();
+            self.env.disks().wake_rings();
         }
         reactor.doorbell.cancel_sleep();
     }
@@ -146,7 +146,7 @@ impl<M: Send + 'static> Poller<M> {
             self.stopping_ns = Some(now_ns);
             reactor.tasks.cancel_all();
         }
-        let running = reactor.ring_ops_in_flight();
+        let running = self.env.disks().ring_ops_in_flight();
         if reactor.stats.tasks.get() == 0 && running == 0 {
             return true;
         }
@@ -166,7 +166,7 @@ impl<M: Send + 'static> Future for Poller<M> {
         let now = this.env.reactor().read_clock();
         let did_work = this.poll_sources();
         if this.inbox.stopped() && this.drain(now) {
-            this.env.reactor().close_devices();
+            this.env.disks().close_devices();
             return Poll::Ready(());
         }
         // Time asleep is idle time.
@@ -177,7 +177,7 @@ impl<M: Send + 'static> Future for Poller<M> {
             if std::mem::take(&mut this.slept) {
                 this.spin.slept(idle_ns);
             }
-        } else if this.spin.sleeps_after(idle_ns) || this.env.reactor().has_worker_ops() {
+        } else if this.spin.sleeps_after(idle_ns) || this.env.disks().has_worker_ops() {
             this.sleep();
         }
         cx.waker().wake_by_ref();
