@@ -17,15 +17,16 @@ use std::time::Duration;
 
 use ashlar_env::Instant;
 
-use crate::disk::{Allocator, Damage, DiskGeometry, DiskId, DiskImage, FileSystem};
+use crate::env::SimEnv;
+use crate::env::mesh::SimMesh;
 use crate::event::Kind;
 use crate::faults::{DiskFaults, Policy, Profile};
 use crate::marks::Marks;
-use crate::mesh::SimMesh;
-use crate::net::LinkFault;
-use crate::node::{NodeId, SimEnv};
 use crate::planted::Planted;
 use crate::rng::{Prng, Rate};
+use crate::world::disk::{Allocator, Damage, DiskGeometry, DiskId, DiskImage, FileSystem};
+use crate::world::net::LinkFault;
+use crate::world::node::{Crash, NodeId};
 use crate::world::{Due, TaskId, World};
 
 /// One simulation. Dropping it drops all of its tasks and events.
@@ -91,15 +92,6 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// The kind of a node crash.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Crash {
-    /// The process dies. Completed disk writes remain, and the kernel closes its sockets.
-    Process,
-    /// The power fails. Volatile caches are lost, and peers are not notified.
-    Power,
-}
-
 enum Step {
     Ran,
     Idle,
@@ -148,7 +140,7 @@ impl Sim {
                 return Err(self.failure(&check, message));
             }
             if goals && world.tasks.borrow().goals == 0 {
-                crate::net::close_orphans(world);
+                crate::world::net::close_orphans(world);
                 return Ok(self.report());
             }
             match catch_unwind(AssertUnwindSafe(|| step(world))) {
@@ -230,7 +222,7 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
 /// Polls one task or fires one event, advancing time first if no task is runnable.
 fn step(world: &Rc<World>) -> Step {
     take_woken(world);
-    crate::net::close_orphans(world);
+    crate::world::net::close_orphans(world);
     let mut tasks = world.tasks.borrow_mut();
     let next = tasks.due.first_key_value().map(|(&(at, ..), _)| at);
     if tasks.ready.is_empty() {
@@ -409,7 +401,7 @@ impl Control {
     /// Makes the operations of `disk` wait without an error, or lets them continue. The hang outlasts crashes.
     pub fn set_disk_hung(&self, disk: DiskId, is_hung: bool) {
         self.world.log(Kind::Fault, u64::from(disk.0), u64::from(is_hung), 3);
-        crate::disk::set_hung(&self.world, disk, is_hung);
+        crate::world::disk::set_hung(&self.world, disk, is_hung);
     }
 
     /// Repairs all media faults of `disk`: latent errors, bit rot, and lost and misdirected writes.
@@ -427,7 +419,7 @@ impl Control {
     /// now on. Opening the disk again reconnects it.
     pub fn unplug_disk(&self, disk: DiskId) {
         self.world.log(Kind::Fault, u64::from(disk.0), 0, 1);
-        crate::disk::unplug(&self.world, disk);
+        crate::world::disk::unplug(&self.world, disk);
     }
 
     /// Makes each sector in the `bytes` bytes from `start` unreadable until it is rewritten.
@@ -482,8 +474,8 @@ impl Control {
         let world = &self.world;
         let incarnation = world.nodes.borrow_mut().kill(node);
         world.log(Kind::Crash, u64::from(node.0), u64::from(incarnation), u64::from(how == Crash::Power));
-        crate::disk::crash(world, node, how);
-        crate::net::crash(world, node, how);
+        crate::world::disk::crash(world, node, how);
+        crate::world::net::crash(world, node, how);
         world.drop_tasks_of(node);
     }
 
@@ -580,7 +572,7 @@ impl Control {
 
     /// Resets every open connection of `node`.
     pub fn reset_connections(&self, node: NodeId) {
-        crate::net::reset_all(&self.world, node);
+        crate::world::net::reset_all(&self.world, node);
     }
 
     /// Returns the true virtual time.

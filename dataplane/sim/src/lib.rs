@@ -30,27 +30,29 @@
 
 pub mod check;
 pub mod conformance;
-mod disk;
+mod env;
 mod event;
 mod executor;
 pub mod faults;
 pub mod marks;
-mod mesh;
-mod net;
 pub mod no_alloc;
-mod node;
 pub mod planted;
 pub mod rng;
 pub mod scenario;
 mod world;
 
-pub use disk::{Allocator, Damage, DiskGeometry, DiskId, DiskImage, SimDisk};
+pub use env::SimEnv;
+pub use env::disk::SimDisk;
+pub use env::listen::{SimAccepted, SimListener};
+pub use env::mesh::SimMesh;
+pub use env::stream::SimStream;
 pub use event::{Event, EventLog, Kind};
-pub use executor::{Control, Crash, Failure, Report, Sim};
+pub use executor::{Control, Failure, Report, Sim};
 pub use faults::{DiskFaults, Profile};
 pub use marks::Marks;
-pub use mesh::SimMesh;
-pub use net::{LinkFault, SimAccepted, SimListener, SimStream};
-pub use node::{NodeId, SimEnv};
 pub use planted::Planted;
 pub use rng::{Prng, Rate, parse_seed};
+pub use world::disk::{Allocator, Damage, DiskGeometry, DiskId, DiskImage};
+pub use world::net::LinkFault;
+pub use world::node::Crash;
+pub use world::node::NodeId;

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use ashlar_env::Env;
 use ashlar_env::buf::{ALIGN_BYTES, BufPool, CLASS_BYTES, MAX_BYTES, PoolPlan};
+use ashlar_env::timeout::within;
 
-use super::{sleep, within};
+use super::sleep;
 
 /// Runs all buffer pool checks. No other task may use the reactor's buffers meanwhile.
 pub async fn all<E: Env>(env: E) {

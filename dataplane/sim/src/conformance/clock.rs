@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use ashlar_env::timeout::within;
 use ashlar_env::{Clock, Instant};
 
-use super::{join_all, sleep, within};
+use super::{join_all, sleep};
 
 /// Runs all clock checks.
 pub async fn all<C: Clock>(clock: C) {

@@ -6,10 +6,11 @@ use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_env::disk::{Disk, DiskError, Durability};
+use ashlar_env::timeout::within;
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, BufMut, Env};
 
-use super::{fill, first_difference, join_all, sleep, within};
+use super::{fill, first_difference, join_all, sleep};
 
 /// The smallest disk that the suite runs on, in bytes.
 pub const BYTES_MIN: u64 = 4 << 20;

@@ -4,9 +4,10 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use ashlar_env::spawn::yield_now;
+use ashlar_env::timeout::within;
 use ashlar_env::{Env, Mesh, ReactorId};
 
-use super::{Signal, join_all, within};
+use super::{Signal, join_all};
 
 /// Number of messages that each reactor sends to each reactor.
 pub const MESSAGES: u64 = 1000;

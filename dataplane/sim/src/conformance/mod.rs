@@ -52,19 +52,6 @@ pub async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F:
     .await
 }
 
-/// Returns the result of `future`, or `None` if it takes longer than `time`.
-pub async fn within<F: Future>(clock: &impl Clock, time: Duration, future: F) -> Option<F::Output> {
-    let mut future = Box::pin(future);
-    let mut timeout = clock.sleep_until(clock.now().plus(time));
-    poll_fn(move |cx| {
-        if let Poll::Ready(value) = future.as_mut().poll(cx) {
-            return Poll::Ready(Some(value));
-        }
-        Pin::new(&mut timeout).poll(cx).map(|()| None)
-    })
-    .await
-}
-
 /// Sends all of `bytes`.
 ///
 /// # Errors

@@ -7,9 +7,10 @@ use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_env::net::NetError;
+use ashlar_env::timeout::within;
 use ashlar_env::{Env, Listener, Stream};
 
-use super::{Signal, fill, first_difference, join_all, receive, send_all, sleep, within};
+use super::{Signal, fill, first_difference, join_all, receive, send_all, sleep};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
+use ashlar_env::timeout::within;
 
-use super::{Signal, within};
+use super::Signal;
 
 /// Runs all task spawning checks.
 pub async fn all<E: Env>(env: E) {

@@ -3,12 +3,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use ashlar_env::timeout::within;
 use ashlar_env::{Net, Rng};
 
 use super::wire::{Opcode, REPLY_BYTES, Request, parse_reply};
 use super::{Plan, Shared};
 use crate::check::volume::{Cause, WriteEnd};
-use crate::conformance::{receive, send_all, sleep, within};
+use crate::conformance::{receive, send_all, sleep};
 use crate::{SimEnv, SimStream};
 
 /// How long a host waits for a reply before it abandons the connection.

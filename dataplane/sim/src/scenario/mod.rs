@@ -15,9 +15,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::Clock;
+use ashlar_env::timeout::within;
 
 use crate::check::volume::VolumeChecker;
-use crate::conformance::{sleep, within};
+use crate::conformance::sleep;
 use crate::rng::{Prng, Rate};
 use crate::{Control, Crash, DiskGeometry, DiskId, Failure, NodeId, Planted, Profile, Report, Sim};
 

@@ -8,8 +8,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::net::NetError;
+use ashlar_env::timeout::within;
 use ashlar_env::{Clock, Listener, Net, Stream};
-use ashlar_sim::conformance::{Signal, fill, first_difference, receive, send_all, sleep, within};
+use ashlar_sim::conformance::{Signal, fill, first_difference, receive, send_all, sleep};
 use ashlar_sim::{Control, Crash, NodeId, Profile, Rate, Sim, SimEnv, SimStream};
 
 const PORT: u16 = 4420;

@@ -16,10 +16,7 @@
 //! Delivered bytes are always correct and in order. Corruption that TCP's checksum misses is modelled as a
 //! `Planted` bug, not as a fault.
 
-mod conn;
-mod connect;
-mod listen;
-mod stream;
+pub(crate) mod conn;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -27,14 +24,9 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
-use crate::executor::Crash;
-use crate::node::NodeId;
-use crate::world::World;
-
-use conn::{Conn, SocketState};
-pub(crate) use connect::connect;
-pub use listen::{SimAccepted, SimListener};
-pub use stream::SimStream;
+use super::World;
+use super::net::conn::{Conn, SocketState};
+use super::node::{Crash, NodeId};
 
 /// A connection ID, never reused.
 pub(crate) type ConnId = u64;
@@ -67,24 +59,24 @@ pub enum LinkFault {
 
 /// All connections and listeners.
 pub(crate) struct NetState {
-    seed: u64,
-    conns: BTreeMap<ConnId, Conn>,
-    listeners: BTreeMap<u64, ListenerState>,
+    pub seed: u64,
+    pub conns: BTreeMap<ConnId, Conn>,
+    pub listeners: BTreeMap<u64, ListenerState>,
     down_paths: BTreeSet<(NodeId, NodeId, Option<u8>)>,
     link_faults: BTreeMap<(NodeId, NodeId), LinkFault>,
     faults_disabled: bool,
     next_id: u64,
     next_port: u16,
     /// Accepted connections that were dropped before a reactor adopted them.
-    orphans: Arc<Mutex<Vec<ConnId>>>,
+    pub orphans: Arc<Mutex<Vec<ConnId>>>,
 }
 
-struct ListenerState {
-    node: NodeId,
-    ip: IpAddr,
-    port: u16,
-    backlog: Vec<ConnId>,
-    waker: Option<Waker>,
+pub(crate) struct ListenerState {
+    pub node: NodeId,
+    pub ip: IpAddr,
+    pub port: u16,
+    pub backlog: Vec<ConnId>,
+    pub waker: Option<Waker>,
 }
 
 impl NetState {
@@ -102,13 +94,13 @@ impl NetState {
         }
     }
 
-    fn allocate_id(&mut self) -> u64 {
+    pub fn allocate_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
     }
 
     /// Returns the next port of the dynamic range. The range wraps, so at most 16,384 ports can be in use.
-    fn allocate_port(&mut self) -> u16 {
+    pub fn allocate_port(&mut self) -> u16 {
         let port = self.next_port;
         self.next_port = if port == u16::MAX { 49_152 } else { port + 1 };
         port
@@ -131,7 +123,7 @@ impl NetState {
         };
     }
 
-    fn is_path_down(&self, from: NodeId, to: NodeId, path: u8) -> bool {
+    pub fn is_path_down(&self, from: NodeId, to: NodeId, path: u8) -> bool {
         self.down_paths.contains(&(from, to, None)) || self.down_paths.contains(&(from, to, Some(path)))
     }
 
@@ -148,7 +140,7 @@ impl NetState {
         self.conns.values().map(open).sum()
     }
 
-    fn listener_at(&self, node: NodeId, ip: IpAddr, port: u16) -> Option<u64> {
+    pub fn listener_at(&self, node: NodeId, ip: IpAddr, port: u16) -> Option<u64> {
         self.listeners
             .iter()
             .find(|(_, l)| l.node == node && l.port == port && (l.ip == ip || l.ip.is_unspecified()))

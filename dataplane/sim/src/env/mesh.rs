@@ -8,8 +8,8 @@ use std::task::{Context, Poll, Waker};
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Mesh, ReactorId};
 
+use crate::env::SimEnv;
 use crate::event::Kind;
-use crate::node::SimEnv;
 use crate::rng::Prng;
 
 /// One reactor's end of the links of its node.

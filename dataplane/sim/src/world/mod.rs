@@ -3,6 +3,10 @@
 //! One thread owns all of it. No borrow is held while a task is polled, dropped or woken, or while a
 //! scheduled event runs.
 
+pub(crate) mod disk;
+pub(crate) mod net;
+pub(crate) mod node;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -12,12 +16,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Wake, Waker};
 
-use crate::disk::Disks;
+use disk::Disks;
+use net::NetState;
+use node::{NodeId, Nodes};
+
 use crate::event::{Event, EventLog, Kind};
 use crate::faults::Profile;
 use crate::marks::Marks;
-use crate::net::NetState;
-use crate::node::{NodeId, Nodes};
 use crate::planted::Planted;
 use crate::rng::Prng;
 

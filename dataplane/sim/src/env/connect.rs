@@ -8,12 +8,14 @@ use std::task::{Context, Poll};
 
 use ashlar_env::net::NetError;
 
-use super::conn::{self, Conn, End, Setup};
-use super::{CLIENT, ConnId, SERVER, SimStream, name};
+use super::SimEnv;
+use super::stream::SimStream;
 use crate::event::Kind;
-use crate::node::{NodeId, SimEnv};
 use crate::rng::{Prng, Rate};
 use crate::world::World;
+use crate::world::net::conn::{Conn, End, Setup};
+use crate::world::net::{CLIENT, ConnId, SERVER, conn, name};
+use crate::world::node::NodeId;
 
 /// Number of connection requests sent before the attempt times out. The backoff doubles from 1 s.
 const ATTEMPTS_MAX: u32 = 5;

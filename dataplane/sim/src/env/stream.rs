@@ -7,10 +7,10 @@ use std::task::{Context, Poll};
 use ashlar_env::Stream;
 use ashlar_env::net::NetError;
 
-use super::{ConnId, NetState, Side, conn, name};
+use crate::env::SimEnv;
 use crate::event::Kind;
-use crate::node::SimEnv;
 use crate::rng::{Rate, digest};
+use crate::world::net::{ConnId, NetState, SERVER, Side, conn, name};
 
 /// One side of a connection.
 pub struct SimStream {
@@ -23,7 +23,7 @@ pub struct SimStream {
 }
 
 impl SimStream {
-    pub(super) fn new(env: SimEnv, id: ConnId, side: Side, local: SocketAddr, peer: SocketAddr) -> Self {
+    pub(crate) fn new(env: SimEnv, id: ConnId, side: Side, local: SocketAddr, peer: SocketAddr) -> Self {
         Self { env, id, side, local, peer, is_released: false }
     }
 
@@ -33,7 +33,7 @@ impl SimStream {
     /// If this is the connecting side.
     #[must_use]
     pub fn release(mut self) -> super::SimAccepted {
-        assert_eq!(self.side, super::SERVER, "only an accepted connection is released");
+        assert_eq!(self.side, SERVER, "only an accepted connection is released");
         self.is_released = true;
         super::SimAccepted::new(&self.env, self.id)
     }

@@ -33,21 +33,18 @@
 //! **Discard** of a device that does not promise zeros leaves old data, zeros or garbage, sector by sector.
 
 mod file_system;
-mod handle;
-mod media;
+pub(crate) mod media;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crate::executor::Crash;
-use crate::node::NodeId;
+use super::disk::media::Media;
+use super::node::{Crash, NodeId};
+use super::{Action, World};
 use crate::rng::digest;
-use crate::world::{Action, World};
 
-pub use file_system::Allocator;
-pub(crate) use file_system::FileSystem;
-pub use handle::SimDisk;
-use media::Media;
+pub use crate::world::disk::file_system::Allocator;
+pub(crate) use crate::world::disk::file_system::FileSystem;
 
 /// The number of a disk of the simulation, from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -207,7 +204,12 @@ pub(crate) fn set_hung(world: &World, id: DiskId, is_hung: bool) {
 }
 
 /// Runs `operation` after `delay_ns`, or later if the disk then hangs.
-fn schedule(world: &World, id: DiskId, delay_ns: u64, operation: impl FnOnce(&Rc<World>) + 'static) {
+pub(crate) fn schedule(
+    world: &World,
+    id: DiskId,
+    delay_ns: u64,
+    operation: impl FnOnce(&Rc<World>) + 'static,
+) {
     world.after(delay_ns, move |world| {
         if let Some(waiting) = world.disks.borrow_mut().hung.get_mut(&id) {
             return waiting.push(Box::new(operation));

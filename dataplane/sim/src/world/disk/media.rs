@@ -6,12 +6,11 @@ use std::rc::Rc;
 
 use ashlar_env::disk::{DiskError, DiskInfo};
 
-use super::{Damage, DiskGeometry, DiskImage, FileSystem};
-use crate::executor::Crash;
 use crate::faults::DiskFaults;
 use crate::marks::Marks;
-use crate::node::NodeId;
 use crate::rng::{Prng, Rate};
+use crate::world::disk::{Damage, DiskGeometry, DiskImage, FileSystem};
+use crate::world::node::{Crash, NodeId};
 
 /// A sector's content; `None` is all zeros.
 pub(crate) type Content = Option<Rc<[u8]>>;
@@ -49,7 +48,7 @@ pub(crate) struct SilentFaults {
 pub(crate) struct Media {
     pub name: String,
     geometry: DiskGeometry,
-    pub(super) rng: Prng,
+    pub(crate) rng: Prng,
     /// The node that opened it last.
     pub holder: Option<NodeId>,
     /// Overrides the profile's faults for this disk.
@@ -485,7 +484,7 @@ impl Media {
     }
 
     /// Randomly chooses the silent faults of a write.
-    pub(super) fn silent_faults(&mut self, faults: &DiskFaults) -> SilentFaults {
+    pub(crate) fn silent_faults(&mut self, faults: &DiskFaults) -> SilentFaults {
         SilentFaults {
             lost: self.rng.hits(faults.lost_write),
             misdirected: self.rng.hits(faults.misdirected_write),

@@ -5,12 +5,11 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::task::Waker;
 
-use super::{ConnId, LinkFault, NetState, Side, name};
 use crate::event::Kind;
-use crate::executor::Crash;
-use crate::node::NodeId;
 use crate::rng::{Prng, Rate};
 use crate::world::World;
+use crate::world::net::{ConnId, LinkFault, NetState, Side, name};
+use crate::world::node::{Crash, NodeId};
 
 /// How long a sender retransmits before it aborts the connection, in nanoseconds.
 const RETRANSMIT_TIMEOUT_NS: u64 = 60_000_000_000;
@@ -31,7 +30,7 @@ pub(crate) enum SocketState {
 
 /// The state of the handshake, as seen by the connecting side.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Setup {
+pub(crate) enum Setup {
     Waiting,
     Done,
     Failed(&'static str),
@@ -40,7 +39,7 @@ pub(super) enum Setup {
 pub(crate) struct Conn {
     /// The network that the connection uses.
     pub path: u8,
-    pub(super) setup: Setup,
+    pub(crate) setup: Setup,
     pub ends: [End; 2],
     pub rng: Prng,
 }
@@ -108,7 +107,7 @@ impl End {
 }
 
 impl NetState {
-    pub(super) fn conn(&mut self, id: ConnId) -> Option<&mut Conn> {
+    pub(crate) fn conn(&mut self, id: ConnId) -> Option<&mut Conn> {
         self.conns.get_mut(&id)
     }
 
@@ -121,19 +120,19 @@ impl NetState {
     }
 
     /// Returns true if a fault with probability `rate` occurs now.
-    pub(super) fn fault(&mut self, id: ConnId, rate: Rate) -> bool {
+    pub(crate) fn fault(&mut self, id: ConnId, rate: Rate) -> bool {
         let faults_disabled = self.faults_disabled;
         self.conn(id).is_some_and(|conn| conn.rng.hits(rate) && !faults_disabled)
     }
 }
 
 /// Returns a random one-way delay in nanoseconds.
-pub(super) fn delay(world: &World, rng: &mut Prng) -> u64 {
+pub(crate) fn delay(world: &World, rng: &mut Prng) -> u64 {
     rng.tail(world.profile.net.delay_mean.as_nanos() as u64)
 }
 
 /// Transmits a segment from `side`, or the FIN if `bytes` is empty.
-pub(super) fn transmit(world: &Rc<World>, net: &mut NetState, id: ConnId, side: Side, bytes: Vec<u8>) {
+pub(crate) fn transmit(world: &Rc<World>, net: &mut NetState, id: ConnId, side: Side, bytes: Vec<u8>) {
     let faults = world.profile.net;
     let (lost, broken, stalled) =
         (net.fault(id, faults.loss), net.fault(id, faults.reset), net.fault(id, faults.stall));
@@ -251,14 +250,14 @@ fn reset_side(world: &World, conn: &mut Conn, id: ConnId, side: Side) {
     world.log(Kind::Reset, name(id, side), 0, 0);
 }
 
-pub(super) fn reset_one(world: &Rc<World>, id: ConnId, side: Side) {
+pub(crate) fn reset_one(world: &Rc<World>, id: ConnId, side: Side) {
     if let Some(conn) = world.net.borrow_mut().conn(id) {
         reset_side(world, conn, id, side);
     }
 }
 
 /// Resets the connection for both sides, the second one after a delay.
-pub(super) fn reset_both(world: &Rc<World>, id: ConnId) {
+pub(crate) fn reset_both(world: &Rc<World>, id: ConnId) {
     let mut net = world.net.borrow_mut();
     let Some(conn) = net.conn(id) else { return };
     let first = conn.rng.index(2);
@@ -269,7 +268,7 @@ pub(super) fn reset_both(world: &Rc<World>, id: ConnId) {
 }
 
 /// Sends the FIN of `side`, once.
-pub(super) fn send_fin(world: &Rc<World>, net: &mut NetState, id: ConnId, side: Side) {
+pub(crate) fn send_fin(world: &Rc<World>, net: &mut NetState, id: ConnId, side: Side) {
     let Some(conn) = net.conn(id) else { return };
     let end = &mut conn.ends[side];
     if end.broken || std::mem::replace(&mut end.out.fin_sent, true) {
@@ -280,7 +279,7 @@ pub(super) fn send_fin(world: &Rc<World>, net: &mut NetState, id: ConnId, side: 
 }
 
 /// Closes the socket of `side`. Sends a FIN, or a reset if unread data remains.
-pub(super) fn close(world: &Rc<World>, id: ConnId, side: Side) {
+pub(crate) fn close(world: &Rc<World>, id: ConnId, side: Side) {
     let mut net = world.net.borrow_mut();
     let Some(conn) = net.conn(id) else { return };
     if conn.ends[side].state != SocketState::Open {
@@ -305,7 +304,7 @@ pub(super) fn close(world: &Rc<World>, id: ConnId, side: Side) {
 }
 
 /// Handles a crash of the node of `side`.
-pub(super) fn end_by_crash(world: &Rc<World>, id: ConnId, side: Side, how: Crash) {
+pub(crate) fn end_by_crash(world: &Rc<World>, id: ConnId, side: Side, how: Crash) {
     if how == Crash::Process {
         let reset = {
             let mut net = world.net.borrow_mut();

@@ -11,13 +11,13 @@ use ashlar_env::overlay::{Overlaid, Overlay};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, BufMut};
 
-use super::media::{Content, InFlight, SilentFaults};
-use super::{DiskId, FileSystem};
+use crate::env::SimEnv;
 use crate::event::Kind;
 use crate::faults::DiskFaults;
-use crate::node::SimEnv;
 use crate::rng::{Rate, digest};
 use crate::world::World;
+use crate::world::disk::media::{Content, InFlight, SilentFaults};
+use crate::world::disk::{DiskId, FileSystem, schedule};
 
 /// A disk opened by a node. Clones refer to the same handle.
 #[derive(Clone)]
@@ -137,7 +137,7 @@ impl SimDisk {
     ) -> Operation<T> {
         let slot: Shared<T> = Rc::new(RefCell::new(Slot { result: None, waker: None }));
         let (disk, shared) = (self.clone(), Rc::clone(&slot));
-        super::schedule(self.world(), self.id, timing.effect_ns, move |world| {
+        schedule(self.world(), self.id, timing.effect_ns, move |world| {
             if disk.has_crashed() {
                 return;
             }

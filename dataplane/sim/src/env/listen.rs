@@ -10,8 +10,10 @@ use std::task::{Context, Poll};
 use ashlar_env::Listener;
 use ashlar_env::net::NetError;
 
-use super::{CLIENT, ConnId, ListenerState, SERVER, SimStream, conn};
-use crate::node::{NodeId, SimEnv};
+use super::SimEnv;
+use super::stream::SimStream;
+use crate::world::net::{CLIENT, ConnId, ListenerState, SERVER, conn};
+use crate::world::node::NodeId;
 
 /// A listening socket.
 pub struct SimListener {
@@ -109,7 +111,7 @@ impl Drop for SimListener {
 }
 
 impl SimAccepted {
-    pub(super) fn new(env: &SimEnv, id: ConnId) -> Self {
+    pub(crate) fn new(env: &SimEnv, id: ConnId) -> Self {
         let orphans = Arc::clone(&env.world().net.borrow().orphans);
         Self { id, node: env.node(), incarnation: env.incarnation(), orphans, adopted: false }
     }
