@@ -11,10 +11,11 @@ use std::time::Duration;
 use ashlar_env::sync::{self, CallId, CallTable, WaitList};
 use ashlar_env::{Buf, BufMut, Clock, Instant};
 
-use crate::config::{Planted, SERVICES_MAX, ServiceId, Windows};
+use crate::config::{Planted, Windows};
 use crate::connection::{Outbox, Role};
 use crate::error::{CallError, Cause, ConnectionError};
 use crate::frame::{Args, Credit, Header, Kind, Message, PAYLOAD_BYTES_MAX, Tag};
+use crate::ids::{SERVICES_MAX, ServiceId};
 use crate::timer::Timer;
 
 /// The maximum number of queued and unanswered requests per service. One service cannot use up the tags.

@@ -16,15 +16,15 @@ use crate::calls::{Call, Calls, Outgoing, ReplySpace};
 use crate::config::Encryption;
 use crate::connection;
 use crate::destination::Destination;
-use crate::endpoint::Shared;
 use crate::error::{CallError, ConnectionError};
 use crate::handshake::introduce;
 use crate::hello::{Hello, Purpose, Terms};
 use crate::identity::NodeId;
 use crate::link::Link;
-use crate::routing::tunnel::Path;
-use crate::routing::{Route, RouteWatch};
+use crate::routes::{Route, RouteWatch};
+use crate::shared::Shared;
 use crate::timer::race;
+use crate::tunnel::Path;
 
 /// The interval at which a client without a connection checks its route.
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -9,37 +9,13 @@ use std::time::Duration;
 use ashlar_env::buf::PoolPlan;
 
 use crate::error::ConnectionError;
-use crate::routing::Routes;
+use crate::identity::crypto::Crypto;
+use crate::ids::{SERVICES_MAX, ServiceId};
+use crate::routes::Routes;
 use crate::succession::LatestConnections;
-use crate::tls::Crypto;
-
-/// The number of service ids.
-pub(crate) const SERVICES_MAX: usize = 16;
 
 /// The flow control window of each service in bytes, by service id. 0 means that it is not offered.
 pub(crate) type Windows = [u32; SERVICES_MAX];
-
-/// Identifies a service, from 0 to 15. An incompatible revision of a service takes a new id.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ServiceId(u8);
-
-impl ServiceId {
-    /// Returns the id `number`, or `None` if it is above 15.
-    #[must_use]
-    pub const fn new(number: u8) -> Option<Self> {
-        if (number as usize) < SERVICES_MAX { Some(Self(number)) } else { None }
-    }
-
-    pub(crate) fn index(self) -> usize {
-        self.0.into()
-    }
-}
-
-impl fmt::Display for ServiceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 /// Whether frames may be sent without encryption after the authenticated handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

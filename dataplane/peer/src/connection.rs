@@ -14,11 +14,11 @@ use ashlar_env::buf::{MAX_BYTES, PoolPlan};
 use ashlar_env::{Buf, BufMut, BufPool, Env, Stream};
 
 use crate::config::Planted;
-use crate::endpoint::Shared;
 use crate::error::ConnectionError;
 use crate::frame::{Args, HEADER_BYTES, Header, Kind, Message};
 use crate::identity::NodeId;
 use crate::link::Link;
+use crate::shared::Shared;
 use crate::timer::Timer;
 
 /// The bytes received, and the bytes sent, after which a connection yields to other tasks.

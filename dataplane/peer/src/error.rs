@@ -2,8 +2,8 @@
 
 use ashlar_env::net::NetError;
 
-use crate::config::ServiceId;
 use crate::identity::NodeId;
+use crate::ids::ServiceId;
 
 /// The reason that a server gives for refusing a connection or a join.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

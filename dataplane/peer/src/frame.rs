@@ -10,8 +10,8 @@ use smallvec::SmallVec;
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use crate::config::ServiceId;
 use crate::error::ConnectionError;
+use crate::ids::ServiceId;
 
 /// The maximum size of a message's arguments, in bytes.
 pub const ARGS_BYTES_MAX: usize = 128;

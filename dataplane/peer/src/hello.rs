@@ -6,6 +6,7 @@
 use std::ops::RangeInclusive;
 
 use crate::config::Windows;
+use crate::cursor::Cursor;
 use crate::error::{ConnectionError, Refusal};
 use crate::identity::{Certificate, NodeId, PublicKey};
 use crate::token::Secret;
@@ -15,40 +16,6 @@ const MAGIC: [u8; 4] = *b"ASHP";
 pub const DETAILS_BYTES_MAX: usize = 4096;
 /// The maximum length of the text in [`Refusal::Rejected`], in bytes.
 const REASON_BYTES_MAX: usize = 512;
-
-/// Reads fields from untrusted bytes. Every method returns `None` if too few remain.
-pub(crate) struct Cursor<'a>(pub &'a [u8]);
-
-impl<'a> Cursor<'a> {
-    pub fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (first, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(*first)
-    }
-
-    pub fn u8(&mut self) -> Option<u8> {
-        self.array().map(u8::from_le_bytes)
-    }
-
-    pub fn u16(&mut self) -> Option<u16> {
-        self.array().map(u16::from_le_bytes)
-    }
-
-    pub fn u64(&mut self) -> Option<u64> {
-        self.array().map(u64::from_le_bytes)
-    }
-
-    fn bool(&mut self) -> Option<bool> {
-        self.u8().filter(|byte| *byte <= 1).map(|byte| byte == 1)
-    }
-
-    fn blob(&mut self, bytes_max: usize) -> Option<&'a [u8]> {
-        let len = usize::from(self.u16()?);
-        let (blob, rest) = self.0.split_at_checked(len).filter(|_| len <= bytes_max)?;
-        self.0 = rest;
-        Some(blob)
-    }
-}
 
 pub(crate) fn put_blob(out: &mut Vec<u8>, blob: &[u8]) {
     out.extend(u16::try_from(blob.len()).expect("a blob is shorter than 64 KiB").to_le_bytes());

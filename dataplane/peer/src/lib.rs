@@ -12,11 +12,11 @@
 //! **Architecture invariant:** this crate reaches the network, the time and tasks only through `ashlar-env`.
 //! The one exception is the randomness of a TLS handshake, which changes no message size and no decision.
 
-mod admission;
 mod calls;
 mod client;
 mod config;
 mod connection;
+mod cursor;
 mod destination;
 mod endpoint;
 mod error;
@@ -24,33 +24,40 @@ mod frame;
 mod handshake;
 mod hello;
 mod identity;
+mod ids;
 mod join;
 mod link;
+mod routes;
 mod routing;
 mod session;
+mod shared;
 mod succession;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod timer;
 mod tls;
 mod token;
+mod tunnel;
 
 pub use calls::{Call, Outgoing, ReplySpace};
 pub use client::{Client, ConnectionInfo};
-pub use config::{Config, Encryption, Observer, Service, ServiceId};
+pub use config::{Config, Encryption, Observer, Service};
 pub use destination::Destination;
-pub use endpoint::{Endpoint, Membership, Stats};
+pub use endpoint::{Endpoint, Stats};
 pub use error::{CallError, Cause, ConnectionError, Refusal};
 pub use frame::{ARGS_BYTES_MAX, Args, Message, PAYLOAD_BYTES_MAX, Payload};
 pub use hello::DETAILS_BYTES_MAX;
+pub use identity::crypto::Crypto;
 pub use identity::{
     Certificate, ClusterCa, ClusterId, Credentials, Identity, IdentityError, NO_EXPIRY_MS, NodeId,
     PrivateKey, PublicKey,
 };
+pub use ids::ServiceId;
 pub use join::{JoinFuture, JoinGrant, JoinRequest, Joined, join};
 pub use link::COPY_PATH;
-pub use routing::{BadLink, LinkMonitor, Routes, Symptom};
+pub use routes::{BadLink, Routes, Symptom};
+pub use routing::LinkMonitor;
 pub use session::Request;
+pub use shared::Membership;
 pub use succession::{ConnectionToken, LatestConnections};
-pub use tls::Crypto;
 pub use token::{JoinToken, SERVERS_MAX, TokenError, TokenHash, TokenRecord};

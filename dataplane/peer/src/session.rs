@@ -10,11 +10,12 @@ use std::task::{Context, Poll, Waker};
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Buf, BufMut};
 
-use crate::config::{SERVICES_MAX, ServiceId, Windows};
+use crate::config::Windows;
 use crate::connection::{Outbox, Role};
 use crate::error::ConnectionError;
 use crate::frame::{Args, Credit, Header, Kind, Message, Tag};
 use crate::identity::NodeId;
+use crate::ids::{SERVICES_MAX, ServiceId};
 use crate::succession::ConnectionToken;
 
 /// A received request or one-way message. It occupies its part of the service's window until it is answered

@@ -23,7 +23,7 @@ use crate::frame::{HEADER_BYTES, Header};
 use crate::handshake::{Handshake, connect_socket, introduce};
 use crate::hello::{Answer, Hello, Purpose, Terms, TunnelEnd, join_statement};
 use crate::link::Link;
-use crate::routing::tunnel::Path;
+use crate::tunnel::Path;
 use crate::{
     Certificate, ClusterCa, ClusterId, Config, ConnectionError, Credentials, Crypto, Encryption, Endpoint,
     Identity, JoinFuture, JoinRequest, JoinToken, Membership, NodeId, Outgoing, PrivateKey, PublicKey,

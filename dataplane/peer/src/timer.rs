@@ -5,7 +5,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use ashlar_env::{Clock, Instant};
+use ashlar_env::{Clock, Instant, timeout};
 
 use crate::error::ConnectionError;
 
@@ -25,12 +25,7 @@ pub(crate) async fn within<T>(
     timeout: Duration,
     step: impl Future<Output = Result<T, ConnectionError>>,
 ) -> Result<T, ConnectionError> {
-    let expired = clock.sleep_until(clock.now().plus(timeout));
-    race(step, async {
-        expired.await;
-        Err(ConnectionError::ConnectTimeout)
-    })
-    .await
+    timeout::within(clock, timeout, step).await.unwrap_or(Err(ConnectionError::ConnectTimeout))
 }
 
 /// A timer that allocates only when its deadline changes.

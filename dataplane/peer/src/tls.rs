@@ -4,37 +4,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring as provider, verify_tls13_signature};
+use rustls::client::{Resumption, verify_server_name};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::sign::SingleCertAndKey;
 use rustls::time_provider::TimeProvider;
 use rustls::version::TLS13;
 use rustls::{
     CertificateError, ClientConfig, ClientConnection, ConfigBuilder, Connection, DigitallySignedStruct,
-    Error, RootCertStore, ServerConfig, ServerConnection, SignatureScheme, WantsVerifier,
+    Error, ServerConfig, ServerConnection, SignatureScheme, WantsVerifier,
 };
 
+use crate::identity::crypto::Crypto;
 use crate::identity::{
-    Certificate, ClusterId, Credentials, Identity, NodeId, PrivateKey, PublicKey, node_name, sha256,
+    Certificate, ClusterId, Credentials, Identity, NodeId, PrivateKey, PublicKey, certified_key, node_name,
+    roots, sha256, verify_node,
 };
 use crate::token::JoinToken;
-
-/// The cryptographic primitives for TLS. The default is `ring` with the operating system's randomness.
-#[derive(Clone, Debug)]
-pub struct Crypto(pub(crate) Arc<CryptoProvider>);
-
-impl Default for Crypto {
-    #[allow(deprecated, reason = "the provider lacks post-quantum key exchange; see the design document")]
-    fn default() -> Self {
-        Self(Arc::new(CryptoProvider {
-            cipher_suites: vec![provider::cipher_suite::TLS13_AES_128_GCM_SHA256],
-            kx_groups: vec![provider::kx_group::X25519],
-            ..provider::default_provider()
-        }))
-    }
-}
 
 /// The DER encoding of an Ed25519 SubjectPublicKeyInfo up to the key (RFC 8410, section 4).
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2A, 0x30, 5, 6, 3, 0x2B, 0x65, 0x70, 3, 0x21, 0];
@@ -125,58 +112,6 @@ pub(crate) fn connect_pinned(
 pub(crate) fn public_key(certificate: &CertificateDer<'_>) -> Option<PublicKey> {
     let info = ParsedCertificate::try_from(certificate).ok()?.subject_public_key_info();
     info.strip_prefix(&SPKI_PREFIX)?.try_into().ok().map(PublicKey)
-}
-
-/// rustls has no accessor for the validity, but reports it when it rejects an expired certificate.
-pub(crate) fn expires_at_ms(certificate: &CertificateDer<'_>) -> Option<u64> {
-    let parsed = ParsedCertificate::try_from(certificate).ok()?;
-    let end_of_time = UnixTime::since_unix_epoch(Duration::MAX);
-    match verify_server_cert_signed_by_trust_anchor(&parsed, &RootCertStore::empty(), &[], end_of_time, &[]) {
-        Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
-            Some(not_after.as_secs() * 1000)
-        }
-        _ => None,
-    }
-}
-
-pub(crate) fn verify_identity(credentials: &Credentials, key: &PrivateKey) -> Result<(), Error> {
-    let crypto = Crypto::default();
-    certified_key(&crypto, credentials, key)?.keys_match()?;
-    verify_node(
-        &credentials.certificate.der(),
-        credentials.ca_certificate.der(),
-        &node_name(credentials.cluster, credentials.node),
-        UnixTime::since_unix_epoch(Duration::ZERO),
-        &crypto.0.signature_verification_algorithms,
-    )
-}
-
-fn verify_node(
-    certificate: &CertificateDer<'_>,
-    ca: CertificateDer<'_>,
-    name: &ServerName<'_>,
-    now: UnixTime,
-    algorithms: &WebPkiSupportedAlgorithms,
-) -> Result<(), Error> {
-    let certificate = ParsedCertificate::try_from(certificate)?;
-    verify_server_cert_signed_by_trust_anchor(&certificate, &roots(ca)?, &[], now, algorithms.all)?;
-    verify_server_name(&certificate, name)
-}
-
-fn roots(ca: CertificateDer<'_>) -> Result<RootCertStore, Error> {
-    let mut roots = RootCertStore::empty();
-    roots.add(ca)?;
-    Ok(roots)
-}
-
-/// The chain includes the CA certificate, because a joiner has only its hash.
-fn certified_key(
-    crypto: &Crypto,
-    credentials: &Credentials,
-    key: &PrivateKey,
-) -> Result<CertifiedKey, Error> {
-    let chain = vec![credentials.certificate.der(), credentials.ca_certificate.der()];
-    Ok(CertifiedKey::new(chain, crypto.0.key_provider.load_private_key(key.der())?))
 }
 
 fn client_builder(crypto: &Crypto) -> ConfigBuilder<ClientConfig, WantsVerifier> {

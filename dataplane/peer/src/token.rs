@@ -13,8 +13,8 @@ use std::str::FromStr;
 use ashlar_codec::crc32c;
 use ashlar_env::Rng;
 
+use crate::cursor::Cursor;
 use crate::error::Refusal;
-use crate::hello::Cursor;
 use crate::identity::{Certificate, ClusterId, NodeId, PublicKey, random_bytes, sha256};
 
 const PREFIX: &str = "ashlar1-";

@@ -1,13 +1,9 @@
 //! Routing around links that are broken or work only partly.
 //!
-//! One [`LinkMonitor`] per node probes the path to each peer and records the choice in [`Routes`]. The clients of
+//! One [`LinkMonitor`] per node probes the path to each peer and records the choice in [`Routes`](crate::Routes). The clients of
 //! all reactors follow that table, and connect through a relay while it names one.
 
 mod monitor;
 mod probe;
-mod routes;
-pub(crate) mod tunnel;
 
 pub use monitor::LinkMonitor;
-pub use routes::{BadLink, Routes, Symptom};
-pub(crate) use routes::{Route, RouteWatch};

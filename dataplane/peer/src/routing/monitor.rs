@@ -14,9 +14,10 @@ use ashlar_env::sync::WaitList;
 use ashlar_env::{Env, Instant};
 
 use super::probe::{FULL_BYTES, Probe, trial};
-use super::routes::Symptom;
-use crate::endpoint::{Endpoint, Shared};
+use crate::endpoint::Endpoint;
 use crate::identity::NodeId;
+use crate::routes::Symptom;
+use crate::shared::Shared;
 use crate::timer::{race, within};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);

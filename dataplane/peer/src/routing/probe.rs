@@ -9,13 +9,14 @@ use std::time::Duration;
 use ashlar_env::net::NetError;
 use ashlar_env::{Env, Stream};
 
-use super::routes::Symptom;
-use super::tunnel::{self, Path};
-use crate::endpoint::Shared;
 use crate::error::ConnectionError;
 use crate::hello::TunnelEnd;
 use crate::identity::NodeId;
+use crate::routes::Symptom;
+use crate::shared::Shared;
 use crate::timer::within;
+use crate::tunnel;
+use crate::tunnel::Path;
 
 /// The size of a probe that fills a packet even with jumbo frames, in bytes.
 pub(super) const FULL_BYTES: usize = 16 << 10;

@@ -4,19 +4,25 @@
 //! its key to a DNS name made of the node id and the cluster id, so the standard name check of TLS verifies
 //! both. Peers ignore a certificate's expiry, because [`Membership`](crate::Membership) pins and revokes keys.
 
+pub(crate) mod crypto;
+
 use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ashlar_env::Rng;
+use crypto::Crypto;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose,
     PublicKeyData, SerialNumber, SignatureAlgorithm,
 };
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
-use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
-
-use crate::tls;
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::sign::CertifiedKey;
+use rustls::{CertificateError, Error, RootCertStore};
 
 /// The DER encoding of a PKCS #8 Ed25519 key up to its seed (RFC 8410, section 7).
 const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2E, 2, 1, 0, 0x30, 5, 6, 3, 0x2B, 0x65, 0x70, 4, 0x22, 4, 0x20];
@@ -58,7 +64,7 @@ impl Certificate {
     /// Returns the end of the validity in milliseconds since 1970, or `None` if the certificate is malformed.
     #[must_use]
     pub fn expires_at_ms(&self) -> Option<u64> {
-        tls::expires_at_ms(&self.der())
+        expires_at_ms(&self.der())
     }
 
     pub(crate) fn der(&self) -> CertificateDer<'static> {
@@ -314,7 +320,7 @@ impl Identity {
     /// # Errors
     /// [`IdentityError`] unless the authority signed the certificate for this cluster, node and key.
     pub fn new(credentials: Credentials, key: PrivateKey) -> Result<Self, IdentityError> {
-        tls::verify_identity(&credentials, &key).map_err(|error| IdentityError(error.to_string()))?;
+        verify_identity(&credentials, &key).map_err(|error| IdentityError(error.to_string()))?;
         Ok(Self { current: Arc::new(Mutex::new(credentials.certificate.clone())), credentials, key })
     }
 
@@ -377,6 +383,58 @@ pub(crate) fn random_bytes(rng: &impl Rng) -> [u8; 32] {
     bytes
 }
 
+/// rustls has no accessor for the validity, but reports it when it rejects an expired certificate.
+pub(crate) fn expires_at_ms(certificate: &CertificateDer<'_>) -> Option<u64> {
+    let parsed = ParsedCertificate::try_from(certificate).ok()?;
+    let end_of_time = UnixTime::since_unix_epoch(Duration::MAX);
+    match verify_server_cert_signed_by_trust_anchor(&parsed, &RootCertStore::empty(), &[], end_of_time, &[]) {
+        Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
+            Some(not_after.as_secs() * 1000)
+        }
+        _ => None,
+    }
+}
+
+pub(crate) fn verify_identity(credentials: &Credentials, key: &PrivateKey) -> Result<(), Error> {
+    let crypto = Crypto::default();
+    certified_key(&crypto, credentials, key)?.keys_match()?;
+    verify_node(
+        &credentials.certificate.der(),
+        credentials.ca_certificate.der(),
+        &node_name(credentials.cluster, credentials.node),
+        UnixTime::since_unix_epoch(Duration::ZERO),
+        &crypto.0.signature_verification_algorithms,
+    )
+}
+
+pub(crate) fn verify_node(
+    certificate: &CertificateDer<'_>,
+    ca: CertificateDer<'_>,
+    name: &ServerName<'_>,
+    now: UnixTime,
+    algorithms: &WebPkiSupportedAlgorithms,
+) -> Result<(), Error> {
+    let certificate = ParsedCertificate::try_from(certificate)?;
+    verify_server_cert_signed_by_trust_anchor(&certificate, &roots(ca)?, &[], now, algorithms.all)?;
+    verify_server_name(&certificate, name)
+}
+
+pub(crate) fn roots(ca: CertificateDer<'_>) -> Result<RootCertStore, Error> {
+    let mut roots = RootCertStore::empty();
+    roots.add(ca)?;
+    Ok(roots)
+}
+
+/// The chain includes the CA certificate, because a joiner has only its hash.
+pub(crate) fn certified_key(
+    crypto: &Crypto,
+    credentials: &Credentials,
+    key: &PrivateKey,
+) -> Result<CertifiedKey, Error> {
+    let chain = vec![credentials.certificate.der(), credentials.ca_certificate.der()];
+    Ok(CertifiedKey::new(chain, crypto.0.key_provider.load_private_key(key.der())?))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -431,15 +489,15 @@ mod tests {
         let leaf = base_params("leaf".into(), &[])
             .signed_by(&Subject(&key(4).public_key()), &Issuer::new(subject(), key(3).signer()))
             .unwrap();
-        let mut roots = rustls::RootCertStore::empty();
+        let mut roots = RootCertStore::empty();
         roots.add(ca.certificate.der()).unwrap();
         let is_trusted_through = |intermediate| {
-            rustls::client::verify_server_cert_signed_by_trust_anchor(
+            verify_server_cert_signed_by_trust_anchor(
                 &leaf.der().try_into().unwrap(),
                 &roots,
                 &[intermediate],
-                rustls::pki_types::UnixTime::since_unix_epoch(Duration::ZERO),
-                tls::Crypto::default().0.signature_verification_algorithms.all,
+                UnixTime::since_unix_epoch(Duration::ZERO),
+                Crypto::default().0.signature_verification_algorithms.all,
             )
             .is_ok()
         };

@@ -82,7 +82,7 @@ impl Admission {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::endpoint::admission::*;
 
     #[test]
     fn a_flood_displaces_only_itself() {

@@ -12,13 +12,13 @@ use std::task::{Context, Poll, ready};
 
 use ashlar_env::{Env, Stream};
 
-use super::routes::RouteWatch;
 use crate::destination::Destination;
-use crate::endpoint::Shared;
 use crate::error::{ConnectionError, Refusal};
 use crate::handshake::{connect_socket, introduce};
 use crate::hello::{Answer, Hello, Purpose, TunnelEnd};
 use crate::identity::NodeId;
+use crate::routes::RouteWatch;
+use crate::shared::Shared;
 use crate::timer::{Timer, within};
 
 /// The most relays on a path. It also ends the loops that routes can form while they change.

@@ -1,68 +1,37 @@
 //! A reactor's end of the transport: it accepts connections, and creates clients.
 
-use std::cell::{Cell, Ref, RefCell};
+mod admission;
+
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
+use admission::{Admission, Permit};
 use ashlar_env::net::NetError;
 use ashlar_env::spawn::yield_now;
-use ashlar_env::{BufPool, Env, Listener, Stream};
+use ashlar_env::{Env, Listener, Stream};
 
-use crate::admission::{Admission, Permit};
 use crate::client::Client;
-use crate::config::{Config, Encryption, Planted, ServiceId, Windows};
+use crate::config::{Config, Encryption, Planted, Windows};
 use crate::connection;
 use crate::destination::{Destination, PREAMBLE_BYTES};
 use crate::error::{ConnectionError, Refusal};
 use crate::handshake::{Handshake, read_socket};
 use crate::hello::{Answer, DETAILS_BYTES_MAX, Hello, Purpose, Terms, join_statement};
-use crate::identity::{Credentials, Identity, NodeId, PublicKey};
-use crate::join::{JoinFuture, JoinGrant, JoinRequest};
+use crate::identity::{Credentials, Identity, NodeId};
+use crate::ids::ServiceId;
+use crate::join::{JoinGrant, JoinRequest};
 use crate::link::Link;
-use crate::routing::tunnel::{Tunnel, Tunnels};
 use crate::session::{Inboxes, Request, Server, Session};
+use crate::shared::{Membership, Shared};
 use crate::succession::ConnectionToken;
 use crate::timer::{race, within};
-use crate::tls::Tls;
+use crate::tunnel::{Tunnel, Tunnels};
 
 /// The pause after a failed `accept`, which usually means that the process has no free descriptor.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-
-/// The decisions that the control state makes for the transport.
-pub trait Membership: 'static {
-    /// Returns true if `node` may communicate with this node now. Must be cheap, because it is called before
-    /// every batch of I/O and for every request. From the moment that it returns false, nothing is exchanged
-    /// with the node, and its connections close within one keepalive interval.
-    fn is_member(&self, node: NodeId) -> bool;
-
-    /// Returns true if `key`, which the CA has certified for `node`, is that node's. A former member may have the
-    /// CA's key, so a certificate alone proves little. Called as often as [`Self::is_member`].
-    fn is_key_of(&self, node: NodeId, key: &PublicKey) -> bool;
-
-    /// Returns evidence of this node's key for servers that have missed its join: at most
-    /// [`DETAILS_BYTES_MAX`] bytes, which the transport does not interpret.
-    fn endorsements(&self) -> Vec<u8> {
-        Vec::new()
-    }
-
-    /// Receives the unverified [`Self::endorsements`] of a client, before [`Self::is_key_of`] decides on it.
-    fn receive_endorsements(&self, _endorsements: &[u8]) {}
-
-    /// Returns the oldest protocol version that the cluster still admits. Must be cheap. When it rises, this node's
-    /// clients close their connections of older versions.
-    fn version_min(&self) -> u16 {
-        0
-    }
-
-    /// Decides a join, typically by committing [`TokenRecord::redeem`](crate::TokenRecord::redeem). Anyone
-    /// who can reach the port can cause this call. The future is dropped if the handshake times out or is
-    /// evicted. A node whose state may be stale answers [`Refusal::Unavailable`], not `UnknownToken`.
-    /// A grant is refused unless [`Self::is_member`] returns true for its node when the future completes.
-    fn join(&self, request: JoinRequest) -> JoinFuture<'_>;
-}
 
 /// The state of an endpoint's incoming connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -84,46 +53,6 @@ pub struct Stats {
 pub struct Endpoint<E> {
     pub(crate) shared: Rc<Shared<E>>,
     incoming: Rc<Incoming>,
-}
-
-/// What all connections of an endpoint use.
-pub(crate) struct Shared<E> {
-    pub env: E,
-    pub config: Config,
-    pub node: NodeId,
-    identity: Identity,
-    tls: RefCell<Tls>,
-    pub pool: BufPool,
-    pub planted: Cell<Option<Planted>>,
-    pub membership: Rc<dyn Membership>,
-    is_closed: Cell<bool>,
-}
-
-impl<E> Shared<E> {
-    /// Returns the TLS settings with the node's latest certificate.
-    pub fn tls(&self) -> Ref<'_, Tls> {
-        if self.tls.borrow().certificate != self.identity.certificate() {
-            self.tls.replace(Tls::new(&self.config.crypto, &self.identity));
-        }
-        self.tls.borrow()
-    }
-
-    pub fn authorize(&self, peer: NodeId) -> Result<(), ConnectionError> {
-        if self.is_closed.get() {
-            return Err(ConnectionError::Closed);
-        }
-        if self.membership.is_member(peer) { Ok(()) } else { Err(ConnectionError::NotMember(peer)) }
-    }
-
-    /// Returns the protocol versions that are both supported and admitted.
-    pub fn versions(&self) -> RangeInclusive<u16> {
-        let (min, max) = self.config.versions.clone().into_inner();
-        self.membership.version_min().clamp(min, max)..=max
-    }
-
-    pub fn has_bug(&self, bug: Planted) -> bool {
-        cfg!(feature = "testing") && self.planted.get() == Some(bug)
-    }
 }
 
 #[derive(Default)]
@@ -171,17 +100,7 @@ impl<E: Env> Endpoint<E> {
     /// If `config` violates the constraints documented on its fields.
     pub fn new(env: E, identity: &Identity, membership: Rc<dyn Membership>, config: Config) -> Self {
         config.assert_valid();
-        let shared = Shared {
-            node: identity.credentials().node,
-            identity: identity.clone(),
-            tls: RefCell::new(Tls::new(&config.crypto, identity)),
-            pool: env.pool(config.receive_pool),
-            planted: Cell::new(None),
-            is_closed: Cell::new(false),
-            membership,
-            env,
-            config,
-        };
+        let shared = Shared::new(env, identity, membership, config);
         Self { shared: Rc::new(shared), incoming: Rc::default() }
     }
 
@@ -254,7 +173,7 @@ impl<E: Env> Endpoint<E> {
     /// Stops all communication at once. The connections close within one keepalive interval, and the calls of
     /// the endpoint's clients fail from then on.
     pub fn close(&self) {
-        self.shared.is_closed.set(true);
+        self.shared.close();
     }
 
     /// Returns the state of the incoming connections.
@@ -347,7 +266,7 @@ impl<E: Env> Endpoint<E> {
     ) -> Result<(Answer, Option<Admitted<E::Stream>>), ConnectionError> {
         let shared = &*self.shared;
         let (hello, version) = Hello::decode(&handshake.receive().await?, &shared.versions())?;
-        if shared.is_closed.get() {
+        if shared.is_closed() {
             return Err(Refusal::Unavailable.into());
         }
         match hello.purpose {
