@@ -3,9 +3,8 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use ashlar_api::ScrubView;
 use ashlar_volume::qos::ThrottleStats;
-
-use crate::storage::EngineCounters;
 
 /// The counters of a node, for its metrics. Clones share them.
 #[derive(Clone, Debug)]
@@ -55,4 +54,19 @@ impl ThrottleTable {
     pub(crate) fn replace(&self, rows: Vec<ThrottleRow>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = rows;
     }
+}
+
+/// The engine's scrub and repair counters. They are updated every 5 s, and any thread may read them.
+#[derive(Debug, Default)]
+pub struct EngineCounters {
+    /// Bytes that scrubbing has verified since the node started.
+    pub scrubbed_bytes: AtomicU64,
+    /// Blocks, pages and records that are currently known to be corrupt.
+    pub corruptions: AtomicU64,
+    /// The combined scrub progress of all groups; `None` if no group is scrubbed.
+    pub scrub: Mutex<Option<ScrubView>>,
+    /// Replicas that were repaired since the node started.
+    pub repaired: AtomicU64,
+    /// Repairs that failed since the node started, because no other replica had the data.
+    pub unrepaired: AtomicU64,
 }

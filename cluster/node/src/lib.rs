@@ -4,39 +4,25 @@
 //! a model. It runs on the platform's control reactor, next to the control task, and implements the control
 //! plane's `DataPlane` interface. Host I/O runs on the data reactors and never passes through it.
 //!
-//! | Module | Runs on | Contents |
-//! |---|---|---|
-//! | `node` | control reactor | startup, shutdown, and the reaction to each change of the control state |
-//! | `disks` | control reactor | finding, identifying and opening disks |
-//! | `storage` | both | the pool of devices, and the lanes of log-structured volumes |
-//! | `volumes` | control reactor | opening, resizing and closing volumes of all kinds |
-//! | `shared` | control reactor | the groups that can fail over: the lease, takeovers and moves |
-//! | `exports` | control reactor | listen addresses, and the configuration of targets and QoS limits |
-//! | `reactor` | data reactors | the targets, the volume handles, and the queue of control messages |
+//! `data` runs on the data reactors, and knows nothing of `control`, which runs on the control reactor.
 //!
 //! **Architecture invariant:** this crate reaches disks, sockets, clocks and other reactors only through
 //! `ashlar-env` and [`Platform`]. It has no threads and no process-wide state, so many nodes can share one
 //! simulation.
 
+mod control;
 mod counters;
-mod disks;
-mod either;
-mod exports;
-mod hangs;
-mod links;
-mod node;
+mod data;
+mod ownership;
 pub mod platform;
-mod reactor;
-mod report;
 mod settings;
-mod shared;
-mod storage;
-mod volumes;
 
+pub use control::exports::{Addresses, CannotListen};
+pub use control::node::Node;
+pub use counters::EngineCounters;
 pub use counters::{Counters, StorageCounters, TargetCounters, ThrottleRow, ThrottleTable};
-pub use exports::{Addresses, CannotListen, Protocol};
-pub use node::Node;
+pub use data::engine::check_offline;
 pub use platform::Platform;
-pub use reactor::Message;
+pub use platform::message::Message;
+pub use settings::Protocol;
 pub use settings::{FlowLimits, Planted, Settings, TargetLimits};
-pub use storage::{EngineCounters, check_offline};

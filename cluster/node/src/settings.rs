@@ -1,5 +1,7 @@
 //! The parameters with which a node runs.
 
+use std::fmt;
+
 use ashlar_config::Config;
 use ashlar_engine::lane::LaneConfig;
 use ashlar_env::buf::PoolPlan;
@@ -123,6 +125,35 @@ impl TargetLimits {
                 "{protocol} uses {used} of at most {most} connections; connections beyond the limit are \
                  refused. Raise {table}.limits.max_connections, or the system limit that reduced it"
             )
+        })
+    }
+}
+
+/// A protocol over which hosts reach volumes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// NVMe over TCP.
+    Nvme,
+    /// iSCSI.
+    Iscsi,
+}
+
+impl Protocol {
+    /// Returns the protocol's table in the configuration file.
+    #[must_use]
+    pub fn table(self) -> &'static str {
+        match self {
+            Self::Nvme => "[nvmeof]",
+            Self::Iscsi => "[iscsi]",
+        }
+    }
+}
+
+impl fmt::Display for Protocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Nvme => "NVMe/TCP",
+            Self::Iscsi => "iSCSI",
         })
     }
 }

@@ -336,3 +336,8 @@ pub trait Chunks: Clone + 'static {
         ready(Ok(Inventory::Complete))
     }
 }
+
+/// Returns the error for a store that has timed out.
+pub(crate) fn timeout_error() -> StoreError {
+    StoreError::Disk(DiskError::Medium("the device timed out".into()))
+}

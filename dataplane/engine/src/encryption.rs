@@ -14,8 +14,6 @@ use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
 
 use crate::format::checkpoint::Checkpoint;
 use crate::ids::{LaneId, SegmentId};
-use crate::lane::LaneError;
-use crate::log::Coordinator;
 
 pub use ashlar_crypto::xts::XtsKey;
 
@@ -40,9 +38,9 @@ struct Keyed {
 }
 
 impl LaneCipher {
-    /// Returns the cipher of `lane`, with the key from `coordinator`.
-    pub(crate) fn of(env: &impl Env, coordinator: &dyn Coordinator, lane: LaneId) -> Result<Self, LaneError> {
-        let Some(key) = coordinator.data_key(lane).map_err(LaneError::Key)? else {
+    /// Returns the cipher of `lane`, which does nothing without a key.
+    pub(crate) fn of(env: &impl Env, lane: LaneId, key: Option<XtsKey>) -> Result<Self, String> {
+        let Some(key) = key else {
             return Ok(Self::default());
         };
         let env = env.clone();
@@ -58,8 +56,8 @@ impl LaneCipher {
         Self::new(lane, key, Box::new(|| BufPool::on_heap(PLAN))).expect("OpenSSL has the cipher")
     }
 
-    fn new(lane: LaneId, key: &XtsKey, make_pool: Box<dyn Fn() -> BufPool>) -> Result<Self, LaneError> {
-        let xts = RefCell::new(Xts::new(key).map_err(|error| LaneError::Key(error.to_string()))?);
+    fn new(lane: LaneId, key: &XtsKey, make_pool: Box<dyn Fn() -> BufPool>) -> Result<Self, String> {
+        let xts = RefCell::new(Xts::new(key).map_err(|error| error.to_string())?);
         Ok(Self(Some(Rc::new(Keyed { lane, xts, pool: RefCell::new(make_pool()), make_pool }))))
     }
 
@@ -104,13 +102,13 @@ impl LaneCipher {
         }
     }
 
-    /// Returns the error for a lane that [has another key](has_other_key).
-    pub(crate) fn mismatch(&self) -> LaneError {
+    /// Describes a lane that [has another key](has_other_key).
+    pub(crate) fn mismatch(&self) -> String {
         let cause = match self.has_key() {
             true => "the data on the devices was not encrypted with the group's key",
             false => "the data on the devices is encrypted, but the control state has no key for it",
         };
-        LaneError::Key(format!("{cause}; restore the control state that belongs to the devices"))
+        format!("{cause}; restore the control state that belongs to the devices")
     }
 }
 

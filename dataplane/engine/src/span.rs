@@ -17,11 +17,11 @@ use std::time::Duration;
 
 use ashlar_env::Clock;
 use ashlar_env::join::join;
+use ashlar_env::timeout::with_deadline;
 
 use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Inventory, Reservation, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::segment::probe;
-use crate::timeout::with_deadline;
 
 /// The time for which a deletion waits for a draining member. Half of the lag timeout of a shared lane, so
 /// that the index does not become absent.

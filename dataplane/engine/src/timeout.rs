@@ -5,12 +5,12 @@
 //! pause that coincides with one device failure would also cost a lane its other replica.
 
 use std::cell::Cell;
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::pin::pin;
-use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_env::Clock;
+use ashlar_env::timeout::with_deadline;
 
 /// Number of steps into which a timeout is divided. A pause consumes at most one step.
 pub(crate) const STEPS: u32 = 8;
@@ -38,17 +38,4 @@ pub(crate) async fn with_progress_timeout<F: Future>(
             return output;
         }
     }
-}
-
-/// Awaits `future`. Returns `None` if `deadline` completes first.
-pub(crate) async fn with_deadline<F: Future>(
-    deadline: impl Future<Output = ()>,
-    future: F,
-) -> Option<F::Output> {
-    let (mut deadline, mut future) = (pin!(deadline), pin!(future));
-    poll_fn(|cx| match future.as_mut().poll(cx) {
-        Poll::Ready(output) => Poll::Ready(Some(output)),
-        Poll::Pending => deadline.as_mut().poll(cx).map(|()| None),
-    })
-    .await
 }

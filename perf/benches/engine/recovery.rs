@@ -17,7 +17,7 @@ use super::{Arguments, one_reactor, value};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{Lane, LaneConfig};
-use ashlar_engine::lane_set::reserve_slots;
+use ashlar_engine::store::reserve_slots;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::units::VolumeId;

@@ -1,6 +1,8 @@
 //! The interface between a node and the machine that it runs on.
 
+pub(crate) mod device_message;
 mod disks;
+pub(crate) mod message;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,9 +11,9 @@ use std::time::Duration;
 use ashlar_env::{Mesh, Net, ReactorId};
 pub use ashlar_nvmeof::authentication;
 use ashlar_state::Reason;
+use message::Message;
 
 pub use self::disks::*;
-use crate::reactor::Message;
 
 /// The message type of the mesh between the data reactors of platform `P`.
 pub type MeshMessage<P> = Message<<<P as DiskAccess>::Env as Net>::Accepted>;

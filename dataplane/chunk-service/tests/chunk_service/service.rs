@@ -9,9 +9,10 @@ use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind
 use ashlar_engine::remote::{PeerChunk, PeerPools, PeerStore};
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::disk::DiskError;
+use ashlar_env::timeout::within;
 use ashlar_env::{Buf, BufPool, Clock, Rng};
 use ashlar_peer::{Encryption, Outgoing, ReplySpace};
-use ashlar_sim::conformance::{join_all, sleep, within};
+use ashlar_sim::conformance::{join_all, sleep};
 use ashlar_sim::{DiskFaults, Profile};
 
 use crate::cluster::{CHUNK_BYTES, Cluster, device, ms, run, run_with_slots};

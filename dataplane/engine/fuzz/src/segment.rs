@@ -4,7 +4,6 @@
 //! survive a round trip through its encoder.
 
 use ashlar_codec::{crc32c, crc32c_append};
-use ashlar_engine::debug::scan::scan;
 use ashlar_engine::debug::text::{contents, structure_at};
 use ashlar_engine::format::batch::{self, ITEM_BYTES, ItemKind};
 use ashlar_engine::format::checkpoint::{self, Checkpoint};
@@ -14,6 +13,7 @@ use ashlar_engine::format::extent_header::ExtentHeader;
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{self, Extent, decode_header, encode_header};
 use ashlar_engine::format::relocation_index;
+use ashlar_engine::format::scan::scan;
 use ashlar_engine::format::translation::Runs;
 use ashlar_engine::ids::{ChunkId, GRANULE_BYTES, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::map::Address;

@@ -9,9 +9,9 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::scan::{ScanResult, scan};
 use crate::chunks::{Chunk, ChunkStat, Chunks};
 use crate::encryption::{LaneCipher, XtsKey, has_other_key};
+use crate::format::scan::{ScanResult, scan};
 use crate::ids::{ChunkId, GRANULE_BYTES, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::{CheckReport, CorruptBlock, LaneConfig, LaneError};
 use crate::lane_set::LaneSet;

@@ -4,13 +4,13 @@ use ashlar_env::Disk;
 use ashlar_env::buf::{BufPool, MAX_BYTES, PoolPlan};
 use ashlar_env::disk::DiskError;
 
-use super::scan::{batch_at, checkpoint_at};
 use super::text::{
     content, contents, field, line, put_delta, put_lists, put_page, put_state, put_superblock, structure_at,
 };
 use crate::encryption::has_other_key;
 use crate::format::batch::{Item, ItemKind};
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
+use crate::format::scan::{batch_at, checkpoint_at};
 use crate::format::store::{
     Content, DecodeError, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader,
     Superblock,

@@ -10,7 +10,6 @@
 
 pub mod check;
 pub mod dump;
-pub mod scan;
 pub mod text;
 
 pub use check::{

@@ -5,7 +5,6 @@ use std::fmt::Write as _;
 use ashlar_codec::crc32c;
 
 use super::dump::DumpError;
-use super::scan::{batch_at, checkpoint_at, record_at};
 use crate::format::batch::{Item, ItemKind};
 use crate::format::checkpoint::{Checkpoint, Root, SegmentRecord};
 use crate::format::control::Control;
@@ -14,6 +13,7 @@ use crate::format::lineage::Lineage;
 use crate::format::map_page;
 use crate::format::record::{BlockChecksum, Extent, Record, verify_payload};
 use crate::format::relocation_index;
+use crate::format::scan::{batch_at, checkpoint_at, record_at};
 use crate::format::store::{Content, DecodeError, Superblock};
 use crate::ids::{ChunkId, GRANULE_BYTES, SegmentKind, SnapshotNumber};
 use crate::map::Entry;

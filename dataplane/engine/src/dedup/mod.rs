@@ -22,6 +22,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_env::timeout::with_deadline;
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Buf, Clock};
 
@@ -29,7 +30,7 @@ use self::message::{Reply, Request};
 pub(crate) use self::rounds::Rounds;
 pub(crate) use self::store::{BlockStore, fingerprints_of};
 use crate::ids::LaneKey;
-use crate::timeout::{pause_tolerant_sleep, with_deadline};
+use crate::timeout::pause_tolerant_sleep;
 
 /// The delay before a call to an unavailable lane is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(25);

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use ashlar_env::disk::{Disk, DiskError};
 use ashlar_env::sync::WaitList;
+use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Buf, Env, Instant};
 
 use super::candidates::Candidates;
@@ -20,7 +21,6 @@ use super::message::{LIST_MAX, Offered, Reply, Request, Status, Verdict};
 use super::{BlockStore, CallError, Caller, DedupConfig};
 use crate::format::extent_header::Fingerprint;
 use crate::ids::{LaneKey, SegmentId};
-use crate::timeout::with_deadline;
 
 /// A background round pauses for this multiple of the time that each step took.
 const PAUSE_FACTOR: u32 = 9;

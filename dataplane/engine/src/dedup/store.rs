@@ -17,11 +17,13 @@ use ashlar_env::spawn::yield_now;
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, Env};
 
+use super::DedupConfig;
 use super::block_set::BlockSet;
 use super::index::Index;
 use crate::format::extent_header::{EXTENT_BLOCKS, ExtentHeader, Fingerprint};
 use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT, LaneKey};
-use crate::lane::{LaneConfig, Planted, RwLock};
+use crate::planted::Planted;
+use crate::rw_lock::RwLock;
 
 /// Maximum number of headers that one task reads at a time.
 const HEADER_READS_MAX: usize = 16;
@@ -60,18 +62,25 @@ type Mapped = BTreeMap<u64, Vec<u64>>;
 
 impl<D: Disk> BlockStore<D> {
     /// Creates the store of lane `key` on `disk`. It finds no blocks until [`Self::load`] has reached them.
-    pub fn new(env: &impl Env, key: LaneKey, disk: D, write_bytes_max: usize, config: &LaneConfig) -> Self {
+    pub fn new(
+        env: &impl Env,
+        key: LaneKey,
+        disk: D,
+        write_bytes_max: usize,
+        config: &DedupConfig,
+        planted: Planted,
+    ) -> Self {
         Self {
             key,
             disk,
             write_blocks_max: (write_bytes_max / BLOCK_BYTES).max(1),
             buffers: env.pool(HEADER_POOL),
-            index: RefCell::new(Index::new(config.dedup.index_bytes / 2)),
+            index: RefCell::new(Index::new(config.index_bytes / 2)),
             next_block: Cell::new(None),
             header_lock: RwLock::default(),
             marks: RefCell::default(),
             collections: Cell::new(0),
-            planted: config.planted,
+            planted,
         }
     }
 

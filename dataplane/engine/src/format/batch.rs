@@ -6,9 +6,9 @@
 
 use ashlar_codec::{crc32c, crc32c_append};
 
-use crate::format::wire::{Reader, Writer};
+use super::map_entry::Address;
+use super::wire::{Reader, Writer};
 use crate::ids::{Birth, GRANULE_BYTES, LaneId, LaneKey, SegmentId};
-use crate::map::Address;
 
 /// Size of the batch header, in bytes.
 pub const HEADER_BYTES: usize = 64;

@@ -11,14 +11,13 @@
 use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_env::units::VolumeId;
 
-use crate::format::compression::Compression;
-use crate::format::lineage::Lineage;
-use crate::format::stripe::StripeMember;
-use crate::format::wire::{Reader, Writer};
-use crate::ids::{Birth, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
-use crate::log::Position;
-use crate::map::{Address, Entry};
-use crate::segment::ReplicaSet;
+use super::applied::Position;
+use super::compression::Compression;
+use super::lineage::Lineage;
+use super::map_entry::{Address, Entry};
+use super::stripe::StripeMember;
+use super::wire::{Reader, Writer};
+use crate::ids::{Birth, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKind, SnapshotNumber};
 
 /// Size of the header, which contains the checkpoint's length, in bytes.
 pub const HEADER_BYTES: usize = 32;

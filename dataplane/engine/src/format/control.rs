@@ -6,11 +6,10 @@ use std::rc::Rc;
 use ashlar_env::units::VolumeId;
 
 use crate::format::compression::Compression;
-use crate::format::map_entry::{ENTRY_BYTES, STORE_BLOCK_END};
+use crate::format::map_entry::{ENTRY_BYTES, Entry, STORE_BLOCK_END};
 use crate::format::record::is_range;
 use crate::format::wire::{Reader, Writer};
 use crate::ids::{BLOCK_GRANULES, CHUNK_GRANULES_MAX, SnapshotNumber};
-use crate::map::Entry;
 
 /// A control operation on a lane's volumes and snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,12 +8,11 @@
 
 use smallvec::SmallVec;
 
-use crate::format::control::Control;
-use crate::format::record::{DATA_BLOCKS_MAX, is_range};
-use crate::format::wire::{Reader, Writer};
+use super::applied::{Applied, AppliedOp, BlockLocation, Event};
+use super::control::Control;
+use super::record::{BlockChecksum, DATA_BLOCKS_MAX, is_range};
+use super::wire::{Reader, Writer};
 use crate::ids::{BLOCK_GRANULES, CHUNK_GRANULES_MAX, SegmentId};
-use crate::log::recover::Event;
-use crate::log::{Applied, AppliedOp, BlockChecksum, BlockLocation};
 
 /// Bytes per block in a delta: its granule count and checksum.
 const CHECKSUM_BYTES: usize = 5;

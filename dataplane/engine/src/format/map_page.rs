@@ -7,7 +7,6 @@
 use crate::ids::GRANULE_BYTES;
 
 use super::map_entry::{ENTRY_BYTES, Entry};
-use crate::map::Shape;
 
 const HEADER_BYTES: usize = 8;
 const FORM_DENSE: u16 = 0;
@@ -107,6 +106,58 @@ pub fn decode_any(bytes: &[u8]) -> Option<Box<[Entry]>> {
     let [count, form] = bytes.first_chunk::<4>()?.as_chunks().0 else { return None };
     let all = u16::from_le_bytes(*form) == FORM_DENSE;
     decode(bytes, if all { u16::from_le_bytes(*count).into() } else { Shape::DEFAULT.fanout() })
+}
+
+/// The shape of all trees of an engine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shape {
+    bits: u32,
+}
+
+impl Shape {
+    /// Fan-out 512: a leaf maps 2 MiB.
+    pub const DEFAULT: Self = Self { bits: 9 };
+
+    /// Returns the shape with fan-out `2^bits`, or `None` unless `bits` is 1 to 9.
+    #[must_use]
+    pub const fn new(bits: u32) -> Option<Self> {
+        if bits >= 1 && bits <= 9 { Some(Self { bits }) } else { None }
+    }
+
+    /// Returns the binary logarithm of the fan-out.
+    #[must_use]
+    pub const fn bits(self) -> u32 {
+        self.bits
+    }
+
+    /// Returns the number of children per node.
+    #[must_use]
+    pub const fn fanout(self) -> usize {
+        1 << self.bits
+    }
+
+    /// Returns the index of the child that covers `block` in a node at `level`.
+    #[must_use]
+    pub const fn index(self, level: u32, block: u64) -> usize {
+        (block >> (self.bits * level)) as usize & (self.fanout() - 1)
+    }
+
+    /// Returns the number of blocks that a node at `level` covers, saturating at 2^64 - 1.
+    #[must_use]
+    pub const fn span(self, level: u32) -> u64 {
+        let shift = self.bits * (level + 1);
+        if shift >= 64 { u64::MAX } else { 1 << shift }
+    }
+
+    /// Returns the root level of a tree for `blocks` blocks.
+    #[must_use]
+    pub const fn root_level(self, blocks: u64) -> u32 {
+        let mut level = 0;
+        while self.span(level) < blocks {
+            level += 1;
+        }
+        level
+    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The on-disk structures, with their encoders and decoders. `FORMATS.md` specifies the fields.
 
+pub mod applied;
 pub mod batch;
 pub mod checkpoint;
 mod checkpoint_parts;
@@ -12,6 +13,7 @@ pub mod map_entry;
 pub mod map_page;
 pub mod record;
 pub mod relocation_index;
+pub mod scan;
 pub mod store;
 pub mod stripe;
 pub mod translation;

@@ -8,7 +8,7 @@ use super::wire::{Reader, Writer};
 use crate::ids::{CHUNK_GRANULES_MAX, GRANULE_BYTES, SegmentId};
 
 /// Maximum number of parity shards. The log of a lane has one replica more.
-pub const PARITY_MAX: usize = crate::segment::REPLICAS_MAX - 1;
+pub const PARITY_MAX: usize = crate::ids::REPLICAS_MAX - 1;
 
 /// Encoded size of a [`StripeMember`] without its checksums, in bytes.
 const FIXED_BYTES: usize = 11;

@@ -2,9 +2,9 @@
 
 use smallvec::SmallVec;
 
-use crate::format::wire::{Reader, Writer};
+use super::map_entry::Address;
+use super::wire::{Reader, Writer};
 use crate::ids::{BLOCK_GRANULES, GRANULE_BYTES, SegmentId};
-use crate::map::Address;
 
 /// A relocated extent: `granules` granules from position `from` are now at position `to` of segment `target`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

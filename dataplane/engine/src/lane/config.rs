@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::dedup::DedupConfig;
 use crate::log::LogConfig;
 use crate::map::Shape;
+use crate::planted::Planted;
 
 /// The time for which a store of a shared lane may lag behind the others.
 const LAG_TIMEOUT: Duration = Duration::from_millis(150);
@@ -109,35 +110,5 @@ impl Default for LaneConfig {
             encode_delay: Duration::from_secs(10),
             planted: Planted::default(),
         }
-    }
-}
-
-ashlar_env::planted_bugs! {
-    /// Deliberate bugs that the tests must detect.
-    pub struct Planted {
-        /// Deletes chunks before the checkpoint that frees them is durable.
-        delete_early,
-        /// Makes compaction treat blocks that only snapshots reference as dead.
-        ignore_snapshots,
-        /// Skips checksum verification on reads.
-        skip_checksums,
-        /// Makes compaction treat blocks that only reflinks reference as dead.
-        ignore_reflinks,
-        /// Lets a collection free the blocks that the block store has granted since its start.
-        ignore_grants,
-        /// Reports a lane's references without waiting for the writes that already have grants.
-        ignore_pending_grants,
-        /// Makes background deduplication replace blocks that have been overwritten since it read them.
-        replace_blindly,
-        /// Releases the range lock of a dropped operation while its log records are still in flight.
-        unlock_early,
-        /// Makes a checkpoint record a log position beyond the operations that it includes.
-        position_ahead,
-        /// Reports a replica as complete without its draining members before it has been rebuilt.
-        release_early,
-        /// Deletes the replicas of encoded segments although their parity shards are not sealed.
-        free_before_parity,
-        /// Repairs a replica from another whose data does not match its checksums.
-        repair_from_corrupt,
     }
 }

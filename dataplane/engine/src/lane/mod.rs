@@ -58,9 +58,10 @@ use self::space::budget::Budget;
 use self::space::reservation::SpaceReservation;
 use self::space::write_throttle::WriteThrottle;
 use self::state::LaneState;
+use crate::rw_lock::RwLock;
 
 pub use self::activity::Activity;
-pub use self::config::{LaneConfig, Planted};
+pub use self::config::LaneConfig;
 pub use self::error::LaneError;
 pub use self::integrity::budget::RebuildBudget;
 pub use self::integrity::offline_check::{CheckReport, CorruptBlock, MapReport, ReferenceCounts};
@@ -68,16 +69,16 @@ pub use self::integrity::repair::ReplicationStatus;
 pub use self::integrity::scrub::{ScrubCorruption, ScrubProgress, ScrubReport};
 pub use self::integrity::verify::{Corruption, CorruptionLocation, VerifyReport};
 pub use self::io::parent::{Parent, ParentReply};
-pub(crate) use self::io::rw_lock::RwLock;
 pub(crate) use self::io::volume_disk::disk_error;
 pub use self::io::volume_disk::{VolumeDisk, disk_info};
 pub use self::recovery::{Recovery, Stores};
-pub(crate) use self::recovery::{issue_epoch, may_hold_data};
+pub(crate) use self::recovery::{cipher_of, issue_epoch, may_hold_data};
 pub use self::snapshot::multi_lane;
 pub(crate) use self::space::budget::Usage;
 pub use self::space::report::{LaneReport, MapMemory, SnapshotReport, VolumeReport};
 pub use self::state::VolumeNumber;
 pub use crate::format::compression::Compression;
+pub use crate::planted::Planted;
 
 /// Replay cost charged per log operation in addition to its data, in bytes.
 const OPERATION_BYTES: u64 = 512;

@@ -20,16 +20,15 @@ use uuid::Uuid;
 
 use crate::chunks::{Chunks, StoreError};
 use crate::dedup::Domains;
-use crate::ids::{Epoch, LaneId, LaneKey, SegmentKind, SnapshotNumber};
+use crate::ids::{Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentKind, SnapshotNumber};
 use crate::lane::{
     Compression, Lane, LaneConfig, LaneError, LaneReport, RebuildBudget, Recovery, ReplicationStatus,
     ScrubProgress, Stores, VolumeDisk, issue_epoch,
 };
 use crate::log::{Coordinator, LocalCoordinator};
 use crate::remote::{AnyPool, AnyStore, PeerPools, ReadHandles, RemotePool};
-use crate::segment::REPLICAS_MAX;
-use crate::store::ChunkStore;
 use crate::store::pool::{Added, Pool, PoolError};
+use crate::store::{ChunkStore, reserve_slots};
 use crate::stripe::{Code, ShardRole, ShardStore};
 pub use shared::{ShardNode, SharedLane, SharedMember};
 use unwritten::Unwritten;
@@ -636,14 +635,6 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let unwritten = unwritten.iter().map(|(key, unwritten)| (*key, unwritten.report()));
         unwritten.chain(lanes.iter().map(|(key, lane)| (*key, lane.report()))).collect()
     }
-}
-
-/// Returns the GC reserve, in slots, of a store with `slots` slots. 12 slots cover one round of compaction
-/// and checkpointing before it frees space; 1/128 of the store covers the maps, which grow with the data. See
-/// `lane/checkpoint/headroom.rs`.
-#[must_use]
-pub fn reserve_slots(slots: u32) -> u32 {
-    12 + slots / 128
 }
 
 /// Scrubs the lanes one at a time, repeatedly, until `lane_set` is dropped.

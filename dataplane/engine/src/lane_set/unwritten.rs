@@ -23,11 +23,10 @@ use ashlar_env::{Disk, Env};
 
 use super::{LaneSet, PoolLane, lane_of};
 use crate::chunks::{Chunks, Reservation, StoreError};
-use crate::encryption::LaneCipher;
 use crate::ids::LaneKey;
 use crate::lane::{
-    Compression, LaneError, LaneReport, ScrubReport, VolumeDisk, VolumeReport, disk_error, disk_info,
-    may_hold_data,
+    Compression, LaneError, LaneReport, ScrubReport, VolumeDisk, VolumeReport, cipher_of, disk_error,
+    disk_info, may_hold_data,
 };
 use crate::log::Inventory;
 use crate::remote::AnyStore;
@@ -148,7 +147,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             let stores = self.inner.pool.register_lane(lane_of(key), Some(spec.replicas)).await;
             let chunks: Vec<_> = stores.iter().flat_map(|store| store.list(Some(key))).collect();
             if !chunks.is_empty() {
-                let cipher = LaneCipher::of(&self.inner.env, &*self.coordinator(), lane_of(key))?;
+                let cipher = cipher_of(&self.inner.env, &*self.coordinator(), lane_of(key))?;
                 match self.open_replicated(key, spec.replicas).await {
                     Err(LaneError::Corrupt(_)) if !may_hold_data(&stores[0], &cipher, &chunks).await => {
                         self.discard(key).await?;

@@ -6,14 +6,15 @@ use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::sync::WaitList;
 
-use crate::chunks::{Chunk, Chunks, Seal, StoreError};
-use crate::ids::{GRANULE_BYTES, SegmentId};
-use crate::segment::{Replica, ReplicaError, ReplicaSet, timeout_error};
+use crate::chunks::{Chunk, Chunks, Seal, StoreError, timeout_error};
+use crate::ids::{GRANULE_BYTES, ReplicaSet, SegmentId};
+use crate::segment::{Replica, ReplicaError};
 use crate::timeout::pause_tolerant_sleep;
 
-use super::op::{Applied, AppliedOp, BlockLocation, LogError, Op, Position, Sink, runs};
+use super::op::{LogError, Op, Sink, runs};
 use super::state::{InFlight, Item, State};
 use super::writer::{Completion, Shared};
+use crate::format::applied::{Applied, AppliedOp, BlockLocation, Position};
 use crate::format::record::stored_bytes;
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {

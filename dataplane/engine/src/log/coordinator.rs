@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use crate::chunks::Inventory;
 use crate::encryption::XtsKey;
-use crate::ids::{Epoch, LaneId, LaneKey, SegmentId};
-use crate::segment::{ReplicaSet, Sites};
+use crate::ids::{Epoch, LaneId, LaneKey, ReplicaSet, SegmentId};
+use crate::segment::Sites;
 
 /// A decision on where a segment ends, which of its replicas are valid, and where the log continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

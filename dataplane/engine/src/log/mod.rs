@@ -57,9 +57,11 @@ mod state;
 mod writer;
 
 pub use crate::chunks::Inventory;
+pub use crate::format::applied::Event;
+pub use crate::format::applied::{Applied, AppliedOp, BlockLocation, Position};
 pub use crate::format::record::BlockChecksum;
 pub use config::{LogConfig, Planted};
 pub use coordinator::{CheckpointMin, Commit, CommitError, Coordinator, Decision, LocalCoordinator, Remedy};
-pub use op::{Applied, AppliedOp, BlockLocation, LogError, Op, Position, Sink};
-pub use recover::{Event, RecoverError, Recovered, recover};
+pub use op::{LogError, Op, Sink};
+pub use recover::{RecoverError, Recovered, recover};
 pub use writer::{Append, Log};

@@ -7,8 +7,9 @@ use smallvec::SmallVec;
 
 use crate::chunks::StoreError;
 use crate::ids::{GRANULE_BYTES, SegmentId};
-use crate::segment::{ReplicaError, ReplicaSet};
+use crate::segment::ReplicaError;
 
+use crate::format::applied::AppliedOp;
 use crate::format::record::{BlockChecksum, DATA_BLOCKS_MAX, PAYLOAD_BYTES_MAX, is_range, stored_bytes};
 
 /// An operation to be logged.
@@ -99,61 +100,6 @@ pub(super) fn runs(first: u64, checksums: &[BlockChecksum]) -> impl Iterator<Ite
     })
 }
 
-/// The location of a stored block.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct BlockLocation {
-    /// The segment.
-    pub segment: SegmentId,
-    /// The offset in the segment, in granules of 64 bytes.
-    pub granule: u32,
-}
-
-/// The contents of an applied operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Applied<'a> {
-    /// Blocks with data.
-    Data {
-        /// the volume's number in the lane
-        volume: u32,
-        /// the first block
-        first: u64,
-        /// one checksum per block
-        checksums: &'a [BlockChecksum],
-        /// the location of the first block; the others follow contiguously
-        place: BlockLocation,
-    },
-    /// Blocks of zeros.
-    Zero {
-        /// the volume's number in the lane
-        volume: u32,
-        /// the first block
-        first: u64,
-        /// the number of blocks
-        count: u32,
-    },
-    /// Unmapped blocks.
-    Unmap {
-        /// the volume's number in the lane
-        volume: u32,
-        /// the first block
-        first: u64,
-        /// the number of blocks
-        count: u32,
-    },
-    /// Opaque bytes for the layer above.
-    Control(&'a [u8]),
-}
-
-/// A durable operation and its position in the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AppliedOp<'a> {
-    /// The record's sequence number. The operations of one record are atomic: a crash preserves all or none
-    /// of them.
-    pub sequence: u64,
-    /// The operation.
-    pub op: Applied<'a>,
-}
-
 /// Receives the log's events, from the writer as they happen and from recovery during replay.
 ///
 /// Methods are called in log order. They must not block, and may call [`super::Log::append`].
@@ -178,29 +124,6 @@ pub trait Sink: 'static {
     /// Reports that the writer with epoch `fence` has taken over. The log has failed.
     fn fenced(&self, fence: u64) {
         let _ = fence;
-    }
-}
-
-/// A position in the log, between two records.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Position {
-    /// The segment.
-    pub segment: SegmentId,
-    /// The byte offset of the next record in the segment.
-    pub offset: u32,
-    /// The next record's sequence number.
-    pub sequence: u64,
-    /// The header CRC of the preceding record.
-    pub previous: u32,
-    /// The stores with replicas of the segment.
-    pub replica_set: ReplicaSet,
-}
-
-impl Position {
-    /// Returns the start of a log whose first segment is on `replica_set`.
-    #[must_use]
-    pub const fn origin(replica_set: ReplicaSet) -> Self {
-        Self { segment: SegmentId(1), offset: 0, sequence: 1, previous: 0, replica_set }
     }
 }
 

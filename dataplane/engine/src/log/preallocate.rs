@@ -6,9 +6,9 @@ use std::task::Poll;
 
 use ashlar_env::Env;
 
-use crate::chunks::{Chunks, StoreError};
-use crate::ids::{SegmentId, SegmentKind};
-use crate::segment::{ReplicaError, ReplicaSet, Replicas, timeout_error};
+use crate::chunks::{Chunks, StoreError, timeout_error};
+use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
+use crate::segment::{ReplicaError, Replicas};
 use crate::timeout::pause_tolerant_sleep;
 
 use super::op::Sink;

@@ -25,17 +25,17 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use ashlar_env::slots::Slots;
+use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunks, Seal, StoreError};
-use crate::ids::SegmentId;
-use crate::segment::ReplicaSet;
-use crate::timeout::with_deadline;
+use crate::ids::{ReplicaSet, SegmentId};
 
 use super::coordinator::Decision;
-use super::op::{LogError, Position, Sink};
+use super::op::{LogError, Sink};
 use super::state::{OpenSegment, Spare};
 use super::writer::{Completion, Shared};
+use crate::format::applied::Position;
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Continues the log without the broken replicas. Fails the log if no replica is left, unless the lane is

@@ -17,11 +17,12 @@ use ashlar_env::disk::DiskError;
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunks, StoreError};
-use crate::segment::{ReplicaError, ReplicaSet};
+use crate::segment::ReplicaError;
 use crate::timeout::STEPS;
 
 use super::op::Sink;
 use super::writer::Shared;
+use crate::ids::ReplicaSet;
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Keeps `timer` armed while a replica can time out, and marks timed-out replicas as broken.

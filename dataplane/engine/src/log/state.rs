@@ -5,13 +5,14 @@ use std::collections::VecDeque;
 use ashlar_env::Instant;
 use ashlar_env::sync::{CallId, WaitList};
 
-use crate::chunks::Chunk;
-use crate::ids::SegmentId;
-use crate::segment::{REPLICAS_MAX, ReplicaError, ReplicaSet, Replicas, timeout_error};
+use crate::chunks::{Chunk, timeout_error};
+use crate::ids::{REPLICAS_MAX, ReplicaSet, SegmentId};
+use crate::segment::{ReplicaError, Replicas};
 
 use super::assemble::Assembler;
 use super::latency::Latency;
-use super::op::{LogError, Op, Position};
+use super::op::{LogError, Op};
+use crate::format::applied::Position;
 
 /// An entry of the log's queue.
 pub(super) enum Item {

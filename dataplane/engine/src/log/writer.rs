@@ -10,15 +10,16 @@ use ashlar_env::sync::{Call, CallId, CallTable, WaitList};
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunk, Chunks, StoreError};
-use crate::ids::{Epoch, SegmentId, SegmentKind};
-use crate::segment::{REPLICAS_MAX, Replica, Segments};
+use crate::ids::{Epoch, REPLICAS_MAX, SegmentId, SegmentKind};
+use crate::segment::{Replica, Segments};
 
 use super::assemble::{Assembler, RecordBuffers};
 use super::config::LogConfig;
 use super::coordinator::Coordinator;
-use super::op::{LogError, Op, Position, Sink};
+use super::op::{LogError, Op, Sink};
 use super::recover::Recovered;
 use super::state::{Item, OpenSegment, Queued, Spare, State};
+use crate::format::applied::Position;
 
 /// The future of a log operation. Completes when the operation is durable on every replica and applied.
 /// Dropping it does not cancel the operation.

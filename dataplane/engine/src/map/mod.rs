@@ -10,8 +10,9 @@ pub mod save;
 mod tree;
 
 pub use crate::format::map_entry::{Address, Entry};
+pub use crate::format::map_page::Shape;
 pub use changes::Changes;
-pub use tree::{MapAccounting, Missing, NotAPage, Shape, Tree, merge_with};
+pub use tree::{MapAccounting, Missing, NotAPage, Tree, merge_with};
 
 #[cfg(test)]
 mod tests;

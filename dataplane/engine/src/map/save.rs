@@ -3,9 +3,10 @@
 use std::rc::Rc;
 
 use super::node::{Body, Node, Slot};
-use super::tree::{Shape, Tree};
+use super::tree::Tree;
 use crate::format::map_entry::Entry;
 use crate::format::map_page;
+use crate::format::map_page::Shape;
 
 /// A dirty node.
 #[derive(Clone)]

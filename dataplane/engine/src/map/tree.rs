@@ -6,59 +6,8 @@ use std::rc::Rc;
 use super::node::{Base, Body, Leaf, Node, Slot};
 use crate::format::map_entry::{ENTRY_BYTES, Entry};
 use crate::format::map_page;
+use crate::format::map_page::Shape;
 use crate::ids::{Birth, GRANULE_BYTES, Generation};
-
-/// The shape of all trees of an engine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shape {
-    bits: u32,
-}
-
-impl Shape {
-    /// Fan-out 512: a leaf maps 2 MiB.
-    pub const DEFAULT: Self = Self { bits: 9 };
-
-    /// Returns the shape with fan-out `2^bits`, or `None` unless `bits` is 1 to 9.
-    #[must_use]
-    pub const fn new(bits: u32) -> Option<Self> {
-        if bits >= 1 && bits <= 9 { Some(Self { bits }) } else { None }
-    }
-
-    /// Returns the binary logarithm of the fan-out.
-    #[must_use]
-    pub const fn bits(self) -> u32 {
-        self.bits
-    }
-
-    /// Returns the number of children per node.
-    #[must_use]
-    pub const fn fanout(self) -> usize {
-        1 << self.bits
-    }
-
-    /// Returns the index of the child that covers `block` in a node at `level`.
-    #[must_use]
-    pub const fn index(self, level: u32, block: u64) -> usize {
-        (block >> (self.bits * level)) as usize & (self.fanout() - 1)
-    }
-
-    /// Returns the number of blocks that a node at `level` covers, saturating at 2^64 - 1.
-    #[must_use]
-    pub const fn span(self, level: u32) -> u64 {
-        let shift = self.bits * (level + 1);
-        if shift >= 64 { u64::MAX } else { 1 << shift }
-    }
-
-    /// Returns the root level of a tree for `blocks` blocks.
-    #[must_use]
-    pub const fn root_level(self, blocks: u64) -> u32 {
-        let mut level = 0;
-        while self.span(level) < blocks {
-            level += 1;
-        }
-        level
-    }
-}
 
 /// A leaf whose base is in memory is merged once it has `fanout / CHANGES_PART` changes.
 const MERGE_DIVISOR: usize = 8;

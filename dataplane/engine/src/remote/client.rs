@@ -13,8 +13,7 @@ use super::sender::{Sender, spawn_sender};
 use super::store::RemoteStore;
 use super::{ChunkState, Message, PoolState, Request, Response, StoreMessage};
 use crate::chunks::{ChunkStat, StoreError, StoreInfo};
-use crate::ids::{ChunkId, LaneId, LaneKey};
-use crate::segment::REPLICAS_MAX;
+use crate::ids::{ChunkId, LaneId, LaneKey, REPLICAS_MAX};
 
 /// A pool on another reactor. Clones refer to the same pool.
 #[derive(Clone)]

@@ -37,8 +37,7 @@ use smallvec::SmallVec;
 use uuid::Uuid;
 
 use crate::chunks::{ChunkStat, GcResponse, Inventory, Reservation, Seal, StoreError, StoreInfo};
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
-use crate::segment::REPLICAS_MAX;
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX};
 
 pub use any::{AnyChunk, AnyPool, AnyStore};
 pub use client::RemotePool;

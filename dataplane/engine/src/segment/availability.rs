@@ -7,12 +7,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_env::join::join;
+use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Clock, Instant};
 
-use super::{ReplicaSet, Segments, Sites, Timer, timeout_error};
-use crate::chunks::{Chunks, StoreError, StoreInfo};
-use crate::ids::SegmentId;
-use crate::timeout::{pause_tolerant_sleep, with_deadline};
+use super::{Segments, Sites, Timer};
+use crate::chunks::{Chunks, StoreError, StoreInfo, timeout_error};
+use crate::ids::{ReplicaSet, SegmentId};
+use crate::timeout::pause_tolerant_sleep;
 
 /// Maximum number of times that the lag timeout is doubled.
 const DOUBLINGS_MAX: u32 = 3;

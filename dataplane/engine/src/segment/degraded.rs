@@ -20,9 +20,9 @@ use ashlar_env::sync::WaitList;
 use ashlar_erasure::{Code, SHARDS_MAX};
 use smallvec::SmallVec;
 
-use super::{Inner, REPLICAS_MAX, Segments, heap_buffer};
+use super::{Inner, Segments, heap_buffer};
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
-use crate::ids::SegmentId;
+use crate::ids::{REPLICAS_MAX, SegmentId};
 use crate::stripe::{Shard, ShardRef, Stripe, is_outage};
 
 /// Maximum size of the shard ranges that a lane reads for decoding at one time, in bytes.

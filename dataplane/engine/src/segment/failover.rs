@@ -11,13 +11,13 @@ use std::task::{Context, Poll, Waker};
 
 use ashlar_env::buf::BufMut;
 use ashlar_env::sync::WaitList;
+use ashlar_env::timeout::with_deadline;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use super::{Inner, Replica, Segments, heap_buffer, timeout_error};
-use crate::chunks::{Chunk, Chunks, StoreError};
+use super::{Inner, Replica, Segments, heap_buffer};
+use crate::chunks::{Chunk, Chunks, StoreError, timeout_error};
 use crate::ids::SegmentId;
-use crate::timeout::with_deadline;
 
 /// Watchdog ticks after which a read times out. 2 ticks guarantee at least one full interval.
 const TIMEOUT_TICKS: u64 = 2;

@@ -15,11 +15,11 @@ use std::pin::Pin;
 
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
+use ashlar_env::timeout::with_deadline;
 
-use super::{ReplicaSet, Segments, heap_buffer, timeout_error};
-use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
-use crate::ids::{Epoch, LaneKey, SegmentId};
-use crate::timeout::with_deadline;
+use super::{Segments, heap_buffer};
+use crate::chunks::{Chunk, Chunks, Inventory, StoreError, timeout_error};
+use crate::ids::{Epoch, LaneKey, ReplicaSet, SegmentId};
 
 /// Reserves a range of segment numbers that starts at the given one or above.
 pub(crate) type ReserveNumbers =

@@ -16,7 +16,6 @@ mod availability;
 mod degraded;
 mod failover;
 mod fencing;
-mod replica_set;
 mod sites;
 mod writer;
 
@@ -29,24 +28,22 @@ use std::task::Poll;
 
 use ashlar_env::BufPool;
 use ashlar_env::buf::{BufMut, PoolPlan};
-use ashlar_env::disk::DiskError;
 use ashlar_env::join::{join, join_until};
 use ashlar_env::sync::WaitList;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
+use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError, timeout_error};
 use crate::encryption::LaneCipher;
-use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, Epoch, LaneId, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
 use crate::stripe::{ShardStore, Stripes};
-use crate::timeout::with_deadline;
 
+use ashlar_env::timeout::with_deadline;
 use availability::LagTimeout;
 use degraded::DecodeBuffers;
 use failover::ReadWatchdog;
 use fencing::Fencing;
 pub(crate) use fencing::{FenceMode, Listings, ReserveNumbers, probe};
-pub use replica_set::{REPLICAS_MAX, ReplicaSet};
 pub use sites::Sites;
 pub use writer::SegmentWriter;
 
@@ -868,9 +865,4 @@ impl<C: Chunks> Segments<C> {
         }
         result
     }
-}
-
-/// Returns the error for a store that has timed out.
-pub(crate) fn timeout_error() -> StoreError {
-    StoreError::Disk(DiskError::Medium("the device timed out".into()))
 }

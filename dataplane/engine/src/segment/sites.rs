@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, OnceCell};
 
-use super::{REPLICAS_MAX, ReplicaSet};
+use crate::ids::{REPLICAS_MAX, ReplicaSet};
 
 /// The sites of a lane's stores, as the coordinator knows them now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,9 +8,9 @@ use ashlar_env::Buf;
 use smallvec::SmallVec;
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
-use crate::ids::{Epoch, SegmentId, SegmentKind};
+use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
 
-use super::{Replica, ReplicaError, ReplicaSet, Replicas, Segments};
+use super::{Replica, ReplicaError, Replicas, Segments};
 
 /// Writes one segment from creation to seal.
 ///

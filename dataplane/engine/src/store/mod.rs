@@ -52,7 +52,7 @@ mod grow;
 mod mkfs;
 mod open;
 pub mod pool;
-pub(crate) mod reserve;
+mod reserve;
 mod table;
 mod trim;
 
@@ -67,10 +67,13 @@ use ashlar_env::sync::{DetachOnDrop, Detacher, WaitList};
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
+pub(crate) use self::reserve::compaction_slots;
+pub use self::reserve::reserve_slots;
 use crate::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
 use crate::format::store::{Content, FenceEntry, Label, SlotHeader, Superblock};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentKind};
-use crate::timeout::{pause_tolerant_sleep, with_deadline};
+use crate::timeout::pause_tolerant_sleep;
+use ashlar_env::timeout::with_deadline;
 pub use backing::BackingReport;
 use backing::{Backing, Priority};
 pub use chunk::LocalChunk;

@@ -23,8 +23,8 @@ use rustc_hash::FxHashMap;
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError, StoreInfo};
 use crate::format::stripe::{StripeMember, StripeRecord};
 use crate::ids::{ChunkId, Epoch, LaneId, SegmentId};
-use crate::timeout::with_deadline;
 
+use ashlar_env::timeout::with_deadline;
 pub use ashlar_erasure::{Code, SHARDS_MAX};
 pub use status::ShardStatus;
 use stores::TrackedStore;

@@ -93,5 +93,5 @@ impl<C: Chunks> TrackedStore<C> {
 
 /// Returns true if `error` says nothing about a chunk, because its store did not answer.
 pub(crate) fn is_outage(error: &StoreError) -> bool {
-    *error == StoreError::Disk(DiskError::Gone) || *error == crate::segment::timeout_error()
+    *error == StoreError::Disk(DiskError::Gone) || *error == crate::chunks::timeout_error()
 }

@@ -6,13 +6,12 @@ use std::future::Future;
 use std::sync::Arc;
 
 use ashlar_env::join::join;
+use ashlar_env::timeout::with_deadline;
 
 use super::{Shard, Stripe, Stripes, TrackedStore, is_outage};
-use crate::chunks::{ChunkStat, Chunks, StoreError};
+use crate::chunks::{ChunkStat, Chunks, StoreError, timeout_error};
 use crate::format::stripe::StripeRecord;
 use crate::ids::{ChunkId, Epoch, SegmentId};
-use crate::segment::timeout_error;
-use crate::timeout::with_deadline;
 
 /// Maximum number of deletions in flight.
 const CONCURRENT_DELETES: usize = 24;

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use ashlar_codec::crc32c;
 use ashlar_engine::format::record::decode_header;
+use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
 use ashlar_engine::log::{
     Applied, AppliedOp, BlockChecksum, Event, LocalCoordinator, Log, LogConfig, LogError, Op, Planted,
     RecoverError, Sink, recover,
 };
-use ashlar_engine::segment::{ReplicaSet, SegmentWriter, Segments};
+use ashlar_engine::segment::{SegmentWriter, Segments};
 use ashlar_engine::testing::{Medium, MemoryStore};
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::{Buf, BufMut, BufPool, Clock};

@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
 use ashlar_engine::log::{
     Event, LocalCoordinator, Log, LogConfig, LogError, Planted, Position, RecoverError, recover,
 };
-use ashlar_engine::segment::{ReplicaSet, Segments};
+use ashlar_engine::segment::Segments;
 use ashlar_engine::testing::Medium;
 use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, Failure, Marks, NodeId, Profile, Sim, SimEnv, sometimes};

@@ -5,8 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Reservation, Seal, StoreError};
+use ashlar_engine::ids::REPLICAS_MAX;
 use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentKind};
-use ashlar_engine::segment::{REPLICAS_MAX, Segments};
+use ashlar_engine::segment::Segments;
 use ashlar_engine::store::pool::{PoolError, ReplicaStore};
 use ashlar_engine::store::{ChunkStore, FormatOptions, Pool};
 use ashlar_env::{Clock, DiskError, Env, Spawn};

@@ -1,7 +1,6 @@
 //! Seed inputs with segment contents, each smaller than 4 KiB.
 
 use ashlar_codec::crc32c;
-use ashlar_engine::debug::scan::scan;
 use ashlar_engine::format::batch::{self, Item, ItemKind};
 use ashlar_engine::format::checkpoint::{
     Checkpoint, DiscardedVersionRecord, ReflinkRecord, Root, SegmentRecord, SnapshotRecord,
@@ -13,12 +12,13 @@ use ashlar_engine::format::lineage::Lineage;
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{BlockChecksum, Extent, Header, encode_header};
 use ashlar_engine::format::relocation_index::RelocationIndex;
+use ashlar_engine::format::scan::scan;
 use ashlar_engine::format::stripe::{StripeMember, StripeRecord};
+use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Birth, ChunkId, Epoch, GRANULE_BYTES, SegmentId, SegmentKind, SnapshotNumber};
 use ashlar_engine::lane::Compression;
 use ashlar_engine::log::{BlockLocation, Position};
 use ashlar_engine::map::{Address, Entry};
-use ashlar_engine::segment::ReplicaSet;
 use ashlar_engine::stripe::Code;
 use ashlar_engine_fuzz::{ALIGN, LANE, SEGMENT};
 use ashlar_env::units::VolumeId;

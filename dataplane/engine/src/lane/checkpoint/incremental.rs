@@ -23,12 +23,11 @@ use ashlar_env::Env;
 
 use crate::chunks::Chunks;
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
-use crate::ids::{SegmentId, SegmentKind};
+use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::state::LaneState;
 use crate::lane::{Inner, LaneError};
 use crate::log::Position;
 use crate::map::{Changes, Entry};
-use crate::segment::ReplicaSet;
 
 /// Limit on the segments with incremental checkpoints, excluding the open one. They occupy slots until the
 /// next full checkpoint. The limit is `RETAINED_SEGMENTS_MAX` or 1 per `SLOTS_PER_RETAINED_SEGMENT` slots,

@@ -12,11 +12,11 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunks, StoreInfo};
 use crate::lane::{Inner, Lane};
-use crate::timeout::with_deadline;
 
 /// The denominator of all shares.
 pub(super) const WHOLE: u32 = 256;

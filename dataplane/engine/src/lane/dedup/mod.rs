@@ -12,6 +12,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::{Rc, Weak};
 
 use ashlar_env::buf::{BufPool, PoolPlan};
+use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Buf, Env};
 
 use self::io::Backoff;
@@ -22,7 +23,6 @@ use crate::dedup::{BlockStore, CallError, Caller, Domains, Rounds};
 use crate::ids::{BLOCK_BYTES, LaneKey};
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, Lane, LaneError, VolumeDisk, disk_error};
-use crate::timeout::with_deadline;
 
 type Store<E, C> = Rounds<E, VolumeDisk<E, C>>;
 
@@ -68,7 +68,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let Some((caller, volume)) = inner.dedup.caller.get().zip(inner.store_volume()) else { return };
         let (disk, write_bytes_max) =
             (self.disk(volume, BLOCK_BYTES as u32), inner.segments.segment_bytes() / 4);
-        let store = BlockStore::new(&inner.env, inner.id.key, disk, write_bytes_max as usize, &inner.config);
+        let store = BlockStore::new(
+            &inner.env,
+            inner.id.key,
+            disk,
+            write_bytes_max as usize,
+            &inner.config.dedup,
+            inner.config.planted,
+        );
         let store = Rc::new(Rounds::new(caller.clone(), store, inner.config.dedup));
         inner.dedup.store.replace(Rc::downgrade(&store));
         let lane = Rc::clone(inner);

@@ -16,10 +16,9 @@ use ashlar_env::spawn::yield_now;
 use super::Encoder;
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::format::stripe::StripeRecord;
-use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
+use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind};
 use crate::lane::integrity::rebuild::{Verifier, join_two};
 use crate::lane::{Inner, LaneError};
-use crate::segment::REPLICAS_MAX;
 use crate::stripe::{Code, is_outage};
 
 /// Maximum number of stripes that are written before a checkpoint frees the replicas of their members.

@@ -12,10 +12,10 @@ use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
-use crate::ids::SegmentId;
+use crate::ids::{REPLICAS_MAX, SegmentId};
 use crate::lane::integrity::budget::RebuildBudget;
 use crate::lane::{Inner, LaneError};
-use crate::segment::{REPLICAS_MAX, heap_buffer};
+use crate::segment::heap_buffer;
 use crate::stripe::{Shard, ShardRef, Stripe, is_outage};
 use crate::timeout::pause_tolerant_sleep;
 

@@ -10,8 +10,8 @@ use crate::chunks::Chunks;
 use crate::ids::{GRANULE_BYTES, SegmentId};
 use crate::lane::Inner;
 use crate::lane::state::LaneState;
-use crate::lane_set::reserve_slots;
-use crate::store::reserve::compaction_slots;
+use crate::store::compaction_slots;
+use crate::store::reserve_slots;
 use crate::stripe::Stripe;
 
 /// A conversion pauses while less than the slots of a replica's store divided by this are free.

@@ -10,9 +10,9 @@ use std::time::Duration;
 use ashlar_env::Env;
 
 use crate::chunks::Chunks;
+use crate::ids::ReplicaSet;
 use crate::lane::{Inner, LaneError};
 use crate::log::Remedy;
-use crate::segment::ReplicaSet;
 
 /// The time between two requests of a lane that continues on one replica, in retry intervals.
 const WAIVED_INTERVALS: u32 = 5;

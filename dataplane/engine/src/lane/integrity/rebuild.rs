@@ -16,10 +16,9 @@ use ashlar_env::spawn::yield_now;
 use super::budget::RebuildBudget;
 use super::repair::{MissingReplica, Source, Unit};
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
-use crate::ids::{SegmentId, SegmentKind};
+use crate::ids::{REPLICAS_MAX, SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::{Inner, Lane, LaneError};
-use crate::segment::REPLICAS_MAX;
 use crate::stripe::ShardRef;
 
 /// The number of replicas that one rebuild copies concurrently. Each holds 2 buffers of 1 MiB. A shard

@@ -9,13 +9,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::sync::WaitList;
+use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::Chunks;
-use crate::ids::{SegmentId, SegmentKind};
+use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::{Inner, Lane};
-use crate::segment::ReplicaSet;
-use crate::timeout::with_deadline;
 
 /// How long the findings of a pass that has outlived its caller remain valid. It equals the default scrub interval.
 const VALIDITY: Duration = Duration::from_secs(24 * 60 * 60);

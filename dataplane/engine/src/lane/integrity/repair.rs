@@ -21,14 +21,14 @@ use ashlar_env::sync::WaitList;
 
 use super::budget::RebuildBudget;
 use super::remaining::Verification;
-use crate::chunks::{Chunk, Chunks, Seal, StoreError};
+use crate::chunks::{Chunk, Chunks, Seal, StoreError, timeout_error};
 use crate::format::batch::{self, HEADER_BYTES};
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::format::relocation_index;
-use crate::ids::{ChunkId, GRANULE_BYTES, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, GRANULE_BYTES, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::{Inner, Lane, LaneError};
-use crate::segment::{REPLICAS_MAX, Replica, ReplicaSet, timeout_error};
+use crate::segment::Replica;
 use crate::stripe::ShardStatus;
 
 /// Size of each read and write of an assembled segment, in bytes.

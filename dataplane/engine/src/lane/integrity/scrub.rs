@@ -24,17 +24,16 @@ use ashlar_env::spawn::yield_now;
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Env, Instant};
 
-use crate::chunks::{Chunk, Chunks, StoreError};
-use crate::debug::scan::{CorruptRange, scan};
+use crate::chunks::{Chunk, Chunks, StoreError, timeout_error};
 use crate::format::batch::{self, HEADER_BYTES};
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::format::relocation_index;
+use crate::format::scan::{CorruptRange, scan};
 use crate::format::stripe::StripeRecord;
 use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, Lane};
-use crate::segment::timeout_error;
 use crate::stripe::Stripe;
 
 /// Maximum size of one read, in bytes.

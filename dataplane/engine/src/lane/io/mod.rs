@@ -12,7 +12,6 @@ mod read;
 mod read_failover;
 mod read_fast_path;
 mod reflink;
-pub(super) mod rw_lock;
 pub(super) mod volume_disk;
 pub(super) mod write;
 mod zstd;

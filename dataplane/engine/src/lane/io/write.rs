@@ -9,10 +9,10 @@ use crate::format::compression::Compression;
 use crate::format::control::Control;
 use crate::ids::BLOCK_BYTES;
 use crate::lane::io::compression::{Compressor, checksums_of, count_zero_blocks};
-use crate::lane::io::rw_lock::SharedGuard;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, LaneError, OPERATION_BYTES};
 use crate::log::{LogError, Op};
+use crate::rw_lock::SharedGuard;
 
 /// Maximum number of blocks cleared by one log operation, which bounds the time to apply it.
 const CLEAR_BLOCKS_MAX: u64 = 1 << 16;

@@ -15,11 +15,11 @@ use ashlar_env::{DiskError, Env};
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::encryption::has_other_key;
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
-use crate::ids::{SegmentId, SegmentKind};
+use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::{Inner, LaneError};
 use crate::log::CheckpointMin;
 use crate::salvage::read_skipping_bad_sectors;
-use crate::segment::{Replica, ReplicaSet, Segments};
+use crate::segment::{Replica, Segments};
 
 /// Minimum distance, in bytes, to search for a duplicate when the record's length is unknown. Recovery does
 /// this once per lane, after the last checkpoint.
@@ -180,7 +180,7 @@ async fn newest_up_to<C: Chunks>(
         ids.insert(stat.id.segment);
         let Some((last, has_other_key)) = last else { continue };
         if has_other_key {
-            missing = segments.cipher().mismatch();
+            missing = LaneError::Key(segments.cipher().mismatch());
         }
         let last = match last {
             Ok(last) => last,

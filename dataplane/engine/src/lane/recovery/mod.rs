@@ -28,6 +28,7 @@ use std::rc::Rc;
 use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
+use ashlar_env::timeout::with_deadline;
 
 use self::leftovers::holds_data;
 pub(crate) use self::leftovers::may_hold_data;
@@ -36,13 +37,14 @@ pub(crate) use self::takeover::issue_epoch;
 use self::takeover::{Takeover, newest_epoch, take_over};
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
 use crate::encryption::LaneCipher;
+use crate::format::applied::Event;
 use crate::format::batch::{self, HEADER_BYTES, ITEM_BYTES, Item};
 use crate::format::checkpoint::{Checkpoint, SegmentRecord};
 use crate::format::control::Control;
 use crate::format::delta::{DeltaEvent, decode};
 use crate::format::relocation_index;
 use crate::format::translation::Runs;
-use crate::ids::{ChunkId, Epoch, Generation, LaneId, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, Epoch, Generation, LaneId, ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::recovery::find_checkpoint::{newest, read_deltas};
@@ -52,12 +54,12 @@ use crate::lane::state::barrier_counter::Counter;
 use crate::lane::state::segment_table::{Location, Segment};
 use crate::lane::state::{LaneState, Volume, snapshot_of, tree_of};
 use crate::lane::{Inner, Lane, LaneConfig, LaneError};
-use crate::log::recover::{Event, RecoverError, recover};
+use crate::log::recover::{RecoverError, recover};
 use crate::log::{CheckpointMin, Coordinator, Inventory, LocalCoordinator, Log};
 use crate::map::Shape;
-use crate::segment::{ReplicaSet, Segments};
+use crate::segment::Segments;
 use crate::stripe::ShardStore;
-use crate::timeout::{pause_tolerant_sleep, with_deadline};
+use crate::timeout::pause_tolerant_sleep;
 
 /// Relocation targets whose indexes are read concurrently.
 const INDEXES_READ_CONCURRENTLY: usize = 16;
@@ -158,7 +160,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<Self, LaneError> {
-        let cipher = LaneCipher::of(&env, &*coordinator, id)?;
+        let cipher = cipher_of(&env, &*coordinator, id)?;
         let segments = segments_of(&env, stores.into(), id, cipher, &config);
         let takeover = take_over(&env, &segments, &coordinator, &config).await?;
         let is_stored = || segments.list().iter().any(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
@@ -255,7 +257,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         config: LaneConfig,
         may_create: bool,
     ) -> Result<(Self, Recovery), LaneError> {
-        let cipher = LaneCipher::of(&env, &*coordinator, id)?;
+        let cipher = cipher_of(&env, &*coordinator, id)?;
         let (mut fencing, mut attempts) = (config, 0);
         loop {
             attempts += 1;
@@ -314,7 +316,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 // The next takeover fences this one like any deposed owner, and leaves the hung store behind.
                 with_deadline(hung, recovery)
                     .await
-                    .unwrap_or_else(|| Err(crate::segment::timeout_error().into()))
+                    .unwrap_or_else(|| Err(crate::chunks::timeout_error().into()))
             }
             false => recovery.await,
         };
@@ -513,7 +515,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     let replica_set = self.usable_replicas(id, kind, sealed);
                     if self.segments.open(id, kind, replica_set) == 0 {
                         // The segment's live data is unreadable, but the rest of the group stays available.
-                        self.segments.drop_replicas(id, ReplicaSet::first(crate::segment::REPLICAS_MAX));
+                        self.segments.drop_replicas(id, ReplicaSet::first(crate::ids::REPLICAS_MAX));
                     }
                     Location::OwnChunks
                 }
@@ -873,4 +875,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         Ok(orphans.len() as u64)
     }
+}
+
+/// Returns the cipher of `lane`, with the key from `coordinator`.
+pub(crate) fn cipher_of(
+    env: &impl Env,
+    coordinator: &dyn Coordinator,
+    lane: LaneId,
+) -> Result<LaneCipher, LaneError> {
+    coordinator.data_key(lane).and_then(|key| LaneCipher::of(env, lane, key)).map_err(LaneError::Key)
 }

@@ -7,9 +7,8 @@ use ashlar_env::join::join;
 use super::unreachable_segments;
 use crate::chunks::{Chunk, Chunks, Inventory, Seal, StoreError};
 use crate::format::checkpoint::{Checkpoint, SegmentRecord};
-use crate::ids::{SegmentId, SegmentKind};
+use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::{Inner, LaneError};
-use crate::segment::ReplicaSet;
 
 /// A sealed segment whose only reachable replicas are complete, but open.
 pub(super) struct Unsealed {

@@ -6,15 +6,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::Env;
+use ashlar_env::timeout::with_deadline;
 
 use super::segments_of;
-use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
+use crate::chunks::{Chunk, Chunks, Inventory, StoreError, timeout_error};
 use crate::encryption::LaneCipher;
-use crate::ids::{Epoch, LaneId, SegmentKind};
+use crate::ids::{Epoch, LaneId, ReplicaSet, SegmentKind};
 use crate::lane::{Inner, Lane, LaneConfig, LaneError};
 use crate::log::{Coordinator, Remedy};
-use crate::segment::{FenceMode, Listings, Replica, ReplicaSet, ReserveNumbers, Segments, timeout_error};
-use crate::timeout::{pause_tolerant_sleep, with_deadline};
+use crate::segment::{FenceMode, Listings, Replica, ReserveNumbers, Segments};
+use crate::timeout::pause_tolerant_sleep;
 
 /// Maximum interval between attempts to use a store again, in retry intervals. Each attempt with a store that
 /// still lags delays writes once.

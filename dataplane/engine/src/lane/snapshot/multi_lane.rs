@@ -20,12 +20,12 @@ use std::time::Duration;
 
 use ashlar_env::Env;
 use ashlar_env::join::join;
+use ashlar_env::timeout::with_deadline;
 
 use crate::chunks::Chunks;
 use crate::format::control::Control;
 use crate::ids::SnapshotNumber;
 use crate::lane::{Lane, LaneError};
-use crate::timeout::with_deadline;
 
 /// The time for which the first attempt to pause a lane waits for its writes in flight.
 const DRAIN_TIMEOUT_MIN: Duration = Duration::from_millis(250);

@@ -8,9 +8,9 @@ use crate::chunks::Chunks;
 use crate::ids::{ChunkId, SegmentKind};
 use crate::salvage::read_skipping_bad_sectors;
 
-use super::super::op::Position;
 use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
+use crate::format::applied::Position;
 use crate::format::record::{FIXED_BYTES, HEADER_BYTES_MAX, RecordError, decode_header};
 
 /// The distance, in bytes, that is searched after the end if several replicas of a shared lane agree on it.

@@ -2,13 +2,13 @@
 //! `docs/design/stand-ins.md` has the safety argument.
 
 use crate::chunks::Chunks;
-use crate::ids::{SegmentId, SegmentKind};
-use crate::segment::{ReplicaError, ReplicaSet, Replicas};
+use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
+use crate::segment::{ReplicaError, Replicas};
 
 use super::super::coordinator::Decision;
-use super::super::op::Position;
 use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
+use crate::format::applied::Position;
 
 impl<C: Chunks> Recovery<'_, C> {
     /// Creates the segment in which the log continues.

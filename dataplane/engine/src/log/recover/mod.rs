@@ -57,27 +57,16 @@ use ashlar_env::Env;
 use ashlar_env::join::join_until;
 
 use crate::chunks::{Chunk, Chunks, StoreError};
-use crate::ids::{ChunkId, Epoch, SegmentId, SegmentKind};
-use crate::segment::{ReplicaError, ReplicaSet, Replicas, Segments};
+use crate::ids::{ChunkId, Epoch, ReplicaSet, SegmentId, SegmentKind};
+use crate::segment::{ReplicaError, Replicas, Segments};
 use crate::timeout::pause_tolerant_sleep;
 
 use super::config::{LogConfig, Planted};
 use super::coordinator::{Coordinator, Decision};
-use super::op::{AppliedOp, Position};
+use crate::format::applied::{Event, Position};
 use walk::WalkedSegment;
 
 pub use table::{Action, Content, EpochState, ROWS, ReplicaState, Row, SealState, action};
-
-/// An event that recovery reports to its caller, in log order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event<'a> {
-    /// Subsequent operations are in this segment. The first event names the segment in which recovery starts.
-    Opened(SegmentId),
-    /// An operation.
-    Applied(AppliedOp<'a>),
-    /// The segment is sealed at the given length in bytes. Reported after all operations.
-    Sealed(SegmentId, u32),
-}
 
 /// The result of recovery, to be passed to [`super::Log::resume`].
 pub struct Recovered<K> {

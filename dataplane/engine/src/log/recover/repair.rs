@@ -5,8 +5,8 @@ use ashlar_env::join::join;
 use ashlar_env::{BufPool, DiskError};
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
-use crate::ids::{ChunkId, SegmentId, SegmentKind};
-use crate::segment::{Replica, ReplicaError, ReplicaSet, Replicas};
+use crate::ids::{ChunkId, ReplicaSet, SegmentId, SegmentKind};
+use crate::segment::{Replica, ReplicaError, Replicas};
 
 use super::scan::{Chain, Scan};
 use super::table::{Action, Content, EpochState, ReplicaState, SealState, action};

@@ -11,7 +11,7 @@ use crate::salvage::read_skipping_bad_sectors;
 use crate::segment::Replicas;
 
 use super::super::config::Planted;
-use super::super::op::{Applied, AppliedOp, BlockLocation};
+use crate::format::applied::{Applied, AppliedOp, BlockLocation};
 use crate::format::record::{
     BlockChecksum, Extent, FIXED_BYTES, Record, RecordError, decode_header, verify_payload,
 };

@@ -3,12 +3,11 @@
 use std::collections::VecDeque;
 
 use crate::chunks::{Chunk, ChunkStat, Chunks, Inventory, Seal};
-use crate::ids::{Epoch, SegmentId, SegmentKind};
-use crate::segment::ReplicaSet;
+use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
 
-use super::super::op::Position;
 use super::scan::{Chain, Scan, replay};
-use super::{Event, RecoverError, Recovery};
+use super::{RecoverError, Recovery};
+use crate::format::applied::{Event, Position};
 
 /// A segment visited by the walk.
 #[derive(Clone, Debug)]

@@ -15,8 +15,7 @@ use super::placement::Pin;
 use super::reservation::max_segments;
 use super::{Inner, PlacementHint, Pool, PoolChunk};
 use crate::chunks::{ChunkStat, Chunks, GcResponse, Inventory, Reservation, StoreError, StoreInfo};
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
-use crate::segment::REPLICAS_MAX;
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind};
 
 /// The store of one replica index in a pool. Clones refer to the same store.
 pub struct ReplicaStore<E, D> {

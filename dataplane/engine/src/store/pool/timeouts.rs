@@ -4,9 +4,10 @@ use std::future::Future;
 use std::time::Duration;
 
 use ashlar_env::Env;
+use ashlar_env::timeout::with_deadline;
 use uuid::Uuid;
 
-use crate::timeout::{pause_tolerant_sleep, with_deadline};
+use crate::timeout::pause_tolerant_sleep;
 
 /// Response timeout of a device.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -10,8 +10,8 @@ use ashlar_engine::dedup::{CallError, DedupConfig};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{Compression, LaneConfig};
 use ashlar_env::disk::{Disk, DiskError, Durability};
+use ashlar_env::timeout::within;
 use ashlar_env::{Buf, Clock};
-use ashlar_sim::conformance::within;
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim};
 
 use super::{BLOCK, Content, Domain, STORE, block_of, range, read, sleep, write};

@@ -18,11 +18,11 @@ use ashlar_engine::format::store::{
     Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, SlotHeader, Superblock,
 };
 use ashlar_engine::format::stripe::{StripeMember, StripeRecord};
+use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Birth, ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use ashlar_engine::lane::Compression;
 use ashlar_engine::log::{BlockChecksum, BlockLocation, Position};
 use ashlar_engine::map::{Address, Entry};
-use ashlar_engine::segment::ReplicaSet;
 use ashlar_engine::stripe::Code;
 use ashlar_env::units::VolumeId;
 use uuid::Uuid;

@@ -8,13 +8,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunks, Seal};
-use ashlar_engine::debug::scan::scan;
 use ashlar_engine::encryption::LaneCipher;
+use ashlar_engine::format::scan::scan;
 use ashlar_engine::format::store::{
     Content, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };
+use ashlar_engine::ids::REPLICAS_MAX;
 use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind};
-use ashlar_engine::segment::REPLICAS_MAX;
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::testing::is_valid_stripe;
 use ashlar_env::Clock;

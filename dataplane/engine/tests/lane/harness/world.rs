@@ -11,13 +11,13 @@ use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Lane, LaneConfig, LaneError, Recovery, Stores};
-use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::log::{
     CheckpointMin, CommitError, Coordinator, Decision, Inventory, LocalCoordinator, LogConfig,
 };
 use ashlar_engine::map::Shape;
 use ashlar_engine::remote::{AnyPool, AnyStore, PoolServer, ReadHandles, RemotePool, StoreMessage};
 use ashlar_engine::store::pool::Pool;
+use ashlar_engine::store::reserve_slots;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_engine::stripe::{Code, ShardRole, ShardStore};
 use ashlar_env::mesh::{Mesh, ReactorId};

@@ -9,9 +9,9 @@ use std::time::Duration;
 use ashlar_engine::ids::SnapshotNumber;
 use ashlar_engine::lane::{LaneError, Parent, ParentReply, VolumeNumber};
 use ashlar_env::disk::{Disk, DiskError, DiskExtent, Durability};
+use ashlar_env::timeout::within;
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, Clock, Rng};
-use ashlar_sim::conformance::within;
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::helpers::{filled, id, pool, read, run, write};

@@ -12,11 +12,10 @@ use ashlar_env::spawn::yield_now;
 use smallvec::{SmallVec, smallvec};
 
 use crate::chunks::{Chunk, Chunks, StoreError};
-use crate::ids::{GRANULE_BYTES, SegmentId};
+use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, ReplicaSet, SegmentId};
 use crate::lane::integrity::scrub::ScrubCorruption;
 use crate::lane::{Inner, LaneError};
 use crate::map::{Address, Entry};
-use crate::segment::{REPLICAS_MAX, ReplicaSet};
 
 use super::{ATTEMPTS_MAX, CORRUPTIONS_MAX, Corruption, CorruptionLocation, Pass, Reference, Version};
 

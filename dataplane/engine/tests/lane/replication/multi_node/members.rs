@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::lane::RebuildBudget;
-use ashlar_engine::segment::ReplicaSet;
 use ashlar_engine::span::SpanStore;
 use ashlar_env::join::join;
 

@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Inventory, Reservation, Seal, StoreError, StoreInfo};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId};
-use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::store::ChunkStore;
+use ashlar_engine::store::reserve_slots;
 use ashlar_env::disk::DiskError;
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Buf, BufMut, Clock, Instant, Listener, Net, Rng, Spawn, Stream};

@@ -1,7 +1,8 @@
 //! A lane whose first two stores are in one site, and whose third is in another.
 
+use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::log::Coordinator;
-use ashlar_engine::segment::{ReplicaSet, Sites};
+use ashlar_engine::segment::Sites;
 use ashlar_env::join::join;
 
 use super::takeover::{read, write};

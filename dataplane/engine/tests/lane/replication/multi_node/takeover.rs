@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use ashlar_engine::chunks::{ChunkStat, StoreError};
+use ashlar_engine::ids::REPLICAS_MAX;
 use ashlar_engine::ids::{ChunkId, Epoch, SegmentId, SegmentKind};
 use ashlar_engine::log::Coordinator;
-use ashlar_engine::segment::REPLICAS_MAX;
 
 use super::*;
 use crate::harness::helpers::pool;

@@ -1,0 +1,49 @@
+//! The addresses at which a node accepts connections.
+
+use std::net::SocketAddr;
+
+use crate::settings::Protocol;
+
+/// A target cannot listen at a configured address.
+#[derive(Debug)]
+pub struct CannotListen {
+    /// The target's protocol.
+    pub protocol: Protocol,
+    /// The configured address.
+    pub address: SocketAddr,
+    /// The platform's error message.
+    pub cause: String,
+}
+
+/// The addresses of both targets, in the order of the configuration, with the ports that were bound.
+#[derive(Clone, Debug)]
+pub struct Addresses {
+    /// The NVMe/TCP addresses for I/O, followed by those for discovery only.
+    pub nvme: Vec<SocketAddr>,
+    /// The iSCSI portals.
+    pub iscsi: Vec<SocketAddr>,
+}
+
+/// A configured address that no interface has yet, as when the node starts before the network is up.
+pub(super) struct PendingAddress {
+    /// `None` for the API, whose socket is already bound.
+    pub protocol: Option<Protocol>,
+    pub address: SocketAddr,
+    pub cause: String,
+}
+
+impl PendingAddress {
+    /// Creates the record of an unassigned address, and logs it.
+    pub fn new(protocol: Option<Protocol>, address: SocketAddr) -> Self {
+        let cause = "this machine has no such address; the node starts listening once an interface has it";
+        let pending = Self { protocol, address, cause: cause.to_owned() };
+        tracing::warn!("{}", pending.warning());
+        pending
+    }
+
+    /// Returns the warning for `ashlar status`.
+    pub fn warning(&self) -> String {
+        let service = self.protocol.map_or_else(|| "the API".to_owned(), |protocol| protocol.to_string());
+        format!("{service} is not listening on {}: {}", self.address, self.cause)
+    }
+}

@@ -1,0 +1,368 @@
+//! The configuration of both targets, derived from the control state: addresses, targets and QoS limits.
+
+mod identifiers;
+mod iscsi;
+mod isolation;
+mod listen;
+mod nvme_keys;
+mod nvmeof;
+mod qos;
+#[cfg(test)]
+mod tests;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_control::service::ControlHandle;
+use ashlar_env::sync::WaitList;
+use ashlar_env::units::VolumeId;
+use ashlar_env::{Clock, Instant};
+use ashlar_iscsi::view::Portal;
+use ashlar_nvmeof::view::{Port, addresses_on};
+use ashlar_state::{AnaState, GroupId, Node, State};
+use ashlar_volume::qos::Limits;
+use ashlar_volume::{Lease, LeasePublisher};
+
+use super::disks::POLL_INTERVAL;
+use super::exports::listen::PendingAddress;
+use super::storage::NodeStorage;
+use super::volumes::Volumes;
+pub use crate::control::exports::listen::{Addresses, CannotListen};
+use crate::counters::ThrottleTable;
+use crate::data::{MANAGER_REACTOR, Reactors, has_peers, routed_info};
+use crate::platform::Platform;
+use crate::settings::{Protocol, Settings};
+
+/// Distributes the targets' configuration to the data reactors.
+pub(crate) struct Exports<P: Platform> {
+    platform: Rc<P>,
+    settings: Rc<Settings>,
+    control: ControlHandle,
+    reactors: Reactors<P>,
+    storage: Rc<NodeStorage<P>>,
+    volumes: Rc<Volumes<P>>,
+    /// The NVMe/TCP ports for I/O.
+    ports: RefCell<Vec<Port>>,
+    portals: RefCell<Vec<Portal>>,
+    pending: RefCell<Vec<PendingAddress>>,
+    /// The QoS limits that the reactors have.
+    limits: RefCell<Arc<Limits>>,
+    /// The groups that some reactor may still report to hosts as offline.
+    offline: RefCell<BTreeSet<GroupId>>,
+    /// True while the node is cut off from its cluster.
+    is_isolated: Cell<bool>,
+    access_lease: LeasePublisher,
+    throttles: ThrottleTable,
+    updates: Updates,
+}
+
+/// Runs the updates of the targets one at a time, so that an older configuration never replaces a newer one.
+#[derive(Default)]
+struct Updates {
+    started: Cell<u64>,
+    completed: Cell<u64>,
+    is_running: Cell<bool>,
+    ended: WaitList,
+}
+
+impl Updates {
+    /// Returns once an update that started after this call has completed. Runs `update` if no other caller does.
+    async fn run(&self, update: impl Future<Output = ()>) {
+        struct Running<'a>(&'a Updates);
+        impl Drop for Running<'_> {
+            fn drop(&mut self) {
+                self.0.is_running.set(false);
+                self.0.ended.notify();
+            }
+        }
+        let earlier = self.started.get();
+        self.ended.wait_until(|| self.completed.get() > earlier || !self.is_running.get()).await;
+        if self.completed.get() <= earlier {
+            self.is_running.set(true);
+            let _running = Running(self);
+            self.started.update(|count| count + 1);
+            update.await;
+            self.completed.set(self.started.get());
+        }
+    }
+}
+
+impl<P: Platform> Exports<P> {
+    pub fn new(
+        platform: Rc<P>,
+        settings: Rc<Settings>,
+        control: ControlHandle,
+        reactors: Reactors<P>,
+        storage: Rc<NodeStorage<P>>,
+        volumes: Rc<Volumes<P>>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            platform,
+            settings,
+            control,
+            reactors,
+            storage,
+            volumes,
+            ports: RefCell::default(),
+            portals: RefCell::default(),
+            pending: RefCell::default(),
+            limits: RefCell::default(),
+            offline: RefCell::default(),
+            is_isolated: Cell::new(false),
+            access_lease: LeasePublisher::default(),
+            throttles: ThrottleTable::default(),
+            updates: Updates::default(),
+        })
+    }
+
+    pub fn throttles(&self) -> ThrottleTable {
+        self.throttles.clone()
+    }
+
+    /// Starts serving the targets of `state` at the configured addresses. An address that no interface has yet
+    /// is left to [`Self::watch_addresses`].
+    pub async fn start(&self, state: &State) -> Result<Addresses, CannotListen> {
+        let config = &self.settings.config;
+        let nvme = [&config.nvmeof.listen[..], &config.nvmeof.discovery[..]].concat();
+        let mut addresses = Addresses { nvme, iscsi: config.iscsi.listen.clone() };
+        // Hosts that wait for this node connect at once, and give up permanently if their target is unknown.
+        self.update_limits(state).await;
+        self.set_addresses(state, &addresses).await;
+        for (protocol, addresses) in
+            [(Protocol::Nvme, &mut addresses.nvme), (Protocol::Iscsi, &mut addresses.iscsi)]
+        {
+            for address in addresses {
+                // Discovery announces a pending address from the start, so its port must be known.
+                if address.port() != 0 && !self.platform.is_assigned(*address) {
+                    self.pending.borrow_mut().push(PendingAddress::new(Some(protocol), *address));
+                } else {
+                    let bound = self.listen(protocol, *address).await;
+                    *address = bound.map_err(|cause| CannotListen { protocol, address: *address, cause })?;
+                }
+            }
+        }
+        if !self.platform.is_assigned(config.api.listen) {
+            self.pending.borrow_mut().push(PendingAddress::new(None, config.api.listen));
+        }
+        self.set_addresses(state, &addresses).await;
+        Ok(addresses)
+    }
+
+    async fn set_addresses(&self, state: &State, addresses: &Addresses) {
+        let config = &self.settings.config;
+        let bound = &addresses.nvme[..config.nvmeof.listen.len()];
+        self.ports.replace(nvmeof::ports(local_slot(state), bound, &config.nvmeof));
+        self.portals.replace(iscsi::portals(state, &addresses.iscsi, &config.iscsi));
+        self.update_targets().await;
+    }
+
+    async fn listen(&self, protocol: Protocol, address: SocketAddr) -> Result<SocketAddr, String> {
+        self.reactors.run(MANAGER_REACTOR, move |reactor| reactor.listen(protocol, address)).await?
+    }
+
+    /// Listens at each pending address once an interface has it. Returns when none is left, or when
+    /// `is_serving` returns false.
+    pub async fn watch_addresses(self: Rc<Self>, is_serving: impl Fn() -> bool) {
+        let env = self.platform.env();
+        while !self.pending.borrow().is_empty() {
+            env.sleep_until(env.now().plus(POLL_INTERVAL)).await;
+            if !is_serving() {
+                return;
+            }
+            let pending: Vec<_> = self.pending.borrow().iter().map(|it| (it.protocol, it.address)).collect();
+            for (index, (protocol, address)) in pending.into_iter().enumerate().rev() {
+                if !self.platform.is_assigned(address) {
+                    continue;
+                }
+                if let Some(protocol) = protocol
+                    && let Err(cause) = self.listen(protocol, address).await
+                {
+                    self.pending.borrow_mut()[index].cause = cause;
+                    continue;
+                }
+                tracing::info!(%address, "configured address was assigned to an interface; now listening");
+                self.pending.borrow_mut().remove(index);
+            }
+        }
+    }
+
+    /// Gives all reactors the targets of the latest control state. Calls may overlap.
+    pub async fn update_targets(&self) {
+        self.updates.run(async { self.distribute_targets(&self.control.state()).await }).await;
+    }
+
+    /// Applies changes of targets and hosts as soon as Raft has them, for as long as the node runs. The other
+    /// nodes acknowledge a revocation without this one's reconciler, which may be waiting for a disk.
+    pub async fn watch_access(self: Rc<Self>) {
+        let state = self.control.state();
+        let mut known = (state.targets().clone(), state.hosts().clone());
+        drop(state);
+        loop {
+            let changed = self.control.wait_for_state(|state| {
+                let is_same = known.0.is_clone_of(state.targets()) && known.1.is_clone_of(state.hosts());
+                (!is_same && has_peers(state)).then(|| (state.targets().clone(), state.hosts().clone()))
+            });
+            known = changed.await;
+            self.update_targets().await;
+        }
+    }
+
+    /// Returns the lease under which this node may forward the operations of its hosts.
+    pub fn access_lease(&self) -> Lease {
+        self.access_lease.lease()
+    }
+
+    /// Copies the node's lease to [`Self::access_lease`], but that of a new incarnation only once the targets have
+    /// the state that created it. Revocations do not wait for a node that is between two incarnations.
+    pub async fn publish_access_lease(self: Rc<Self>) {
+        let (mut known, mut applied) = (None, None);
+        loop {
+            known = self.control.ownership().next_lease(known).await;
+            if known.map(|lease| lease.incarnation) != applied {
+                self.access_lease.publish(Instant(0));
+                let state = self.control.state();
+                applied = state.incarnation_of(state.local_node());
+                if has_peers(&state) {
+                    self.update_targets().await;
+                }
+            }
+            if let Some(lease) = known.filter(|lease| Some(lease.incarnation) == applied) {
+                self.access_lease.publish(lease.expires);
+            }
+        }
+    }
+
+    fn offline_groups(&self, state: &State) -> BTreeSet<GroupId> {
+        let mut offline = self.storage.offline_groups();
+        offline.extend(self.volumes.offline_groups(state));
+        if self.is_isolated.get() {
+            let groups = state.groups().values();
+            offline
+                .extend(groups.filter(|it| it.is_shared() || it.owner != state.local_node()).map(|it| it.id));
+        }
+        offline
+    }
+
+    async fn distribute_targets(&self, state: &State) {
+        let offline = self.offline_groups(state);
+        self.offline.borrow_mut().extend(&offline);
+        let attached = state.local_targets().flat_map(|target| target.namespaces.values());
+        let info = |id| routed_info(state, state.volumes().get(id)?).or_else(|| self.volumes.info(*id));
+        let open: BTreeMap<_, _> = attached.filter_map(|id| Some((VolumeId(id.0), info(id)?))).collect();
+        let (open_to_all, referrals) = (self.settings.open_to_all, &self.settings.config.nvmeof.referrals);
+        let nvmeof = Arc::new(nvmeof::targets(
+            state,
+            self.control.keys(),
+            &open,
+            &offline,
+            open_to_all,
+            &self.ports.borrow(),
+            referrals,
+        ));
+        let iscsi = Arc::new(iscsi::targets(
+            state,
+            self.control.keys(),
+            &open,
+            &offline,
+            open_to_all,
+            &self.portals.borrow(),
+        ));
+        let controllers_max = self.settings.targets.nvmeof.controllers_max;
+        let cntlids =
+            identifiers::controller_ids(local_slot(state), state.nodes().len() <= 1, controllers_max);
+        self.reactors.run_on_all(move |reactor| reactor.set_targets(&nvmeof, &iscsi, cntlids)).await;
+        self.offline.replace(offline);
+    }
+
+    /// Returns the attached volumes whose disks have returned, but which hosts cannot access until the next
+    /// update of the targets.
+    pub fn inaccessible_volumes(&self, state: &State) -> Vec<ashlar_state::VolumeId> {
+        let (reported, current) = (self.offline.borrow(), self.offline_groups(state));
+        let groups = reported.difference(&current).filter_map(|id| state.group_by_id(*id));
+        let volumes = groups.flat_map(|(name, _)| state.volumes_of(name)).map(|volume| volume.id);
+        volumes.filter(|id| !state.attachments(*id).is_empty()).collect()
+    }
+
+    /// Gives all reactors the QoS limits of `state`.
+    pub async fn update_limits(&self, state: &State) {
+        let before = Arc::clone(&self.limits.borrow());
+        let (limits, rows) = qos::limits(state, &before, self.platform.env().now());
+        self.throttles.replace(rows);
+        if !qos::is_same(&before, &limits) {
+            let limits = Arc::new(limits);
+            self.limits.replace(Arc::clone(&limits));
+            self.reactors.run_on_all(move |reactor| reactor.volumes().set_limits(limits)).await;
+        }
+    }
+
+    /// Returns the addresses at which the NVMe/TCP target accepts I/O, and those of the iSCSI target.
+    pub fn listen_addresses(&self) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
+        let (ports, portals) = (self.ports.borrow(), self.portals.borrow());
+        (ports.iter().map(|port| port.listen).collect(), portals.iter().map(|portal| portal.listen).collect())
+    }
+
+    /// Returns the NVMe/TCP and the iSCSI addresses that discovery announces for a target that is restricted
+    /// to `listen`, or unrestricted if that is empty.
+    pub fn announced_addresses(&self, listen: &BTreeSet<SocketAddr>) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
+        let (ports, portals) = (self.ports.borrow(), self.portals.borrow());
+        (
+            announced(listen, ports.iter().map(|port| (port.listen, port.advertise))),
+            announced(listen, portals.iter().map(|portal| (portal.listen, portal.advertise))),
+        )
+    }
+
+    /// Returns the portal group tag of each iSCSI address.
+    pub fn portal_tags(&self) -> Vec<u16> {
+        self.portals.borrow().iter().map(|portal| portal.tag).collect()
+    }
+
+    /// Returns a warning for each configured address at which the node does not listen yet.
+    pub fn warnings(&self) -> Vec<String> {
+        self.pending.borrow().iter().map(PendingAddress::warning).collect()
+    }
+
+    /// Returns a warning if the node is isolated.
+    pub fn isolation_warning(&self) -> Option<String> {
+        self.is_isolated.get().then(|| isolation::WARNING.to_owned())
+    }
+}
+
+fn local_slot(state: &State) -> u16 {
+    state.node().map_or(0, |node| node.slot)
+}
+
+/// Returns the gateways other than the local node.
+fn remote_gateways(state: &State) -> impl Iterator<Item = &Node> {
+    state.gateways().filter(|node| node.node_id != state.local_node())
+}
+
+/// Returns the addresses to announce for a target that is restricted to `wanted`, or unrestricted if that is
+/// empty. `listeners` yields each bound address, and the address to advertise in its place.
+fn announced(
+    wanted: &BTreeSet<SocketAddr>,
+    listeners: impl Iterator<Item = (SocketAddr, Option<SocketAddr>)>,
+) -> Vec<SocketAddr> {
+    let of_listener = |(bound, advertise): (SocketAddr, Option<SocketAddr>)| {
+        let addresses: Vec<_> = addresses_on(wanted, bound).collect();
+        advertise.filter(|_| !addresses.is_empty()).map_or(addresses, |advertise| vec![advertise])
+    };
+    listeners.flat_map(of_listener).collect()
+}
+
+/// Returns the address to advertise for the listener at `index`: the entry of `advertise` with the same port,
+/// or else the one at the same index.
+fn advertised(advertise: &[SocketAddr], index: usize, listen: SocketAddr) -> Option<SocketAddr> {
+    let same_port = advertise.iter().find(|address| address.port() == listen.port());
+    same_port.or_else(|| advertise.get(index)).copied()
+}
+
+/// Returns the path state of a group: the configured one, unless the group is temporarily offline.
+fn path_state(configured: AnaState, is_offline: bool) -> AnaState {
+    match configured {
+        AnaState::Optimized | AnaState::NonOptimized if is_offline => AnaState::Inaccessible,
+        _ => configured,
+    }
+}

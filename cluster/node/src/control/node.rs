@@ -1,0 +1,556 @@
+//! The assembly of a node, its startup and shutdown, and its side of the interface to the control plane.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_api::Phase;
+use ashlar_config::{Bytes, Config};
+use ashlar_control::service::{
+    ControlHandle, DataPlane, DataPort, Live, LiveStorage, LocalBoxFuture, Scope, Storage,
+};
+use ashlar_env::counts::VolumeCounts;
+use ashlar_env::join::join;
+use ashlar_env::{Clock, Instant, Spawn};
+use ashlar_state::{
+    Action, ApiError, Backing, Event, NodeChange, NodeProfile, Reason, State, Volume, VolumeId,
+};
+
+use super::disks::Disks;
+use super::disks::monitor::Monitor;
+use super::exports::{Addresses, CannotListen, Exports};
+use super::shared::{SharedGroups, is_attached};
+use super::storage::NodeStorage;
+use super::volumes::Volumes;
+use super::{disks, report};
+use crate::counters::Counters;
+use crate::data::{Common, PeerSetup, Reactor, Reactors, open_data_port};
+use crate::platform::Platform;
+use crate::settings::Settings;
+
+/// How long a shutdown waits for the commands that hosts have in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The interval at which a shutdown checks for remaining connections.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The data plane of one node. It lives on the control reactor and holds no part of the I/O path; it sends
+/// messages to the data reactors, which do.
+pub struct Node<P: Platform> {
+    platform: Rc<P>,
+    settings: Rc<Settings>,
+    control: ControlHandle,
+    reactors: Reactors<P>,
+    disks: Rc<Disks<P>>,
+    storage: Rc<NodeStorage<P>>,
+    volumes: Rc<Volumes<P>>,
+    exports: Rc<Exports<P>>,
+    shared: Rc<SharedGroups<P>>,
+    monitor: Rc<Monitor<P>>,
+    routes: ashlar_peer::Routes,
+    counters: Counters,
+    started: Instant,
+}
+
+impl<P: Platform> Node<P> {
+    /// Sets up the data reactors of `platform`. The node opens no disk and accepts no connection until
+    /// [`Self::start`], except from other nodes on `port`.
+    pub async fn new(
+        platform: P,
+        settings: Settings,
+        control: ControlHandle,
+        port: Option<DataPort<P::Env>>,
+    ) -> Rc<Self> {
+        let (platform, settings) = (Rc::new(platform), Rc::new(settings));
+        let (reactors, inboxes) = Reactors::new(platform.reactors());
+        let disks = Disks::new(platform.clone());
+        let storage =
+            NodeStorage::new(platform.clone(), disks.clone(), reactors.clone(), control.clone(), &settings);
+        let device_timeout = settings.config.repair.device_timeout;
+        let volumes =
+            Volumes::new(platform.clone(), reactors.clone(), disks.clone(), storage.clone(), device_timeout);
+        let exports = Exports::new(
+            platform.clone(),
+            settings.clone(),
+            control.clone(),
+            reactors.clone(),
+            storage.clone(),
+            volumes.clone(),
+        );
+        let shared = SharedGroups::new(
+            platform.env().clone(),
+            control.clone(),
+            reactors.clone(),
+            storage.clone(),
+            volumes.clone(),
+            settings.planted,
+        );
+        let monitor =
+            Rc::new(Monitor::new(disks.clone(), storage.clone(), volumes.clone(), &control, &settings));
+
+        let routes = port.as_ref().map(|port| port.transport().routes.clone()).unwrap_or_default();
+        let peers = port.as_ref().map(|port| PeerSetup::new(port, &settings));
+        let common = Common::new(
+            platform.dh_worker(),
+            &settings,
+            control.clone(),
+            exports.access_lease(),
+            &reactors,
+            peers,
+        );
+        for (id, inbox) in reactors.ids().zip(inboxes) {
+            let (all, common, engine) = (reactors.clone(), common.clone(), storage.engine_setup());
+            platform.spawn_on(
+                id,
+                Box::new(move |env, mesh| Reactor::start(&env, &mesh, all, common, engine, inbox)),
+            );
+        }
+        if let Some(port) = port {
+            let opened = open_data_port(port, control.clone(), reactors.clone(), storage.device_reactor());
+            platform.env().spawn(opened);
+        }
+        let counters = Counters {
+            reactors: reactors.run_on_all(Reactor::counters).await.into_iter().rev().collect(),
+            storage: reactors.run_on_all(|it| it.engine().counters()).await.into_iter().rev().collect(),
+            engine: storage.counters(),
+            throttles: exports.throttles(),
+        };
+        let started = platform.env().now();
+        Rc::new(Self {
+            platform,
+            settings,
+            control,
+            reactors,
+            disks,
+            storage,
+            volumes,
+            exports,
+            shared,
+            monitor,
+            routes,
+            counters,
+            started,
+        })
+    }
+
+    /// Scrubs a lane now, if it is open on this node. A simulation cannot wait a day for the next pass.
+    #[cfg(feature = "testing")]
+    pub async fn scrub(&self, key: ashlar_engine::ids::LaneKey) {
+        self.storage.scrub(key).await;
+    }
+
+    /// Returns the number of buffers that forwarded reads and reads of bases hold.
+    #[cfg(feature = "testing")]
+    pub async fn read_buffers_in_use(&self) -> usize {
+        let limit: usize = self.settings.flow.read_pool.limits.iter().sum();
+        self.reactors
+            .run_on_all(move |it| limit - it.volumes().read_pool().free_count())
+            .await
+            .into_iter()
+            .sum()
+    }
+
+    /// Returns the node's counters.
+    #[must_use]
+    pub fn counters(&self) -> Counters {
+        self.counters.clone()
+    }
+
+    /// Opens the node's disks, recovers its groups, starts serving hosts, and sets the phase to ready. A device
+    /// or volume that cannot be opened becomes a fault, and the others are served. Shared groups open in the
+    /// background, because they depend on other nodes.
+    ///
+    /// The control task must be running, because recovery may have to persist metadata. The caller must have
+    /// awaited [`ControlHandle::wait_until_current`], because recovery deletes data that the control state does
+    /// not list.
+    ///
+    /// # Errors
+    /// A target cannot listen at a configured address.
+    pub async fn start(&self) -> Result<Addresses, CannotListen> {
+        let (state, rejected) = self.monitor.locate_all(&self.control.state()).await;
+        for (id, cause) in &rejected {
+            if let Some(device) = state.devices().get(id) {
+                tracing::error!(path = device.path, "cannot open device: {cause}");
+                self.storage.skip_device(*id, cause.clone());
+            }
+        }
+        self.storage.start(&state, self.settings.drop_newer).await;
+        self.shared.start(self.settings.config.placement, self.routes.clone());
+        self.storage.recover(&state).await;
+        let mut resident: Vec<_> =
+            state.local_volumes().filter(|volume| is_resident(&state, volume)).collect();
+        // Opening a clone may complete its resize, which reads the base.
+        resident.sort_by_key(|volume| !volume.is_base());
+        for volume in resident {
+            match rejected.get(&volume.id.0).filter(|_| volume.failure.is_none()) {
+                Some(cause) => {
+                    tracing::error!(volume = %volume.name, "cannot open volume: {cause}");
+                    self.volumes.mark_offline(volume, cause.clone());
+                }
+                None => self.open_volume(&state, volume).await,
+            }
+        }
+        // Recovery may have taken minutes, during which other nodes may have revoked a host's access.
+        let addresses = self.exports.start(&self.control.state()).await?;
+        self.platform.env().spawn(self.exports.clone().publish_access_lease());
+        if self.settings.config.publishes_addresses() {
+            self.record_addresses().await;
+        }
+        self.monitor.finish_startup().await;
+        self.control.set_phase(Phase::Ready);
+
+        let (env, monitor, control) = (self.platform.env(), self.monitor.clone(), self.control.clone());
+        env.spawn(async move { monitor.run().await });
+        env.spawn(follow_owners(self.shared.clone(), self.exports.clone()));
+        env.spawn(self.volumes.clone().watch_images(control.clone()));
+        env.spawn(self.exports.clone().watch_access());
+        env.spawn(self.exports.clone().watch_isolation());
+        env.spawn(self.exports.clone().watch_addresses(move || control.phase() == Phase::Ready));
+        Ok(addresses)
+    }
+
+    /// Applies the rebuild bandwidth and the devices of `config` to a running node. Devices are added and
+    /// extended in the background, by the same rules as at startup.
+    pub fn reload(&self, config: &Config) {
+        self.storage.set_rebuild_bandwidth(config.repair.bandwidth.map_or(0, Bytes::get));
+        self.monitor.reload(&config.devices);
+    }
+
+    /// Moves the shared groups to other nodes, for at most 10 s. Then closes all host connections once their
+    /// commands have completed, waiting at most 8 s, makes all volumes durable and closes the engine. The
+    /// control task must still be running.
+    pub async fn stop(&self) {
+        self.shared.evacuate().await;
+        self.control.set_phase(Phase::Draining);
+        let env = self.platform.env();
+        let deadline = env.now().plus(DRAIN_TIMEOUT);
+        self.reactors.run_on_all(Reactor::drain).await;
+        while self.reactors.run_on_all(Reactor::connections).await.iter().any(|count| *count > 0)
+            && env.now() < deadline
+        {
+            env.sleep_until(env.now().plus(DRAIN_POLL_INTERVAL)).await;
+        }
+        let flush = |id| self.reactors.call(id, |reactor| async move { reactor.volumes().flush().await });
+        join(self.reactors.ids().map(flush)).await;
+        self.shared.stop().await;
+        self.storage.stop().await;
+    }
+
+    /// Records the addresses for hosts, so that other nodes can report them while this one is down.
+    async fn record_addresses(&self) {
+        let (nvme, iscsi) = self.exports.announced_addresses(&BTreeSet::new());
+        let state = self.control.state();
+        let tags = self.exports.portal_tags();
+        let is_recorded = |profile: &NodeProfile| {
+            profile.nvme_addresses == nvme && profile.iscsi_addresses == iscsi && profile.portal_tags == tags
+        };
+        let Some(node) = state.node().filter(|node| !is_recorded(&node.profile)) else { return };
+        let change = NodeChange {
+            nvme_addresses: Some(nvme),
+            iscsi_addresses: Some(iscsi),
+            portal_tags: Some(tags),
+            ..NodeChange::default()
+        };
+        // A full disk must not prevent startup.
+        if let Err(error) =
+            self.control.for_startup().submit(Action::UpdateNode { node: node.node_id, change }).await
+        {
+            tracing::warn!("cannot record the node's listen addresses: {}", error.cause);
+        }
+    }
+
+    async fn open_volume(&self, state: &State, volume: &Volume) {
+        if let Err(cause) = self.volumes.open(state, volume).await {
+            tracing::error!(volume = %volume.name, "cannot open volume: {cause}");
+        }
+    }
+
+    /// Implements [`DataPlane::prepare`].
+    async fn prepare_action(&self, state: &State, action: &mut Action) -> Result<(), Reason> {
+        match action {
+            Action::AddDevice(_) => self.platform.check_disk_count(state.disks().count())?,
+            Action::CreateVolume(new) if matches!(new.backing, Backing::Image { .. }) => {
+                self.platform.check_disk_count(state.disks().count())?;
+            }
+            Action::CreateVolume(new) => self.storage.check_lane_limit(state, new).await?,
+            _ => {}
+        }
+        disks::admit(&self.disks, &self.storage, state, action).await?;
+        match action {
+            Action::CreateVolume(new) => self.volumes.prepare(new).await?,
+            Action::ResizeVolume { volume, size_bytes, .. } => {
+                if let Some(volume) = state.volume(volume).filter(|volume| *size_bytes > volume.size_bytes) {
+                    self.volumes.grow(state, volume, *size_bytes).await?;
+                }
+            }
+            Action::LoseVolume { volume, failure } => *failure = self.volumes.lose_image(*volume).await,
+            Action::ReopenVolume { volume } => {
+                self.volumes.reopen_image(state, &state.volumes()[volume]).await?
+            }
+            _ if action.reassigned_group().is_some() => self.shared.release(state, action).await?,
+            Action::FinishOperation { operation, failure: failure @ None } => {
+                *failure = self.storage.drain_failure(state, *operation).await;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Implements [`DataPlane::changed`].
+    async fn reconcile(&self, state: &State, events: &[Event]) {
+        for event in events {
+            match event {
+                Event::VolumeCreated { volume } => {
+                    if let Some(volume) = local_volume(state, *volume) {
+                        self.open_volume(state, volume).await;
+                    }
+                }
+                Event::DeviceReopened { .. } => {
+                    let resident = state.log_volumes().filter(|volume| is_resident(state, volume));
+                    for volume in resident.filter(|volume| self.volumes.info(volume.id).is_none()) {
+                        self.open_volume(state, volume).await;
+                    }
+                }
+                // The engine has restored the snapshot's sizes, but hosts do not see them yet.
+                Event::SnapshotRestored { volumes, .. } => {
+                    for volume in volumes.iter().filter_map(|id| local_volume(state, *id)) {
+                        if let Err(cause) = self.volumes.resize(volume.id, volume.size_bytes).await {
+                            tracing::error!(volume = %volume.name, "cannot resize a restored volume: {cause}");
+                        }
+                    }
+                }
+                Event::VolumeResized { volume, size_bytes, .. } if local_volume(state, *volume).is_some() => {
+                    if let Err(cause) = self.volumes.resize(*volume, *size_bytes).await {
+                        tracing::error!(%volume, "cannot apply the new volume size: {cause}");
+                    }
+                }
+                _ => {}
+            }
+        }
+        self.shared.apply(state, events).await;
+        if events.iter().any(|event| affects_limits(state, event)) {
+            self.exports.update_limits(state).await;
+        }
+        if events.iter().any(|event| affects_targets(state, event)) {
+            self.exports.update_targets().await;
+        }
+        for event in events {
+            if let Event::VolumeDeleted { volume, .. } = event {
+                self.volumes.close(volume.id).await;
+            }
+        }
+    }
+
+    /// Implements [`DataPlane::resync`].
+    async fn reconcile_all(&self, state: &State) {
+        self.shared.resync().await;
+        for volume in state.local_volumes().filter(|volume| is_resident(state, volume)) {
+            let Some(info) = self.volumes.info(volume.id) else {
+                // A volume with a fault is reopened when its disks return.
+                if !self.volumes.has_fault(volume.id) {
+                    self.open_volume(state, volume).await;
+                }
+                continue;
+            };
+            if info.blocks << info.block_size.shift() != volume.size_bytes
+                && let Err(cause) = self.volumes.resize(volume.id, volume.size_bytes).await
+            {
+                tracing::error!(volume = %volume.name, "cannot apply the new volume size: {cause}");
+            }
+        }
+        self.exports.update_limits(state).await;
+        self.exports.update_targets().await;
+        for id in self.volumes.open_ids().into_iter().chain(self.volumes.faults().into_keys()) {
+            if local_volume(state, id).is_none() && !self.shared.has_volume(id) {
+                self.volumes.close(id).await;
+            }
+        }
+    }
+
+    /// Implements [`DataPlane::live`].
+    async fn report(&self, state: &Arc<State>, scope: &Scope) -> Live {
+        // Every other call to a hung reactor would wait for ever.
+        let reports = report::ask_reactors(self.platform.env(), state, &self.reactors).await;
+        let storage = match reports {
+            Ok(_) => self.storage.report_of(scope).await,
+            Err(_) => LiveStorage { is_incomplete: true, ..LiveStorage::default() },
+        };
+        let (nvme_listen, iscsi_listen) = self.exports.listen_addresses();
+        let mut live = Live {
+            uptime_ms: self.platform.env().now().since(self.started).as_millis() as u64,
+            reactors: self.reactors.count().into(),
+            reduced_limits: self.settings.reduced_limits.clone(),
+            storage,
+            open_to_all: self.settings.open_to_all,
+            nvme_listen,
+            iscsi_listen,
+            faults: self.volumes.faults(),
+            bad_links: crate::control::links::bad_links(&self.routes, state),
+            impairments: crate::control::links::warnings(&self.routes, state),
+            warnings: [self.exports.warnings(), self.monitor.warnings()].concat(),
+            ..Live::default()
+        };
+        live.impairments.extend(self.exports.isolation_warning());
+        let reports = match reports {
+            Ok(reports) => reports,
+            Err(cause) => return Live { unknown: [(state.local_node(), cause)].into(), ..live },
+        };
+        for id in self.exports.inaccessible_volumes(state) {
+            live.faults.entry(id).or_insert_with(|| "its paths are not accessible yet".to_owned());
+        }
+        for group in live.storage.unavailable.keys() {
+            let Some((name, _)) = state.group_by_id(*group).filter(|(_, it)| it.is_shared()) else {
+                continue;
+            };
+            for volume in state.volumes_of(name).filter(|volume| self.volumes.info(volume.id).is_none()) {
+                live.faults.entry(volume.id).or_insert_with(|| format!("group {name} is not open"));
+            }
+        }
+        let open = match scope {
+            Scope::All => {
+                self.storage.add_warnings(state, &mut live).await;
+                self.volumes.open_ids()
+            }
+            Scope::Summary => {
+                self.storage.add_warnings(state, &mut live).await;
+                Vec::new()
+            }
+            Scope::Objects { volumes, .. } => {
+                volumes.iter().copied().filter(|id| self.volumes.info(*id).is_some()).collect()
+            }
+        };
+        live.io = open.into_iter().map(|id| (id, VolumeCounts::default())).collect();
+
+        for target in state.local_targets() {
+            let entry = live.targets.entry(target.name.clone()).or_default();
+            (entry.nvme_addresses, entry.iscsi_addresses) = self.exports.announced_addresses(&target.listen);
+            let mut others = state.gateways().filter(|node| node.node_id != state.local_node());
+            let has_address = |node: &ashlar_state::Node| {
+                let lists = [&node.profile.nvme_addresses, &node.profile.iscsi_addresses];
+                lists.into_iter().any(|recorded| !target.addresses_on(&node.profile, recorded).is_empty())
+            };
+            if !others.any(has_address)
+                && entry.nvme_addresses.is_empty()
+                && entry.iscsi_addresses.is_empty()
+                && !live.nvme_listen.is_empty()
+            {
+                let name = &target.name;
+                live.warnings.push(format!(
+                    "target {name} is unreachable: this node listens on none of its addresses"
+                ));
+            }
+        }
+
+        let (mut nvme_connections, mut iscsi_connections) = (0, 0);
+        for (id, report) in reports {
+            nvme_connections += report.nvme_connections;
+            iscsi_connections += report.iscsi_connections;
+            report::add_reactor(&mut live, state, id, self.platform.load(id), &report);
+        }
+        live.warnings.extend(self.settings.targets.warnings(nvme_connections, iscsi_connections));
+        live
+    }
+}
+
+impl<P: Platform> DataPlane for Node<P> {
+    fn prepare<'a>(
+        &'a self,
+        state: &'a Arc<State>,
+        action: &'a mut Action,
+    ) -> LocalBoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(async move {
+            let request = action.describe();
+            self.prepare_action(state, action).await.map_err(|reason| reason.into_error(request))
+        })
+    }
+
+    fn abandoned<'a>(&'a self, state: &'a Arc<State>, action: &'a Action) -> LocalBoxFuture<'a, ()> {
+        tracing::warn!(action = action.describe(), "change was prepared but not committed; rolling back");
+        Box::pin(async move {
+            self.volumes.discard_prepared();
+            self.shared.resume(state, action).await;
+            if let Action::ResizeVolume { volume, .. } = action
+                && let Some(volume) = state.volume(volume)
+            {
+                self.volumes.cancel_growth(volume).await;
+            }
+        })
+    }
+
+    fn changed<'a>(&'a self, state: &'a Arc<State>, events: &'a [Event]) -> LocalBoxFuture<'a, ()> {
+        Box::pin(self.reconcile(state, events))
+    }
+
+    fn resync<'a>(&'a self, state: &'a Arc<State>) -> LocalBoxFuture<'a, ()> {
+        Box::pin(self.reconcile_all(state))
+    }
+
+    fn storage(&self) -> &dyn Storage {
+        &*self.storage
+    }
+
+    fn live<'a>(&'a self, state: &'a Arc<State>, scope: &'a Scope) -> LocalBoxFuture<'a, Live> {
+        Box::pin(self.report(state, scope))
+    }
+}
+
+/// Updates the path states whenever an attached volume gets another owner, without waiting for an intent.
+async fn follow_owners<P: Platform>(shared: Rc<SharedGroups<P>>, exports: Rc<Exports<P>>) {
+    loop {
+        shared.paths_changed().await;
+        exports.update_targets().await;
+    }
+}
+
+/// Returns true if `volume` never leaves this node. [`SharedGroups`] opens and closes all others.
+fn is_resident(state: &State, volume: &Volume) -> bool {
+    state.is_local(volume) && !state.groups()[&volume.group()].is_shared()
+}
+
+/// Returns a volume if it never leaves this node.
+fn local_volume(state: &State, id: VolumeId) -> Option<&Volume> {
+    state.volumes().get(&id).filter(|volume| is_resident(state, volume))
+}
+
+/// Returns false if `event` cannot change the QoS limits, or the names under which their metrics appear.
+fn affects_limits(state: &State, event: &Event) -> bool {
+    match event {
+        Event::VolumeCreated { volume } | Event::VolumeRenamed { volume, .. } => {
+            state.volumes().get(volume).is_some_and(|volume| !volume.limits.is_none())
+        }
+        Event::VolumeDeleted { volume, .. } => !volume.limits.is_none(),
+        Event::VolumeLimitsChanged { .. }
+        | Event::HostLimitsChanged { .. }
+        | Event::HostCreated { .. }
+        | Event::HostChanged { .. }
+        | Event::HostDeleted { .. } => true,
+        _ => false,
+    }
+}
+
+/// Returns false if `event` cannot change what hosts see. Rebuilding the targets' configuration takes time in
+/// proportion to the number of attached volumes.
+fn affects_targets(state: &State, event: &Event) -> bool {
+    match event {
+        Event::VolumeResized { volume, .. } | Event::VolumeRenamed { volume, .. } => {
+            !state.attachments(*volume).is_empty()
+        }
+        Event::GroupsReassigned { groups } => groups.iter().any(|group| is_attached(state, *group)),
+        Event::VolumeCreated { .. }
+        | Event::VolumeDeleted { .. }
+        | Event::VolumeLimitsChanged { .. }
+        | Event::HostLimitsChanged { .. }
+        | Event::ImportChanged { .. }
+        | Event::ImportEnded { .. }
+        | Event::SnapshotCreated { .. }
+        | Event::SnapshotDeleted { .. }
+        | Event::GroupPolicyChanged { .. }
+        | Event::DedupDomainJoined { .. }
+        | Event::OptimizationStarted { .. }
+        | Event::LaneUpdated { .. }
+        | Event::ReservationSaved { .. }
+        | Event::DiskLocated { .. } => false,
+        _ => true,
+    }
+}

@@ -1,0 +1,125 @@
+//! Adds the reports of the data reactors to the node's live report.
+
+use std::time::Duration;
+
+use ashlar_api::ReactorLoadView;
+use ashlar_control::service::{IoSymptom, Live, LiveController, LiveSession};
+use ashlar_env::join::join;
+use ashlar_env::{Clock, Instant, ReactorId};
+use ashlar_state::{State, VolumeId};
+use ashlar_volume::Symptom;
+use futures_lite::future::or;
+
+use crate::data::{Reactor, ReactorReport, Reactors};
+use crate::platform::{Platform, ReactorLoad};
+
+/// How long a report waits for a reactor: less than the control plane waits for the report.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The wait has this many steps, so that a pause of the whole process uses up only one.
+const ANSWER_STEPS: u32 = 6;
+
+/// Returns the reports of the reactors that are running.
+///
+/// # Errors
+/// The cause, if a reactor does not answer in time.
+pub(crate) async fn ask_reactors<P: Platform>(
+    clock: &impl Clock,
+    state: &State,
+    reactors: &Reactors<P>,
+) -> Result<Vec<(ReactorId, ReactorReport)>, String> {
+    let ask = |id| async move {
+        let expired = async {
+            for _ in 0..ANSWER_STEPS {
+                clock.sleep_until(clock.now().plus(ANSWER_TIMEOUT / ANSWER_STEPS)).await;
+            }
+            None
+        };
+        (id, or(async { Some(reactors.run(id, Reactor::report).await) }, expired).await)
+    };
+    let answers = join(reactors.ids().map(ask)).await;
+    let silent: Vec<_> =
+        answers.iter().filter(|(_, it)| it.is_none()).map(|(id, _)| id.0.to_string()).collect();
+    if silent.is_empty() {
+        return Ok(answers.into_iter().filter_map(|(id, answer)| Some((id, answer?.ok()?))).collect());
+    }
+    Err(format!(
+        "{} {} of node {} did not answer within {} s, so the state of that node is unknown. Restart it if this \
+         persists",
+        if silent.len() == 1 { "reactor" } else { "reactors" },
+        silent.join(", "),
+        state.node_name(state.local_node()),
+        ANSWER_TIMEOUT.as_secs_f32()
+    ))
+}
+
+fn io_symptom(symptom: Symptom) -> IoSymptom {
+    match symptom {
+        Symptom::Slow => IoSymptom::Slow,
+        Symptom::Interrupted => IoSymptom::Interrupted,
+        Symptom::Stuck => IoSymptom::Stuck,
+        Symptom::PathErrors => IoSymptom::PathErrors,
+        Symptom::NoSpace => IoSymptom::NoSpace,
+        Symptom::MediumErrors => IoSymptom::MediumErrors,
+    }
+}
+
+/// Adds the connections, I/O counts, symptoms and load of one reactor to `live`.
+pub(crate) fn add_reactor(
+    live: &mut Live,
+    state: &State,
+    id: ReactorId,
+    load: ReactorLoad,
+    report: &ReactorReport,
+) {
+    let connections = (report.nvme_connections + report.iscsi_connections) as u64;
+    live.loads.push(ReactorLoadView {
+        number: id.0.into(),
+        busy_ns: load.busy.as_nanos() as u64,
+        polling_ns: load.polling.as_nanos() as u64,
+        sleep_ns: load.asleep.as_nanos() as u64,
+        connections,
+    });
+    live.connections += connections;
+    live.controllers += report.controllers.len() as u64;
+    live.sessions += report.sessions.len() as u64;
+    for (id, counts) in &report.volumes {
+        live.io.entry(VolumeId(id.0)).or_default().add(counts);
+    }
+    for (id, symptom) in &report.symptoms {
+        live.symptoms.entry(VolumeId(id.0)).or_default().insert((io_symptom(*symptom), state.local_node()));
+    }
+    live.throttled.extend(report.throttled.iter().map(|id| VolumeId(id.0)));
+
+    // Discovery controllers and discovery sessions belong to no target.
+    let age_ms = |start: Instant| report.now.since(start).as_millis() as u64;
+    for controller in &report.controllers {
+        let target = state.targets().values().find(|target| target.nqn.as_str() == controller.subsystem);
+        let Some(target) = target else { continue };
+        let entry = live.targets.entry(target.name.clone()).or_default();
+        entry.connections += 1 + u64::from(controller.io_queues);
+        entry.controllers.push(LiveController {
+            controller_id: controller.cntlid,
+            host_nqn: controller.host_nqn.clone(),
+            io_queues: controller.io_queues.into(),
+            age_ms: age_ms(controller.connected),
+            authenticated: controller.authenticated,
+            tls: controller.tls,
+            uses_previous_key: controller.uses_previous_key || controller.uses_previous_tls_key,
+        });
+    }
+    for session in &report.sessions {
+        let iqn = session.target.as_deref();
+        let Some(target) = state.targets().values().find(|target| Some(target.iqn.as_str()) == iqn) else {
+            continue;
+        };
+        let entry = live.targets.entry(target.name.clone()).or_default();
+        entry.connections += 1;
+        entry.sessions.push(LiveSession {
+            tsih: session.tsih,
+            isid: session.isid,
+            initiator: session.initiator.clone(),
+            portal: session.portal,
+            age_ms: age_ms(session.since),
+        });
+    }
+}

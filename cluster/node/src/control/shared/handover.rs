@@ -1,0 +1,223 @@
+//! Planned changes of a group's owner or replicas, and the evacuation of a node that shuts down.
+//!
+//! A lease does not end when a group leaves a live node. The old owner therefore closes the group *before* it
+//! commits the change, and reopens it only once the change can no longer be committed.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ashlar_env::Clock;
+use ashlar_env::join::join;
+use ashlar_env::timeout::within;
+use ashlar_state::{Action, ApiErrorKind, Group, MoveCause, Name, NodeId, Reason, State};
+use futures_lite::future::or;
+
+use super::SharedGroups;
+use super::task::Task;
+use crate::control::storage::CloseMode;
+use crate::data::UnsavedReservations;
+use crate::platform::Platform;
+
+/// Timeout for each of the two steps of closing a group. Other intents wait meanwhile.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long the replacement of a failed or full owner waits for a checkpoint, which only shortens the next recovery.
+const IMPAIRED_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(2);
+
+const NOT_OPEN: &str = "the group is not open";
+
+/// The time after which a shutdown leaves its remaining groups to a failover.
+const EVACUATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Number of moves that a shutdown has in flight. A move also waits for the new owner, which the next need not.
+const EVACUATION_DEPTH: usize = 8;
+
+/// Interval at which an evacuation checks that the node still has a quorum.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl<P: Platform> SharedGroups<P> {
+    /// Closes the group of `action`, this node's next intent, if the action gives the group another epoch.
+    ///
+    /// # Errors
+    /// If the change must not be committed. The group is then served as before.
+    pub async fn release(&self, state: &State, action: &Action) -> Result<(), Reason> {
+        let Some((name, group)) = group_of(state, action) else { return Ok(()) };
+        let preview = state.next_intent(state.local_node()).and_then(|intent| state.preview(intent).ok());
+        let after = preview.as_ref().and_then(|preview| preview.after.groups().get(name));
+        let Some(after) = after.filter(|after| after.epoch != group.epoch && after.is_shared()) else {
+            return Ok(());
+        };
+        let lanes = self.host.storage.shared();
+        let released = match (group.is_shared(), action) {
+            (false, _) => self.release_resident(state, name).await,
+            (true, Action::ReleaseDraining { index, .. }) => {
+                self.release_members(group, lanes.verify_release(group.id, *index)).await
+            }
+            (true, Action::ReleaseShards { indexes, .. }) => {
+                self.release_members(group, lanes.verify_shard_release(group.id, *indexes)).await
+            }
+            (true, Action::ReplaceMember { cause: MoveCause::Heal | MoveCause::Full, .. }) => {
+                let is_unresponsive =
+                    after.members.iter().any(|it| it.node == group.owner && it.unresponsive_in.is_some());
+                self.release_impaired(group, is_unresponsive).await
+            }
+            (true, _) if after.policy.replicas < group.policy.replicas => {
+                self.release_shared(group, CloseMode::CompleteOn(after.policy.replicas)).await
+            }
+            (true, _) => self.release_shared(group, CloseMode::Checkpoint).await,
+        };
+        if released.is_err() {
+            self.resume(state, action).await;
+        }
+        released
+    }
+
+    async fn release_shared(&self, group: &Group, mode: CloseMode) -> Result<(), Reason> {
+        let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
+        if task.is_stalled() && mode == CloseMode::Checkpoint {
+            return self.close_and_hold(&task, group.epoch, CloseMode::Abandon).await;
+        }
+        if task.is_open() {
+            let prepared = self.host.storage.shared().prepare_close(group.id, mode);
+            let prepared = within(&self.host.env, RELEASE_TIMEOUT, prepared).await;
+            prepared.ok_or_else(|| unavailable("the group did not complete a checkpoint in time"))??;
+        }
+        self.close_and_hold(&task, group.epoch, mode).await
+    }
+
+    /// Closes a group whose checkpoint may wait for the very change that is to be committed. If the node's
+    /// store `is_unresponsive`, the close would even have to wait until that checkpoint has timed out.
+    async fn release_impaired(&self, group: &Group, is_unresponsive: bool) -> Result<(), Reason> {
+        let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
+        if task.is_open() && !is_unresponsive {
+            let prepared = self.host.storage.shared().prepare_close(group.id, CloseMode::Checkpoint);
+            within(&self.host.env, IMPAIRED_CHECKPOINT_TIMEOUT, prepared).await;
+        }
+        self.close_and_hold(&task, group.epoch, CloseMode::Abandon).await
+    }
+
+    /// Closes a group, once `verified` has shown that it no longer needs the draining nodes to be released.
+    async fn release_members(
+        &self,
+        group: &Group,
+        verified: impl Future<Output = Result<(), Reason>>,
+    ) -> Result<(), Reason> {
+        let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
+        let opening = task.opening(group.epoch).ok_or_else(|| unavailable(NOT_OPEN))?;
+        let verified = within(&self.host.env, RELEASE_TIMEOUT, verified).await;
+        verified.ok_or_else(|| unavailable("the group was not verified in time"))??;
+        // A recovery may write to the draining members again. The hold prevents any later one in this epoch.
+        if task.opening(group.epoch) != Some(opening) {
+            return Err(unavailable("the group was reopened while it was being verified"));
+        }
+        self.close_and_hold(&task, group.epoch, CloseMode::Checkpoint).await
+    }
+
+    /// Closes a group, and leaves it closed under `epoch`.
+    async fn close_and_hold(&self, task: &Task, epoch: u64, mode: CloseMode) -> Result<(), Reason> {
+        task.hold(epoch, mode);
+        task.wake();
+        // A recovery may hang. If it ends, the task sees the hold before it serves any host.
+        if task.is_open() {
+            let closed = within(&self.host.env, RELEASE_TIMEOUT, task.pass()).await;
+            closed.ok_or_else(|| unavailable("the group did not close in time"))?;
+        }
+        // Only an open group knows which replicas are complete.
+        task.take_released().unwrap_or_else(|| match mode {
+            CloseMode::CompleteOn(_) => Err(unavailable(NOT_OPEN)),
+            CloseMode::Abandon | CloseMode::Checkpoint => Ok(()),
+        })
+    }
+
+    /// Closes a group that is about to become shared.
+    async fn release_resident(&self, state: &State, name: &Name) -> Result<(), Reason> {
+        let (id, lanes) = (state.groups()[name].id, self.host.storage.shared());
+        lanes.materialize(id).await?;
+        lanes.prepare_close(id, CloseMode::Checkpoint).await?;
+        let volumes = state.volumes_of(name).map(|volume| volume.id).collect();
+        let reservations = UnsavedReservations::of(&self.host.reactors, &volumes).await;
+        self.host.close(id, &volumes, CloseMode::Checkpoint).await?;
+        reservations.save(&self.host.control).await.map_err(|error| Reason::new(error.kind, error.cause))
+    }
+
+    /// Undoes [`Self::release`], after `action` has lost its last chance of being committed.
+    pub async fn resume(&self, state: &State, action: &Action) {
+        let Some((name, group)) = group_of(state, action) else { return };
+        if let Some(task) = self.wake(group.id) {
+            return task.resume();
+        }
+        if group.is_shared() {
+            return;
+        }
+        self.host.storage.reopen_groups(state).await;
+        for volume in state.volumes_of(name).filter(|volume| self.host.volumes.info(volume.id).is_none()) {
+            if let Err(cause) = self.host.volumes.open(state, volume).await {
+                tracing::error!(volume = %volume.name, "cannot open volume: {cause}");
+            }
+        }
+    }
+
+    /// Moves this node's groups to their other replica nodes, so that hosts need not wait for its lease to end.
+    /// Returns after 10 s at the latest, and at once without a quorum.
+    pub async fn evacuate(&self) {
+        let (env, control) = (&self.host.env, &self.host.control);
+        let state = control.state();
+        let groups: Vec<_> = state.owned_shared_groups().collect();
+        if groups.is_empty() {
+            return;
+        }
+        let next = Cell::new(0);
+        let move_groups = async || {
+            loop {
+                let index = next.replace(next.get() + 1);
+                let Some((name, group)) = groups.get(index) else { return };
+                // The index spreads the groups over the nodes.
+                let candidates = self.successors(group).await;
+                for to in
+                    candidates.iter().cycle().skip(index % candidates.len().max(1)).take(candidates.len())
+                {
+                    match control.submit(Action::MoveGroup { group: (*name).clone(), to: *to }).await {
+                        Ok(_) => break,
+                        Err(_) if !self.host.owns(group.id) => break,
+                        Err(error) => tracing::warn!(group = %name, "cannot move group: {}", error.cause),
+                    }
+                }
+            }
+        };
+        let moved = async { drop(join((0..EVACUATION_DEPTH).map(|_| move_groups())).await) };
+        let no_quorum = async {
+            while self.host.has_valid_lease() {
+                env.sleep_until(env.now().plus(LEASE_POLL_INTERVAL)).await;
+            }
+        };
+        within(env, EVACUATION_TIMEOUT, or(no_quorum, moved)).await;
+    }
+
+    /// Returns the other primaries of `group` that are up, except those that are about to leave if there are others.
+    async fn successors(&self, group: &Group) -> BTreeSet<NodeId> {
+        let members =
+            self.host.control.cluster_status().await.map(|status| status.members).unwrap_or_default();
+        let state = self.host.control.state();
+        let is_up = |node: &NodeId| {
+            state.incarnation_of(*node).is_some()
+                && members.get(node).is_some_and(|it| it.unreachable.is_none())
+        };
+        let others = group.replica_nodes.iter().copied().filter(|node| *node != state.local_node());
+        let is_staying = |node: &NodeId| {
+            state.nodes().get(node).is_some_and(|it| !it.draining && it.maintenance_until_ms.is_none())
+        };
+        let (staying, leaving): (BTreeSet<_>, _) = others.filter(is_up).partition(is_staying);
+        if staying.is_empty() { leaving } else { staying }
+    }
+}
+
+/// Returns the group that `action` moves or reconfigures.
+fn group_of<'a>(state: &'a State, action: &'a Action) -> Option<(&'a Name, &'a Group)> {
+    let group = action.reassigned_group()?;
+    Some((group, state.groups().get(group)?))
+}
+
+fn unavailable(cause: &str) -> Reason {
+    Reason::new(ApiErrorKind::Unavailable, cause).hint("see `ashlar status`, then retry")
+}

@@ -1,0 +1,263 @@
+//! The reconciler of shared groups: the groups that any of their replica nodes can serve.
+//!
+//! It is level-triggered. Each group that the control state gives this node has a task, which opens the group
+//! under its current epoch and this process's incarnation, and closes it once either has changed. Changes only
+//! wake that task. They come straight from Raft, so a takeover never waits for an intent or for another group.
+//! `docs/design/failover.md` has the design.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `task` | the task of one group: opening, serving, retrying and closing |
+//! | `admission` | the order in which groups are recovered |
+//! | `handover` | planned moves, changes of the replicas and members, and the evacuation at shutdown |
+//! | `locality` | following a host to the node at which its I/O arrives |
+//! | `stalls` | handing over the groups that this node cannot open, or whose I/O is stuck |
+//! | `resignation` | giving up the lease if a reactor hangs, the node is cut off, or no handover completes |
+
+mod admission;
+mod handover;
+mod locality;
+mod resignation;
+mod stalls;
+mod task;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_config::Placement;
+use ashlar_control::service::{ControlHandle, OwnershipChanges};
+use ashlar_env::join::join;
+use ashlar_env::sync::WaitList;
+use ashlar_env::timeout::within;
+use ashlar_env::{Instant, Spawn};
+use ashlar_state::{Event, GroupId, Name, State, VolumeId};
+use ashlar_volume::LeasePublisher;
+
+use super::shared::task::{Host, Task};
+use super::storage::NodeStorage;
+use super::volumes::Volumes;
+use crate::data::Reactors;
+use crate::platform::Platform;
+use crate::settings::Planted;
+
+/// How long a committed change waits for its groups, so that its submitter can use them at once.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a shutdown waits for the final checkpoints, which need a quorum.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Serves the shared groups that the control state gives this node. Lives on the control reactor.
+pub(crate) struct SharedGroups<P: Platform> {
+    host: Rc<Host<P>>,
+    tasks: Rc<RefCell<BTreeMap<GroupId, Rc<Task>>>>,
+    /// False until the pool is open.
+    is_started: Cell<bool>,
+    have_paths_changed: Cell<bool>,
+    paths_changed: WaitList,
+    /// Set when stalled groups cannot be handed over, until the next decision on a resignation.
+    are_handovers_blocked: Cell<bool>,
+    /// True if the latest poll has found a group that is stuck, or that is not open yet.
+    has_stalled_io: Cell<bool>,
+    planted: Planted,
+}
+
+impl<P: Platform> SharedGroups<P> {
+    pub fn new(
+        env: P::Env,
+        control: ControlHandle,
+        reactors: Reactors<P>,
+        storage: Rc<NodeStorage<P>>,
+        volumes: Rc<Volumes<P>>,
+        planted: Planted,
+    ) -> Rc<Self> {
+        let host = Rc::new(Host::new(env, control, reactors, storage, volumes));
+        let (tasks, is_started, have_paths_changed, paths_changed, are_handovers_blocked, has_stalled_io) =
+            Default::default();
+        Rc::new(Self {
+            host,
+            tasks,
+            is_started,
+            have_paths_changed,
+            paths_changed,
+            are_handovers_blocked,
+            has_stalled_io,
+            planted,
+        })
+    }
+
+    /// Starts to follow the lease and the control state. The devices must be open.
+    pub fn start(self: &Rc<Self>, placement: Placement, routes: ashlar_peer::Routes) {
+        self.is_started.set(true);
+        self.host.env.spawn(Rc::clone(self).follow_lease());
+        self.host.env.spawn(Rc::clone(self).follow_assignments());
+        if !self.planted.never_hand_over() {
+            self.host.env.spawn(Rc::clone(self).watch_stalls());
+            self.host.env.spawn(Rc::clone(self).watch_fitness(routes));
+        }
+        if placement.follow_hosts {
+            self.host.env.spawn(Rc::clone(self).follow_hosts(placement.follow_after));
+        }
+    }
+
+    /// Closes all groups for good, with a checkpoint if that takes at most 3 s.
+    pub async fn stop(&self) {
+        self.host.stop();
+        self.wake_and_wait(self.all_groups(), STOP_TIMEOUT).await;
+    }
+
+    /// Waits until a group with an attached volume may have another owner than at the previous return.
+    pub async fn paths_changed(&self) {
+        self.paths_changed.wait_until(|| self.have_paths_changed.take()).await;
+    }
+
+    /// Returns true if `volume` belongs to a shared group, according to the latest state.
+    pub fn has_volume(&self, volume: VolumeId) -> bool {
+        let state = self.host.control.state();
+        state.volumes().get(&volume).is_some_and(|volume| state.groups()[&volume.group()].is_shared())
+    }
+
+    /// Applies committed `events`, which led to `state`. Waits at most 5 s for the groups that they concern.
+    pub async fn apply(&self, state: &State, events: &[Event]) {
+        let of_name = |name: &Name| state.groups().get(name).map(|group| group.id);
+        let mut groups = BTreeSet::new();
+        for event in events {
+            match event {
+                Event::VolumeCreated { volume } | Event::VolumeResized { volume, .. } => {
+                    groups.extend(state.volumes().get(volume).and_then(|volume| of_name(&volume.group())));
+                }
+                Event::VolumeDeleted { group_id, .. } => drop(groups.insert(*group_id)),
+                Event::SnapshotRestored { group, .. } => groups.extend(of_name(group)),
+                // A deleted group is closed before its tombstone is handled. No change waits for a takeover.
+                Event::GroupsReassigned { groups: reassigned } => {
+                    groups.extend(reassigned.iter().filter(|id| state.group_by_id(**id).is_none()));
+                }
+                Event::DeviceAdded { .. }
+                | Event::DeviceClosed { .. }
+                | Event::DeviceFailed { .. }
+                | Event::DeviceLost { .. }
+                | Event::DeviceRemoved { .. }
+                | Event::DeviceReopened { .. } => self.devices_changed(),
+                _ => {}
+            }
+        }
+        self.wake_and_wait(groups, APPLY_TIMEOUT).await;
+    }
+
+    /// Catches up after events were skipped.
+    pub async fn resync(&self) {
+        self.devices_changed();
+        self.wake_and_wait(self.all_groups(), APPLY_TIMEOUT).await;
+    }
+
+    /// Retries the groups that are closed, and has the others check their replicas.
+    fn devices_changed(&self) {
+        for task in self.tasks.borrow().values() {
+            task.notify_replicas_changed();
+        }
+        self.host.storage.retry_rebuild();
+    }
+
+    /// Copies each renewal to the data reactors. Each incarnation has its own publisher.
+    async fn follow_lease(self: Rc<Self>) {
+        let (mut known, mut publisher) = (None, None::<(u64, LeasePublisher)>);
+        loop {
+            known = self.host.control.ownership().next_lease(known).await;
+            let incarnation = known.map(|lease| lease.incarnation);
+            if incarnation != publisher.as_ref().map(|(number, _)| *number) {
+                publisher = incarnation.map(|number| (number, LeasePublisher::default()));
+                self.host.set_lease(publisher.as_ref().map(|(number, it)| (*number, it.lease())));
+                self.wake_all();
+            }
+            if let Some((lease, (_, publisher))) = known.zip(publisher.as_ref()) {
+                publisher.publish(if self.planted.skip_lease_check() {
+                    Instant::FAR_FUTURE
+                } else {
+                    lease.expires
+                });
+            }
+        }
+    }
+
+    async fn follow_assignments(self: Rc<Self>) {
+        loop {
+            let OwnershipChanges { all, groups } = self.host.control.ownership().next_changes().await;
+            let state = self.host.control.state();
+            let mut affects_paths = all && state.nodes().len() > 1;
+            for id in groups {
+                self.wake(id);
+                let Some((_, group)) = state.group_by_id(id) else { continue };
+                affects_paths |= is_attached(&state, id);
+                if group.is_stored_on(state.local_node()) {
+                    self.host.storage.count_replicas(group);
+                    self.host.storage.retry_rebuild_of(group);
+                }
+            }
+            if all {
+                self.wake_all();
+                self.refresh_draining(&state);
+                self.host.storage.retry_rebuild();
+            }
+            if affects_paths {
+                self.have_paths_changed.set(true);
+                self.paths_changed.notify();
+            }
+        }
+    }
+
+    /// Has the groups with draining members look for those that have returned, which count as redundancy again.
+    fn refresh_draining(&self, state: &State) {
+        let moving = state.owned_shared_groups().filter(|(_, group)| group.is_moving());
+        moving.filter_map(|(_, group)| self.wake(group.id)).for_each(|task| task.notify_replicas_changed());
+    }
+
+    /// Returns the groups that have a task or need one.
+    fn all_groups(&self) -> BTreeSet<GroupId> {
+        let state = self.host.control.state();
+        state
+            .owned_shared_groups()
+            .map(|(_, group)| group.id)
+            .chain(self.tasks.borrow().keys().copied())
+            .collect()
+    }
+
+    fn wake_all(&self) {
+        for id in self.all_groups() {
+            self.wake(id);
+        }
+    }
+
+    /// Has the task of a group compare it with the control state. Returns `None` if the group needs no task.
+    fn wake(&self, id: GroupId) -> Option<Rc<Task>> {
+        let existing = self.tasks.borrow().get(&id).cloned();
+        let task =
+            existing.or_else(|| (self.is_started.get() && self.host.owns(id)).then(|| self.spawn(id)))?;
+        task.wake();
+        Some(task)
+    }
+
+    fn spawn(&self, id: GroupId) -> Rc<Task> {
+        let task = Rc::new(Task::new(id));
+        self.tasks.borrow_mut().insert(id, Rc::clone(&task));
+        let (host, tasks, running) = (Rc::clone(&self.host), Rc::clone(&self.tasks), Rc::clone(&task));
+        self.host.env.spawn(async move {
+            running.run(&host).await;
+            tasks.borrow_mut().remove(&id);
+        });
+        task
+    }
+
+    /// Wakes the tasks of `groups`, and waits until each has made one pass. Returns false after `timeout`.
+    async fn wake_and_wait(&self, groups: impl IntoIterator<Item = GroupId>, timeout: Duration) -> bool {
+        let tasks: Vec<_> = groups.into_iter().filter_map(|id| self.wake(id)).collect();
+        tasks.is_empty()
+            || within(&self.host.env, timeout, join(tasks.iter().map(|task| task.pass()))).await.is_some()
+    }
+}
+
+/// Returns true if a target exports a volume of the group.
+pub(crate) fn is_attached(state: &State, id: GroupId) -> bool {
+    let mut volumes = state.group_by_id(id).into_iter().flat_map(|(name, _)| state.volumes_of(name));
+    volumes.any(|volume| !state.attachments(volume.id).is_empty())
+}

@@ -1,0 +1,279 @@
+//! Gives up the node's lease when it can neither serve its groups nor hand them over.
+//!
+//! The node then counts as down: other nodes take over its groups, leave its stores behind, and stop waiting for it in
+//! commands. It still votes. Time is counted in ticks of the control reactor, so a pause of the whole node does not count.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::service::Fitness;
+use ashlar_env::Clock;
+use ashlar_env::join::join;
+use ashlar_env::timeout::within;
+use ashlar_peer::Routes;
+use ashlar_state::{Group, Name, NodeId, State};
+
+use super::SharedGroups;
+use crate::data::has_peers;
+use crate::platform::Platform;
+
+const TICK: Duration = Duration::from_millis(250);
+const TICKS_PER_SECOND: u32 = 4;
+
+/// The ticks without an answer after which a reactor counts as hung, and after which the node resigns. In between,
+/// nodes that stall together learn of each other.
+const HUNG_TICKS: u32 = 8;
+const TIMEOUT_TICKS: u32 = 10;
+
+/// The ticks without a path for full-size packets after which the node counts as cut off, and after which it resigns.
+const CUT_TICKS: u32 = 4 * TICKS_PER_SECOND;
+const CUT_TIMEOUT_TICKS: u32 = 6 * TICKS_PER_SECOND;
+
+/// The same for the ticks with stalled I/O and slow paths. Each other tick cancels one, because a link that limits its
+/// rate by dropping packets is fast now and then.
+const SLOW_TICKS: u32 = 6 * TICKS_PER_SECOND;
+const SLOW_TIMEOUT_TICKS: u32 = 8 * TICKS_PER_SECOND;
+
+/// How long another node may take to confirm its fitness.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// How long the node must be free of problems before it takes a new lease. It doubles with each recent resignation.
+const HOLD_TICKS: u32 = 2 * TICKS_PER_SECOND;
+const HOLD_DOUBLINGS_MAX: u32 = 4;
+
+/// The longest time that the end of a lease takes while there is a quorum.
+const LAPSE_TICKS: u32 = 3 * TICKS_PER_SECOND;
+
+/// The time in service after which earlier resignations are forgotten.
+const MEMORY_TICKS: u32 = 60 * TICKS_PER_SECOND;
+
+/// The number of recent resignations from which the timeout for a reactor doubles. A group whose recovery stalls
+/// the reactor of every owner must open eventually.
+const STRIKES_MAX: u32 = 3;
+const TIMEOUT_DOUBLINGS_MAX: u32 = 6;
+
+const CUT: &str = "most other nodes do not answer its full-size probes; check the cables, the MTU and the error counters of \
+     its network interfaces and switch ports";
+
+const SLOW: &str = "its I/O stalls, and its links to most other nodes are very slow; check its network interfaces and \
+     switch ports for errors, congestion and rate limits";
+
+/// The ticks in which a reactor has not answered.
+#[derive(Clone, Copy, Default)]
+struct Silence {
+    consecutive_ticks: u32,
+    /// Each answer cancels two silent ticks, so this also grows for a reactor that runs only now and then.
+    recent_ticks: u32,
+}
+
+impl Silence {
+    fn tick(&mut self, is_silent: bool, recent_ticks_max: u32) {
+        *self = match is_silent {
+            true => Self {
+                consecutive_ticks: self.consecutive_ticks.saturating_add(1),
+                recent_ticks: (self.recent_ticks + 1).min(recent_ticks_max),
+            },
+            false => Self { consecutive_ticks: 0, recent_ticks: self.recent_ticks.saturating_sub(2) },
+        };
+    }
+}
+
+/// Whether the node has resigned, and its recent history.
+#[derive(Default)]
+struct Standing {
+    has_resigned: bool,
+    /// The ticks in service, or, after a resignation, those without a problem.
+    ticks: u32,
+    recent_resignations: u32,
+}
+
+impl Standing {
+    /// Returns the ticks for which a reactor may hang.
+    fn timeout_ticks(&self) -> u32 {
+        TIMEOUT_TICKS << (self.recent_resignations + 1).saturating_sub(STRIKES_MAX).min(TIMEOUT_DOUBLINGS_MAX)
+    }
+
+    fn resign(&mut self) {
+        *self = Self { has_resigned: true, ticks: 0, recent_resignations: self.recent_resignations + 1 };
+    }
+
+    /// Counts a tick in service.
+    fn serve(&mut self) {
+        self.ticks = self.ticks.saturating_add(1);
+        if self.ticks >= MEMORY_TICKS.max(2 * self.timeout_ticks()) {
+            self.recent_resignations = 0;
+        }
+    }
+
+    /// Counts a tick after a resignation, and ends that if it has lasted long enough or the node `is_needed`.
+    fn wait(&mut self, has_problem: bool, has_lease: bool, is_needed: impl FnOnce() -> bool) {
+        self.ticks = if has_problem { 0 } else { self.ticks + 1 };
+        let hold_ticks = HOLD_TICKS << (self.recent_resignations - 1).min(HOLD_DOUBLINGS_MAX);
+        let has_lapsed = !has_lease || self.ticks >= LAPSE_TICKS;
+        if !has_problem && has_lapsed && (self.ticks >= hold_ticks || is_needed()) {
+            (self.has_resigned, self.ticks) = (false, 0);
+        }
+    }
+}
+
+impl<P: Platform> SharedGroups<P> {
+    /// Publishes the node's fitness, and resigns if necessary. Never returns.
+    pub(super) async fn watch_fitness(self: Rc<Self>, routes: Routes) {
+        let (env, control, reactors) = (&self.host.env, &self.host.control, &self.host.reactors);
+        let mut standing = Standing::default();
+        let mut pings = vec![(None, Silence::default()); reactors.count().into()];
+        // The ticks until the next decision, after one against a resignation.
+        let mut cooldown = 0_u32;
+        let (mut cut_ticks, mut slow_ticks) = (0_u32, 0_u32);
+        loop {
+            // A single node has no successor, and should not wake up while it is idle.
+            if !has_peers(&control.state()) {
+                standing = Standing::default();
+                control.set_fitness(Fitness::default());
+                control.wait_for(|| has_peers(&control.state()).then_some(())).await;
+            }
+            env.sleep_until(env.now().plus(TICK)).await;
+            for (id, (last, silence)) in reactors.ids().zip(&mut pings) {
+                let ping = reactors.ping(id);
+                silence.tick(ping.is_some() && ping == *last, standing.timeout_ticks());
+                *last = ping;
+            }
+            let silent = pings.iter().map(|(_, silence)| silence.recent_ticks).zip(0_u16..);
+            let (silent_ticks, reactor) = silent.max().unwrap_or_default();
+            let is_hung = pings.iter().any(|(_, silence)| silence.consecutive_ticks >= HUNG_TICKS);
+            let state = control.state();
+            // Operations that never arrive, and replies that never leave, do not look stuck to their owner.
+            let is_cut_off = holds_for_most_peers(&state, |peer| routes.has_no_path(peer));
+            cut_ticks = if is_cut_off { cut_ticks.saturating_add(1) } else { 0 };
+            let are_links_slow = holds_for_most_peers(&state, |peer| routes.is_slow(peer));
+            slow_ticks = match are_links_slow && self.has_stalled_io.get() {
+                true => (slow_ticks + 1).min(SLOW_TIMEOUT_TICKS),
+                false => slow_ticks.saturating_sub(1),
+            };
+            let problem = if silent_ticks >= HUNG_TICKS {
+                Some(format!("reactor {reactor} hangs; restart the node if that lasts"))
+            } else if cut_ticks >= CUT_TICKS {
+                Some(CUT.to_owned())
+            } else {
+                (slow_ticks >= SLOW_TICKS).then(|| SLOW.to_owned())
+            };
+            let may_be_links = silent_ticks < HUNG_TICKS || cut_ticks >= CUT_TICKS;
+
+            let is_blocked = self.are_handovers_blocked.take();
+            cooldown = cooldown.saturating_sub(1);
+            let is_due = silent_ticks >= standing.timeout_ticks()
+                || cut_ticks >= CUT_TIMEOUT_TICKS
+                || slow_ticks >= SLOW_TIMEOUT_TICKS;
+            if standing.has_resigned {
+                let has_lease = state.incarnation_of(state.local_node()).is_some();
+                let is_needed = || is_needed(&state, &live_peers(&state));
+                standing.wait(problem.is_some() || (are_links_slow && !is_needed()), has_lease, is_needed);
+            } else if (is_blocked || (is_due && cooldown == 0))
+                && self.are_others_better_placed(&mut cooldown, may_be_links).await
+            {
+                let cause = problem.as_deref().unwrap_or("its stalled groups cannot be handed over");
+                tracing::error!("the node gives up its lease: {cause}");
+                standing.resign();
+            } else {
+                standing.serve();
+            }
+            control.set_fitness(Fitness { problem, is_hung, has_resigned: standing.has_resigned });
+        }
+    }
+
+    /// Returns true if the cluster is better off without this node, judging by the nodes that are fit. A node that does
+    /// not answer may be overloaded like this one, unless the fault `may_be_links` of this node.
+    async fn are_others_better_placed(&self, cooldown: &mut u32, may_be_links: bool) -> bool {
+        *cooldown = TICKS_PER_SECOND;
+        let (env, control) = (&self.host.env, &self.host.control);
+        let peers = live_peers(&control.state());
+        let answers = join(peers.iter().map(|node| within(env, PROBE_TIMEOUT, control.is_fit(*node)))).await;
+        let fit = peers.iter().zip(answers).filter(|(_, is_fit)| is_fit.flatten().unwrap_or(may_be_links));
+        let (fit, state): (BTreeSet<_>, _) = (fit.map(|(node, _)| *node).collect(), control.state());
+        let has_stand_in =
+            |(name, group): (&Name, &Group)| state.stand_in(name, !present(group, &fit)).is_some();
+        state.owned_shared_groups().any(|(_, group)| suffice(&state, group, &fit))
+            || !is_needed(&state, &fit)
+            || state.owned_shared_groups().any(has_stand_in)
+    }
+}
+
+/// Returns true if the other live nodes for which `condition` holds are a majority of all live nodes.
+fn holds_for_most_peers(state: &State, condition: impl Fn(ashlar_peer::NodeId) -> bool) -> bool {
+    let peers = live_peers(state);
+    2 * peers.iter().filter(|node| condition(ashlar_peer::NodeId(node.0))).count() > peers.len() + 1
+}
+
+/// Returns the other nodes that have an incarnation.
+fn live_peers(state: &State) -> BTreeSet<NodeId> {
+    let others = state.nodes().keys().copied().filter(|node| *node != state.local_node());
+    others.filter(|node| state.incarnation_of(*node).is_some()).collect()
+}
+
+/// Returns true if `others` are none, or too few for a group that this node stores.
+fn is_needed(state: &State, others: &BTreeSet<NodeId>) -> bool {
+    others.is_empty() || state.stored_groups().any(|(_, group)| !suffice(state, group, others))
+}
+
+/// Returns true if `nodes` have enough replicas of `group` to serve it.
+fn suffice(state: &State, group: &Group, nodes: &BTreeSet<NodeId>) -> bool {
+    let present = present(group, nodes);
+    match group.policy.min_replicas {
+        1 => present & !state.stale_replicas(group) != 0,
+        // Each lane has that many current replicas, but not necessarily the same.
+        min => present.count_ones() >= min.into(),
+    }
+}
+
+/// Returns the bit mask of the replica indexes of `group` that `nodes` can write.
+fn present(group: &Group, nodes: &BTreeSet<NodeId>) -> u8 {
+    let is_present = |index: &usize| group.writable_nodes(*index).all(|node| nodes.contains(&node));
+    (0..group.replica_nodes.len()).filter(is_present).fold(0, |mask, index| mask | 1 << index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Resigns, and returns the ticks until the node is back.
+    fn absence(standing: &mut Standing, is_needed: bool) -> u32 {
+        standing.resign();
+        let is_back = |_: &u32| {
+            standing.wait(false, false, || is_needed);
+            !standing.has_resigned
+        };
+        (1..).find(is_back).unwrap()
+    }
+
+    #[test]
+    fn repeated_resignations_last_longer_and_come_later() {
+        let mut standing = Standing::default();
+        let rounds = [(); 6].map(|()| (standing.timeout_ticks(), absence(&mut standing, false)));
+        assert_eq!(rounds, [(10, 8), (10, 16), (10, 32), (20, 64), (40, 128), (80, 128)]);
+        assert_eq!(absence(&mut standing, true), 1);
+        (0..1000).for_each(|_| standing.serve());
+        assert_eq!((standing.timeout_ticks(), absence(&mut standing, false)), (10, 8));
+    }
+
+    #[test]
+    fn a_reactor_that_is_mostly_silent_exhausts_the_timeout() {
+        let worst = |silent_ticks: u32| {
+            let mut silence = Silence::default();
+            let after = |tick| {
+                silence.tick(tick % (silent_ticks + 1) > 0, TIMEOUT_TICKS);
+                silence.recent_ticks
+            };
+            (0..100).map(after).max().unwrap()
+        };
+        assert_eq!([2, 3, 9].map(worst), [2, TIMEOUT_TICKS, TIMEOUT_TICKS]);
+    }
+
+    #[test]
+    fn a_node_with_a_problem_stays_away() {
+        let mut standing = Standing::default();
+        standing.resign();
+        (0..1000).for_each(|_| standing.wait(true, false, || true));
+        assert!(standing.has_resigned);
+    }
+}

@@ -1,0 +1,488 @@
+//! The task that makes this node serve one shared group exactly while the control state says so.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_api::Phase;
+use ashlar_control::service::ControlHandle;
+use ashlar_env::sync::WaitList;
+use ashlar_env::timeout::within;
+use ashlar_env::{Clock, Instant, Spawn, units};
+use ashlar_state::{GroupId, Reason, VolumeId};
+use ashlar_volume::Lease;
+
+use super::admission::Admission;
+use super::stalls::Attempts;
+use crate::control::storage::{CloseMode, NodeStorage};
+use crate::control::volumes::Volumes;
+use crate::data::Reactors;
+use crate::platform::Platform;
+
+/// The delay after a failed attempt. It doubles with each further one, because each commits an epoch.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(25);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(3);
+
+/// A group that fails within this time after opening is reopened with a delay.
+const STABLE_TIME: Duration = Duration::from_secs(1);
+
+/// How long a close waits for the operations in flight. It exceeds the timeout of a reservation save.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// The parts of the node that all tasks use.
+pub(super) struct Host<P: Platform> {
+    pub env: P::Env,
+    pub control: ControlHandle,
+    pub reactors: Reactors<P>,
+    pub storage: Rc<NodeStorage<P>>,
+    pub volumes: Rc<Volumes<P>>,
+    /// The number and the lease of this process's incarnation.
+    lease: RefCell<Option<(u64, Lease)>>,
+    is_stopping: Cell<bool>,
+    admission: Rc<Admission<P>>,
+    last_opened: Cell<Instant>,
+}
+
+/// One period in which this process may serve a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Ownership {
+    epoch: u64,
+    incarnation: u64,
+}
+
+impl<P: Platform> Host<P> {
+    pub fn new(
+        env: P::Env,
+        control: ControlHandle,
+        reactors: Reactors<P>,
+        storage: Rc<NodeStorage<P>>,
+        volumes: Rc<Volumes<P>>,
+    ) -> Self {
+        let (lease, is_stopping) = Default::default();
+        let admission = Admission::new(env.clone(), control.clone(), reactors.clone());
+        let last_opened = Cell::new(env.now());
+        Self { env, control, reactors, storage, volumes, lease, is_stopping, admission, last_opened }
+    }
+
+    pub fn set_lease(&self, lease: Option<(u64, Lease)>) {
+        self.lease.replace(lease);
+    }
+
+    pub fn has_valid_lease(&self) -> bool {
+        self.lease.borrow().as_ref().is_some_and(|(_, lease)| lease.is_valid(&self.env))
+    }
+
+    /// Returns true if this node may propose to move its groups or to change their members.
+    pub fn may_reassign(&self) -> bool {
+        self.control.phase() == Phase::Ready
+            && self.has_valid_lease()
+            && self.storage.shared().is_state_trusted()
+    }
+
+    /// Returns when this node last opened a group.
+    pub fn last_opened(&self) -> Instant {
+        self.last_opened.get()
+    }
+
+    /// Makes every task close its group and end, once it is woken.
+    pub fn stop(&self) {
+        self.is_stopping.set(true);
+    }
+
+    /// Returns true if the group is shared, has lanes, and belongs to this node.
+    pub fn owns(&self, id: GroupId) -> bool {
+        let state = self.control.state();
+        !self.is_stopping.get()
+            && state.group_by_id(id).is_some_and(|(name, group)| {
+                group.is_shared() && group.owner == state.local_node() && state.has_log_volume(name)
+            })
+    }
+
+    /// Returns this process's right to serve a group. An earlier process of this node may still have it.
+    fn ownership(&self, id: GroupId) -> Option<(Ownership, Lease)> {
+        let (state, (incarnation, lease)) = (self.control.state(), self.lease.borrow().clone()?);
+        let (name, group) = state.group_by_id(id)?;
+        let is_assigned =
+            group.owner == state.local_node() && state.incarnation_of(group.owner) == Some(incarnation);
+        (is_assigned && state.has_log_volume(name))
+            .then_some((Ownership { epoch: group.epoch, incarnation }, lease))
+    }
+
+    /// Stops the host I/O of `volumes`, and closes them with the lanes of their group. Hosts wait meanwhile.
+    pub async fn close(
+        &self,
+        id: GroupId,
+        volumes: &BTreeSet<VolumeId>,
+        mode: CloseMode,
+    ) -> Result<(), Reason> {
+        let ids: Vec<_> = volumes.iter().map(|id| units::VolumeId(id.0)).collect();
+        self.reactors.withdraw(&ids).await;
+        let drain = || within(&self.env, DRAIN_TIMEOUT, self.reactors.drain_volumes(&ids));
+        if mode != CloseMode::Abandon {
+            drain().await;
+        }
+        self.storage.shared().serve_calls(id, None);
+        let closed = self.storage.shared().close(id, mode).await;
+        if mode == CloseMode::Abandon {
+            // If the group is reopened under the same epoch, it must load the reservations that these save.
+            drain().await;
+        }
+        for volume in volumes {
+            self.volumes.close(*volume).await;
+        }
+        closed
+    }
+
+    /// Fails if too few replica nodes are up, and there is no stand-in. A recovery would then only commit another
+    /// epoch.
+    fn check_nodes(&self, id: GroupId) -> Result<(), String> {
+        let state = self.control.state();
+        let Some((name, group)) = state.group_by_id(id) else { return Ok(()) };
+        let (needed, total) = (usize::from(group.policy.min_replicas), group.replica_nodes.len());
+        let live = state.live_replicas(group);
+        if live.count_ones() as usize >= needed || state.stand_in(name, !live).is_some() {
+            return Ok(());
+        }
+        let nodes = (0..total).flat_map(|index| group.writable_nodes(index));
+        let down = nodes.filter(|node| state.incarnation_of(*node).is_none());
+        let down: Vec<_> = down.map(|node| state.node_name(node)).collect();
+        // The draining members of a replica have what it lacks.
+        let lacking = state.stale_replicas(group) | (group.usage.incomplete & !group.draining_indexes());
+        let remedy = match state.live_replicas(group) & !lacking {
+            0 => "No replica that is up has all its data, so one of these must return",
+            _ => "Restore a node, or lower the group's minimum with `ashlar group set --min-replicas`",
+        };
+        let down = down.join(", ");
+        Err(format!("it needs {needed} of its {total} replica nodes, and these are down: {down}. {remedy}"))
+    }
+
+    /// Reports why a group cannot be opened, and logs the cause if it is new.
+    fn record_outage(&self, id: GroupId, cause: String) {
+        if self.storage.shared().set_status(id, Some(Err(cause.clone()))) != Some(Err(cause.clone())) {
+            tracing::warn!(group = %describe(self, id), "cannot open group, will retry: {cause}");
+        }
+    }
+
+    async fn recover(&self, id: GroupId, epoch: u64) -> Result<(), String> {
+        let recovery = async {
+            if self.is_stopping.get() {
+                return Err("the node is shutting down".to_owned());
+            }
+            self.storage.shared().open(id, epoch).await
+        };
+        self.admission.run(id, recovery).await
+    }
+}
+
+/// A group whose lanes are open.
+struct Opening {
+    ownership: Ownership,
+    lease: Lease,
+    opened_at: Instant,
+    /// The volumes that were opened, or have a fault.
+    volumes: BTreeSet<VolumeId>,
+    /// Why the lanes must be reopened.
+    failure: Rc<RefCell<Option<String>>>,
+    is_clean: bool,
+}
+
+/// An order to close a group and leave it closed under one epoch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Hold {
+    epoch: u64,
+    mode: CloseMode,
+}
+
+/// The state that the task of a group shares with its callers.
+pub(super) struct Task {
+    id: GroupId,
+    /// The number of calls of [`Self::wake`], and how many of them preceded the last complete pass.
+    requested: Cell<u64>,
+    served: Cell<u64>,
+    hold: Cell<Option<Hold>>,
+    /// The result of closing the group for the hold.
+    released: RefCell<Option<Result<(), Reason>>>,
+    have_replicas_changed: Cell<bool>,
+    /// The epoch of the open group, from the end of its recovery until it is closed again.
+    open_epoch: Cell<Option<u64>>,
+    /// The number of recoveries that have begun.
+    recoveries: Cell<u64>,
+    attempts: Cell<Option<(Ownership, Attempts)>>,
+    /// True while the group is handed over because it makes no progress.
+    is_stalled: Cell<bool>,
+    changed: WaitList,
+}
+
+impl Task {
+    pub fn new(id: GroupId) -> Self {
+        let (requested, served, hold, released, have_replicas_changed, changed) = Default::default();
+        let (open_epoch, recoveries, attempts, is_stalled) = Default::default();
+        Self {
+            id,
+            requested,
+            served,
+            hold,
+            released,
+            have_replicas_changed,
+            open_epoch,
+            recoveries,
+            attempts,
+            is_stalled,
+            changed,
+        }
+    }
+
+    /// Returns false if no host can use the group. That remains so while it is held.
+    pub fn is_open(&self) -> bool {
+        self.open_epoch.get().is_some()
+    }
+
+    /// Returns a number that identifies the current opening of the group, if it is open under `epoch`.
+    pub fn opening(&self, epoch: u64) -> Option<u64> {
+        (self.open_epoch.get() == Some(epoch)).then(|| self.recoveries.get())
+    }
+
+    /// Returns the unsuccessful attempts to open the group, if it should be open and enough of its nodes are up.
+    pub fn attempts<P: Platform>(&self, host: &Host<P>) -> Option<Attempts> {
+        let (ownership, attempts) = self.attempts.get()?;
+        let attempts = attempts.observe(&host.control.state(), self.id, host.env.now());
+        self.attempts.set(Some((ownership, attempts)));
+        (self.wanted(host)?.0 == ownership && host.check_nodes(self.id).is_ok()).then_some(attempts)
+    }
+
+    /// Returns true if no checkpoint can be expected to complete.
+    pub fn is_stalled(&self) -> bool {
+        self.is_stalled.get()
+    }
+
+    pub fn set_stalled(&self, is_stalled: bool) {
+        self.is_stalled.set(is_stalled);
+    }
+
+    /// Requests another pass.
+    pub fn wake(&self) {
+        self.requested.update(|count| count + 1);
+        self.changed.notify();
+    }
+
+    /// Waits for the end of a pass that began after the last [`Self::wake`].
+    pub fn pass(&self) -> impl Future<Output = ()> {
+        let request = self.requested.get();
+        self.changed.wait_until(move || self.served.get() >= request)
+    }
+
+    /// Reports that a replica node may have lost or regained chunks.
+    pub fn notify_replicas_changed(&self) {
+        self.have_replicas_changed.set(true);
+        self.wake();
+    }
+
+    /// Has the next pass close the group. It stays closed until its epoch changes or [`Self::resume`].
+    pub fn hold(&self, epoch: u64, mode: CloseMode) {
+        self.hold.set(Some(Hold { epoch, mode }));
+        self.released.take();
+    }
+
+    /// Returns the result of closing the group for the hold, or `None` if it was not open or closed for another reason.
+    pub fn take_released(&self) -> Option<Result<(), Reason>> {
+        self.released.take()
+    }
+
+    pub fn resume(&self) {
+        self.hold.set(None);
+    }
+
+    /// Runs until the group is closed and no longer belongs to this node.
+    pub async fn run<P: Platform>(self: &Rc<Self>, host: &Host<P>) {
+        let (mut opening, mut delay) = (None, RETRY_DELAY_MIN);
+        loop {
+            let request = self.requested.get();
+            let is_settled = self.reconcile(host, &mut opening).await;
+            let is_over = || opening.is_none() && !host.owns(self.id);
+            if is_over() {
+                host.storage.shared().forget(self.id).await;
+            }
+            if is_over() {
+                self.served.set(u64::MAX);
+                return self.changed.notify();
+            }
+            self.served.set(request);
+            self.changed.notify();
+            let woken = self.changed.wait_until(|| self.requested.get() != request);
+            if is_settled {
+                woken.await;
+            } else if within(&host.env, delay, woken).await.is_none() {
+                delay = (delay * 2).min(RETRY_DELAY_MAX);
+                continue;
+            }
+            // The backoff continues if the group fails again soon after it has opened.
+            let is_flapping = opening.as_ref().is_some_and(|it: &Opening| it.is_flapping(host.env.now()));
+            if !is_flapping {
+                delay = RETRY_DELAY_MIN;
+            }
+        }
+    }
+
+    /// Makes one pass. Returns false if another is needed even without a change.
+    async fn reconcile<P: Platform>(self: &Rc<Self>, host: &Host<P>, opening: &mut Option<Opening>) -> bool {
+        let (id, lanes) = (self.id, host.storage.shared());
+        if let Some(mode) = opening.as_ref().and_then(|open| self.close_mode(host, open))
+            && let Some(open) = opening.take()
+        {
+            let (epoch, failure) = (open.ownership.epoch, open.failure.borrow().clone());
+            let is_flapping = open.is_flapping(host.env.now())
+                && self.wanted(host).is_some_and(|it| it.0 == open.ownership);
+            tracing::info!(group = %describe(host, id), epoch, ?mode, failure, "closing group");
+            lanes.set_status(id, failure.map(Err));
+            let closed = host.close(id, &open.volumes, mode).await;
+            self.open_epoch.set(None);
+            // A close for a shutdown, or for a hold that has timed out, proves nothing about the current hold.
+            if self.hold.get() == Some(Hold { epoch, mode }) {
+                self.released.replace(Some(closed));
+            }
+            if is_flapping {
+                return false;
+            }
+        }
+        if opening.is_none() {
+            let Some((ownership, lease)) = self.wanted(host) else { return true };
+            self.have_replicas_changed.set(false);
+            if let Err(cause) = host.check_nodes(id) {
+                // The return of a node requests another pass.
+                self.attempts.set(None);
+                host.record_outage(id, cause);
+                return true;
+            }
+            if !self.recover(host, ownership).await {
+                return false;
+            }
+            tracing::info!(group = %describe(host, id), epoch = ownership.epoch, "opened group");
+            let (failure, opened_at) = (self.watch_lanes(host), host.env.now());
+            *opening = Some(Opening {
+                ownership,
+                lease,
+                opened_at,
+                volumes: BTreeSet::new(),
+                failure,
+                is_clean: false,
+            });
+        }
+        // Whatever has changed during the recovery has also requested another pass.
+        let Some(open) = opening.as_mut().filter(|open| self.close_mode(host, open).is_none()) else {
+            return false;
+        };
+        lanes.serve_calls(id, Some(&open.lease));
+        let has_all_volumes = open.update_volumes(host, id).await;
+        open.is_clean = open.is_clean || lanes.clean_up(id).await;
+        lanes.set_status(id, Some(Ok(open.ownership.epoch)));
+        if self.have_replicas_changed.take() {
+            let storage = Rc::clone(&host.storage);
+            host.env.spawn(async move { storage.shared().refresh_replicas(id).await });
+        }
+        has_all_volumes && open.is_clean
+    }
+
+    /// Makes one attempt to open the lanes, and records its outcome.
+    async fn recover<P: Platform>(&self, host: &Host<P>, ownership: Ownership) -> bool {
+        let earlier = self.attempts.get().filter(|(of, _)| *of == ownership);
+        let attempts = earlier.map_or_else(|| Attempts::new(host.env.now()), |(_, attempts)| attempts);
+        self.attempts.set(Some((ownership, attempts)));
+        self.recoveries.update(|count| count + 1);
+        if let Err(cause) = host.recover(self.id, ownership.epoch).await {
+            self.attempts.set(Some((ownership, attempts.failed(host.env.now()))));
+            host.record_outage(self.id, cause);
+            return false;
+        }
+        self.attempts.set(None);
+        self.open_epoch.set(Some(ownership.epoch));
+        host.last_opened.set(host.env.now());
+        true
+    }
+
+    /// Returns the ownership under which the group should be open now.
+    fn wanted<P: Platform>(&self, host: &Host<P>) -> Option<(Ownership, Lease)> {
+        let is_held =
+            |ownership: &Ownership| self.hold.get().is_some_and(|hold| hold.epoch == ownership.epoch);
+        host.ownership(self.id).filter(|(ownership, _)| !host.is_stopping.get() && !is_held(ownership))
+    }
+
+    /// Returns how `open` must be closed, unless it can stay open.
+    fn close_mode<P: Platform>(&self, host: &Host<P>, open: &Opening) -> Option<CloseMode> {
+        if host.ownership(self.id).is_none_or(|(ownership, _)| ownership != open.ownership)
+            || open.failure.borrow().is_some()
+        {
+            Some(CloseMode::Abandon)
+        } else if host.is_stopping.get() {
+            Some(if host.has_valid_lease() { CloseMode::Checkpoint } else { CloseMode::Abandon })
+        } else {
+            self.hold.get().filter(|hold| hold.epoch == open.ownership.epoch).map(|hold| hold.mode)
+        }
+    }
+
+    /// Returns a cell that receives the first failure of the lanes that are open now.
+    fn watch_lanes<P: Platform>(self: &Rc<Self>, host: &Host<P>) -> Rc<RefCell<Option<String>>> {
+        let first = Rc::<RefCell<Option<String>>>::default();
+        for failure in host.storage.shared().failures(self.id) {
+            let (task, first) = (Rc::clone(self), Rc::downgrade(&first));
+            host.env.spawn(async move {
+                if let Some((cause, first)) = failure.await.zip(first.upgrade())
+                    && first.borrow().is_none()
+                {
+                    first.replace(Some(cause));
+                    task.wake();
+                }
+            });
+        }
+        first
+    }
+}
+
+impl Opening {
+    fn is_flapping(&self, now: Instant) -> bool {
+        self.failure.borrow().is_some() && now.since(self.opened_at) < STABLE_TIME
+    }
+
+    /// Opens, resizes and closes the group's volumes as the control state lists them. Returns false if one could
+    /// not be.
+    async fn update_volumes<P: Platform>(&mut self, host: &Host<P>, id: GroupId) -> bool {
+        // This state follows the issue of the lanes' epochs, so it has every reservation of earlier owners.
+        let state = host.control.state();
+        let Some((name, _)) = state.group_by_id(id).filter(|(_, it)| it.epoch == self.ownership.epoch) else {
+            return false;
+        };
+        let listed: BTreeSet<_> = state.volumes_of(name).map(|volume| volume.id).collect();
+        for deleted in self.volumes.difference(&listed) {
+            host.volumes.close(*deleted).await;
+        }
+        self.volumes = listed;
+        let (mut opened, mut is_complete) = (Vec::new(), true);
+        for volume in state.volumes_of(name) {
+            let result = match host.volumes.info(volume.id) {
+                None => host
+                    .volumes
+                    .open(&state, volume)
+                    .await
+                    .map(|()| opened.push(units::VolumeId(volume.id.0))),
+                Some(info) if info.blocks << info.block_size.shift() == volume.size_bytes => Ok(()),
+                Some(_) => host.volumes.resize(volume.id, volume.size_bytes).await,
+            };
+            if let Err(cause) = result {
+                tracing::error!(volume = %volume.name, "cannot open or resize volume, will retry: {cause}");
+                is_complete = false;
+            }
+        }
+        if !opened.is_empty() {
+            host.reactors.serve(&opened, self.ownership.epoch, self.lease.clone()).await;
+        }
+        is_complete
+    }
+}
+
+/// Returns the name of a group for the log, or its id if it was deleted.
+fn describe<P: Platform>(host: &Host<P>, id: GroupId) -> String {
+    host.control
+        .state()
+        .group_by_id(id)
+        .map_or_else(|| format!("{:016x}", id.0), |(name, _)| name.to_string())
+}

@@ -1,0 +1,342 @@
+//! The life cycle of the node's devices: adding, opening, losing, reopening and closing them.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::service::{ControlHandle, DiskContents};
+use ashlar_engine::store::OpenError;
+use ashlar_env::{Clock, ReactorId};
+use ashlar_state::{
+    Action, ApiErrorKind, Device, DeviceState, DiskIdentity, Group, GroupId, NewDevice, Reason, State,
+};
+use uuid::Uuid;
+
+use super::dispatch::Dispatcher;
+use super::groups::Groups;
+use super::placement::DevicePlacement;
+use super::shared::SharedLanes;
+use crate::control::disks::{Disks, POLL_INTERVAL, Wait};
+use crate::data::Stopped;
+use crate::data::hangs::LOCAL_DATA_FACTOR;
+use crate::ownership;
+use crate::ownership::lane_keys;
+use crate::platform::{OpenDisk, Platform, is_pci_path};
+
+/// The fault of a device that was abandoned because it hung.
+const HUNG: &str = "the disk stopped completing I/O; it comes back online by itself once it responds again. \
+     Check the kernel log, and replace the disk if it stays offline";
+
+/// The devices that could not be opened or were hot-removed, each with the cause. Clones share state.
+#[derive(Clone, Default)]
+pub(super) struct MissingDevices(Rc<RefCell<BTreeMap<Uuid, String>>>);
+
+impl MissingDevices {
+    pub fn is_empty(&self) -> bool {
+        self.0.borrow().is_empty()
+    }
+
+    pub fn contains(&self, device: Uuid) -> bool {
+        self.0.borrow().contains_key(&device)
+    }
+
+    pub fn ids(&self) -> BTreeSet<Uuid> {
+        self.0.borrow().keys().copied().collect()
+    }
+
+    pub fn causes(&self) -> BTreeMap<Uuid, String> {
+        self.0.borrow().clone()
+    }
+
+    pub fn insert(&self, device: Uuid, cause: String) {
+        self.0.borrow_mut().insert(device, cause);
+    }
+
+    /// Replaces the cause of a device that is still missing.
+    pub fn update_cause(&self, device: Uuid, cause: String) {
+        if let Some(current) = self.0.borrow_mut().get_mut(&device) {
+            *current = cause;
+        }
+    }
+
+    fn remove(&self, device: Uuid) {
+        self.0.borrow_mut().remove(&device);
+    }
+}
+
+/// Moves devices into and out of the pool, and takes the groups on them offline and back online.
+pub(super) struct Devices<P: Platform> {
+    dispatcher: Rc<Dispatcher<P>>,
+    disks: Rc<Disks<P>>,
+    groups: Rc<Groups<P>>,
+    shared: Rc<SharedLanes<P>>,
+    control: ControlHandle,
+    missing: MissingDevices,
+    placement: RefCell<DevicePlacement>,
+    /// The abandoned devices that have I/O outstanding.
+    hung: RefCell<BTreeSet<Uuid>>,
+}
+
+impl<P: Platform> Devices<P> {
+    pub fn new(
+        dispatcher: Rc<Dispatcher<P>>,
+        disks: Rc<Disks<P>>,
+        groups: Rc<Groups<P>>,
+        shared: Rc<SharedLanes<P>>,
+        control: ControlHandle,
+        missing: MissingDevices,
+    ) -> Self {
+        let placement = RefCell::new(DevicePlacement::new(dispatcher.reactors().count()));
+        Self { dispatcher, disks, groups, shared, control, missing, placement, hung: RefCell::default() }
+    }
+
+    /// Abandons the devices that complete no I/O for `timeout`, until the data reactors stop. It waits for no intent,
+    /// because that may be waiting for such a device.
+    pub async fn watch_hangs(&self, clock: &impl Clock, timeout: Duration) -> Result<(), Stopped> {
+        loop {
+            clock.sleep_until(clock.now().plus(POLL_INTERVAL)).await;
+            // A reactor that hangs may be the driver of a healthy device.
+            if self.control.fitness().is_hung || ownership::devices(&self.control.state()).next().is_none() {
+                continue;
+            }
+            let polled = self.dispatcher.on_pool(async |pool| {
+                pool.tick();
+                (pool.stalled_devices(), pool.hung_devices())
+            });
+            let (stalled, hung) = polled.await?;
+            self.hung.replace(hung);
+            for (id, ticks) in stalled {
+                let time = POLL_INTERVAL * ticks as u32;
+                if time >= timeout * LOCAL_DATA_FACTOR
+                    || (time >= timeout && !self.may_have_local_data(id).await?)
+                {
+                    tracing::error!(device = %id, "device has made no progress for {time:?}; failing its I/O");
+                    self.hung.borrow_mut().insert(id);
+                    self.dispatcher.on_pool(async move |pool| pool.abandon(id)).await?;
+                }
+            }
+        }
+    }
+
+    /// Returns true if a device has data of a group that has no replica on another node, or is still being opened.
+    async fn may_have_local_data(&self, id: Uuid) -> Result<bool, Stopped> {
+        let lanes = self.dispatcher.on_pool(async move |pool| {
+            pool.stores().iter().any(|store| store.device() == id).then(|| pool.chunks().lanes_on(id))
+        });
+        let Some(lanes) = lanes.await? else { return Ok(true) };
+        let state = self.control.state();
+        let mut groups = lanes.iter().filter_map(|key| state.group_of_lane(GroupId(key.0)));
+        Ok(groups.any(|(_, group)| !group.is_shared() || group.policy.replicas == 1))
+    }
+
+    /// Returns true if a device cannot be opened yet, because writes from before its hang may still take effect.
+    pub fn is_hung(&self, id: Uuid) -> bool {
+        self.hung.borrow().contains(&id)
+    }
+
+    /// Opens the devices of `state` at startup, except those already marked missing. A device that cannot be
+    /// opened becomes missing.
+    pub async fn open_all(&self, state: &State) {
+        for device in ownership::devices(state) {
+            if device.is_open()
+                && !self.missing.contains(device.id)
+                && let Err(cause) = self.open(device).await
+            {
+                tracing::error!(path = device.path, "cannot open device: {cause}");
+                self.missing.insert(device.id, cause);
+            }
+        }
+    }
+
+    async fn open(&self, device: &Device) -> Result<(), String> {
+        // A failed device that is being drained is not in the state `Failed`.
+        let (id, has_failed) = (device.id, device.failure.is_some());
+        let disk = self.disks.open_device(&device.path, Wait::ForPredecessor).await;
+        let disk = disk.map_err(|error| error.to_string())?;
+        self.disks.register(id, &disk);
+        let (handle, driver) = (disk.clone(), self.driver_of(id, &disk));
+        let opened = self.dispatcher.on_pool(async move |pool| pool.open(disk, driver, id, has_failed).await);
+        opened.await??;
+        self.share_read_handle(id, handle).await;
+        Ok(())
+    }
+
+    /// Lets failed devices take writes if there are otherwise fewer devices than replicas. The cause, such as
+    /// a full file system, may be gone; if not, the next write fails the device again.
+    pub async fn enable_failed_if_needed(&self, state: &State) {
+        let replicas = ownership::groups(state).map(|(_, group)| group.policy.replicas).max().unwrap_or(0);
+        let replicas = replicas.max(state.stored_groups().next().is_some().into());
+        let failed = ownership::devices(state).filter(|device| device.state == DeviceState::Failed);
+        let failed: Vec<_> = failed.map(|device| device.id).collect();
+        let enabled = self.dispatcher.on_pool(async move |pool| pool.enable_failed(&failed, replicas.into()));
+        for device in enabled.await.unwrap_or_default() {
+            tracing::warn!(%device, "failed device is back in use because too few other devices remain");
+        }
+    }
+
+    /// Opens or creates the disk of `new`, and formats it. `after` is the state that includes the device.
+    pub async fn add(&self, after: &State, new: &mut NewDevice) -> Result<(), Reason> {
+        let (disk, is_new_file) = self.disks.open_new_device(new).await?;
+        let (id, force, after) = (new.id, new.force, after.clone());
+        self.disks.register(id, &disk);
+        let (handle, driver) = (disk.clone(), self.driver_of(id, &disk));
+        let formatted =
+            self.dispatcher.on_pool(async move |pool| pool.format(disk, driver, id, force, &after).await);
+        let formatted = formatted.await.unwrap_or_else(|stopped| Err(stopped.into()));
+        if formatted.is_ok() {
+            self.share_read_handle(id, handle).await;
+        } else {
+            drop(handle);
+            self.placement.borrow_mut().remove(id);
+            let _ = self.dispatcher.on_pool(async |pool| pool.wait_for_release().await).await;
+            self.disks.unregister(id);
+            if is_new_file {
+                self.disks.remove_file(&new.path).await;
+            }
+        }
+        formatted
+    }
+
+    /// Lets a device take new chunks. Returns false if it has failed since it was opened.
+    pub async fn enable_writes(&self, id: Uuid) -> Result<bool, Stopped> {
+        self.dispatcher.on_pool(async move |pool| pool.enable_writes(id)).await
+    }
+
+    /// Closes a device whose contents are no longer needed.
+    pub async fn close(&self, id: Uuid) {
+        let _ = self.detach(id).await;
+        self.missing.remove(id);
+        self.placement.borrow_mut().remove(id);
+        self.disks.unregister(id);
+        self.groups.update_inventory().await;
+    }
+
+    /// Continues without a hot-removed device. Replicated groups stay online if their other replicas suffice.
+    pub async fn lose(&self, state: &State, id: Uuid) -> Result<(), Reason> {
+        let cause = match self.is_hung(id) {
+            true => HUNG,
+            false => "the disk was hot-removed; its data becomes available again when it returns",
+        };
+        self.groups.invalidate_inventory();
+        self.shared.wait_for_recoveries().await;
+        for group in self.groups_on(state, id).await? {
+            if group.policy.replicas == 1 {
+                self.groups.take_offline(group.id).await;
+            }
+        }
+        self.detach(id).await?;
+        self.disks.unregister(id);
+        let _ = self.groups.close_unreachable().await;
+        tracing::error!(device = %id, "device is offline: {cause}");
+        self.missing.insert(id, cause.to_owned());
+        Ok(())
+    }
+
+    /// Brings a missing or previously failed device back into use, then reopens the groups that are offline.
+    pub async fn reopen(&self, state: &State, id: Uuid) -> Result<(), Reason> {
+        let device = &state.devices()[&id];
+        if self.missing.contains(id) {
+            self.rejoin(device).await?;
+        } else if device.state == DeviceState::Draining {
+            // Reopening would close the device while it still holds data that has not been moved.
+            return Err(Reason::new(ApiErrorKind::Conflict, "it is being drained")
+                .hint("add it again after the drain; `ashlar operation list` shows the progress"));
+        } else if device.state != DeviceState::Failed && !self.enable_writes(id).await? {
+            // Only closing and reopening a store clears its failure.
+            if self.groups_on(state, id).await?.iter().any(|group| group.policy.replicas > 1) {
+                let cause = "replicated groups continued without it, and still read their older replicas \
+                     from it";
+                return Err(Reason::new(ApiErrorKind::Conflict, cause).hint(
+                    "restart the node to bring it back online, or drain it with `ashlar device remove`",
+                ));
+            }
+            self.lose(state, id).await?;
+            self.rejoin(device).await?;
+        }
+        self.groups.reopen(state).await
+    }
+
+    /// Opens a missing device and adds it to the pool.
+    async fn rejoin(&self, device: &Device) -> Result<(), Reason> {
+        let (id, has_failed) = (device.id, device.state == DeviceState::Failed);
+        if self.is_hung(id) {
+            return Err(Reason::new(ApiErrorKind::Unavailable, HUNG));
+        }
+        let disk = self.disks.open_device(&device.path, Wait::ForClose).await?;
+        self.disks.register(id, &disk);
+        let (handle, driver) = (disk.clone(), self.driver_of(id, &disk));
+        let unreachable = self.groups.close_unreachable().await?;
+        let open = self.groups.open_lanes().await?;
+        if unreachable.iter().any(|lane| open.contains(lane)) {
+            // The device's chunks of that lane would be deleted as obsolete.
+            let cause = "a group that uses the device could not be closed";
+            return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("try again"));
+        }
+        let reopened =
+            self.dispatcher.on_pool(async move |pool| pool.reopen(disk, driver, id, has_failed, &open).await);
+        if let Err(cause) = reopened.await? {
+            self.missing.insert(id, cause.clone());
+            return Err(Reason::new(ApiErrorKind::Conflict, cause)
+                .hint("restart the node to search for the device again"));
+        }
+        self.share_read_handle(id, handle).await;
+        self.missing.remove(id);
+        Ok(())
+    }
+
+    /// Extends the file of an open device to `size_bytes_min` if it is smaller, and uses all of its size.
+    /// Does nothing if the device is not in the pool: extending a truncated file would hide the loss.
+    pub async fn grow(&self, id: Uuid, size_bytes_min: u64) {
+        let grown = self.dispatcher.on_pool(async move |pool| pool.grow(id, size_bytes_min).await);
+        if let Ok(Some(size_bytes)) = grown.await
+            && self.control.state().devices().get(&id).is_some_and(|device| device.size_bytes < size_bytes)
+        {
+            // The control plane logs the outcome. After an error the device monitor tries again.
+            let _ = self.control.submit(Action::GrowDevice { device: id, size_bytes }).await;
+        }
+    }
+
+    /// Reads the superblock of the disk at `path`. Returns `None` if it is unreadable.
+    pub async fn inspect(&self, path: &str) -> Option<DiskContents> {
+        let path = self.disks.normalize_path(path).ok()?;
+        if !is_pci_path(&path) {
+            return self.disks.contents_of(&path).await;
+        }
+        // An NVMe controller can be read only by attaching it to a reactor.
+        let disk = self.disks.open_device(&path, Wait::ForClose).await.ok()?;
+        match self.dispatcher.on_pool(async move |pool| pool.read_device_id(disk).await).await.ok()?? {
+            Ok(device) => Some(DiskContents::Device { device, path, identity: DiskIdentity::default() }),
+            Err(OpenError::NotFormatted | OpenError::Foreign) => Some(DiskContents::Other),
+            Err(_) => None,
+        }
+    }
+
+    /// Returns the groups that have chunks on a device.
+    pub async fn groups_on<'a>(&self, state: &'a State, id: Uuid) -> Result<Vec<&'a Group>, Stopped> {
+        let lanes = self.dispatcher.on_pool(async move |pool| pool.chunks().lanes_on(id)).await?;
+        let groups = ownership::groups(state).map(|(_, group)| group);
+        Ok(groups.filter(|group| lane_keys(group).any(|key| lanes.contains(&key))).collect())
+    }
+
+    /// Returns the reactor that is to drive device `id`.
+    fn driver_of(&self, id: Uuid, disk: &P::OpenDisk) -> ReactorId {
+        // The controller's other namespaces may be pass-through volumes, which run on the pool's reactor.
+        let required = disk.shares_controller().then(|| self.dispatcher.device_reactor());
+        self.placement.borrow_mut().place(id, required)
+    }
+
+    async fn share_read_handle(&self, id: Uuid, disk: P::OpenDisk) {
+        let _ = self.dispatcher.on_all(async move |engine| engine.add_read_handle(id, disk)).await;
+    }
+
+    /// Drops all reactors' references to a device, which releases its disk.
+    async fn detach(&self, id: Uuid) -> Result<(), Stopped> {
+        let _ = self.dispatcher.on_all(async move |engine| engine.remove_read_handle(id)).await;
+        let removed = self.dispatcher.on_pool(async move |pool| {
+            pool.remove(id);
+            pool.wait_for_release().await;
+        });
+        removed.await
+    }
+}

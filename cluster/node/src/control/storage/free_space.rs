@@ -1,0 +1,239 @@
+//! The free space of the pool, and whether it is low. The log, `ashlar status`, the metrics and the threshold
+//! notifications to iSCSI hosts all use this one measurement. In a cluster, hosts see the fullest node's.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_api::Phase;
+use ashlar_control::service::{ControlHandle, PoolSpace, Scope};
+use ashlar_engine::store::pool::{Capacity, Pool};
+use ashlar_env::{Clock, Disk, Env, Instant};
+use ashlar_iscsi::scsi::space::Space;
+use ashlar_state::State;
+use uuid::Uuid;
+
+use super::dispatch::Dispatcher;
+use crate::data::Stopped;
+use crate::ownership;
+use crate::platform::Platform;
+
+/// Maximum lifetime of a cached count of reclaimable bytes.
+const RECLAIMABLE_LIFETIME_MAX: Duration = Duration::from_secs(60);
+
+/// Counting reclaimable bytes visits every segment while host I/O waits. The result is cached for 100x the
+/// time that it took, which limits the cost to 1 %.
+const RECLAIMABLE_LIFETIME_FACTOR: u32 = 100;
+
+/// Interval at which a gateway asks the other nodes for their free space.
+const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The replica counts for which free space is measured.
+#[derive(Clone)]
+pub(super) struct ReplicaCounts(BTreeSet<u8>);
+
+impl ReplicaCounts {
+    /// Returns the replica counts of the node's groups, and 1.
+    pub fn of(state: &State) -> Self {
+        let mut counts = BTreeSet::from([1]);
+        counts.extend(ownership::log_groups(state).map(|(_, group)| group.policy.replicas));
+        Self(counts)
+    }
+
+    /// Returns the capacity for the replica count with the smallest free share. On devices of unequal size,
+    /// groups with more replicas run out of space first. `reclaimable_bytes`, by device, count as free.
+    pub fn tightest_capacity<E: Env, D: Disk>(
+        &self,
+        pool: &Pool<E, D>,
+        reclaimable_bytes: &BTreeMap<Uuid, u64>,
+    ) -> Capacity {
+        let free_share =
+            |capacity: &Capacity| capacity.free_bytes as f64 / capacity.total_bytes.max(1) as f64;
+        let capacities = self.0.iter().map(|replicas| pool.capacity(*replicas, reclaimable_bytes));
+        capacities.min_by(|a, b| free_share(a).total_cmp(&free_share(b))).unwrap_or_default()
+    }
+}
+
+/// Measures the free space, counting reclaimable space as free.
+pub(super) struct FreeSpace<P: Platform> {
+    env: P::Env,
+    dispatcher: Rc<Dispatcher<P>>,
+    control: ControlHandle,
+    gauge: Gauge,
+    /// The fullest pool of the cluster at the last poll. `None` in a cluster of one.
+    in_cluster: Cell<Option<PoolSpace>>,
+    /// Reclaimable bytes by device, and when they expire.
+    reclaimable: RefCell<Option<(BTreeMap<Uuid, u64>, Instant)>>,
+}
+
+impl<P: Platform> FreeSpace<P> {
+    pub fn new(
+        env: P::Env,
+        dispatcher: Rc<Dispatcher<P>>,
+        control: ControlHandle,
+        warn_below_percent: u8,
+    ) -> Self {
+        Self {
+            env,
+            dispatcher,
+            control,
+            gauge: Gauge::new(warn_below_percent),
+            in_cluster: Cell::new(None),
+            reclaimable: RefCell::default(),
+        }
+    }
+
+    /// Returns the free share of the last measurement in percent, if it was low.
+    pub fn low_percent(&self) -> Option<u8> {
+        self.gauge.low_percent()
+    }
+
+    /// Returns the last measurement, unless the node has had no device.
+    pub fn last(&self) -> Option<PoolSpace> {
+        let Space { total_bytes, free_bytes, threshold_bytes, is_low } = self.gauge.last.get();
+        (total_bytes > 0).then_some(PoolSpace { total_bytes, free_bytes, threshold_bytes, is_low })
+    }
+
+    /// Returns the space that hosts see. A volume may be stored on any node, so the fullest one counts.
+    pub fn for_hosts(&self) -> Space {
+        let PoolSpace { total_bytes, free_bytes, threshold_bytes, is_low } =
+            PoolSpace::tightest(self.last().into_iter().chain(self.in_cluster.get())).unwrap_or_default();
+        Space { total_bytes, free_bytes, threshold_bytes, is_low }
+    }
+
+    /// Polls the free space of the other nodes while this one is a gateway of a cluster. Never returns.
+    pub async fn watch_cluster(self: Rc<Self>) {
+        let is_gateway = |state: &State| {
+            state.nodes().len() > 1 && state.gateways().any(|node| node.node_id == state.local_node())
+        };
+        loop {
+            if !is_gateway(&self.control.state()) {
+                self.in_cluster.set(None);
+            }
+            let state = self.control.wait_for_state(|state| is_gateway(state).then(|| state.clone())).await;
+            self.in_cluster.set(self.control.live(&state, Scope::NONE).await.storage.tightest_pool);
+            drop(state);
+            self.env.sleep_until(self.env.now().plus(CLUSTER_POLL_INTERVAL)).await;
+        }
+    }
+
+    /// Measures the free space now.
+    pub async fn measure(&self) -> Result<Space, Stopped> {
+        let counts = ReplicaCounts::of(&self.control.state());
+        let capacity = self.capacity(counts.clone(), BTreeMap::new()).await?;
+        self.update(counts, capacity).await
+    }
+
+    /// Completes a measurement from a current `capacity` that excludes reclaimable space.
+    pub async fn update(&self, counts: ReplicaCounts, mut capacity: Capacity) -> Result<Space, Stopped> {
+        // Do not wake the other reactors while there is enough space anyway.
+        if capacity.free_bytes < self.gauge.recovery_bytes(capacity.total_bytes).max(capacity.total_bytes / 2)
+        {
+            // During startup and shutdown, groups that are closed for the moment would cause a false warning.
+            if self.control.phase() != Phase::Ready {
+                return Ok(self.gauge.last.get());
+            }
+            capacity = self.capacity(counts, self.reclaimable_bytes().await?).await?;
+        }
+        if capacity.total_bytes == 0 {
+            // Without devices, space is neither low nor sufficient.
+            return Ok(self.gauge.last.get());
+        }
+        Ok(self.gauge.update(capacity.total_bytes, capacity.free_bytes))
+    }
+
+    async fn capacity(
+        &self,
+        counts: ReplicaCounts,
+        reclaimable: BTreeMap<Uuid, u64>,
+    ) -> Result<Capacity, Stopped> {
+        self.dispatcher.on_pool(async move |pool| counts.tightest_capacity(pool.chunks(), &reclaimable)).await
+    }
+
+    /// Returns the bytes that compaction can reclaim from the open lanes, by device.
+    async fn reclaimable_bytes(&self) -> Result<BTreeMap<Uuid, u64>, Stopped> {
+        let started = self.env.now();
+        if let Some((cached, expires)) = &*self.reclaimable.borrow()
+            && started < *expires
+        {
+            return Ok(cached.clone());
+        }
+        let by_lane = self.dispatcher.on_all(async |engine| {
+            let reports = engine.lanes().reports().into_iter();
+            reports.map(|(key, lane)| (key, lane.reclaimable_bytes)).collect::<Vec<_>>()
+        });
+        let by_lane: BTreeMap<_, _> = by_lane.await?.into_iter().flatten().collect();
+        let by_device = self.dispatcher.on_pool(async move |pool| pool.chunks().apportion(&by_lane)).await?;
+        let now = self.env.now();
+        let lifetime = (now.since(started) * RECLAIMABLE_LIFETIME_FACTOR).min(RECLAIMABLE_LIFETIME_MAX);
+        self.reclaimable.replace(Some((by_device.clone(), now.plus(lifetime))));
+        Ok(by_device)
+    }
+}
+
+/// The low-space condition, with hysteresis.
+struct Gauge {
+    /// Space is low if less than this share is free, in percent.
+    warn_below_percent: u8,
+    last: Cell<Space>,
+}
+
+impl Gauge {
+    fn new(warn_below_percent: u8) -> Self {
+        Self { warn_below_percent, last: Cell::default() }
+    }
+
+    fn threshold_bytes(&self, total_bytes: u64) -> u64 {
+        total_bytes / 100 * u64::from(self.warn_below_percent)
+    }
+
+    /// Returns the free space that ends the low-space condition: 1.25x the threshold.
+    fn recovery_bytes(&self, total_bytes: u64) -> u64 {
+        self.threshold_bytes(total_bytes) / 4 * 5
+    }
+
+    /// Records a measurement, and logs a change of the condition.
+    fn update(&self, total_bytes: u64, free_bytes: u64) -> Space {
+        let (was_low, threshold_bytes) = (self.last.get().is_low, self.threshold_bytes(total_bytes));
+        let is_low = free_bytes < if was_low { self.recovery_bytes(total_bytes) } else { threshold_bytes };
+        match (was_low, is_low) {
+            (false, true) => tracing::warn!(
+                free_bytes,
+                total_bytes,
+                "free space is low; writes to thin volumes will fail when it runs out"
+            ),
+            (true, false) => tracing::info!(free_bytes, total_bytes, "free space is no longer low"),
+            _ => {}
+        }
+        self.last.set(Space { total_bytes, free_bytes, threshold_bytes, is_low });
+        self.last.get()
+    }
+
+    fn low_percent(&self) -> Option<u8> {
+        let space = self.last.get();
+        space.is_low.then(|| (space.free_bytes / (space.total_bytes / 100).max(1)) as u8)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_low_space_condition_has_hysteresis() {
+        let gauge = Gauge::new(20);
+        let is_low = |free_bytes| gauge.update(1000, free_bytes).is_low;
+        assert_eq!([500, 200, 199, 201, 199, 249].map(is_low), [false, false, true, true, true, true]);
+        assert_eq!(gauge.low_percent(), Some(24));
+        assert_eq!([250, 201, 0].map(is_low), [false, false, true]);
+        assert_eq!(gauge.low_percent(), Some(0));
+    }
+
+    #[test]
+    fn a_threshold_of_zero_disables_the_warning() {
+        let gauge = Gauge::new(0);
+        assert!(!gauge.update(1000, 0).is_low);
+        assert_eq!(gauge.low_percent(), None);
+    }
+}

@@ -1,0 +1,61 @@
+//! Logs when the owner of a shared group excludes or readmits a replica.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane::ReplicationStatus;
+use ashlar_env::Instant;
+use ashlar_state::{GroupId, NodeId, State};
+
+use crate::ownership;
+use crate::ownership::lane_keys;
+
+/// The shortest time between two reports on one group. A change within it is logged afterwards, if it lasts.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What was last logged about a group.
+struct Report {
+    excluded: BTreeSet<NodeId>,
+    at: Instant,
+}
+
+/// The last report on each shared group that this node owns.
+#[derive(Default)]
+pub(super) struct ExclusionLog {
+    reports: BTreeMap<GroupId, Report>,
+}
+
+impl ExclusionLog {
+    /// Logs the changes, given the status of the open `lanes`. A replica is excluded if any lane lacks it.
+    pub fn update(&mut self, state: &State, lanes: &BTreeMap<LaneKey, ReplicationStatus>, now: Instant) {
+        self.reports
+            .retain(|id, _| state.group_by_id(*id).is_some_and(|(_, it)| it.owner == state.local_node()));
+        for (name, group) in ownership::shared_groups(state) {
+            let last = self.reports.get(&group.id);
+            if last.is_some_and(|last| now.since(last.at) < REPORT_INTERVAL)
+                || !lane_keys(group).all(|key| lanes.contains_key(&key))
+            {
+                continue;
+            }
+            let (mut excluded, mut has_changed) = (BTreeSet::new(), false);
+            for (index, node) in (0..).zip(&group.replica_nodes) {
+                let is_excluded = lane_keys(group).any(|key| lanes[&key].absent.contains(index));
+                excluded.extend(is_excluded.then_some(*node));
+                if is_excluded == last.is_some_and(|last| last.excluded.contains(node)) {
+                    continue;
+                }
+                has_changed = true;
+                let node = state.node_name(*node);
+                if is_excluded {
+                    tracing::warn!(group = %name, %node, "excluded a replica that has failed or does not respond");
+                } else {
+                    tracing::info!(group = %name, %node, "readmitted a replica");
+                }
+            }
+            if has_changed {
+                self.reports.insert(group.id, Report { excluded, at: now });
+            }
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The owner's part in self-healing. `docs/design/self-healing.md` has the design.
+//!
+//! One poll per second reads the replication status of the open lanes. Everything else is derived from it, and
+//! nothing is remembered that a restart or a failover would need.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `exclusions` | logging excluded and readmitted replicas |
+//! | `release` | proposing the release of draining members |
+//! | `usage` | reporting the usage of groups and the node's capacity, for the planner |
+
+mod exclusions;
+mod release;
+mod usage;
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_api::Phase;
+use ashlar_control::service::ControlHandle;
+use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane::ReplicationStatus;
+use ashlar_env::{Clock, Spawn};
+use ashlar_state::{Action, Group, Name, State};
+
+use super::dispatch::Dispatcher;
+use super::healing::exclusions::ExclusionLog;
+use super::healing::release::Releases;
+use super::healing::usage::UsageReporter;
+use super::operations::Rebuilder;
+use super::shared::SharedLanes;
+use crate::control::disks::POLL_INTERVAL;
+use crate::data::Stopped;
+use crate::ownership;
+use crate::ownership::lane_keys;
+use crate::platform::Platform;
+
+/// The result of one poll.
+struct Survey {
+    state: Arc<State>,
+    lanes: BTreeMap<LaneKey, ReplicationStatus>,
+    /// The shared groups that were served under their epoch in `state` while `lanes` was read.
+    served: Vec<Name>,
+}
+
+impl Survey {
+    fn served_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
+        self.served.iter().map(|name| (name, &self.state.groups()[name]))
+    }
+
+    /// Returns the status of each lane of `group`, unless one is not open.
+    fn lanes_of(&self, group: &Group) -> Option<Vec<&ReplicationStatus>> {
+        lane_keys(group).map(|key| self.lanes.get(&key)).collect()
+    }
+}
+
+/// A background task of which at most one runs at a time, so that a slow commit does not delay the polls.
+#[derive(Default)]
+struct Singleton(Rc<Cell<bool>>);
+
+impl Singleton {
+    fn is_running(&self) -> bool {
+        self.0.get()
+    }
+
+    /// Spawns `task`, unless the previous one is still running.
+    fn spawn(&self, env: &impl Spawn, task: impl Future<Output = ()> + 'static) {
+        if !self.0.replace(true) {
+            let is_running = Rc::clone(&self.0);
+            env.spawn(async move {
+                task.await;
+                is_running.set(false);
+            });
+        }
+    }
+}
+
+/// Polls the replicas of the node's groups.
+pub(super) struct ReplicaMonitor<P: Platform> {
+    env: P::Env,
+    dispatcher: Rc<Dispatcher<P>>,
+    control: ControlHandle,
+    shared: Rc<SharedLanes<P>>,
+    rebuilder: Rc<Rebuilder<P>>,
+    rebuild_request: Singleton,
+    exclusions: ExclusionLog,
+    releases: Releases,
+    usage: UsageReporter,
+}
+
+impl<P: Platform> ReplicaMonitor<P> {
+    pub fn new(
+        env: P::Env,
+        dispatcher: Rc<Dispatcher<P>>,
+        control: ControlHandle,
+        shared: Rc<SharedLanes<P>>,
+        rebuilder: Rc<Rebuilder<P>>,
+    ) -> Self {
+        let (rebuild_request, exclusions, releases, usage) = Default::default();
+        Self { env, dispatcher, control, shared, rebuilder, rebuild_request, exclusions, releases, usage }
+    }
+
+    /// Polls until the data reactors stop.
+    pub async fn run(mut self) {
+        loop {
+            self.env.sleep_until(self.env.now().plus(POLL_INTERVAL)).await;
+            if self.poll().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn poll(&mut self) -> Result<(), Stopped> {
+        let survey = self.survey().await?;
+        let (env, state) = (&self.env, &survey.state);
+        self.exclusions.update(state, &survey.lanes, env.now());
+        if self.rebuilder.update(&survey.lanes) && !self.rebuilder.resume() {
+            let control = self.control.clone();
+            self.rebuild_request.spawn(env, async move {
+                if let Err(error) = control.submit(Action::RebuildReplicas).await {
+                    tracing::warn!("cannot start rebuilding replicas, will retry: {}", error.cause);
+                }
+            });
+        }
+        if self.control.phase() == Phase::Ready && self.shared.is_state_trusted() {
+            self.releases.propose(env, &self.control, &survey);
+            self.usage.report(env, &self.control, &self.dispatcher, &survey).await?;
+        }
+        Ok(())
+    }
+
+    async fn survey(&self) -> Result<Survey, Stopped> {
+        let state = self.control.state();
+        let is_served = |group: &Group| self.shared.served_epoch(group.id) == Some(group.epoch);
+        let served = ownership::shared_groups(&state).filter(|(_, group)| is_served(group));
+        let mut served: Vec<_> = served.map(|(name, _)| name.clone()).collect();
+        // The reactors of a single node without replicas stay asleep.
+        let is_needed = state.nodes().len() > 1
+            || !served.is_empty()
+            || ownership::log_groups(&state).any(|(_, group)| group.policy.replicas > 1);
+        let lanes = if is_needed { self.dispatcher.replication().await? } else { BTreeMap::new() };
+        served.retain(|name| is_served(&state.groups()[name]));
+        Ok(Survey { state, lanes, served })
+    }
+}

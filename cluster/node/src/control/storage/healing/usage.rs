@@ -1,0 +1,122 @@
+//! Reports the usage of the node's groups, and its capacity, to the control state.
+//!
+//! Each value is compared with the committed one, so a report that is lost is repeated, and an idle node sends none.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ashlar_control::service::ControlHandle;
+use ashlar_engine::lane::ReplicationStatus;
+use ashlar_env::{Clock, Instant};
+use ashlar_state::{Action, Group, GroupUsage, MemberRole, NodeId, USAGE_REPORTS_MAX, UsageReport};
+
+use super::{Singleton, Survey};
+use crate::control::storage::dispatch::Dispatcher;
+use crate::data::Stopped;
+use crate::ownership;
+use crate::ownership::lane_keys;
+use crate::platform::Platform;
+
+/// The shortest time between two reports that change only byte counts.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Commits the significant changes in batches.
+#[derive(Default)]
+pub(super) struct UsageReporter {
+    task: Singleton,
+    last_report: Option<Instant>,
+    /// The capacity at the previous poll.
+    capacity_bytes: Option<u64>,
+}
+
+impl UsageReporter {
+    /// Starts a report if `survey` differs enough from the control state.
+    pub async fn report<P: Platform>(
+        &mut self,
+        env: &P::Env,
+        control: &ControlHandle,
+        dispatcher: &Dispatcher<P>,
+        survey: &Survey,
+    ) -> Result<(), Stopped> {
+        let state = &survey.state;
+        let committed = state.reported_capacity(state.local_node());
+        let has_storage = committed.is_some() || ownership::devices(state).next().is_some();
+        if self.task.is_running() || state.nodes().len() < 2 || !has_storage {
+            return Ok(());
+        }
+        let capacity_bytes = dispatcher.on_pool(async |pool| pool.usable_bytes()).await?;
+        // A device that is being added takes chunks only a moment after its commit.
+        let is_steady = self.capacity_bytes.replace(capacity_bytes) == Some(capacity_bytes);
+        let capacity_bytes = Some(capacity_bytes).filter(|bytes| is_steady && committed != Some(*bytes));
+        // The planner acts on these at once.
+        let (mut urgent, mut others) = (Vec::new(), Vec::new());
+        for (_, group) in survey.served_groups().chain(ownership::log_groups(state)) {
+            let Some(usage) = measure(dispatcher, survey, group).await? else { continue };
+            if usage.differs_from(&group.usage) {
+                let list = if usage.lacks_other_data_than(&group.usage) { &mut urgent } else { &mut others };
+                list.push(UsageReport { group: group.id, epoch: group.epoch, usage });
+            }
+        }
+        let is_due = self.last_report.is_none_or(|last| env.now().since(last) >= REPORT_INTERVAL);
+        if capacity_bytes.is_none() && urgent.is_empty() && (others.is_empty() || !is_due) {
+            return Ok(());
+        }
+        self.last_report = Some(env.now());
+        let groups = urgent.into_iter().chain(others).take(USAGE_REPORTS_MAX).collect();
+        let control = control.clone();
+        self.task.spawn(env, async move {
+            // The control plane logs a failure.
+            let _ = control.submit(Action::ReportUsage { capacity_bytes, groups }).await;
+        });
+        Ok(())
+    }
+}
+
+/// Returns the usage of `group`, or `None` if it is not known.
+async fn measure<P: Platform>(
+    dispatcher: &Dispatcher<P>,
+    survey: &Survey,
+    group: &Group,
+) -> Result<Option<GroupUsage>, Stopped> {
+    if !group.is_shared() {
+        // A lane that was never written has no status.
+        let written = (0..).zip(lane_keys(group)).filter(|(index, _)| !group.unwritten_lanes.contains(index));
+        let lanes: Option<Vec<_>> = written.map(|(_, key)| survey.lanes.get(&key)).collect();
+        return Ok(lanes.map(|lanes| GroupUsage {
+            bytes: lanes.iter().map(|lane| lane.compacted_bytes).sum(),
+            shard_bytes: lanes.iter().map(|lane| lane.shard_bytes).sum(),
+            ..GroupUsage::default()
+        }));
+    }
+    let Some(lanes) = survey.lanes_of(group) else { return Ok(None) };
+    let sum = |field: fn(&ReplicationStatus) -> u64| lanes.iter().map(|lane| field(lane)).sum();
+    let mut usage = GroupUsage {
+        bytes: sum(|lane| lane.compacted_bytes),
+        incomplete: lanes.iter().fold(0, |mask, lane| mask | lane.incomplete.0),
+        rebuild_bytes: sum(|lane| lane.rebuild_bytes),
+        shard_bytes: sum(|lane| lane.shard_bytes),
+        incomplete_shards: lanes.iter().fold(0, |mask, lane| mask | lane.shards.incomplete),
+        ..GroupUsage::default()
+    };
+    let mut extensions =
+        group.members.iter().filter(|member| member.role == MemberRole::Extension).peekable();
+    if extensions.peek().is_none() {
+        return Ok(Some(usage));
+    }
+    let mut stored = BTreeMap::<NodeId, u64>::new();
+    for key in lane_keys(group) {
+        let Some(reactor) = dispatcher.placement().reactor_of(key) else { return Ok(None) };
+        let members = dispatcher.on_engine(reactor, async move |engine| engine.lanes().member_bytes(key));
+        for (node, bytes) in members.await? {
+            *stored.entry(NodeId(node)).or_default() += bytes;
+        }
+    }
+    // Chunks also hold garbage, so each extension gets its share of the compacted size.
+    let stored_on = |node| u128::from(stored.get(&node).copied().unwrap_or(0));
+    for member in extensions {
+        let total: u128 = group.writable_nodes(member.index.into()).map(stored_on).sum();
+        let bytes = u128::from(usage.bytes) * stored_on(member.node) / total.max(1);
+        usage.extension_bytes.insert(member.node, bytes as u64);
+    }
+    Ok(Some(usage))
+}

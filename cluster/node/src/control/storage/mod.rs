@@ -1,0 +1,551 @@
+//! The node's log-structured storage.
+//!
+//! Every data reactor has an [`Engine`] with some of the node's lanes, and the last one also owns the
+//! devices. Everything else runs on the control reactor and calls the engines through `dispatch`.
+//! [`NodeStorage`] wires these components together and implements [`Storage`], which documents when each
+//! method is called.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `ownership` | the devices and groups that this node is responsible for |
+//! | `placement`, `dispatch` | the reactor of each lane, and calls to it |
+//! | `devices` | adding, opening, losing and reopening devices |
+//! | `groups` | recovery, and groups that are offline |
+//! | `shared` | the lanes of shared groups, on their owner |
+//! | `replicas` | deleting the replicas of shared groups that this node no longer stores |
+//! | `rollback` | detection of a control state that was restored from a backup |
+//! | `volumes`, `lane_limit` | creating, opening, growing and deleting volumes |
+//! | `snapshots`, `multi_lane`, `diff` | snapshots, restores and changed-block queries |
+//! | `transfer` | reads of snapshots and writes of imports |
+//! | `clones` | flattening clones, and deleting unused bases |
+//! | `operations` | drains, rebuilds, checks and optimizations |
+//! | `monitor` | polling for device failures and groups to reopen |
+//! | `healing` | polling for replicas to rebuild, members to release and usage to report |
+//! | `report`, `warnings`, `free_space`, `counters` | status and metrics |
+
+mod clones;
+mod counters;
+mod devices;
+mod diff;
+mod dispatch;
+mod error;
+mod free_space;
+mod groups;
+mod healing;
+mod lane_limit;
+mod monitor;
+mod multi_lane;
+mod operations;
+mod placement;
+mod replicas;
+mod report;
+mod rollback;
+mod shared;
+mod snapshots;
+mod transfer;
+mod volumes;
+mod warnings;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_control::service::{
+    CheckedGroup, ControlHandle, Diff, DiffQuery, DiskContents, Live, LiveStorage, LocalBoxFuture, LogClone,
+    LogVolume, Scope, SnapshotSpace, Storage, Transfers,
+};
+use ashlar_env::units::VolumeId as EngineVolumeId;
+use ashlar_env::{ReactorId, Spawn};
+use ashlar_state::{
+    Group, GroupId, NewDevice, NewVolume, OperationKind, Policy, Reason, State, StateGeneration, Volume,
+    VolumeId,
+};
+use uuid::Uuid;
+
+use super::disks::Disks;
+use super::storage::clones::CloneMonitor;
+use super::storage::devices::{Devices, MissingDevices};
+use super::storage::dispatch::Dispatcher;
+use super::storage::free_space::FreeSpace;
+use super::storage::groups::Groups;
+use super::storage::healing::ReplicaMonitor;
+use super::storage::lane_limit::LaneLimit;
+use super::storage::monitor::DeviceMonitor;
+use super::storage::operations::{Checker, Drainer, Optimizer, Rebuilder};
+use super::storage::replicas::StoredReplicas;
+use super::storage::rollback::RollbackDetector;
+use super::storage::snapshots::Snapshots;
+use super::storage::transfer::LaneTransfers;
+use super::storage::volumes::LogVolumes;
+pub(crate) use crate::control::storage::shared::{CloseMode, SharedLanes};
+use crate::counters::EngineCounters;
+use crate::data::engine::{DataKeys, EngineSetup, SharedInventory};
+use crate::data::{Part, Reactors, VolumeSpec};
+use crate::ownership;
+use crate::platform::Platform;
+use crate::settings::{Planted, Settings};
+
+/// The node's devices and the groups on them. Lives on the control reactor.
+pub(crate) struct NodeStorage<P: Platform> {
+    env: P::Env,
+    control: ControlHandle,
+    disks: Rc<Disks<P>>,
+    engine_setup: EngineSetup<P>,
+    dispatcher: Rc<Dispatcher<P>>,
+    missing_devices: MissingDevices,
+    devices: Rc<Devices<P>>,
+    device_timeout: Duration,
+    rollback: Rc<RollbackDetector<P>>,
+    groups: Rc<Groups<P>>,
+    shared: Rc<SharedLanes<P>>,
+    replicas: Rc<StoredReplicas<P>>,
+    volumes: LogVolumes<P>,
+    lane_limit: LaneLimit<P>,
+    snapshots: Snapshots<P>,
+    transfers: LaneTransfers<P>,
+    drainer: Rc<Drainer<P>>,
+    rebuilder: Rc<Rebuilder<P>>,
+    checker: Rc<Checker<P>>,
+    free_space: Rc<FreeSpace<P>>,
+    counters: Arc<EngineCounters>,
+    planted: Planted,
+}
+
+impl<P: Platform> NodeStorage<P> {
+    /// Creates the storage without devices. Each of `reactors` needs an [`Engine`] before [`Self::start`].
+    pub fn new(
+        platform: Rc<P>,
+        disks: Rc<Disks<P>>,
+        reactors: Reactors<P>,
+        control: ControlHandle,
+        settings: &Settings,
+    ) -> Rc<Self> {
+        let env = platform.env().clone();
+        let dispatcher = Rc::new(Dispatcher::new(reactors));
+        let (missing, inventory) = (MissingDevices::default(), SharedInventory::default());
+        let keys = DataKeys::new(control.clone());
+        let engine_setup = EngineSetup::new(
+            dispatcher.reactors().clone(),
+            dispatcher.device_reactor(),
+            dispatcher.directory().clone(),
+            settings,
+            control.clone(),
+            inventory.clone(),
+            keys.clone(),
+        );
+        let rollback = Rc::new(RollbackDetector::new(env.clone(), dispatcher.clone(), control.clone()));
+        let groups = Groups::new(
+            dispatcher.clone(),
+            rollback.clone(),
+            control.clone(),
+            missing.clone(),
+            inventory.clone(),
+            settings.planted,
+        );
+        let groups = Rc::new(groups);
+        let shared =
+            Rc::new(SharedLanes::new(dispatcher.clone(), groups.clone(), control.clone(), inventory));
+        let devices = Devices::new(
+            dispatcher.clone(),
+            disks.clone(),
+            groups.clone(),
+            shared.clone(),
+            control.clone(),
+            missing.clone(),
+        );
+        let warn_below_percent = settings.config.space.warn_below_percent;
+        let free_space = FreeSpace::new(env.clone(), dispatcher.clone(), control.clone(), warn_below_percent);
+        let bandwidth = settings.config.repair.bandwidth.map_or(0, ashlar_config::Bytes::get);
+        Rc::new(Self {
+            replicas: Rc::new(StoredReplicas::new(dispatcher.clone(), rollback.clone(), control.clone())),
+            volumes: LogVolumes::new(dispatcher.clone(), groups.clone(), missing.clone(), keys),
+            lane_limit: LaneLimit::new(dispatcher.clone(), missing.clone()),
+            snapshots: Snapshots::new(env.clone(), dispatcher.clone(), groups.clone(), control.clone()),
+            transfers: LaneTransfers::new(dispatcher.clone(), control.clone()),
+            drainer: Rc::new(Drainer::new(env.clone(), dispatcher.clone(), control.clone())),
+            rebuilder: Rc::new(Rebuilder::new(env.clone(), dispatcher.clone(), control.clone(), bandwidth)),
+            checker: Rc::new(Checker::new(env.clone(), dispatcher.clone(), control.clone())),
+            free_space: Rc::new(free_space),
+            counters: Arc::default(),
+            planted: settings.planted,
+            missing_devices: missing,
+            env,
+            control,
+            disks,
+            engine_setup,
+            dispatcher,
+            devices: Rc::new(devices),
+            device_timeout: settings.config.repair.device_timeout,
+            rollback,
+            groups,
+            shared,
+        })
+    }
+
+    /// Changes the bandwidth of rebuilds; 0 is unlimited.
+    pub fn set_rebuild_bandwidth(&self, bytes_per_second: u64) {
+        self.rebuilder.set_bandwidth(bytes_per_second);
+    }
+
+    /// Returns the parameters for the [`Engine`] of each data reactor.
+    pub fn engine_setup(&self) -> EngineSetup<P> {
+        self.engine_setup.clone()
+    }
+
+    /// Returns the reactor that has the pool, and drives the NVMe controllers of pass-through volumes.
+    pub fn device_reactor(&self) -> ReactorId {
+        self.dispatcher.device_reactor()
+    }
+
+    /// Returns the lanes of shared groups.
+    pub fn shared(&self) -> &SharedLanes<P> {
+        &self.shared
+    }
+
+    /// Starts the monitors and opens the devices of `state`. Shared groups can then use the pool.
+    ///
+    /// A device that cannot be opened is reported as a fault, and the others are used. If `state` is older than
+    /// the data on the devices, the newer data is deleted only with `drop_newer`.
+    pub async fn start(&self, state: &State, drop_newer: bool) {
+        let (env, dispatcher) = (&self.env, &self.dispatcher);
+        let monitor = DeviceMonitor::new(
+            env.clone(),
+            dispatcher.clone(),
+            self.control.clone(),
+            self.free_space.clone(),
+            self.rebuilder.clone(),
+        );
+        env.spawn(monitor.run());
+        let (devices, clock, timeout) = (self.devices.clone(), env.clone(), self.device_timeout);
+        env.spawn(async move { _ = devices.watch_hangs(&clock, timeout).await });
+        let (shared, rebuilder) = (self.shared.clone(), self.rebuilder.clone());
+        env.spawn(
+            ReplicaMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), shared, rebuilder)
+                .run(),
+        );
+        let clones = CloneMonitor::new(
+            env.clone(),
+            dispatcher.clone(),
+            self.control.clone(),
+            self.shared.clone(),
+            self.planted,
+        );
+        env.spawn(clones.run());
+        env.spawn(counters::sample(env.clone(), dispatcher.clone(), self.counters()));
+        self.devices.open_all(state).await;
+        if drop_newer {
+            self.rollback.accept_rollback().await;
+        }
+        self.devices.enable_failed_if_needed(state).await;
+        self.groups.publish_inventory(state).await;
+        env.spawn(self.replicas.clone().run_sweeps(env.clone()));
+        env.spawn(self.free_space.clone().watch_cluster());
+        env.spawn(Optimizer::new(env.clone(), dispatcher.clone(), self.control.clone()).run());
+    }
+
+    /// Recovers the groups of `state` that never leave this node, and resumes its operations. A group that
+    /// cannot be opened is reported as a fault.
+    pub async fn recover(&self, state: &State) {
+        self.groups.recover(state).await;
+        for operation in state.local_operations() {
+            match operation.kind {
+                OperationKind::DrainDevice { device, .. } => self.drainer.start(device, operation.id),
+                OperationKind::RebuildReplicas {} => _ = self.rebuilder.resume(),
+                OperationKind::CheckGroups { .. } => self.checker.fail_interrupted(operation.id),
+                OperationKind::OptimizeGroup { .. } => {}
+            }
+        }
+    }
+
+    /// Reopens the groups that never leave this node and are closed.
+    pub async fn reopen_groups(&self, state: &State) {
+        self.groups.recover(state).await;
+    }
+
+    /// Lets a delayed rebuild start, because a node or a device has returned.
+    pub fn retry_rebuild(&self) {
+        self.rebuilder.reset_delays(|_| true);
+    }
+
+    /// Lets a delayed rebuild of `group` start, because its members may have changed.
+    pub fn retry_rebuild_of(&self, group: &Group) {
+        self.rebuilder.reset_delays(|key| ownership::lane_keys(group).any(|lane| lane == key));
+    }
+
+    /// Counts the lanes of a shared `group` that this node may store since its latest reassignment.
+    pub fn count_replicas(&self, group: &Group) {
+        self.lane_limit.add_replicas(group.policy.lanes.into());
+    }
+
+    /// Checkpoints and closes all lanes.
+    pub async fn stop(&self) {
+        let _ = self.dispatcher.on_all(async |engine| engine.lanes().close().await).await;
+    }
+
+    /// Serves a log-structured volume on the reactors of its lanes, and returns its parts in order. A volume
+    /// whose stored size differs is resized, unless the control state is rolled back.
+    ///
+    /// # Errors
+    /// The cause, for the operator.
+    pub async fn open_volume(&self, state: &State, volume: &Volume) -> Result<Vec<Part>, String> {
+        let group = &state.groups()[&volume.group()];
+        let may_resize = !self.rollback.is_rolled_back() && !self.shared.is_size_outdated(volume, group);
+        self.volumes.open(group.id, VolumeSpec::of(state, volume)?, may_resize).await
+    }
+
+    /// Grows a log-structured volume to `size_bytes`, if it is smaller.
+    ///
+    /// # Errors
+    /// [`ashlar_state::ApiErrorKind::NoSpace`] if the volume is thick and the space cannot be reserved.
+    pub async fn grow_volume(&self, group: GroupId, volume: VolumeId, size_bytes: u64) -> Result<(), Reason> {
+        self.volumes.grow(group, EngineVolumeId(volume.0), size_bytes).await
+    }
+
+    /// Rejects a volume whose group would need more lanes than the devices have fences for. Must be called
+    /// for every new volume.
+    pub async fn check_lane_limit(&self, state: &State, new: &NewVolume) -> Result<(), Reason> {
+        self.lane_limit.admit(state, new).await
+    }
+
+    /// Returns why `operation` must not be recorded as successful: it is a drain, and its device is not
+    /// empty.
+    pub async fn drain_failure(&self, state: &State, operation: u64) -> Option<String> {
+        let device = state.operations().get(&operation)?.kind.drained_device()?;
+        self.drainer.confirm_empty(device).await.err()
+    }
+
+    /// Returns the groups that are closed until their devices return.
+    pub fn offline_groups(&self) -> BTreeSet<GroupId> {
+        self.groups.offline()
+    }
+
+    /// Returns the devices that could not be opened or were hot-removed.
+    pub fn missing_devices(&self) -> BTreeSet<Uuid> {
+        self.missing_devices.ids()
+    }
+
+    /// Returns true if a missing device cannot be opened yet, because it has I/O outstanding.
+    pub fn is_device_hung(&self, device: Uuid) -> bool {
+        self.devices.is_hung(device)
+    }
+
+    /// Marks a device as missing before [`Self::start`], which then does not open its path.
+    pub fn skip_device(&self, device: Uuid, cause: String) {
+        self.missing_devices.insert(device, cause);
+    }
+
+    /// Replaces the reported fault of `device`, if it is still missing.
+    pub fn explain_fault(&self, device: Uuid, cause: String) {
+        self.missing_devices.update_cause(device, cause);
+    }
+
+    /// Extends the file of an open `device` to `size_bytes_min` if it is smaller, and uses all of its size.
+    pub async fn grow_device(&self, device: Uuid, size_bytes_min: u64) {
+        self.devices.grow(device, size_bytes_min).await;
+    }
+
+    #[cfg(feature = "testing")]
+    pub async fn scrub(&self, key: ashlar_engine::ids::LaneKey) {
+        let scrubbed = self.dispatcher.on_all(async move |engine| {
+            if let Some(lane) = engine.lanes().lane(key) {
+                lane.scrub(u64::MAX).await;
+            }
+        });
+        let _ = scrubbed.await;
+    }
+
+    pub fn counters(&self) -> Arc<EngineCounters> {
+        Arc::clone(&self.counters)
+    }
+
+    /// Adds the warnings for the operator to `live`. Visits every lane.
+    pub async fn add_warnings(&self, state: &State, live: &mut Live) {
+        live.warnings.extend(self.rollback.warning());
+        warnings::collect(&self.dispatcher, state, live).await;
+    }
+
+    /// Returns the status of the devices, the operations, and the volumes and groups in `scope`.
+    ///
+    /// With [`Scope::Objects`] the cost does not depend on the number of groups: the reclaimable bytes cover
+    /// only the groups in scope, and the free space is that of the last poll.
+    pub async fn report_of(&self, scope: &Scope) -> LiveStorage {
+        let only = match scope {
+            Scope::All | Scope::Summary => {
+                // Space can run out between two polls, and the warning must not trail a failed write.
+                let _ = self.free_space.measure().await;
+                None
+            }
+            Scope::Objects { volumes, groups } => {
+                let state = self.control.state();
+                let group_of = |id| Some(state.groups().get(&state.volumes().get(id)?.group())?.id);
+                Some(volumes.iter().filter_map(group_of).chain(groups.iter().copied()).collect())
+            }
+        };
+        let mut live = report::collect(&self.dispatcher, only.as_ref()).await;
+        live.unavailable.extend(self.groups.outages(only.as_ref()));
+        live.unavailable.extend(self.shared.outages(only.as_ref()));
+        self.rebuilder.report(&mut live);
+        live.faults.extend(self.missing_devices.causes());
+        live.backends = self.disks.backends();
+        live.tightest_pool = self.free_space.last();
+        live.low_space_percent = self.free_space.low_percent();
+        live
+    }
+}
+
+impl<P: Platform> Storage for NodeStorage<P> {
+    fn is_rolled_back(&self) -> bool {
+        self.rollback.is_rolled_back()
+    }
+
+    fn before_generation_change(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.rollback.before_generation_change())
+    }
+
+    fn record_generation(&self, generation: StateGeneration) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.rollback.record(generation))
+    }
+
+    fn add_device<'a>(
+        &'a self,
+        after: &'a State,
+        new: &'a mut NewDevice,
+    ) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        Box::pin(async move {
+            self.rollback.check_current()?;
+            self.devices.add(after, new).await
+        })
+    }
+
+    fn inspect<'a>(&'a self, path: &'a str) -> LocalBoxFuture<'a, DiskContents> {
+        Box::pin(async move { self.devices.inspect(path).await.unwrap_or(DiskContents::Unknown) })
+    }
+
+    fn use_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            // If the device has already failed, the device monitor records that.
+            let _ = self.devices.enable_writes(device).await;
+        })
+    }
+
+    fn close_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.devices.close(device))
+    }
+
+    fn reopen_device<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        Box::pin(async move {
+            let reopened = self.devices.reopen(state, device).await;
+            self.replicas.request_sweep();
+            reopened
+        })
+    }
+
+    fn lose_device<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        Box::pin(self.devices.lose(state, device))
+    }
+
+    fn check_drain<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        Box::pin(async move {
+            let groups = self.devices.groups_on(state, device).await?;
+            let local = groups.iter().filter(|group| !group.is_shared()).map(|group| group.policy.width());
+            // A shared group has one replica on this node.
+            let replicas = local.chain(state.stored_groups().next().map(|_| 1)).max().unwrap_or(0);
+            self.drainer.admit(device, replicas.into()).await
+        })
+    }
+
+    fn drain_device(&self, device: Uuid, operation: u64) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move { self.drainer.start(device, operation) })
+    }
+
+    fn rebuild_replicas(&self, _operation: u64) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move { _ = self.rebuilder.resume() })
+    }
+
+    fn check_groups(&self, operation: u64, group: Option<GroupId>) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.checker.start(operation, group))
+    }
+
+    fn stop_check(&self, operation: u64) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.checker.cancel(operation))
+    }
+
+    fn check_result(&self, operation: u64) -> LocalBoxFuture<'_, Option<Vec<CheckedGroup>>> {
+        Box::pin(self.checker.findings(operation))
+    }
+
+    fn create_volume(&self, new: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        if !(new.is_shared && new.is_first) {
+            return Box::pin(self.volumes.create(new));
+        }
+        // The lanes are closed again, so that the group is opened like any other once the volume is committed.
+        Box::pin(async move {
+            self.shared.declare(new.group, new.epoch).await?;
+            let created = self.volumes.create(new.clone()).await;
+            let _ = self.shared.close(new.group, CloseMode::Abandon).await;
+            self.shared.forget(new.group).await;
+            created
+        })
+    }
+
+    fn await_group(&self, group: GroupId, epoch: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        Box::pin(self.shared.wait_until_served(&self.env, group, epoch))
+    }
+
+    fn delete_replicas(&self, group: GroupId, lanes: u8) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.replicas.delete(group, lanes))
+    }
+
+    fn delete_volume(&self, group: GroupId, volume: VolumeId) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.volumes.delete(group, EngineVolumeId(volume.0)))
+    }
+
+    fn set_policy(&self, group: GroupId, policy: Policy) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.groups.set_policy(group, policy))
+    }
+
+    fn create_snapshot(&self, group: GroupId) -> LocalBoxFuture<'_, Result<u64, Reason>> {
+        Box::pin(self.snapshots.create(group))
+    }
+
+    fn delete_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.snapshots.delete(group, snapshot))
+    }
+
+    fn persist_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        Box::pin(self.snapshots.persist(group, snapshot))
+    }
+
+    fn prepare_restore(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        Box::pin(self.snapshots.prepare_restore(group, snapshot))
+    }
+
+    fn restore_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        Box::pin(self.snapshots.restore(group, snapshot))
+    }
+
+    fn clone_volume(&self, new: LogClone) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        Box::pin(self.volumes.create_clone(new))
+    }
+
+    fn diff(&self, query: DiffQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>> {
+        Box::pin(diff::query(&self.dispatcher, query))
+    }
+
+    fn transfers(&self) -> Option<&dyn Transfers> {
+        Some(&self.transfers)
+    }
+
+    fn snapshot_space(
+        &self,
+        group: GroupId,
+        snapshots: Vec<u64>,
+    ) -> LocalBoxFuture<'_, BTreeMap<u64, SnapshotSpace>> {
+        Box::pin(self.snapshots.space(group, snapshots.into_iter().collect()))
+    }
+
+    fn report(&self) -> LocalBoxFuture<'_, LiveStorage> {
+        Box::pin(self.report_of(&Scope::All))
+    }
+}

@@ -1,0 +1,119 @@
+//! Snapshots and restores of groups with several lanes.
+//!
+//! Each runs as a task on the reactor of the group's first lane. It therefore always resumes the writers that
+//! it has paused, even if the caller is dropped, and a busy control reactor does not prolong the pause.
+
+use std::time::Duration;
+
+use ashlar_engine::ids::{LaneKey, SnapshotNumber};
+use ashlar_engine::lane::LaneError;
+use ashlar_engine::lane::multi_lane::{self, GroupMember, RestoreError};
+use ashlar_env::ReactorId;
+use ashlar_state::GroupId;
+
+use super::dispatch::{Dispatcher, Reply, call};
+use crate::data::engine::Lane;
+use crate::data::{Reactor, Reactors};
+use crate::platform::Platform;
+
+/// Takes a crash-consistent snapshot of all lanes of `group`.
+pub(super) fn snapshot<P: Platform>(
+    dispatcher: &Dispatcher<P>,
+    group: GroupId,
+) -> Reply<Result<SnapshotNumber, LaneError>> {
+    let members = members(dispatcher, group);
+    dispatcher.on_engine(members[0].reactor, async move |_| multi_lane::snapshot(&members).await)
+}
+
+/// Restores all lanes of `group`, or none. After [`RestoreError::Incomplete`] they must be reopened.
+pub(super) fn restore<P: Platform>(
+    dispatcher: &Dispatcher<P>,
+    group: GroupId,
+    snapshot: SnapshotNumber,
+) -> Reply<Result<(), RestoreError>> {
+    let members = members(dispatcher, group);
+    dispatcher.on_engine(members[0].reactor, async move |_| multi_lane::restore(&members, snapshot).await)
+}
+
+/// Completes a restore of `group` that a crash or a failure interrupted, if there is one.
+pub(super) fn finish_restore<P: Platform>(
+    dispatcher: &Dispatcher<P>,
+    group: GroupId,
+) -> Reply<Result<(), RestoreError>> {
+    let members = members(dispatcher, group);
+    dispatcher.on_engine(members[0].reactor, async move |_| multi_lane::finish(&members).await)
+}
+
+fn members<P: Platform>(dispatcher: &Dispatcher<P>, group: GroupId) -> Vec<Member<P>> {
+    let lanes = dispatcher.placement().lanes(group);
+    let member =
+        |key| Member { reactors: dispatcher.reactors().clone(), reactor: dispatcher.place(key), key };
+    lanes.iter().map(|lane| member(lane.key)).collect()
+}
+
+/// A lane on any reactor.
+struct Member<P: Platform> {
+    reactors: Reactors<P>,
+    reactor: ReactorId,
+    key: LaneKey,
+}
+
+impl<P: Platform> Member<P> {
+    async fn call<T: Send + 'static>(
+        &self,
+        task: impl AsyncFnOnce(&Lane<P>) -> Result<T, LaneError> + Send + 'static,
+    ) -> Result<T, LaneError> {
+        let key = self.key;
+        let reply = call(&self.reactors, self.reactor, async move |reactor: &Reactor<P>| {
+            task(&reactor.engine().lanes().lane(key).ok_or(LaneError::Closed)?).await
+        });
+        reply.await.unwrap_or_else(|stopped| Err(LaneError::Unavailable(stopped.to_string())))
+    }
+}
+
+impl<P: Platform> GroupMember for Member<P> {
+    async fn pause(&self, timeout: Duration) -> Result<Option<SnapshotNumber>, LaneError> {
+        self.call(async move |lane| GroupMember::pause(lane, timeout).await).await
+    }
+
+    async fn resume(&self) {
+        let resume = self.call(async |lane| {
+            GroupMember::resume(lane).await;
+            Ok(())
+        });
+        // This fails only if the lane is closed or its reactor has stopped, and then no writer is waiting.
+        let _ = resume.await;
+    }
+
+    async fn take_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.call(async move |lane| GroupMember::take_snapshot(lane, number).await).await
+    }
+
+    async fn reclaim_space(&self) -> Result<(), LaneError> {
+        self.call(async |lane| GroupMember::reclaim_space(lane).await).await
+    }
+
+    async fn delete_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.call(async move |lane| GroupMember::delete_snapshot(lane, number).await).await
+    }
+
+    async fn prepare_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.call(async move |lane| GroupMember::prepare_restore(lane, number).await).await
+    }
+
+    async fn check_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.call(async move |lane| GroupMember::check_restore(lane, number).await).await
+    }
+
+    async fn begin_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.call(async move |lane| GroupMember::begin_restore(lane, number).await).await
+    }
+
+    async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.call(async move |lane| GroupMember::restore(lane, number).await).await
+    }
+
+    async fn pending_restore(&self) -> Result<Option<SnapshotNumber>, LaneError> {
+        self.call(async |lane| lane.pending_restore().await).await
+    }
+}

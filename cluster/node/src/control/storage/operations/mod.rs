@@ -1,0 +1,48 @@
+//! Long-running operations. Each is driven by a task on the control reactor, which submits
+//! [`Action::FinishOperation`] at its end.
+//!
+//! An operation that a shutdown interrupts stays in the control state as running. The next startup resumes a
+//! drain, a rebuild or an optimization, and fails a check.
+
+mod check;
+mod drain;
+mod optimize;
+mod rebuild;
+mod rebuild_queue;
+
+use std::time::Duration;
+
+use ashlar_api::Phase;
+use ashlar_control::service::ControlHandle;
+use ashlar_env::Env;
+use ashlar_state::Action;
+
+use crate::data::engine::coordinator::is_transient;
+
+pub(super) use crate::control::storage::operations::check::Checker;
+pub(super) use crate::control::storage::operations::drain::Drainer;
+pub(super) use crate::control::storage::operations::optimize::Optimizer;
+pub(super) use crate::control::storage::operations::rebuild::Rebuilder;
+
+/// Interval between attempts to record the end of an operation.
+const FINISH_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Records the end of an operation. Retries for as long as the control state is unwritable, because no other
+/// operation of the same kind can start until then.
+async fn finish(env: &impl Env, control: &ControlHandle, operation: u64, failure: Option<String>) {
+    loop {
+        let action = Action::FinishOperation { operation, failure: failure.clone() };
+        let Err(error) = control.submit(action).await else { return };
+        tracing::error!(operation, "cannot record the end of an operation: {}", error.cause);
+        if !is_transient(&error) {
+            return;
+        }
+        env.sleep_until(env.now().plus(FINISH_RETRY_INTERVAL)).await;
+    }
+}
+
+/// Returns true if the node is shutting down. Operations then fail because their lanes are closed, which must
+/// not be recorded as their result.
+fn is_shutting_down(control: &ControlHandle) -> bool {
+    control.phase() == Phase::Draining
+}

@@ -1,0 +1,210 @@
+//! Rebuilds the replicas that lanes lack, and moves those on draining members.
+//!
+//! A node has one rebuild operation at a time, which lasts while its [`RebuildQueue`] has a lane that is due. All
+//! its lanes share one bandwidth budget.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use ashlar_control::service::{ControlHandle, LiveStorage, Progress};
+use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane::{LaneError, RebuildBudget, ReplicationStatus};
+use ashlar_env::sync::WaitList;
+use ashlar_env::{Clock, Instant, Spawn};
+use ashlar_state::OperationKind;
+use futures_channel::oneshot;
+use futures_lite::future::or;
+
+use super::finish;
+use super::rebuild_queue::RebuildQueue;
+use crate::control::storage::dispatch::Dispatcher;
+use crate::data::Stopped;
+use crate::platform::Platform;
+
+/// Lanes that have copied nothing for this time, plus the time for [`IN_FLIGHT_BYTES`], have failed. They may be
+/// waiting for a checkpoint, and must not hold up the others.
+const STALL_TIME: Duration = Duration::from_secs(30);
+
+/// An upper bound on the size of the segments that are copied concurrently.
+const IN_FLIGHT_BYTES: u64 = 512 << 20;
+
+/// Returns the time without progress after which lanes that copy at `bytes_per_second` have failed.
+fn stall_time(bytes_per_second: u64) -> Duration {
+    STALL_TIME + Duration::from_secs(IN_FLIGHT_BYTES.checked_div(bytes_per_second).unwrap_or(0))
+}
+
+/// The running operation.
+struct Run {
+    operation: u64,
+    /// The value of [`Rebuilder::rebuilt_bytes`] at its start.
+    first_byte: u64,
+    /// That value at its last change, or at the last start of a lane, and the time of that.
+    last_progress: (u64, Instant),
+    /// The running lanes. Dropping a sender preempts its lane, and sending fails it.
+    jobs: BTreeMap<LaneKey, Option<oneshot::Sender<()>>>,
+    /// The lanes whose last rebuild has failed.
+    failures: BTreeMap<LaneKey, String>,
+}
+
+/// Runs the node's rebuilds.
+pub(crate) struct Rebuilder<P: Platform> {
+    env: P::Env,
+    dispatcher: Rc<Dispatcher<P>>,
+    control: ControlHandle,
+    budget: RebuildBudget,
+    stall_time: Cell<Duration>,
+    queue: RefCell<RebuildQueue>,
+    run: RefCell<Option<Run>>,
+    /// The bytes copied since startup.
+    rebuilt_bytes: Arc<AtomicU64>,
+    has_changed: Cell<bool>,
+    changed: WaitList,
+}
+
+impl<P: Platform> Rebuilder<P> {
+    /// Creates a rebuilder that copies at most `bytes_per_second`, unless that is 0.
+    pub fn new(
+        env: P::Env,
+        dispatcher: Rc<Dispatcher<P>>,
+        control: ControlHandle,
+        bytes_per_second: u64,
+    ) -> Self {
+        let (queue, run, rebuilt_bytes, has_changed, changed) = Default::default();
+        let budget = RebuildBudget::new(bytes_per_second);
+        let stall_time = Cell::new(stall_time(bytes_per_second));
+        Self { env, dispatcher, control, budget, stall_time, queue, run, rebuilt_bytes, has_changed, changed }
+    }
+
+    /// Changes the bandwidth, also for running rebuilds; 0 is unlimited.
+    pub fn set_bandwidth(&self, bytes_per_second: u64) {
+        self.budget.set_rate(bytes_per_second);
+        // Copies that were scheduled at a lower rate still wait for their turn.
+        self.stall_time.set(self.stall_time.get().max(stall_time(bytes_per_second)));
+    }
+
+    /// Cancels the delays after unsuccessful rebuilds of the lanes for which `is_concerned` holds, because they may
+    /// have more space or another node now.
+    pub fn reset_delays(&self, is_concerned: impl Fn(LaneKey) -> bool) {
+        self.queue.borrow_mut().reset_delays(is_concerned);
+    }
+
+    /// Schedules the open `lanes`. Returns true if that takes a new operation.
+    pub fn update(&self, lanes: &BTreeMap<LaneKey, ReplicationStatus>) -> bool {
+        self.queue.borrow_mut().update(lanes);
+        self.notify();
+        self.run.borrow().is_none() && !self.queue.borrow().select(self.env.now()).is_empty()
+    }
+
+    /// Adds the progress of the operation and of each group to `live`.
+    pub fn report(&self, live: &mut LiveStorage) {
+        live.rebuilt_bytes = self.rebuilt_bytes.load(Ordering::Relaxed);
+        let mut left_bytes = 0;
+        for (key, lane) in self.queue.borrow().progress() {
+            let group = live.rebuilds.entry(self.dispatcher.placement().lane(key).group).or_default();
+            group.done_bytes += lane.done_bytes;
+            group.total_bytes += lane.total_bytes;
+            left_bytes += lane.left_bytes();
+        }
+        if let Some(run) = &*self.run.borrow() {
+            let done_bytes = live.rebuilt_bytes - run.first_byte;
+            live.operations
+                .insert(run.operation, Progress { done_bytes, total_bytes: done_bytes + left_bytes });
+        }
+    }
+
+    /// Performs the node's rebuild operation in the background. Returns false if the control state has none.
+    pub fn resume(self: &Rc<Self>) -> bool {
+        let state = self.control.state();
+        let pending = state.local_operations().find(|it| it.kind == OperationKind::RebuildReplicas {});
+        let Some(operation) = pending.map(|it| it.id).filter(|_| self.run.borrow().is_none()) else {
+            return pending.is_some();
+        };
+        let first_byte = self.rebuilt_bytes.load(Ordering::Relaxed);
+        let (last_progress, (jobs, failures)) = ((first_byte, self.env.now()), Default::default());
+        self.run.replace(Some(Run { operation, first_byte, last_progress, jobs, failures }));
+        let rebuilder = Rc::clone(self);
+        self.env.spawn(async move {
+            let _ = rebuilder.run(operation).await;
+            rebuilder.run.take();
+        });
+        true
+    }
+
+    fn notify(&self) {
+        self.has_changed.set(true);
+        self.changed.notify();
+    }
+
+    async fn run(self: &Rc<Self>, operation: u64) -> Result<(), Stopped> {
+        // After a restart, the operation may resume before the first poll.
+        self.update(&self.dispatcher.replication().await?);
+        while self.schedule() {
+            self.changed.wait_until(|| self.has_changed.take()).await;
+        }
+        let failure = self.run.borrow_mut().as_mut().and_then(|run| run.failures.pop_first());
+        finish(&self.env, &self.control, operation, failure.map(|(_, cause)| cause)).await;
+        Ok(())
+    }
+
+    /// Starts and preempts lanes as the queue demands. Returns false if none is running.
+    fn schedule(self: &Rc<Self>) -> bool {
+        let (mut queue, mut run) = (self.queue.borrow_mut(), self.run.borrow_mut());
+        let Run { jobs, last_progress, .. } = run.as_mut().expect("an operation is running");
+        let (bytes, now) = (self.rebuilt_bytes.load(Ordering::Relaxed), self.env.now());
+        if bytes != last_progress.0 {
+            *last_progress = (bytes, now);
+        } else if now.since(last_progress.1) > self.stall_time.get() {
+            jobs.values_mut().filter_map(Option::take).for_each(|job| _ = job.send(()));
+        }
+        let selected = queue.select(now);
+        jobs.iter_mut().filter(|(key, _)| !selected.contains(key)).for_each(|(_, job)| *job = None);
+        for key in selected {
+            let Some(done_bytes) = queue.start(key) else { continue };
+            let (sender, preempted) = oneshot::channel();
+            jobs.insert(key, Some(sender));
+            *last_progress = (bytes, now);
+            self.env.spawn(Rc::clone(self).rebuild(key, done_bytes, preempted));
+        }
+        !jobs.is_empty()
+    }
+
+    async fn rebuild(
+        self: Rc<Self>,
+        key: LaneKey,
+        done_bytes: Arc<AtomicU64>,
+        preempted: oneshot::Receiver<()>,
+    ) {
+        let (budget, counters) = (self.budget.clone(), [done_bytes, Arc::clone(&self.rebuilt_bytes)]);
+        // The lane may have left the node since the last poll, and must not be placed again.
+        let reactor = self.dispatcher.placement().reactor_of(key).unwrap_or(self.dispatcher.device_reactor());
+        let rebuilt = self.dispatcher.on_engine(reactor, async move |engine| {
+            let mut counted = 0;
+            let count = |done: u64, _| {
+                let bytes = done.saturating_sub(std::mem::replace(&mut counted, done));
+                for counter in &counters {
+                    counter.fetch_add(bytes, Ordering::Relaxed);
+                }
+            };
+            let preempted = async {
+                let stalled = |()| LaneError::Unavailable("the rebuild makes no progress".to_owned());
+                Err(preempted.await.map_or(LaneError::Closed, stalled))
+            };
+            or(preempted, engine.lanes().rebuild_lane(key, &budget, count)).await
+        });
+        let rebuilt = rebuilt.await.unwrap_or(Err(LaneError::Closed));
+        let was_unsuccessful = !matches!(rebuilt, Ok(1..) | Err(LaneError::Closed));
+        self.queue.borrow_mut().end(key, was_unsuccessful, self.env.now());
+        if let Some(run) = &mut *self.run.borrow_mut() {
+            run.jobs.remove(&key);
+            match rebuilt {
+                Ok(_) | Err(LaneError::Closed) => run.failures.remove(&key),
+                Err(error) => run.failures.insert(key, error.to_string()),
+            };
+        }
+        self.notify();
+    }
+}

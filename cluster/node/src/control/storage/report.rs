@@ -1,0 +1,254 @@
+//! The engine's status for the control plane. Each reactor reports its lanes, and the control reactor
+//! combines them into groups and volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_api::{DeviceSpaceView, ScrubView, SpaceView};
+use ashlar_control::service::{LiveStorage, Progress};
+use ashlar_engine::chunks::Chunks;
+use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane::{LaneReport, ReplicationStatus, ScrubProgress, VolumeReport};
+use ashlar_env::{Clock, Instant};
+use ashlar_state::{GroupId, VolumeId};
+use uuid::Uuid;
+
+use super::dispatch::Dispatcher;
+use crate::data::engine::{Engine, Lane};
+use crate::platform::Platform;
+
+/// Returns the status of all devices and operations, and of the groups in `only` or of all groups.
+pub(super) async fn collect<P: Platform>(
+    dispatcher: &Dispatcher<P>,
+    only: Option<&BTreeSet<GroupId>>,
+) -> LiveStorage {
+    let lanes_of = |group: &GroupId| dispatcher.placement().lanes(*group);
+    let keys: Option<Vec<_>> = only.map(|only| only.iter().flat_map(lanes_of).map(|lane| lane.key).collect());
+    let Ok(reactors) = dispatcher.on_all(async move |engine| EngineStatus::read(engine, keys)).await else {
+        return LiveStorage { is_incomplete: true, ..LiveStorage::default() };
+    };
+    let mut live = LiveStorage::default();
+    for status in reactors {
+        for lane in status.lanes {
+            let group = dispatcher.placement().lane(lane.key).group;
+            lane.add_to(&mut live, group);
+        }
+        for device in status.devices {
+            live.devices.insert(device.id, device.space);
+            live.faults.extend(device.failure.map(|failure| (device.id, failure)));
+        }
+        for (operation, progress) in status.operations {
+            let sum = live.operations.entry(operation).or_default();
+            sum.done_bytes += progress.done_bytes;
+            sum.total_bytes += progress.total_bytes;
+        }
+    }
+    live
+}
+
+/// The status of one reactor's engine.
+struct EngineStatus {
+    lanes: Vec<LaneStatus>,
+    devices: Vec<DeviceStatus>,
+    operations: BTreeMap<u64, Progress>,
+}
+
+struct DeviceStatus {
+    id: Uuid,
+    space: DeviceSpaceView,
+    failure: Option<String>,
+}
+
+impl EngineStatus {
+    /// Reads the status of the reactor's lanes among `only`, or of all its lanes.
+    fn read<P: Platform>(engine: &Engine<P>, only: Option<Vec<LaneKey>>) -> Self {
+        let is_full_report = only.is_none();
+        let keys = only.unwrap_or_else(|| engine.lanes().open_lanes());
+        let lanes: Vec<_> = keys.into_iter().filter_map(|key| LaneStatus::read(engine, key)).collect();
+        // A refresh visits every lane, which a report on unshared volumes does not need.
+        if is_full_report || lanes.iter().flat_map(|lane| &lane.report.volumes).any(|volume| volume.may_share)
+        {
+            engine.shared_space().refresh(engine.env(), engine.lanes());
+        }
+        let stores = engine.local_pool().map(|pool| pool.stores()).unwrap_or_default();
+        let devices = stores.iter().map(|store| {
+            let (info, used) = (store.info(), store.used_slots());
+            let bytes = |slots: u32| Some(u64::from(slots) * u64::from(info.chunk_bytes));
+            // The reserve for checkpoints and compaction is neither used nor free for hosts.
+            let space = DeviceSpaceView {
+                used_bytes: bytes(used),
+                reserved_bytes: bytes((info.slots - used).saturating_sub(info.free)),
+                free_bytes: bytes(info.free),
+            };
+            DeviceStatus { id: info.device, space, failure: store.failure() }
+        });
+        Self { lanes, devices: devices.collect(), operations: engine.progress().all() }
+    }
+}
+
+/// The status of an open lane.
+struct LaneStatus {
+    key: LaneKey,
+    report: LaneReport,
+    /// For each volume of `report`, the bytes that it shares, if they are known.
+    shared_bytes: Vec<Option<u64>>,
+    scrub: Option<ScrubView>,
+    /// The bytes that lack replicas, if any segment does.
+    degraded_bytes: Option<u64>,
+    /// The bytes that have all replicas, but one of them on a draining member.
+    moving_bytes: u64,
+    outdated_stripes: u64,
+    undersized_stripes: u64,
+    outage: Option<String>,
+}
+
+impl LaneStatus {
+    fn read<P: Platform>(engine: &Engine<P>, key: LaneKey) -> Option<Self> {
+        let report = engine.lanes().report(key)?;
+        let lane = engine.lanes().lane(key);
+        let lane = lane.as_ref();
+        let scrub = lane.filter(|_| engine.is_scrub_enabled()).map(|lane| lane.scrub_progress());
+        let replication = lane.map(|lane| lane.replication_status());
+        let too_few = replication.filter(|it| engine.lanes().is_shared(key) && it.writable < it.min_replicas);
+        let too_few = too_few.map(|it| {
+            format!("writes wait: they need {} replicas, and {} are available", it.min_replicas, it.writable)
+        });
+        let too_few = too_few.or_else(|| {
+            let cause = "writes wait for a replica in another site, whose nodes are up but do not respond";
+            replication.filter(|it| it.lacks_site).map(|_| cause.to_owned())
+        });
+        let unreadable = replication.map(|it| it.shards.unreadable_stripes).filter(|count| *count > 0);
+        let unreadable = unreadable.map(|count| {
+            format!("{count} of its stripes have too few shards. Some reads fail until their nodes or devices return")
+        });
+        let unreachable = replication.filter(|it| it.replicas_min == 0 && !it.absent.is_empty()).map(|_| {
+            "some of its data is only on nodes that do not respond. Reads of it fail until they return"
+                .to_owned()
+        });
+        let is_degraded = |it: &ReplicationStatus| it.degraded_segments > 0 || !it.absent.is_empty();
+        Some(Self {
+            key,
+            shared_bytes: report
+                .volumes
+                .iter()
+                .map(|it| engine.shared_space().shared_bytes(key, it))
+                .collect(),
+            report,
+            scrub: scrub.map(|scrub| scrub_view(scrub, engine.env().now())),
+            degraded_bytes: replication.filter(is_degraded).map(|it| it.degraded_bytes),
+            moving_bytes: replication.map_or(0, |it| it.moving_bytes),
+            outdated_stripes: replication.map_or(0, |it| it.shards.outdated_stripes),
+            undersized_stripes: replication.map_or(0, |it| it.shards.undersized_stripes),
+            outage: lane.and_then(outage::<P>).or(too_few).or(unreadable).or(unreachable),
+        })
+    }
+
+    fn add_to(self, live: &mut LiveStorage, group: GroupId) {
+        let lane = &self.report;
+        let mut exclusive_bytes = Some(0);
+        for (volume, &shared) in lane.volumes.iter().zip(&self.shared_bytes) {
+            exclusive_bytes =
+                exclusive_bytes.zip(shared).map(|(sum, shared)| sum + volume.stored_bytes - shared);
+            add_space(&mut live.volumes, VolumeId(volume.id.0), volume_space(volume, shared, lane));
+        }
+        let sum = |field: fn(&VolumeReport) -> u64| lane.volumes.iter().map(field).sum::<u64>();
+        let (logical_bytes, stored_bytes) =
+            (sum(|volume| volume.mapped_bytes), sum(|volume| volume.stored_bytes));
+        let deduplicated_bytes = sum(|volume| volume.deduplicated_bytes).min(logical_bytes);
+        // The counters are inexact between checkpoints. Each term is capped so that they still add up.
+        let compressed_bytes = stored_bytes.min(logical_bytes - deduplicated_bytes);
+        let one_copy_bytes = lane.physical_bytes - lane.redundancy_bytes;
+        let data_bytes = compressed_bytes.min(lane.live_bytes).min(one_copy_bytes);
+        let space = SpaceView {
+            logical_bytes: Some(logical_bytes),
+            deduplicated_bytes: Some(deduplicated_bytes),
+            stored_bytes: Some(exclusive_bytes.unwrap_or(stored_bytes)),
+            // All live data that no volume holds exclusively: shared blocks, snapshots and map pages.
+            shared_bytes: exclusive_bytes.map(|exclusive| lane.live_bytes.saturating_sub(exclusive)),
+            compression_saved_bytes: Some(logical_bytes - deduplicated_bytes - compressed_bytes),
+            clone_saved_bytes: Some(compressed_bytes - data_bytes),
+            overhead_bytes: Some(one_copy_bytes - data_bytes),
+            redundancy_bytes: Some(lane.redundancy_bytes),
+            physical_bytes: Some(lane.physical_bytes),
+            reserved_bytes: Some(sum(|volume| volume.reserved_bytes)),
+        };
+        add_space(&mut live.groups, group, space);
+        *live.live_bytes.entry(group).or_default() += lane.live_bytes;
+        live.reclaimable_bytes += lane.reclaimable_bytes;
+        if let Some(scrub) = self.scrub {
+            add_scrub(&mut live.scrubs, group, scrub);
+        }
+        if let Some(bytes) = self.degraded_bytes {
+            *live.degraded.entry(group).or_default() += bytes;
+        }
+        if self.moving_bytes > 0 {
+            *live.moving.entry(group).or_default() += self.moving_bytes;
+        }
+        if self.outdated_stripes > 0 {
+            *live.outdated_stripes.entry(group).or_default() += self.outdated_stripes;
+        }
+        if self.undersized_stripes > 0 {
+            *live.undersized_stripes.entry(group).or_default() += self.undersized_stripes;
+        }
+        if let Some(cause) = self.outage {
+            live.unavailable.insert(group, cause);
+        }
+    }
+}
+
+/// Returns why an open lane cannot serve all reads and writes, if that is so.
+fn outage<P: Platform>(lane: &Lane<P>) -> Option<String> {
+    match (lane.failure(), lane.lost_segments()) {
+        (Some(failure), _) => Some(format!("writes fail: {failure}")),
+        (None, 0) => None,
+        (None, lost) => Some(format!(
+            "{lost} of its segments have no replica left. Reads of their blocks fail until the blocks are \
+             overwritten or deleted; all other data is available"
+        )),
+    }
+}
+
+fn volume_space(volume: &VolumeReport, shared_bytes: Option<u64>, lane: &LaneReport) -> SpaceView {
+    let exclusive_bytes = volume.stored_bytes - shared_bytes.unwrap_or(0);
+    SpaceView {
+        logical_bytes: Some(volume.mapped_bytes),
+        deduplicated_bytes: Some(volume.deduplicated_bytes),
+        stored_bytes: Some(exclusive_bytes),
+        shared_bytes,
+        compression_saved_bytes: Some(
+            volume.mapped_bytes.saturating_sub(volume.deduplicated_bytes + volume.stored_bytes),
+        ),
+        physical_bytes: shared_bytes.map(|_| with_redundancy(exclusive_bytes, lane)),
+        reserved_bytes: Some(volume.reserved_bytes),
+        ..SpaceView::default()
+    }
+}
+
+/// Returns the device space of `bytes` of a lane's data. With stripes, that is the average over the lane.
+fn with_redundancy(bytes: u64, lane: &LaneReport) -> u64 {
+    if lane.shard_bytes == 0 {
+        return bytes * u64::from(lane.replicas);
+    }
+    let one_copy_bytes = (lane.physical_bytes - lane.redundancy_bytes).max(1);
+    (u128::from(bytes) * u128::from(lane.physical_bytes) / u128::from(one_copy_bytes)) as u64
+}
+
+/// Adds one lane's share to the space of `key`.
+fn add_space<K: Ord>(totals: &mut BTreeMap<K, SpaceView>, key: K, part: SpaceView) {
+    totals.entry(key).and_modify(|total| *total = total.plus(part)).or_insert(part);
+}
+
+/// Converts a lane's scrub progress. `now` is the time of the lane's reactor.
+pub(super) fn scrub_view(scrub: ScrubProgress, now: Instant) -> ScrubView {
+    ScrubView {
+        running: scrub.running,
+        done_bytes: scrub.done_bytes,
+        total_bytes: scrub.total_bytes,
+        last_pass_age_ms: scrub.ended.map(|ended| now.since(ended).as_millis() as u64),
+        corruptions: scrub.corruptions,
+    }
+}
+
+/// Adds one lane's scrub progress to that of its group.
+pub(super) fn add_scrub(groups: &mut BTreeMap<GroupId, ScrubView>, group: GroupId, lane: ScrubView) {
+    groups.entry(group).and_modify(|total| *total = total.with_lane(lane)).or_insert(lane);
+}

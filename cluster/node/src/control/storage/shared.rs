@@ -1,0 +1,409 @@
+//! The lanes of shared groups: opening and closing them on their owner.
+//!
+//! `crate::control::shared` decides when. It never opens and closes one group concurrently.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::service::{ControlHandle, LocalBoxFuture};
+use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane::LaneError;
+use ashlar_engine::lane_set::{ShardNode, SharedLane, SharedMember};
+use ashlar_engine::stripe::ShardRole;
+use ashlar_env::Clock;
+use ashlar_env::sync::WaitList;
+use ashlar_state::{
+    Action, ApiErrorKind, Group, GroupId, Intent, Member, MemberRole, Name, Reason, State, Volume, VolumeId,
+};
+use futures_lite::future::or;
+
+use super::dispatch::Dispatcher;
+use super::error::{first_error, reason};
+use super::groups::Groups;
+use crate::data::engine::{ControlCoordinator, Engine, Lane, SharedInventory};
+use crate::ownership;
+use crate::platform::Platform;
+
+/// How long a request for fewer replicas waits for the verification of the remaining ones.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a request waits for its group to open.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+
+const OPENING: &str = "its owner is opening it";
+
+/// The epoch under which a group is served, or why it could not be opened.
+type Status = Result<u64, String>;
+
+/// How the lanes of a group are closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CloseMode {
+    /// At once. The next owner replays the log.
+    Abandon,
+    /// With a checkpoint, if possible.
+    Checkpoint,
+    /// With a checkpoint, and with an error unless the first so many replicas then hold all data.
+    CompleteOn(u8),
+}
+
+/// Opens and closes the lanes of shared groups, and tracks which groups are served.
+pub(crate) struct SharedLanes<P: Platform> {
+    dispatcher: Rc<Dispatcher<P>>,
+    groups: Rc<Groups<P>>,
+    control: ControlHandle,
+    inventory: SharedInventory,
+    status: RefCell<BTreeMap<GroupId, Status>>,
+    /// The numbers of the recoveries in progress.
+    recoveries: RefCell<BTreeSet<u64>>,
+    recovery_count: Cell<u64>,
+    changed: WaitList,
+}
+
+impl<P: Platform> SharedLanes<P> {
+    pub(super) fn new(
+        dispatcher: Rc<Dispatcher<P>>,
+        groups: Rc<Groups<P>>,
+        control: ControlHandle,
+        inventory: SharedInventory,
+    ) -> Self {
+        let (status, recoveries, recovery_count, changed) = Default::default();
+        Self { dispatcher, groups, control, inventory, status, recoveries, recovery_count, changed }
+    }
+
+    /// Gives the closed lanes of a group their stores, and a coordinator that commits under `epoch`.
+    pub(super) async fn declare(&self, id: GroupId, epoch: u64) -> Result<Group, Reason> {
+        let state = self.control.state();
+        let Some((_, group)) = state.group_by_id(id).filter(|(_, group)| group.epoch == epoch) else {
+            return Err(Reason::new(ApiErrorKind::Unavailable, "the group was reassigned").hint("retry"));
+        };
+        self.dispatcher.set_lane_count(id, group.policy.lanes);
+        let nodes: Vec<_> = group.replica_nodes.iter().map(|node| node.0).collect();
+        let member = |it: &Member| SharedMember {
+            node: it.node.0,
+            replica_index: it.index,
+            is_draining: it.role == MemberRole::Draining,
+        };
+        let members: Vec<_> = group.members.iter().map(member).collect();
+        let homes = (0..).zip(&group.shard_nodes).map(|(index, node)| (node, ShardRole::Home(index)));
+        let draining = group.draining_shards.iter().map(|it| (&it.node, ShardRole::Draining(it.index)));
+        let shards: Vec<_> =
+            homes.chain(draining).map(|(node, role)| ShardNode { node: node.0, role }).collect();
+        let min_replicas = group.policy.usual_min_replicas().into();
+        let (control, inventory) = (self.control.clone(), self.inventory.clone());
+        let declared = self.dispatcher.on_group(id, async move |engine, lane| {
+            let coordinator = ControlCoordinator::shared(engine.env().clone(), control, inventory, epoch);
+            engine.lanes().share(
+                lane.key,
+                SharedLane { nodes, members, shards, min_replicas, coordinator: Rc::new(coordinator) },
+            );
+        });
+        declared.await?;
+        Ok(group.clone())
+    }
+
+    /// Fences the earlier owners of a group, and recovers its lanes under `epoch`.
+    ///
+    /// # Errors
+    /// The cause, for the operator. No lane is open then.
+    pub async fn open(&self, id: GroupId, epoch: u64) -> Result<(), String> {
+        let number = self.recovery_count.replace(self.recovery_count.get() + 1);
+        self.recoveries.borrow_mut().insert(number);
+        let opened = self.recover(id, epoch).await;
+        self.recoveries.borrow_mut().remove(&number);
+        self.changed.notify();
+        if opened.is_err() {
+            let _ = self.close(id, CloseMode::Abandon).await;
+        }
+        opened
+    }
+
+    async fn recover(&self, id: GroupId, epoch: u64) -> Result<(), String> {
+        let policy = self.declare(id, epoch).await.map_err(|reason| reason.cause)?.policy;
+        let opened = self.dispatcher.on_group(id, async move |engine, lane| {
+            engine.lanes().open_replicated(lane.key, policy.replicas.into()).await.map(|it| it.replayed)
+        });
+        let replayed: Result<Vec<_>, _> = opened.await?.into_iter().collect();
+        let replayed = replayed.map_err(|error| error.to_string())?;
+        tracing::debug!(group = ?LaneKey(id.0), epoch, ?replayed, "recovered group");
+        if policy.lanes > 1 {
+            self.groups.try_finish_restore(id).await?;
+        }
+        self.groups.audit(id).await;
+        Ok(())
+    }
+
+    /// Lets the lanes of a group answer the calls of other lanes under `lease`, or makes them stop that.
+    pub fn serve_calls(&self, id: GroupId, lease: Option<&ashlar_volume::Lease>) {
+        for lane in self.dispatcher.placement().lanes(id) {
+            self.dispatcher.directory().set_lease(lane.key, lease.cloned());
+        }
+    }
+
+    /// Waits for the recoveries that have begun. They assume that no device leaves the pool unannounced.
+    pub(super) async fn wait_for_recoveries(&self) {
+        let next = self.recovery_count.get();
+        self.changed.wait_until(|| self.recoveries.borrow().first().is_none_or(|first| *first >= next)).await;
+    }
+
+    /// Applies the committed policy to an open group, and deletes the volumes and snapshots that the control state
+    /// does not list. Returns false if some must be looked at again.
+    pub async fn clean_up(&self, id: GroupId) -> bool {
+        self.dispatcher.publish_lane_counts().await;
+        let state = self.control.state();
+        let Some((_, group)) = state.group_by_id(id) else { return true };
+        self.groups.set_policy(id, group.policy).await;
+        if self.groups.is_rolled_back() {
+            return true;
+        }
+        let control = self.control.clone();
+        let results = self.dispatcher.on_group(id, async move |engine, lane| {
+            let Some(lane) = engine.lanes().lane(lane.key) else { return false };
+            let deleted = delete_orphans::<P>(&lane, &control, id).await;
+            deleted.unwrap_or_else(|error| {
+                tracing::warn!(group = ?LaneKey(id.0), "cannot delete orphaned volumes and snapshots: {error}");
+                false
+            })
+        });
+        results.await.is_ok_and(|results| !results.contains(&false))
+    }
+
+    /// Returns true if `volume` of the shared `group` may have been restored to another size: the restore is
+    /// pending, or was committed after the caller read `volume`.
+    pub(super) fn is_size_outdated(&self, volume: &Volume, group: &Group) -> bool {
+        let state = self.control.state();
+        let Some((name, _)) = state.group_by_id(group.id).filter(|_| group.is_shared()) else { return false };
+        current_intent(&state, name).is_some_and(|it| matches!(it.action, Action::RestoreSnapshot { .. }))
+            || state.volumes().get(&volume.id).is_none_or(|it| it.size_bytes != volume.size_bytes)
+    }
+
+    /// Returns one future for each lane of an open group. It returns the cause once the lane must be reopened,
+    /// and `None` if reopening cannot help. It ends when the lane is closed, at the latest.
+    pub fn failures(&self, id: GroupId) -> Vec<LocalBoxFuture<'static, Option<String>>> {
+        let lanes = self.dispatcher.placement().lanes(id);
+        let watch = |key: LaneKey| -> LocalBoxFuture<'static, _> {
+            let stopped = self.dispatcher.on_lane(key, async move |engine| {
+                let Some(lane) = engine.lanes().lane(key) else { return LaneError::Closed };
+                lane.stopped().await;
+                lane.failure().unwrap_or(LaneError::Closed)
+            });
+            Box::pin(async move {
+                // A corrupt lane stays open, so that its intact data can be read.
+                let error = stopped.await.ok().filter(|error| !matches!(error, LaneError::Corrupt(_)))?;
+                Some(error.to_string())
+            })
+        };
+        lanes.iter().map(|lane| watch(lane.key)).collect()
+    }
+
+    /// Has the lanes of an open group list their stores again, after a device of a replica node has changed.
+    pub async fn refresh_replicas(&self, id: GroupId) {
+        let _ = self.on_lanes(id, async |lane| lane.refresh_replicas().await).await;
+    }
+
+    /// Does most of the work of [`Self::close`] while hosts still use the group.
+    ///
+    /// # Errors
+    /// If the close is bound to fail, or the replicas that `mode` retains are not known to be intact.
+    pub async fn prepare_close(&self, id: GroupId, mode: CloseMode) -> Result<(), Reason> {
+        let is_complete = self.on_lanes(id, async move |lane| {
+            let _ = lane.prepare_close().await;
+            !matches!(mode, CloseMode::CompleteOn(replicas) if !lane.is_complete_on(replicas.into()))
+        });
+        if is_complete.await?.contains(&Some(false)) {
+            return Err(incomplete());
+        }
+        let CloseMode::CompleteOn(replicas) = mode else { return Ok(()) };
+        let verified =
+            self.on_lanes(id, async move |lane| lane.verify_remaining(replicas.into(), VERIFY_TIMEOUT).await);
+        let verified = verified.await?;
+        if verified.contains(&Some(Some(false))) {
+            let cause = "a replica that would remain is unreadable or corrupt, so none was dropped";
+            return Err(Reason::new(ApiErrorKind::Conflict, cause)
+                .hint("see `ashlar status` and run `ashlar debug check`, then retry"));
+        }
+        if verified.contains(&Some(None)) {
+            let cause = "the replicas that would remain are still being verified, so none was dropped";
+            return Err(Reason::new(ApiErrorKind::Conflict, cause)
+                .hint("the verification continues in the background; repeat the command within a day"));
+        }
+        if verified.contains(&None) { Err(incomplete()) } else { Ok(()) }
+    }
+
+    /// Verifies that no lane of an open group needs the draining members of replica `index`. That holds until the
+    /// group is opened again.
+    pub async fn verify_release(&self, id: GroupId, index: u8) -> Result<(), Reason> {
+        all_verified(self.on_lanes(id, async move |lane| lane.verify_release(index).await).await?)
+    }
+
+    /// Like [`Self::verify_release`], for the draining nodes of the shards in the bit mask `indexes`.
+    pub async fn verify_shard_release(&self, id: GroupId, indexes: u32) -> Result<(), Reason> {
+        all_verified(self.on_lanes(id, async move |lane| lane.verify_shard_release(indexes).await).await?)
+    }
+
+    /// Returns false while the control state may be older than the data on this node's devices. No data is moved or
+    /// released then.
+    pub fn is_state_trusted(&self) -> bool {
+        !self.groups.is_rolled_back() && !self.control.state().is_pool_unconfirmed()
+    }
+
+    /// Writes the lanes of a group that were never written. Shared groups have no such lanes.
+    pub async fn materialize(&self, id: GroupId) -> Result<(), Reason> {
+        let results =
+            self.dispatcher.on_group(id, async |engine, lane| match engine.lanes().is_open(lane.key) {
+                true => engine.lanes().materialize(lane.key).await,
+                false => Err(LaneError::Closed),
+            });
+        first_error(results.await).map_or(Ok(()), |error| Err(reason(error)))
+    }
+
+    /// Closes the lanes of a group, even if it fails.
+    ///
+    /// # Errors
+    /// Only with [`CloseMode::CompleteOn`].
+    pub async fn close(&self, id: GroupId, mode: CloseMode) -> Result<(), Reason> {
+        let closed =
+            self.dispatcher.on_group(id, async move |engine, lane| close_lane(engine, lane.key, mode).await);
+        if closed.await?.contains(&false) { Err(incomplete()) } else { Ok(()) }
+    }
+
+    /// Drops all records of a closed group.
+    pub async fn forget(&self, id: GroupId) {
+        self.set_status(id, None);
+        let lanes = self.dispatcher.on_group(id, async |engine, lane| {
+            engine.lanes().unshare(lane.key);
+            lane.key
+        });
+        lanes.await.unwrap_or_default().into_iter().for_each(|key| self.dispatcher.remove_lane(key));
+        self.dispatcher.publish_lane_counts().await;
+    }
+
+    /// Records the epoch under which a group is served, or why it could not be opened. Returns the previous
+    /// record.
+    pub fn set_status(&self, id: GroupId, status: Option<Status>) -> Option<Status> {
+        let previous = match status {
+            Some(status) => self.status.borrow_mut().insert(id, status),
+            None => self.status.borrow_mut().remove(&id),
+        };
+        self.changed.notify();
+        previous
+    }
+
+    /// Returns the epoch under which a group is served.
+    pub(super) fn served_epoch(&self, id: GroupId) -> Option<u64> {
+        self.status.borrow().get(&id)?.as_ref().ok().copied()
+    }
+
+    /// Returns why a group is not served under `epoch` or a later one.
+    fn outage(&self, id: GroupId, epoch: u64) -> Option<String> {
+        match self.status.borrow().get(&id) {
+            Some(Ok(served)) if *served >= epoch => None,
+            Some(Err(cause)) => Some(cause.clone()),
+            Some(Ok(_)) | None => Some(OPENING.to_owned()),
+        }
+    }
+
+    /// Returns the cause for each shared group that this node owns but does not serve, among `only` or all.
+    pub(super) fn outages(&self, only: Option<&BTreeSet<GroupId>>) -> BTreeMap<GroupId, String> {
+        let state = self.control.state();
+        let outage = |(_, group): (&Name, &Group)| Some((group.id, self.outage(group.id, group.epoch)?));
+        let Some(only) = only else { return ownership::shared_groups(&state).filter_map(outage).collect() };
+        let groups = only.iter().filter_map(|id| state.group_by_id(*id));
+        groups.filter(|(_, it)| it.is_shared() && it.owner == state.local_node()).filter_map(outage).collect()
+    }
+
+    /// Waits up to 5 s until a group is served under `epoch` or a later one.
+    pub(super) async fn wait_until_served(
+        &self,
+        clock: &impl Clock,
+        id: GroupId,
+        epoch: u64,
+    ) -> Result<(), Reason> {
+        let served = self.changed.wait_until(|| self.outage(id, epoch).is_none());
+        or(served, clock.sleep_until(clock.now().plus(OPEN_TIMEOUT))).await;
+        self.outage(id, epoch).map_or(Ok(()), |cause| {
+            Err(Reason::new(ApiErrorKind::Unavailable, format!("the group is not open: {cause}"))
+                .hint("see `ashlar status`, then retry"))
+        })
+    }
+
+    /// Runs `task` on the lanes of a group. The result is `None` for a lane that is closed.
+    async fn on_lanes<T: Send + 'static>(
+        &self,
+        id: GroupId,
+        task: impl AsyncFnOnce(&Lane<P>) -> T + Clone + Send + 'static,
+    ) -> Result<Vec<Option<T>>, Reason> {
+        let results = self
+            .dispatcher
+            .on_group(id, async move |engine, lane| Some(task(&engine.lanes().lane(lane.key)?).await));
+        Ok(results.await?)
+    }
+}
+
+/// Returns the first error among the lanes' `results`. A closed lane is an error too.
+fn all_verified(results: Vec<Option<Result<(), LaneError>>>) -> Result<(), Reason> {
+    let verified = results.into_iter().try_for_each(|it| it.unwrap_or(Err(LaneError::Closed)));
+    verified.map_err(|error| Reason::new(ApiErrorKind::Unavailable, error.to_string()))
+}
+
+/// Closes a lane. Returns false if it is not complete as `mode` demands.
+async fn close_lane<P: Platform>(engine: &Engine<P>, key: LaneKey, mode: CloseMode) -> bool {
+    let lanes = engine.lanes();
+    let is_complete = match (mode, lanes.lane(key)) {
+        (CloseMode::Abandon, _) => true,
+        (CloseMode::Checkpoint, _) => {
+            // Acknowledged writes are in the log, so a failed checkpoint only lengthens the next recovery.
+            let _ = lanes.close_lane(key).await;
+            true
+        }
+        (CloseMode::CompleteOn(replicas), Some(lane)) => {
+            lane.close_complete_on(replicas.into()).await.is_ok()
+        }
+        (CloseMode::CompleteOn(_), None) => false,
+    };
+    lanes.take_offline(key).await;
+    is_complete
+}
+
+/// Deletes the volumes and snapshots of `lane` that the control state does not list. Returns false if it has left
+/// them, because an intent may still commit one.
+async fn delete_orphans<P: Platform>(
+    lane: &Lane<P>,
+    control: &ControlHandle,
+    id: GroupId,
+) -> Result<bool, LaneError> {
+    // In this order, every object in the report has a pending intent or a final outcome in the state.
+    let (report, state) = (lane.report(), control.state());
+    let Some((name, group)) = state.group_by_id(id) else { return Ok(true) };
+    let mut snapshots = report.snapshots;
+    snapshots
+        .retain(|snapshot| !snapshot.deleted && !group.snapshots.contains_key(&u64::from(snapshot.number)));
+    let mut volumes = report.volumes;
+    volumes.retain(|volume| !state.volumes().contains_key(&VolumeId(volume.id.0)));
+    if current_intent(&state, name).is_some() {
+        return Ok(snapshots.is_empty() && volumes.is_empty());
+    }
+    // A snapshot retains its volumes, and a clone its snapshot, so an orphan may have to wait for the next call.
+    let mut result = Ok(true);
+    for snapshot in snapshots {
+        result = lane.retire_snapshot(snapshot.number).await.and(result);
+    }
+    for volume in volumes {
+        result = lane.delete_volume(volume.number).await.and(result);
+    }
+    result
+}
+
+/// Returns the intent that this node may be performing, if it is about the group `name`.
+fn current_intent<'a>(state: &'a State, name: &Name) -> Option<&'a Intent> {
+    state.next_intent(state.local_node()).filter(|intent| intent.group.as_ref() == Some(name))
+}
+
+fn incomplete() -> Reason {
+    Reason::new(
+        ApiErrorKind::Conflict,
+        "the replicas that would remain are not known to hold all of its data",
+    )
+    .hint("retry when `ashlar group show` reports that the group is healthy")
+}

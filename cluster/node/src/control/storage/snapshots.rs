@@ -1,0 +1,214 @@
+//! Creating, deleting, restoring and measuring the snapshots of a group.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::service::{ControlHandle, SnapshotSpace};
+use ashlar_engine::ids::{LaneKey, SnapshotNumber};
+use ashlar_engine::lane::LaneError;
+use ashlar_engine::lane::multi_lane::RestoreError;
+use ashlar_env::timeout::within;
+use ashlar_env::units::VolumeId;
+use ashlar_state::{ApiErrorKind, GroupId, Reason};
+
+use super::dispatch::Dispatcher;
+use super::error::{first_error, reason};
+use super::groups::Groups;
+use super::multi_lane;
+use crate::data::Writer;
+use crate::data::engine::{Engine, Lane, snapshot_number};
+use crate::platform::Platform;
+
+/// How long a request waits for the writes of a group's former writers. The node's other requests wait meanwhile.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The snapshot operations of [`ashlar_control::service::Storage`].
+pub(super) struct Snapshots<P: Platform> {
+    env: P::Env,
+    dispatcher: Rc<Dispatcher<P>>,
+    groups: Rc<Groups<P>>,
+    control: ControlHandle,
+}
+
+impl<P: Platform> Snapshots<P> {
+    pub fn new(
+        env: P::Env,
+        dispatcher: Rc<Dispatcher<P>>,
+        groups: Rc<Groups<P>>,
+        control: ControlHandle,
+    ) -> Self {
+        Self { env, dispatcher, groups, control }
+    }
+
+    /// Takes a snapshot of all lanes, and returns its id. Lanes that were never written are materialized.
+    pub async fn create(&self, group: GroupId) -> Result<u64, Reason> {
+        if self.has_import(group) {
+            // No write of a host or of an earlier session may follow the snapshot.
+            self.drain_writers(group).await?;
+        }
+        let materialized =
+            self.dispatcher.on_group(group, async |engine, lane| engine.lanes().materialize(lane.key).await);
+        materialized.await?.into_iter().collect::<Result<(), _>>().map_err(reason)?;
+        let number = if self.is_striped(group) {
+            multi_lane::snapshot(&self.dispatcher, group)
+        } else {
+            let key = LaneKey(group.0);
+            self.dispatcher.on_lane(key, async move |engine| {
+                engine.lanes().lane(key).ok_or(LaneError::Closed)?.snapshot().await
+            })
+        };
+        number.await?.map(u64::from).map_err(reason)
+    }
+
+    /// Deletes a snapshot from the lanes that have it.
+    pub async fn delete(&self, group: GroupId, snapshot: u64) {
+        let deleted = self.dispatcher.on_group(group, async move |engine, lane| {
+            let Some(lane) = engine.lanes().lane(lane.key) else { return Ok(()) };
+            match lane.retire_snapshot(snapshot_number(snapshot)).await {
+                Err(LaneError::NoSnapshot) => Ok(()),
+                result => result,
+            }
+        });
+        if let Some(error) = first_error(deleted.await) {
+            tracing::error!(
+                group = ?LaneKey(group.0),
+                snapshot,
+                "cannot delete snapshot, will retry at the next startup: {error}"
+            );
+        }
+    }
+
+    /// Waits until the maps of a snapshot are checkpointed.
+    pub async fn persist(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
+        self.on_lanes(group, async move |lane| lane.persist_snapshot(snapshot_number(snapshot)).await).await
+    }
+
+    /// Waits until a restore to `snapshot` would complete quickly.
+    pub async fn prepare_restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
+        self.drain_writers(group).await?;
+        self.on_lanes(group, async move |lane| lane.prepare_restore(snapshot_number(snapshot)).await).await
+    }
+
+    /// Returns true if a group is importing, or a write of an import has outlived it.
+    fn has_import(&self, group: GroupId) -> bool {
+        let (state, claims) = (self.control.state(), self.dispatcher.reactors().claims());
+        state.group_by_id(group).is_some_and(|(name, _)| {
+            state.import(name).is_some()
+                || state.volumes_of(name).any(|it| claims.imports(VolumeId(it.id.0)) > 0)
+        })
+    }
+
+    /// Waits for the writes of detached hosts and of imports. One that waits for a lock, a parent or a block store
+    /// would otherwise change the restored volume.
+    async fn drain_writers(&self, group: GroupId) -> Result<(), Reason> {
+        let (state, reactors) = (self.control.state(), self.dispatcher.reactors());
+        let volumes =
+            state.group_by_id(group).into_iter().flat_map(|(name, _)| state.visible_volumes_of(name));
+        let drain = async {
+            for volume in volumes {
+                let id = VolumeId(volume.id.0);
+                if state.attachments(volume.id).is_empty() {
+                    reactors.drain_gates(&[id]).await;
+                }
+                reactors.claims().add(id, Writer::Hosts).turn().await;
+            }
+        };
+        within(&self.env, DRAIN_TIMEOUT, drain).await.ok_or_else(|| {
+            let cause =
+                format!("earlier writes to the group have not completed in {} s", DRAIN_TIMEOUT.as_secs());
+            Reason::new(ApiErrorKind::Unavailable, cause).hint("see `ashlar status`, then retry")
+        })
+    }
+
+    /// Restores all lanes of a group to `snapshot`, or none.
+    pub async fn restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
+        let number = snapshot_number(snapshot);
+        self.drain_writers(group).await?;
+        if self.is_striped(group) {
+            return self.restore_striped(group, number).await;
+        }
+        self.on_lanes(group, async move |lane| lane.restore(number).await).await
+    }
+
+    /// Restores a striped group. If that is interrupted, reopens the group and tries once more.
+    async fn restore_striped(&self, group: GroupId, number: SnapshotNumber) -> Result<(), Reason> {
+        let error = match multi_lane::restore(&self.dispatcher, group, number).await? {
+            Err(error @ RestoreError::Incomplete(_)) => error,
+            result => return result.map_err(restore_reason),
+        };
+        tracing::error!(group = ?LaneKey(group.0), "{error}");
+        self.groups.take_offline(group).await;
+        if self.groups.is_shared(group) {
+            return Err(restore_reason(error));
+        }
+        self.groups.reopen(&self.control.state()).await?;
+        if self.groups.is_offline(group) {
+            return Err(restore_reason(error));
+        }
+        // Recovery completes the restore only if its intent had been logged.
+        let result = multi_lane::restore(&self.dispatcher, group, number).await?;
+        if matches!(result, Err(RestoreError::Incomplete(_))) {
+            self.groups.take_offline(group).await;
+        }
+        result.map_err(restore_reason)
+    }
+
+    /// Returns the space of those `snapshots` that all lanes can measure within a few seconds.
+    pub async fn space(&self, group: GroupId, snapshots: BTreeSet<u64>) -> BTreeMap<u64, SnapshotSpace> {
+        let lanes = self
+            .dispatcher
+            .on_group(group, async move |engine, lane| lane_space(engine, lane.key, &snapshots).await);
+        let add = |mut sum: BTreeMap<u64, SnapshotSpace>, lane: BTreeMap<u64, SnapshotSpace>| {
+            sum.retain(|snapshot, sum| {
+                let Some(space) = lane.get(snapshot) else { return false };
+                sum.exclusive_bytes += space.exclusive_bytes;
+                sum.shared_bytes += space.shared_bytes;
+                true
+            });
+            sum
+        };
+        lanes.await.unwrap_or_default().into_iter().reduce(add).unwrap_or_default()
+    }
+
+    fn is_striped(&self, group: GroupId) -> bool {
+        self.dispatcher.placement().lanes(group).len() > 1
+    }
+
+    /// Runs `task` on all lanes of `group` concurrently, and returns the first error.
+    async fn on_lanes(
+        &self,
+        group: GroupId,
+        task: impl AsyncFnOnce(&Lane<P>) -> Result<(), LaneError> + Clone + Send + 'static,
+    ) -> Result<(), Reason> {
+        let results = self.dispatcher.on_group(group, async move |engine, lane| {
+            task(&engine.lanes().lane(lane.key).ok_or(LaneError::Closed)?).await
+        });
+        results.await?.into_iter().collect::<Result<(), _>>().map_err(reason)
+    }
+}
+
+async fn lane_space<P: Platform>(
+    engine: &Engine<P>,
+    key: LaneKey,
+    snapshots: &BTreeSet<u64>,
+) -> BTreeMap<u64, SnapshotSpace> {
+    let Some(lane) = engine.lanes().lane(key) else { return BTreeMap::new() };
+    let exclusive = engine.exclusive_space().query(engine.env(), key, lane.clone(), snapshots).await;
+    let existing = lane.report().snapshots.into_iter().filter(|snapshot| !snapshot.deleted);
+    let space = existing.filter_map(|snapshot| {
+        let id = u64::from(snapshot.number);
+        let exclusive_bytes = *exclusive.get(&id)?;
+        let shared_bytes = snapshot.stored_bytes.saturating_sub(exclusive_bytes);
+        Some((id, SnapshotSpace { exclusive_bytes, shared_bytes }))
+    });
+    space.collect()
+}
+
+fn restore_reason(error: RestoreError) -> Reason {
+    match error {
+        RestoreError::NotStarted(error) => reason(error),
+        RestoreError::Incomplete(_) => Reason::new(ApiErrorKind::Failed, error.to_string())
+            .hint("see `ashlar status` for the cause; host I/O waits until the restore completes"),
+    }
+}

@@ -1,0 +1,257 @@
+//! Creating, cloning, opening, growing and deleting log-structured volumes.
+//!
+//! Each lane of a group holds one part of every volume. An operation that fails in one lane is undone in the
+//! others.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use ashlar_control::service::{LogClone, LogVolume};
+use ashlar_engine::chunks::StoreError;
+use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane::LaneError;
+use ashlar_engine::lane_set::UnwrittenLane;
+use ashlar_env::units::VolumeId;
+use ashlar_state::{ApiErrorKind, GroupId, Reason};
+
+use super::devices::MissingDevices;
+use super::dispatch::Dispatcher;
+use super::error::{first_error, growth_reason, reason};
+use super::groups::Groups;
+use super::placement::GroupLane;
+use crate::data::engine::{DataKeys, Engine, code_of, compression_of, snapshot_number};
+use crate::data::{Part, VolumeSpec};
+use crate::platform::Platform;
+
+/// The operations on log-structured volumes.
+pub(super) struct LogVolumes<P: Platform> {
+    dispatcher: Rc<Dispatcher<P>>,
+    groups: Rc<Groups<P>>,
+    missing_devices: MissingDevices,
+    keys: DataKeys,
+}
+
+impl<P: Platform> LogVolumes<P> {
+    pub fn new(
+        dispatcher: Rc<Dispatcher<P>>,
+        groups: Rc<Groups<P>>,
+        missing_devices: MissingDevices,
+        keys: DataKeys,
+    ) -> Self {
+        Self { dispatcher, groups, missing_devices, keys }
+    }
+
+    /// Creates a volume, and the lanes of its group with the first one.
+    pub async fn create(&self, new: LogVolume) -> Result<(), Reason> {
+        if new.is_first && !new.is_new && !self.missing_devices.is_empty() {
+            let cause = "a missing device may hold older data of this group, which would be mistaken for \
+                 newer data when the device returns";
+            return Err(Reason::new(ApiErrorKind::Unavailable, cause)
+                .hint("reconnect the missing device (see `ashlar status`), or choose another group"));
+        }
+        let _creation = new.is_first.then(|| self.keys.begin_creation(&new)).transpose()?;
+        self.dispatcher.set_lane_count(new.group, new.policy.lanes);
+        let mut created = self.create_parts(new.clone()).await;
+        if new.thick && created.as_ref().is_err_and(|reason| reason.kind == ApiErrorKind::NoSpace) {
+            // The engine has reclaimed space only from the lanes on the same reactor.
+            self.dispatcher.reclaim_space().await?;
+            created = self.create_parts(new.clone()).await;
+        }
+        self.groups.update_placement(new.group).await;
+        created
+    }
+
+    async fn create_parts(&self, new: LogVolume) -> Result<(), Reason> {
+        if new.is_lazy {
+            let devices = self.dispatcher.on_pool(async |pool| pool.chunks().writable_devices()).await?;
+            if devices < new.policy.width().into() {
+                return Err(reason(StoreError::NoDevice.into()));
+            }
+        }
+        let (group, volume) = (new.group, VolumeId(new.volume.0));
+        let results =
+            self.dispatcher.on_group(group, async move |engine, lane| create_part(engine, lane, &new).await);
+        self.undo_if_partial(group, volume, results.await?).await
+    }
+
+    /// Creates a clone within the group of its snapshot.
+    pub async fn create_clone(&self, new: LogClone) -> Result<(), Reason> {
+        let (group, to) = (new.group, VolumeId(new.volume.0));
+        let (snapshot, from) = (snapshot_number(new.origin.snapshot), VolumeId(new.origin.volume.0));
+        let results = self.dispatcher.on_group(group, async move |engine, lane| {
+            let lanes = engine.lanes();
+            match new.is_base {
+                true => lanes.create_base(lane.key, snapshot, from, to).await.map_err(reason),
+                false => lanes.clone_volume(lane.key, snapshot, from, to).await.map_err(reason),
+            }
+        });
+        self.undo_if_partial(group, to, results.await?).await
+    }
+
+    /// Returns the first error in the lanes' `results`, after deleting the parts that other lanes created.
+    async fn undo_if_partial(
+        &self,
+        group: GroupId,
+        volume: VolumeId,
+        results: Vec<Result<(), Reason>>,
+    ) -> Result<(), Reason> {
+        let is_created: Vec<_> = results.iter().map(Result::is_ok).collect();
+        let result: Result<(), Reason> = results.into_iter().collect();
+        if result.is_err() && is_created.contains(&true) {
+            let deleted = self.dispatcher.on_group(group, async move |engine, lane| {
+                if is_created[lane.index] {
+                    engine.lanes().delete_volume(lane.key, volume).await
+                } else {
+                    Ok(())
+                }
+            });
+            if let Some(error) = first_error(deleted.await) {
+                tracing::error!(
+                    group = ?LaneKey(group.0),
+                    "cannot delete a partially created volume, will retry at the next startup: {error}"
+                );
+            }
+        }
+        result
+    }
+
+    /// Deletes a volume, and the lanes of its group with the last one.
+    pub async fn delete(&self, group: GroupId, volume: VolumeId) {
+        let deleted = self
+            .dispatcher
+            .on_group(group, async move |engine, lane| engine.lanes().delete_volume(lane.key, volume).await)
+            .await;
+        self.groups.update_placement(group).await;
+        if let Some(error) = first_error(deleted) {
+            tracing::error!(
+                group = ?LaneKey(group.0),
+                ?volume,
+                "cannot delete volume, will retry at the next startup: {error}"
+            );
+        }
+    }
+
+    /// Serves each part of a volume on the reactor of its lane. A volume whose stored size differs from
+    /// `spec` is resized if `may_resize`, and is not served otherwise.
+    pub async fn open(
+        &self,
+        group: GroupId,
+        spec: VolumeSpec,
+        may_resize: bool,
+    ) -> Result<Vec<Part>, String> {
+        let volume = spec.id;
+        let results = self.dispatcher.on_group_reactors(group, async move |reactor, lane| {
+            // All parts share the volume's reservations.
+            let part =
+                VolumeSpec { id: lane.part_id(volume), size_bytes: lane.part_bytes(spec.size_bytes), ..spec };
+            let parent = spec.parent.map(|base| reactor.parent(base, lane.stripes, lane.index));
+            let disk = reactor.engine().served().open(lane.key, volume, &part, parent, may_resize).await?;
+            reactor.open_log(&part, disk).map(|info| (lane.key, info))
+        });
+        let results = results.await?;
+        let is_open: Vec<_> = results.iter().map(Result::is_ok).collect();
+        let parts: Result<Vec<_>, String> = results.into_iter().collect();
+        if parts.is_err() && is_open.contains(&true) {
+            let closed = self.dispatcher.on_group_reactors(group, async move |reactor, lane| {
+                if is_open[lane.index] {
+                    reactor.close(lane.part_id(volume));
+                }
+            });
+            let _ = closed.await;
+        }
+        Ok(parts?.into_iter().map(|(key, info)| (self.dispatcher.place(key), info)).collect())
+    }
+
+    /// Grows a volume to `size_bytes`, if it is smaller.
+    pub async fn grow(&self, group: GroupId, volume: VolumeId, size_bytes: u64) -> Result<(), Reason> {
+        let results = self
+            .dispatcher
+            .on_group(group, async move |engine, lane| grow_part(engine, lane, volume, size_bytes).await)
+            .await?;
+        let old_sizes: Vec<_> = results.iter().map(|result| *result.as_ref().ok()?).collect();
+        let Some(reason) = results.into_iter().find_map(Result::err) else { return Ok(()) };
+        // Release the space that the other lanes have reserved.
+        let undone = self.dispatcher.on_group(group, async move |engine, lane| match old_sizes[lane.index] {
+            Some(size_bytes) => resize_part(engine, lane.key, volume, size_bytes).await,
+            None => Ok(()),
+        });
+        if let Some(error) = first_error(undone.await) {
+            tracing::error!(
+                group = ?LaneKey(group.0),
+                "cannot roll back the resize of a lane, will retry at the next startup: {error}"
+            );
+        }
+        Err(reason)
+    }
+}
+
+async fn create_part<P: Platform>(
+    engine: &Engine<P>,
+    lane: GroupLane,
+    new: &LogVolume,
+) -> Result<(), Reason> {
+    let (lanes, id, size_bytes) = (engine.lanes(), VolumeId(new.volume.0), lane.part_bytes(new.size_bytes));
+    let (replicas, compression) = (new.policy.replicas.into(), compression_of(new.policy.compression));
+    if new.is_lazy {
+        let volumes = BTreeMap::from([(id, size_bytes)]);
+        lanes.declare_unwritten(lane.key, UnwrittenLane { replicas, compression, volumes });
+        lanes.set_erasure_code(lane.key, code_of(new.policy));
+        return Ok(());
+    }
+    if !new.is_first && !lanes.is_open(lane.key) {
+        let hint = match new.data_key {
+            Some(_) => "`ashlar status` shows whether a device or the master key is missing",
+            None => "reconnect the missing device; see `ashlar status` for details",
+        };
+        return Err(
+            Reason::new(ApiErrorKind::Unavailable, "its group is offline; no data was changed").hint(hint)
+        );
+    }
+    let created = if new.thick {
+        lanes.create_thick_volume(lane.key, replicas, id, size_bytes, compression).await
+    } else if new.is_inherited {
+        lanes.create_inherited_volume(lane.key, replicas, id, size_bytes, compression).await
+    } else {
+        lanes.create_replicated_volume(lane.key, replicas, id, size_bytes, compression).await
+    };
+    lanes.set_erasure_code(lane.key, code_of(new.policy));
+    created.map_err(|error| growth_reason(error, lane.stripes.parts(), 0))
+}
+
+/// Grows a lane's part of a volume to its share of `volume_bytes`. Returns the part's previous size in bytes,
+/// if it was smaller.
+async fn grow_part<P: Platform>(
+    engine: &Engine<P>,
+    part: GroupLane,
+    volume: VolumeId,
+    volume_bytes: u64,
+) -> Result<Option<u64>, Reason> {
+    let size_bytes = part.part_bytes(volume_bytes);
+    if let Some(old_bytes) =
+        engine.lanes().resize_unwritten(part.key, volume, |old| old.max(size_bytes)).await
+    {
+        return Ok((old_bytes < size_bytes).then_some(old_bytes));
+    }
+    let lane = engine.lanes().lane(part.key).ok_or_else(|| reason(LaneError::Closed))?;
+    let number = lane.number_of(volume).ok_or_else(|| reason(LaneError::NoVolume))?;
+    let found = lane.report().volumes.into_iter().find(|volume| volume.number == number);
+    let old_bytes = found.map(|volume| volume.size_bytes).filter(|old| *old < size_bytes);
+    if let Some(old_bytes) = old_bytes {
+        let resized = lane.resize_volume(number, size_bytes).await;
+        resized.map_err(|error| growth_reason(error, part.stripes.parts(), old_bytes))?;
+    }
+    Ok(old_bytes)
+}
+
+async fn resize_part<P: Platform>(
+    engine: &Engine<P>,
+    key: LaneKey,
+    volume: VolumeId,
+    size_bytes: u64,
+) -> Result<(), LaneError> {
+    if engine.lanes().resize_unwritten(key, volume, |_| size_bytes).await.is_some() {
+        return Ok(());
+    }
+    let lane = engine.lanes().lane(key).ok_or(LaneError::Closed)?;
+    lane.resize_volume(lane.number_of(volume).ok_or(LaneError::NoVolume)?, size_bytes).await
+}

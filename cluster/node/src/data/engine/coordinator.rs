@@ -1,0 +1,302 @@
+//! The coordinator of the engine's logs. It persists their decisions in the control state, where recovery
+//! finds them regardless of which devices are missing.
+
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ashlar_api::Phase;
+use ashlar_control::service::{ControlHandle, LocalBoxFuture};
+use ashlar_engine::encryption::XtsKey;
+use ashlar_engine::ids::ReplicaSet;
+use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
+use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory, Remedy};
+use ashlar_engine::segment::Sites;
+use ashlar_env::Env;
+use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, LaneRecord, LaneSeal, LaneUpdate, State};
+use futures_lite::future::or;
+
+use super::DataKeys;
+
+/// Interval between attempts to write the control state, whose disk may be full for a while.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Interval between attempts for a shared lane. An attempt already waits for a leader.
+const SHARED_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Time after which a commit fails. Host writes to the lane wait until then.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a lane waits for a store whose node is up, before it does without. A connection is restored sooner.
+const RECONNECT_TIME: Duration = Duration::from_millis(500);
+
+/// How long a lane waits for a stand-in to delete its former replica, before it continues on one replica.
+const DELETION_TIME: Duration = Duration::from_secs(8);
+
+/// Whether the pool lists every chunk. The control reactor sets it before it opens lanes, and the
+/// coordinators on all reactors read it.
+#[derive(Clone, Default)]
+pub(crate) struct SharedInventory(Arc<Mutex<Option<Inventory>>>);
+
+impl SharedInventory {
+    pub fn set(&self, inventory: Inventory) {
+        *self.0.lock().expect("no panic while held") = Some(inventory);
+    }
+
+    fn get(&self) -> Inventory {
+        self.known().unwrap_or(Inventory::Partial)
+    }
+
+    /// Returns `None` until the node has opened its devices.
+    pub(super) fn known(&self) -> Option<Inventory> {
+        *self.0.lock().expect("no panic while held")
+    }
+}
+
+type Commit<T = ()> = LocalBoxFuture<'static, Result<T, CommitError>>;
+
+/// A coordinator whose decisions take effect once they are durable in the control state.
+pub(crate) struct ControlCoordinator<E> {
+    env: E,
+    control: ControlHandle,
+    inventory: SharedInventory,
+    keys: DataKeys,
+    /// The epoch under which a shared group was opened. The control state refuses commits under any other.
+    group_epoch: Option<u64>,
+}
+
+impl<E: Env> ControlCoordinator<E> {
+    /// Creates the coordinator of the lanes that never leave this node. It issues no epochs.
+    pub fn new(env: E, control: ControlHandle, inventory: SharedInventory, keys: DataKeys) -> Self {
+        Self { env, control, inventory, keys, group_epoch: None }
+    }
+
+    /// Creates the coordinator for one opening of a shared group under `group_epoch`.
+    pub fn shared(env: E, control: ControlHandle, inventory: SharedInventory, group_epoch: u64) -> Self {
+        // A shared group is committed, with its key, before its lanes are created.
+        let keys = DataKeys::new(control.clone());
+        Self { env, control, inventory, keys, group_epoch: Some(group_epoch) }
+    }
+
+    fn read_record<T>(&self, lane: LaneId, read: impl FnOnce(&LaneRecord) -> T) -> Option<T> {
+        self.control.state().lanes().get(&GroupId(lane.key.0))?.get(&lane.index).map(read)
+    }
+
+    /// Repeats `attempt` for a shared lane while it fails for a transient reason, such as an election, and the
+    /// group still has `group_epoch`.
+    fn retry<T: 'static>(
+        &self,
+        lane: LaneId,
+        group_epoch: u64,
+        attempt: impl AsyncFn(&ControlHandle) -> Result<T, ApiError> + 'static,
+    ) -> Commit<T> {
+        let (env, control) = (self.env.clone(), self.control.clone());
+        let deadline = env.now().plus(COMMIT_TIMEOUT);
+        let is_superseded = move |state: &State| {
+            state.group_of_lane(GroupId(lane.key.0)).is_none_or(|(_, group)| group.epoch != group_epoch)
+        };
+        Box::pin(async move {
+            // The lane must close promptly, so that the group can be opened under its next epoch.
+            let superseded = async {
+                control.wait_for_state(|state| is_superseded(state).then_some(())).await;
+                Err(CommitError("the group was reassigned or deleted".to_owned()))
+            };
+            let attempts = async {
+                loop {
+                    let error = match attempt(&control).await {
+                        Ok(output) => return Ok(output),
+                        Err(error) => error,
+                    };
+                    if !is_transient(&error) || control.phase() == Phase::Draining || env.now() >= deadline {
+                        return Err(CommitError(error.cause));
+                    }
+                    env.sleep_until(env.now().plus(SHARED_RETRY_INTERVAL)).await;
+                }
+            };
+            or(superseded, attempts).await
+        })
+    }
+
+    fn commit(&self, lane: LaneId, update: LaneUpdate) -> Commit {
+        if let Some(epoch) = self.group_epoch {
+            return self.retry(lane, epoch, async move |control| {
+                let action = Action::UpdateLane { group: GroupId(lane.key.0), lane: lane.index, update };
+                control.submit_in_epoch(action, epoch).await.map(drop)
+            });
+        }
+        let (env, control) = (self.env.clone(), self.control.clone());
+        let deadline = env.now().plus(COMMIT_TIMEOUT);
+        let action = Action::UpdateLane { group: GroupId(lane.key.0), lane: lane.index, update };
+        Box::pin(async move {
+            loop {
+                let Err(error) = control.submit(action.clone()).await else { return Ok(()) };
+                let should_retry = match control.phase() {
+                    Phase::Ready => true,
+                    // Waiting for a full disk would delay all volumes; the device monitor opens the lane after
+                    // startup. A quorum usually returns sooner, and hosts then find their volumes.
+                    Phase::Starting => {
+                        error.kind == ApiErrorKind::Unavailable && control.state().nodes().len() > 1
+                    }
+                    // The final checkpoint only shortens the next recovery.
+                    Phase::Draining => !matches!(update, LaneUpdate::Checkpoint { .. }),
+                };
+                if !is_transient(&error) || !should_retry || env.now() >= deadline {
+                    return Err(CommitError(error.cause));
+                }
+                tracing::warn!("cannot write the control state; host writes are paused: {}", error.cause);
+                env.sleep_until(env.now().plus(RETRY_INTERVAL)).await;
+            }
+        })
+    }
+}
+
+impl<E: Env> Coordinator for ControlCoordinator<E> {
+    // A proposal completes once this node has applied it, so the reads below then see all earlier commits.
+    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Option<Epoch>> {
+        let Some(group_epoch) = self.group_epoch else { return Box::pin(async { Ok(None) }) };
+        self.retry(lane, group_epoch, async move |control| {
+            let issued =
+                control.issue_lane_epoch(GroupId(lane.key.0), lane.index, above.0, group_epoch).await?;
+            Ok(Some(Epoch(issued)))
+        })
+    }
+
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
+        let Some(group_epoch) = self.group_epoch else {
+            return Box::pin(async { Err(CommitError("the lane is not shared".to_owned())) });
+        };
+        self.retry(lane, group_epoch, async move |control| {
+            control.reserve_segments(GroupId(lane.key.0), lane.index, epoch.0, first.0, group_epoch).await
+        })
+    }
+
+    fn newest_epoch(&self, lane: LaneId) -> Option<Epoch> {
+        let issued = self.control.state().lane_writer(GroupId(lane.key.0), lane.index).epoch;
+        self.read_record(lane, |record| record.epoch).max((issued > 0).then_some(issued)).map(Epoch)
+    }
+
+    fn commit_seal(&self, decision: Decision) -> Commit {
+        let seal = LaneSeal {
+            epoch: decision.epoch.0,
+            length: decision.length,
+            stale_replicas: decision.without.0,
+            next: decision.next.0,
+            next_replicas: decision.next_replica_set.0,
+        };
+        self.commit(decision.lane, LaneUpdate::Seal { segment: decision.segment.0, seal })
+    }
+
+    fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision> {
+        let seal = self.read_record(lane, |record| record.seals.get(&segment.0).copied())??;
+        Some(Decision {
+            lane,
+            epoch: Epoch(seal.epoch),
+            segment,
+            length: seal.length,
+            without: ReplicaSet(seal.stale_replicas),
+            next: SegmentId(seal.next),
+            next_replica_set: ReplicaSet(seal.next_replicas),
+        })
+    }
+
+    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit {
+        let CheckpointMin { lane, epoch, sequence, segment } = checkpoint;
+        let update =
+            LaneUpdate::Checkpoint { epoch: epoch.0, checkpoint: sequence, start_segment: segment.0 };
+        self.commit(lane, update)
+    }
+
+    fn commit_written(&self, lane: LaneId) -> Commit {
+        self.commit(lane, LaneUpdate::Written)
+    }
+
+    fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
+        self.read_record(lane, |record| CheckpointMin {
+            lane,
+            epoch: Epoch(record.epoch),
+            sequence: record.checkpoint,
+            segment: SegmentId(record.start_segment),
+        })
+    }
+
+    fn sites(&self, lane: LaneId) -> Option<Sites> {
+        let state = self.control.state();
+        let (_, group) = state.group_of_lane(GroupId(lane.key.0))?;
+        let sites: Vec<_> = state.site_masks(group).into_iter().map(ReplicaSet).collect();
+        let site_of = |index: usize| sites.iter().copied().find(|site| site.contains(index as u8));
+        let members = std::array::from_fn(|index| site_of(index).unwrap_or(ReplicaSet::EMPTY));
+        (!sites.is_empty()).then(|| Sites { members, live: ReplicaSet(state.live_replicas(group)) })
+    }
+
+    fn find_remedy(
+        &self,
+        lane: LaneId,
+        lacking: ReplicaSet,
+        waited: Duration,
+    ) -> LocalBoxFuture<'static, Remedy> {
+        let answer = |remedy| -> LocalBoxFuture<'static, Remedy> { Box::pin(std::future::ready(remedy)) };
+        let (state, control, epoch) = (self.control.state(), self.control.clone(), self.group_epoch);
+        let Some((name, group)) =
+            state.group_of_lane(GroupId(lane.key.0)).filter(|(_, it)| Some(it.epoch) == epoch)
+        else {
+            return answer(Remedy::Replaced);
+        };
+        if lacking.0 & state.working_replicas(group) != 0 && waited < RECONNECT_TIME {
+            return answer(Remedy::Wait);
+        }
+        let Some(step) = state.stand_in(name, lacking.0) else {
+            return answer(match group.policy.min_replicas {
+                2.. => Remedy::Nothing,
+                _ if waited < DELETION_TIME && state.is_deleting_replica_of(group) => Remedy::Wait,
+                _ => Remedy::OneReplica,
+            });
+        };
+        if control.phase() != Phase::Ready {
+            return answer(Remedy::Nothing);
+        }
+        let (id, to) = (group.id, step.to.map(|node| state.node_name(node)));
+        tracing::warn!(group = %name, to, "continuing on a stand-in: {}", step.reason);
+        Box::pin(async move {
+            let has_ended =
+                |state: &State| state.group_by_id(id).is_none_or(|(_, it)| Some(it.epoch) != epoch);
+            // The submission also waits for all nodes to act on the change. The control plane logs a failure.
+            let ended = control.wait_for_state(|state| has_ended(state).then_some(()));
+            or(ended, async { drop(control.submit(step.action).await) }).await;
+            if has_ended(&control.state()) { Remedy::Replaced } else { Remedy::Wait }
+        })
+    }
+
+    fn permits_one_replica(&self, lane: LaneId) -> bool {
+        self.control
+            .state()
+            .group_of_lane(GroupId(lane.key.0))
+            .is_some_and(|(_, it)| it.policy.min_replicas == 1)
+    }
+
+    fn data_key(&self, lane: LaneId) -> Result<Option<XtsKey>, String> {
+        self.keys.of_lane(lane.key)
+    }
+
+    fn inventory(&self) -> Inventory {
+        self.inventory.get()
+    }
+
+    fn forget(&self, lane: LaneId) {
+        // The records of a shared lane are deleted with its group.
+        if self.group_epoch.is_some() || self.read_record(lane, |_| ()).is_none() {
+            return;
+        }
+        let commit = self.commit(lane, LaneUpdate::Deleted);
+        self.env.spawn(async move {
+            if let Err(error) = commit.await {
+                tracing::warn!(group = ?lane.key, "cannot delete a lane's recovery metadata: {error}");
+            }
+        });
+    }
+}
+
+/// Returns true if an action failed because the control state could not be written or had no quorum, so a
+/// retry may succeed.
+pub(crate) fn is_transient(error: &ApiError) -> bool {
+    matches!(error.kind, ApiErrorKind::NoSpace | ApiErrorKind::Failed | ApiErrorKind::Unavailable)
+}

@@ -1,0 +1,302 @@
+//! Calls between the lanes of a dedup domain, on whichever nodes and reactors they are open.
+//!
+//! The control state names the lane's node, and that node's [`LaneDirectory`] its reactor. A reply of a shared
+//! lane is released only under the lease of its owner, like the result of a host's read.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, RwLock};
+use std::time::Duration;
+
+use ashlar_control::service::ControlHandle;
+use ashlar_engine::dedup::{Call, CallError, Domains, Membership, message};
+use ashlar_engine::ids::LaneKey;
+use ashlar_env::units::VolumeId;
+use ashlar_env::{Buf, Clock, Instant, ReactorId, Spawn};
+use ashlar_peer::{
+    Client, Destination, Encryption, Outgoing, Payload, ReplySpace, Request, Service, ServiceId,
+};
+use ashlar_state::{DedupRole, GroupId, NodeId, State};
+use ashlar_volume::Lease;
+use futures_lite::future::or;
+
+use super::Engine;
+use crate::data::{Peers, Reactors};
+use crate::ownership::lane_keys;
+use crate::platform::Platform;
+
+/// The services of the requests of rounds, and of the accesses to block stores that those wait for.
+const SERVICES: [ServiceId; 2] = [ServiceId::new(15).unwrap(), ServiceId::new(10).unwrap()];
+
+/// A request has the lane's key as its arguments. A reply has one of the following codes.
+const DONE: u8 = 0;
+const UNAVAILABLE: u8 = 1;
+/// The payload is the cause.
+const FAILED: u8 = 2;
+
+/// Maximum length of the cause of a failure, in bytes.
+const CAUSE_BYTES_MAX: usize = 512;
+
+/// The transport's deadline. Callers have their own, and a call also ends when its lane changes owner.
+const CALL_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Maximum number of requests of each service that a reactor executes at a time.
+const REQUESTS_MAX: usize = 4096;
+
+/// How long writes use one copy of the control state. Taking a new one contends with the other reactors.
+const STATE_AGE_MAX: Duration = Duration::from_millis(100);
+
+/// Returns the services that every data reactor offers. `window_bytes` limits the accesses to block stores.
+pub(crate) const fn lane_call_services(encryption: Encryption, window_bytes: u32) -> [Service; 2] {
+    // The requests of rounds also wait for each other, so their window must never be the limit.
+    [
+        Service { id: SERVICES[0], window_bytes: u32::MAX, encryption },
+        Service { id: SERVICES[1], window_bytes, encryption },
+    ]
+}
+
+/// Returns the index of the service of `request` in [`SERVICES`].
+fn service_index(request: &[u8]) -> usize {
+    message::Request::is_block_access(request).into()
+}
+
+/// The control reactor's view of the node's lanes, for the data reactors. Clones share state.
+#[derive(Clone, Default)]
+pub(crate) struct LaneDirectory(Arc<Directory>);
+
+#[derive(Default)]
+struct Directory {
+    reactors: RwLock<BTreeMap<LaneKey, ReactorId>>,
+    /// The lease under which each lane of a shared group is open.
+    leases: RwLock<BTreeMap<LaneKey, Lease>>,
+    is_rolled_back: AtomicBool,
+}
+
+fn set<V>(map: &RwLock<BTreeMap<LaneKey, V>>, key: LaneKey, value: Option<V>) {
+    let mut map = map.write().expect("no panic while held");
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
+}
+
+fn get<V: Clone>(map: &RwLock<BTreeMap<LaneKey, V>>, key: LaneKey) -> Option<V> {
+    map.read().expect("no panic while held").get(&key).cloned()
+}
+
+impl LaneDirectory {
+    pub fn set_reactor(&self, key: LaneKey, reactor: Option<ReactorId>) {
+        set(&self.0.reactors, key, reactor);
+    }
+
+    /// Sets the lease of a shared lane after it has been opened, or removes it before the lane is closed.
+    pub fn set_lease(&self, key: LaneKey, lease: Option<Lease>) {
+        set(&self.0.leases, key, lease);
+    }
+
+    /// Records whether the control state is older than the data on the devices.
+    pub fn set_rolled_back(&self, is_rolled_back: bool) {
+        self.0.is_rolled_back.store(is_rolled_back, Ordering::Release);
+    }
+}
+
+/// One reactor's calls to lanes, and its service for those of other nodes. Clones share state.
+pub(crate) struct LaneCalls<P: Platform>(Rc<Inner<P>>);
+
+impl<P: Platform> Clone for LaneCalls<P> {
+    fn clone(&self) -> Self {
+        Self(Rc::clone(&self.0))
+    }
+}
+
+struct Inner<P: Platform> {
+    env: P::Env,
+    reactor: ReactorId,
+    reactors: Reactors<P>,
+    control: ControlHandle,
+    directory: LaneDirectory,
+    peers: Rc<Peers<P::Env>>,
+    clients: RefCell<BTreeMap<NodeId, Rc<Client<P::Env>>>>,
+    /// A recent control state, and when it expires.
+    recent: RefCell<(Arc<State>, Instant)>,
+    /// Indexed like [`SERVICES`].
+    requests: [Cell<usize>; 2],
+}
+
+impl<P: Platform> LaneCalls<P> {
+    /// Creates the calls of `reactor`, and starts to answer those of other nodes.
+    pub fn start(
+        env: &P::Env,
+        reactor: ReactorId,
+        reactors: Reactors<P>,
+        control: ControlHandle,
+        directory: LaneDirectory,
+        peers: &Rc<Peers<P::Env>>,
+    ) -> Self {
+        let calls = Self(Rc::new(Inner {
+            env: env.clone(),
+            reactor,
+            reactors,
+            recent: RefCell::new((control.state(), Instant(0))),
+            control,
+            directory,
+            peers: Rc::clone(peers),
+            clients: RefCell::default(),
+            requests: Default::default(),
+        }));
+        for service in SERVICES {
+            let Some(endpoint) = peers.endpoint().cloned() else { break };
+            let calls = calls.clone();
+            env.spawn(async move {
+                loop {
+                    let request = endpoint.receive(service).await;
+                    calls.0.env.spawn(calls.clone().answer(request));
+                }
+            });
+        }
+        calls
+    }
+
+    /// Makes the next write see the latest control state.
+    pub fn refresh_state(&self) {
+        self.0.recent.borrow_mut().1 = Instant(0);
+    }
+
+    fn with_recent_state<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        let (mut recent, now) = (self.0.recent.borrow_mut(), self.0.env.now());
+        if now >= recent.1 {
+            *recent = (self.0.control.state(), now.plus(STATE_AGE_MAX));
+        }
+        read(&recent.0)
+    }
+
+    async fn answer(self, mut request: Request) {
+        let key = <[u8; 8]>::try_from(&request.message.args[..]).map(|key| LaneKey(u64::from_le_bytes(key)));
+        let Ok(key) = key else { return };
+        let message = single_buffer(std::mem::take(&mut request.message.payload));
+        let cancelled = async {
+            request.cancelled().await;
+            Err(CallError::Unavailable)
+        };
+        match or(self.call_local(key, message), cancelled).await {
+            Ok(reply) => request.reply(&[DONE], &[reply]),
+            Err(CallError::Unavailable) => request.reply(&[UNAVAILABLE], &[]),
+            Err(CallError::Failed(cause)) => {
+                let cause = &cause.as_bytes()[..cause.len().min(CAUSE_BYTES_MAX)];
+                request.reply(&[FAILED], &[Buf::from_heap(cause.into())]);
+            }
+        }
+    }
+
+    /// Calls a lane of this node.
+    async fn call_local(&self, key: LaneKey, request: Buf) -> Result<Buf, CallError> {
+        let reactor = get(&self.0.directory.0.reactors, key).ok_or(CallError::Unavailable)?;
+        let served =
+            self.0.reactors.call(reactor, move |it| async move { serve(it.engine(), key, request).await });
+        served.await.unwrap_or(Err(CallError::Unavailable))
+    }
+
+    async fn call_remote(
+        &self,
+        node: NodeId,
+        key: LaneKey,
+        request: Buf,
+        reply_bytes_max: usize,
+    ) -> Result<Buf, CallError> {
+        let client = self.client(node).ok_or(CallError::Unavailable)?;
+        let (args, deadline) = (key.0.to_le_bytes(), self.0.env.now().plus(CALL_TIMEOUT));
+        let service = SERVICES[service_index(&request)];
+        let request = Outgoing { service, args: &args, payload: &[request], deadline };
+        let reply = client.call(request, ReplySpace::UpTo(reply_bytes_max.max(CAUSE_BYTES_MAX))).await;
+        let reply = reply.map_err(|_| CallError::Unavailable)?;
+        match (&reply.args[..], single_buffer(reply.payload)) {
+            ([DONE], payload) => Ok(payload),
+            ([FAILED], cause) => Err(CallError::Failed(String::from_utf8_lossy(&cause).into_owned())),
+            _ => Err(CallError::Unavailable),
+        }
+    }
+
+    fn client(&self, node: NodeId) -> Option<Rc<Client<P::Env>>> {
+        let mut clients = self.0.clients.borrow_mut();
+        if !clients.contains_key(&node) {
+            let state = self.0.control.state();
+            clients.retain(|node, _| state.nodes().get(node).is_some_and(|it| !it.removed));
+            clients.insert(node, self.0.peers.connect(node, Destination::Reactor(self.0.reactor.0))?);
+        }
+        clients.get(&node).cloned()
+    }
+
+    async fn route(self, key: LaneKey, request: Buf, reply_bytes_max: usize) -> Result<Buf, CallError> {
+        let route_of = |state: &State| {
+            let (_, group) = state.group_of_lane(GroupId(key.0))?;
+            Some((group.owner, group.epoch, state.incarnation_of(group.owner)))
+        };
+        let (route, local) = {
+            let state = self.0.control.state();
+            (route_of(&state), state.local_node())
+        };
+        let (owner, ..) = route.ok_or(CallError::Unavailable)?;
+        if owner == local {
+            return self.call_local(key, request).await;
+        }
+        let rerouted = async {
+            self.0.control.wait_for_state(|state| (route_of(state) != route).then_some(())).await;
+            Err(CallError::Unavailable)
+        };
+        or(self.call_remote(owner, key, request, reply_bytes_max), rerouted).await
+    }
+}
+
+/// Executes a request for a lane of the calling reactor.
+async fn serve<P: Platform>(engine: &Engine<P>, key: LaneKey, request: Buf) -> Result<Buf, CallError> {
+    let calls = &*engine.lane_calls().0;
+    let lease = match engine.lanes().is_shared(key) {
+        true => get(&calls.directory.0.leases, key),
+        false => Some(Lease::unlimited()),
+    };
+    let requests = &calls.requests[service_index(&request)];
+    let lease = lease.filter(|_| requests.get() < REQUESTS_MAX).ok_or(CallError::Unavailable)?;
+    requests.update(|count| count + 1);
+    let reply = engine.lanes().serve(key, &request).await;
+    requests.update(|count| count - 1);
+    if lease.is_valid(&calls.env) { reply } else { Err(CallError::Unavailable) }
+}
+
+/// Returns the payload of a message, none of which exceeds one buffer.
+fn single_buffer(payload: Payload) -> Buf {
+    payload.into_iter().next().map_or_else(|| Buf::zeroes(0), |buf| buf.freeze())
+}
+
+impl<P: Platform> Domains for LaneCalls<P> {
+    fn membership(&self, lane: LaneKey) -> Option<Membership> {
+        self.with_recent_state(|state| {
+            let (name, group) = state.has_dedup_domains().then(|| state.group_of_lane(GroupId(lane.0)))??;
+            let (_, store) = state.block_store_of(name)?;
+            Some(Membership { store: LaneKey(store.id.0), may_share: store.is_as_redundant_as(group) })
+        })
+    }
+
+    fn store_volume(&self, lane: LaneKey) -> Option<VolumeId> {
+        self.with_recent_state(|state| {
+            let (name, _) = state.has_dedup_domains().then(|| state.group_by_id(GroupId(lane.0)))??;
+            Some(VolumeId(state.block_store_volume(name)?.id.0))
+        })
+    }
+
+    fn members(&self, store: LaneKey) -> Option<Vec<LaneKey>> {
+        // This state has the epoch of the store's opening, and thus every member that earlier owners knew.
+        let state = self.0.control.state();
+        let Some(DedupRole::Store(domain)) = &state.group_by_id(GroupId(store.0))?.1.dedup else {
+            return None;
+        };
+        let is_complete =
+            state.lists_all_groups() && !self.0.directory.0.is_rolled_back.load(Ordering::Acquire);
+        is_complete.then(|| state.dedup_members(domain).flat_map(|(_, group)| lane_keys(group)).collect())
+    }
+
+    fn call(&self, lane: LaneKey, request: Buf, reply_bytes_max: usize) -> Call {
+        Box::pin(self.clone().route(lane, request, reply_bytes_max))
+    }
+}

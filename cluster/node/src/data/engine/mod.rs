@@ -1,0 +1,354 @@
+//! The storage engine on one data reactor. The control reactor calls it through the `dispatch` module.
+
+mod backing;
+pub(crate) mod coordinator;
+mod drivers;
+mod exclusive_space;
+pub(crate) mod generation;
+mod keys;
+mod lane_calls;
+mod peers;
+pub(crate) mod pool;
+mod served;
+mod shared_space;
+mod verifier;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_chunk_service::{Clients, RelayMessage};
+use ashlar_control::service::{ControlHandle, Progress};
+use ashlar_engine::format::store::SLOT_HEADERS_BYTES;
+use ashlar_engine::ids::SnapshotNumber;
+use ashlar_engine::lane::{Compression, LaneConfig};
+use ashlar_engine::lane_set::{LaneSet, PoolLane};
+use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
+use ashlar_env::{Mesh, ReactorId};
+use uuid::Uuid;
+
+use super::engine::drivers::{Drivers, PoolDisk};
+use super::engine::exclusive_space::ExclusiveSpace;
+use super::engine::lane_calls::LaneCalls;
+use super::engine::peers::{ChunkService, ControlCluster};
+use super::engine::served::ServedDisks;
+use super::engine::shared_space::SharedSpace;
+use super::engine::verifier::Verifier;
+use super::hangs::WatchedDisk;
+use super::{Peers, Reactors};
+use crate::counters::StorageCounters;
+pub(crate) use crate::data::engine::coordinator::{ControlCoordinator, SharedInventory};
+pub use crate::data::engine::drivers::check_offline;
+pub(crate) use crate::data::engine::keys::DataKeys;
+pub(crate) use crate::data::engine::lane_calls::LaneDirectory;
+pub(crate) use crate::data::engine::lane_calls::lane_call_services;
+pub(crate) use crate::data::engine::pool::{DevicePool, FENCES_MIN};
+use crate::platform::device_message::DeviceMessage;
+use crate::platform::{DiskAccess, OpenDisk, Platform};
+use crate::settings::Settings;
+
+/// Minimum latency at which a replicated lane continues without a device. Rebuilding the device's
+/// replicas is expensive, so the limit is well above the stalls of a busy machine.
+const SLOW_DEVICE_LATENCY: Duration = Duration::from_secs(2);
+
+/// The disk of a device, as the engine sees it.
+pub(crate) type DeviceDisk<P> = WatchedDisk<PoolDisk<<P as DiskAccess>::Disk>>;
+pub(crate) type Lanes<P> = LaneSet<<P as DiskAccess>::Env, DeviceDisk<P>>;
+pub(crate) type Lane<P> = PoolLane<<P as DiskAccess>::Env, DeviceDisk<P>>;
+
+/// The parameters of [`Engine::new`], which are the same for all reactors.
+pub(crate) struct EngineSetup<P: Platform> {
+    device_reactor: ReactorId,
+    config: LaneConfig,
+    slot_bytes: u32,
+    warn_below_percent: u8,
+    control: ControlHandle,
+    inventory: SharedInventory,
+    directory: LaneDirectory,
+    keys: DataKeys,
+    reactors: Reactors<P>,
+}
+
+impl<P: Platform> Clone for EngineSetup<P> {
+    fn clone(&self) -> Self {
+        let (control, inventory) = (self.control.clone(), self.inventory.clone());
+        Self {
+            control,
+            inventory,
+            directory: self.directory.clone(),
+            keys: self.keys.clone(),
+            reactors: self.reactors.clone(),
+            ..*self
+        }
+    }
+}
+
+impl<P: Platform> EngineSetup<P> {
+    pub(crate) fn new(
+        reactors: Reactors<P>,
+        device_reactor: ReactorId,
+        directory: LaneDirectory,
+        settings: &Settings,
+        control: ControlHandle,
+        inventory: SharedInventory,
+        keys: DataKeys,
+    ) -> Self {
+        let mut config = settings.lanes;
+        config.scrub_bytes_per_second = settings.config.scrub.rate.get();
+        config.log.latency_floor = SLOW_DEVICE_LATENCY;
+        config.log.response_timeout = SLOW_DEVICE_LATENCY;
+        let (slot_bytes, warn_below_percent) =
+            (settings.slot_bytes, settings.config.space.warn_below_percent);
+        Self {
+            device_reactor,
+            config,
+            slot_bytes,
+            warn_below_percent,
+            control,
+            inventory,
+            directory,
+            keys,
+            reactors,
+        }
+    }
+}
+
+/// The lanes of one reactor and their access to the node's devices.
+pub(crate) struct Engine<P: Platform> {
+    env: P::Env,
+    lanes: Lanes<P>,
+    pool: PoolAccess<P>,
+    drivers: Rc<Drivers<P>>,
+    /// `None` if the node has no peer port.
+    chunk_service: Option<ChunkService>,
+    counters: Arc<StorageCounters>,
+    clients: Rc<Clients<P::Env>>,
+    lane_calls: LaneCalls<P>,
+    is_scrub_enabled: bool,
+    served: ServedDisks<P>,
+    progress: ProgressTable,
+    verifier: Verifier<P>,
+    exclusive_space: ExclusiveSpace,
+    shared_space: SharedSpace,
+}
+
+enum PoolAccess<P: Platform> {
+    /// This reactor has the pool and serves the other reactors' requests.
+    Local(DevicePool<P>, PoolServer<P::Env, DeviceDisk<P>>),
+    /// Another reactor has the pool.
+    Remote(RemotePool),
+}
+
+impl<P: Platform> Engine<P> {
+    /// Creates the engine of the calling reactor.
+    pub fn new(env: &P::Env, mesh: &P::Mesh, peers: &Rc<Peers<P::Env>>, setup: EngineSetup<P>) -> Rc<Self> {
+        let EngineSetup {
+            device_reactor,
+            config,
+            slot_bytes,
+            warn_below_percent,
+            control,
+            inventory,
+            directory,
+            keys,
+            reactors,
+        } = setup;
+        let counters = Arc::<StorageCounters>::default();
+        let drivers = Rc::new(Drivers::new(env, mesh, Arc::clone(&counters)));
+        let chunk_service;
+        let (lanes, pool) = if mesh.local_id() == device_reactor {
+            let lanes = LaneSet::new(env.clone(), Uuid::nil(), config);
+            let source = inventory.clone();
+            lanes.pool().set_inventory_source(move || source.known());
+            chunk_service = peers.endpoint().map(|endpoint| {
+                let server =
+                    peers::new_server(env, lanes.pool().clone(), control.clone(), config.log.planted);
+                ChunkService::serve::<P>(env, mesh, endpoint, server, Arc::clone(&counters))
+            });
+            let server = PoolServer::start(env, mesh, lanes.pool().clone());
+            let pool = DevicePool::new(
+                env.clone(),
+                lanes.clone(),
+                Rc::clone(&drivers),
+                slot_bytes,
+                warn_below_percent,
+            );
+            (lanes, PoolAccess::Local(pool, server))
+        } else {
+            chunk_service = peers.endpoint().map(|endpoint| {
+                ChunkService::relay::<P>(env, mesh, endpoint, device_reactor, Arc::clone(&counters))
+            });
+            let pool = RemotePool::new(env, mesh, device_reactor);
+            (LaneSet::remote(env.clone(), pool.clone(), config), PoolAccess::Remote(pool))
+        };
+        let cluster = ControlCluster::new(control.clone(), Rc::clone(peers));
+        let clients = Rc::new(Clients::new(env.clone(), slot_bytes - SLOT_HEADERS_BYTES, cluster));
+        lanes.set_peer_pools(clients.clone());
+        let lane_calls = LaneCalls::start(env, mesh.local_id(), reactors, control.clone(), directory, peers);
+        lanes.set_domains(Rc::new(lane_calls.clone()));
+        lanes.set_coordinator(Rc::new(ControlCoordinator::new(env.clone(), control, inventory, keys)));
+        let progress = ProgressTable::default();
+        Rc::new(Self {
+            env: env.clone(),
+            pool,
+            drivers,
+            chunk_service,
+            counters,
+            clients,
+            lane_calls,
+            is_scrub_enabled: config.scrub_bytes_per_second > 0,
+            served: ServedDisks::new(lanes.clone()),
+            verifier: Verifier::new(env.clone(), lanes.clone(), progress.clone()),
+            progress,
+            exclusive_space: ExclusiveSpace::default(),
+            shared_space: SharedSpace::default(),
+            lanes,
+        })
+    }
+
+    /// Handles a message from the engine of another reactor.
+    pub fn receive(&self, from: ReactorId, message: StoreMessage) {
+        match &self.pool {
+            PoolAccess::Local(_, server) => server.handle_message(from, message),
+            PoolAccess::Remote(pool) => pool.handle_message(message),
+        }
+    }
+
+    /// Handles a request of another node that reactor `from` has relayed, or its response.
+    pub fn receive_relayed(&self, from: ReactorId, message: RelayMessage) {
+        self.chunk_service.as_ref().expect("all reactors have an endpoint").handle_message(from, message);
+    }
+
+    /// Handles an operation on a device that this reactor drives, or a response of the driver `from`.
+    pub fn receive_device(&self, from: ReactorId, message: DeviceMessage) {
+        self.drivers.handle_message(from, message);
+    }
+
+    pub fn counters(&self) -> Arc<StorageCounters> {
+        Arc::clone(&self.counters)
+    }
+
+    /// Fails the requests to nodes whose incarnation has ended. Must follow every change of the control state.
+    pub fn update_liveness(&self) {
+        self.clients.update_liveness();
+        self.lane_calls.refresh_state();
+    }
+
+    pub(crate) fn env(&self) -> &P::Env {
+        &self.env
+    }
+
+    pub(crate) fn lanes(&self) -> &Lanes<P> {
+        &self.lanes
+    }
+
+    pub(crate) fn lane_calls(&self) -> &LaneCalls<P> {
+        &self.lane_calls
+    }
+
+    /// Returns the devices, if this reactor has the pool.
+    pub(crate) fn local_pool(&self) -> Option<&DevicePool<P>> {
+        match &self.pool {
+            PoolAccess::Local(pool, _) => Some(pool),
+            PoolAccess::Remote(_) => None,
+        }
+    }
+
+    /// Returns the devices.
+    ///
+    /// # Panics
+    /// If another reactor has the pool.
+    pub(crate) fn pool(&self) -> &DevicePool<P> {
+        self.local_pool().expect("this reactor has the pool")
+    }
+
+    pub(crate) fn is_scrub_enabled(&self) -> bool {
+        self.is_scrub_enabled
+    }
+
+    pub(crate) fn served(&self) -> &ServedDisks<P> {
+        &self.served
+    }
+
+    pub(crate) fn progress(&self) -> &ProgressTable {
+        &self.progress
+    }
+
+    pub(crate) fn verifier(&self) -> &Verifier<P> {
+        &self.verifier
+    }
+
+    pub(crate) fn exclusive_space(&self) -> &ExclusiveSpace {
+        &self.exclusive_space
+    }
+
+    pub(crate) fn shared_space(&self) -> &SharedSpace {
+        &self.shared_space
+    }
+
+    /// Lets this reactor read directly from a device that another reactor owns. If the disk cannot be
+    /// shared, reads go through its owner.
+    pub(crate) fn add_read_handle(&self, device: Uuid, disk: P::OpenDisk) {
+        let Some(handles) = self.lanes.read_handles() else { return };
+        match disk.attach_read_only(&self.env) {
+            Ok(disk) => handles.insert(device, WatchedDisk::unwatched(self.drivers.local(disk))),
+            Err(error) => tracing::debug!(
+                %device,
+                "cannot share a read handle; only the device's own reactor will read it: {error}"
+            ),
+        }
+    }
+
+    /// Drops the handle that [`Self::add_read_handle`] added, if any.
+    pub(crate) fn remove_read_handle(&self, device: Uuid) {
+        if let Some(handles) = self.lanes.read_handles() {
+            handles.remove(device);
+        }
+    }
+}
+
+/// One reactor's share of the progress of drains, rebuilds and checks, by operation. Clones share state.
+#[derive(Clone, Default)]
+pub(crate) struct ProgressTable(Rc<RefCell<BTreeMap<u64, Progress>>>);
+
+impl ProgressTable {
+    pub fn set(&self, operation: u64, done_bytes: u64, total_bytes: u64) {
+        self.0.borrow_mut().insert(operation, Progress { done_bytes, total_bytes });
+    }
+
+    /// Updates the bytes done of an existing entry, and raises its total if that was too low.
+    pub fn advance(&self, operation: u64, done_bytes: u64) {
+        if let Some(progress) = self.0.borrow_mut().get_mut(&operation) {
+            *progress = Progress { done_bytes, total_bytes: progress.total_bytes.max(done_bytes) };
+        }
+    }
+
+    pub fn remove(&self, operation: u64) {
+        self.0.borrow_mut().remove(&operation);
+    }
+
+    pub fn all(&self) -> BTreeMap<u64, Progress> {
+        self.0.borrow().clone()
+    }
+}
+
+/// Returns the engine's erasure code for `policy`.
+pub(crate) fn code_of(policy: ashlar_state::Policy) -> Option<ashlar_engine::stripe::Code> {
+    policy.erasure_code.and_then(|code| ashlar_engine::stripe::Code::new(code.data(), code.parity()))
+}
+
+/// Converts a group's compression policy to the engine's type.
+pub(crate) fn compression_of(policy: ashlar_state::Compression) -> Compression {
+    match policy {
+        ashlar_state::Compression::None => Compression::None,
+        ashlar_state::Compression::Lz4 => Compression::Lz4,
+        ashlar_state::Compression::Zstd => Compression::Zstd,
+    }
+}
+
+/// Converts a snapshot id to the engine's 32-bit number. An id that is out of range matches no snapshot.
+pub(crate) fn snapshot_number(id: u64) -> SnapshotNumber {
+    u32::try_from(id).map_or(SnapshotNumber::MAX, SnapshotNumber)
+}

@@ -1,0 +1,397 @@
+//! The state of one data reactor: its share of both targets, its volume handles, and its part of the engine.
+
+mod calls;
+mod claims;
+pub(crate) mod disk;
+mod either;
+pub(crate) mod engine;
+pub(crate) mod hangs;
+mod hosts;
+mod parents;
+mod peers;
+pub(crate) mod port_groups;
+mod rejection_log;
+mod reservations;
+mod routing;
+mod serving;
+mod volume_table;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
+
+use ashlar_control::service::ControlHandle;
+use ashlar_env::counts::VolumeCounts;
+use ashlar_env::time_slice::TimeSlicer;
+use ashlar_env::units::VolumeId;
+use ashlar_env::volume::VolumeInfo;
+use ashlar_env::{Clock, Instant, Mesh, Net, ReactorId, Spawn};
+use ashlar_forwarding::BootId;
+use ashlar_iscsi::scsi::Shared;
+use ashlar_iscsi::scsi::space::Space;
+use ashlar_iscsi::server::SessionReport;
+use ashlar_nvmeof::authentication::Worker;
+use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
+use ashlar_state::State;
+use ashlar_volume::remote;
+use ashlar_volume::striped::FifoMutex;
+use ashlar_volume::{Lease, Symptom};
+
+use crate::counters::TargetCounters;
+pub(crate) use crate::data::calls::{Inbox, Reactors, Stopped};
+pub(crate) use crate::data::claims::{Claim, Claims, Writer};
+pub(crate) use crate::data::disk::{LogDisk, NodeDisk};
+use crate::data::engine::{Engine, EngineSetup};
+pub(crate) use crate::data::peers::{PeerSetup, Peers, open_data_port};
+use crate::data::port_groups::PortGroupChanges;
+use crate::data::rejection_log::RejectionLog;
+pub(crate) use crate::data::reservations::UnsavedReservations;
+pub(crate) use crate::data::routing::{has_peers, routed_info};
+use crate::data::volume_table::{ExportedVolume, TableSetup};
+pub(crate) use crate::data::volume_table::{Part, VolumeSpec, VolumeTable};
+use crate::platform::message::Message;
+use crate::platform::{DiskAccess, MeshMessage, Platform};
+use crate::settings::{FlowLimits, Planted, Protocol, Settings, TargetLimits};
+
+/// The reactor that accepts connections and runs the NVMe controller manager and the iSCSI session registry.
+pub(crate) const MANAGER_REACTOR: ReactorId = ReactorId(0);
+
+/// The bit that distinguishes iSCSI session numbers from those of NVMe.
+const ISCSI_SESSION_BIT: u64 = 1 << 62;
+
+type NvmeServer<P> = ashlar_nvmeof::server::Server<
+    <P as DiskAccess>::Env,
+    ExportedVolume<P>,
+    MeshMessage<P>,
+    <P as Platform>::Mesh,
+>;
+type IscsiServer<P> = ashlar_iscsi::server::Server<
+    <P as DiskAccess>::Env,
+    ExportedVolume<P>,
+    MeshMessage<P>,
+    <P as Platform>::Mesh,
+>;
+
+/// The parameters and the shared state with which every data reactor of a node starts.
+#[derive(Clone)]
+pub(crate) struct Common {
+    limits: TargetLimits,
+    flow: FlowLimits,
+    first_session: u64,
+    control: ControlHandle,
+    access_lease: Lease,
+    scsi: Arc<Shared>,
+    cross_stripe_lock: FifoMutex,
+    rejection_log: RejectionLog,
+    dh_worker: Arc<dyn Worker>,
+    peers: Option<PeerSetup>,
+    planted: Planted,
+}
+
+impl Common {
+    pub fn new<P: Platform>(
+        dh_worker: Arc<dyn Worker>,
+        settings: &Settings,
+        control: ControlHandle,
+        access_lease: Lease,
+        reactors: &Reactors<P>,
+        peers: Option<PeerSetup>,
+    ) -> Self {
+        let scsi = Arc::<Shared>::default();
+        let manager = reactors.clone();
+        // Hosts of both protocols learn of a reservation change, whichever protocol made it.
+        scsi.set_notice_forwarder(move |notices| hosts::notify_nvme(&manager, notices.to_vec()));
+        Self {
+            limits: settings.targets.clone(),
+            flow: settings.flow,
+            first_session: settings.first_session,
+            control,
+            access_lease,
+            scsi,
+            cross_stripe_lock: FifoMutex::default(),
+            rejection_log: RejectionLog::default(),
+            dh_worker,
+            peers,
+            planted: settings.planted,
+        }
+    }
+}
+
+/// One data reactor's part of the node. Other reactors reach it through [`Reactors`].
+pub(crate) struct Reactor<P: Platform> {
+    this: std::rc::Weak<Self>,
+    env: P::Env,
+    nvme: NvmeServer<P>,
+    iscsi: IscsiServer<P>,
+    scsi: Arc<Shared>,
+    volumes: VolumeTable<P>,
+    engine: Rc<Engine<P>>,
+    control: ControlHandle,
+    peers: Rc<Peers<P::Env>>,
+    /// Wakes the task that follows the control state. A node without peers leaves it asleep.
+    follow: Rc<Follow>,
+}
+
+#[derive(Default)]
+struct Follow {
+    is_started: std::cell::Cell<bool>,
+    started: ashlar_env::sync::WaitList,
+}
+
+impl<P: Platform> Reactor<P> {
+    /// Sets up the current reactor, and spawns the tasks that receive its messages and calls.
+    pub fn start(
+        env: &P::Env,
+        mesh: &P::Mesh,
+        reactors: Reactors<P>,
+        common: Common,
+        engine: EngineSetup<P>,
+        inbox: Inbox<P>,
+    ) {
+        let Common {
+            limits,
+            flow,
+            first_session,
+            control,
+            access_lease,
+            scsi,
+            cross_stripe_lock,
+            rejection_log,
+            dh_worker,
+            peers,
+            planted,
+        } = common;
+        let peers = Peers::new(env, control.clone(), peers);
+        let manager = (mesh.local_id() == MANAGER_REACTOR).then(|| ManagerConfig {
+            limits: limits.nvmeof.clone(),
+            cntlid_min: 1,
+            cntlid_max: 0xFFEF,
+            model: "Ashlar".into(),
+            firmware: env!("CARGO_PKG_VERSION").into(),
+            first_session,
+        });
+        let time_slicer = TimeSlicer::default();
+
+        let nvme = NvmeServer::<P>::new(env.clone(), mesh.clone(), limits.nvmeof, MANAGER_REACTOR, manager);
+        nvme.set_dh_worker(dh_worker);
+        nvme.set_time_slicer(&time_slicer);
+        nvme.on_rejection(rejection_log.callback(env.clone(), Protocol::Nvme));
+        let scsi_hosts = Arc::clone(&scsi);
+        nvme.set_notice_forwarder(move |notices| scsi_hosts.notify(notices));
+
+        let iscsi = IscsiServer::<P>::new(
+            env.clone(),
+            mesh.clone(),
+            limits.iscsi,
+            MANAGER_REACTOR,
+            Arc::clone(&scsi),
+            first_session | ISCSI_SESSION_BIT,
+        );
+        iscsi.set_time_slicer(&time_slicer);
+        iscsi.on_rejection(rejection_log.callback(env.clone(), Protocol::Iscsi));
+        let changes = Rc::new(PortGroupChanges::new(env.clone(), control.clone()));
+        iscsi.on_change_group(Rc::new(move |target, group, state| {
+            let (changes, target) = (Rc::clone(&changes), target.to_owned());
+            Box::pin(async move { changes.submit(target, group, state).await })
+        }));
+
+        let setup = TableSetup {
+            boot: BootId(first_session),
+            claims: reactors.claims().clone(),
+            control: control.clone(),
+            hosts: Rc::new(hosts::NodeHosts::new(reactors.clone(), Arc::clone(&scsi), planted)),
+            access_lease,
+            peers: Rc::clone(&peers),
+            scsi: Arc::clone(&scsi),
+            cross_stripe_lock,
+            flow,
+            planted,
+        };
+        let volumes = VolumeTable::new(env, mesh, setup);
+        // Other nodes watch the notices of one reactor only.
+        volumes.routing().owner().divert_notices(move |batch| {
+            let published = reactors.call(MANAGER_REACTOR, move |reactor| async move {
+                reactor.volumes.routing().owner().publish_notices(batch).await;
+            });
+            // It fails only while the node is stopping.
+            async move { _ = published.await }
+        });
+        let engine = Engine::new(env, mesh, &peers, engine);
+        let reactor = Rc::new_cyclic(|this| Self {
+            this: this.clone(),
+            env: env.clone(),
+            nvme,
+            iscsi,
+            scsi,
+            volumes,
+            engine,
+            control,
+            peers,
+            follow: Rc::default(),
+        });
+        env.spawn(Rc::clone(&reactor).run_follower());
+
+        let receiver = Rc::clone(&reactor);
+        env.spawn(reactor.volumes.exchange().run(move |event| match event {
+            remote::Event::Other(_, Message::Nvme(message)) => receiver.nvme.deliver(message),
+            remote::Event::Other(_, Message::Iscsi(message)) => receiver.iscsi.deliver(message),
+            remote::Event::Other(from, Message::Store(message)) => receiver.engine.receive(from, message),
+            remote::Event::Other(from, Message::Relay(message)) => {
+                receiver.engine.receive_relayed(from, message)
+            }
+            remote::Event::Other(from, Message::Device(message)) => {
+                receiver.engine.receive_device(from, message)
+            }
+            _ => {}
+        }));
+        env.spawn(inbox.run(reactor));
+    }
+
+    pub fn env(&self) -> &P::Env {
+        &self.env
+    }
+
+    pub fn engine(&self) -> &Rc<Engine<P>> {
+        &self.engine
+    }
+
+    /// Prepares the reactor for connections from other nodes.
+    fn set_has_peers(&self) {
+        let state = self.control.state();
+        self.volumes.set_has_peers(&state);
+        self.apply_state(&state);
+        self.follow_state();
+    }
+
+    /// Applies every control state from now on.
+    fn follow_state(&self) {
+        self.follow.is_started.set(true);
+        self.follow.started.notify();
+    }
+
+    /// Follows the control state directly, because the control reactor may be busy with a long request.
+    async fn run_follower(self: Rc<Self>) {
+        self.follow.started.wait_until(|| self.follow.is_started.get()).await;
+        let mut applied = Weak::new();
+        loop {
+            let newer = || Some(self.control.state()).filter(|state| Arc::as_ptr(state) != applied.as_ptr());
+            self.control.wait_for(newer).await;
+            let state = self.control.state();
+            self.apply_state(&state);
+            applied = Arc::downgrade(&state);
+        }
+    }
+
+    fn apply_state(&self, state: &State) {
+        self.engine.update_liveness();
+        self.peers.update(state);
+        self.volumes.update(state).into_iter().for_each(|volume| self.forget_counters(volume));
+    }
+
+    /// Serves a connection from another node.
+    fn accept_peer(&self, accepted: <P::Env as Net>::Accepted) {
+        if let (Some(endpoint), Ok(stream)) = (self.peers.endpoint(), self.env.adopt(accepted)) {
+            endpoint.accept(stream);
+        }
+    }
+
+    pub fn volumes(&self) -> &VolumeTable<P> {
+        &self.volumes
+    }
+
+    pub fn counters(&self) -> TargetCounters {
+        TargetCounters { nvme: self.nvme.stats(), iscsi: self.iscsi.stats() }
+    }
+
+    /// Opens a log-structured volume, or one part of it, whose lane runs on this reactor.
+    pub fn open_log(&self, spec: &VolumeSpec, disk: NodeDisk<P>) -> Result<VolumeInfo, String> {
+        self.volumes.open(spec, disk)
+    }
+
+    /// Closes a volume. Operations in flight complete normally.
+    pub fn close(&self, volume: VolumeId) {
+        if self.volumes.remove(volume) {
+            self.forget_counters(volume);
+        }
+    }
+
+    fn forget_counters(&self, volume: VolumeId) {
+        self.nvme.forget_volume(volume);
+        self.iscsi.forget_volume(volume);
+    }
+
+    /// Applies a new configuration to both targets.
+    pub fn set_targets(
+        &self,
+        nvmeof: &Arc<ashlar_nvmeof::view::Targets>,
+        iscsi: &Arc<ashlar_iscsi::view::Targets>,
+        controller_ids: RangeInclusive<u16>,
+    ) {
+        self.nvme.set_cntlids(controller_ids);
+        // The configuration may be derived from a state that this reactor has not applied yet.
+        self.apply_state(&self.control.state());
+        self.volumes.set_targets(nvmeof);
+        self.nvme.set_targets(nvmeof, |id| self.volumes.exported(id));
+        self.iscsi.set_targets(iscsi, |id| self.volumes.exported(id));
+        if self.volumes.routing().has_paths() {
+            self.follow_state();
+        }
+    }
+
+    /// Accepts connections at `address`. Returns the bound address, which has a port even if `address` has
+    /// none.
+    pub fn listen(&self, protocol: Protocol, address: SocketAddr) -> Result<SocketAddr, String> {
+        let bound = match protocol {
+            Protocol::Nvme => self.nvme.listen(address),
+            Protocol::Iscsi => self.iscsi.listen(address),
+        };
+        bound.map_err(|error| error.to_string())
+    }
+
+    /// Lifts all QoS limits, and closes each connection once its commands have completed.
+    pub fn drain(&self) {
+        self.volumes.set_limits(Arc::default());
+        self.nvme.drain();
+        self.iscsi.drain();
+    }
+
+    /// Sets the free space that thin volumes share. iSCSI hosts are notified when it becomes low.
+    pub fn set_space(&self, space: Space) {
+        self.scsi.set_space(space);
+    }
+
+    /// Returns the number of connections of both protocols.
+    pub fn connections(&self) -> usize {
+        self.nvme.connections() + self.iscsi.connections()
+    }
+
+    pub fn report(&self) -> ReactorReport {
+        ReactorReport {
+            now: self.env.now(),
+            nvme_connections: self.nvme.connections(),
+            iscsi_connections: self.iscsi.connections(),
+            controllers: self.nvme.controllers(),
+            sessions: self.iscsi.sessions(),
+            volumes: [self.nvme.volume_counts(), self.iscsi.volume_counts()].concat(),
+            symptoms: self.volumes.symptoms(),
+            throttled: self.volumes.throttled(),
+        }
+    }
+}
+
+/// The connections and I/O counts of one reactor.
+pub(crate) struct ReactorReport {
+    /// The reactor's time, to which the start times of controllers and sessions refer.
+    pub now: Instant,
+    pub nvme_connections: usize,
+    pub iscsi_connections: usize,
+    pub controllers: Vec<ControllerReport>,
+    pub sessions: Vec<SessionReport>,
+    /// The I/O counts of volumes, with one entry per volume and protocol.
+    pub volumes: Vec<(VolumeId, VolumeCounts)>,
+    pub symptoms: Vec<(VolumeId, Symptom)>,
+    /// The volumes whose operations wait for a QoS limit.
+    pub throttled: BTreeSet<VolumeId>,
+}

@@ -1,0 +1,190 @@
+//! A data reactor's connections to the data reactors of other nodes.
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_control::service::{ControlHandle, DataPort};
+use ashlar_env::buf::PoolPlan;
+use ashlar_env::{Env, ReactorId};
+use ashlar_peer::{
+    Client, Config, Destination, Encryption, Endpoint, Identity, JoinFuture, JoinRequest, Membership,
+    Refusal, Service,
+};
+use ashlar_state::{NodeId, State};
+
+use super::engine::lane_call_services;
+use super::routing::has_peers;
+use super::{Reactor, Reactors};
+use crate::platform::Platform;
+use crate::settings::{FlowLimits, Settings};
+
+/// The delays before a client reconnects. I/O may be waiting for a node that has just returned.
+const BACKOFF: std::ops::RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_millis(200);
+
+/// The size of each reactor's pool for received payloads.
+const RECEIVE_POOL_BYTES: usize = 64 << 20;
+
+/// The most connections that may wait for one reactor. They are not authenticated yet, and must neither fill its
+/// queue nor exhaust the file descriptors while it is busy.
+const HANDOVERS_MAX: usize = 64;
+
+/// Returns the services that every data reactor offers.
+fn services(encryption: Encryption, limits: &FlowLimits) -> Vec<Service> {
+    let mut services = vec![ashlar_chunk_service::service(encryption)];
+    services.extend(lane_call_services(encryption, limits.block_store_window_bytes));
+    services.extend(ashlar_forwarding::services(encryption, limits.forwarding));
+    services
+}
+
+/// The parameters of a data reactor's endpoint.
+#[derive(Clone)]
+pub(crate) struct PeerSetup {
+    identity: Identity,
+    config: Config,
+    encryption: Encryption,
+}
+
+impl PeerSetup {
+    pub fn new<E: Env>(port: &DataPort<E>, settings: &Settings) -> Self {
+        let encrypt_data = settings.config.cluster.encrypt_data;
+        let encryption = if encrypt_data { Encryption::Required } else { Encryption::Optional };
+        let config = Config {
+            services: services(encryption, &settings.flow),
+            backoff: BACKOFF,
+            receive_pool: PoolPlan::for_bytes(RECEIVE_POOL_BYTES),
+            ..port.transport().clone()
+        };
+        Self { identity: port.identity().clone(), config, encryption }
+    }
+}
+
+/// Admits only the members that the control state lists, each with its recorded key.
+struct Members {
+    /// The reactor's copy, which needs no lock.
+    state: RefCell<State>,
+    control: ControlHandle,
+}
+
+impl Members {
+    fn key_of(&self, node: ashlar_peer::NodeId) -> Option<[u8; 32]> {
+        let key_in =
+            |state: &State| Some(state.nodes().get(&NodeId(node.0)).filter(|it| !it.removed)?.public_key?.0);
+        // The copy may not have a node that has just joined.
+        key_in(&self.state.borrow()).or_else(|| key_in(&self.control.state()))
+    }
+}
+
+impl Membership for Members {
+    fn is_member(&self, node: ashlar_peer::NodeId) -> bool {
+        self.key_of(node).is_some()
+    }
+
+    fn is_key_of(&self, node: ashlar_peer::NodeId, key: &ashlar_peer::PublicKey) -> bool {
+        self.key_of(node) == Some(key.0)
+    }
+
+    fn join(&self, _: JoinRequest) -> JoinFuture<'_> {
+        Box::pin(async { Err(Refusal::Rejected("a data reactor admits no nodes".into())) })
+    }
+}
+
+/// A data reactor's endpoint and its clients.
+pub(crate) struct Peers<E> {
+    endpoint: Option<Endpoint<E>>,
+    encryption: Encryption,
+    control: ControlHandle,
+    members: Rc<Members>,
+    clients: RefCell<Vec<Connected<E>>>,
+}
+
+/// A client, and the address that it was last given.
+struct Connected<E> {
+    node: NodeId,
+    address: Option<SocketAddr>,
+    client: Weak<Client<E>>,
+}
+
+impl<E: Env> Peers<E> {
+    /// Creates the endpoint, unless the node has no peer port and `setup` is therefore `None`.
+    pub(super) fn new(env: &E, control: ControlHandle, setup: Option<PeerSetup>) -> Rc<Self> {
+        let members = Rc::new(Members { state: RefCell::default(), control: control.clone() });
+        let encryption = setup.as_ref().map_or(Encryption::Required, |setup| setup.encryption);
+        let endpoint =
+            setup.map(|setup| Endpoint::new(env.clone(), &setup.identity, members.clone(), setup.config));
+        Rc::new(Self { endpoint, encryption, control, members, clients: RefCell::default() })
+    }
+
+    /// Returns the endpoint, or `None` if the node has no peer port.
+    pub fn endpoint(&self) -> Option<&Endpoint<E>> {
+        self.endpoint.as_ref()
+    }
+
+    /// Returns a new client with its own connection, or `None` if the node has no peer port. The client follows
+    /// the address that the control state has for `node`.
+    pub fn connect(&self, node: NodeId, to: Destination) -> Option<Rc<Client<E>>> {
+        let (peer, address) = (ashlar_peer::NodeId(node.0), address_of(&self.control.state(), node));
+        let client = Rc::new(self.endpoint()?.client_of(peer, to, address.as_slice(), self.encryption));
+        let mut clients = self.clients.borrow_mut();
+        clients.retain(|connected| connected.client.strong_count() > 0);
+        clients.push(Connected { node, address, client: Rc::downgrade(&client) });
+        Some(client)
+    }
+
+    /// Applies the members and the addresses of `state`.
+    pub(super) fn update(&self, state: &State) {
+        self.members.state.replace(state.clone());
+        for connected in self.clients.borrow_mut().iter_mut() {
+            let address = address_of(state, connected.node);
+            if std::mem::replace(&mut connected.address, address) != address
+                && let Some(client) = connected.client.upgrade()
+            {
+                client.set_addresses(address.as_slice());
+            }
+        }
+    }
+}
+
+fn address_of(state: &State, node: NodeId) -> Option<SocketAddr> {
+    state.nodes().get(&node)?.profile.peer_address
+}
+
+fn has_several_devices(state: &State) -> bool {
+    state.local_devices().filter(|device| device.is_open()).nth(1).is_some()
+}
+
+/// Waits until the cluster has a second node, and from then on passes the connections of `port` to the data
+/// reactors. Runs on the control reactor.
+pub(crate) async fn open_data_port<P: Platform>(
+    port: DataPort<P::Env>,
+    control: ControlHandle,
+    reactors: Reactors<P>,
+    device_reactor: ReactorId,
+) {
+    control.wait_for(|| has_peers(&control.state()).then_some(())).await;
+    // No operation may be forwarded here while a reactor still bypasses the order of a volume's updates.
+    reactors.run_on_all(Reactor::set_has_peers).await;
+    let next = Cell::new(device_reactor.0);
+    let handovers: Vec<Arc<()>> = (0..reactors.count()).map(|_| Arc::default()).collect();
+    port.open(move |destination, stream| {
+        let id = match destination {
+            // With one device, the hop to another reactor would only add latency.
+            Destination::Devices if !has_several_devices(&control.state()) => device_reactor,
+            Destination::Devices => ReactorId(next.replace((next.get() + 1) % reactors.count())),
+            Destination::Reactor(number) => ReactorId(number % reactors.count()),
+        };
+        let waiting = &handovers[usize::from(id.0)];
+        // After any failure the connection is closed, and the client reconnects.
+        if Arc::strong_count(waiting) <= HANDOVERS_MAX
+            && let Some(accepted) = P::release(stream)
+        {
+            let permit = Arc::clone(waiting);
+            reactors.notify(id, move |reactor| {
+                reactor.accept_peer(accepted);
+                drop(permit);
+            });
+        }
+    });
+}

@@ -1,0 +1,220 @@
+//! The identifiers and units of the engine.
+
+mod replica_set;
+
+use std::fmt;
+
+pub use replica_set::{REPLICAS_MAX, ReplicaSet};
+
+/// The unit of mapping and checksum, in bytes.
+pub const BLOCK_BYTES: usize = 4096;
+
+/// The binary logarithm of [`BLOCK_BYTES`].
+pub const BLOCK_SHIFT: u32 = 12;
+
+/// The unit in which the map addresses stored data, in bytes. Compressed blocks are aligned to it.
+pub const GRANULE_BYTES: usize = 64;
+
+/// Size of an uncompressed block, in granules.
+pub const BLOCK_GRANULES: u8 = (BLOCK_BYTES / GRANULE_BYTES) as u8;
+
+/// Maximum size of a chunk, in granules (16 MiB). Positions take 18 bits of a map entry.
+pub const CHUNK_GRANULES_MAX: u32 = 1 << 18;
+
+/// The key under which a lane's chunks and fences are stored. Never reused.
+///
+/// The first lane of a volume group has the group's random ID as its key; further lanes have the following
+/// numbers. The engine does not know which lanes form a group.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LaneKey(pub u64);
+
+impl fmt::Debug for LaneKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "lane {:016x}", self.0)
+    }
+}
+
+/// A lane's identity as recorded in on-disk structures. A lane is one reactor's share of a volume group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LaneId {
+    /// The lane's key.
+    pub key: LaneKey,
+    /// Distinguishes lanes that share a key, and therefore a fence. In a node, where each lane has its own key,
+    /// it is 0 except in [`Self::shards`].
+    pub index: u16,
+}
+
+impl LaneId {
+    /// Returns the ID under which the lane's shards are stored. It keeps them out of the listings and the space
+    /// reservation of a replica in the same pool.
+    #[must_use]
+    pub const fn shards(self) -> Self {
+        Self { key: self.key, index: self.index | 1 }
+    }
+}
+
+/// A segment's number in its lane, from 1; never reused. At 16 MiB each, 32 bits last for 64 PiB of writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SegmentId(pub u32);
+
+/// A writer's epoch. A chunk store rejects appends with an epoch below the group's fence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Epoch(pub u64);
+
+/// A snapshot's number in its lane, from 1. Numbers ascend in creation order and are never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SnapshotNumber(pub u32);
+
+impl SnapshotNumber {
+    /// A number below that of every snapshot.
+    pub const NONE: Self = Self(0);
+    /// A number above that of every snapshot.
+    pub const MAX: Self = Self(u32::MAX);
+
+    /// Returns the next higher number.
+    #[must_use]
+    pub const fn next(self) -> Self {
+        Self(self.0 + 1)
+    }
+
+    /// Returns the birth of the last writes that the snapshot contains.
+    #[must_use]
+    pub const fn birth(self) -> Birth {
+        Birth(self.0)
+    }
+}
+
+impl From<SnapshotNumber> for u64 {
+    fn from(number: SnapshotNumber) -> Self {
+        number.0.into()
+    }
+}
+
+impl fmt::Display for SnapshotNumber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The logical time at which a block or map page was written. It advances with each snapshot, so births tell
+/// which snapshots can share a block. 32 bits last 136 years at 1 snapshot/s.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Birth(pub u32);
+
+impl Birth {
+    /// A birth before that of all data.
+    pub const NONE: Self = Self(0);
+    /// The birth of the data written before a lane's first snapshot.
+    pub const FIRST: Self = Self(1);
+    /// A birth after that of all data.
+    pub const MAX: Self = Self(u32::MAX);
+
+    /// Returns the lowest number of a snapshot that can contain data of this birth.
+    #[must_use]
+    pub const fn first_snapshot(self) -> SnapshotNumber {
+        SnapshotNumber(self.0)
+    }
+}
+
+impl fmt::Display for Birth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The interval between two barriers of a lane: checkpoints, snapshots, restores or deletions. It assigns a
+/// map change to the right side of a barrier even if the change is merged later. Not persisted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Generation(u64);
+
+impl Generation {
+    /// The generation of everything that was loaded from a checkpoint.
+    pub const LOADED: Self = Self(0);
+    /// The generation in which a lane starts after creation or recovery.
+    pub const FIRST: Self = Self(1);
+
+    /// Returns the following generation.
+    #[must_use]
+    pub const fn next(self) -> Self {
+        Self(self.0 + 1)
+    }
+}
+
+/// The type of data that a segment holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[repr(u8)]
+pub enum SegmentKind {
+    /// Records of the lane's log, which recovery replays.
+    Log = 1,
+    /// Pages of the map.
+    Map = 2,
+    /// Blocks relocated by compaction.
+    Relocated = 3,
+    /// Checkpoints.
+    Checkpoint = 4,
+    /// A data or parity shard of a stripe. The segment table has no segment of this kind.
+    Shard = 5,
+}
+
+impl SegmentKind {
+    /// Returns the kind with the on-disk code `code`, if there is one.
+    #[must_use]
+    pub const fn from_code(code: u8) -> Option<Self> {
+        match code {
+            1 => Some(Self::Log),
+            2 => Some(Self::Map),
+            3 => Some(Self::Relocated),
+            4 => Some(Self::Checkpoint),
+            5 => Some(Self::Shard),
+            _ => None,
+        }
+    }
+}
+
+/// A chunk's ID: a segment and a replica index. The replicas of a segment have indexes 0, 1, ... and are on
+/// different stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ChunkId {
+    /// The lane.
+    pub lane: LaneId,
+    /// The segment.
+    pub segment: SegmentId,
+    /// The segment's kind.
+    pub kind: SegmentKind,
+    /// The replica or shard index. A rebuilt chunk may have an alternate value: see [`Self::position`].
+    pub replica_index: u8,
+}
+
+/// The difference between the alternate and the primary index of a shard.
+const SHARD_NAMES: u8 = 32;
+
+impl ChunkId {
+    /// Returns the primary or the alternate ID of shard `index` of a stripe. `lane` is a [`LaneId::shards`].
+    #[must_use]
+    pub const fn shard(lane: LaneId, stripe: SegmentId, index: u8, is_alternate: bool) -> Self {
+        let replica_index = if is_alternate { index + SHARD_NAMES } else { index };
+        Self { lane, segment: stripe, kind: SegmentKind::Shard, replica_index }
+    }
+
+    /// Returns the replica or shard index, which the primary and the alternate ID have in common.
+    #[must_use]
+    pub const fn position(self) -> u8 {
+        self.replica_index % self.positions()
+    }
+
+    /// Returns the replica index of the store that lists the chunk. A store for shards has index 0.
+    #[must_use]
+    pub const fn store_index(self) -> u8 {
+        if matches!(self.kind, SegmentKind::Shard) { 0 } else { self.position() }
+    }
+
+    /// Returns true if [`Self::replica_index`] is a primary or an alternate index.
+    #[must_use]
+    pub const fn is_valid(self) -> bool {
+        self.replica_index < 2 * self.positions()
+    }
+
+    const fn positions(self) -> u8 {
+        if matches!(self.kind, SegmentKind::Shard) { SHARD_NAMES } else { REPLICAS_MAX as u8 }
+    }
+}
