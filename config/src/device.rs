@@ -1,60 +1,20 @@
 //! `[[device]]`: the disks of a node, one table each.
 
 use std::ops::Range;
-use std::path::{Path, PathBuf};
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::keys::list;
-use crate::section::{Errors, Section};
+use crate::errors::Errors;
+use crate::keys::{DEVICE_KEYS, list};
+use crate::schema::{Backend, Device};
+use crate::section::Section;
 use crate::{Bytes, nearest, value};
 
-/// The keys of one device.
-pub(crate) const KEYS: [&str; 5] = ["path", "file", "size", "pci", "backend"];
 /// Maximum number of devices per node.
 const DEVICES_MAX: usize = 256;
 /// Minimum and maximum size of a device file.
 const SIZES: (Bytes, Bytes) = (Bytes::from_mib(1 << 10), Bytes::from_mib(1 << 40));
-
-/// The I/O backend for an NVMe disk that is bound to the kernel driver.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Backend {
-    /// io_uring passthrough if it works, otherwise the block device.
-    Auto,
-    /// The block device.
-    #[default]
-    Block,
-}
-
-/// A disk for log-structured volumes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Device {
-    /// `path`: a block device or an existing file, used in full. Or `pci`: a namespace of an NVMe controller
-    /// that uses Ashlar's user-space driver, stored as `pci:ADDRESS` with an optional `/NAMESPACE`.
-    Path {
-        /// Its path.
-        path: PathBuf,
-        /// `backend`: the I/O backend.
-        backend: Backend,
-    },
-    /// `file`: a file that is created sparse with the given size if it does not exist.
-    File {
-        /// Its path.
-        path: PathBuf,
-        /// `size`: the size at creation.
-        size: Bytes,
-    },
-}
-
-impl Device {
-    /// Returns the device's path.
-    pub fn path(&self) -> &Path {
-        match self {
-            Self::Path { path, .. } | Self::File { path, .. } => path,
-        }
-    }
-}
 
 /// Parses all devices of a file, and reports the errors of each to `problems`.
 pub(crate) fn read_all<'a>(root: &DeTable<'a>, errors: &Errors<'a>) -> Vec<Device> {
@@ -92,11 +52,12 @@ fn read<'a>(
     element: &Spanned<DeValue<'a>>,
     errors: &Errors<'a>,
 ) -> Option<(Device, Range<usize>)> {
-    let unknown: Vec<_> = table.iter().filter(|(key, _)| !KEYS.contains(&key.get_ref().as_ref())).collect();
+    let unknown: Vec<_> =
+        table.iter().filter(|(key, _)| !DEVICE_KEYS.contains(&key.get_ref().as_ref())).collect();
     for (key, _) in &unknown {
         let name = key.get_ref().as_ref();
-        let help = nearest(name, KEYS).map_or_else(
-            || format!("the keys of [[device]] are {}", list(&KEYS)),
+        let help = nearest(name, DEVICE_KEYS).map_or_else(
+            || format!("the keys of [[device]] are {}", list(&DEVICE_KEYS)),
             |near| format!("did you mean `{near}`?"),
         );
         let message = format!("unknown key `{}` in [[device]]", crate::keys::shown(name));
@@ -179,7 +140,7 @@ mod tests {
     /// A date is invalid for every key, so a key that is never parsed shows up as a missing error.
     #[test]
     fn every_key_is_read_and_explained() {
-        for key in KEYS {
+        for key in DEVICE_KEYS {
             let text = format!("[[device]]\n{key} = 1979-05-27\n");
             let error = Config::parse("f", &text).expect_err(&text);
             assert!(error.to_string().contains(&format!("`device.{key}`")), "{error}");

@@ -2,9 +2,8 @@
 
 use toml::de::{DeTable, DeValue};
 
-use crate::device;
+use crate::errors::Errors;
 use crate::nearest::nearest;
-use crate::section::Errors;
 
 /// A table of the file: its dotted path and its keys. Tables within it are keys too.
 pub(crate) struct Table {
@@ -94,7 +93,7 @@ pub(crate) fn descend<'t, 'i>(root: &'t DeTable<'i>, path: &str) -> Option<&'t D
 fn misplaced_key_hint(name: &str) -> Option<String> {
     let tables = TABLES.iter().filter(|table| table.keys.contains(&name));
     let mut locations: Vec<String> = tables.map(|table| format!("[{}]", table.path)).collect();
-    if device::KEYS.contains(&name) {
+    if DEVICE_KEYS.contains(&name) {
         locations.push("[[device]]".to_owned());
     }
     (!locations.is_empty()).then(|| format!("`{name}` belongs in {}", locations.join(" or ")))
@@ -119,6 +118,9 @@ pub(crate) fn list(names: &[&str]) -> String {
         [first @ .., last] => format!("{} and {last}", first.join(", ")),
     }
 }
+
+/// The keys of one device.
+pub(crate) const DEVICE_KEYS: [&str; 5] = ["path", "file", "size", "pci", "backend"];
 
 #[cfg(test)]
 mod tests {

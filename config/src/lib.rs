@@ -20,6 +20,7 @@ mod decimal;
 mod device;
 mod diagnostic;
 pub mod duration;
+mod errors;
 mod keys;
 mod load;
 mod nearest;
@@ -32,7 +33,6 @@ mod validate;
 mod value;
 
 pub use cores::{Cores, CoresError};
-pub use device::{Backend, Device};
 pub use diagnostic::{ConfigError, Diagnostic};
 pub use load::LoadError;
 pub use nearest::nearest;
@@ -40,6 +40,7 @@ pub use schema::{
     Api, Cluster, Config, Iscsi, IscsiLimits, Limits, Log, LogFormat, LogLevel, Memory, Node, NumaNode,
     Nvmeof, Placement, Reactors, Repair, Role, Scrub, Security, Space, Spin,
 };
+pub use schema::{Backend, Device};
 pub use size::{Bytes, ParseBytesError};
 
 /// The whole schema as a commented TOML file, as `ashlar config defaults` prints it.

@@ -8,9 +8,10 @@ use std::time::Duration;
 use toml::de::DeTable;
 
 use crate::device;
+use crate::errors::{Errors, ValueError};
 use crate::keys;
 use crate::schema::{API_PORT, CLUSTER_PORT, DISCOVERY_PORT, ISCSI_PORT, NVME_TCP_PORT};
-use crate::section::{Errors, Section, ValueError};
+use crate::section::Section;
 use crate::{
     Api, Bytes, Cluster, Config, ConfigError, Iscsi, IscsiLimits, Limits, Log, Memory, Node, Nvmeof,
     Placement, Reactors, Repair, Scrub, Security, Space, validate, value,

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::{Bytes, Cores, Device};
+use crate::{Bytes, Cores};
 
 /// Default port of the NVMe/TCP target.
 pub(crate) const NVME_TCP_PORT: u16 = 4420;
@@ -483,6 +483,45 @@ impl Default for IscsiLimits {
 impl Default for Api {
     fn default() -> Self {
         Self { listen: loopback(API_PORT), names: Vec::new(), certificate_file: None, key_file: None }
+    }
+}
+
+/// The I/O backend for an NVMe disk that is bound to the kernel driver.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Backend {
+    /// io_uring passthrough if it works, otherwise the block device.
+    Auto,
+    /// The block device.
+    #[default]
+    Block,
+}
+
+/// A disk for log-structured volumes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Device {
+    /// `path`: a block device or an existing file, used in full. Or `pci`: a namespace of an NVMe controller
+    /// that uses Ashlar's user-space driver, stored as `pci:ADDRESS` with an optional `/NAMESPACE`.
+    Path {
+        /// Its path.
+        path: PathBuf,
+        /// `backend`: the I/O backend.
+        backend: Backend,
+    },
+    /// `file`: a file that is created sparse with the given size if it does not exist.
+    File {
+        /// Its path.
+        path: PathBuf,
+        /// `size`: the size at creation.
+        size: Bytes,
+    },
+}
+
+impl Device {
+    /// Returns the device's path.
+    pub fn path(&self) -> &Path {
+        match self {
+            Self::Path { path, .. } | Self::File { path, .. } => path,
+        }
     }
 }
 

@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 use std::ops::Range;
 
-use crate::section::{Errors, Section};
+use crate::errors::Errors;
+use crate::section::Section;
 use crate::{Bytes, Config, IscsiLimits, Limits, Role};
 
 /// The tables with cross-key constraints, for locating errors.

@@ -10,8 +10,8 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 use crate::decimal::Decimal;
-use crate::device::Backend;
-use crate::section::ValueError;
+use crate::errors::ValueError;
+use crate::schema::Backend;
 use crate::{Bytes, Cores, CoresError, LogFormat, LogLevel, NumaNode, Role, Spin, duration, keys, nearest};
 
 type Value<'a> = Spanned<DeValue<'a>>;

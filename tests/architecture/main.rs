@@ -5,6 +5,7 @@
 //! An exception is a comment `architecture: allows WHAT, because WHY` on the line or the line above,
 //! WHAT being the word or path that the violation names.
 
+mod cycles;
 mod dependencies;
 mod determinism;
 mod documents;
@@ -45,6 +46,16 @@ fn assert_no_violations(mut violations: Vec<Violation>) {
 #[test]
 fn crates_have_only_allowed_dependencies() {
     assert_no_violations(dependencies::check(&Workspace::load().packages));
+}
+
+#[test]
+fn top_level_modules_form_no_import_cycle() {
+    let workspace = Workspace::load();
+    let files = workspace.rust_texts();
+    let is_crate = |root: &&String| root.ends_with("src/lib.rs") || root.ends_with("src/main.rs");
+    // Every domain of the control state has methods of `State`, which contains all of them.
+    let roots = workspace.targets.iter().filter(is_crate).filter(|root| *root != "cluster/state/src/lib.rs");
+    assert_no_violations(roots.flat_map(|root| cycles::check(root, &files)).collect());
 }
 
 #[test]

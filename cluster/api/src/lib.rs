@@ -6,6 +6,7 @@
 mod check;
 mod cluster;
 mod healing;
+mod health;
 mod load;
 mod protection;
 mod requests;
@@ -26,6 +27,7 @@ pub use healing::{
     ExplanationView, MaintenanceRequest, MoveView, NodePlanView, PinGroupRequest, PlanView, PlannedChange,
     RebuildView, ReplicaRole, ReplicaView, RiskView,
 };
+pub use health::Health;
 pub use load::{LatencyBucketView, LatencyView, LoadView, ReactorLoadView, TotalLoadView, VolumeLoadView};
 pub use protection::backups::{
     AddRepositoryRequest, BackupGroupView, BackupJobList, BackupJobRequest, BackupJobState, BackupJobView,
@@ -58,8 +60,8 @@ pub use tokens::{
     CallerView, CreateTokenRequest, CreatedTokenView, MalformedToken, TokenList, TokenSecret, TokenView,
 };
 pub use views::{
-    AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, ErrorBody, Health,
-    HostList, HostView, IoCountersView, NamespaceView, NodeView, Phase, SessionView, StatusView, TargetList,
+    AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, ErrorBody, HostList,
+    HostView, IoCountersView, NamespaceView, NodeView, Phase, SessionView, StatusView, TargetList,
     TargetView, VolumeList, VolumeView,
 };
 

@@ -5,8 +5,7 @@ use raft::eraftpb::{Entry, EntryType};
 
 use crate::codec::{DecodeError, Put, Reader, Result, require};
 use crate::ids::{Incarnation, NodeId};
-use crate::membership::Profile;
-use crate::requests::PENDING_MAX;
+use crate::profile::Profile;
 
 /// The size of the largest command.
 pub const COMMAND_BYTES_MAX: usize = 1 << 20;
@@ -175,3 +174,7 @@ pub fn decode(r: &mut Reader<'_>, index: u64) -> Result<Entry> {
 pub fn size_bytes(entry: &Entry) -> u64 {
     payload(entry).len() as u64 + 32
 }
+
+/// Bound on the pending reads of a node, and on the distance between its oldest and its newest pending
+/// proposal. The latter bounds the deduplication table.
+pub const PENDING_MAX: usize = 1024;

@@ -9,9 +9,9 @@ use std::time::Duration;
 use ashlar_env::Instant;
 use bytes::Bytes;
 
-use crate::node::Transmit;
 use crate::storage::{Change, Storage, StorageError};
 use crate::stored;
+use crate::wire::Transmit;
 
 /// Bound on the frames that wait for a stalled disk. Further frames are dropped, as by the network.
 const HELD_BYTES_MAX: usize = 16 << 20;

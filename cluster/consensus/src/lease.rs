@@ -235,7 +235,7 @@ impl Tally {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::Profile;
+    use crate::profile::Profile;
 
     fn id(number: u64) -> NodeId {
         NodeId::new(number).unwrap()

@@ -25,6 +25,7 @@ mod log;
 mod membership;
 mod node;
 mod policy;
+mod profile;
 mod recovery;
 mod replica;
 mod requests;
@@ -39,16 +40,18 @@ pub use codec::DecodeError;
 #[cfg(feature = "testing")]
 pub use config::Bug;
 pub use config::{Config, ConfigError};
+pub use entry::PENDING_MAX;
 pub use entry::{ADMISSION_BYTES_MAX, COMMAND_BYTES_MAX, Request};
 pub use ids::{ClusterId, Incarnation, NodeId, ProposalId, ReadId};
 pub use journal::{FailedWrite, Persisted, StoreDelay, Write};
 pub use lease::Lease;
-pub use membership::{
-    DOMAIN_BYTES_MAX, LeaseState, MEMBERS_MAX, Member, Membership, MembershipError, Notice, Profile,
-};
-pub use node::{Event, Job, JobOutput, Node, ReceiveError, Status, Transmit};
+pub use membership::{LeaseState, MEMBERS_MAX, Member, Membership, MembershipError, Notice};
+pub use node::{Event, Job, JobOutput, Node, ReceiveError, Status};
+pub use profile::DOMAIN_BYTES_MAX;
+pub use profile::Profile;
 pub use recovery::{bootstrap, prepare_join, rebuild_from_backup, rebuild_from_survivor};
 pub use replica::{Committed, Input, Reply, StateMachine, UndecodableEntry};
-pub use requests::{Outcome, PENDING_MAX, Rejection};
+pub use requests::{Outcome, Rejection};
 pub use stored::{StoreError, Stored, local_record, put_local_record};
 pub use wire::FRAME_BYTES_MAX;
+pub use wire::Transmit;

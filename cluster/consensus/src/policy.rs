@@ -97,7 +97,7 @@ mod tests {
 
     use super::*;
     use crate::entry::Operation;
-    use crate::membership::Profile;
+    use crate::profile::Profile;
 
     fn id(number: u64) -> NodeId {
         NodeId::new(number).unwrap()

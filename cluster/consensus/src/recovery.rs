@@ -9,7 +9,7 @@ use raft::eraftpb::HardState;
 use crate::codec;
 use crate::config::Planted;
 use crate::ids::{ClusterId, NodeId};
-use crate::membership::Profile;
+use crate::profile::Profile;
 use crate::replica::{Replica, StateMachine};
 use crate::storage::Storage;
 use crate::stored::{self, Identity, StoreError, Stored};

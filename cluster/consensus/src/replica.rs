@@ -7,10 +7,10 @@ use raft::eraftpb::Entry;
 
 use crate::codec::{self, Put, Reader, require};
 use crate::config::{Bug, Planted};
-use crate::entry::{Operation, Origin, Request};
+use crate::entry::{Operation, Origin, PENDING_MAX, Request};
 use crate::ids::{ClusterId, NodeId};
-use crate::membership::{MEMBERS_MAX, Membership, MembershipError, Notice, Profile};
-use crate::requests::PENDING_MAX;
+use crate::membership::{MEMBERS_MAX, Membership, MembershipError, Notice};
+use crate::profile::Profile;
 
 /// Identifies a snapshot or a backup, and the version of its format.
 const MAGIC: [u8; 8] = *b"ASHRAFT1";

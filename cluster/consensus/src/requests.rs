@@ -5,14 +5,11 @@ use std::time::Duration;
 
 use ashlar_env::Instant;
 
-use crate::entry::{ADMISSION_BYTES_MAX, COMMAND_BYTES_MAX, Operation, Origin, Request};
+use crate::entry::{ADMISSION_BYTES_MAX, COMMAND_BYTES_MAX, Operation, Origin, PENDING_MAX, Request};
 use crate::ids::{NodeId, ProposalId, ReadId};
 use crate::replica::Reply;
 use crate::wire::ReadMark;
 
-/// Bound on the pending reads of a node, and on the distance between its oldest and its newest pending
-/// proposal. The latter bounds the deduplication table.
-pub const PENDING_MAX: usize = 1024;
 /// Bound on the size of the pending commands of a node.
 const PENDING_BYTES_MAX: usize = 16 << 20;
 /// The time before a proposal is sent again to the same leader.

@@ -231,3 +231,12 @@ fn decode_raft(r: &mut Reader<'_>) -> Result<eraftpb::Message> {
     require(previous_term <= m.term, "a log term above the sender's term")?;
     Ok(m)
 }
+
+/// A frame to send. The transport may lose, duplicate and reorder frames.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Transmit {
+    /// The receiver.
+    pub to: NodeId,
+    /// At most [`FRAME_BYTES_MAX`](crate::FRAME_BYTES_MAX) bytes.
+    pub frame: Vec<u8>,
+}

@@ -5,6 +5,7 @@
 //! | [`store`] | the control state on disk |
 //! | [`service`] | the control task, which replicates the state and drives the data plane |
 
+mod machine;
 pub mod metrics;
 pub mod service;
 pub mod store;

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
-use crate::service::machine::{ControlMachine, node_id};
 use ashlar_member::{Executor, RedbStorage, StorageError, StorageErrorKind, ThreadExecutor};
 use ashlar_state::{ApiError, ApiErrorKind, State};
+
+use crate::machine::{ControlMachine, node_id};
 
 /// Name of the file in the node's data directory.
 pub const FILE_NAME: &str = "control.redb";

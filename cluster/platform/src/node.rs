@@ -13,7 +13,8 @@ use ashlar_runtime::ReactorEnv;
 use ashlar_state::{ApiError, ApiErrorKind};
 use futures_lite::future::zip;
 
-use crate::{Linux, Machine, NodeSignals};
+use crate::NodeSignals;
+use crate::linux::{Linux, Machine};
 
 /// A request from the main thread, run on the control reactor.
 type Call = Box<dyn FnOnce(&ReactorEnv, Rc<Node<Linux>>) + Send>;

@@ -5,7 +5,7 @@ use std::io;
 use ashlar_engine::debug::{self, ControlState, DumpError, DumpTarget, StoreCheck};
 use ashlar_runtime::{OpenDevice, ReactorEnv, Runtime, RuntimeConfig, Spin, usable_cores};
 
-use crate::Message;
+use crate::linux::Message;
 
 /// Size of the reading reactor's buffer pool, in bytes.
 const BUFFER_BYTES: usize = 16 << 20;

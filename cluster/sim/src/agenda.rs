@@ -4,24 +4,6 @@
 //! Each scenario has a table that gives its first seeds the events with which their actors begin. Their timing stays
 //! random, and so does everything in later seeds.
 
-use crate::cluster::{admin, healing, nemesis};
-
-/// The events with which the actors of a cluster begin. They take the place of random ones.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Agenda {
-    pub faults: &'static [nemesis::Fault],
-    pub admin: &'static [admin::Event],
-    pub healing: &'static [healing::admin::Event],
-    /// Whether tenants, erasure codes and master keys go through each of their kinds of change.
-    pub is_tour: bool,
-}
-
-impl Agenda {
-    pub const NONE: Self = Self { faults: &[], admin: &[], healing: &[], is_tour: false };
-    /// A tour, during which an owner loses power.
-    pub const TOUR: Self = Self { faults: &[nemesis::Fault::PowerFailure], is_tour: true, ..Self::NONE };
-}
-
 /// Returns the row of `seed` in `table`, or an empty one.
 pub fn row_of<T: Copy + Default>(table: &[T], seed: u64) -> T {
     table.get(seed as usize).copied().unwrap_or_default()

@@ -1,7 +1,7 @@
 //! Submission queue entries (Base 2.0, 3.3.3.1; NVM 1.0, 3.2).
 
-use crate::driver::Operation;
 use crate::identify::NamespaceInfo;
+use crate::operation::Operation;
 
 /// A submission queue entry is 64 bytes.
 pub(crate) const ENTRY_BYTES: usize = 64;

@@ -19,7 +19,7 @@ mod completion;
 mod driver;
 mod identify;
 mod layout;
-mod limits;
+mod operation;
 mod passthrough;
 mod platform;
 mod pointer;
@@ -33,11 +33,12 @@ pub mod testing;
 
 pub use completion::Completion;
 pub use driver::{
-    BufferState, Config, Counters, Disposition, Driver, EndReason, Event, IoError, Namespace, Operation,
-    Outcome, Planted, ReadQueue, Request, SubmitError,
+    BufferState, Config, Counters, Disposition, Driver, EndReason, Event, IoError, Namespace, Outcome,
+    Planted, ReadQueue, Request, SubmitError,
 };
 pub use identify::{ControllerInfo, IdentifyError, NamespaceInfo, SglAlign, ignores_fua};
 pub use layout::Layout;
+pub use operation::Operation;
 pub use passthrough::{PASSTHROUGH_BLOCKS_MAX, PASSTHROUGH_BYTES, PassthroughCommand};
 pub use platform::{DmaRun, Platform};
 pub use pointer::Misaligned;

@@ -3,8 +3,8 @@
 //! replaced by a user-space address and a length.
 
 use crate::command::{Entry, admin, deallocate_range, io_command};
-use crate::driver::Operation;
 use crate::identify::NamespaceInfo;
+use crate::operation::Operation;
 
 /// Size of a passthrough command in bytes.
 pub const PASSTHROUGH_BYTES: usize = 72;

@@ -8,13 +8,11 @@
 use ashlar_crypto::interchange::TlsKey;
 
 use crate::psk::{self, Derivation, Identity, Psk, Suite};
+use crate::session::HELLO_BYTES_MAX;
 use crate::{Session, libssl};
 
 /// The first byte of every TLS connection. It is not the type of any NVMe/TCP PDU.
 pub const HELLO_FIRST_BYTE: u8 = 0x16;
-/// Maximum size of a ClientHello, including its record headers.
-pub const HELLO_BYTES_MAX: usize = 4096;
-
 /// The names in a client's identity, and its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {

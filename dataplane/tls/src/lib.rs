@@ -17,5 +17,7 @@ mod session;
 #[cfg(test)]
 mod tests;
 
-pub use accept::{Acceptance, HELLO_BYTES_MAX, HELLO_FIRST_BYTE, Peer, accept};
-pub use session::{Session, Wire};
+pub use accept::{Acceptance, HELLO_FIRST_BYTE, Peer, accept};
+pub use records::Wire;
+pub use session::HELLO_BYTES_MAX;
+pub use session::Session;

@@ -5,8 +5,6 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 
-use crate::Wire;
-
 /// Maximum plaintext size of a record.
 pub(crate) const PLAINTEXT_BYTES_MAX: usize = 16 << 10;
 const HEADER_BYTES: usize = 5;
@@ -103,3 +101,8 @@ impl Write for Records {
         Ok(())
     }
 }
+
+/// The byte stream that carries the records. An operation that fails with `WouldBlock` can be repeated.
+pub trait Wire: Read + Write {}
+
+impl<T: Read + Write> Wire for T {}

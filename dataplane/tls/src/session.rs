@@ -1,12 +1,12 @@
 //! One end of a TLS connection.
 
-use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read, Write};
+use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
 
 use openssl::ssl::{self, ErrorCode, Ssl, SslStream, SslVerifyMode};
 
+use crate::libssl;
 use crate::psk::Psk;
-use crate::records::{PLAINTEXT_BYTES_MAX, Records};
-use crate::{HELLO_BYTES_MAX, libssl};
+use crate::records::{PLAINTEXT_BYTES_MAX, Records, Wire};
 
 /// Maximum size of the peer's part of a handshake, which may have two hellos.
 const HANDSHAKE_BYTES_MAX: usize = 3 * HELLO_BYTES_MAX;
@@ -18,11 +18,6 @@ const WRITE_RECORDS_MAX: usize = 9;
 const CONTROL_RECORD_CREDITS: u32 = 64;
 /// The initial and maximum credit.
 const CREDITS_MAX: u32 = 32 * CONTROL_RECORD_CREDITS;
-
-/// The byte stream that carries the records. An operation that fails with `WouldBlock` can be repeated.
-pub trait Wire: Read + Write {}
-
-impl<T: Read + Write> Wire for T {}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
@@ -261,3 +256,6 @@ impl Session {
         }
     }
 }
+
+/// Maximum size of a ClientHello, including its record headers.
+pub const HELLO_BYTES_MAX: usize = 4096;

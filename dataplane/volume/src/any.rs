@@ -12,6 +12,7 @@ use crate::block::BlockVolume;
 use crate::null::Null;
 use crate::remote::{MeshMessage, Remote};
 use crate::reservation::persist::{NoStore, ReservationStore};
+use crate::start::{OperationFuture, Start};
 use crate::striped::Striped;
 
 /// A volume of any kind, with static dispatch.
@@ -65,17 +66,6 @@ where
             Self::Striped(execution) => Pin::new(execution).poll(cx),
         }
     }
-}
-
-/// The future of a volume operation.
-pub trait OperationFuture: Future<Output = Result<Outcome, VolumeError>> + Unpin + 'static {}
-
-impl<F: Future<Output = Result<Outcome, VolumeError>> + Unpin + 'static> OperationFuture for F {}
-
-/// A volume whose futures can be stored inline by the volumes that wrap it.
-pub trait Start: Volume {
-    /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
-    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<Self>;
 }
 
 impl<E, D, X, M, S> Start for AnyVolume<E, D, X, M, S>

@@ -10,7 +10,7 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Env, Volume, VolumeError};
 
 use crate::OneOf;
-use crate::any::{OperationFuture, Start};
+use crate::start::{OperationFuture, Start};
 
 /// A volume that fails the operations that it does not admit with [`VolumeError::NotServed`]. Clones share it.
 #[derive(Clone)]

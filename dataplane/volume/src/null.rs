@@ -7,8 +7,8 @@ use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::{Extent, Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Volume, VolumeError};
 
-use crate::any::OperationFuture;
 use crate::check::check;
+use crate::start::OperationFuture;
 
 /// A volume without a disk. It has no reservations.
 #[derive(Clone, Copy, Debug)]

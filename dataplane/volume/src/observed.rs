@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Clock, Instant, Volume, VolumeError};
 
-use crate::any::{OperationFuture, Start};
+use crate::start::{OperationFuture, Start};
 
 const TICK_NS: u64 = 500_000_000;
 /// The age from which an operation is stuck: 3 to 3.5 s, which is longer than a failover.

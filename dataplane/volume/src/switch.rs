@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Volume, VolumeError};
 
-use crate::any::{OperationFuture, Start};
+use crate::start::{OperationFuture, Start};
 
 /// A volume of one of two types, or the future of such a volume.
 #[derive(Clone)]

@@ -2,7 +2,7 @@
 
 use ashlar_nvmeof::wire::Status;
 
-use crate::iscsi::Outcome;
+use crate::scsi::Outcome;
 
 /// The result of a client operation.
 pub type Result<T> = std::result::Result<T, ClientError>;

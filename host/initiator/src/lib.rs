@@ -5,6 +5,7 @@
 mod error;
 pub mod iscsi;
 pub mod nvme;
+mod scsi;
 mod tx;
 
 pub use error::{ClientError, Result};

@@ -11,11 +11,11 @@ use uuid::Uuid;
 use crate::catalog::WRITE_LEASE_MS;
 use crate::error::if_intact;
 use crate::format::{
-    BLOCK_BYTES, Catalog, Entry, Index, Kind, Lease, Manifest, Origin, PACK_BLOCKS, Pack, REGIONS_MAX,
-    Reference, Region, Summary, VOLUMES_MAX, Volume, group_path, push_block, to_json,
+    BLOCK_BYTES, Catalog, Entry, Extent, Index, Kind, Lease, Manifest, Origin, PACK_BLOCKS, Pack,
+    REGIONS_MAX, Reference, Region, Summary, VOLUMES_MAX, Volume, group_path, push_block, to_json,
 };
 use crate::repository::Listing;
-use crate::{CONCURRENCY, Error, Extent, Progress, Repository, Result, TRANSFER_BLOCKS, now_ms};
+use crate::{CONCURRENCY, Error, Progress, Repository, Result, TRANSFER_BLOCKS, now_ms};
 
 /// The cost of a request, in blocks. It makes small packs candidates for compaction.
 const PACK_OVERHEAD_BLOCKS: usize = 32;

@@ -34,9 +34,6 @@ const TRANSFER_BLOCKS: usize = 256;
 const _: () = assert!(TRANSFER_BLOCKS <= TRANSFER_EXTENTS_MAX);
 const _: () = assert!(TRANSFER_BLOCKS * format::BLOCK_BYTES <= TRANSFER_BYTES_MAX);
 
-/// A range of a volume, in bytes.
-type Extent = std::ops::Range<u64>;
-
 /// The progress of an operation, which can be read while it runs.
 #[derive(Debug, Default)]
 pub struct Progress {

@@ -11,8 +11,8 @@ use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use crate::catalog::READ_LEASE_MS;
-use crate::format::{BLOCK_BYTES, Catalog, Kind, Lease, Manifest, Pack, Reference, Region};
-use crate::{CONCURRENCY, Error, Extent, Progress, Repository, Result, TRANSFER_BLOCKS, now_ms};
+use crate::format::{BLOCK_BYTES, Catalog, Extent, Kind, Lease, Manifest, Pack, Reference, Region};
+use crate::{CONCURRENCY, Error, Progress, Repository, Result, TRANSFER_BLOCKS, now_ms};
 
 /// The destination of a restore. It initially reads as zeros.
 pub(crate) trait Sink {

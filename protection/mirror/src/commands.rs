@@ -7,7 +7,7 @@ use ashlar_state::{
     ReplicationChange, SnapshotName, SnapshotVolumeName, State, VolumeId, VolumeName, name_in_group,
 };
 
-use crate::Mirror;
+use crate::mirror::Mirror;
 use crate::wire::{Request, Side, point_suffix};
 use crate::worker::{self, Worker};
 

@@ -12,10 +12,9 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use crate::commands::parse_name;
-use crate::wire::Request;
-use crate::{Mirror, failed_step};
+use crate::mirror::{Mirror, failed_step};
+use crate::wire::{Request, TOKEN_PREFIX, decode_token};
 
-const TOKEN_PREFIX: &str = "ashlar-pair-";
 const TOKEN_LIFETIME_MS: u64 = 3_600_000;
 
 impl Mirror {
@@ -113,14 +112,4 @@ impl Mirror {
             .await
             .map(drop)
     }
-}
-
-/// Returns the issuer of a token. The error never quotes the token.
-pub(crate) fn decode_token(text: &str) -> Result<Remote, Reason> {
-    let json = text.trim().strip_prefix(TOKEN_PREFIX).and_then(|rest| URL_SAFE_NO_PAD.decode(rest).ok());
-    let issuer = json.and_then(|json| serde_json::from_slice::<Remote>(&json).ok());
-    issuer.filter(|issuer| issuer.check().is_ok()).ok_or_else(|| {
-        Reason::new(ApiErrorKind::Invalid, "the pairing token is malformed")
-            .hint("copy the whole output of `ashlar remote token` from the other cluster")
-    })
 }

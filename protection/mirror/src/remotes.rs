@@ -9,8 +9,8 @@ use ashlar_control::service::ControlHandle;
 use ashlar_state::{ApiErrorKind, Name, Reason, Remote, Replication};
 use uuid::Uuid;
 
+use crate::environment::{Endpoint, Link, Runtime, timeout};
 use crate::wire::{self, Request, Response, Side};
-use crate::{Endpoint, Link, Runtime, timeout};
 
 /// How long one node may take to report its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);

@@ -11,11 +11,11 @@ use ashlar_state::{
 };
 use uuid::Uuid;
 
+use crate::mirror::{Mirror, failed_step, require_master_key};
 use crate::wire::{self, PAGE_EXTENTS_MAX, Request, Response, Side};
-use crate::{Mirror, failed_step};
 
 impl Mirror {
-    /// Answers a request that arrived through a [`Link`](crate::Link) with `secret`.
+    /// Answers a request that arrived through a [`Link`](crate::environment::Link) with `secret`.
     pub async fn serve(&self, secret: &SecretKey, request: &[u8]) -> Vec<u8> {
         wire::encode_response(self.answer(secret, request).await)
     }
@@ -84,12 +84,6 @@ impl Mirror {
             }
         }
     }
-}
-
-/// Checks that this cluster can hold the replica of an encrypted group.
-pub(crate) fn require_master_key(state: &State) -> Result<(), Reason> {
-    let cause = "the group is encrypted, but the cluster of the replica has no master key";
-    state.master_key().map(drop).ok_or_else(|| Reason::new(ApiErrorKind::Conflict, cause))
 }
 
 fn side_of(state: &State, group: &Name, replication: &Replication) -> Side {

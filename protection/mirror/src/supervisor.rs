@@ -9,8 +9,9 @@ use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 
+use crate::environment::timeout;
+use crate::mirror::Mirror;
 use crate::worker::{TICK, Worker};
-use crate::{Mirror, timeout};
 
 /// The interval between two probes of a remote. It adds to the lag, because probes announce new snapshots.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);

@@ -7,8 +7,9 @@ use ashlar_state::ReplicationRole::{Demoting, HandingOver, Primary, Replica, Sus
 use ashlar_state::{ApiError, Name, Reason, Replication};
 use futures_util::future::join_all;
 
+use crate::environment::timeout;
+use crate::mirror::Mirror;
 use crate::wire::{Request, Response, Side};
-use crate::{Mirror, timeout};
 
 /// The lowest lag that causes a warning. Shorter intervals cannot cover the failover of a node.
 const LAG_LIMIT_MS_MIN: u64 = 20_000;

@@ -11,6 +11,8 @@ use ashlar_state::{
     ApiErrorKind, FAILURE_BYTES_MAX, Name, PointLayout, RECOVERY_POINTS_MAX, REPLICATED_VOLUMES_MAX,
     REPLICATIONS_MAX, Reason, Remote, ReplicationRole, VOLUME_BYTES_MAX,
 };
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -225,7 +227,7 @@ pub(crate) fn is_valid_page(page: &Diff, offset_bytes: u64, size_bytes: u64) -> 
 /// If a response that was accepted does not survive a round trip.
 pub fn decode_any(bytes: &[u8]) {
     let _ = decode_request(bytes);
-    let _ = crate::pairing::decode_token(&String::from_utf8_lossy(bytes));
+    let _ = decode_token(&String::from_utf8_lossy(bytes));
     if let Ok(response) = decode_response(bytes) {
         if let Response::Changes(page) = &response {
             is_valid_page(page, 0, VOLUME_BYTES_MAX);
@@ -233,6 +235,18 @@ pub fn decode_any(bytes: &[u8]) {
         assert_eq!(decode_response(&encode_response(Ok(response.clone()))), Ok(response));
     }
 }
+
+/// Returns the issuer of a token. The error never quotes the token.
+pub(crate) fn decode_token(text: &str) -> Result<Remote, Reason> {
+    let json = text.trim().strip_prefix(TOKEN_PREFIX).and_then(|rest| URL_SAFE_NO_PAD.decode(rest).ok());
+    let issuer = json.and_then(|json| serde_json::from_slice::<Remote>(&json).ok());
+    issuer.filter(|issuer| issuer.check().is_ok()).ok_or_else(|| {
+        Reason::new(ApiErrorKind::Invalid, "the pairing token is malformed")
+            .hint("copy the whole output of `ashlar remote token` from the other cluster")
+    })
+}
+
+pub(crate) const TOKEN_PREFIX: &str = "ashlar-pair-";
 
 #[cfg(test)]
 mod tests {

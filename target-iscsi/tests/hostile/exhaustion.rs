@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use ashlar_env::join::join;
+use ashlar_env::timeout::within;
 use ashlar_iscsi::wire::bhs::FINAL;
 use ashlar_iscsi::wire::opcode;
 use ashlar_iscsi::wire::request::ScsiCommand;
 use ashlar_iscsi::wire::response::R2t;
-use ashlar_sim::conformance::within;
 
 use super::fixture::{ATTACKER, Fixture, limits};
 use super::raw::{RESPONSE_TIMEOUT, Raw, describe};

@@ -7,11 +7,12 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use ashlar_env::timeout::within;
 use ashlar_env::{Clock, Net, Stream};
 use ashlar_iscsi::wire::request::ScsiCommand;
 use ashlar_iscsi::wire::response::{DataIn, LoginResponse, R2t, ScsiResponse};
 use ashlar_iscsi::wire::{NO_TAG, opcode};
-use ashlar_sim::conformance::{send_all, within};
+use ashlar_sim::conformance::send_all;
 use ashlar_sim::{SimEnv, SimStream};
 
 use super::fixture::{TARGET, UNITS};

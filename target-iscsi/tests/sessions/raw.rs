@@ -5,12 +5,13 @@ use std::io::IoSliceMut;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use ashlar_env::timeout::within;
 use ashlar_env::{Net, Stream};
 use ashlar_iscsi::wire::bhs::FINAL;
 use ashlar_iscsi::wire::request::{DataOut, Login, ScsiCommand, TaskManagement};
 use ashlar_iscsi::wire::response::{LoginResponse, R2t, ScsiResponse};
 use ashlar_iscsi::wire::{NO_TAG, opcode};
-use ashlar_sim::conformance::{send_all, within};
+use ashlar_sim::conformance::send_all;
 use ashlar_sim::{SimEnv, SimStream};
 use zerocopy::big_endian::{U16, U32, U64};
 use zerocopy::{FromZeros, Immutable, IntoBytes};

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use ashlar_env::timeout::within;
 use ashlar_nvmeof::view::DISCOVERY_NQN;
 use ashlar_nvmeof::wire::log::lid;
 use ashlar_nvmeof::wire::sqe::admin;
-use ashlar_sim::conformance::within;
 
 use super::fixture::{Fixture, admin_queue, identity, io_queue, limits};
 use super::scenarios::Outcome;

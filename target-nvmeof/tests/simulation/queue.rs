@@ -10,11 +10,12 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use ashlar_env::timeout::within;
 use ashlar_env::{Net, Rng, Spawn, Stream};
 use ashlar_nvmeof::wire::pdu::{IcResp, kind};
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, SGL_TRANSPORT, admin, fabrics};
 use ashlar_nvmeof::wire::{Sqe, Status};
-use ashlar_sim::conformance::{receive, send_all, sleep, within};
+use ashlar_sim::conformance::{receive, send_all, sleep};
 use ashlar_sim::{SimEnv, SimStream};
 use zerocopy::FromBytes;
 use zerocopy::little_endian::{U16, U32};

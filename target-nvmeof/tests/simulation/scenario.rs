@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_env::timeout::within;
 use ashlar_env::units::BlockSize;
-use ashlar_sim::conformance::{sleep, within};
+use ashlar_sim::conformance::sleep;
 use ashlar_sim::{Control, Crash, DiskGeometry, Failure, NodeId, Prng, Profile, Rate, Report, Sim, SimEnv};
 
 use super::bugs::Bug;

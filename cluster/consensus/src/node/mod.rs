@@ -36,7 +36,7 @@ use crate::replica::{Replica, StateMachine, UndecodableEntry};
 use crate::requests::{Outcome, Proposals, Reads, Rejection};
 use crate::stored::{self, Identity, StoreError, Stored};
 use crate::transfer::Receiver;
-use crate::wire::{APPEND_BYTES, Frame, Message};
+use crate::wire::{APPEND_BYTES, Frame, Message, Transmit};
 
 /// A gap between ticks of this length means that the process was paused.
 const PAUSE: Duration = Duration::from_millis(400);
@@ -48,15 +48,6 @@ const BOOT_BATCH: u64 = 1;
 const UNCOMMITTED_BYTES_MAX: u64 = 32 << 20;
 /// Bound on the unacknowledged append messages per follower.
 const INFLIGHT_MAX: usize = 64;
-
-/// A frame to send. The transport may lose, duplicate and reorder frames.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Transmit {
-    /// The receiver.
-    pub to: NodeId,
-    /// At most [`FRAME_BYTES_MAX`](crate::FRAME_BYTES_MAX) bytes.
-    pub frame: Vec<u8>,
-}
 
 /// An event for the caller. Each accepted proposal and read yields exactly one, at the latest on the first
 /// tick after [`Config::request_timeout`].

@@ -15,7 +15,6 @@ mod handle;
 mod healer;
 mod healing_views;
 mod health;
-pub(crate) mod machine;
 mod metrics;
 mod ownership;
 mod peer;

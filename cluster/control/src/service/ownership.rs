@@ -11,9 +11,9 @@ use std::time::Duration;
 use futures_lite::FutureExt;
 
 use super::ControlHandle;
-use super::machine::Transition;
 use super::peer::Request;
 use super::replica::Replica;
+use crate::machine::Transition;
 use ashlar_env::{Env, Instant};
 use ashlar_state::{ApiErrorKind, Event, GroupId, NodeId, Reason};
 

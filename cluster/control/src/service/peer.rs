@@ -15,13 +15,13 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::healer::{Healer, Outage};
-use super::machine::{member_id, node_id};
 use super::protection::transfer::{self, TRANSFER_BYTES_MAX, Transfer};
 use super::replica::{REACHABILITY_DELAY, Replica, unreachable};
 use super::security::certificates::{self, Lifetime, Subject};
 use super::security::master_keys::wrap;
 use super::startup::random_uuid;
 use super::{CheckedGroup, ControlHandle, DataPlane, Diff, DiffQuery, Live, Scope, SnapshotSpace, devices};
+use crate::machine::{member_id, node_id};
 use ashlar_api::Phase;
 use ashlar_env::Env;
 use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, NodeId, Reason};

@@ -12,9 +12,9 @@ use std::time::Duration;
 use futures_channel::oneshot;
 use futures_lite::FutureExt;
 
-use super::machine::Transition;
 use super::replica::{IntentResult, ProposeError, Replica};
 use super::{DataPlane, storage};
+use crate::machine::Transition;
 use ashlar_api::Phase;
 use ashlar_env::{Env, Instant};
 use ashlar_state::{

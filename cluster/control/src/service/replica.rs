@@ -5,12 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_lite::FutureExt;
-
-use super::machine::{ControlMachine, Transition, member_id, node_id};
 use super::{ClusterStatus, ControlHandle, MemberStatus, Storage};
+use crate::machine::{ControlMachine, Transition, member_id, node_id};
 use crate::store;
 use ashlar_env::Env;
+use ashlar_env::timeout::with_deadline;
 use ashlar_member::{Error, Member, Rejection, StoreDelay};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Change, Event, GroupId, Name, NodeId, Placement, Proposal, Reason, State,
@@ -347,12 +346,7 @@ impl<E: Env> Replica<E> {
 
     /// Returns the output of `work`, or `None` after `duration`.
     pub async fn timeout<T>(&self, duration: Duration, work: impl Future<Output = T>) -> Option<T> {
-        let expiry = self.sleep(duration);
-        let expired = async {
-            expiry.await;
-            None
-        };
-        async { Some(work.await) }.or(expired).await
+        with_deadline(self.sleep(duration), work).await
     }
 }
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::machine::{ControlMachine, NodeDetails};
 use super::reconciler::{RETRY_INTERVAL, interrupted, own_intents};
 use super::replica::{ProposeError, Replica};
 use super::security::master_keys::report_keys;
 use super::upgrade::check_version;
+use crate::machine::{ControlMachine, NodeDetails};
 use crate::store::{self, Store};
 use ashlar_env::{Env, Rng};
 use ashlar_member::{JoinToken, Member, Profile, Start, StartError};

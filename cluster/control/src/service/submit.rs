@@ -9,12 +9,12 @@ use futures_lite::future::{or, zip};
 
 use super::Applied;
 use super::handle::{Job, stopping};
-use super::machine::Transition;
 use super::peer::{Peers, Request};
 use super::reconciler::{Report, is_for_data_plane};
 use super::replica::{IntentResult, OUTCOME_UNKNOWN, Replica};
 use super::revocation::Revocation;
 use super::security::master_keys::protect;
+use crate::machine::Transition;
 use ashlar_api::Phase;
 use ashlar_env::Env;
 use ashlar_env::join::join;

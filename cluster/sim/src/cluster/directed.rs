@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_sim::conformance::within;
+use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, Failure, Prng, Profile, Report};
 use ashlar_state::{Action, Compression, Group, NodeRole};
 

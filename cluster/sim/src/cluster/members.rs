@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use ashlar_config::Bytes;
 use ashlar_control::service::{LiveStorage, Scope};
+use ashlar_env::timeout::within;
 use ashlar_sim::Crash;
-use ashlar_sim::conformance::within;
 use ashlar_state::{Action, MoveCause, NodeId};
 
 use super::admin::set_replicas;

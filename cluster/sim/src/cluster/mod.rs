@@ -40,12 +40,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::Rng;
-use ashlar_sim::conformance::{join_all, within};
+use ashlar_env::timeout::within;
+use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, DiskFaults, Failure, Rate, Report};
 use ashlar_state::NodeRole;
 use futures_lite::future::{or, zip};
 
-use crate::agenda::{Agenda, row_of};
+use crate::agenda::row_of;
 use crate::host::{Disruption, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::disks::DiskAdmin;
@@ -53,7 +54,7 @@ use crate::nodes::machine::Machine;
 use crate::nodes::tenant::Tenant;
 use nemesis::{Fault, Nemesis};
 pub use plan::MARKS;
-use plan::Plan;
+use plan::{Agenda, Plan};
 use reservations::Contest;
 use testbed::{Testbed, simulate};
 

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_env::Rng;
-use ashlar_sim::conformance::{join_all, within};
+use ashlar_env::timeout::within;
+use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, NodeId};
 use ashlar_state::State;
 

@@ -11,7 +11,8 @@ use super::admin::Event::{Disk, Move, ReplicaCount};
 use super::encryption::FIRST_KEY;
 use super::nemesis::Fault::{CleanRestart, ColdStart, Crash, NoQuorum, Partition, Pause, Reset};
 use super::testbed::Cut;
-use crate::agenda::{Agenda, row_of};
+use super::{admin, healing, nemesis};
+use crate::agenda::row_of;
 use crate::nodes::plan::{DEFAULT_MINIMUM, GroupPlan, NodePlan};
 
 /// Coverage marks: states that a range of seeds must reach between them.
@@ -229,4 +230,20 @@ pub fn profile(seed: u64, rng: &mut Prng) -> Profile {
         rate.0 /= divisor;
     }
     profile
+}
+
+/// The events with which the actors of a cluster begin. They take the place of random ones.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Agenda {
+    pub faults: &'static [nemesis::Fault],
+    pub admin: &'static [admin::Event],
+    pub healing: &'static [healing::admin::Event],
+    /// Whether tenants, erasure codes and master keys go through each of their kinds of change.
+    pub is_tour: bool,
+}
+
+impl Agenda {
+    pub const NONE: Self = Self { faults: &[], admin: &[], healing: &[], is_tour: false };
+    /// A tour, during which an owner loses power.
+    pub const TOUR: Self = Self { faults: &[nemesis::Fault::PowerFailure], is_tour: true, ..Self::NONE };
 }

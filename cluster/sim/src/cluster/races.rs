@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_control::service::Scope;
 use ashlar_env::Rng;
-use ashlar_sim::conformance::within;
+use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, Failure, Prng, Profile, Report};
 use ashlar_state::NodeRole::{Control, Gateway, Storage};
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use ashlar_api::{Health, StatusView};
 use ashlar_control::service::{Scope, status_view};
+use ashlar_env::timeout::within;
 use ashlar_env::{Instant, Rng};
-use ashlar_sim::conformance::{join_all, sleep, within};
+use ashlar_sim::conformance::{join_all, sleep};
 use ashlar_sim::{Control, DiskFaults, Failure, Profile, Report, Sim, SimEnv};
 use ashlar_state::{Action, ApiError, Group, Name, NodeId, NodeRole, State};
 

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use ashlar_control::service::{Live, Scope};
 use ashlar_env::Rng;
-use ashlar_sim::conformance::{sleep, within};
+use ashlar_env::timeout::within;
+use ashlar_sim::conformance::sleep;
 use ashlar_sim::{Control, Crash, DiskFaults, DiskId, Rate, SimEnv};
 use ashlar_state::{Action, ApiErrorKind, DeviceState, DiskIdentity, Event, NewDevice, State};
 use uuid::Uuid;

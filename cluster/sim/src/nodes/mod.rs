@@ -20,7 +20,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_sim::conformance::{join_all, sleep, within};
+use ashlar_env::timeout::within;
+use ashlar_sim::conformance::{join_all, sleep};
 use ashlar_sim::{Control, Crash, DiskFaults, Failure, Prng, Profile, Report, Sim, SimEnv};
 use futures_lite::future::{or, zip};
 

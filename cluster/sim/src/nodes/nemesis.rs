@@ -4,7 +4,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_sim::conformance::{sleep, within};
+use ashlar_env::timeout::within;
+use ashlar_sim::conformance::sleep;
 use ashlar_sim::{Control, Crash, NodeId, Prng, Rate, SimEnv};
 
 use super::machine::Machine;

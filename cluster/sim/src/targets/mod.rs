@@ -14,8 +14,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::Env;
+use ashlar_env::timeout::within;
 use ashlar_sim::check::volume::VolumeChecker;
-use ashlar_sim::conformance::{sleep, within};
+use ashlar_sim::conformance::sleep;
 use ashlar_sim::{Control, Crash, Failure, NodeId, Planted, Prng, Profile, Rate, Report, Sim, SimEnv};
 
 use crate::agenda::row_of;

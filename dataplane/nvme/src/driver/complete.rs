@@ -8,8 +8,9 @@ use super::Driver;
 use super::admin::Purpose;
 use super::queue::Stage;
 use super::setup::Phase;
-use super::types::{BufferState, Event, IoError, Operation, Outcome, Planted};
+use super::types::{BufferState, Event, IoError, Outcome, Planted};
 use crate::completion::Completion;
+use crate::operation::Operation;
 use crate::platform::Platform;
 use crate::status::Status;
 

@@ -2,7 +2,8 @@
 
 use ashlar_env::disk::DiskError;
 
-use super::types::{EndReason, IoError, Operation};
+use super::types::{EndReason, IoError};
+use crate::operation::Operation;
 use crate::status::{Status, StatusClass};
 
 /// The consequence of a failed command.

@@ -40,8 +40,8 @@ use queue::IoQueue;
 pub use read_queue::ReadQueue;
 use setup::Phase;
 pub use types::{
-    BufferState, Config, Counters, EndReason, Event, IoError, Namespace, Operation, Outcome, Planted,
-    Request, SubmitError,
+    BufferState, Config, Counters, EndReason, Event, IoError, Namespace, Outcome, Planted, Request,
+    SubmitError,
 };
 
 use crate::identify::{ControllerInfo, IdentifyError};

@@ -3,9 +3,9 @@
 use ashlar_env::Instant;
 
 use super::read_queue::Handshake;
-use super::types::Operation;
 use crate::command::Entry;
 use crate::completion::Completion;
+use crate::operation::Operation;
 use crate::ring::Ring;
 
 /// The state of a command slot.

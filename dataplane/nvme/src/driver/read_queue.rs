@@ -25,10 +25,10 @@ use super::Driver;
 use super::queue::{IoQueue, Stage};
 use super::submit::{begin, check};
 use super::types::{
-    BufferState, Config, Counters, EndReason, IoError, Namespace, Operation, Outcome, Planted, Request,
-    SubmitError,
+    BufferState, Config, Counters, EndReason, IoError, Namespace, Outcome, Planted, Request, SubmitError,
 };
 use crate::identify::ControllerInfo;
+use crate::operation::Operation;
 use crate::platform::Platform;
 use crate::ring::Doorbells;
 

@@ -5,9 +5,10 @@ use ashlar_env::Instant;
 use super::Driver;
 use super::queue::{IoQueue, Stage};
 use super::setup::Phase;
-use super::types::{Config, Namespace, Operation, Request, SubmitError};
+use super::types::{Config, Namespace, Request, SubmitError};
 use crate::command::{Entry, deallocate_range, io_command};
 use crate::identify::ControllerInfo;
+use crate::operation::Operation;
 use crate::platform::Platform;
 use crate::pointer::set_data_pointer;
 

@@ -34,12 +34,12 @@ use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, Outcome, Rank, VolumeInfo};
 use ashlar_env::{Env, Volume, VolumeError};
 
-use crate::any::OperationFuture;
 use crate::check::{access, check, within};
 use crate::qos::{FairShare, Member, Permit, data_bytes};
 use crate::reservation::persist::{NoStore, ReservationManager, ReservationStore};
 use crate::reservation::shared::SharedReservations;
 use crate::reservation::{Access, Reservations};
+use crate::start::OperationFuture;
 
 pub use reflink::ReflinkGroup;
 

@@ -10,7 +10,7 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Env, Volume, VolumeError};
 
 use super::throttle::{Throttle, Wait};
-use crate::any::Start;
+use crate::start::Start;
 
 /// A rate-limited volume, as the hosts of this reactor access it. Operations over a limit wait here before
 /// they start.

@@ -24,8 +24,9 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Volume, VolumeError};
 
-use crate::any::OperationFuture;
 use client::Client;
+
+use crate::start::OperationFuture;
 pub use exchange::{Event, Exchange};
 
 /// A volume message between reactors. The node's message type embeds it as a variant; see [`MeshMessage`].

@@ -25,10 +25,10 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Disk, Env, Volume, VolumeError};
 
-use crate::any::OperationFuture;
 use crate::block::BlockVolume;
 use crate::remote::{MeshMessage, Remote};
 use crate::reservation::persist::{NoStore, ReservationStore};
+use crate::start::OperationFuture;
 
 pub use fifo_mutex::FifoMutex;
 

@@ -10,16 +10,15 @@
 mod capacity;
 pub mod cdb;
 mod login;
-mod outcome;
 mod rx;
 mod session;
 mod state;
 mod text;
 pub mod wire;
 
+pub use crate::scsi::{Outcome, Residual, Sense};
 pub use capacity::Capacity;
 pub use login::Negotiated;
-pub use outcome::{Outcome, Residual, Sense};
 pub use session::{Reply, Session};
 pub use state::{Completion, Data};
 

@@ -163,7 +163,7 @@ impl Region {
     }
 
     /// Returns the byte ranges of the volume that ascending `blocks` cover. Its last block may be partial.
-    pub fn extents(&self, blocks: &[usize]) -> Vec<crate::Extent> {
+    pub fn extents(&self, blocks: &[usize]) -> Vec<Extent> {
         let offset = |block: usize| self.offset_bytes + self.size_bytes.min((block * BLOCK_BYTES) as u64);
         blocks.chunk_by(|a, b| a + 1 == *b).map(|run| offset(run[0])..offset(run[0] + run.len())).collect()
     }
@@ -241,3 +241,6 @@ pub fn fuzz_decoders(data: &[u8]) {
         assert_eq!(Manifest::decode(&to_json(&manifest)), Some(manifest));
     }
 }
+
+/// A range of a volume, in bytes.
+pub(crate) type Extent = std::ops::Range<u64>;

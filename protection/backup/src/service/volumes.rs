@@ -13,9 +13,9 @@ use futures_util::future::LocalBoxFuture;
 use uuid::Uuid;
 
 use crate::create::{Page, Source};
-use crate::format::{Manifest, Origin, REGION_BLOCKS, Summary, Volume};
+use crate::format::{Extent, Manifest, Origin, REGION_BLOCKS, Summary, Volume};
 use crate::restore::Sink;
-use crate::{Error, Extent, Result};
+use crate::{Error, Result};
 
 const EXTENTS_PER_PAGE: usize = 4096;
 

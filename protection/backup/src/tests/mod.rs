@@ -15,11 +15,11 @@ use object_store::ObjectStoreExt;
 use uuid::Uuid;
 
 use crate::create::{Page, Source};
-use crate::format::{BLOCK_BYTES, Manifest, Origin, Summary, Volume};
+use crate::format::{BLOCK_BYTES, Extent, Manifest, Origin, Summary, Volume};
 use crate::prune::{Pruned, Selection};
 use crate::restore::Sink;
 use crate::store::Store;
-use crate::{Error, Extent, Progress, Repository, Result};
+use crate::{Error, Progress, Repository, Result};
 use store::{Faults, FaultyStore};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;

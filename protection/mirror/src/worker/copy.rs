@@ -8,42 +8,13 @@ use ashlar_state::{IncomingPoint, Reason, ReplicatedVolume, TransferCursor, Volu
 use futures_util::future::join_all;
 
 use super::Worker;
-use crate::PlantedBug;
+use crate::mirror::PlantedBug;
 use crate::wire::{Request, Response, invalid_response, is_valid_page};
 
 /// The number of concurrent requests of one transfer.
 const WINDOW_BATCHES: usize = 4;
-/// The number of concurrent windows of a node. It bounds the memory, and the load on the remote's API.
-const WINDOWS_MAX: usize = 4;
 /// The interval at which the cursor is committed. A crash repeats at most this much of a transfer.
 const CURSOR_INTERVAL_MS: u64 = 2000;
-
-/// A semaphore for the windows of a node.
-pub(crate) struct Windows(async_channel::Sender<()>, async_channel::Receiver<()>);
-
-impl Default for Windows {
-    fn default() -> Self {
-        let (sender, receiver) = async_channel::bounded(WINDOWS_MAX);
-        Self(sender, receiver)
-    }
-}
-
-impl Windows {
-    async fn acquire(&self) -> Permit<'_> {
-        // Lets a waiting transfer take the permit that the caller has just released.
-        futures_lite::future::yield_now().await;
-        self.0.send(()).await.expect("the receiver exists");
-        Permit(self)
-    }
-}
-
-struct Permit<'a>(&'a Windows);
-
-impl Drop for Permit<'_> {
-    fn drop(&mut self) {
-        self.0.1.try_recv().expect("each permit has an item");
-    }
-}
 
 impl Worker<'_> {
     /// Copies the rest of `incoming`, and records how far it got.

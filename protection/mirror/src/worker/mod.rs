@@ -14,9 +14,8 @@ use ashlar_state::{
     ReplicationProgress, ReplicationRole, Severity, SnapshotName,
 };
 
+use crate::mirror::{Mirror, failed_step};
 use crate::wire::{Side, point_suffix};
-use crate::{Mirror, failed_step};
-pub(crate) use copy::Windows;
 
 /// The interval at which an idle worker looks for work.
 pub(crate) const TICK: Duration = Duration::from_millis(200);

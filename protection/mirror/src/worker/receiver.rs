@@ -9,8 +9,8 @@ use ashlar_state::{
 };
 
 use super::{Worker, common_point};
+use crate::mirror::{PlantedBug, failed_step};
 use crate::wire::{Request, Response, Side, invalid_response, point_suffix};
-use crate::{PlantedBug, failed_step};
 
 impl Worker<'_> {
     /// Receives the newest point of the primary, or takes over from it.
@@ -101,7 +101,7 @@ impl Worker<'_> {
             let cause = "the primary is encrypted, but its replica is not; replicate it to a new group";
             return Err(Reason::new(ApiErrorKind::Conflict, cause));
         }
-        crate::server::require_master_key(&state)
+        crate::mirror::require_master_key(&state)
     }
 
     fn volumes(&self) -> Vec<Volume> {

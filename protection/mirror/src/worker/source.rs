@@ -9,8 +9,8 @@ use ashlar_state::{
 };
 
 use super::{Worker, common_point};
+use crate::mirror::{Mirror, PlantedBug};
 use crate::wire::{Side, point_name, point_suffix};
-use crate::{Mirror, PlantedBug};
 
 impl Worker<'_> {
     /// Takes a recovery point when one is due, and releases those that the other side has superseded.

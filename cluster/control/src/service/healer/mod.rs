@@ -16,12 +16,12 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use self::outages::Outage;
 use self::outages::Outages;
-use super::machine::node_id;
 use super::peer::{Peers, Request, Response};
 use super::plane::for_each;
 use super::replica::Replica;
 use super::startup::voter_profile;
 use super::{DataPlane, HealingConfig};
+use crate::machine::node_id;
 use ashlar_api::Phase;
 use ashlar_env::join::join;
 use ashlar_env::{Env, Instant};

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::millis;
-use crate::service::machine::member_id;
+use crate::machine::member_id;
 use ashlar_env::Instant;
 use ashlar_member::Membership;
 use ashlar_state::{NodeId, Observations, Observer, State};

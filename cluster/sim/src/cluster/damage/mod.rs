@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use ashlar_engine::ids::SegmentKind;
 use ashlar_env::Rng;
-use ashlar_sim::conformance::{join_all, within};
+use ashlar_env::timeout::within;
+use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, Damage, DiskId};
 use ashlar_state::{Group, GroupId};
 

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_env::timeout::within;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::Crash;
-use ashlar_sim::conformance::within;
 use ashlar_state::{Action, ApiErrorKind, NodeId, NodeRole, State};
 
 use super::checks::{redundancy_problem, replicas_per_domain};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use ashlar_control::service::Scope;
 use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks};
+use ashlar_engine::ids::REPLICAS_MAX;
 use ashlar_engine::ids::{ChunkId, SegmentKind};
-use ashlar_engine::segment::REPLICAS_MAX;
 use ashlar_engine::store::ChunkStore;
 use ashlar_engine::stripe::Code;
 use ashlar_engine::testing::is_valid_stripe;

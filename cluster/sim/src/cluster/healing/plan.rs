@@ -8,9 +8,9 @@ use ashlar_state::NodeRole::{self, Control, Gateway, Storage};
 use ashlar_state::{ErasureCode, FailureDomain};
 
 use super::admin::Event::{self, DeviceLoss, Drain, Join, Maintenance, NodeLoss, Outage, Pin};
-use crate::agenda::{Agenda, row_of};
+use crate::agenda::row_of;
 use crate::cluster::directed::group_plan;
-use crate::cluster::plan::{Plan, profile};
+use crate::cluster::plan::{Agenda, Plan, profile};
 use crate::nodes::plan::Membership::{Initial, Permanent, Spare};
 use crate::nodes::plan::{DEFAULT_MINIMUM, GroupPlan, Membership, NodePlan};
 

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_api::Health;
-use ashlar_sim::conformance::within;
+use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, DiskFaults, Profile, Rate};
 use ashlar_state::{Action, SnapshotName};
 

@@ -3,7 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_sim::conformance::{join_all, within};
+use ashlar_env::timeout::within;
+use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, DiskFaults, LinkFault, Profile, Rate};
 use ashlar_state::{Action, DiskIdentity, Name, NewDevice, NodeChange, NodeId, NodeRole, SnapshotName};
 use futures_lite::future::zip;

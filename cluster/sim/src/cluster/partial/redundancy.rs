@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_config::Bytes;
-use ashlar_sim::conformance::within;
+use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, Failure, LinkFault, Report};
 use ashlar_state::NodeRole;
 use futures_lite::future::{or, zip};

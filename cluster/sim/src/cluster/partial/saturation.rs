@@ -12,10 +12,11 @@ use std::time::Duration;
 
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::stripes::STRIPE_BYTES;
+use ashlar_env::timeout::within;
 use ashlar_env::{Env, Rng, Spawn};
 use ashlar_node::FlowLimits;
 use ashlar_sim::check::volume::VolumeChecker;
-use ashlar_sim::conformance::{join_all, within};
+use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, Failure, Prng, Profile, Rate, Report, SimEnv};
 use ashlar_state::{
     Action, DedupRole, ErasureCode, FailureDomain, Iqn, Name, NewTarget, NewVolume, Nqn, SnapshotName,

@@ -8,8 +8,9 @@ use std::time::Duration;
 use ashlar_api::{ExplanationView, Health, StatusView};
 use ashlar_config::Bytes;
 use ashlar_control::service::{Scope, explanation_view, status_view};
+use ashlar_env::timeout::within;
 use ashlar_sim::Crash;
-use ashlar_sim::conformance::{join_all, within};
+use ashlar_sim::conformance::join_all;
 use ashlar_state::{Action, Name, NodeRole, QosChange};
 use futures_lite::future::{or, zip};
 

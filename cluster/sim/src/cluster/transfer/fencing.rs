@@ -4,7 +4,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_sim::conformance::{join_all, within};
+use ashlar_env::timeout::within;
+use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, DiskFaults, Failure, Prng, Profile, Rate, Report};
 use ashlar_state::{Action, ApiErrorKind, Reason, SnapshotName, VolumeName};
 use futures_lite::future::zip;

@@ -9,9 +9,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use ashlar_env::Rng;
+use ashlar_env::timeout::within;
 use ashlar_iscsi::wire::request::function;
 use ashlar_sim::check::volume::WriteEnd;
-use ashlar_sim::conformance::{join_all, sleep, within};
+use ashlar_sim::conformance::{join_all, sleep};
 use ashlar_sim::{NodeId, SimEnv};
 
 use super::bytes::Digests;

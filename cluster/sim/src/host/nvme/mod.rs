@@ -11,12 +11,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_env::Rng;
+use ashlar_env::timeout::within;
 use ashlar_nvmeof::wire::fabrics::{CATTR_DISABLE_SQ_FLOW_CONTROL, CONTROLLER_ANY, ConnectData, property};
 use ashlar_nvmeof::wire::sqe::{admin, fabrics, io};
 use ashlar_nvmeof::wire::{Sqe, Status};
 use ashlar_sim::SimEnv;
 use ashlar_sim::check::volume::WriteEnd;
-use ashlar_sim::conformance::{join_all, sleep, within};
+use ashlar_sim::conformance::{join_all, sleep};
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromZeros, IntoBytes};
 

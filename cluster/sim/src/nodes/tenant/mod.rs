@@ -10,11 +10,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::stripes::STRIPE_BYTES;
+use ashlar_env::timeout::within;
 use ashlar_env::{Rng, Spawn};
 use ashlar_sim::SimEnv;
 use ashlar_sim::check::Value;
 use ashlar_sim::check::volume::{SnapshotTicket, VolumeChecker};
-use ashlar_sim::conformance::{Signal, sleep, within};
+use ashlar_sim::conformance::{Signal, sleep};
 use ashlar_state::{
     Action, Backing, DedupRole, FailureDomain, Iqn, Name, NewClone, NewHost, NewTarget, NewVolume, NodeRole,
     Nqn, QosLimits, SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use ashlar_api::{Health, StatusView};
 use ashlar_env::Rng;
-use ashlar_sim::conformance::{join_all, within};
+use ashlar_env::timeout::within;
+use ashlar_sim::conformance::join_all;
 use ashlar_state::{Action, Name, SnapshotName};
 use futures_lite::future::{or, zip};
 

@@ -5,8 +5,8 @@
 //! and the Write Uncorrectable size (WUSL), because it never sends that command.
 
 use crate::PAGE_BYTES;
-use crate::driver::Operation;
 use crate::identify::ControllerInfo;
+use crate::operation::Operation;
 
 /// The first specification version whose controllers may report these limits.
 const REPORTED_SINCE: u32 = 0x0001_0400;

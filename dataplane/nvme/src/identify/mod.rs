@@ -1,6 +1,9 @@
 //! Identify data structures (Base 2.0, 5.17; NVM 1.0, 4.1.5), parsed into bounded values.
 
-use crate::limits::Limits;
+mod limits;
+
+use limits::Limits;
+
 use crate::{PAGE_BYTES, TRANSFER_MAX_BYTES};
 
 /// Maximum number of namespaces used per controller. Any others are ignored.

@@ -15,7 +15,8 @@ use ashlar_runtime::{
 };
 use ashlar_state::DiskIdentity;
 
-use super::{Linux, paths};
+use super::Linux;
+use crate::paths;
 
 /// The canonical paths of the devices for which the configuration allows NVMe passthrough.
 #[derive(Clone)]

@@ -1,0 +1,54 @@
+//! The clock and the network, as a mirror sees them.
+
+use std::time::Duration;
+
+use ashlar_control::service::LocalBoxFuture;
+use ashlar_state::SecretKey;
+
+/// The clock and the source of randomness.
+pub trait Runtime {
+    /// Returns the time in milliseconds since 1970 UTC. It may jump.
+    fn now_ms(&self) -> u64;
+
+    /// Waits for `duration`.
+    fn sleep(&self, duration: Duration) -> LocalBoxFuture<'_, ()>;
+
+    /// Returns random bytes that are suitable as a secret.
+    fn random(&self) -> [u8; 32];
+}
+
+/// A node of another cluster.
+#[derive(Debug, Clone)]
+pub struct Endpoint {
+    /// Its API address, as `HOST:PORT`.
+    pub address: String,
+    /// The authority, in DER encoding, that must have certified the node before it receives anything.
+    pub ca_certificate: Vec<u8>,
+    /// Authenticates this cluster to it.
+    pub secret: SecretKey,
+}
+
+/// A confidential and tamper-proof transport to other clusters.
+pub trait Link {
+    /// Passes `request` to [`Mirror::serve`] on the node `to`, and returns its response or the cause of the failure.
+    /// The caller drops the future after `timeout` at the latest.
+    fn call(
+        &self,
+        to: Endpoint,
+        request: Vec<u8>,
+        timeout: Duration,
+    ) -> LocalBoxFuture<'_, Result<Vec<u8>, String>>;
+}
+
+/// Returns the output of `future`, or `None` if it takes longer than `limit`.
+pub(crate) async fn timeout<T>(
+    runtime: &dyn Runtime,
+    limit: Duration,
+    future: impl Future<Output = T>,
+) -> Option<T> {
+    let expiry = async {
+        runtime.sleep(limit).await;
+        None
+    };
+    futures_lite::future::or(async { Some(future.await) }, expiry).await
+}

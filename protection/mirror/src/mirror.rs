@@ -1,0 +1,105 @@
+//! The state that the parts of a mirror share.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_control::service::{ControlHandle, TRANSFER_BYTES_MAX};
+use ashlar_state::{Action, ApiError, ApiErrorKind, MirrorAction, Name, Reason, ReplicationChange, State};
+use uuid::Uuid;
+
+use crate::environment::{Link, Runtime};
+use crate::remotes::Remotes;
+use crate::windows::Windows;
+use crate::wire;
+
+/// A deliberate bug, with which a simulation proves that its checks work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PlantedBug {
+    /// A promotion exposes the data of an incomplete transfer.
+    PromoteWithoutRollback,
+    /// An interrupted transfer resumes after the data that it failed to copy.
+    ResumeSkipsData,
+    /// A demotion does not notice writes that the other side lacks.
+    IgnoreSplitBrain,
+}
+
+/// One node's part in the replication with other clusters. Clones share their state.
+#[derive(Clone)]
+pub struct Mirror {
+    pub(crate) control: ControlHandle,
+    pub(crate) runtime: Rc<dyn Runtime>,
+    pub(crate) remotes: Rc<Remotes>,
+    pub(crate) windows: Rc<Windows>,
+    pub(crate) batch_bytes: u64,
+    pub(crate) bug: Option<PlantedBug>,
+}
+
+impl Mirror {
+    /// Creates the mirror of the node that `control` belongs to. It is idle until [`Mirror::run`].
+    pub fn new(control: ControlHandle, runtime: Rc<dyn Runtime>, link: Rc<dyn Link>) -> Self {
+        let remotes = Rc::new(Remotes::new(control.clone(), runtime.clone(), link));
+        Self {
+            control,
+            runtime,
+            remotes,
+            windows: Rc::default(),
+            batch_bytes: TRANSFER_BYTES_MAX as u64,
+            bug: None,
+        }
+    }
+
+    /// Submits changes through `control`, so that the event log attributes them to its actor.
+    #[must_use]
+    pub fn with_control(self, control: ControlHandle) -> Self {
+        Self { control, ..self }
+    }
+
+    /// Limits the data of one request, so that a test can interrupt small transfers.
+    #[must_use]
+    pub fn with_batch_bytes(self, bytes: usize) -> Self {
+        let bytes = bytes.clamp(1, TRANSFER_BYTES_MAX).next_multiple_of(wire::BLOCK_BYTES);
+        Self { batch_bytes: bytes as u64, ..self }
+    }
+
+    /// Plants `bug`.
+    #[cfg(feature = "testing")]
+    #[must_use]
+    pub fn with_planted_bug(self, bug: PlantedBug) -> Self {
+        Self { bug: Some(bug), ..self }
+    }
+
+    pub(crate) fn has_bug(&self, bug: PlantedBug) -> bool {
+        cfg!(feature = "testing") && self.bug == Some(bug)
+    }
+
+    pub(crate) async fn change(
+        &self,
+        group: &Name,
+        change: ReplicationChange,
+    ) -> Result<Arc<State>, ApiError> {
+        let action = Action::Mirror(MirrorAction::Replication { group: group.clone(), change });
+        Ok(self.control.submit(action).await?.state)
+    }
+
+    /// Returns a state that has every acknowledged change.
+    pub(crate) async fn current_state(&self) -> Result<Arc<State>, Reason> {
+        self.control.read_barrier().await?;
+        Ok(self.control.state())
+    }
+
+    pub(crate) fn new_uuid(&self) -> Uuid {
+        let bytes = *self.runtime.random().first_chunk().expect("32 bytes are enough");
+        uuid::Builder::from_random_bytes(bytes).into_uuid()
+    }
+}
+
+/// Converts the error of one step to the reason for the failure of a larger request.
+pub(crate) fn failed_step(error: ApiError) -> Reason {
+    Reason::new(error.kind, format!("cannot {error}")).hint(error.hint)
+}
+
+/// Checks that this cluster can hold the replica of an encrypted group.
+pub(crate) fn require_master_key(state: &State) -> Result<(), Reason> {
+    let cause = "the group is encrypted, but the cluster of the replica has no master key";
+    state.master_key().map(drop).ok_or_else(|| Reason::new(ApiErrorKind::Conflict, cause))
+}
