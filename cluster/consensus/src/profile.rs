@@ -1,4 +1,4 @@
-//! What the choice of voters needs to know about a node.
+//! The properties of a node by which voters are chosen.
 
 use crate::codec;
 use crate::codec::{DecodeError, Put, Reader};

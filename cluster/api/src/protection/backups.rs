@@ -154,7 +154,7 @@ pub enum BackupJobState {
 pub struct BackupJobView {
     /// Its number.
     pub number: u64,
-    /// What it does.
+    /// A description of its task.
     pub description: String,
     /// The repository.
     pub repository: String,

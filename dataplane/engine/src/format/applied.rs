@@ -1,4 +1,4 @@
-//! What a log has applied, in the form in which checkpoints record it.
+//! The applied operations and positions of a log, as checkpoints record them.
 
 use super::record::BlockChecksum;
 use crate::ids::{ReplicaSet, SegmentId};
