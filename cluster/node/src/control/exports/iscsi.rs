@@ -153,10 +153,11 @@ fn alua_state(state: AnaState) -> AluaState {
 #[cfg(test)]
 mod tests {
     use ashlar_env::units::BlockSize;
-    use ashlar_state::{Chap, Command, Iqn, Name, NewHost, NewTarget, NewVolume, VolumeName};
+    use ashlar_state::{Action, Chap, Command, Iqn, Name, NewHost, NewTarget, NewVolume, VolumeName};
     use uuid::Uuid;
 
     use super::*;
+    use crate::data::port_groups::{fold, port_group_change};
 
     fn name(text: &str) -> Name {
         Name::parse(text).unwrap()
