@@ -21,7 +21,7 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Disk, DiskError, Env};
 
 use super::table::Allocation;
-use super::{ChunkStore, Inner, trim};
+use super::{ChunkStore, StoreInner, trim};
 use crate::chunks::{ChunkStat, StoreError};
 use crate::format::store::SLOT_HEADERS_BYTES;
 use crate::ids::{ChunkId, Epoch, SegmentKind};
@@ -99,7 +99,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     }
 }
 
-impl<E: Env, D: Disk> Inner<E, D> {
+impl<E: Env, D: Disk> StoreInner<E, D> {
     pub(super) fn used_slots(&self) -> u32 {
         self.superblock.get().geometry.slots - self.table.borrow().available() as u32
     }

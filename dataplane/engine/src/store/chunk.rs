@@ -26,7 +26,7 @@ use ashlar_env::{Disk, Env};
 use smallvec::SmallVec;
 
 use super::device::Side;
-use super::{ChunkStore, Inner};
+use super::{ChunkStore, StoreInner};
 use crate::chunks::{Chunk, ChunkStat, Seal, StoreError};
 use crate::format::store::{Content, Label, SlotHeader};
 use crate::ids::Epoch;
@@ -205,7 +205,7 @@ impl Drop for Reading {
 
 /// A handle to a chunk of a local store.
 pub struct LocalChunk<E, D> {
-    store: Rc<Inner<E, D>>,
+    store: Rc<StoreInner<E, D>>,
     entry: Rc<ChunkEntry>,
 }
 
@@ -216,7 +216,7 @@ impl<E, D> Clone for LocalChunk<E, D> {
 }
 
 impl<E, D> LocalChunk<E, D> {
-    pub(crate) fn new(store: &Rc<Inner<E, D>>, entry: &Rc<ChunkEntry>) -> Self {
+    pub(crate) fn new(store: &Rc<StoreInner<E, D>>, entry: &Rc<ChunkEntry>) -> Self {
         Self { store: Rc::clone(store), entry: Rc::clone(entry) }
     }
 }
@@ -422,7 +422,7 @@ impl<E: Env, D: Disk> Chunk for LocalChunk<E, D> {
 
 /// Rewrites the header of a sealed chunk if a copy of it is damaged. Otherwise only a restart would read it.
 async fn restore_header<E: Env, D: Disk>(
-    store: &Inner<E, D>,
+    store: &StoreInner<E, D>,
     entry: &ChunkEntry,
     seal: Seal,
 ) -> Result<(), StoreError> {
@@ -459,7 +459,7 @@ async fn restore_header<E: Env, D: Disk>(
 
 /// Writes the buffers of an append concurrently, without copying them.
 async fn write_pieces<E, D: Disk>(
-    store: &Inner<E, D>,
+    store: &StoreInner<E, D>,
     mut at: u64,
     mut data: SmallVec<[Buf; 4]>,
 ) -> Result<(), StoreError> {
@@ -497,7 +497,7 @@ async fn all<F: Future<Output = Result<(), StoreError>>>(
 }
 
 async fn write_seal<E: Env, D: Disk>(
-    store: &Inner<E, D>,
+    store: &StoreInner<E, D>,
     entry: &ChunkEntry,
     seal: Seal,
     before: State,
@@ -527,7 +527,7 @@ async fn write_seal<E: Env, D: Disk>(
 
 /// Waits for an identical seal that is in flight.
 async fn await_seal<E, D: Disk>(
-    store: &Inner<E, D>,
+    store: &StoreInner<E, D>,
     entry: &ChunkEntry,
     seal: Seal,
 ) -> Result<(), StoreError> {

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use ashlar_env::{Disk, DiskError, Env};
 
 use super::mkfs::{FLUSH_TIMEOUT, Writer};
-use super::{ChunkStore, Inner, OpenError};
+use super::{ChunkStore, OpenError, StoreInner};
 use crate::chunks::StoreError;
 use crate::format::store::Superblock;
 use crate::timeout::with_progress_timeout;
@@ -49,7 +49,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     }
 }
 
-impl<E: Env, D: Disk> Inner<E, D> {
+impl<E: Env, D: Disk> StoreInner<E, D> {
     async fn refresh(&self, size_bytes_min: u64) -> Result<(), StoreError> {
         self.device.check()?;
         // A disk that is being hot-removed reports a size of 0. Its next I/O finds it gone, not failed.

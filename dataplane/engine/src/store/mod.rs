@@ -94,7 +94,7 @@ const CREATION_LAG: Duration = Duration::from_millis(500);
 
 /// A chunk store on a disk. Clones refer to the same store.
 pub struct ChunkStore<E, D> {
-    inner: Rc<Inner<E, D>>,
+    inner: Rc<StoreInner<E, D>>,
 }
 
 impl<E, D> Clone for ChunkStore<E, D> {
@@ -103,7 +103,7 @@ impl<E, D> Clone for ChunkStore<E, D> {
     }
 }
 
-pub(crate) struct Inner<E, D> {
+pub(crate) struct StoreInner<E, D> {
     env: E,
     device: Device<D>,
     /// Only the size and the number of slots ever change; see [`grow`].
@@ -130,7 +130,7 @@ pub(crate) struct Inner<E, D> {
     released: WaitList,
 }
 
-impl<E: Env, D: Disk> Inner<E, D> {
+impl<E: Env, D: Disk> StoreInner<E, D> {
     /// Writes both copies of a header or fence page durably, `first` before the other.
     async fn write_pair(&self, start: u64, first: Side, page: BufMut) -> Result<(), StoreError> {
         let page = page.freeze();
@@ -172,7 +172,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
 }
 
 impl<E: Env, D: Disk> ChunkStore<E, D> {
-    pub(crate) fn from_inner(inner: Rc<Inner<E, D>>) -> Self {
+    pub(crate) fn from_inner(inner: Rc<StoreInner<E, D>>) -> Self {
         Self { inner }
     }
 
@@ -384,7 +384,10 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
 }
 
 /// Awaits `creation`. If it exceeds `CREATION_TIMEOUT`, marks the store unresponsive until it completes.
-async fn with_creation_timeout<E: Env, D, T>(inner: &Inner<E, D>, creation: impl Future<Output = T>) -> T {
+async fn with_creation_timeout<E: Env, D, T>(
+    inner: &StoreInner<E, D>,
+    creation: impl Future<Output = T>,
+) -> T {
     let mut creation = pin!(creation);
     if let Some(created) =
         with_deadline(pause_tolerant_sleep(inner.env.clone(), CREATION_TIMEOUT), creation.as_mut()).await
@@ -399,7 +402,7 @@ async fn with_creation_timeout<E: Env, D, T>(inner: &Inner<E, D>, creation: impl
 
 /// Allocates a slot and writes its header.
 async fn create<E: Env, D: Disk>(
-    inner: &Inner<E, D>,
+    inner: &StoreInner<E, D>,
     label: Label,
     state: State,
     reserve: u32,
@@ -424,7 +427,10 @@ async fn create<E: Env, D: Disk>(
 }
 
 /// Invalidates a chunk's handles, waits for its I/O in flight, and frees the slot.
-async fn delete<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, entry: &Rc<ChunkEntry>) -> Result<(), StoreError> {
+async fn delete<E: Env, D: Disk>(
+    inner: &Rc<StoreInner<E, D>>,
+    entry: &Rc<ChunkEntry>,
+) -> Result<(), StoreError> {
     let claim = || {
         let idle = !entry.writing_header.get();
         if idle && !matches!(entry.state.get(), State::Deleted) {
@@ -458,7 +464,7 @@ async fn delete<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, entry: &Rc<ChunkEntry>
 
 /// Makes a fence durable and waits for the creations and appends of older writers that are in flight.
 async fn fence<E: Env, D: Disk>(
-    inner: &Inner<E, D>,
+    inner: &StoreInner<E, D>,
     key: LaneKey,
     epoch: Epoch,
     at: u32,

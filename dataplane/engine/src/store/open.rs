@@ -22,7 +22,7 @@ use super::device::{Device, Side};
 use super::error::OpenError;
 use super::fences::Fences;
 use super::table::Table;
-use super::{ChunkStore, Inner};
+use super::{ChunkStore, StoreInner};
 use crate::chunks::Seal;
 use crate::format::store::{
     Content, DecodeError, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader,
@@ -295,7 +295,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         }
         let (table, sequence) = build(headers, &superblock, &fences, &mut report);
         let detacher = Detacher::start(&env);
-        let inner = Inner {
+        let inner = StoreInner {
             env,
             device,
             superblock: Cell::new(superblock),

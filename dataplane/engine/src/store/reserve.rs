@@ -5,7 +5,7 @@
 //! the free space they had. Slots taken by checkpoints shrink the reserve until other slots are freed, so
 //! that compaction gets its share of the remainder even after a checkpoint has used most of it.
 
-use super::Inner;
+use super::StoreInner;
 use crate::ids::SegmentKind;
 
 /// Minimum number of reserve slots available to compaction: enough for one round.
@@ -20,7 +20,7 @@ pub(crate) fn compaction_slots(reserve_slots: u32) -> u32 {
     COMPACTED_SLOTS_MIN.max(reserve_slots / 3)
 }
 
-impl<E, D> Inner<E, D> {
+impl<E, D> StoreInner<E, D> {
     /// Returns the number of free slots currently withheld from host writes.
     pub fn withheld_slots(&self) -> u32 {
         self.reserve_slots.get().saturating_sub(self.borrowed_slots.get())

@@ -11,13 +11,13 @@ use std::rc::Rc;
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Disk, Env};
 
-use super::Inner;
+use super::StoreInner;
 
 /// Maximum number of free slots left undiscarded, capped at 1/16 of the device's slots.
 const UNDISCARDED_MAX: u32 = 8;
 
 /// Returns `slot` to the free lists. Its free header must be durable.
-pub(crate) fn release<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, slot: u32) {
+pub(crate) fn release<E: Env, D: Disk>(inner: &Rc<StoreInner<E, D>>, slot: u32) {
     let mut table = inner.table.borrow_mut();
     if table.undiscarded.len() < (inner.superblock.get().geometry.slots / 16).min(UNDISCARDED_MAX) as usize {
         table.undiscarded.push(slot);
@@ -35,7 +35,7 @@ pub(crate) fn release<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, slot: u32) {
 }
 
 /// Returns the data area of `slot`, shrunk to the discard granularity, or `None` if nothing can be discarded.
-pub(super) fn range<E, D: Disk>(inner: &Inner<E, D>, slot: u32) -> Option<ByteRange> {
+pub(super) fn range<E, D: Disk>(inner: &StoreInner<E, D>, slot: u32) -> Option<ByteRange> {
     let geometry = &inner.superblock.get().geometry;
     let info = inner.device.disk.info();
     let granule =
@@ -49,7 +49,7 @@ pub(super) fn range<E, D: Disk>(inner: &Inner<E, D>, slot: u32) -> Option<ByteRa
 }
 
 /// Discards slots until the queue is empty. A slot stays in the queue while its discard is in flight.
-async fn discard_all<E, D: Disk>(inner: Rc<Inner<E, D>>) {
+async fn discard_all<E, D: Disk>(inner: Rc<StoreInner<E, D>>) {
     loop {
         let Some(&slot) = inner.table.borrow().discarding.front() else { return };
         if let (Some(range), false) = (range(&inner, slot), inner.device.is_failed()) {

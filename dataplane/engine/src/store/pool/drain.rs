@@ -12,7 +12,7 @@ use ashlar_codec::crc32c_append;
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::{ChunkLocation, Inner, PlacementHint, Pool, PoolError};
+use super::{ChunkLocation, PlacementHint, Pool, PoolError, PoolInner};
 use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError};
 use crate::ids::ChunkId;
 use crate::store::{ChunkStore, LocalChunk};
@@ -123,10 +123,10 @@ impl<E: Env, D: Disk> Pool<E, D> {
 }
 
 pub(super) fn is_sealed<E: Env, D: Disk>(location: &ChunkLocation<E, D>) -> bool {
-    Inner::stat(location).is_some_and(|stat| stat.sealed.is_some())
+    PoolInner::stat(location).is_some_and(|stat| stat.sealed.is_some())
 }
 
-impl<E: Env, D: Disk> Inner<E, D> {
+impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Forgets the chunks that their lanes have deleted, but that stay on `device` because it rejects writes.
     /// An unsealed one can be neither sealed nor moved, so it would keep a drain from ever finishing.
     fn forget_abandoned(&self, device: Uuid) {

@@ -61,7 +61,7 @@ const FENCE_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// A pool of chunk stores. Clones refer to the same pool.
 pub struct Pool<E, D> {
-    inner: Rc<Inner<E, D>>,
+    inner: Rc<PoolInner<E, D>>,
 }
 
 impl<E, D> Clone for Pool<E, D> {
@@ -70,7 +70,7 @@ impl<E, D> Clone for Pool<E, D> {
     }
 }
 
-struct Inner<E, D> {
+struct PoolInner<E, D> {
     env: E,
     id: Uuid,
     members: RefCell<Vec<Rc<Member<E, D>>>>,
@@ -231,7 +231,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// Creates an empty pool.
     #[must_use]
     pub fn new(env: &E, id: Uuid) -> Self {
-        let inner = Inner {
+        let inner = PoolInner {
             env: env.clone(),
             id,
             members: RefCell::default(),
@@ -424,7 +424,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     }
 }
 
-impl<E: Env, D: Disk> Inner<E, D> {
+impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Checks that a store is not yet in the pool and has a compatible geometry.
     fn fits(&self, new: &StoreInfo) -> Result<(), PoolError> {
         let members = self.members.borrow();
@@ -779,19 +779,19 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
 
     fn open(&self, id: ChunkId) -> Option<PoolChunk<E, D>> {
         let locations = self.inner.locations.borrow();
-        let location = locations.get(&id).filter(|location| Inner::stat(location).is_some())?;
+        let location = locations.get(&id).filter(|location| PoolInner::stat(location).is_some())?;
         Some(PoolChunk { location: Rc::clone(location) })
     }
 
     fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
-        self.inner.locations.borrow().get(&id).and_then(|location| Inner::stat(location))
+        self.inner.locations.borrow().get(&id).and_then(|location| PoolInner::stat(location))
     }
 
     fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
         let locations = self.inner.locations.borrow();
         let from = locations.range(first_of(key.unwrap_or(LaneKey(0)))..);
         let of = from.take_while(|(id, _)| key.is_none_or(|key| id.lane.key == key));
-        of.filter_map(|(_, location)| Inner::stat(location)).collect()
+        of.filter_map(|(_, location)| PoolInner::stat(location)).collect()
     }
 
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {

@@ -13,7 +13,7 @@ use ashlar_env::{Disk, Env};
 use super::drain::is_sealed;
 use super::placement::Pin;
 use super::reservation::max_segments;
-use super::{Inner, PlacementHint, Pool, PoolChunk};
+use super::{PlacementHint, Pool, PoolChunk, PoolInner};
 use crate::chunks::{ChunkStat, Chunks, GcResponse, Inventory, Reservation, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind};
 
@@ -51,7 +51,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     }
 }
 
-impl<E: Env, D: Disk> Inner<E, D> {
+impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Returns true if `id` rebuilds a replica of a segment that is no longer written. That is the case if it
     /// has the replica's alternate ID, which recovery may give to all replicas when each is incomplete, or if
     /// the segment is sealed elsewhere.

@@ -18,7 +18,7 @@ use std::rc::Rc;
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::{ChunkLocation, Inner};
+use super::{ChunkLocation, PoolInner};
 use crate::chunks::{Chunks, Reservation};
 use crate::ids::{ChunkId, LaneId};
 
@@ -77,7 +77,7 @@ pub(super) type Reservations = BTreeMap<LaneId, Reservation>;
 /// The number of outstanding reserved segments, by replica count.
 pub(super) type Demands = BTreeMap<u8, u64>;
 
-impl<E: Env, D: Disk> Inner<E, D> {
+impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Replaces the space reservation of `lane`. With `force`, succeeds even if the space is not available
     /// now.
     ///

@@ -14,7 +14,7 @@ use rustc_hash::FxHasher;
 use uuid::Uuid;
 
 use super::timeouts::DeviceTimeouts;
-use super::{Inner, Pool};
+use super::{Pool, PoolInner};
 use crate::chunks::{Chunk, Chunks, Inventory, Reservation, StoreError, StoreInfo};
 use crate::format::store::FenceEntry;
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
@@ -222,7 +222,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     }
 }
 
-impl<E: Env, D: Disk> Inner<E, D> {
+impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Fences a shared lane. Unlike [`Self::fence`], it waits without a timeout for every device that has
     /// chunks of the lane: an older append on a slow device could otherwise be acknowledged after the new
     /// owner has read the log.
