@@ -13,6 +13,7 @@
 //! * `background`: the task that schedules checkpoints, reclamation and compaction.
 
 mod activity;
+mod api;
 mod background;
 mod checkpoint;
 mod compaction;
@@ -22,6 +23,7 @@ mod erasure;
 mod error;
 mod integrity;
 mod io;
+mod maps;
 mod recovery;
 mod snapshot;
 mod space;
@@ -61,6 +63,7 @@ use self::state::LaneState;
 use crate::rw_lock::RwLock;
 
 pub use self::activity::Activity;
+pub use self::api::space::{LaneReport, MapMemory, SnapshotReport, VolumeReport};
 pub use self::config::LaneConfig;
 pub use self::error::LaneError;
 pub use self::integrity::budget::RebuildBudget;
@@ -75,7 +78,6 @@ pub use self::recovery::{Recovery, Stores};
 pub(crate) use self::recovery::{cipher_of, issue_epoch, may_hold_data};
 pub use self::snapshot::multi_lane;
 pub(crate) use self::space::budget::Usage;
-pub use self::space::report::{LaneReport, MapMemory, SnapshotReport, VolumeReport};
 pub use self::state::VolumeNumber;
 pub use crate::format::compression::Compression;
 pub use crate::planted::Planted;

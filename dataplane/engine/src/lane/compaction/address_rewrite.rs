@@ -22,7 +22,7 @@ use ashlar_env::sync::{LockMode, LockRange};
 use crate::chunks::Chunks;
 use crate::ids::Birth;
 use crate::lane::io::range_guard::RangeLocks;
-use crate::lane::state::map_diff::Visit;
+use crate::lane::maps::diff::Visit;
 use crate::lane::state::{LaneState, VolumeNumber, blocks_of};
 use crate::lane::{Inner, LaneError};
 use crate::map::{Entry, Missing, Tree};

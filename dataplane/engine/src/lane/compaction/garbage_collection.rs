@@ -13,16 +13,16 @@
 
 use std::collections::BTreeMap;
 
-use super::watermarks::{GARBAGE_SHARE_MIN, WHOLE};
-use super::{STREAMS_MAX, Streams};
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
 
+use super::{STREAMS_MAX, Streams};
 use crate::chunks::Chunks;
 use crate::format::batch::{ITEM_BYTES, Item, ItemKind};
 use crate::format::translation::{Run, Runs};
 use crate::ids::{BLOCK_BYTES, Birth, GRANULE_BYTES, SegmentId, SegmentKind, SnapshotNumber};
+use crate::lane::space::watermarks::{GARBAGE_SHARE_MIN, WHOLE};
 use crate::lane::state::segment_table::Location;
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, LaneError};

@@ -6,20 +6,19 @@
 
 mod address_rewrite;
 mod garbage_collection;
-mod gc_requests;
-mod segment_scan;
-mod watermarks;
+mod stripe_victims;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use self::address_rewrite::Cursor;
-pub(crate) use self::garbage_collection::Victims;
-use self::watermarks::Pressure;
 use crate::chunks::Chunks;
 use crate::ids::SegmentId;
 use crate::lane::io::batch_stream::{Stream, StreamStatus};
+use crate::lane::space::watermarks::Pressure;
 use crate::segment::Segments;
+
+pub(crate) use self::garbage_collection::Victims;
 
 /// Maximum number of relocation streams.
 pub(crate) const STREAMS_MAX: usize = 3;
@@ -38,7 +37,7 @@ pub(crate) struct Compactor<C: Chunks> {
     /// Net space reclaimed: bytes of deleted segments minus bytes written to streams. Counted in bytes
     /// because a round may reclaim less than a segment.
     reclaimed_bytes: Cell<i64>,
-    pressure: Pressure,
+    pub(super) pressure: Pressure,
     /// True if the last committed checkpoint records every relocation.
     are_relocations_committed: Cell<bool>,
     /// True if maps contain rewritten block addresses that no committed checkpoint has yet.

@@ -4,7 +4,7 @@
 //! * `scan`: background deduplication of private blocks.
 //! * `references`: the report of all references, for a collection of the store.
 
-mod io;
+mod client;
 mod references;
 mod scan;
 
@@ -15,12 +15,12 @@ use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Buf, Env};
 
-use self::io::Backoff;
 use self::references::{Grants, Walk};
 use crate::chunks::Chunks;
 use crate::dedup::message::{Reply, Request, Status};
 use crate::dedup::{BlockStore, CallError, Caller, Domains, Rounds};
 use crate::ids::{BLOCK_BYTES, LaneKey};
+use crate::lane::dedup::client::Backoff;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, Lane, LaneError, VolumeDisk, disk_error};
 

@@ -26,7 +26,7 @@ use crate::dedup::message::{LIST_MAX, RUN_BLOCKS_MAX, Reply};
 use crate::format::control::Control;
 use crate::ids::{Birth, Generation, SnapshotNumber};
 use crate::lane::background::Request;
-use crate::lane::state::map_diff::Visit;
+use crate::lane::maps::diff::Visit;
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, LaneError};
 use crate::map::{Entry, Tree};

@@ -17,7 +17,7 @@ use crate::format::control::{Control, StoreReference};
 use crate::ids::{BLOCK_BYTES, Birth, SegmentId};
 use crate::lane::io::compression::is_zero;
 use crate::lane::io::range_guard::RangeGuard;
-use crate::lane::state::map_diff::Visit;
+use crate::lane::maps::diff::Visit;
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, LaneError};
 use crate::map::{Entry, Tree};

@@ -33,7 +33,7 @@ const PAUSE: Duration = Duration::from_secs(5);
 
 /// At least k shards of a new stripe.
 #[derive(Clone, Copy)]
-pub(super) struct ShardSet {
+pub(crate) struct ShardSet {
     code: Code,
     /// The bit mask of their indexes.
     mask: u32,
@@ -75,7 +75,7 @@ struct Member<'a, E: Env, C: Chunks> {
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the shards of a new stripe whose stores are available, if they suffice to decode it.
-    pub(super) fn available_shards(&self) -> Option<ShardSet> {
+    pub(crate) fn available_shards(&self) -> Option<ShardSet> {
         // The reservation of a thick volume covers only replicas.
         let code = self.encoder.code().filter(|_| !self.reservation.is_active())?;
         let mask = self.segments.stripes().placeable(code) & !self.paused_shards();
@@ -83,7 +83,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns the shards with which a stripe would be written now. Replicas are safer than an undersized stripe.
-    pub(super) fn writable_shards(&self) -> Option<ShardSet> {
+    pub(crate) fn writable_shards(&self) -> Option<ShardSet> {
         self.available_shards().filter(|shards| shards.is_complete() || self.is_nearly_full())
     }
 

@@ -4,9 +4,7 @@
 //! them. `recovery` loads them. This module schedules that work, and deletes the replicas of encoded segments.
 
 mod encode;
-mod recovery;
 mod repair;
-mod victims;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -74,7 +72,7 @@ impl Encoder {
     }
 
     /// Returns true if stripes with `code` must be converted.
-    fn is_outdated(&self, code: Code) -> bool {
+    pub fn is_outdated(&self, code: Code) -> bool {
         ![Layout::Unknown, Layout::Encoded(code)].contains(&self.layout.get())
     }
 

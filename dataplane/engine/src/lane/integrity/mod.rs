@@ -7,5 +7,6 @@ pub(super) mod rebuild;
 pub(super) mod remaining;
 pub(super) mod repair;
 pub(super) mod scrub;
+mod segment_items;
 mod stale;
 pub(super) mod verify;

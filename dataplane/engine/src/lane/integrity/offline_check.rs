@@ -11,7 +11,7 @@ use crate::chunks::Chunks;
 use crate::format::control::Control;
 use crate::ids::{Birth, GRANULE_BYTES, SegmentId, SnapshotNumber};
 use crate::lane::background::Request;
-use crate::lane::state::map_diff::Difference;
+use crate::lane::maps::diff::Difference;
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::{Address, Entry, Tree};

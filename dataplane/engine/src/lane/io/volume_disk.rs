@@ -301,8 +301,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
     }
 
     fn allocated_bytes(&self) -> Option<u64> {
-        let (mapped_bytes, _) =
-            crate::lane::space::report::bytes(self.lane.0.state().volumes.get(&self.volume)?.space);
+        let (mapped_bytes, _) = self.lane.0.state().volumes.get(&self.volume)?.space.bytes();
         Some(mapped_bytes)
     }
 

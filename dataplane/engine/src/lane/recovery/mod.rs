@@ -20,6 +20,7 @@ mod find_checkpoint;
 mod leftovers;
 mod open_segments;
 mod replay;
+mod stripes;
 mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -16,7 +16,7 @@ use ashlar_env::Env;
 use crate::chunks::Chunks;
 use crate::format::checkpoint::DiscardedVersionRecord;
 use crate::ids::{Birth, Generation, SnapshotNumber};
-use crate::lane::state::map_diff::{Visit, differing};
+use crate::lane::maps::diff::{Visit, differing};
 use crate::lane::state::segment_table::{Released, Table};
 use crate::lane::state::{LaneState, Snapshot, SnapshotPhase, Volume, VolumeNumber, tree_of};
 use crate::lane::{Inner, LaneError};

@@ -16,7 +16,7 @@ use ashlar_env::units::ByteRange;
 use super::operations::coalesce;
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT, Birth, SnapshotNumber};
-use crate::lane::state::map_diff::{Holes, Visit};
+use crate::lane::maps::diff::{Holes, Visit};
 use crate::lane::state::{VolumeNumber, blocks_of};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::node::Slot;

@@ -17,7 +17,7 @@ use crate::format::control::Control;
 use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT, Birth, Generation};
 use crate::lane::io::range_guard::RangeGuard;
 use crate::lane::io::write::Clear;
-use crate::lane::state::map_diff::{Holes, Visit};
+use crate::lane::maps::diff::{Holes, Visit};
 use crate::lane::state::{VolumeNumber, blocks_of};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::{Entry, Tree};

@@ -6,4 +6,3 @@ mod flatten;
 pub mod multi_lane;
 mod operations;
 mod restore;
-mod retention;

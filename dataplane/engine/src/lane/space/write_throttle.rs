@@ -4,7 +4,7 @@
 //! replay.
 //!
 //! A compaction round frees space only at its end, so its budget is released in proportion to its progress.
-//! The budget shrinks with the free space (`compaction/watermarks.rs`), so the two rates converge.
+//! The budget shrinks with the free space ([`super::watermarks`]), so the two rates converge.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

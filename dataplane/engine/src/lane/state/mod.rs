@@ -2,8 +2,8 @@
 //! applied synchronously, in log order.
 
 pub(super) mod barrier_counter;
-pub(super) mod map_diff;
 pub(super) mod reflink_counts;
+mod retention;
 pub(super) mod segment_table;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -14,7 +14,7 @@ use crate::format::checkpoint::{Root, SnapshotRecord, SnapshotVolumeRecord, Volu
 use crate::format::compression::Compression;
 use crate::format::control::Control;
 use crate::format::lineage::Lineage;
-use crate::ids::{BLOCK_BYTES, Birth, Generation, SegmentId, SegmentKind, SnapshotNumber};
+use crate::ids::{BLOCK_BYTES, Birth, GRANULE_BYTES, Generation, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::snapshot::deletion::{Reclaimer, Reclamation};
 use crate::lane::space::reservation::Thick;
 use crate::lane::state::barrier_counter::Counter;
@@ -802,6 +802,14 @@ impl Space {
             self.stored.add(change(|entry| entry.granules().into()), before_barrier);
             self.deduplicated.add(change(|entry| entry.store_block().is_some().into()), before_barrier);
         }
+    }
+
+    /// Returns the logical bytes mapped, and the bytes stored after compression.
+    #[must_use]
+    pub fn bytes(self) -> (u64, u64) {
+        // Clamp at 0: an overwrite may subtract the old block before it adds the new one.
+        let mapped = self.mapped.now().max(0) as u64 * BLOCK_BYTES as u64;
+        (mapped, self.stored.now().max(0) as u64 * GRANULE_BYTES as u64)
     }
 
     /// Returns the generation of the volume's last restore.

@@ -24,15 +24,14 @@ use ashlar_env::Env;
 use ashlar_env::units::VolumeId;
 use uuid::Uuid;
 
+use self::counts::CountCheck;
 use crate::chunks::Chunks;
 use crate::ids::{Birth, SegmentId, SnapshotNumber};
-use crate::map::{Entry, Tree};
-
-use self::counts::CountCheck;
 use crate::lane::background::Request;
-use crate::lane::state::map_diff::{Holes, Visit};
+use crate::lane::maps::diff::{Holes, Visit};
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, Lane, LaneError};
+use crate::map::{Entry, Tree};
 
 /// Blocks and pages collected before they are read.
 const WINDOW_ITEMS: usize = 4096;

@@ -11,8 +11,8 @@ use crate::format::compression::Compression;
 use crate::ids::{BLOCK_BYTES, Birth, GRANULE_BYTES, SnapshotNumber};
 use crate::lane::compaction::Victims;
 use crate::lane::integrity::scrub::ScrubReport;
-use crate::lane::state::map_diff::Difference;
-use crate::lane::state::{LaneState, Space, VolumeNumber, blocks_of};
+use crate::lane::maps::diff::Difference;
+use crate::lane::state::{LaneState, VolumeNumber, blocks_of};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::node::{Node, Slot};
 use crate::map::{Address, Entry, Tree};
@@ -123,12 +123,6 @@ impl MapMemory {
     }
 }
 
-pub(crate) fn bytes(space: Space) -> (u64, u64) {
-    // Clamp at 0: an overwrite may subtract the old block before it adds the new one.
-    let mapped = space.mapped.now().max(0) as u64 * BLOCK_BYTES as u64;
-    (mapped, space.stored.now().max(0) as u64 * GRANULE_BYTES as u64)
-}
-
 impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns the error that made the lane reject writes, if any. A failed lane must be reopened.
     #[must_use]
@@ -168,7 +162,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let parity = shards.min(stripes.iter().map(|stripe| stripe.record().code.parity() as u64).sum());
         let state = self.0.state();
         let volumes = state.volumes.iter().map(|(&number, volume)| {
-            let (mapped_bytes, stored_bytes) = bytes(volume.space);
+            let (mapped_bytes, stored_bytes) = volume.space.bytes();
             let (id, size_bytes, origin) = (volume.id, volume.size_bytes, volume.origin);
             let in_snapshot = state.snapshots.values().any(|snapshot| snapshot.volumes.contains_key(&number));
             let may_share = in_snapshot || origin.is_some() || state.table.reflinks.len() > 0;
@@ -190,7 +184,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             }
         });
         let snapshots = state.snapshots.iter().map(|(&number, snapshot)| {
-            let spaces = || snapshot.volumes.values().map(|member| bytes(member.space));
+            let spaces = || snapshot.volumes.values().map(|member| member.space.bytes());
             SnapshotReport {
                 number,
                 volumes: snapshot
@@ -281,7 +275,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// See [`Lane::exclusive_bytes_of`].
-    pub(super) async fn volume_exclusive_bytes(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
+    pub(crate) async fn volume_exclusive_bytes(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
         let (this, before, floor) = {
             let state = self.state();
             let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
@@ -293,7 +287,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 Some((number, state.snapshots.get(&number)?.volumes.get(&of)?.tree.clone()))
             });
             match member.chain(origin).next() {
-                None if state.table.reflinks.len() == 0 => return Ok(bytes(found.space).1),
+                None if state.table.reflinks.len() == 0 => return Ok(found.space.bytes().1),
                 None => (found.tree.clone(), Tree::at_level(state.shape, 0, Entry::EMPTY), Birth::NONE),
                 Some((floor, before)) => (found.tree.clone(), before, floor.birth()),
             }

@@ -20,7 +20,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Reads an entire segment into `bytes`; for an unsealed segment, its full capacity.
     ///
     /// The caller reuses `bytes`, because a segment is large and fresh memory is expensive.
-    pub(super) async fn read_segment(
+    pub(crate) async fn read_segment(
         &self,
         segment: SegmentId,
         bytes: &mut Vec<u8>,

@@ -19,13 +19,13 @@ use crate::chunks::{Chunks, StoreInfo};
 use crate::lane::{Inner, Lane};
 
 /// The denominator of all shares.
-pub(super) const WHOLE: u32 = 256;
+pub(crate) const WHOLE: u32 = 256;
 
 /// The free share below which compaction starts.
 const HIGH_WATERMARK: u32 = 32;
 
 /// Minimum share of garbage in any victim.
-pub(super) const GARBAGE_SHARE_MIN: u32 = 16;
+pub(crate) const GARBAGE_SHARE_MIN: u32 = 16;
 
 /// The low watermark is at least this many slots, or 1/16 of all slots on a small store.
 const FREE_SLOTS_MIN: u32 = 5;
@@ -50,7 +50,7 @@ const REMOTE_GC_PAUSE: Duration = Duration::from_secs(10);
 
 /// The outcome of a lane's recent attempts to free space.
 #[derive(Default)]
-pub(super) struct Pressure {
+pub(crate) struct Pressure {
     /// The next segment number, and the required share of garbage, when compaction last ran out of victims.
     stalled_at: Cell<Option<(u32, u32)>>,
     /// When writers stop waiting for the lanes on other nodes.
@@ -134,7 +134,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns the bytes that writers may log during a round that reclaims `gain_bytes`, or `None` if there is
     /// no limit. Below the low watermark that is less than the gain, however many lanes share the store.
-    pub(super) fn round_budget(&self, gain_bytes: u64) -> Option<u64> {
+    pub(crate) fn round_budget(&self, gain_bytes: u64) -> Option<u64> {
         let budget = |info: StoreInfo| {
             let low = u64::from(self.low_watermark(&info));
             let free = u64::from(info.free);

@@ -84,12 +84,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         stripes.iter().flat_map(|stripe| stripe.members().to_vec()).collect()
     }
 
-    pub(super) fn outdated_members(&self) -> usize {
+    pub(crate) fn outdated_members(&self) -> usize {
         self.outdated_victims().len()
     }
 
     /// Returns true if the replicas' stores can take the data of one more stripe without becoming short of space.
-    pub(super) fn has_room_to_convert(&self) -> bool {
+    pub(crate) fn has_room_to_convert(&self) -> bool {
         let widest =
             self.segments.stripes().all().iter().map(|it| it.members().len() as u32).max().unwrap_or(0);
         self.segments.infos().all(|info| info.free > widest + info.slots / CONVERSION_FREE_DIVISOR)

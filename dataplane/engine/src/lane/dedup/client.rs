@@ -9,12 +9,12 @@ use ashlar_env::join::join;
 use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::{Env, Instant};
 
-use super::references::GrantGuard;
 use crate::chunks::{Chunks, StoreError};
 use crate::dedup::message::{Reply, Request, Verdict};
 use crate::dedup::{CallError, Caller, fingerprints_of};
 use crate::format::control::StoreReference;
 use crate::ids::{BLOCK_BYTES, LaneKey};
+use crate::lane::dedup::references::GrantGuard;
 use crate::lane::io::compression::is_zero;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, LaneError};

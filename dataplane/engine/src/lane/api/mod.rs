@@ -1,0 +1,3 @@
+//! The public methods of [`Lane`](super::Lane), by topic.
+
+pub(super) mod space;

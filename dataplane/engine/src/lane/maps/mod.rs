@@ -1,0 +1,3 @@
+//! Access to the maps of volumes and snapshots.
+
+pub(super) mod diff;
