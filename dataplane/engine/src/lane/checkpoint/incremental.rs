@@ -16,15 +16,12 @@
 //! * *Segments* stay in the table until a full checkpoint drops them, but lose their chunks once they have no
 //!   live data.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use super::CheckpointSegments;
 use ashlar_env::Env;
 
+use super::CheckpointSegments;
 use crate::chunks::Chunks;
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
-use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
-use crate::lane::state::LaneState;
+use crate::ids::{ReplicaSet, SegmentId};
 use crate::lane::{Inner, LaneError};
 use crate::log::Position;
 use crate::map::{Changes, Entry};
@@ -202,22 +199,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             earlier_deltas: written.as_ref().expect("no checkpoint write is in flight").incrementals.clone(),
             delta,
             ..base.as_ref().expect("an incremental checkpoint has a base").clone()
-        }
-    }
-}
-
-impl LaneState {
-    /// Queues the chunks of sealed segments without live data for deletion, but leaves the segments in the
-    /// table. Log segments from `position` on, where replay starts, are retained.
-    fn free_empty_chunks(&mut self, position: SegmentId) {
-        let is_empty = |id: SegmentId, segment: &crate::lane::state::segment_table::Segment| {
-            let replayed = segment.kind == SegmentKind::Log && id >= position;
-            segment.sealed.is_some() && !replayed && self.table.has_chunks(id) && self.table.is_empty(id)
-        };
-        let empty = self.table.all().filter(|(id, segment)| is_empty(*id, segment));
-        let empty: BTreeSet<_> = empty.map(|(id, _)| id).collect();
-        for id in empty {
-            self.record_relocation(id, BTreeMap::new());
         }
     }
 }

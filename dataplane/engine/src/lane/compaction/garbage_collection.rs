@@ -20,10 +20,9 @@ use ashlar_env::spawn::yield_now;
 use super::{STREAMS_MAX, Streams};
 use crate::chunks::Chunks;
 use crate::format::batch::{ITEM_BYTES, Item, ItemKind};
-use crate::format::translation::{Run, Runs};
+use crate::format::translation::Run;
 use crate::ids::{BLOCK_BYTES, Birth, GRANULE_BYTES, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::space::watermarks::{GARBAGE_SHARE_MIN, WHOLE};
-use crate::lane::state::segment_table::Location;
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, LaneError};
 use crate::map::{Address, Missing, Tree};
@@ -486,7 +485,7 @@ impl LaneState {
     fn is_dead(&self, segment: SegmentId, item: &Item) -> bool {
         let here = Address { segment, position: item.position };
         let is_head_only = matches!(item.kind, ItemKind::Block)
-            && self.reclaimer.versions().next().is_none()
+            && self.deletions.versions().next().is_none()
             && self.snapshots.range(item.birth.first_snapshot()..).next().is_none()
             && ![item.address, here].into_iter().any(|address| self.table.reflinks.has_reflinks(address));
         let Some(volume) = self.volumes.get(&item.volume).filter(|_| is_head_only) else { return false };
@@ -511,29 +510,9 @@ impl LaneState {
             })
         };
         let mut all = vec![first_from(item.birth)];
-        let discarded = self.reclaimer.versions().enumerate().filter(|(_, (of, _))| *of == volume);
+        let discarded = self.deletions.versions().enumerate().filter(|(_, (of, _))| *of == volume);
         let discarded = discarded.map(|(at, (_, tree))| Candidate::Version((volume, None, at), tree.clone()));
         all.extend(discarded);
         all
-    }
-
-    /// Records that the live data of `victim` has been relocated, and queues its chunks for deletion. `moves`
-    /// has the new locations for each source segment whose data the victim stored.
-    pub(crate) fn record_relocation(&mut self, victim: SegmentId, mut moves: BTreeMap<SegmentId, Vec<Run>>) {
-        let mut sources = self.table.sources(victim).to_vec();
-        sources.push(victim);
-        self.table.release_unindexed(victim);
-        for source in sources {
-            let mut runs = moves.remove(&source).unwrap_or_default();
-            // Data that was not relocated is dead. Data in other relocation targets stays there.
-            if let Some(Location::Relocated { runs: before, .. }) =
-                self.table.get(source).map(|segment| &segment.location)
-            {
-                runs.extend(before.excluding_target(victim));
-            }
-            self.table.move_to(source, Runs::new(runs));
-        }
-        assert!(moves.is_empty(), "segment {} is freed without recording all of its relocations", victim.0);
-        self.dead.push(victim);
     }
 }

@@ -171,21 +171,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 type Visited = (Vec<(u64, u32)>, Option<u64>);
 
 impl LaneState {
-    /// Returns the map of `volume`, or of its version in `snapshot`, unless that has been deleted and released.
-    fn version(&self, volume: VolumeNumber, snapshot: Option<SnapshotNumber>) -> Option<Tree> {
-        let Some(number) = snapshot else { return Some(self.volumes.get(&volume)?.tree.clone()) };
-        let snapshot = self.snapshots.get(&number).filter(|snapshot| !snapshot.is_released())?;
-        Some(snapshot.volumes.get(&volume)?.tree.clone())
-    }
-
-    fn newest_snapshot(&self) -> SnapshotNumber {
-        self.snapshots.last_key_value().map_or(SnapshotNumber::NONE, |(number, _)| *number)
-    }
-
-    fn restored_in(&self, volume: VolumeNumber) -> Option<Generation> {
-        self.volumes.get(&volume).map(|volume| volume.space.restored_in())
-    }
-
     /// Returns the start of the first volume from `start` on, which may exist only in snapshots.
     fn enter_volume(&self, start: Bound<VolumeNumber>) -> Option<Position> {
         let range = (start, Bound::Unbounded);

@@ -18,7 +18,7 @@ use crate::ids::{BLOCK_BYTES, Birth, SegmentId};
 use crate::lane::io::compression::is_zero;
 use crate::lane::io::range_guard::RangeGuard;
 use crate::lane::maps::diff::Visit;
-use crate::lane::state::{LaneState, VolumeNumber};
+use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, LaneError};
 use crate::map::{Entry, Tree};
 
@@ -145,15 +145,5 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             self.log_control_locked(Control::Deduplicate { volume, references: unchanged.into() }).await?;
         }
         Ok(count)
-    }
-}
-
-impl LaneState {
-    /// Returns the highest birth up to which `volume` shares its blocks with a snapshot or its origin.
-    fn snapshot_floor(&self, volume: VolumeNumber) -> Birth {
-        let mut snapshots = self.snapshots.iter().rev();
-        let latest = snapshots.find(|(_, it)| !it.is_released() && it.volumes.contains_key(&volume));
-        let origin = self.origins.get(&volume);
-        latest.map(|(number, _)| number).max(origin).map_or(Birth::NONE, |number| number.birth())
     }
 }

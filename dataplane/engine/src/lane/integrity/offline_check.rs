@@ -12,6 +12,7 @@ use crate::format::control::Control;
 use crate::ids::{Birth, GRANULE_BYTES, SegmentId, SnapshotNumber};
 use crate::lane::background::Request;
 use crate::lane::maps::diff::Difference;
+use crate::lane::state::versions::Usage;
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::{Address, Entry, Tree};
@@ -34,9 +35,6 @@ const CHECKPOINTS_MAX: usize = 4;
 
 /// The references to a stored block: (originals, reflinks).
 pub type ReferenceCounts = (i64, i64);
-
-/// A number of blocks, the granules that they occupy, and how many of them are deduplicated.
-pub type Usage = (i64, i64, i64);
 
 /// The findings of a consistency check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -195,16 +193,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             maps.hashes.push((version.name, hasher.finish()));
         }
         Ok(maps)
-    }
-}
-
-impl LaneState {
-    fn space_of(&self, volume: VolumeNumber, snapshot: Option<SnapshotNumber>) -> Option<Usage> {
-        let space = match snapshot {
-            Some(number) => self.snapshots.get(&number)?.volumes.get(&volume)?.space,
-            None => self.volumes.get(&volume)?.space,
-        };
-        Some((space.mapped.now(), space.stored.now(), space.deduplicated.now()))
     }
 }
 

@@ -32,9 +32,7 @@ use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
 use self::leftovers::holds_data;
-pub(crate) use self::leftovers::may_hold_data;
 use self::open_segments::Unsealed;
-pub(crate) use self::takeover::issue_epoch;
 use self::takeover::{Takeover, newest_epoch, take_over};
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
 use crate::encryption::LaneCipher;
@@ -49,10 +47,10 @@ use crate::ids::{ChunkId, Epoch, Generation, LaneId, ReplicaSet, SegmentId, Segm
 use crate::lane::background::Request;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::recovery::find_checkpoint::{newest, read_deltas};
-use crate::lane::snapshot::deletion::Reclaimer;
-use crate::lane::space::reservation::Thick;
 use crate::lane::state::barrier_counter::Counter;
+use crate::lane::state::deletion::PendingDeletions;
 use crate::lane::state::segment_table::{Location, Segment};
+use crate::lane::state::thick::Thick;
 use crate::lane::state::{LaneState, Volume, snapshot_of, tree_of};
 use crate::lane::{Inner, Lane, LaneConfig, LaneError};
 use crate::log::recover::{RecoverError, recover};
@@ -61,6 +59,9 @@ use crate::map::Shape;
 use crate::segment::Segments;
 use crate::stripe::ShardStore;
 use crate::timeout::pause_tolerant_sleep;
+
+pub(crate) use self::leftovers::may_hold_data;
+pub(crate) use self::takeover::issue_epoch;
 
 /// Relocation targets whose indexes are read concurrently.
 const INDEXES_READ_CONCURRENTLY: usize = 16;
@@ -479,7 +480,7 @@ fn state_from_checkpoint(record: &Checkpoint, shape: Shape) -> LaneState {
     }
     state.load_lineage(&record.lineage);
     record.reflinks.iter().for_each(|block| state.table.reflinks.restore(*block));
-    state.reclaimer = Reclaimer::load(shape, &record.discarded);
+    state.deletions = PendingDeletions::load(shape, &record.discarded);
     state
 }
 

@@ -8,103 +8,24 @@
 //! Deletions are reclaimed in batches. A deletion that arrives during a batch waits for the next one, so
 //! segments are freed and compacted between batches even if snapshots are deleted without pause.
 
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use ashlar_env::Env;
 
 use crate::chunks::Chunks;
-use crate::format::checkpoint::DiscardedVersionRecord;
-use crate::ids::{Birth, Generation, SnapshotNumber};
+use crate::ids::{Birth, SnapshotNumber};
 use crate::lane::maps::diff::{Visit, differing};
-use crate::lane::state::segment_table::{Released, Table};
-use crate::lane::state::{LaneState, Snapshot, SnapshotPhase, Volume, VolumeNumber, tree_of};
+use crate::lane::state::VolumeNumber;
+use crate::lane::state::segment_table::Released;
 use crate::lane::{Inner, LaneError};
-use crate::map::{Entry, Shape, Tree};
-
-/// The volume versions that await reclamation, and the progress of snapshot reclamation. A deleted snapshot
-/// stays in the lane's snapshot list until it is reclaimed: see [`SnapshotPhase`].
-#[derive(Default)]
-pub struct Reclaimer {
-    /// Volume versions that await reclamation, oldest first.
-    discarded: Vec<DiscardedVersion>,
-    /// The highest snapshot that has been reclaimed in memory but that recovery would still find in the last
-    /// committed checkpoint.
-    reclaimed_uncommitted: Option<SnapshotNumber>,
-}
-
-/// The state of a snapshot's reclamation. The snapshot's exclusive blocks are released in one step at the
-/// end, so a crash part-way through changes nothing.
-pub struct Reclamation {
-    /// The last generation in which the snapshot still counts as existing.
-    generation: Generation,
-    /// The lane's birth when reclamation began. Only snapshots with lower numbers existed then.
-    birth: Birth,
-    /// The maps of the volumes when reclamation began.
-    heads: BTreeMap<VolumeNumber, Tree>,
-    /// True once a checkpoint has saved `heads`.
-    is_checkpointed: bool,
-    /// Entries overwritten since reclamation began, whose release is deferred until it ends.
-    released: Released,
-}
-
-/// A volume version that awaits reclamation: a deleted volume, or the version that a restore replaced.
-struct DiscardedVersion {
-    /// The volume's number.
-    volume: VolumeNumber,
-    /// Blocks and pages with a birth up to this value belong to other versions.
-    floor: Birth,
-    /// The lane's birth when the version was discarded. Only snapshots with lower numbers existed then.
-    birth: Birth,
-    /// The block map.
-    tree: Tree,
-    /// True once a checkpoint has saved the map.
-    is_checkpointed: bool,
-}
-
-impl Reclaimer {
-    /// Creates the state of a lane whose checkpoint lists the discarded versions `records`.
-    pub fn load(shape: Shape, records: &[DiscardedVersionRecord]) -> Self {
-        let version = |&DiscardedVersionRecord { volume, floor, birth, root }| DiscardedVersion {
-            volume,
-            floor,
-            birth,
-            tree: tree_of(shape, root),
-            is_checkpointed: true,
-        };
-        Self { discarded: records.iter().map(version).collect(), reclaimed_uncommitted: None }
-    }
-
-    /// Returns the volume and map of each version that awaits reclamation, oldest first.
-    pub fn versions(&self) -> impl Iterator<Item = (VolumeNumber, &Tree)> {
-        self.discarded.iter().map(|version| (version.volume, &version.tree))
-    }
-
-    /// Records that recovery can no longer find the snapshots reclaimed so far.
-    pub const fn checkpoint_committed(&mut self) {
-        self.reclaimed_uncommitted = None;
-    }
-}
-
-impl Reclamation {
-    /// Returns the last generation in which the snapshot still counts as existing.
-    pub const fn generation(&self) -> Generation {
-        self.generation
-    }
-
-    /// Defers the release of the overwritten `entry` until the reclamation ends.
-    pub fn defer_release(&mut self, table: &Table, entry: Entry) {
-        table.defer_release(&mut self.released, entry);
-    }
-}
+use crate::map::{Entry, Tree};
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Reclaims the current batch: its snapshots, and the deleted volumes that a checkpoint has saved.
     /// Returns true if the batch was not empty.
     pub(crate) async fn reclaim_batch(&self) -> Result<bool, LaneError> {
         // Fixed now, because checkpoints during the batch save further deleted volumes.
-        let versions =
-            self.state().reclaimer.discarded.iter().take_while(|version| version.is_checkpointed).count();
+        let versions = self.state().deletions.checkpointed_count();
         let mut any = versions > 0;
         loop {
             let next = self.state().next_to_reclaim();
@@ -126,25 +47,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         // This releases pages that the last full checkpoint references.
         self.invalidate_base();
-        let mut state = self.state();
-        let phase = state.snapshots.remove(&number).map(|snapshot| snapshot.phase);
-        let Some(SnapshotPhase::Reclaiming(reclamation)) = phase else {
-            panic!("snapshot {number} left its reclamation batch");
-        };
-        assert!(
-            reclamation.is_checkpointed,
-            "snapshot {number} is reclaimed before its deletion is checkpointed"
-        );
-        let under_writes = !reclamation.released.is_empty();
+        let under_writes = self.state().finish_snapshot_reclamation(number, released);
         self.activity.update(|activity| {
             activity.snapshots_reclaimed += 1;
             activity.snapshots_reclaimed_under_writes += u64::from(under_writes);
         });
-        released.merge(reclamation.released);
-        state.release_all(&released);
-        state.reclaimer.reclaimed_uncommitted = state.reclaimer.reclaimed_uncommitted.max(Some(number));
-        state.prune_branch_points();
-        state.request_recount();
         Ok(())
     }
 
@@ -194,167 +101,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     async fn reclaim_oldest_version(&self) -> Result<(), LaneError> {
-        let (volume, floor, tree) = {
-            let version = &self.state().reclaimer.discarded[0];
-            assert!(version.is_checkpointed, "a volume version is reclaimed before it is checkpointed");
-            (version.volume, version.floor, version.tree.clone())
-        };
+        let (volume, floor, tree) = self.state().deletions.oldest();
         let mut released = Released::default();
         let empty = Tree::at_level(tree.shape(), 0, Entry::EMPTY);
         self.collect_unreferenced(volume, &tree, &empty, floor, &mut released).await?;
         self.invalidate_base();
-        let mut state = self.state();
-        state.reclaimer.discarded.remove(0);
+        self.state().finish_version_reclamation(&released);
         self.activity.update(|activity| activity.versions_reclaimed += 1);
-        state.release_all(&released);
         Ok(())
-    }
-}
-
-impl LaneState {
-    /// Returns true while a deleted snapshot or volume awaits reclamation or is being reclaimed.
-    #[must_use]
-    pub fn has_pending_deletions(&self) -> bool {
-        !self.reclaimer.discarded.is_empty() || self.snapshots.values().any(Snapshot::is_released)
-    }
-
-    /// Returns true while a batch of snapshots is being reclaimed. Reclamation reads map pages that are no
-    /// longer counted as live, so segments must be neither freed nor compacted.
-    #[must_use]
-    pub fn is_reclaiming_snapshots(&self) -> bool {
-        self.snapshots.values().any(|snapshot| snapshot.reclamation().is_some())
-    }
-
-    /// Queues the version `removed` of volume `number` for reclamation of its exclusive blocks.
-    pub fn discard(&mut self, number: VolumeNumber, removed: Volume) {
-        // Ignore snapshots under reclamation: they are compared with the volume as it was when their
-        // reclamation began, which leaves the shared blocks to the volume.
-        let holds =
-            |snapshot: &Snapshot| snapshot.reclamation().is_none() && snapshot.volumes.contains_key(&number);
-        let latest = self.snapshots.iter().rev().find(|(_, snapshot)| holds(snapshot));
-        let origin = removed.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth());
-        let floor = latest.map_or(Birth::NONE, |(number, _)| number.birth()).max(origin);
-        let birth = self.birth;
-        self.reclaimer.discarded.push(DiscardedVersion {
-            volume: number,
-            floor,
-            birth,
-            tree: removed.tree,
-            is_checkpointed: false,
-        });
-        self.generation = self.generation.next();
-    }
-
-    /// Starts a reclamation batch with all snapshots that are queued for deletion.
-    ///
-    /// The newest goes first. A snapshot is compared with its successor, and after a restore the successor
-    /// may belong to the abandoned branch, which says nothing about the blocks that the volume still uses.
-    pub fn begin_reclamation(&mut self) {
-        let Self { volumes, snapshots, generation, birth, .. } = self;
-        let is_queued = |snapshot: &&mut Snapshot| matches!(snapshot.phase, SnapshotPhase::Deleted);
-        for snapshot in snapshots.values_mut().rev().filter(is_queued) {
-            snapshot.phase = SnapshotPhase::Reclaiming(Reclamation {
-                generation: *generation,
-                birth: *birth,
-                heads: volumes.iter().map(|(number, volume)| (*number, volume.tree.clone())).collect(),
-                is_checkpointed: false,
-                released: Released::default(),
-            });
-            *generation = generation.next();
-        }
-    }
-
-    /// Returns the next snapshot of the reclamation batch, if it is ready to be reclaimed.
-    #[must_use]
-    fn next_to_reclaim(&self) -> Option<SnapshotNumber> {
-        // Keep the order in which they joined the batch: each is compared with the snapshots that existed
-        // then.
-        let began = |snapshot: &Snapshot| snapshot.reclamation().map(|reclamation| reclamation.generation);
-        let discarded = self.snapshots.iter().filter_map(|found| Some((began(found.1)?, found)));
-        let (_, (number, snapshot)) = discarded.min_by_key(|(generation, _)| *generation)?;
-        let saved = snapshot.reclamation().is_some_and(|reclamation| reclamation.is_checkpointed);
-        (saved && snapshot.is_checkpointed).then_some(*number)
-    }
-
-    /// Returns the floor to persist for `version`: the birth up to which its blocks belong to other versions.
-    /// Snapshots under reclamation count as owners, because recovery restarts their deletion.
-    #[must_use]
-    fn floor_of(&self, version: &DiscardedVersion) -> Birth {
-        let before = self.snapshots.range(..version.birth.first_snapshot()).rev();
-        let mut containing = before.filter(|(_, snapshot)| snapshot.volumes.contains_key(&version.volume));
-        containing.next().map_or(version.floor, |(number, _)| version.floor.max(number.birth()))
-    }
-
-    /// Returns the versions that await reclamation, for a checkpoint: (volume, floor, birth, map).
-    pub fn discarded_versions(&self) -> Vec<(VolumeNumber, Birth, Birth, Tree)> {
-        let versions = self.reclaimer.discarded.iter();
-        versions
-            .map(|version| (version.volume, self.floor_of(version), version.birth, version.tree.clone()))
-            .collect()
-    }
-
-    /// Returns the volume versions that snapshots under reclamation are compared with, oldest first: (birth
-    /// when reclamation began, generation, volume, map).
-    pub fn reclamation_heads(&self) -> Vec<(Birth, Generation, VolumeNumber, Tree)> {
-        let mut all = Vec::new();
-        for Reclamation { birth, generation, heads, .. } in
-            self.snapshots.values().filter_map(Snapshot::reclamation)
-        {
-            all.extend(heads.iter().map(|(volume, tree)| (*birth, *generation, *volume, tree.clone())));
-        }
-        all.sort_by_key(|(birth, generation, ..)| (*birth, *generation));
-        all
-    }
-
-    /// Makes the deletions that a durable full checkpoint has saved eligible for reclamation. `barrier` is
-    /// the checkpoint's last generation.
-    pub fn mark_deletions_checkpointed(&mut self, barrier: Generation) {
-        for version in &mut self.reclaimer.discarded {
-            version.is_checkpointed |= version.tree.root().saved().is_some();
-        }
-        for snapshot in self.snapshots.values_mut() {
-            if let SnapshotPhase::Reclaiming(reclamation) = &mut snapshot.phase {
-                reclamation.is_checkpointed |= reclamation.generation <= barrier;
-            }
-        }
-    }
-
-    /// Returns a deleted snapshot later than `number` that a recovery would still find.
-    pub(super) fn deletion_in_progress_after(&self, number: SnapshotNumber) -> Option<SnapshotNumber> {
-        let deleted = self.snapshots.range(number.next()..).find(|(_, snapshot)| snapshot.is_released());
-        let uncommitted = self.reclaimer.reclaimed_uncommitted.filter(|later| *later > number);
-        deleted.map(|(later, _)| *later).or(uncommitted)
-    }
-
-    /// Returns, for each volume of snapshot `number`: the volume, its map in the snapshot, its map in the
-    /// next version (among those that existed when reclamation began), and the number of the preceding
-    /// snapshot.
-    pub(crate) fn neighbours_of(
-        &self,
-        number: SnapshotNumber,
-    ) -> Option<Vec<(VolumeNumber, Tree, Tree, Birth)>> {
-        let snapshot = self.snapshots.get(&number)?;
-        let until =
-            snapshot.reclamation().map_or(Birth::MAX, |reclamation| reclamation.birth).first_snapshot();
-        let mut all = Vec::new();
-        for (volume, member) in &snapshot.volumes {
-            let with = |range| {
-                let others = self.snapshots.range::<SnapshotNumber, std::ops::Range<_>>(range);
-                others.filter_map(|(number, other)| Some((*number, other.volumes.get(volume)?)))
-            };
-            let head = match snapshot.reclamation() {
-                Some(reclamation) => reclamation.heads.get(volume).cloned(),
-                None => self.volumes.get(volume).map(|volume| volume.tree.clone()),
-            };
-            let next = with(number.next()..until).next().map(|(_, next)| next.tree.clone()).or(head);
-            let empty = || Tree::at_level(self.shape, 0, Entry::EMPTY);
-            let before = with(SnapshotNumber::NONE..number)
-                .next_back()
-                .map_or(Birth::NONE, |(number, _)| number.birth());
-            let origin = member.origin;
-            let floor = before.max(origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth()));
-            all.push((*volume, member.tree.clone(), next.unwrap_or_else(empty), floor));
-        }
-        Some(all)
     }
 }

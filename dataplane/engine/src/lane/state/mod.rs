@@ -2,9 +2,13 @@
 //! applied synchronously, in log order.
 
 pub(super) mod barrier_counter;
+pub(super) mod deletion;
 pub(super) mod reflink_counts;
+mod relocation;
 mod retention;
 pub(super) mod segment_table;
+pub(super) mod thick;
+pub(super) mod versions;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,10 +19,10 @@ use crate::format::compression::Compression;
 use crate::format::control::Control;
 use crate::format::lineage::Lineage;
 use crate::ids::{BLOCK_BYTES, Birth, GRANULE_BYTES, Generation, SegmentId, SegmentKind, SnapshotNumber};
-use crate::lane::snapshot::deletion::{Reclaimer, Reclamation};
-use crate::lane::space::reservation::Thick;
 use crate::lane::state::barrier_counter::Counter;
+use crate::lane::state::deletion::{PendingDeletions, Reclamation};
 use crate::lane::state::segment_table::{Released, Table};
+use crate::lane::state::thick::Thick;
 use crate::map::{Address, Entry, MapAccounting, Missing, Shape, Tree};
 
 /// A volume's number within its lane, starting at 1.
@@ -124,7 +128,7 @@ pub struct LaneState {
     /// The snapshots by number.
     pub snapshots: BTreeMap<SnapshotNumber, Snapshot>,
     /// The state of snapshot and volume deletion.
-    pub reclaimer: Reclaimer,
+    pub deletions: PendingDeletions,
     /// The segment table.
     pub table: Table,
     /// The origin snapshot of each clone, including deleted and flattened clones. A clone does not own blocks
@@ -286,7 +290,7 @@ impl LaneState {
             shape,
             volumes: BTreeMap::new(),
             snapshots: BTreeMap::new(),
-            reclaimer: Reclaimer::default(),
+            deletions: PendingDeletions::default(),
             table: Table::default(),
             origins: BTreeMap::new(),
             lineage: Lineage::default(),
@@ -738,7 +742,7 @@ impl LaneState {
     /// Records that the last checkpoint is committed, so that recovery never uses an older one.
     pub fn checkpoint_committed(&mut self) {
         self.committed = self.checkpointed;
-        self.reclaimer.checkpoint_committed();
+        self.deletions.checkpoint_committed();
     }
 
     /// Returns true if snapshot `number` exists, but no committed checkpoint has its maps.

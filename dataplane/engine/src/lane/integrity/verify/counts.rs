@@ -10,14 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_env::Env;
 use rustc_hash::FxHashMap;
 
+use super::{Pass, Reference};
 use crate::chunks::Chunks;
-use crate::ids::{SegmentId, SnapshotNumber};
+use crate::ids::SegmentId;
 use crate::lane::background::Request;
-use crate::lane::state::{LaneState, VolumeNumber};
+use crate::lane::state::versions::Versions;
 use crate::lane::{Inner, LaneError};
 use crate::map::Entry;
-
-use super::{Pass, Reference};
 
 /// The live counts at the start of a verification, and the references found since.
 pub(super) struct CountCheck {
@@ -27,19 +26,6 @@ pub(super) struct CountCheck {
     found: FxHashMap<SegmentId, i64>,
     /// Segments whose expected count is uncertain.
     uncertain: BTreeSet<SegmentId>,
-}
-
-/// The existing volumes and snapshots.
-type Versions = (Vec<VolumeNumber>, Vec<SnapshotNumber>);
-
-impl LaneState {
-    /// Returns the existing versions, or `None` if a deletion is pending, or if the traversal would find some
-    /// blocks twice because of reflinks or branches.
-    fn steady_versions(&self) -> Option<Versions> {
-        let is_steady =
-            !self.has_pending_deletions() && self.table.reflinks.len() == 0 && !self.has_branches();
-        is_steady.then(|| (self.volumes.keys().copied().collect(), self.snapshots.keys().copied().collect()))
-    }
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {

@@ -206,12 +206,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl LaneState {
-    /// Returns all volumes, including those that exist only in snapshots.
-    fn all_volumes(&self) -> BTreeSet<VolumeNumber> {
-        let in_snapshots = self.snapshots.values().flat_map(|snapshot| snapshot.volumes.keys());
-        in_snapshots.chain(self.volumes.keys()).copied().collect()
-    }
-
     /// Returns the map of `version`, or `None` if it has been deleted.
     fn tree_of(&self, version: Version) -> Option<&Tree> {
         match version.snapshot {
