@@ -16,6 +16,7 @@ mod availability;
 mod degraded;
 mod failover;
 mod fencing;
+mod redundancy;
 mod sites;
 mod writer;
 

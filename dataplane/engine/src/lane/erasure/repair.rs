@@ -110,7 +110,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.check()?;
         let written = async {
             let chunk = self.segments.with_timeout(claim.create(self.epoch, false)).await?;
-            self.append_all(&chunk, None, &bytes).await?;
+            self.segments.append_all(self.pools.device(), &chunk, self.epoch, None, &bytes).await?;
             let seal = Seal { length: stripe.record().length, next: None };
             self.segments.with_timeout(chunk.seal(self.epoch, seal)).await.map(|()| chunk)
         };

@@ -71,7 +71,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         progress: impl FnMut(u64, u64),
     ) -> Result<u64, LaneError> {
         let inner = &*self.0;
-        if !inner.may_need_rebuild() || inner.postpones_rebuild() {
+        if !inner.segments.may_need_rebuild() || inner.postpones_rebuild() {
             return Ok(0);
         }
         inner.list_draining(inner.segments.all()).await;
@@ -177,8 +177,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         let segments = &self.segments;
         let is_valid = |id| {
-            let is_complete = |(kind, len)| self.sealed_on(id, kind, replica_index) == Some(len);
-            self.placed_replicas(id).contains(replica_index) && self.sealed_at(id).is_none_or(is_complete)
+            let is_complete = |(kind, len)| self.segments.sealed_on(id, kind, replica_index) == Some(len);
+            self.segments.placed_replicas(id).contains(replica_index)
+                && self.sealed_at(id).is_none_or(is_complete)
         };
         // The log's next segment is empty and on active members. It is never rebuilt, and an idle log keeps it.
         let current = self.log().segment();
@@ -193,13 +194,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Rebuilds a replica, by streaming if possible. Returns true if it was rebuilt.
     async fn copy_replica(&self, what: MissingReplica, budget: &RebuildBudget) -> Result<bool, LaneError> {
         // Check again: the intended device may have become unresponsive.
-        if !self.missing_replicas(what.segment).contains(what.replica_index) {
+        if !self.segments.missing_replicas(what.segment).contains(what.replica_index) {
             return Ok(false);
         }
         if self.replace_replica(what, Source::Nearest(budget)).await? {
             return Ok(true);
         }
-        if !self.missing_replicas(what.segment).contains(what.replica_index) {
+        if !self.segments.missing_replicas(what.segment).contains(what.replica_index) {
             return Ok(false);
         }
         self.check()?;

@@ -31,7 +31,7 @@ use crate::lane::{Inner, Lane, LaneError};
 use crate::segment::Replica;
 use crate::stripe::ShardStatus;
 
-/// Size of each read and write of an assembled segment, in bytes.
+/// Size of each read of an assembled segment, in bytes.
 pub(super) const PIECE_BYTES: usize = 256 << 10;
 
 /// The replication status of a lane.
@@ -195,11 +195,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             ..ReplicationStatus::default()
         };
         status.lacks_site = status.writable >= segments.min_replicas() && segments.lacks_stores();
-        if !inner.may_need_rebuild() {
+        if !inner.segments.may_need_rebuild() {
             return status;
         }
         for (segment, has_chunks, len) in inner.segments_with_chunks() {
-            let (healthy, len) = (inner.healthy_replicas(segment), u64::from(len));
+            let (healthy, len) = (inner.segments.healthy_replicas(segment), u64::from(len));
             if healthy.len() < wanted {
                 status.degraded_segments += 1;
                 status.degraded_bytes += len;
@@ -217,7 +217,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
         // Checkpoint segments are not in the segment table.
         let records = inner.checkpointer.record_segments().into_iter();
-        let lacking = records.map(|segment| segments.all().without(inner.healthy_replicas(segment)));
+        let lacking = records.map(|segment| segments.all().without(inner.segments.healthy_replicas(segment)));
         let lacking = lacking.fold(ReplicaSet::EMPTY, ReplicaSet::with);
         status.degraded_segments += u64::from(!lacking.is_empty());
         status.incomplete = status.incomplete.with(lacking);
@@ -246,7 +246,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let kept = ReplicaSet::first(count.min(segments.stores().len()));
         // A segment that is lost already does not depend on the other stores.
         let is_complete =
-            |id| segments.replica_set(id).is_empty() || inner.placed_replicas(id).and(kept) == kept;
+            |id| segments.replica_set(id).is_empty() || inner.segments.placed_replicas(id).and(kept) == kept;
         segments.absent().and(kept).is_empty() && segments.ids().into_iter().all(is_complete)
     }
 
@@ -283,8 +283,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if inner.has_unreachable_stripe().await {
             return true;
         }
-        for segment in
-            inner.segments.ids().into_iter().filter(|segment| inner.healthy_replicas(*segment).is_empty())
+        for segment in inner
+            .segments
+            .ids()
+            .into_iter()
+            .filter(|segment| inner.segments.healthy_replicas(*segment).is_empty())
         {
             for replica in inner.segments.replicas(segment) {
                 if replica.chunk.device_slot().await.is_none() && inner.segments.contains(segment) {
@@ -304,9 +307,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 segments.store(replica_index).stat(segments.find(*id, segment.kind, replica_index)).is_some()
             };
             state.table.has_chunks(*id)
-                && self.0.healthy_replicas(*id).is_empty()
+                && self.0.segments.healthy_replicas(*id).is_empty()
                 && !segments.replica_set(*id).iter().any(is_present)
-                && (segments.stripes().of(*id).is_none() || self.0.is_undecodable(*id))
+                && (segments.stripes().of(*id).is_none() || self.0.segments.is_undecodable(*id))
                 && !state.table.is_empty(*id)
         };
         state.table.all().filter(is_lost).count()
@@ -344,7 +347,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for segment in self.segments.below_minimum() {
             let unreadable = || StoreError::Disk(DiskError::Gone).into();
             let (kind, len) = self.sealed_at(segment).ok_or_else(unreadable)?;
-            for replica_index in self.missing_replicas(segment).iter() {
+            for replica_index in self.segments.missing_replicas(segment).iter() {
                 let unrepaired = self.repair.unrepaired.get();
                 match self.rebuild_replica(MissingReplica { segment, kind, len, replica_index }).await {
                     Ok(false) if self.repair.unrepaired.get() > unrepaired => return Err(unreadable()),
@@ -379,7 +382,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let Some((kind, len)) = self.sealed_at(segment) else { return };
         // The rebuild handles a store that is unreachable or has lost the device.
         let is_unreachable =
-            self.segments.is_shared() && !self.healthy_replicas(segment).contains(replica_index);
+            self.segments.is_shared() && !self.segments.healthy_replicas(segment).contains(replica_index);
         if is_unreachable
             || !self.segments.replica_set(segment).contains(replica_index)
             || self.verified_end(segment, kind, replica_index, len).await == len
@@ -397,7 +400,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return self.repair_encoded(segment).await;
         }
         let Some((kind, len)) = self.sealed_at(segment) else { return false };
-        let healthy = self.healthy_replicas(segment);
+        let healthy = self.segments.healthy_replicas(segment);
         let has_device =
             healthy.contains(replica_index) || self.segments.placeable(healthy).contains(replica_index);
         self.segments.is_replicated()
@@ -434,29 +437,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         known.map(|(id, segment)| (id, state.table.has_chunks(id), segment.sealed.unwrap_or(0))).collect()
     }
 
-    /// Returns the stores that have a replica of `segment` on a healthy device.
-    pub(super) fn healthy_replicas(&self, segment: SegmentId) -> ReplicaSet {
-        let replicas = self.segments.replicas(segment);
-        replicas
-            .iter()
-            .filter(|replica| {
-                !replica.chunk.is_failing() && !self.segments.absent().contains(replica.replica_index)
-            })
-            .map(|replica| replica.replica_index)
-            .collect()
-    }
-
-    /// Returns the stores whose replica of `segment` needs no rebuild: it is healthy, and not on a draining
-    /// member.
-    pub(super) fn placed_replicas(&self, segment: SegmentId) -> ReplicaSet {
-        self.healthy_replicas(segment).without(self.segments.draining_replicas(segment))
-    }
-
-    /// Returns false if the lane has only 1 replica, and that one stays where it is.
-    pub(super) fn may_need_rebuild(&self) -> bool {
-        self.segments.is_replicated() || !self.segments.with_draining_members().is_empty()
-    }
-
     /// Moves all open streams to segments with as many replicas as the devices allow, and checkpoints so that
     /// recovery no longer needs the degraded ones.
     pub(super) async fn roll_degraded_streams(&self) -> Result<(), LaneError> {
@@ -486,14 +466,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     fn has_obsolete_degraded_segment(&self) -> bool {
         self.segments_with_chunks().iter().any(|(id, has_chunks, _)| match has_chunks {
             true => self.segments.replica_set(*id).is_empty() && !self.repair.has_dropped_obsolete.get(),
-            false => self.placed_replicas(*id).len() < self.segments.stores().len(),
+            false => self.segments.placed_replicas(*id).len() < self.segments.stores().len(),
         })
     }
 
     /// Tries to continue the log with as many replicas as the devices allow.
     async fn add_log_replicas(&self) {
         let log = self.log();
-        let healthy = self.healthy_replicas(log.segment());
+        let healthy = self.segments.healthy_replicas(log.segment());
         if !healthy.is_empty() && !log.replica_set().without(healthy).is_empty() {
             // A device failed while the log was idle, which the log only notices when it writes. The next
             // call retries a failure here.
@@ -517,18 +497,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns true if an open segment or a checkpoint segment has fewer replicas than the devices allow.
     fn has_under_replicated_stream(&self) -> bool {
         let placeable = self.segments.placeable(ReplicaSet::EMPTY).len();
-        self.open_segments().into_iter().any(|segment| self.placed_replicas(segment).len() < placeable)
+        self.open_segments()
+            .into_iter()
+            .any(|segment| self.segments.placed_replicas(segment).len() < placeable)
     }
 
     /// Returns the replicas to rebuild for which a device is available, each with its rank. Lower is more urgent.
     pub(super) fn to_rebuild(&self) -> Vec<(usize, MissingReplica)> {
         let mut to_rebuild = Vec::new();
         for (segment, kind, len) in self.sealed_with_chunks() {
-            let missing = self.missing_replicas(segment);
+            let missing = self.segments.missing_replicas(segment);
             if missing.is_empty() {
                 continue;
             }
-            let healthy = self.healthy_replicas(segment);
+            let healthy = self.segments.healthy_replicas(segment);
             // Each copy ranks by the number of replicas that the segment has before it. Moves add none.
             let lacking = (healthy.len()..).zip(missing.without(healthy).iter());
             let moving = missing.and(healthy).iter().map(|replica_index| (REPLICAS_MAX, replica_index));
@@ -537,15 +519,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             to_rebuild.extend(lacking.chain(moving).map(replica));
         }
         to_rebuild
-    }
-
-    /// Returns the stores on which a missing, failed or draining replica of `segment` could be rebuilt.
-    pub(super) fn missing_replicas(&self, segment: SegmentId) -> ReplicaSet {
-        if self.segments.replica_set(segment).is_empty() {
-            return ReplicaSet::EMPTY;
-        }
-        let healthy = self.healthy_replicas(segment);
-        self.segments.placeable(healthy).without(healthy.without(self.segments.draining_replicas(segment)))
     }
 
     /// Rebuilds a replica from the other replicas and its own intact parts. Returns true if it was rebuilt.
@@ -663,35 +636,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         let chunk = self.segments.with_timeout(store.create(name, self.epoch)).await?;
         match source {
-            Source::Assembled(bytes) => self.append_all(&chunk, Some(what.segment), bytes).await?,
+            Source::Assembled(bytes) => {
+                self.segments
+                    .append_all(self.pools.device(), &chunk, self.epoch, Some(what.segment), bytes)
+                    .await?
+            }
             Source::Nearest(budget) if self.stream_replica(what, &chunk, budget).await? => {}
             Source::Nearest(_) => return Ok(None),
         }
         self.segments.with_timeout(chunk.seal(self.epoch, seal)).await?;
         Ok(Some(chunk))
-    }
-
-    /// Fills `chunk` with `bytes`: the plaintext of `segment`, or without one the contents of a shard.
-    pub(crate) async fn append_all(
-        &self,
-        chunk: &C::Chunk,
-        segment: Option<SegmentId>,
-        bytes: &[u8],
-    ) -> Result<(), StoreError> {
-        let align = self.segments.align_bytes() as usize;
-        let mut offset = 0;
-        for part in bytes.chunks(PIECE_BYTES) {
-            let mut buf = self.pools.device().alloc(part.len().next_multiple_of(align)).await;
-            buf[..part.len()].copy_from_slice(part);
-            buf[part.len()..].fill(0);
-            if let Some(segment) = segment {
-                self.segments.cipher().encrypt(segment, offset, &mut buf);
-            }
-            self.segments.with_timeout(chunk.append(self.epoch, offset, &[buf.freeze()])).await?;
-            offset += part.len() as u32;
-            yield_now().await;
-        }
-        Ok(())
     }
 
     /// Reads a sealed, replicated segment, taking each record or batch from a replica in which it is intact.

@@ -62,7 +62,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let segments = &self.segments;
         let epoch_on = |at: u8| segments.store(at).stat(segments.find(segment, kind, at)).map(|it| it.epoch);
         if segments.absent().with(segments.replica_set(segment)).contains(replica_index)
-            || self.healthy_replicas(segment).iter().all(|valid| epoch_on(valid) != epoch_on(replica_index))
+            || self
+                .segments
+                .healthy_replicas(segment)
+                .iter()
+                .all(|valid| epoch_on(valid) != epoch_on(replica_index))
         {
             return None;
         }

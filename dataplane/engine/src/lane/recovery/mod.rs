@@ -600,7 +600,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.segments
             .visible()
             .iter()
-            .filter(|replica_index| self.sealed_on(id, kind, *replica_index) == Some(length))
+            .filter(|replica_index| self.segments.sealed_on(id, kind, *replica_index) == Some(length))
             .collect()
     }
 
@@ -624,10 +624,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 Inventory::Partial
             }
             // Lost shards can be put back, so the stripe stays in the table.
-            Some(_) => self.shard_inventory().max(Inventory::UnidentifiedSlots),
+            Some(_) => self.segments.shard_inventory().max(Inventory::UnidentifiedSlots),
             None => inventory,
         };
-        if self.segments.source_count(target) == 0 || self.is_undecodable(target) {
+        if self.segments.source_count(target) == 0 || self.segments.is_undecodable(target) {
             return match inventory {
                 Inventory::Complete => Ok(Vec::new()),
                 Inventory::UnidentifiedSlots => {
@@ -745,15 +745,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         let kind = self.state().table.get(segment).map(|segment| segment.kind);
         let replica_set = self.segments.replica_set(segment);
-        let sealed =
-            replica_set.iter().find_map(|replica_index| self.sealed_on(segment, kind?, replica_index));
+        let sealed = replica_set
+            .iter()
+            .find_map(|replica_index| self.segments.sealed_on(segment, kind?, replica_index));
         sealed.unwrap_or_else(|| self.segments.segment_bytes())
-    }
-
-    /// Returns the length in bytes at which a replica was sealed, or `None` if it is not sealed.
-    pub(super) fn sealed_on(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> Option<u32> {
-        let stat = self.segments.store(replica_index).stat(self.segments.find(segment, kind, replica_index));
-        stat?.sealed.map(|seal| seal.length)
     }
 
     /// Loads the checkpoint's maps and applies the deltas of its incremental checkpoints.

@@ -30,11 +30,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let is_replayed = kind == SegmentKind::Log && segment >= record.position.segment;
             let Some(length) = it.sealed.filter(|_| !is_replayed) else { continue };
             let replica_set = self.segments.replica_set(segment);
-            if replica_set.iter().any(|at| self.sealed_on(segment, kind, at) == Some(length)) {
+            if replica_set.iter().any(|at| self.segments.sealed_on(segment, kind, at) == Some(length)) {
                 continue;
             }
             let mut complete = ReplicaSet::EMPTY;
-            for at in replica_set.iter().filter(|at| self.sealed_on(segment, kind, *at).is_none()) {
+            for at in replica_set.iter().filter(|at| self.segments.sealed_on(segment, kind, *at).is_none()) {
                 if self.verified_end(segment, kind, at, length).await == length {
                     complete = complete.with(ReplicaSet::single(at));
                 }
@@ -84,7 +84,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// `length_min` bytes, unless all are. The longest seal would otherwise displace the only intact replica.
     async fn drop_corrupt_replicas(&self, segment: SegmentId, kind: SegmentKind, length_min: u32) {
         let replica_set = self.segments.replica_set(segment);
-        let seals = || replica_set.iter().map(|replica_index| self.sealed_on(segment, kind, replica_index));
+        let seals =
+            || replica_set.iter().map(|replica_index| self.segments.sealed_on(segment, kind, replica_index));
         if seals().min() == seals().max() {
             return;
         }
@@ -118,8 +119,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         // Its writer may have sealed it after the checkpoint. A recovery without that replica has sealed
         // the others at the checkpoint's length, which is shorter.
-        let sealed =
-            replica_set.iter().filter_map(|replica_index| self.sealed_on(segment, kind, replica_index)).max();
+        let sealed = replica_set
+            .iter()
+            .filter_map(|replica_index| self.segments.sealed_on(segment, kind, replica_index))
+            .max();
         let limit = sealed.or(durable).unwrap_or_else(|| self.segments.segment_bytes());
         let length = match self.segments.is_replicated() {
             true => self.keep_longest(segment, kind, length_min, limit).await,
@@ -207,7 +210,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// `length_min` bytes. Scans up to `limit` bytes, and returns the length of the longest replica in bytes.
     async fn keep_longest(&self, segment: SegmentId, kind: SegmentKind, length_min: u32, limit: u32) -> u32 {
         let ends = join(self.segments.replica_set(segment).iter().map(|replica_index| async move {
-            let end = match self.sealed_on(segment, kind, replica_index) {
+            let end = match self.segments.sealed_on(segment, kind, replica_index) {
                 Some(sealed) => sealed,
                 None => self.verified_end(segment, kind, replica_index, limit).await,
             };

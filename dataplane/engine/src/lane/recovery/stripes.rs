@@ -2,7 +2,7 @@
 
 use ashlar_env::Env;
 
-use crate::chunks::{Chunk, Chunks, Inventory};
+use crate::chunks::{Chunks, Inventory};
 use crate::format::checkpoint::Checkpoint;
 use crate::ids::SegmentId;
 use crate::lane::{Inner, LaneError};
@@ -29,25 +29,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Returns true if `segment` is encoded, and neither its data shard nor k others are available.
-    pub(crate) fn is_undecodable(&self, segment: SegmentId) -> bool {
-        self.segments.stripes().of(segment).is_some_and(|(stripe, index)| {
-            !stripe.is_decodable() && stripe.shard(index).is_none_or(|shard| shard.chunk.is_failing())
-        })
-    }
-
-    /// Returns [`Inventory::Partial`] if a shard that no store lists may still exist.
-    pub(crate) fn shard_inventory(&self) -> Inventory {
-        let stripes = self.segments.stripes();
-        if stripes.has_stores() { stripes.inventory() } else { Inventory::Partial }
-    }
-
     /// Fails if live data cannot be decoded, but may be once other stores or devices are available.
     pub(crate) fn check_stripes_reachable(&self) -> Result<(), LaneError> {
-        let is_needed = |id: &SegmentId| self.is_undecodable(*id) && !self.state().table.is_empty(*id);
+        let is_needed =
+            |id: &SegmentId| self.segments.is_undecodable(*id) && !self.state().table.is_empty(*id);
         let stripes = self.segments.stripes().all();
         match stripes.iter().filter(|stripe| stripe.members().iter().any(is_needed)).count() {
-            count if count == 0 || self.shard_inventory() != Inventory::Partial => Ok(()),
+            count if count == 0 || self.segments.shard_inventory() != Inventory::Partial => Ok(()),
             count => {
                 Err(LaneError::Unavailable(format!("too few shards of {count} of its stripes are reachable")))
             }

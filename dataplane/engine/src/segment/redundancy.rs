@@ -1,0 +1,87 @@
+//! Which replicas and shards of a segment are usable or missing, and the writing of their replacements.
+
+use ashlar_env::buf::BufPool;
+use ashlar_env::spawn::yield_now;
+
+use super::Segments;
+use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
+use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
+
+/// Size of each append to a replacement chunk, in bytes.
+const APPEND_BYTES: usize = 256 << 10;
+
+impl<C: Chunks> Segments<C> {
+    /// Returns the stores that have a replica of `segment` on a healthy device.
+    pub(crate) fn healthy_replicas(&self, segment: SegmentId) -> ReplicaSet {
+        let replicas = self.replicas(segment);
+        replicas
+            .iter()
+            .filter(|replica| !replica.chunk.is_failing() && !self.absent().contains(replica.replica_index))
+            .map(|replica| replica.replica_index)
+            .collect()
+    }
+
+    /// Returns the stores whose replica of `segment` needs no rebuild: it is healthy, and not on a draining
+    /// member.
+    pub(crate) fn placed_replicas(&self, segment: SegmentId) -> ReplicaSet {
+        self.healthy_replicas(segment).without(self.draining_replicas(segment))
+    }
+
+    /// Returns the stores on which a missing, failed or draining replica of `segment` could be rebuilt.
+    pub(crate) fn missing_replicas(&self, segment: SegmentId) -> ReplicaSet {
+        if self.replica_set(segment).is_empty() {
+            return ReplicaSet::EMPTY;
+        }
+        let healthy = self.healthy_replicas(segment);
+        self.placeable(healthy).without(healthy.without(self.draining_replicas(segment)))
+    }
+
+    /// Returns false if the lane has only 1 replica, and that one stays where it is.
+    pub(crate) fn may_need_rebuild(&self) -> bool {
+        self.is_replicated() || !self.with_draining_members().is_empty()
+    }
+
+    /// Returns the length in bytes at which a replica was sealed, or `None` if it is not sealed.
+    pub(crate) fn sealed_on(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> Option<u32> {
+        let stat = self.store(replica_index).stat(self.find(segment, kind, replica_index));
+        stat?.sealed.map(|seal| seal.length)
+    }
+
+    /// Returns true if `segment` is encoded, and neither its data shard nor k others are available.
+    pub(crate) fn is_undecodable(&self, segment: SegmentId) -> bool {
+        self.stripes().of(segment).is_some_and(|(stripe, index)| {
+            !stripe.is_decodable() && stripe.shard(index).is_none_or(|shard| shard.chunk.is_failing())
+        })
+    }
+
+    /// Returns [`Inventory::Partial`] if a shard that no store lists may still exist.
+    pub(crate) fn shard_inventory(&self) -> Inventory {
+        let stripes = self.stripes();
+        if stripes.has_stores() { stripes.inventory() } else { Inventory::Partial }
+    }
+
+    /// Fills `chunk` with `bytes`: the plaintext of `segment`, or without one the contents of a shard.
+    pub(crate) async fn append_all(
+        &self,
+        pool: &BufPool,
+        chunk: &C::Chunk,
+        epoch: Epoch,
+        segment: Option<SegmentId>,
+        bytes: &[u8],
+    ) -> Result<(), StoreError> {
+        let align = self.align_bytes() as usize;
+        let mut offset = 0;
+        for part in bytes.chunks(APPEND_BYTES) {
+            let mut buf = pool.alloc(part.len().next_multiple_of(align)).await;
+            buf[..part.len()].copy_from_slice(part);
+            buf[part.len()..].fill(0);
+            if let Some(segment) = segment {
+                self.cipher().encrypt(segment, offset, &mut buf);
+            }
+            self.with_timeout(chunk.append(epoch, offset, &[buf.freeze()])).await?;
+            offset += part.len() as u32;
+            yield_now().await;
+        }
+        Ok(())
+    }
+}
