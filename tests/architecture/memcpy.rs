@@ -5,7 +5,8 @@ use crate::Violation;
 use crate::scan::{is_allowed, line_of, scan, without_tests, words};
 
 /// Path prefixes of the files on the data path.
-pub const DATA_PATH: [&str; 28] = [
+pub const DATA_PATH: [&str; 29] = [
+    "dataplane/engine/src/lane/io/fetch.rs",
     "dataplane/engine/src/lane/io/read_fast_path.rs",
     "dataplane/engine/src/lane/io/volume_disk.rs",
     "dataplane/engine/src/lane/io/compression.rs",

@@ -2,12 +2,6 @@
 
 use std::cell::Cell;
 
-use ashlar_env::Env;
-
-use crate::chunks::Chunks;
-
-use super::Lane;
-
 /// Event counts since the lane was created or opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Activity {
@@ -92,21 +86,18 @@ impl Activity {
 
 /// The lane's activity counters.
 #[derive(Default)]
-pub(super) struct ActivityCounters(Cell<Activity>);
+pub(crate) struct ActivityCounters(Cell<Activity>);
 
 impl ActivityCounters {
+    /// Returns the current counts.
+    pub fn get(&self) -> Activity {
+        self.0.get()
+    }
+
     /// Updates the counters with `change`.
     pub fn update(&self, change: impl FnOnce(&mut Activity)) {
         let mut activity = self.0.get();
         change(&mut activity);
         self.0.set(activity);
-    }
-}
-
-impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Returns the counts of background activity since the lane was created or opened.
-    #[must_use]
-    pub fn activity(&self) -> Activity {
-        self.0.activity.0.get()
     }
 }

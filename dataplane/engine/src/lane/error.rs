@@ -90,3 +90,27 @@ impl From<ReplicaError> for LaneError {
         if failed.error == StoreError::Full { Self::Full } else { Self::Store(failed.error) }
     }
 }
+
+/// Converts a lane error to the error that a disk's user sees.
+pub(crate) fn disk_error(error: LaneError) -> DiskError {
+    match error {
+        LaneError::Full => DiskError::NoSpace,
+        LaneError::OutOfRange => DiskError::OutOfRange,
+        LaneError::Closed | LaneError::NoVolume | LaneError::Key(_) => DiskError::Gone,
+        // A path error: the host retries, and reaches the new owner.
+        error if error.is_fenced() => DiskError::Gone,
+        LaneError::Store(StoreError::Disk(error)) => error,
+        LaneError::Log(LogError::TooFewReplicas) => DiskError::Gone,
+        LaneError::Log(LogError::Invalid) => DiskError::Unsupported,
+        // The device may return, with all acknowledged writes intact.
+        LaneError::Log(LogError::Failed(ReplicaError {
+            error: StoreError::Disk(DiskError::Gone), ..
+        })) => DiskError::Gone,
+        LaneError::Log(LogError::Failed(ReplicaError {
+            error: StoreError::Disk(DiskError::NoSpace),
+            ..
+        })) => DiskError::NoSpace,
+        LaneError::Log(error) => DiskError::Latched(error.to_string()),
+        error => DiskError::Medium(error.to_string()),
+    }
+}

@@ -1,3 +1,8 @@
-//! The public methods of [`Lane`](super::Lane), by topic.
+//! The public methods of [`Lane`](super::Lane), by topic. They delegate to a component, or combine several.
 
+mod dedup;
+mod integrity;
+mod lifecycle;
+mod snapshots;
 pub(super) mod space;
+mod volumes;

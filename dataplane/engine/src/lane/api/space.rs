@@ -1,21 +1,20 @@
-//! Status reports on a lane's contents and space usage.
+//! The methods of a lane that report its contents and space usage, and that set its budgets.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use ashlar_env::Env;
 use ashlar_env::units::VolumeId;
+use ashlar_env::{Env, Instant};
 
 use crate::chunks::Chunks;
 use crate::format::compression::Compression;
-use crate::ids::{BLOCK_BYTES, Birth, GRANULE_BYTES, SnapshotNumber};
-use crate::lane::compaction::Victims;
+use crate::ids::{BLOCK_BYTES, GRANULE_BYTES, SnapshotNumber};
+use crate::lane::components::Components;
 use crate::lane::integrity::scrub::ScrubReport;
-use crate::lane::maps::diff::Difference;
-use crate::lane::state::{LaneState, VolumeNumber, blocks_of};
-use crate::lane::{Inner, Lane, LaneError};
+use crate::lane::space::budget::Usage;
+use crate::lane::state::{VolumeNumber, blocks_of};
+use crate::lane::{Lane, LaneError};
 use crate::map::node::{Node, Slot};
-use crate::map::{Address, Entry, Tree};
 
 /// The status of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,23 +123,15 @@ impl MapMemory {
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Returns the error that made the lane reject writes, if any. A failed lane must be reopened.
-    #[must_use]
-    pub fn failure(&self) -> Option<LaneError> {
-        self.0.shared.failed.borrow().clone()
-    }
-
     /// Sets the leaf cache limit to `leaves`. Dirty leaves cannot be evicted and may exceed it.
     pub fn set_leaves_max(&self, leaves: usize) {
-        if self.0.leaves_max.replace(leaves) > leaves {
-            self.0.state().evict_leaves(leaves, usize::MAX);
-        }
+        self.0.budget.set_leaves_max(leaves);
     }
 
     /// Returns the memory usage of the maps of all volumes and snapshots. Visits every node in memory.
     #[must_use]
     pub fn map_memory(&self) -> MapMemory {
-        let state = self.0.state();
+        let state = self.0.base.state();
         let member = state.snapshots.values().flat_map(|snapshot| snapshot.volumes.values());
         let trees =
             state.volumes.values().map(|volume| &volume.tree).chain(member.map(|member| &member.tree));
@@ -153,14 +144,15 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// block overwritten since the last checkpoint may be counted twice until the next one.
     #[must_use]
     pub fn report(&self) -> LaneReport {
-        let listed = self.0.segments.list();
+        let Components { base, victims, reservation, scrubber, .. } = &*self.0;
+        let segment_bytes = u64::from(base.segments.segment_bytes());
+        let listed = base.segments.list();
         let chunks = listed.len() as u64;
         let segments = listed.iter().map(|(_, stat)| stat.id.segment).collect::<BTreeSet<_>>().len() as u64;
-        let reclaimable_chunks = self.0.reclaimable_chunks(chunks) + self.0.reclaimable_stripes().1;
-        let (shards, stripes) =
-            (self.0.segments.stripes().chunk_count() as u64, self.0.segments.stripes().all());
+        let reclaimable_chunks = self.reclaimable_chunks(chunks) + victims.reclaimable_stripes().1;
+        let (shards, stripes) = (base.segments.stripes().chunk_count() as u64, base.segments.stripes().all());
         let parity = shards.min(stripes.iter().map(|stripe| stripe.record().code.parity() as u64).sum());
-        let state = self.0.state();
+        let state = base.state();
         let volumes = state.volumes.iter().map(|(&number, volume)| {
             let (mapped_bytes, stored_bytes) = volume.space.bytes();
             let (id, size_bytes, origin) = (volume.id, volume.size_bytes, volume.origin);
@@ -201,25 +193,33 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             volumes: volumes.collect(),
             snapshots: snapshots.collect(),
             live_bytes: state.table.live().max(0) as u64 * GRANULE_BYTES as u64,
-            redundancy_bytes: (chunks - segments + parity) * u64::from(self.0.segments.segment_bytes()),
-            physical_bytes: (chunks + shards) * u64::from(self.0.segments.segment_bytes()),
-            shard_bytes: shards * u64::from(self.0.segments.segment_bytes()),
-            parity_bytes: parity * u64::from(self.0.segments.segment_bytes()),
-            reclaimable_bytes: reclaimable_chunks * u64::from(self.0.segments.segment_bytes()),
-            replicas: self.0.segments.stores().len() as u8,
-            reserved_segments: self.0.reservation.segments(),
+            redundancy_bytes: (chunks - segments + parity) * segment_bytes,
+            physical_bytes: (chunks + shards) * segment_bytes,
+            shard_bytes: shards * segment_bytes,
+            parity_bytes: parity * segment_bytes,
+            reclaimable_bytes: reclaimable_chunks * segment_bytes,
+            replicas: base.segments.stores().len() as u8,
+            reserved_segments: reservation.segments(),
             known_segments: state.table.all().count(),
-            logged_bytes: self.0.shared.logged_bytes.get(),
-            backlog: self.0.log().backlog(),
+            logged_bytes: base.shared.logged_bytes.get(),
+            backlog: base.log().backlog(),
             compression: state.compression,
-            scrub: self.0.scrub_report(),
+            scrub: scrubber.report(),
         }
+    }
+
+    /// Returns how many of the lane's `chunks` compaction can release. Slots that would only return to the
+    /// lane's own reservation do not count.
+    fn reclaimable_chunks(&self, chunks: u64) -> u64 {
+        let released = self.0.victims.reclaimable_segments();
+        let reserved = u64::from(self.0.reservation.segments()) * self.0.base.segments.stores().len() as u64;
+        (released * self.0.base.log().replica_set().len() as u64).min(chunks.saturating_sub(reserved))
     }
 
     /// Returns the snapshot numbers in ascending order, and whether any block is reflinked.
     #[must_use]
     pub fn snapshot_numbers(&self) -> (Vec<SnapshotNumber>, bool) {
-        let state = self.0.state();
+        let state = self.0.base.state();
         (state.snapshots.keys().copied().collect(), state.table.reflinks.len() > 0)
     }
 
@@ -230,16 +230,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// # Errors
     /// [`LaneError::NoSnapshot`], or any error from reading the maps.
     pub async fn exclusive_bytes(&self, number: SnapshotNumber) -> Result<u64, LaneError> {
-        let neighbours = self.0.state().neighbours_of(number).ok_or(LaneError::NoSnapshot)?;
-        let mut exclusive = ExclusiveSpace::default();
-        for (volume, this, next, floor) in neighbours {
-            self.0
-                .walk(volume, &this, &next, floor, |difference| {
-                    exclusive.on_difference(difference, floor, &self.0.state())
-                })
-                .await?;
-        }
-        Ok(exclusive.bytes(&self.0.state()))
+        self.0.maps.snapshot_exclusive_bytes(number).await
     }
 
     /// Returns the bytes that deleting `volume` would free if its snapshots were retained. Needs no I/O if
@@ -249,87 +240,22 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// # Errors
     /// [`LaneError::NoVolume`], or any error from reading the maps.
     pub async fn exclusive_bytes_of(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
-        self.0.volume_exclusive_bytes(volume).await
-    }
-}
-
-impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Returns by how many replicated segments compaction can shrink the lane. Open segments do not count however empty
-    /// they are.
-    pub(crate) fn reclaimable_segments(&self) -> u64 {
-        let mut segments: Vec<_> = self.state().table.all().map(|(id, _)| id).collect();
-        segments.retain(|id| self.segments.stripes().of(*id).is_none());
-        let mut victims = Vec::new();
-        self.score_victims(&segments, Victims::Emptiest, &mut victims);
-        let live_bytes = victims.iter().map(|(score, _)| -score as u64).sum::<u64>() * GRANULE_BYTES as u64;
-        let needed = live_bytes.div_ceil(self.segments.segment_bytes().into());
-        ((victims.len() + self.state().dead.len()) as u64).saturating_sub(needed)
+        self.0.maps.volume_exclusive_bytes(volume).await
     }
 
-    /// Returns how many of the lane's `chunks` compaction can release. Slots that would only return to the
-    /// lane's own reservation do not count.
-    fn reclaimable_chunks(&self, chunks: u64) -> u64 {
-        let released = self.reclaimable_segments();
-        let reserved = u64::from(self.reservation.segments()) * self.segments.stores().len() as u64;
-        (released * self.log().replica_set().len() as u64).min(chunks.saturating_sub(reserved))
+    /// Returns the lane's usage, and starts the next sampling period.
+    pub(crate) fn sample_usage(&self) -> Usage {
+        self.0.budget.sample_usage()
     }
 
-    /// See [`Lane::exclusive_bytes_of`].
-    pub(crate) async fn volume_exclusive_bytes(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
-        let (this, before, floor) = {
-            let state = self.state();
-            let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
-            let member = state.snapshots.iter().rev().filter_map(|(number, snapshot)| {
-                let member = snapshot.volumes.get(&volume).filter(|_| !snapshot.is_released())?;
-                Some((*number, member.tree.clone()))
-            });
-            let origin = found.origin.and_then(|(number, of)| {
-                Some((number, state.snapshots.get(&number)?.volumes.get(&of)?.tree.clone()))
-            });
-            match member.chain(origin).next() {
-                None if state.table.reflinks.len() == 0 => return Ok(found.space.bytes().1),
-                None => (found.tree.clone(), Tree::at_level(state.shape, 0, Entry::EMPTY), Birth::NONE),
-                Some((floor, before)) => (found.tree.clone(), before, floor.birth()),
-            }
-        };
-        let mut exclusive = ExclusiveSpace::default();
-        self.walk(volume, &this, &before, floor, |difference| {
-            exclusive.on_difference(difference, floor, &self.state())
-        })
-        .await?;
-        Ok(exclusive.bytes(&self.state()))
-    }
-}
-
-/// Accumulates the space that one version owns exclusively.
-#[derive(Default)]
-struct ExclusiveSpace {
-    granules: u64,
-    /// For each reflinked block: the version's references to it, and its size in granules.
-    shared: BTreeMap<Address, (i64, u64)>,
-}
-
-impl ExclusiveSpace {
-    fn on_difference(&mut self, difference: Difference, floor: Birth, state: &LaneState) {
-        let Difference::Block { this, .. } = difference else { return };
-        if this.is_empty() || this.birth() <= floor {
-            return;
-        }
-        let granules = u64::from(this.granules());
-        if state.table.reflinks.contains(this.address()) {
-            self.shared.entry(this.address()).or_insert((0, granules)).0 += 1;
-        } else {
-            self.granules += granules;
-        }
+    /// Makes a shared lane checkpoint after `bytes` of log, if that is less than its configuration allows.
+    pub(crate) fn limit_replay(&self, bytes: u64) {
+        self.0.budget.limit_replay(bytes);
     }
 
-    /// Returns the exclusively owned bytes. A reflinked block counts only if the version holds all of its
-    /// references.
-    fn bytes(self, state: &LaneState) -> u64 {
-        let all = |(address, (difference, _)): &(Address, (i64, u64))| {
-            state.table.reflinks.reference_count(*address) <= *difference
-        };
-        let shared: u64 = self.shared.into_iter().filter(all).map(|(_, (_, granules))| granules).sum();
-        (self.granules + shared) * GRANULE_BYTES as u64
+    /// Has the lane compact if one of its stores is short of space, and waits for that until `deadline`. An
+    /// idle lane does not notice by itself that others have filled a store.
+    pub(crate) async fn relieve_stores(&self, deadline: Instant) {
+        self.0.space.relieve_stores(deadline).await;
     }
 }

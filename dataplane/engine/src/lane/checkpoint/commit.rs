@@ -9,32 +9,31 @@ use super::CheckpointSegments;
 use crate::chunks::{Chunks, StoreError};
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::{SegmentId, SegmentKind};
-use crate::lane::recovery::committed_checkpoint;
-use crate::lane::{Inner, LaneError};
-use crate::log::CheckpointMin;
+use crate::lane::LaneError;
+use crate::lane::checkpoint::Checkpointer;
 use crate::segment::SegmentWriter;
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Durably writes `record` under the next sequence number. Returns its address and its size in bytes.
     pub(super) async fn write_record(
         &self,
         record: &mut Checkpoint,
     ) -> Result<(CheckpointAddress, usize), LaneError> {
         // Live counts are unreliable now. Refusing the checkpoint ensures that no segment is deleted.
-        if let Some(what) = self.state().table.corruption() {
+        if let Some(what) = self.base.state().table.corruption() {
             return Err(LaneError::Corrupt(what.to_owned()));
         }
-        if !self.segments.below_minimum().is_empty() {
+        if !self.base.segments.below_minimum().is_empty() {
             // A recovery could choose this checkpoint, and delete the older copies of that data.
             return Err(StoreError::NoDevice.into());
         }
         let mut segments =
-            self.checkpointer.records.borrow_mut().take().expect("only one checkpoint is written at a time");
+            self.records.borrow_mut().take().expect("only one checkpoint is written at a time");
         // Never reuse a sequence number: a failed write may still have reached a device intact.
         segments.sequence += 1;
         record.sequence = segments.sequence;
         let written = self.append_record(&mut segments, record).await;
-        *self.checkpointer.records.borrow_mut() = Some(segments);
+        *self.records.borrow_mut() = Some(segments);
         written
     }
 
@@ -48,8 +47,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut bytes = record.encode();
         // Encoding a metadata delta takes milliseconds.
         yield_now().await;
-        let len = bytes.len().next_multiple_of(self.segments.align_bytes() as usize);
-        if len > self.segments.segment_bytes() as usize {
+        let len = bytes.len().next_multiple_of(self.base.segments.align_bytes() as usize);
+        if len > self.base.segments.segment_bytes() as usize {
             return Err(LaneError::Corrupt(format!(
                 "the checkpoint record takes {len} bytes without its lists, which exceeds the segment size"
             )));
@@ -57,13 +56,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         // With 1 replica the record is written twice, to survive corruption of one copy: see
         // `recovery::find_checkpoint`.
         let has_duplicate =
-            !self.segments.is_replicated() && 2 * len <= self.segments.segment_bytes() as usize;
+            !self.base.segments.is_replicated() && 2 * len <= self.base.segments.segment_bytes() as usize;
         let is_encoded = std::mem::replace(&mut record.has_duplicate, has_duplicate) == has_duplicate;
         let needed_bytes = len * (1 + usize::from(has_duplicate));
         let fits =
             segments.writer.as_ref().is_some_and(|writer| writer.remaining_bytes() as usize >= needed_bytes);
         if !fits {
-            let next = SegmentWriter::create(&self.segments, SegmentKind::Checkpoint, self.epoch).await?;
+            let next =
+                SegmentWriter::create(&self.base.segments, SegmentKind::Checkpoint, self.base.epoch).await?;
             record.segment = next.segment();
             if let Some(full) = segments.writer.replace(next) {
                 segments.old.push(full.segment());
@@ -74,7 +74,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         let writer = segments.writer.as_mut().expect("a checkpoint segment is open");
         // Use a dedicated pool: all buffers are needed at once, however many there are.
-        let pool = self.env.pool(PoolPlan { limits: [len.div_ceil(MAX_BYTES); CLASS_BYTES.len()] });
+        let pool = self.base.env.pool(PoolPlan { limits: [len.div_ceil(MAX_BYTES); CLASS_BYTES.len()] });
         let mut pieces = Vec::new();
         for start in (0..len).step_by(MAX_BYTES) {
             let piece_len = (len - start).min(MAX_BYTES);
@@ -89,7 +89,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             pieces.extend_from_within(..);
         }
         let appended = writer.append(&pieces).await;
-        if self.segments.waits_for_stores() && !self.segments.suffices(writer.replica_set()) {
+        if self.base.segments.waits_for_stores() && !self.base.segments.suffices(writer.replica_set()) {
             // The record must not be committed. The next one starts a new segment.
             segments.old.push(writer.segment());
             segments.writer = None;
@@ -99,61 +99,30 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(((record.segment, offset), len))
     }
 
-    /// Commits checkpoint `sequence` as the oldest that recovery may use. `replay_start` is the log segment
-    /// in which replay starts. Returns false if the commit failed; the segments of older checkpoints must
-    /// then be retained.
-    ///
-    /// # Errors
-    /// [`StoreError::Fenced`] if a newer writer has taken over.
-    pub(crate) async fn commit_checkpoint(
-        &self,
-        sequence: u64,
-        replay_start: SegmentId,
-    ) -> Result<bool, LaneError> {
-        let (checkpointer, coordinator) = (&self.checkpointer, &self.checkpointer.coordinator);
-        let previous = checkpointer.committed.replace(Some(sequence));
-        assert!(previous < Some(sequence), "checkpoint {sequence} is committed after {previous:?}");
-        checkpointer.is_committed.set(false);
-        let checkpoint = CheckpointMin { lane: self.id, epoch: self.epoch, sequence, segment: replay_start };
-        // A lane that had more replicas stays tracked: its record would mislead a recovery with more again.
-        let is_tracked = self.segments.is_replicated()
-            || self.segments.is_shared()
-            || committed_checkpoint(&**coordinator, self.id).is_some();
-        if is_tracked && coordinator.commit_checkpoint(checkpoint).await.is_err() {
-            return match coordinator.newest_epoch(self.id) {
-                Some(newer) if newer > self.epoch => Err(StoreError::Fenced { fence: newer.0 }.into()),
-                _ => Ok(false),
-            };
-        }
-        checkpointer.is_committed.set(true);
-        checkpointer.replay_start.set(replay_start);
-        Ok(true)
-    }
-
     /// Commits the last checkpoint and deletes the segments that only older checkpoints need. `replay_start`
     /// is the log segment in which replay starts.
     pub(super) async fn commit_and_free_segments(&self, replay_start: SegmentId) -> Result<(), LaneError> {
         // A running checkpoint may refer to segments that are dead by now.
-        assert!(!self.state().is_checkpoint_running(), "segments are freed during a full checkpoint");
-        if !self.commit_checkpoint(self.checkpointer.sequence(), replay_start).await? {
+        assert!(!self.base.state().is_checkpoint_running(), "segments are freed during a full checkpoint");
+        if !self.committer.commit_checkpoint(self.sequence(), replay_start).await? {
             // Recovery could still choose an older checkpoint, so retain the segments that it needs.
             return Ok(());
         }
-        self.state().checkpoint_committed();
-        self.compactor.checkpoint_committed();
-        let mut unneeded = self.checkpointer.take_obsolete_segments();
+        self.base.state().checkpoint_committed();
+        self.relocations.checkpoint_committed();
+        let mut unneeded = self.take_obsolete_segments();
         let dead = self.take_dead_segments();
-        let reclaimed_bytes = dead.len() as i64 * i64::from(self.segments.segment_bytes());
+        let reclaimed_bytes = dead.len() as i64 * i64::from(self.base.segments.segment_bytes());
         unneeded.extend(&dead);
         // A crash may leave any of them behind, which is harmless: no valid checkpoint refers to them.
-        self.segments.delete_all(unneeded, self.epoch).await?;
-        self.compactor.add_reclaimed(reclaimed_bytes);
-        self.free_encoded(&dead).await
+        self.base.segments.delete_all(unneeded, self.base.epoch).await?;
+        self.space.add_reclaimed(reclaimed_bytes);
+        self.encoder.free_encoded(&dead).await
     }
 
     /// Takes the dead segments for deletion; none while snapshot reclamation may still read their pages.
     fn take_dead_segments(&self) -> Vec<SegmentId> {
-        let mut state = self.state();
+        let mut state = self.base.state();
         if state.is_reclaiming_snapshots() { Vec::new() } else { std::mem::take(&mut state.dead) }
     }
 }

@@ -21,11 +21,12 @@ use crate::format::checkpoint::{
 use crate::format::compression::Compression;
 use crate::format::lineage::Lineage;
 use crate::ids::{Birth, GRANULE_BYTES, Generation, SegmentId, SegmentKind, SnapshotNumber};
+use crate::lane::LaneError;
+use crate::lane::checkpoint::Checkpointer;
 use crate::lane::checkpoint::interim::Interim;
 use crate::lane::io::batch_stream::Stream;
 use crate::lane::state::segment_table::{Location, Segment};
 use crate::lane::state::{Space, VolumeNumber};
-use crate::lane::{Inner, LaneError};
 use crate::log::Position;
 use crate::map::save::unsaved;
 use crate::map::{Address, Tree};
@@ -83,35 +84,36 @@ impl Frozen {
     }
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Writes a full checkpoint of all operations applied so far. Returns once it is durable.
     pub(crate) async fn checkpoint(&self) -> Result<(), LaneError> {
         // Recovery must be able to start in this position's segment. No await separates this from the
         // barrier.
-        let position = self.log().sealed_position().await?;
+        let position = self.base.log().sealed_position().await?;
         let frozen = self.freeze(position);
         // Wake writers that wait for checkpoint headroom: further changes belong to the next checkpoint.
-        self.scheduler.notify_progress();
+        self.base.notify_progress();
         // The space that a checkpoint frees becomes available only when it completes.
-        let budget_bytes = self.log_budget_during_checkpoint(frozen.logged_bytes).min(self.free_bytes() / 2);
+        let budget_bytes =
+            self.log_budget_during_checkpoint(frozen.logged_bytes).min(self.space.free_bytes() / 2);
         let is_standalone = self.throttle.begin_checkpoint(budget_bytes, frozen.steps());
         let written = self.write_checkpoint(&frozen).await;
-        self.checkpointer.headroom.set_out_of_space(written == Err(LaneError::Full));
+        self.headroom.set_out_of_space(written == Err(LaneError::Full));
         match &written {
             Ok(()) => {
                 self.complete_checkpoint(&frozen);
-                self.adjust_reservation(false).await;
-                self.activity.update(|activity| activity.checkpoints += 1);
+                self.reservation.adjust(false).await;
+                self.base.activity.update(|activity| activity.checkpoints += 1);
             }
             Err(_) => {
                 self.abort_checkpoint(&frozen);
-                self.activity.update(|activity| activity.aborted_checkpoints += 1);
+                self.base.activity.update(|activity| activity.aborted_checkpoints += 1);
             }
         }
         if is_standalone {
             self.throttle.end();
         }
-        self.scheduler.notify_progress();
+        self.base.notify_progress();
         self.evict_all_excess().await;
         let replay_start = frozen.position.segment;
         drop(frozen);
@@ -120,14 +122,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     fn freeze(&self, mut position: Position) -> Frozen {
-        if self.config.planted.position_ahead() {
+        if self.base.config.planted.position_ahead() {
             position.sequence += 1;
         }
-        let mut state = self.state();
+        let mut state = self.base.state();
         let address = Address { segment: position.segment, position: position.offset / GRANULE_BYTES as u32 };
         let dirty_map_bytes = state.begin_checkpoint(address);
-        let before = self.shared.delta.borrow_mut().begin();
-        *self.checkpointer.interim.borrow_mut() = Interim::after(position, before);
+        let before = self.base.shared.delta.borrow_mut().begin();
+        *self.interim.borrow_mut() = Interim::after(position, before);
         let state = &*state;
         let volumes = state.volumes.iter().map(|(&number, volume)| FrozenVolume {
             number,
@@ -155,16 +157,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             snapshots: snapshots.collect(),
             discarded: state.discarded_versions(),
             heads: state.reclamation_heads(),
-            logged_bytes: self.shared.logged_bytes.get(),
+            logged_bytes: self.base.shared.logged_bytes.get(),
             dirty_map_bytes,
         }
     }
 
     async fn write_checkpoint(&self, frozen: &Frozen) -> Result<(), LaneError> {
-        if self.checkpointer.must_roll.take() {
+        if self.must_roll.take() {
             self.close_open_segments().await?;
         }
-        let taken = self.checkpointer.pages.borrow_mut().take();
+        let taken = self.pages.borrow_mut().take();
         let mut stream = match taken {
             Some(stream) => stream,
             // An idle lane takes no slot for pages. A new one does, while its space is reserved.
@@ -173,14 +175,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             {
                 return self.write_full(self.build_record(frozen)).await;
             }
-            None => self.open_stream(SegmentKind::Map).await?,
+            None => self.batches.open_stream(SegmentKind::Map).await?,
         };
-        self.state().volatile_from.get_or_insert(stream.end());
+        self.base.state().volatile_from.get_or_insert(stream.end());
         let saved = self.save_all(frozen, &mut stream).await;
         if saved.is_ok() {
-            self.state().volatile_from = None;
+            self.base.state().volatile_from = None;
         }
-        *self.checkpointer.pages.borrow_mut() = Some(stream);
+        *self.pages.borrow_mut() = Some(stream);
         saved?;
         let record = self.build_record(frozen);
         self.write_full(record).await
@@ -188,7 +190,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Durably writes the record of a full checkpoint, preceded by parts for any lists that do not fit in it.
     async fn write_full(&self, mut record: Checkpoint) -> Result<(), LaneError> {
-        let bytes_max = self.config.table_bytes_max.min(self.segments.segment_bytes() as usize / 4);
+        let bytes_max = self.base.config.table_bytes_max.min(self.base.segments.segment_bytes() as usize / 4);
         for mut part in record.split_parts(bytes_max) {
             let (address, _) = self.write_record(&mut part).await?;
             record.parts.push(address);
@@ -197,32 +199,32 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let (address, bytes) = self.write_record(&mut record).await?;
         record.segments = Vec::new();
         record.parts.push(address);
-        if let Some(segments) = &mut *self.checkpointer.records.borrow_mut() {
+        if let Some(segments) = &mut *self.records.borrow_mut() {
             segments.parts.clone_from(&record.parts);
             segments.incrementals.clone_from(&record.earlier_deltas);
         }
-        self.checkpointer.base_bytes.set(bytes - table_bytes);
-        self.checkpointer.delta_bytes.set(self.checkpointer.interim.borrow().delta_bytes);
-        *self.checkpointer.base.borrow_mut() = Some(record);
+        self.base_bytes.set(bytes - table_bytes);
+        self.delta_bytes.set(self.interim.borrow().delta_bytes);
+        *self.base_record.borrow_mut() = Some(record);
         Ok(())
     }
 
     /// Stops writing to the open checkpoint, map and relocation segments, and seals the latter two kinds.
     pub(crate) async fn close_open_segments(&self) -> Result<(), LaneError> {
-        self.checkpointer.close_record_segment();
-        let pages = self.checkpointer.pages.borrow_mut().take();
+        self.close_record_segment();
+        let pages = self.pages.borrow_mut().take();
         if let Some(mut pages) = pages {
-            self.finish_stream(&mut pages).await?;
-            self.state().volatile_from = None;
-            self.seal_stream(pages).await?;
+            self.batches.finish_stream(&mut pages).await?;
+            self.base.state().volatile_from = None;
+            self.batches.seal_stream(pages).await?;
         }
-        self.seal_relocation_streams().await
+        self.relocations.seal_streams().await
     }
 
     /// Returns the unsealed batch segments, with the durable length of each in bytes.
     pub(super) fn unsealed_segments(&self) -> Vec<(SegmentId, u32)> {
         let written = self.open_streams().into_iter().map(|stream| (stream.segment, stream.bytes));
-        written.chain(self.checkpointer.unsealed_corrupt.borrow().iter().copied()).collect()
+        written.chain(self.unsealed_corrupt.borrow().iter().copied()).collect()
     }
 
     async fn save_all(&self, frozen: &Frozen, stream: &mut Stream<C>) -> Result<(), LaneError> {
@@ -247,16 +249,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for volume in &frozen.volumes {
             self.save_map(volume.number, &volume.tree, stream).await?;
         }
-        self.finish_stream(stream).await
+        self.batches.finish_stream(stream).await
     }
 
     /// Builds the checkpoint record for the barrier. All maps in `frozen` must have been saved.
     fn build_record(&self, frozen: &Frozen) -> Checkpoint {
-        self.state().table.save();
+        self.base.state().table.save();
         self.encoder.checkpoint_built();
         let lost = self.lost_segment_count();
-        let interim = self.checkpointer.interim.borrow();
-        let state = self.state();
+        let interim = self.interim.borrow();
+        let state = self.base.state();
         let member = |snapshot: SnapshotNumber, (volume, size_bytes, tree): &(VolumeNumber, u64, Tree)| {
             let member = state.snapshots.get(&snapshot).and_then(|snapshot| snapshot.volumes.get(volume));
             let (mapped, stored, deduplicated) = at_barrier(member.map(|member| member.space));
@@ -292,7 +294,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             root: root_of(tree),
         });
         Checkpoint {
-            lane: self.id,
+            lane: self.base.id,
             // Set by `append_record`, which chooses the segment.
             segment: SegmentId(0),
             is_part: false,
@@ -300,10 +302,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             has_duplicate: true,
             lost,
             sequence: 0,
-            epoch: self.epoch,
+            epoch: self.base.epoch,
             position: interim.position,
             birth: frozen.birth,
-            next_segment: self.segments.next_number(),
+            next_segment: self.base.segments.next_number(),
             next_volume: frozen.next_volume,
             compression: frozen.compression,
             restoring: frozen.restoring,
@@ -349,6 +351,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 Location::Relocated { .. } => Some(Vec::new()),
             },
             stripe: self
+                .base
                 .segments
                 .stripes()
                 .member(id)
@@ -361,16 +364,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Updates the in-memory state after the checkpoint has become durable.
     fn complete_checkpoint(&self, frozen: &Frozen) {
-        self.state().finish_checkpoint(frozen.position.segment);
+        self.base.state().finish_checkpoint(frozen.position.segment);
         // An interim checkpoint, if there was one, has already subtracted these bytes.
-        if self.checkpointer.interim.borrow().since.is_empty() {
-            self.shared.logged_bytes.set(self.shared.logged_bytes.get() - frozen.logged_bytes);
+        if self.interim.borrow().since.is_empty() {
+            self.base.shared.logged_bytes.set(self.base.shared.logged_bytes.get() - frozen.logged_bytes);
         }
     }
 
     /// Rolls back a failed checkpoint, so that the next one includes its changes.
     fn abort_checkpoint(&self, frozen: &Frozen) {
-        self.state().abort_checkpoint(frozen.dirty_map_bytes);
+        self.base.state().abort_checkpoint(frozen.dirty_map_bytes);
         // Some pages of the last full checkpoint may already have been superseded.
         self.invalidate_base();
     }

@@ -11,7 +11,7 @@
 //! * *Blocks* overwritten since the base may be reclaimed: recovery applies the deltas before it serves
 //!   reads.
 //! * *Pages* are released only by a durable full checkpoint or by the reclamation of a snapshot or volume.
-//!   Reclamation and a failed full checkpoint invalidate the base ([`Inner::invalidate_base`]). The base
+//!   Reclamation and a failed full checkpoint invalidate the base ([`Checkpointer::invalidate_base`]). The base
 //!   stays valid while the next full checkpoint is in progress ([`super::interim`]).
 //! * *Segments* stay in the table until a full checkpoint drops them, but lose their chunks once they have no
 //!   live data.
@@ -22,7 +22,8 @@ use super::CheckpointSegments;
 use crate::chunks::Chunks;
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::{ReplicaSet, SegmentId};
-use crate::lane::{Inner, LaneError};
+use crate::lane::LaneError;
+use crate::lane::checkpoint::Checkpointer;
 use crate::log::Position;
 use crate::map::{Changes, Entry};
 
@@ -41,18 +42,18 @@ pub(super) const DELTA_BYTES_PER_WRITE: usize = 28;
 /// Metadata deltas may grow to the size of the maps divided by this value.
 const MAP_DIVISOR: usize = 32;
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Returns true if the next checkpoint may be incremental: there is a valid base, the deltas are within
     /// their limits, and nothing else requires a full checkpoint.
     pub(crate) fn may_be_incremental(&self) -> bool {
-        let pending = self.shared.delta.borrow().len();
-        self.checkpointer.delta_bytes.get() + pending <= self.delta_bytes_max()
+        let pending = self.base.shared.delta.borrow().len();
+        self.delta_bytes.get() + pending <= self.delta_bytes_max()
             && self.incrementals_left(pending) > 0
-            && !self.checkpointer.must_roll.get()
-            && !self.compactor.has_uncommitted_addresses()
-            && !self.is_leaf_cache_overfull()
+            && !self.must_roll.get()
+            && !self.relocations.has_uncommitted_addresses()
+            && !self.budget.is_leaf_cache_overfull()
             && !self.snapshots_hold_maps()
-            && !self.needs_headroom()
+            && !self.headroom.needs_headroom()
             && !self.is_base_under_replicated()
     }
 
@@ -60,8 +61,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// version of every node changed after it until a full checkpoint saves it, and recovery needs the same
     /// amount of memory again.
     fn snapshots_hold_maps(&self) -> bool {
-        let state = self.state();
-        let leaves_bytes = self.leaves_max.get() * state.shape.fanout() * size_of::<Entry>();
+        let state = self.base.state();
+        let leaves_bytes = self.budget.leaves_max() * state.shape.fanout() * size_of::<Entry>();
         state.dirty_map_bytes > leaves_bytes as u64
             && state.snapshots.values().next_back().is_some_and(|latest| !latest.is_checkpointed)
     }
@@ -69,18 +70,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns a conservative estimate of how many more incremental checkpoints fit on the current base, if
     /// each has a delta of `delta_bytes` bytes.
     pub(super) fn incrementals_left(&self, delta_bytes: usize) -> usize {
-        if self.checkpointer.base.borrow().is_none() || self.state().has_pending_deletions() {
+        if self.base_record.borrow().is_none() || self.base.state().has_pending_deletions() {
             return 0;
         }
         // Each record holds the base and the delta, and is written twice with 1 replica. Leave a margin for
         // growth.
-        let record_copies = 1 + usize::from(!self.segments.is_replicated());
-        let usable_bytes = self.segments.segment_bytes() as usize / 4 * 3 / record_copies;
-        let retained = self.checkpointer.records.borrow().as_ref().map_or(0, |segments| segments.old.len());
+        let record_copies = 1 + usize::from(!self.base.segments.is_replicated());
+        let usable_bytes = self.base.segments.segment_bytes() as usize / 4 * 3 / record_copies;
+        let retained = self.records.borrow().as_ref().map_or(0, |segments| segments.old.len());
         let retained_max =
-            RETAINED_SEGMENTS_MAX.max((self.segments.slots() / SLOTS_PER_RETAINED_SEGMENT) as usize);
+            RETAINED_SEGMENTS_MAX.max((self.base.segments.slots() / SLOTS_PER_RETAINED_SEGMENT) as usize);
         (retained_max + 1).saturating_sub(retained)
-            * (usable_bytes / (self.checkpointer.base_bytes.get() + delta_bytes).max(1))
+            * (usable_bytes / (self.base_bytes.get() + delta_bytes).max(1))
     }
 
     /// Returns the limit on the total size of the metadata deltas, in bytes.
@@ -90,50 +91,50 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// each, provided that the changes fit in half of the leaf cache and that recovery reads fewer bytes of
     /// deltas than of maps.
     pub(super) fn delta_bytes_max(&self) -> usize {
-        let state = self.state();
+        let state = self.base.state();
         let mapped: i64 = state.volumes.values().map(|volume| volume.space.mapped.now()).sum();
         let (mapped, fanout) = (mapped.max(0) as usize, state.shape.fanout());
-        let memory = self.leaves_max.get() * fanout * size_of::<Entry>() / 2;
+        let memory = self.budget.leaves_max() * fanout * size_of::<Entry>() / 2;
         let sparse_changes = memory / (CHANGED_LEAF_BYTES + Changes::CHANGE_BYTES);
         let dense_changes =
             memory.saturating_sub(mapped / fanout * CHANGED_LEAF_BYTES) / Changes::CHANGE_BYTES;
         let fitting_bytes = sparse_changes.max(dense_changes) * DELTA_BYTES_PER_WRITE;
-        self.config.delta_bytes_max.max(fitting_bytes.min(mapped * size_of::<Entry>() / MAP_DIVISOR))
+        self.base.config.delta_bytes_max.max(fitting_bytes.min(mapped * size_of::<Entry>() / MAP_DIVISOR))
     }
 
     /// Returns true if a segment that the next incremental checkpoint would depend on has fewer replicas than
     /// could be placed now, for example because a device was briefly slow.
     fn is_base_under_replicated(&self) -> bool {
-        if !self.segments.is_replicated() {
+        if !self.base.segments.is_replicated() {
             return false;
         }
-        let placeable = self.segments.placeable(ReplicaSet::EMPTY).len();
-        let segments = self.checkpointer.records.borrow();
+        let placeable = self.base.segments.placeable(ReplicaSet::EMPTY).len();
+        let segments = self.records.borrow();
         let mut needed = segments.iter().flat_map(CheckpointSegments::needed);
-        needed.any(|segment| self.segments.replica_set(segment).len() < placeable)
+        needed.any(|segment| self.base.segments.replica_set(segment).len() < placeable)
     }
 
     /// Invalidates the base, which forces the next checkpoint to be a full one.
     pub(crate) fn invalidate_base(&self) {
-        *self.checkpointer.base.borrow_mut() = None;
-        self.shared.delta.borrow_mut().end();
+        *self.base_record.borrow_mut() = None;
+        self.base.shared.delta.borrow_mut().end();
     }
 
     /// Checkpoints all operations applied so far, incrementally if possible, and deletes the segments that
     /// are no longer needed. Returns once the checkpoint is durable.
     pub(crate) async fn checkpoint_log(&self) -> Result<(), LaneError> {
-        let position = self.log().sealed_position().await?;
+        let position = self.base.log().sealed_position().await?;
         // The state read below matches `position` until the next await.
         if !self.may_be_incremental() {
             return self.checkpoint().await;
         }
-        let logged_bytes = self.shared.logged_bytes.get();
-        self.state().free_empty_chunks(position.segment);
-        let delta = self.shared.delta.borrow_mut().take();
+        let logged_bytes = self.base.shared.logged_bytes.get();
+        self.base.state().free_empty_chunks(position.segment);
+        let delta = self.base.shared.delta.borrow_mut().take();
         self.write_incremental(position, delta, None).await?;
-        self.shared.logged_bytes.set(self.shared.logged_bytes.get() - logged_bytes);
-        self.activity.update(|activity| activity.incremental_checkpoints += 1);
-        self.adjust_reservation(false).await;
+        self.base.shared.logged_bytes.set(self.base.shared.logged_bytes.get() - logged_bytes);
+        self.base.activity.update(|activity| activity.incremental_checkpoints += 1);
+        self.reservation.adjust(false).await;
         self.commit_and_free_segments(position.segment).await
     }
 
@@ -158,16 +159,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
         };
         if delta_bytes > 0 {
-            self.checkpointer
-                .records
+            self.records
                 .borrow_mut()
                 .as_mut()
                 .expect("no checkpoint write is in flight")
                 .incrementals
                 .push(address);
         }
-        self.checkpointer.base_bytes.set(bytes - delta_bytes);
-        self.checkpointer.delta_bytes.set(self.checkpointer.delta_bytes.get() + delta_bytes);
+        self.base_bytes.set(bytes - delta_bytes);
+        self.delta_bytes.set(self.delta_bytes.get() + delta_bytes);
         Ok(address)
     }
 
@@ -175,11 +175,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     fn build_incremental(&self, position: Position, delta: Vec<u8>) -> Checkpoint {
         self.encoder.checkpoint_built();
         let lost = self.lost_segment_count();
-        let base = self.checkpointer.base.borrow();
-        let written = self.checkpointer.records.borrow();
-        let state = self.state();
+        let base = self.base_record.borrow();
+        let written = self.records.borrow();
+        let state = self.base.state();
         // Deltas omit readdressing. Only an interim checkpoint can follow it, and that frees no segment.
-        let has_old_addresses = self.compactor.has_uncommitted_addresses();
+        let has_old_addresses = self.relocations.has_uncommitted_addresses();
         let (mut segments, mut removed_segments) = (Vec::new(), Vec::new());
         for (id, segment) in state.table.changed() {
             match segment {
@@ -190,9 +190,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         Checkpoint {
             lost,
-            epoch: self.epoch,
+            epoch: self.base.epoch,
             position,
-            next_segment: self.segments.next_number(),
+            next_segment: self.base.segments.next_number(),
             segments,
             removed_segments,
             open: self.unsealed_segments(),

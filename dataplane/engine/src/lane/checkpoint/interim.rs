@@ -12,9 +12,10 @@ use ashlar_env::Env;
 use crate::chunks::Chunks;
 use crate::format::checkpoint::CheckpointAddress;
 use crate::ids::BLOCK_BYTES;
+use crate::lane::LaneError;
+use crate::lane::checkpoint::Checkpointer;
 use crate::lane::checkpoint::incremental::DELTA_BYTES_PER_WRITE;
 use crate::lane::io::batch_stream::Stream;
-use crate::lane::{Inner, LaneError};
 use crate::log::Position;
 
 /// Tracks the interim checkpoints written since the barrier of the running full checkpoint.
@@ -38,45 +39,45 @@ impl Interim {
     }
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Returns how many bytes may be logged during a full checkpoint, given `logged` bytes awaiting it.
     pub(super) fn log_budget_during_checkpoint(&self, logged: u64) -> u64 {
         // Stay below the limit that stalls writers, so that they continue while the checkpoint finishes.
-        let unsaved = self.config.checkpoint_bytes_max.saturating_sub(logged) / 8 * 7;
-        let delta_bytes = (self.config.checkpoint_bytes as usize / BLOCK_BYTES * DELTA_BYTES_PER_WRITE)
+        let unsaved = self.base.config.checkpoint_bytes_max.saturating_sub(logged) / 8 * 7;
+        let delta_bytes = (self.base.config.checkpoint_bytes as usize / BLOCK_BYTES * DELTA_BYTES_PER_WRITE)
             .max(DELTA_BYTES_PER_WRITE);
         // Use only half of the delta budget, so that the next full checkpoint is not due immediately.
         let wanted = self.delta_bytes_max() / 2 / delta_bytes;
         let incremental_count = self.incrementals_left(delta_bytes).min(wanted) as u64;
-        unsaved.max(incremental_count * self.config.checkpoint_bytes)
+        unsaved.max(incremental_count * self.base.config.checkpoint_bytes)
     }
 
     /// Writes an interim checkpoint if enough has been logged to make one due. `pages` is the stream that the
     /// running full checkpoint writes its map pages to.
     pub(super) async fn write_interim_if_due(&self, pages: &mut Stream<C>) -> Result<(), LaneError> {
-        let pending = self.shared.delta.borrow().len().max(self.checkpointer.interim.borrow().before.len());
-        let is_due = self.shared.logged_bytes.get() >= self.config.checkpoint_bytes;
+        let pending = self.base.shared.delta.borrow().len().max(self.interim.borrow().before.len());
+        let is_due = self.base.shared.logged_bytes.get() >= self.base.config.checkpoint_bytes;
         if !is_due || self.incrementals_left(pending) == 0 {
             return Ok(());
         }
-        self.finish_stream(pages).await?;
+        self.batches.finish_stream(pages).await?;
         let pages = pages.durable();
         let (barrier, before) = {
-            let mut interim = self.checkpointer.interim.borrow_mut();
+            let mut interim = self.interim.borrow_mut();
             (interim.barrier, std::mem::take(&mut interim.before))
         };
         if !before.is_empty() {
             self.write_incremental(barrier, before, Some(pages)).await?;
         }
-        let position = self.log().sealed_position().await?;
+        let position = self.base.log().sealed_position().await?;
         // The state read below matches `position` until the next await.
-        let logged = self.shared.logged_bytes.get();
-        let delta = self.shared.delta.borrow_mut().take();
+        let logged = self.base.shared.logged_bytes.get();
+        let delta = self.base.shared.delta.borrow_mut().take();
         let delta_bytes = delta.len();
         let address = self.write_incremental(position, delta, Some(pages)).await?;
-        self.shared.logged_bytes.set(self.shared.logged_bytes.get() - logged);
-        self.activity.update(|activity| activity.interim_checkpoints += 1);
-        let mut interim = self.checkpointer.interim.borrow_mut();
+        self.base.shared.logged_bytes.set(self.base.shared.logged_bytes.get() - logged);
+        self.base.activity.update(|activity| activity.interim_checkpoints += 1);
+        let mut interim = self.interim.borrow_mut();
         interim.since.push(address);
         interim.position = position;
         interim.delta_bytes += delta_bytes;

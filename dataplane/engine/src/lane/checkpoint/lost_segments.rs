@@ -7,34 +7,35 @@ use ashlar_env::Env;
 
 use crate::chunks::Chunks;
 use crate::ids::SegmentId;
-use crate::lane::Inner;
+use crate::lane::checkpoint::Checkpointer;
 use crate::lane::state::LaneState;
 use crate::lane::state::segment_table::Location;
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Counts the segments without a chunk that have live data or are among `targets`, capped at
     /// [`u16::MAX`]. Returns 0 for a replicated lane, which identifies the valid checkpoint by other means.
     pub(crate) fn count_lost(&self, targets: impl FnOnce(&LaneState) -> BTreeSet<SegmentId>) -> u16 {
-        if self.segments.is_replicated() { 0 } else { self.count_needed(&self.without_chunk(), targets) }
+        if self.base.segments.is_replicated() { 0 } else { self.count_needed(&self.without_chunk(), targets) }
     }
 
     /// Returns the number of needed but lost segments to record in the next checkpoint; 0 for a replicated
     /// lane.
     pub(super) fn lost_segment_count(&self) -> u16 {
-        if self.segments.is_replicated() {
+        if self.base.segments.is_replicated() {
             return 0;
         }
-        let mut lost = self.checkpointer.lost.take().unwrap_or_else(|| self.without_chunk());
-        lost.retain(|id| self.state().table.has_chunks(*id));
+        let mut lost = self.lost.take().unwrap_or_else(|| self.without_chunk());
+        lost.retain(|id| self.base.state().table.has_chunks(*id));
         let needed = self.count_needed(&lost, targets_of_live);
-        self.checkpointer.lost.replace(Some(lost));
+        self.lost.replace(Some(lost));
         needed
     }
 
     fn without_chunk(&self) -> Vec<SegmentId> {
-        let state = self.state();
-        let exists =
-            |id: SegmentId, kind| self.segments.store(0).stat(self.segments.find(id, kind, 0)).is_some();
+        let state = self.base.state();
+        let exists = |id: SegmentId, kind| {
+            self.base.segments.store(0).stat(self.base.segments.find(id, kind, 0)).is_some()
+        };
         let missing = state
             .table
             .all()
@@ -50,7 +51,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if lost.is_empty() {
             return 0;
         }
-        let state = self.state();
+        let state = self.base.state();
         let targets = targets(&state);
         let is_needed = |id: &&SegmentId| !state.table.is_empty(**id) || targets.contains(id);
         lost.iter().filter(is_needed).count().try_into().unwrap_or(u16::MAX)

@@ -2,18 +2,18 @@
 
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
-use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
 
 use crate::chunks::Chunks;
 use crate::format::batch::{Item, ItemKind};
 use crate::format::translation::granules;
 use crate::ids::SegmentId;
+use crate::lane::LaneError;
+use crate::lane::checkpoint::Checkpointer;
 use crate::lane::io::batch_stream::Stream;
 use crate::lane::state::VolumeNumber;
-use crate::lane::{Inner, LaneError};
 use crate::map::save::{Unsaved, encode, unsaved, unsaved_leaves};
-use crate::map::{Address, Entry, Tree, merge_with};
+use crate::map::{Address, Entry, Tree};
 
 /// Leaves merged per group; their pages are read concurrently.
 const MERGED_CONCURRENTLY: usize = 16;
@@ -21,7 +21,7 @@ const MERGED_CONCURRENTLY: usize = 16;
 /// Leaves evicted between yields when the cache is over its limit: 1 MiB, which is still in the CPU cache.
 const EVICTED_PER_YIELD: usize = 128;
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Saves `tree`, an immutable version of `volume`.
     pub(super) async fn save_map(
         &self,
@@ -35,7 +35,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let leaves = unsaved_leaves(tree.shape(), parent);
             saved.extend(leaves.iter().map(|leaf| leaf.first));
             self.save_nodes(volume, tree, (0, leaves), stream, &mut bytes).await?;
-            if saved.len() >= EVICTED_PER_YIELD.min(self.leaves_max.get()) {
+            if saved.len() >= EVICTED_PER_YIELD.min(self.budget.leaves_max()) {
                 self.evict_saved(tree, std::mem::take(&mut saved), stream).await?;
             }
             self.write_interim_if_due(stream).await?;
@@ -58,7 +58,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(), LaneError> {
         for (at, group) in nodes.chunks(MERGED_CONCURRENTLY).enumerate() {
             if level == 0 {
-                self.merge_leaves(volume, tree, group).await?;
+                self.maps.merge_leaves(volume, tree, group).await?;
                 self.throttle.within_step(at * MERGED_CONCURRENTLY, nodes.len());
             }
             for unsaved in group {
@@ -78,14 +78,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         saved: Vec<u64>,
         stream: &mut Stream<C>,
     ) -> Result<(), LaneError> {
-        if self.state().leaves.len() <= self.leaves_max.get() {
+        if self.base.state().leaves.len() <= self.budget.leaves_max() {
             return Ok(());
         }
-        self.finish_stream(stream).await?;
-        self.state().volatile_from = Some(stream.end());
+        self.batches.finish_stream(stream).await?;
+        self.base.state().volatile_from = Some(stream.end());
         for group in saved.chunks(EVICTED_PER_YIELD) {
             group.iter().for_each(|block| tree.release_leaf(*block));
-            self.state().evict_leaves(self.leaves_max.get(), 2 * group.len());
+            self.base.state().evict_leaves(self.budget.leaves_max(), 2 * group.len());
             yield_now().await;
         }
         Ok(())
@@ -93,49 +93,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Evicts saved leaves until the cache is within its limit.
     pub(super) async fn evict_all_excess(&self) {
-        let attempts = 2 * self.state().leaves.len();
+        let attempts = 2 * self.base.state().leaves.len();
         for _ in 0..=attempts / EVICTED_PER_YIELD {
-            self.state().evict_leaves(self.leaves_max.get(), EVICTED_PER_YIELD);
-            if !self.state().is_leaf_cache_over_limit {
+            self.base.state().evict_leaves(self.budget.leaves_max(), EVICTED_PER_YIELD);
+            if !self.base.state().is_leaf_cache_over_limit {
                 break;
             }
             yield_now().await;
-        }
-    }
-
-    /// Merges the pending changes of `leaves` with their on-disk pages.
-    pub(crate) async fn merge_leaves(
-        &self,
-        volume: VolumeNumber,
-        tree: &Tree,
-        leaves: &[Unsaved],
-    ) -> Result<(), LaneError> {
-        loop {
-            let missing: Vec<_> = {
-                let mut state = self.state();
-                let mut accounting = state.accounting_for(volume);
-                let merge = |leaf: &Unsaved| {
-                    let merged = tree.merge_leaf(&leaf.node, leaf.first, &mut accounting);
-                    merged.err().map(|missing| (leaf.clone(), missing))
-                };
-                leaves.iter().filter_map(merge).collect()
-            };
-            if missing.is_empty() {
-                return Ok(());
-            }
-            let pages = join(missing.iter().map(|(_, missing)| self.read_page(missing.page))).await;
-            for ((leaf, missing), page) in missing.iter().zip(pages) {
-                let page = page?;
-                let merged = merge_with(
-                    &leaf.node,
-                    tree.shape(),
-                    missing.page,
-                    &page,
-                    &mut self.state().accounting_for(volume),
-                );
-                merged.map_err(|_| LaneError::Corrupt(format!("invalid map page in volume {volume}")))?;
-                yield_now().await;
-            }
         }
     }
 
@@ -163,11 +127,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 address: Address { segment: SegmentId(0), position: 0 },
                 position: 0,
             };
-            let address = self.push_item(stream, item, bytes).await?;
+            let address = self.batches.push_item(stream, item, bytes).await?;
             page = Entry::new(address, item.granules, crc, item.birth);
         }
         let old = node.set_saved(page);
-        let mut state = self.state();
+        let mut state = self.base.state();
         if level == 0 && node.list() {
             state.leaves.push_back((volume, unsaved.first));
         }

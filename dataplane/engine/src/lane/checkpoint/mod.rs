@@ -1,12 +1,14 @@
 //! Checkpoints, which bound the log that recovery must replay.
 //!
 //! A `full` checkpoint saves the dirty `map_pages`. An `incremental` one adds a metadata delta to the last
-//! full one, also while the next is in progress (`interim`). Both end with a `commit`. They are due after
-//! enough writes, after a delay (`timer`), or before the dirty pages outgrow the free space (`headroom`).
+//! full one, also while the next is in progress (`interim`). Both end with a `commit`, which the `committer`
+//! records. They are due after enough writes, after a delay (`timer`), or before the dirty pages outgrow the
+//! free space (`headroom`).
 
 mod commit;
+pub(super) mod committer;
 mod full;
-mod headroom;
+pub(super) mod headroom;
 mod incremental;
 mod interim;
 mod lost_segments;
@@ -17,134 +19,25 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use ashlar_env::Env;
+
 use self::headroom::Headroom;
 use self::interim::Interim;
 use crate::chunks::Chunks;
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::SegmentId;
-use crate::lane::io::batch_stream::{Stream, StreamStatus};
-use crate::log::Coordinator;
+use crate::lane::base::Base;
+use crate::lane::checkpoint::committer::Committer;
+use crate::lane::compaction::relocations::Relocations;
+use crate::lane::erasure::Encoder;
+use crate::lane::io::batch_stream::{BatchWriter, Stream, StreamStatus};
+use crate::lane::maps::Maps;
+use crate::lane::requests::Requests;
+use crate::lane::space::budget::Budget;
+use crate::lane::space::reservation::SpaceReservation;
+use crate::lane::space::watermarks::FreeSpace;
+use crate::lane::space::write_throttle::WriteThrottle;
 use crate::segment::SegmentWriter;
-
-/// The checkpointing state of a lane.
-pub(crate) struct Checkpointer<C: Chunks> {
-    /// Commits the decision that recovery may no longer use an older checkpoint.
-    coordinator: Rc<dyn Coordinator>,
-    /// The sequence number of the last checkpoint whose commit was attempted.
-    committed: Cell<Option<u64>>,
-    /// True if that commit succeeded.
-    is_committed: Cell<bool>,
-    /// The log segment in which replay from the last committed checkpoint starts.
-    replay_start: Cell<SegmentId>,
-    /// The segments with checkpoint records; `None` while a record is being written.
-    records: RefCell<Option<CheckpointSegments<C>>>,
-    /// The stream that map pages are written to.
-    pages: RefCell<Option<Stream<C>>>,
-    /// True if the next full checkpoint must start new segments.
-    must_roll: Cell<bool>,
-    /// The base of incremental checkpoints: the last full checkpoint without its segment table, or `None` if
-    /// the next checkpoint must be full.
-    base: RefCell<Option<Checkpoint>>,
-    /// The size of an incremental checkpoint excluding its metadata delta, in bytes.
-    base_bytes: Cell<usize>,
-    /// The total size of the deltas written on top of the base, in bytes.
-    delta_bytes: Cell<usize>,
-    interim: RefCell<Interim>,
-    headroom: Headroom,
-    /// Batch segments that recovery found corrupt and left unsealed, with the durable length of each in
-    /// bytes.
-    unsealed_corrupt: RefCell<Vec<(SegmentId, u32)>>,
-    /// Segments that have no chunk. Computed once, by the first checkpoint that needs it, because the lane's
-    /// chunks do not disappear on their own.
-    lost: RefCell<Option<Vec<SegmentId>>>,
-}
-
-impl<C: Chunks> Checkpointer<C> {
-    /// Creates the state for a lane whose checkpoints are all in the segments `old` and are numbered up to
-    /// `sequence`. The first checkpoint will be a full one.
-    pub(crate) fn new(coordinator: Rc<dyn Coordinator>, sequence: u64, old: Vec<SegmentId>) -> Self {
-        let records =
-            CheckpointSegments { writer: None, old, sequence, parts: Vec::new(), incrementals: Vec::new() };
-        Self {
-            coordinator,
-            committed: Cell::new(None),
-            is_committed: Cell::new(false),
-            replay_start: Cell::default(),
-            records: RefCell::new(Some(records)),
-            pages: RefCell::default(),
-            must_roll: Cell::new(false),
-            base: RefCell::default(),
-            base_bytes: Cell::new(0),
-            delta_bytes: Cell::new(0),
-            interim: RefCell::default(),
-            headroom: Headroom::default(),
-            unsealed_corrupt: RefCell::default(),
-            lost: RefCell::default(),
-        }
-    }
-
-    pub(crate) fn coordinator(&self) -> &dyn Coordinator {
-        &*self.coordinator
-    }
-
-    /// Returns true if the last attempt to commit a checkpoint has succeeded.
-    pub(crate) fn is_committed(&self) -> bool {
-        self.is_committed.get()
-    }
-
-    /// Returns the oldest log segment that a recovery may replay.
-    pub(crate) fn replay_start(&self) -> SegmentId {
-        self.replay_start.get()
-    }
-
-    /// Makes the next checkpoint a full one that leaves all open checkpoint, map and relocation segments.
-    pub(crate) fn request_roll(&self) {
-        self.must_roll.set(true);
-    }
-
-    /// Makes the next checkpoint record start a new segment. If it is a full one, the older segments are then
-    /// deleted.
-    pub(crate) fn close_record_segment(&self) {
-        if let Some(segments) = &mut *self.records.borrow_mut()
-            && let Some(writer) = segments.writer.take()
-        {
-            segments.old.push(writer.segment());
-        }
-    }
-
-    /// Returns the segments with checkpoint records; none while a record is being written. From recovery
-    /// until the next checkpoint, these are all that were found.
-    pub(crate) fn record_segments(&self) -> Vec<SegmentId> {
-        let Some(segments) = &*self.records.borrow() else { return Vec::new() };
-        let open = segments.writer.as_ref().map(SegmentWriter::segment);
-        segments.old.iter().copied().chain(open).collect()
-    }
-
-    /// Returns the status of the map page stream, unless there is none or a checkpoint is writing to it.
-    pub(crate) fn page_stream(&self) -> Option<StreamStatus> {
-        self.pages.borrow().as_ref().map(Stream::status)
-    }
-
-    /// Lists a corrupt batch segment as open in all future checkpoints, with a durable length of `bytes`.
-    pub(crate) fn keep_unsealed(&self, segment: SegmentId, bytes: u32) {
-        self.unsealed_corrupt.borrow_mut().push((segment, bytes));
-    }
-
-    /// Returns the sequence number of the last record written.
-    fn sequence(&self) -> u64 {
-        self.records.borrow().as_ref().expect("no checkpoint write is in flight").sequence
-    }
-
-    /// Takes the checkpoint segments that the last checkpoint does not need, for deletion.
-    fn take_obsolete_segments(&self) -> Vec<SegmentId> {
-        let Some(segments) = &mut *self.records.borrow_mut() else { return Vec::new() };
-        let needed: BTreeSet<_> = segments.needed().collect();
-        let obsolete: Vec<_> = segments.old.extract_if(.., |old| !needed.contains(old)).collect();
-        let open = segments.writer.as_ref().map(SegmentWriter::segment);
-        assert!(open.is_none_or(|open| !obsolete.contains(&open)), "the last checkpoint's segment is freed");
-        obsolete
-    }
-}
 
 /// The checkpoint segments of a lane: the one being appended to, and the older ones.
 struct CheckpointSegments<C: Chunks> {
@@ -163,5 +56,148 @@ impl<C: Chunks> CheckpointSegments<C> {
     /// Returns the segments that the next incremental checkpoint would depend on.
     fn needed(&self) -> impl Iterator<Item = SegmentId> {
         self.parts.iter().chain(&self.incrementals).map(|(segment, _)| *segment)
+    }
+}
+
+/// Writes the checkpoints of a lane, and frees the segments that they make unnecessary.
+pub(crate) struct Checkpointer<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    throttle: Rc<WriteThrottle>,
+    requests: Rc<Requests<E, C>>,
+    budget: Rc<Budget<E, C>>,
+    space: Rc<FreeSpace<E, C>>,
+    committer: Rc<Committer<E, C>>,
+    maps: Rc<Maps<E, C>>,
+    reservation: Rc<SpaceReservation<E, C>>,
+    headroom: Rc<Headroom<E, C>>,
+    batches: Rc<BatchWriter<E, C>>,
+    relocations: Rc<Relocations<E, C>>,
+    encoder: Rc<Encoder<E, C>>,
+
+    /// The segments with checkpoint records; `None` while a record is being written.
+    records: RefCell<Option<CheckpointSegments<C>>>,
+    /// The stream that map pages are written to.
+    pages: RefCell<Option<Stream<C>>>,
+    /// True if the next full checkpoint must start new segments.
+    must_roll: Cell<bool>,
+    /// The base of incremental checkpoints: the last full checkpoint without its segment table, or `None` if
+    /// the next checkpoint must be full.
+    base_record: RefCell<Option<Checkpoint>>,
+    /// The size of an incremental checkpoint excluding its metadata delta, in bytes.
+    base_bytes: Cell<usize>,
+    /// The total size of the deltas written on top of the base, in bytes.
+    delta_bytes: Cell<usize>,
+    interim: RefCell<Interim>,
+    /// Batch segments that recovery found corrupt and left unsealed, with the durable length of each in
+    /// bytes.
+    unsealed_corrupt: RefCell<Vec<(SegmentId, u32)>>,
+    /// Segments that have no chunk. Computed once, by the first checkpoint that needs it, because the lane's
+    /// chunks do not disappear on their own.
+    lost: RefCell<Option<Vec<SegmentId>>>,
+}
+
+impl<E: Env, C: Chunks> Checkpointer<E, C> {
+    /// Creates the checkpointer of a lane whose checkpoints are all in the segments `old` and are numbered up
+    /// to `sequence`. The first checkpoint will be a full one.
+    #[expect(clippy::too_many_arguments, reason = "one for each component that it uses")]
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        throttle: &Rc<WriteThrottle>,
+        requests: &Rc<Requests<E, C>>,
+        budget: &Rc<Budget<E, C>>,
+        space: &Rc<FreeSpace<E, C>>,
+        committer: &Rc<Committer<E, C>>,
+        maps: &Rc<Maps<E, C>>,
+        reservation: &Rc<SpaceReservation<E, C>>,
+        headroom: &Rc<Headroom<E, C>>,
+        batches: &Rc<BatchWriter<E, C>>,
+        relocations: &Rc<Relocations<E, C>>,
+        encoder: &Rc<Encoder<E, C>>,
+        sequence: u64,
+        old: Vec<SegmentId>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            throttle: Rc::clone(throttle),
+            requests: Rc::clone(requests),
+            budget: Rc::clone(budget),
+            space: Rc::clone(space),
+            committer: Rc::clone(committer),
+            maps: Rc::clone(maps),
+            reservation: Rc::clone(reservation),
+            headroom: Rc::clone(headroom),
+            batches: Rc::clone(batches),
+            relocations: Rc::clone(relocations),
+            encoder: Rc::clone(encoder),
+            records: RefCell::new(Some(CheckpointSegments {
+                writer: None,
+                old,
+                sequence,
+                parts: Vec::new(),
+                incrementals: Vec::new(),
+            })),
+            pages: RefCell::default(),
+            must_roll: Cell::default(),
+            base_record: RefCell::default(),
+            base_bytes: Cell::default(),
+            delta_bytes: Cell::default(),
+            interim: RefCell::default(),
+            unsealed_corrupt: RefCell::default(),
+            lost: RefCell::default(),
+        }
+    }
+
+    /// Makes the next checkpoint a full one that leaves all open checkpoint, map and relocation segments.
+    pub(super) fn request_roll(&self) {
+        self.must_roll.set(true);
+    }
+
+    /// Makes the next checkpoint record start a new segment. If it is a full one, the older segments are then
+    /// deleted.
+    pub(super) fn close_record_segment(&self) {
+        if let Some(segments) = &mut *self.records.borrow_mut()
+            && let Some(writer) = segments.writer.take()
+        {
+            segments.old.push(writer.segment());
+        }
+    }
+
+    /// Returns the segments with checkpoint records; none while a record is being written. From recovery
+    /// until the next checkpoint, these are all that were found.
+    pub(super) fn record_segments(&self) -> Vec<SegmentId> {
+        let Some(segments) = &*self.records.borrow() else { return Vec::new() };
+        let open = segments.writer.as_ref().map(SegmentWriter::segment);
+        segments.old.iter().copied().chain(open).collect()
+    }
+
+    /// Returns the status of the map page stream, unless there is none or a checkpoint is writing to it.
+    pub(super) fn page_stream(&self) -> Option<StreamStatus> {
+        self.pages.borrow().as_ref().map(Stream::status)
+    }
+
+    /// Lists a corrupt batch segment as open in all future checkpoints, with a durable length of `bytes`.
+    pub(super) fn keep_unsealed(&self, segment: SegmentId, bytes: u32) {
+        self.unsealed_corrupt.borrow_mut().push((segment, bytes));
+    }
+
+    /// Returns the sequence number of the last record written.
+    fn sequence(&self) -> u64 {
+        self.records.borrow().as_ref().expect("no checkpoint write is in flight").sequence
+    }
+
+    /// Takes the checkpoint segments that the last checkpoint does not need, for deletion.
+    fn take_obsolete_segments(&self) -> Vec<SegmentId> {
+        let Some(segments) = &mut *self.records.borrow_mut() else { return Vec::new() };
+        let needed: BTreeSet<_> = segments.needed().collect();
+        let obsolete: Vec<_> = segments.old.extract_if(.., |old| !needed.contains(old)).collect();
+        let open = segments.writer.as_ref().map(SegmentWriter::segment);
+        assert!(open.is_none_or(|open| !obsolete.contains(&open)), "the last checkpoint's segment is freed");
+        obsolete
+    }
+
+    /// Returns the map page and relocation streams, except those that a checkpoint or compaction round is
+    /// writing to right now.
+    pub(super) fn open_streams(&self) -> Vec<StreamStatus> {
+        self.page_stream().into_iter().chain(self.relocations.streams()).collect()
     }
 }

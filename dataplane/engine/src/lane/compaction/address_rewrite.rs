@@ -9,11 +9,13 @@
 //! equally valid provided that:
 //!
 //! * only blocks with a single reference, from one volume, are readdressed;
-//! * the last checkpoint records every relocation (`are_relocations_committed`);
+//! * the last checkpoint records every relocation ([`Relocations::are_committed`]);
 //! * interim checkpoints keep the relocations of segments that readdressing has left without live data;
 //! * nothing is relocated or reflinked until the next checkpoint is durable (`has_uncommitted_addresses`).
 
+use std::cell::Cell;
 use std::ops::ControlFlow;
+use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
@@ -21,10 +23,14 @@ use ashlar_env::sync::{LockMode, LockRange};
 
 use crate::chunks::Chunks;
 use crate::ids::Birth;
+use crate::lane::LaneError;
+use crate::lane::base::Base;
+use crate::lane::compaction::relocations::Relocations;
 use crate::lane::io::range_guard::RangeLocks;
+use crate::lane::maps::Maps;
 use crate::lane::maps::diff::Visit;
+use crate::lane::space::budget::Budget;
 use crate::lane::state::{LaneState, VolumeNumber, blocks_of};
-use crate::lane::{Inner, LaneError};
 use crate::map::{Entry, Missing, Tree};
 
 /// Leaves scanned before a checkpoint. They cover 4 GiB of a volume; checkpoints are rarer than that.
@@ -34,40 +40,73 @@ const LEAVES_PER_PASS: usize = 2048;
 const BLOCKS_PER_YIELD: usize = 64;
 
 /// The volume and block at which the scan resumes.
-pub(super) type Cursor = (VolumeNumber, u64);
+type Cursor = (VolumeNumber, u64);
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+/// Gives relocated blocks their current addresses.
+pub(crate) struct Readdresser<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    budget: Rc<Budget<E, C>>,
+    range_locks: Rc<RangeLocks<E, C>>,
+    maps: Rc<Maps<E, C>>,
+    relocations: Rc<Relocations<E, C>>,
+
+    /// Where the next pass resumes.
+    cursor: Cell<Cursor>,
+}
+
+impl<E: Env, C: Chunks> Readdresser<E, C> {
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        budget: &Rc<Budget<E, C>>,
+        range_locks: &Rc<RangeLocks<E, C>>,
+        maps: &Rc<Maps<E, C>>,
+        relocations: &Rc<Relocations<E, C>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            budget: Rc::clone(budget),
+            range_locks: Rc::clone(range_locks),
+            maps: Rc::clone(maps),
+            relocations: Rc::clone(relocations),
+            cursor: Cell::default(),
+        }
+    }
+
     /// Readdresses the relocated blocks in the next leaves, if the segment table has grown too large. The
     /// caller must write a full checkpoint next.
     pub(crate) async fn readdress(&self) -> Result<(), LaneError> {
-        assert!(!self.state().is_checkpoint_running(), "blocks are readdressed during a full checkpoint");
+        assert!(
+            !self.base.state().is_checkpoint_running(),
+            "blocks are readdressed during a full checkpoint"
+        );
         // Leave an idle lane unchanged, so that a check of all its versions sees stable maps.
-        let is_idle = self.shared.logged_bytes.get() == 0;
+        let is_idle = self.base.shared.logged_bytes.get() == 0;
         if is_idle
-            || !self.compactor.are_relocations_committed.get()
-            || !self.state().may_readdress(self.config.relocated_ratio_max)
+            || !self.relocations.are_committed()
+            || !self.base.state().may_readdress(self.base.config.relocated_ratio_max)
         {
             return Ok(());
         }
-        let mut left = LEAVES_PER_PASS.min(self.leaves_max.get() / 4).max(1);
+        let mut left = LEAVES_PER_PASS.min(self.budget.leaves_max() / 4).max(1);
         let mut wraps = 0;
         while left > 0 && wraps < 2 {
-            let (from, first) = self.compactor.readdress_cursor.get();
+            let (from, first) = self.cursor.get();
             let next = self
+                .base
                 .state()
                 .volumes
                 .range(from..)
                 .next()
                 .map(|(number, volume)| (*number, volume.tree.clone()));
             let Some((number, tree)) = next else {
-                self.compactor.readdress_cursor.set((0, 0));
+                self.cursor.set((0, 0));
                 wraps += 1;
                 continue;
             };
             let first = if number == from { first } else { 0 };
             let (relocated, end) = self.find_relocated(number, &tree, first, &mut left).await;
             drop(tree);
-            self.compactor.readdress_cursor.set(end.map_or((number + 1, 0), |end| (number, end)));
+            self.cursor.set(end.map_or((number + 1, 0), |end| (number, end)));
             self.readdress_all(number, &relocated).await?;
         }
         Ok(())
@@ -85,7 +124,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut relocated = Vec::new();
         let visit = |visited: Visit<'_>| {
             let Visit::Leaf { first, this, .. } = visited else { return ControlFlow::Continue(()) };
-            let state = self.state();
+            let state = self.base.state();
             let is_relocated = |(_, entry): &(u64, Entry)| state.current_entry(volume, *entry).is_some();
             relocated.extend((first..).zip(this.iter().copied()).filter(is_relocated));
             *left -= 1;
@@ -96,7 +135,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
         };
         let empty = Tree::at_level(tree.shape(), tree.level(), Entry::EMPTY);
-        let end = self.walk_from(first, volume, tree, &empty, Birth::NONE, visit).await;
+        let end = self.maps.walk_from(first, volume, tree, &empty, Birth::NONE, visit).await;
         // Skip unreadable pages. The error is reported to the operation that needs them.
         (relocated, end.unwrap_or_else(|unreadable| Some(unreadable.end)))
     }
@@ -105,15 +144,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for group in relocated.chunks(BLOCKS_PER_YIELD) {
             for (block, entry) in group {
                 loop {
-                    let done = self.state().readdress(volume, *block, *entry, &self.range_locks);
+                    let done = self
+                        .base
+                        .state()
+                        .readdress(volume, *block, *entry, |range| self.range_locks.is_available(range));
                     match done {
                         Ok(false) => break,
                         Ok(true) => {
-                            self.compactor.has_uncommitted_addresses.set(true);
-                            self.activity.update(|activity| activity.readdressed += 1);
+                            self.relocations.note_readdressed();
+                            self.base.activity.update(|activity| activity.readdressed += 1);
                             break;
                         }
-                        Err(missing) => self.load_page(volume, missing).await?,
+                        Err(missing) => self.maps.load_page(volume, missing).await?,
                     }
                 }
             }
@@ -150,7 +192,7 @@ impl LaneState {
         number: VolumeNumber,
         block: u64,
         entry: Entry,
-        ranges: &RangeLocks,
+        is_unlocked: impl FnOnce(LockRange) -> bool,
     ) -> Result<bool, Missing> {
         let Some(volume) = self.volumes.get(&number) else { return Ok(false) };
         if block >= blocks_of(volume.size_bytes)
@@ -161,8 +203,7 @@ impl LaneState {
         }
         // A reflink in flight refers to the block by its old address.
         let range = LockRange { volume: number, first: block, end: block + 1, mode: LockMode::Shared };
-        let Some(current_entry) = self.current_entry(number, entry).filter(|_| ranges.is_available(range))
-        else {
+        let Some(current_entry) = self.current_entry(number, entry).filter(|_| is_unlocked(range)) else {
             return Ok(false);
         };
         self.write(number, block, &[current_entry]).map(|()| true)

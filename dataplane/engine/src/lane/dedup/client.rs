@@ -1,23 +1,27 @@
 //! Inline deduplication of writes, and reads of deduplicated blocks.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_codec::crc32c;
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::memcpy::{self, CopyPath};
+use ashlar_env::sync::WaitList;
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunks, StoreError};
 use crate::dedup::message::{Reply, Request, Verdict};
-use crate::dedup::{CallError, Caller, fingerprints_of};
+use crate::dedup::{CallError, Caller, Domains, fingerprints_of};
 use crate::format::control::StoreReference;
 use crate::ids::{BLOCK_BYTES, LaneKey};
-use crate::lane::dedup::references::GrantGuard;
+use crate::lane::LaneError;
+use crate::lane::base::Base;
 use crate::lane::io::compression::is_zero;
+use crate::lane::maps::Maps;
 use crate::lane::state::VolumeNumber;
-use crate::lane::{Inner, LaneError};
 use crate::map::Entry;
 
 /// The longest time that a write waits for the store.
@@ -37,7 +41,7 @@ const READ_CALLS_MAX: usize = 16;
 /// Decides which writes look for duplicates. Unique data and an unavailable store must cost little, and the
 /// background scan finds what is skipped.
 #[derive(Default)]
-pub(super) struct Backoff {
+struct Backoff {
     misses: Cell<u32>,
     skips_left: Cell<u32>,
     failures: Cell<u32>,
@@ -73,7 +77,28 @@ pub(crate) struct Duplicates<'a> {
     _grant: GrantGuard<'a>,
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+/// A lane's access to the block store of its dedup domain.
+pub(crate) struct DedupClient<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    maps: Rc<Maps<E, C>>,
+
+    /// Unset in a lane that is used on its own.
+    caller: OnceCell<Caller<E>>,
+    backoff: Backoff,
+    grants: Grants,
+}
+
+impl<E: Env, C: Chunks> DedupClient<E, C> {
+    pub(crate) fn new(base: &Rc<Base<E, C>>, maps: &Rc<Maps<E, C>>) -> Self {
+        Self {
+            base: Rc::clone(base),
+            maps: Rc::clone(maps),
+            caller: OnceCell::default(),
+            backoff: Backoff::default(),
+            grants: Grants::default(),
+        }
+    }
+
     /// Returns the blocks of `data`, a write to `volume` at block `first`, that references can replace.
     pub(crate) async fn find_duplicates(
         &self,
@@ -83,7 +108,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Option<Duplicates<'_>> {
         let (caller, store) = self.sharing_store()?;
         // The space of a thick volume is reserved anyway, and its data must not depend on the store's.
-        if self.state().is_thick(volume) || !self.dedup.backoff.admit(self.env.now()) {
+        if self.base.state().is_thick(volume) || !self.backoff.admit(self.base.env.now()) {
             return None;
         }
         // Boxed so that it does not enlarge the writes of other groups.
@@ -97,10 +122,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         first: u64,
         data: &[u8],
     ) -> Option<Duplicates<'_>> {
-        let request = Request::Lookup { lane: self.id.key, fingerprints: fingerprints_of(store, data).await };
-        let grant = self.dedup.grants.begin();
+        let request =
+            Request::Lookup { lane: self.base.id.key, fingerprints: fingerprints_of(store, data).await };
+        let grant = self.grants.begin();
         let Ok(Reply::Verdicts(verdicts)) = caller.call_once(store, &request, LOOKUP_TIMEOUT).await else {
-            self.dedup.backoff.failed(self.env.now());
+            self.backoff.failed(self.base.env.now());
             return None;
         };
         let mut references = Vec::new();
@@ -111,7 +137,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 references.push(StoreReference { block, store_block, crc: crc32c(bytes) });
             }
         }
-        self.dedup.backoff.answered(!references.is_empty());
+        self.backoff.answered(!references.is_empty());
         (!references.is_empty()).then_some(Duplicates { references, _grant: grant })
     }
 
@@ -142,10 +168,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         volume: VolumeNumber,
         (first, end): (u64, u64),
     ) -> Result<(), LaneError> {
-        if self.dedup.caller.get().is_none_or(|caller| caller.domains.membership(self.id.key).is_none()) {
+        if self.caller.get().is_none_or(|caller| caller.domains.membership(self.base.id.key).is_none()) {
             return Ok(());
         }
-        let entries = self.lookup(volume, first, (end - first) as usize).await?;
+        let entries = self.maps.lookup(volume, first, (end - first) as usize).await?;
         let Some(entry) = entries.iter().copied().find(|it| it.store_block().is_some()) else {
             return Ok(());
         };
@@ -160,10 +186,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn read_run(&self, first: u64, entries: &[Entry], out: &mut [u8]) -> Result<(), LaneError> {
         // A path error, which hosts retry.
         let unavailable = || LaneError::Store(StoreError::Disk(DiskError::Gone));
-        let caller = self.dedup.caller.get().ok_or_else(unavailable)?;
-        let store = caller.domains.membership(self.id.key).ok_or_else(unavailable)?.store;
+        let caller = self.caller.get().ok_or_else(unavailable)?;
+        let store = caller.domains.membership(self.base.id.key).ok_or_else(unavailable)?.store;
         let request = Request::Read { first, count: entries.len() as u32 };
-        let data = match caller.call_raw(store, &request, self.config.log.replica_wait_max).await {
+        let data = match caller.call_raw(store, &request, self.base.config.log.replica_wait_max).await {
             Ok(data) => data,
             Err(CallError::Unavailable) => return Err(unavailable()),
             Err(CallError::Failed(why)) => return Err(LaneError::Corrupt(format!("block store: {why}"))),
@@ -175,6 +201,71 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         memcpy::copy(CopyPath::LogRead, out, &data);
         Ok(())
+    }
+
+    /// Connects the lane to the dedup domains. See [`crate::lane::Lane::set_domains`].
+    pub(crate) fn set_domains(&self, domains: Rc<dyn Domains>) {
+        self.caller.get_or_init(|| Caller { env: self.base.env.clone(), domains });
+    }
+
+    /// Returns the volume of the block store, if the lane has one.
+    pub(super) fn store_volume(&self) -> Option<VolumeNumber> {
+        let id = self.caller.get()?.domains.store_volume(self.base.id.key)?;
+        self.base.state().number_of(id)
+    }
+
+    /// Returns the way to the block store and its lane, if the lane may add references to it now.
+    pub(super) fn sharing_store(&self) -> Option<(&Caller<E>, LaneKey)> {
+        let caller = self.caller.get()?;
+        caller.domains.membership(self.base.id.key).filter(|it| it.may_share).map(|it| (caller, it.store))
+    }
+
+    /// Returns the way to the other lanes, unless this one is used on its own.
+    pub(super) fn caller(&self) -> Option<&Caller<E>> {
+        self.caller.get()
+    }
+
+    /// Registers an operation that may obtain references. Must precede its request to the store.
+    pub(super) fn begin_grant(&self) -> GrantGuard<'_> {
+        self.grants.begin()
+    }
+
+    /// Waits for the operations that have been registered so far.
+    pub(super) async fn drain_grants(&self) {
+        self.grants.drain().await;
+    }
+}
+
+/// The operations that have asked the store for blocks, and have not yet logged their references.
+#[derive(Default)]
+struct Grants {
+    next: Cell<u64>,
+    pending: RefCell<BTreeSet<u64>>,
+    ended: WaitList,
+}
+
+impl Grants {
+    /// Registers an operation. Must precede its request to the store.
+    fn begin(&self) -> GrantGuard<'_> {
+        let number = self.next.replace(self.next.get() + 1);
+        self.pending.borrow_mut().insert(number);
+        GrantGuard(self, number)
+    }
+
+    /// Waits for the operations that have begun so far.
+    async fn drain(&self) {
+        let end = self.next.get();
+        self.ended.wait_until(|| self.pending.borrow().first().is_none_or(|first| *first >= end)).await;
+    }
+}
+
+/// Registers an operation with [`Grants`] until it is dropped.
+pub(super) struct GrantGuard<'a>(&'a Grants, u64);
+
+impl Drop for GrantGuard<'_> {
+    fn drop(&mut self) {
+        self.0.pending.borrow_mut().remove(&self.1);
+        self.0.ended.notify();
     }
 }
 

@@ -12,23 +12,21 @@
 //!
 //! A copy does not reflink deduplicated blocks, but writes them again.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
 use std::time::Duration;
 
 use ashlar_env::Env;
-use ashlar_env::sync::WaitList;
 
 use crate::chunks::Chunks;
 use crate::dedup::CallError;
 use crate::dedup::message::{LIST_MAX, RUN_BLOCKS_MAX, Reply};
 use crate::format::control::Control;
 use crate::ids::{Birth, Generation, SnapshotNumber};
-use crate::lane::background::Request;
+use crate::lane::LaneError;
+use crate::lane::dedup::DedupService;
 use crate::lane::maps::diff::Visit;
+use crate::lane::requests::Request;
 use crate::lane::state::{LaneState, VolumeNumber};
-use crate::lane::{Inner, LaneError};
 use crate::map::{Entry, Tree};
 
 /// Leaves visited in one step.
@@ -38,39 +36,6 @@ const _: () = assert!(STEP_LEAVES * 512 <= LIST_MAX);
 /// Attempts to read the pages of one step. A checkpoint may have moved them.
 const ATTEMPTS_MAX: usize = 4;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-
-/// The operations that have asked the store for blocks, and have not yet logged their references.
-#[derive(Default)]
-pub(super) struct Grants {
-    next: Cell<u64>,
-    pending: RefCell<BTreeSet<u64>>,
-    ended: WaitList,
-}
-
-/// Registers an operation with [`Grants`] until it is dropped.
-pub(super) struct GrantGuard<'a>(&'a Grants, u64);
-
-impl Grants {
-    /// Registers an operation. Must precede its request to the store.
-    pub fn begin(&self) -> GrantGuard<'_> {
-        let number = self.next.replace(self.next.get() + 1);
-        self.pending.borrow_mut().insert(number);
-        GrantGuard(self, number)
-    }
-
-    /// Waits for the operations that have begun so far.
-    async fn drain(&self) {
-        let end = self.next.get();
-        self.ended.wait_until(|| self.pending.borrow().first().is_none_or(|first| *first >= end)).await;
-    }
-}
-
-impl Drop for GrantGuard<'_> {
-    fn drop(&mut self) {
-        self.0.pending.borrow_mut().remove(&self.1);
-        self.0.ended.notify();
-    }
-}
 
 /// A walk between two of its steps.
 pub(super) struct Walk {
@@ -96,18 +61,18 @@ struct Position {
     is_current_visited: bool,
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> DedupService<E, C> {
     /// Serves one step of walk `id`.
-    pub(super) async fn report_references(&self, id: u64, step: u64) -> Result<Reply, CallError> {
+    pub(crate) async fn report_references(&self, id: u64, step: u64) -> Result<Reply, CallError> {
         let position = if step == 0 {
-            if !self.config.planted.ignore_pending_grants() {
-                self.dedup.grants.drain().await;
+            if !self.base.config.planted.ignore_pending_grants() {
+                self.dedup.drain_grants().await;
             }
             // An operation that has failed or was dropped may still be in the log's queue.
-            self.log_control(Control::Noop).await?;
-            self.state().enter_volume(Bound::Unbounded)
+            self.appender.log_control(Control::Noop).await?;
+            self.base.state().enter_volume(Bound::Unbounded)
         } else {
-            let walk = self.dedup.walk.take().filter(|walk| walk.expected == (id, step));
+            let walk = self.walk.take().filter(|walk| walk.expected == (id, step));
             Some(walk.ok_or(CallError::Unavailable)?.position)
         };
         let Some(mut position) = position else {
@@ -116,9 +81,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let (runs, end) = self.visit_with_retries(&mut position).await?;
         let next = match end {
             Some(block) => Some(Position { block, ..position }),
-            None => self.state().leave_version(position),
+            None => self.base.state().leave_version(position),
         };
-        self.dedup.walk.set(next.map(|position| Walk { expected: (id, step + 1), position }));
+        self.walk.set(next.map(|position| Walk { expected: (id, step + 1), position }));
         Ok(Reply::References { runs, is_last: next.is_none() })
     }
 
@@ -127,11 +92,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if let Ok(visited) = self.visit(position).await {
                 return Ok(visited);
             }
-            if self.state().volatile_from.is_some() {
+            if self.base.state().volatile_from.is_some() {
                 // The pages that a checkpoint is writing cannot be read before it completes.
-                self.request(Request::Checkpoint).await?;
+                self.requests.execute(Request::Checkpoint).await?;
             }
-            self.env.sleep_until(self.env.now().plus(RETRY_DELAY)).await;
+            self.base.sleep(RETRY_DELAY).await;
         }
         self.visit(position).await
     }
@@ -139,8 +104,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Visits the next leaves of the version at `position`, unless that has been deleted.
     async fn visit(&self, position: &mut Position) -> Result<Visited, LaneError> {
         let Position { volume, snapshot, block, base, .. } = *position;
-        let Some(tree) = self.state().version(volume, snapshot) else { return Ok((Vec::new(), None)) };
-        let before = self.state().version(volume, Some(base));
+        let Some(tree) = self.base.state().version(volume, snapshot) else { return Ok((Vec::new(), None)) };
+        let before = self.base.state().version(volume, Some(base));
         let before = before.unwrap_or_else(|| Tree::at_level(tree.shape(), 0, Entry::EMPTY));
         let (mut runs, mut leaves) = (Vec::<(u64, u32)>::new(), 0);
         let visit = |visited: Visit<'_>| {
@@ -158,7 +123,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             leaves += 1;
             if leaves < STEP_LEAVES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };
-        let end = self.walk_from(block, volume, &tree, &before, Birth::NONE, visit).await;
+        let end = self.maps.walk_from(block, volume, &tree, &before, Birth::NONE, visit).await;
         let end = end.map_err(|unreadable| unreadable.error)?.filter(|end| *end < u64::MAX);
         if end.is_none() {
             position.base = snapshot.unwrap_or(base);

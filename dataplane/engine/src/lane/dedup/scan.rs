@@ -4,7 +4,6 @@
 //! replaced, because a snapshot's map never changes.
 
 use std::ops::ControlFlow;
-use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_codec::crc32c;
@@ -15,11 +14,11 @@ use crate::dedup::message::{Cursor, INSERT_BLOCKS_MAX, Offered, Reply, Request, 
 use crate::dedup::{CallError, fingerprints_of};
 use crate::format::control::{Control, StoreReference};
 use crate::ids::{BLOCK_BYTES, Birth, SegmentId};
+use crate::lane::LaneError;
+use crate::lane::dedup::DedupService;
 use crate::lane::io::compression::is_zero;
-use crate::lane::io::range_guard::RangeGuard;
 use crate::lane::maps::diff::Visit;
 use crate::lane::state::VolumeNumber;
-use crate::lane::{Inner, LaneError};
 use crate::map::{Entry, Tree};
 
 /// A step ends with the leaf at which it has selected this many blocks, or visited this many leaves.
@@ -32,15 +31,15 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A block of a volume, and its entry when it was selected.
 type Selected = (u64, Entry);
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> DedupService<E, C> {
     /// Deduplicates the next private blocks at or after `from` whose segments are selected.
-    pub(super) async fn scan(
-        self: &Rc<Self>,
+    pub(crate) async fn scan(
+        &self,
         from: Cursor,
         is_selected: impl Fn(SegmentId) -> bool,
     ) -> Result<Reply, CallError> {
         let next = {
-            let state = self.state();
+            let state = self.base.state();
             let mut thin = state.volumes.range(from.0..).filter(|(_, volume)| volume.thick.is_none());
             thin.next().map(|(number, volume)| (*number, volume.tree.clone()))
         };
@@ -56,7 +55,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         };
         let (first, empty) =
             (if volume == from.0 { from.1 } else { 0 }, Tree::at_level(tree.shape(), 0, Entry::EMPTY));
-        let end = self.walk_from(first, volume, &tree, &empty, Birth::NONE, visit).await;
+        let end = self.maps.walk_from(first, volume, &tree, &empty, Birth::NONE, visit).await;
         drop(tree);
         // An unreadable page is skipped. The operations that need it report the error.
         let end = end.unwrap_or_else(|unreadable| Some(unreadable.end)).filter(|end| *end < u64::MAX);
@@ -68,17 +67,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Offers the blocks of `batch`, and returns how many of them references have replaced.
-    async fn deduplicate(
-        self: &Rc<Self>,
-        volume: VolumeNumber,
-        batch: &[Selected],
-    ) -> Result<u32, CallError> {
-        let (caller, store) = self.sharing_store().ok_or(CallError::Unavailable)?;
+    async fn deduplicate(&self, volume: VolumeNumber, batch: &[Selected]) -> Result<u32, CallError> {
+        let (caller, store) = self.dedup.sharing_store().ok_or(CallError::Unavailable)?;
         let entries: Vec<Entry> = batch.iter().map(|(_, entry)| *entry).collect();
         // The blocks may have been overwritten and freed since they were selected.
-        let Some(data) = self.read_entries(&entries).await else { return Ok(0) };
+        let Some(data) = self.fetcher.read_entries(&entries).await else { return Ok(0) };
         let fingerprints = fingerprints_of(store, &data).await;
-        let floor = self.state().snapshot_floor(volume);
+        let floor = self.base.state().snapshot_floor(volume);
         let bytes_of = |at: usize| &data[at * BLOCK_BYTES..][..BLOCK_BYTES];
         // The store would make a hole of a zero block, and could then never tell that it is unreferenced.
         let nonzero: Vec<usize> = (0..batch.len()).filter(|at| !is_zero(bytes_of(*at))).collect();
@@ -94,7 +89,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 _ => Err(CallError::invalid()),
             };
 
-        let (_grant, lane) = (self.dedup.grants.begin(), self.id.key);
+        let (_grant, lane) = (self.dedup.begin_grant(), self.base.id.key);
         let mut verdicts =
             ask(Request::Offer { lane, blocks: nonzero.iter().map(offered).collect() }, &nonzero).await?;
         verdicts.retain(|(at, _)| is_replaceable(*at));
@@ -117,7 +112,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let Some(((_, first), (_, last))) = replacements.first().zip(replacements.last()) else {
             return Ok(0);
         };
-        let guard = RangeGuard::lock(self, volume, (first.block, last.block + 1), true).await;
+        let guard = self.range_locks.lock(volume, (first.block, last.block + 1), true).await;
         let replaced = self.replace_locked(volume, &replacements).await;
         Ok(guard.end(replaced)?)
     }
@@ -129,11 +124,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         volume: VolumeNumber,
         replacements: &[(Entry, StoreReference)],
     ) -> Result<u32, LaneError> {
-        let _admitted = self.admit_write().await?;
+        let _admitted = self.appender.admit_write().await?;
         let mut unchanged = Vec::new();
         for (entry, reference) in replacements {
-            match self.lookup(volume, reference.block, 1).await {
-                Ok(now) if now[0] == *entry || self.config.planted.replace_blindly() => {
+            match self.maps.lookup(volume, reference.block, 1).await {
+                Ok(now) if now[0] == *entry || self.base.config.planted.replace_blindly() => {
                     unchanged.push(*reference)
                 }
                 Ok(_) | Err(LaneError::NoVolume | LaneError::OutOfRange) => {}
@@ -142,7 +137,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         let count = unchanged.len() as u32;
         if count > 0 {
-            self.log_control_locked(Control::Deduplicate { volume, references: unchanged.into() }).await?;
+            self.appender
+                .log_control_locked(Control::Deduplicate { volume, references: unchanged.into() })
+                .await?;
         }
         Ok(count)
     }

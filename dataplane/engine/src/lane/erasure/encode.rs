@@ -12,13 +12,15 @@ use ashlar_env::Env;
 use ashlar_env::buf::{Buf, BufMut, BufPool, CLASS_BYTES, PoolPlan};
 use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
+use ashlar_env::sync::WaitList;
 
 use super::Encoder;
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::format::stripe::StripeRecord;
 use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind};
-use crate::lane::integrity::rebuild::{Verifier, join_two};
-use crate::lane::{Inner, LaneError};
+use crate::lane::LaneError;
+use crate::lane::integrity::segment_reader::StreamVerifier;
+use crate::lane::io::join_two;
 use crate::stripe::{Code, is_outage};
 
 /// Maximum number of stripes that are written before a checkpoint frees the replicas of their members.
@@ -57,12 +59,15 @@ struct Attempt {
 }
 
 /// Lets the next task write stripes when it is dropped.
-struct Busy<'a>(&'a Encoder);
+struct Busy<'a> {
+    is_busy: &'a Cell<bool>,
+    changed: &'a WaitList,
+}
 
 impl Drop for Busy<'_> {
     fn drop(&mut self) {
-        self.0.is_busy.set(false);
-        self.0.changed.notify();
+        self.is_busy.set(false);
+        self.changed.notify();
     }
 }
 
@@ -70,74 +75,74 @@ impl Drop for Busy<'_> {
 struct Member<'a, E: Env, C: Chunks> {
     segment: SegmentId,
     len: u32,
-    verifier: Verifier<'a, E, C>,
+    verifier: StreamVerifier<'a, E, C>,
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Encoder<E, C> {
     /// Returns the shards of a new stripe whose stores are available, if they suffice to decode it.
     pub(crate) fn available_shards(&self) -> Option<ShardSet> {
         // The reservation of a thick volume covers only replicas.
-        let code = self.encoder.code().filter(|_| !self.reservation.is_active())?;
-        let mask = self.segments.stripes().placeable(code) & !self.paused_shards();
+        let code = self.code().filter(|_| !self.reservation.is_active())?;
+        let mask = self.base.segments.stripes().placeable(code) & !self.paused_shards();
         (mask.count_ones() as usize >= code.data()).then_some(ShardSet { code, mask })
     }
 
     /// Returns the shards with which a stripe would be written now. Replicas are safer than an undersized stripe.
     pub(crate) fn writable_shards(&self) -> Option<ShardSet> {
-        self.available_shards().filter(|shards| shards.is_complete() || self.is_nearly_full())
+        self.available_shards().filter(|shards| shards.is_complete() || self.space.is_nearly_full())
     }
 
     fn paused_shards(&self) -> u32 {
-        self.encoder.paused.get().filter(|(_, until)| self.env.now() < *until).map_or(0, |(mask, _)| mask)
+        self.paused.get().filter(|(_, until)| self.base.env.now() < *until).map_or(0, |(mask, _)| mask)
     }
 
     /// Keeps the next attempts from failing like this one.
     fn pause_after(&self, attempt: &Attempt) {
         let ShardSet { code, mask } = attempt.shards;
-        let lost = mask & !self.segments.stripes().placeable(code);
+        let lost = mask & !self.base.segments.stripes().placeable(code);
         let paused = match attempt.failed.get() {
             // Only a shared lane has a store for each index.
-            failed @ 1.. if self.segments.is_shared() => failed & !lost,
+            failed @ 1.. if self.base.segments.is_shared() => failed & !lost,
             _ if lost != 0 => 0,
             _ => u32::MAX,
         };
         if paused != 0 {
-            self.encoder.paused.set(Some((paused | self.paused_shards(), self.env.now().plus(PAUSE))));
+            self.paused.set(Some((paused | self.paused_shards(), self.base.env.now().plus(PAUSE))));
         }
     }
 
     /// Returns the segments below `horizon` that are worth encoding, oldest first. Segments of similar age tend to
     /// become garbage together.
     pub(super) fn encodable(&self, horizon: SegmentId) -> Vec<SegmentId> {
-        let (state, failures) = (self.state(), self.encoder.read_failures.borrow());
-        let capacity = i64::from(self.segments.segment_bytes()) / GRANULE_BYTES as i64;
-        let live_min = (capacity * i64::from(self.config.encode_live_percent_min) / 100).max(1);
+        let segments = &self.base.segments;
+        let (state, failures) = (self.base.state(), self.read_failures.borrow());
+        let capacity = i64::from(segments.segment_bytes()) / GRANULE_BYTES as i64;
+        let live_min = (capacity * i64::from(self.base.config.encode_live_percent_min) / 100).max(1);
         let is_encodable = |id: &SegmentId| {
             let is_final = state.table.get(*id).is_some_and(|segment| match segment.kind {
-                SegmentKind::Log => segment.sealed.is_some() && *id < self.checkpointer.replay_start(),
+                SegmentKind::Log => segment.sealed.is_some() && *id < self.committer.replay_start(),
                 kind => segment.sealed.is_some() && kind == SegmentKind::Relocated,
             });
             *id < horizon
                 && is_final
                 && state.table.has_chunks(*id)
                 && state.table.live_in(*id) >= live_min
-                && self.segments.stripes().of(*id).is_none()
-                && !self.segments.replica_set(*id).is_empty()
+                && segments.stripes().of(*id).is_none()
+                && !segments.replica_set(*id).is_empty()
                 && failures.get(id).is_none_or(|count| *count < READ_FAILURES_MAX)
         };
-        self.segments.ids().into_iter().filter(is_encodable).collect()
+        segments.ids().into_iter().filter(is_encodable).collect()
     }
 
     /// Writes a few stripes of segments below `horizon`, and returns their number.
     pub(super) async fn encode_some(&self, horizon: SegmentId) -> Result<usize, LaneError> {
-        let encoder = &self.encoder;
         if self.writable_shards().is_none() {
             return Ok(0);
         }
-        encoder.changed.wait_until(|| !encoder.is_busy.replace(true)).await;
-        let _busy = Busy(encoder);
+        self.changed.wait_until(|| !self.is_busy.replace(true)).await;
+        let _busy = Busy { is_busy: &self.is_busy, changed: &self.changed };
         let Some(ShardSet { code, .. }) = self.writable_shards() else { return Ok(0) };
-        encoder.read_failures.borrow_mut().retain(|segment, _| self.segments.contains(*segment));
+        self.read_failures.borrow_mut().retain(|segment, _| self.base.segments.contains(*segment));
         let mut count = 0;
         for members in self.encodable(horizon).chunks_exact(code.data()).take(STRIPES_PER_CHECKPOINT) {
             let Some(shards) = self.writable_shards().filter(|shards| shards.code == code) else { break };
@@ -146,55 +151,62 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if written.is_err() {
                 self.pause_after(&attempt);
             }
-            match self.check_fence(written) {
+            match self.base.check_fence(written) {
                 Ok(is_written) => count += usize::from(is_written),
                 Err(error) if count == 0 => return Err(error),
                 Err(_) => break,
             }
             // Only a checkpoint makes room for the next stripe.
-            if self.is_low_on_space() {
+            if self.space.is_low_on_space() {
                 break;
             }
         }
-        self.check().map(|()| count)
+        self.base.check().map(|()| count)
     }
 
     /// Writes and registers a stripe of `segments`. Returns false if one of them is unreadable or has been freed.
     async fn write_stripe(&self, attempt: &Attempt, segments: &[SegmentId]) -> Result<bool, StoreError> {
         let code = attempt.shards.code;
         let member = |&segment: &SegmentId| {
-            let (kind, len) = self.sealed_at(segment)?;
-            Some(Member { segment, len, verifier: Verifier::new(self, segment, kind, len) })
+            let (kind, len) = self.base.sealed_at(segment)?;
+            Some(Member {
+                segment,
+                len,
+                verifier: StreamVerifier::new(&self.segment_reader, segment, kind, len),
+            })
         };
         let Some(mut members) = segments.iter().map(member).collect::<Option<Vec<_>>>() else {
             return Ok(false);
         };
         let longest = members.iter().map(|member| member.len).max().expect("a stripe has members");
-        let length = longest.next_multiple_of(self.segments.align_bytes());
-        let number = self.segments.allocate_number().await?;
-        let claims = attempt.shards.indexes().map(|index| self.segments.stripes().claim(number, index));
+        let length = longest.next_multiple_of(self.base.segments.align_bytes());
+        let number = self.base.segments.allocate_number().await?;
+        let claims = attempt.shards.indexes().map(|index| self.base.segments.stripes().claim(number, index));
         let claims = claims.collect::<Option<Vec<_>>>().ok_or(StoreError::NoDevice)?;
-        let is_urgent = self.is_low_on_space() || self.free_bytes() == 0;
-        let chunks =
-            self.on_shards(attempt, claims.iter().map(|claim| claim.create(self.epoch, is_urgent))).await?;
+        let is_urgent = self.space.is_low_on_space() || self.space.free_bytes() == 0;
+        let chunks = self
+            .on_shards(attempt, claims.iter().map(|claim| claim.create(self.base.epoch, is_urgent)))
+            .await?;
         let Some(checksums) = self.fill_shards(attempt, &mut members, &chunks, length).await? else {
             return Ok(false);
         };
         let sealed =
-            if self.config.planted.free_before_parity() { &chunks[..code.data()] } else { &chunks[..] };
+            if self.base.config.planted.free_before_parity() { &chunks[..code.data()] } else { &chunks[..] };
         self.on_shards(
             attempt,
-            sealed.iter().map(|chunk| chunk.seal(self.epoch, Seal { length, next: None })),
+            sealed.iter().map(|chunk| chunk.seal(self.base.epoch, Seal { length, next: None })),
         )
         .await?;
         // Compaction may have freed some members meanwhile.
-        let left: Vec<_> =
-            (0..).zip(segments.iter().copied()).filter(|(_, id)| self.sealed_at(*id).is_some()).collect();
+        let left: Vec<_> = (0..)
+            .zip(segments.iter().copied())
+            .filter(|(_, id)| self.base.sealed_at(*id).is_some())
+            .collect();
         let record = StripeRecord { number, code, length, checksums };
-        self.segments.stripes().insert(record, claims.into_iter().zip(chunks).collect(), &left);
+        self.base.segments.stripes().insert(record, claims.into_iter().zip(chunks).collect(), &left);
         for (_, segment) in &left {
-            self.state().table.mark_changed(*segment);
-            self.encoder.unrecorded.borrow_mut().push(*segment);
+            self.base.state().table.mark_changed(*segment);
+            self.unrecorded.borrow_mut().push(*segment);
         }
         Ok(!left.is_empty())
     }
@@ -210,24 +222,24 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<Option<Vec<u32>>, StoreError> {
         let code = attempt.shards.code;
         // A slow store must not hold the lane's buffers, which compaction needs.
-        let pool = self.env.pool(PoolPlan { limits: [2 * code.shards(); CLASS_BYTES.len()] });
+        let pool = self.base.env.pool(PoolPlan { limits: [2 * code.shards(); CLASS_BYTES.len()] });
         let append = async |(offset, pieces): (u32, Vec<Buf>)| {
             let written = attempt.shards.indexes().filter_map(|index| pieces.get(usize::from(index)));
             let appends = chunks
                 .iter()
                 .zip(written)
-                .map(|(chunk, piece)| chunk.append(self.epoch, offset, std::slice::from_ref(piece)));
+                .map(|(chunk, piece)| chunk.append(self.base.epoch, offset, std::slice::from_ref(piece)));
             self.on_shards(attempt, appends).await.map(drop)
         };
         let (encoder, mut checksums) = (code.encoder(), vec![0; code.shards()]);
         let mut previous = (0, Vec::new());
-        for offset in (0..length).step_by(self.piece_bytes()) {
-            let len = self.piece_bytes().min((length - offset) as usize);
+        for offset in (0..length).step_by(self.base.shard_piece_bytes()) {
+            let len = self.base.shard_piece_bytes().min((length - offset) as usize);
             let reads = join(members.iter_mut().map(|member| self.read_member(member, offset, len, &pool)));
             let (appended, read) = join_two(append(std::mem::take(&mut previous)), reads).await;
             appended?;
             let Some(mut pieces) =
-                read.into_iter().collect::<Option<Vec<_>>>().filter(|_| self.check().is_ok())
+                read.into_iter().collect::<Option<Vec<_>>>().filter(|_| self.base.check().is_ok())
             else {
                 return Ok(None);
             };
@@ -255,13 +267,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         len: usize,
         pool: &BufPool,
     ) -> Option<BufMut> {
-        let (segments, segment) = (&self.segments, member.segment);
+        let (segments, segment) = (&self.base.segments, member.segment);
         let stored = len.min(member.len.saturating_sub(offset) as usize);
         let mut piece = pool.alloc(len).await;
         if stored > 0 {
-            let nth = self.encoder.read_failures.borrow().get(&segment).copied().unwrap_or(0);
+            let nth = self.read_failures.borrow().get(&segment).copied().unwrap_or(0);
             let source = segments.replica_index_of(segment, nth)?;
-            let aligned = stored.next_multiple_of(self.align_bytes);
+            let aligned = stored.next_multiple_of(self.base.align_bytes);
             let read = async |buf| {
                 let read = segments.read_replica(segment, source, offset, buf);
                 segments.read_unless_unresponsive(segment, source, read).await
@@ -278,8 +290,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 Ok(piece) if member.verifier.verify(&piece[..stored]) => piece,
                 Err(error) if is_outage(&error) => return None,
                 _ => {
-                    *self.encoder.read_failures.borrow_mut().entry(segment).or_default() += 1;
-                    self.suspect(segment, nth);
+                    *self.read_failures.borrow_mut().entry(segment).or_default() += 1;
+                    self.findings.suspect(segment, nth);
                     return None;
                 }
             };
@@ -290,18 +302,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Some(piece)
     }
 
-    /// Returns the size of each read and write of a shard, in bytes.
-    pub(super) fn piece_bytes(&self) -> usize {
-        (self.config.batch_bytes / self.align_bytes).max(1) * self.align_bytes
-    }
-
     /// Runs one operation on each shard of `attempt`, and fails if any fails or times out.
     async fn on_shards<T>(
         &self,
         attempt: &Attempt,
         operations: impl Iterator<Item = impl Future<Output = Result<T, StoreError>>>,
     ) -> Result<Vec<T>, StoreError> {
-        let results = join(operations.map(|operation| self.segments.with_timeout(operation))).await;
+        let results = join(operations.map(|operation| self.base.segments.with_timeout(operation))).await;
         for (index, result) in attempt.shards.indexes().zip(&results) {
             let has_failed = result.as_ref().is_err_and(StoreError::is_device_error);
             attempt.failed.update(|failed| failed | u32::from(has_failed) << index);

@@ -13,8 +13,11 @@ use ashlar_env::spawn::yield_now;
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::ids::{REPLICAS_MAX, SegmentId};
+use crate::lane::LaneError;
+use crate::lane::base::Base;
 use crate::lane::integrity::budget::RebuildBudget;
-use crate::lane::{Inner, LaneError};
+use crate::lane::integrity::findings::Findings;
+use crate::lane::io::Pools;
 use crate::segment::heap_buffer;
 use crate::stripe::{Shard, ShardRef, Stripe, is_outage};
 use crate::timeout::pause_tolerant_sleep;
@@ -22,45 +25,59 @@ use crate::timeout::pause_tolerant_sleep;
 /// The pause after each round of listing, sweeping and verifying, in the log's retry intervals.
 const PAUSE_INTERVALS: u32 = 3;
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+/// Verifies and rebuilds the shards of a lane's stripes.
+pub(crate) struct ShardRepair<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    pools: Rc<Pools>,
+    findings: Rc<Findings<E, C>>,
+}
+
+impl<E: Env, C: Chunks> ShardRepair<E, C> {
+    pub(crate) fn new(base: &Rc<Base<E, C>>, pools: &Rc<Pools>, findings: &Rc<Findings<E, C>>) -> Self {
+        Self { base: Rc::clone(base), pools: Rc::clone(pools), findings: Rc::clone(findings) }
+    }
+
     /// Takes returning stores into use, deletes garbage and repairs suspect stripes, until the lane is closed or has
     /// failed.
-    pub(crate) async fn maintain_shards(self: Rc<Self>) {
-        let stripes = self.segments.stripes();
+    pub(crate) async fn maintain(&self) {
+        let stripes = self.base.segments.stripes();
         let maintain = async || {
             stripes.wait_for_work().await;
             if stripes.has_invisible_store() {
-                self.refresh_shard_stores(false).await;
+                self.refresh_stores(false).await;
             }
-            let _ = self.check_fence(stripes.sweep(self.epoch, || self.segments.timer()).await);
+            let _ =
+                self.base.check_fence(stripes.sweep(self.base.epoch, || self.base.segments.timer()).await);
             if let Some(stripe) = stripes.next_suspect() {
                 self.verify_and_repair_stripe(&stripe, async |_, _| {}).await;
             }
-            let pause = self.config.log.create_retry_interval * PAUSE_INTERVALS;
-            self.env.sleep_until(self.env.now().plus(pause)).await;
+            let pause = self.base.config.log.create_retry_interval * PAUSE_INTERVALS;
+            self.base.sleep(pause).await;
         };
-        while self.unless_stopped(maintain()).await {}
+        while self.base.unless_stopped(maintain()).await {}
     }
 
     /// Lists `all` stores for shards again, or only those that are not in use, and locates the shards.
-    pub(crate) async fn refresh_shard_stores(&self, all: bool) {
-        let stripes = self.segments.stripes();
-        if !self.segments.is_shared() {
+    pub(crate) async fn refresh_stores(&self, all: bool) {
+        let segments = &self.base.segments;
+        let stripes = segments.stripes();
+        if !segments.is_shared() {
             return stripes.locate_all();
         }
         let lag = async {
             match all {
-                true => pause_tolerant_sleep(self.env.clone(), self.config.log.fence_timeout).await,
+                true => pause_tolerant_sleep(self.base.env.clone(), self.base.config.log.fence_timeout).await,
                 // Nothing waits for a returning store.
                 false => pending().await,
             }
         };
-        let _ = self.check_fence(stripes.refresh_stores(self.epoch, all, lag, self.segments.timer()).await);
+        let _ =
+            self.base.check_fence(stripes.refresh_stores(self.base.epoch, all, lag, segments.timer()).await);
     }
 
     /// Returns true if a stripe cannot be decoded because devices have left the pool with its shards.
     pub(crate) async fn has_unreachable_stripe(&self) -> bool {
-        for stripe in self.segments.stripes().all().into_iter().filter(|stripe| !stripe.is_decodable()) {
+        for stripe in self.base.segments.stripes().all().into_iter().filter(|stripe| !stripe.is_decodable()) {
             for shard in stripe.indexes().filter_map(|index| stripe.shard(index)) {
                 if shard.chunk.device_slot().await.is_none() && !stripe.members().is_empty() {
                     return true;
@@ -73,7 +90,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the shards that can be rebuilt now. Each ranks like a replica: by the number of failures that would
     /// destroy its stripe before it is written. Moves come last.
     pub(crate) fn shards_to_rebuild(&self) -> Vec<(usize, ShardRef<C::Chunk>)> {
-        let (stripes, mut shards) = (self.segments.stripes(), Vec::new());
+        let (stripes, mut shards) = (self.base.segments.stripes(), Vec::new());
         for stripe in stripes.all() {
             let copies = (stripe.count(Shard::is_healthy) + 1).saturating_sub(stripe.record().code.data());
             let (moving, lacking): (Vec<u8>, Vec<u8>) = stripe
@@ -92,36 +109,37 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         shard: &ShardRef<C::Chunk>,
         budget: &RebuildBudget,
     ) -> Result<bool, LaneError> {
-        let (stripes, (stripe, index)) = (self.segments.stripes(), shard);
+        let segments = &self.base.segments;
+        let (stripes, (stripe, index)) = (segments.stripes(), shard);
         let is_due = || !stripe.members().is_empty() && stripes.is_rebuildable(stripe, *index);
         stripes.locate(stripe);
         if !is_due() {
             return Ok(false);
         }
         let Some(bytes) = self.read_whole_shard(shard, budget).await else {
-            if is_due() && self.check().is_ok() {
-                self.repair.count_unrepaired();
+            if is_due() && self.base.check().is_ok() {
+                self.findings.count_unrepaired();
             }
             return Ok(false);
         };
         let Some(claim) = stripes.claim(stripe.record().number, *index).filter(|_| is_due()) else {
             return Ok(false);
         };
-        self.check()?;
+        self.base.check()?;
         let written = async {
-            let chunk = self.segments.with_timeout(claim.create(self.epoch, false)).await?;
-            self.segments.append_all(self.pools.device(), &chunk, self.epoch, None, &bytes).await?;
+            let chunk = segments.with_timeout(claim.create(self.base.epoch, false)).await?;
+            segments.append_all(self.pools.device(), &chunk, self.base.epoch, None, &bytes).await?;
             let seal = Seal { length: stripe.record().length, next: None };
-            self.segments.with_timeout(chunk.seal(self.epoch, seal)).await.map(|()| chunk)
+            segments.with_timeout(chunk.seal(self.base.epoch, seal)).await.map(|()| chunk)
         };
         let chunk = match written.await {
             Err(StoreError::NoDevice | StoreError::Exists | StoreError::NotFound) => return Ok(false),
-            written => self.check_fence(written)?,
+            written => self.base.check_fence(written)?,
         };
         claim.replace(stripe, chunk);
-        self.forget_corruptions(stripe.record().number, *index);
-        stripe.members().iter().for_each(|member| self.compactor.include(*member));
-        self.repair.count_repaired();
+        self.findings.forget_corruptions(stripe.record().number, *index);
+        stripe.members().iter().for_each(|member| self.findings.include(*member));
+        self.findings.count_repaired();
         Ok(true)
     }
 
@@ -135,11 +153,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let read = async || {
             let (mut bytes, mut checksum) = (Vec::with_capacity(record.length as usize), 0);
             while bytes.len() < record.length as usize {
-                let len = self.piece_bytes().min(record.length as usize - bytes.len());
-                budget.acquire(&self.env, len as u32).await;
+                let len = self.base.shard_piece_bytes().min(record.length as usize - bytes.len());
+                budget.acquire(&self.base.env, len as u32).await;
                 let piece =
-                    self.segments.read_shard(shard, 0, bytes.len() as u32, heap_buffer(len).await).await;
-                let piece = piece.ok().filter(|_| self.check().is_ok())?;
+                    self.base.segments.read_shard(shard, 0, bytes.len() as u32, heap_buffer(len).await).await;
+                let piece = piece.ok().filter(|_| self.base.check().is_ok())?;
                 checksum = crc32c_append(checksum, &piece);
                 bytes.extend_from_slice(&piece);
                 yield_now().await;
@@ -172,7 +190,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Verifies the stripe of the encoded `segment`. Returns true if its data shard is healthy afterwards.
     pub(crate) async fn repair_encoded(&self, segment: SegmentId) -> bool {
-        let Some((stripe, index)) = self.segments.stripes().of(segment) else { return false };
+        let Some((stripe, index)) = self.base.segments.stripes().of(segment) else { return false };
         self.verify_and_repair_stripe(&stripe, async |_, _| {}).await;
         stripe.shard(index).is_some_and(|shard| shard.is_healthy())
     }
@@ -180,7 +198,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Verifies all stripes without repairing them, and describes each corrupt shard.
     pub(crate) async fn find_corrupt_shards(&self) -> Vec<String> {
         let mut found = Vec::new();
-        for stripe in self.segments.stripes().all() {
+        for stripe in self.base.segments.stripes().all() {
             self.verify_stripe(&stripe, async |_, _| {}).await;
             let corrupt =
                 stripe.indexes().filter(|index| stripe.shard(*index).is_some_and(|it| it.is_corrupt));
@@ -215,16 +233,30 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         pace: &impl AsyncFn(usize, Duration),
     ) -> Result<u32, StoreError> {
         let mut checksum = 0;
-        for offset in (0..length).step_by(self.piece_bytes()) {
-            if self.check().is_err() {
+        for offset in (0..length).step_by(self.base.shard_piece_bytes()) {
+            if self.base.check().is_err() {
                 return Err(StoreError::NotFound);
             }
-            let (len, began) = (self.piece_bytes().min((length - offset) as usize), self.env.now());
-            let piece = self.segments.with_timeout(chunk.read(offset, heap_buffer(len).await)).await?;
+            let (len, began) =
+                (self.base.shard_piece_bytes().min((length - offset) as usize), self.base.env.now());
+            let piece = self.base.segments.with_timeout(chunk.read(offset, heap_buffer(len).await)).await?;
             checksum = crc32c_append(checksum, &piece);
-            pace(len, self.env.now().since(began)).await;
+            pace(len, self.base.env.now().since(began)).await;
             yield_now().await;
         }
         Ok(checksum)
+    }
+
+    /// Verifies that the lane does not depend on the draining stores of the shards in the bit mask `indexes`.
+    /// See [`crate::lane::Lane::verify_shard_release`].
+    pub(crate) async fn verify_shard_release(&self, indexes: u32) -> Result<(), LaneError> {
+        self.refresh_stores(true).await;
+        self.base.check()?;
+        match self.base.segments.stripes().status().unplaced & indexes {
+            0 => Ok(()),
+            left => {
+                Err(LaneError::Unavailable(format!("shard {} is not complete yet", left.trailing_zeros())))
+            }
+        }
     }
 }

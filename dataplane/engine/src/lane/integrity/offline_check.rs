@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
+use std::rc::Rc;
 
 use ashlar_env::Env;
 use rustc_hash::{FxHashMap, FxHasher};
@@ -10,11 +11,16 @@ use rustc_hash::{FxHashMap, FxHasher};
 use crate::chunks::Chunks;
 use crate::format::control::Control;
 use crate::ids::{Birth, GRANULE_BYTES, SegmentId, SnapshotNumber};
-use crate::lane::background::Request;
+use crate::lane::LaneError;
+use crate::lane::base::Base;
+use crate::lane::erasure::repair::ShardRepair;
+use crate::lane::io::append::Appender;
+use crate::lane::io::fetch::Fetcher;
+use crate::lane::maps::Maps;
 use crate::lane::maps::diff::Difference;
+use crate::lane::requests::{Request, Requests};
 use crate::lane::state::versions::Usage;
 use crate::lane::state::{LaneState, VolumeNumber};
-use crate::lane::{Inner, Lane, LaneError};
 use crate::map::{Address, Entry, Tree};
 
 /// A corrupt block.
@@ -122,30 +128,54 @@ impl References {
     }
 }
 
-impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Verifies all data, maps and counts of the lane. Concurrent writes may cause spurious count mismatches.
-    ///
-    /// # Errors
-    /// Any error from a checkpoint or a store. Corruption is not an error; it is listed in the report.
-    pub async fn check(&self) -> Result<CheckReport, LaneError> {
-        let inner = &*self.0;
+/// Checks all data, maps and counts of an idle lane.
+pub(crate) struct OfflineChecker<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    requests: Rc<Requests<E, C>>,
+    fetcher: Rc<Fetcher<E, C>>,
+    maps: Rc<Maps<E, C>>,
+    appender: Rc<Appender<E, C>>,
+    shards: Rc<ShardRepair<E, C>>,
+}
+
+impl<E: Env, C: Chunks> OfflineChecker<E, C> {
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        requests: &Rc<Requests<E, C>>,
+        fetcher: &Rc<Fetcher<E, C>>,
+        maps: &Rc<Maps<E, C>>,
+        appender: &Rc<Appender<E, C>>,
+        shards: &Rc<ShardRepair<E, C>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            requests: Rc::clone(requests),
+            fetcher: Rc::clone(fetcher),
+            maps: Rc::clone(maps),
+            appender: Rc::clone(appender),
+            shards: Rc::clone(shards),
+        }
+    }
+
+    /// Verifies all data, maps and counts of the lane. See [`crate::lane::Lane::check`].
+    pub(crate) async fn check(&self) -> Result<CheckReport, LaneError> {
         // Counts are exact only once all changes are merged and no reclamation is pending.
-        inner.merge_all().await?;
+        self.merge_all().await?;
         let mut rounds = 0;
-        while inner.state().has_pending_deletions() {
+        while self.base.state().has_pending_deletions() {
             rounds += 1;
             if rounds > CHECKPOINTS_MAX {
                 return Err(LaneError::Full);
             }
-            inner.request(Request::Checkpoint).await?;
+            self.requests.execute(Request::Checkpoint).await?;
         }
         let mut report = CheckReport::default();
         let mut counts = References::default();
-        for version in inner.versions() {
-            inner.check_version(&version, &mut report, &mut counts).await;
+        for version in self.versions() {
+            self.check_version(&version, &mut report, &mut counts).await;
         }
-        report.corruptions.extend(inner.find_corrupt_shards().await);
-        let state = inner.state();
+        report.corruptions.extend(self.shards.find_corrupt_shards().await);
+        let state = self.base.state();
         counts.compare_shared(&state, &mut report);
         let mut counts = counts.granules;
         for (id, segment) in state.table.sorted() {
@@ -163,19 +193,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         report.corruptions.sort();
         Ok(report)
     }
-}
 
-impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Scans the entire map of each volume and of its snapshots. There must be no concurrent writes.
-    ///
-    /// # Errors
-    /// Any error from a checkpoint or a read.
-    pub async fn maps(&self) -> Result<MapReport, LaneError> {
-        let inner = &*self.0;
-        inner.merge_all().await?;
+    /// Scans the entire map of each volume and of its snapshots. See [`crate::lane::Lane::maps`].
+    pub(crate) async fn scan_maps(&self) -> Result<MapReport, LaneError> {
+        self.merge_all().await?;
         let mut maps = MapReport::default();
-        for version in inner.versions() {
-            let recorded = inner.state().space_of(version.volume, version.snapshot);
+        for version in self.versions() {
+            let recorded = self.base.state().space_of(version.volume, version.snapshot);
             let empty = Tree::at_level(version.tree.shape(), 0, Entry::EMPTY);
             let (mut found, mut hasher) = ((0, 0, 0), FxHasher::default());
             let on_difference = |difference| match difference {
@@ -186,7 +210,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 }
                 _ => {}
             };
-            inner.walk(version.volume, &version.tree, &empty, Birth::NONE, on_difference).await?;
+            self.maps.walk(version.volume, &version.tree, &empty, Birth::NONE, on_difference).await?;
             if recorded.is_some_and(|recorded| recorded != found) {
                 maps.miscounted.push((version.name.clone(), recorded.unwrap_or_default(), found));
             }
@@ -194,18 +218,16 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
         Ok(maps)
     }
-}
 
-impl<E: Env, C: Chunks> Inner<E, C> {
     /// Writes a full checkpoint of all submitted operations, including writes whose futures were dropped.
     async fn merge_all(&self) -> Result<(), LaneError> {
-        self.log_control(Control::Noop).await?;
-        self.request(Request::Checkpoint).await
+        self.appender.log_control(Control::Noop).await?;
+        self.requests.execute(Request::Checkpoint).await
     }
 
     /// Returns all versions, with those of each volume in creation order.
     fn versions(&self) -> Vec<Version> {
-        let state = self.state();
+        let state = self.base.state();
         let mut last: FxHashMap<VolumeNumber, Tree> = FxHashMap::default();
         for (number, volume) in &state.volumes {
             let origin =
@@ -249,7 +271,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn check_version(&self, version: &Version, report: &mut CheckReport, counts: &mut References) {
         let mut blocks = Vec::new();
         let Version { volume, name, tree, before, snapshot, floor } = version;
-        let mut count = |entry: Entry| counts.add(entry, &self.state());
+        let mut count = |entry: Entry| counts.add(entry, &self.base.state());
         let on_difference = |difference| match difference {
             Difference::Page(page) => {
                 report.pages += 1;
@@ -261,7 +283,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             Difference::Block { .. } => {}
         };
-        let walked = self.walk(*volume, tree, before, *floor, on_difference).await;
+        let walked = self.maps.walk(*volume, tree, before, *floor, on_difference).await;
         if let Err(error) = walked {
             report.is_partial = true;
             report.corruptions.push(format!("{name}: part of the map is unreadable: {error}"));
@@ -269,8 +291,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for (block, entry) in blocks {
             report.blocks += 1;
             // `page` reads and verifies any stored bytes, including data blocks.
-            if self.read_page(entry).await.is_err() {
-                let location = self.state().table.resolve(entry.address());
+            if self.fetcher.read_page(entry).await.is_err() {
+                let location = self.base.state().table.resolve(entry.address());
                 let location = location.map(|at| (at.segment, at.position * GRANULE_BYTES as u32));
                 let (volume, snapshot) = (*volume, *snapshot);
                 report.corrupt_blocks.push(CorruptBlock { volume, snapshot, block, location });

@@ -5,20 +5,30 @@
 //! If that source turns out to be corrupt, `repair` assembles the segment from all replicas instead.
 
 use std::cell::{Cell, RefCell};
-use std::pin::{Pin, pin};
 use std::rc::Rc;
 
 use ashlar_env::Env;
-use ashlar_env::buf::{Buf, CLASS_BYTES, MAX_BYTES, PoolPlan};
+use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
 
 use super::budget::RebuildBudget;
-use super::repair::{MissingReplica, Source, Unit};
+use super::repair::MissingReplica;
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
-use crate::ids::{REPLICAS_MAX, SegmentId, SegmentKind};
-use crate::lane::background::Request;
-use crate::lane::{Inner, Lane, LaneError};
+use crate::ids::{REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
+use crate::lane::LaneError;
+use crate::lane::base::Base;
+use crate::lane::checkpoint::Checkpointer;
+use crate::lane::checkpoint::committer::Committer;
+use crate::lane::erasure::repair::ShardRepair;
+use crate::lane::integrity::findings::Findings;
+use crate::lane::integrity::minimum::ReplicaMinimum;
+use crate::lane::integrity::repair::Repair;
+use crate::lane::integrity::stores::StoreWatcher;
+use crate::lane::requests::{Request, Requests};
+use crate::lane::space::reservation::SpaceReservation;
+use crate::lane::space::watermarks::FreeSpace;
+use crate::lane::state::segment_table::Segment;
 use crate::stripe::ShardRef;
 
 /// The number of replicas that one rebuild copies concurrently. Each holds 2 buffers of 1 MiB. A shard
@@ -48,40 +58,75 @@ impl<K: Chunk> Work<K> {
     }
 }
 
-impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Rebuilds like [`Self::rebuild_within`], without a limit on the bandwidth.
-    ///
-    /// # Errors
-    /// As [`Self::rebuild_within`].
-    pub async fn rebuild(&self, progress: impl FnMut(u64, u64)) -> Result<u64, LaneError> {
-        self.rebuild_within(&RebuildBudget::default(), progress).await
+/// Restores the redundancy of a whole lane: finds the missing replicas and shards, and closes the open
+/// segments that lack replicas.
+pub(crate) struct Rebuilder<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    requests: Rc<Requests<E, C>>,
+    findings: Rc<Findings<E, C>>,
+    space: Rc<FreeSpace<E, C>>,
+    committer: Rc<Committer<E, C>>,
+    reservation: Rc<SpaceReservation<E, C>>,
+    shards: Rc<ShardRepair<E, C>>,
+    checkpointer: Rc<Checkpointer<E, C>>,
+    repair: Rc<Repair<E, C>>,
+    stores: Rc<StoreWatcher<E, C>>,
+    minimum: Rc<ReplicaMinimum<E, C>>,
+
+    /// True once a rebuild has checkpointed, so that a segment without any replica is lost and not obsolete.
+    has_dropped_obsolete: Cell<bool>,
+}
+
+impl<E: Env, C: Chunks> Rebuilder<E, C> {
+    #[expect(clippy::too_many_arguments, reason = "one for each component that it uses")]
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        requests: &Rc<Requests<E, C>>,
+        findings: &Rc<Findings<E, C>>,
+        space: &Rc<FreeSpace<E, C>>,
+        committer: &Rc<Committer<E, C>>,
+        reservation: &Rc<SpaceReservation<E, C>>,
+        shards: &Rc<ShardRepair<E, C>>,
+        checkpointer: &Rc<Checkpointer<E, C>>,
+        repair: &Rc<Repair<E, C>>,
+        stores: &Rc<StoreWatcher<E, C>>,
+        minimum: &Rc<ReplicaMinimum<E, C>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            requests: Rc::clone(requests),
+            findings: Rc::clone(findings),
+            space: Rc::clone(space),
+            committer: Rc::clone(committer),
+            reservation: Rc::clone(reservation),
+            shards: Rc::clone(shards),
+            checkpointer: Rc::clone(checkpointer),
+            repair: Rc::clone(repair),
+            stores: Rc::clone(stores),
+            minimum: Rc::clone(minimum),
+            has_dropped_obsolete: Cell::default(),
+        }
     }
 
-    /// Rebuilds every replica and shard that is missing, has failed or is on a draining member, if a device is available
-    /// for it. Starts with the data that survives the fewest failures. Calls `progress` with the bytes copied
-    /// and their expected total, which shrinks when a replica is skipped. Returns the number of replicas rebuilt.
-    /// The future may be dropped at any time.
-    ///
-    /// # Errors
-    /// [`LaneError::Full`], or any error from a store. Completed replicas are kept, and the next call
-    /// continues.
-    pub async fn rebuild_within(
+    /// Rebuilds every replica and shard that is missing, has failed or is on a draining member, if a device
+    /// is available for it. See [`crate::lane::Lane::rebuild_within`].
+    pub(crate) async fn rebuild_within(
         &self,
         budget: &RebuildBudget,
         progress: impl FnMut(u64, u64),
     ) -> Result<u64, LaneError> {
-        let inner = &*self.0;
-        if !inner.segments.may_need_rebuild() || inner.postpones_rebuild() {
+        let segments = &self.base.segments;
+        if !segments.may_need_rebuild() || self.minimum.postpones_rebuild() {
             return Ok(0);
         }
-        inner.list_draining(inner.segments.all()).await;
-        inner.roll_degraded_streams().await?;
-        inner.reconcile_chunks(inner.segments.all()).await;
-        if !inner.segments.stripes().is_empty() {
-            inner.refresh_shard_stores(true).await;
+        self.stores.list_draining(segments.all()).await;
+        self.roll_degraded_streams().await?;
+        self.stores.reconcile_chunks(segments.all()).await;
+        if !segments.stripes().is_empty() {
+            self.shards.refresh_stores(true).await;
         }
-        let replicas = inner.to_rebuild().into_iter().map(|(rank, it)| (rank, Work::Replica(it)));
-        let shards = inner.shards_to_rebuild().into_iter().map(|(rank, it)| (rank, Work::Shard(it)));
+        let replicas = self.to_rebuild().into_iter().map(|(rank, it)| (rank, Work::Replica(it)));
+        let shards = self.shards.shards_to_rebuild().into_iter().map(|(rank, it)| (rank, Work::Shard(it)));
         let mut to_rebuild: Vec<_> = replicas.chain(shards).collect();
         // Replicas come first within a rank: they include the maps, without which no stripe can be read.
         to_rebuild.sort_by_key(|(rank, _)| *rank);
@@ -93,13 +138,17 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             let mut result: Result<(), LaneError> = Ok(());
             while let Some(work) = next() {
                 let is_full = || full.get() & work.store_bit() != 0;
-                if let (Work::Replica(replica), false) = (&work, is_full()) {
-                    inner.wait_for_rebuild_space(replica.replica_index).await;
+                // The slots that are reserved for the lane do not count as free.
+                let may_wait = segments.is_shared() && !self.reservation.is_active();
+                if let (Work::Replica(replica), false) = (&work, is_full())
+                    && may_wait
+                {
+                    self.space.wait_for_rebuild_space(replica.replica_index).await;
                 }
                 let copied = match &work {
                     _ if is_full() => Ok(false),
-                    Work::Replica(replica) => inner.copy_replica(*replica, budget).await,
-                    Work::Shard(shard) => inner.rebuild_shard(shard, budget).await,
+                    Work::Replica(replica) => self.repair.copy_replica(*replica, budget).await,
+                    Work::Shard(shard) => self.shards.rebuild_shard(shard, budget).await,
                 };
                 let bytes = work.bytes();
                 if copied == Ok(true) {
@@ -115,7 +164,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                     Err(error) => result = result.and(Err(error)),
                 }
                 (progress.borrow_mut())(done.get(), total.get());
-                inner.check()?;
+                self.base.check()?;
                 yield_now().await;
             }
             result
@@ -124,65 +173,59 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if full.get() == 0 { Ok(rebuilt_count.get()) } else { Err(LaneError::Full) }
     }
 
-    /// Starts to replace `chunks`, which the drain of their device cannot move. The open ones are sealed. The sealed
-    /// ones are unreadable, and are rebuilt from the other replicas or shards.
-    pub fn unblock_drain(&self, chunks: &[ChunkStat]) {
-        let (segments, inner) = (&self.0.segments, Rc::clone(&self.0));
+    /// Starts to replace `chunks`, which the drain of their device cannot move. See
+    /// [`crate::lane::Lane::unblock_drain`].
+    pub(crate) fn unblock_drain(self: &Rc<Self>, chunks: &[ChunkStat]) {
+        let segments = &self.base.segments;
         for id in chunks.iter().filter(|stat| stat.sealed.is_some()).map(|stat| stat.id) {
             if id.kind == SegmentKind::Shard {
                 if let Some(stripe) = segments.stripes().get(id.segment) {
                     segments.stripes().suspect(&stripe);
                 }
             } else if segments.is_replicated() {
-                inner.repair.suspect(id.segment, id.position());
+                self.findings.suspect_replica(id.segment, id.position());
             }
         }
         // This also deletes checkpoints and emptied segments, which are never rebuilt. A shard is open only while it
         // is being written. After an error, the drain's next pass asks again.
         if chunks.iter().any(|stat| stat.id.kind != SegmentKind::Shard) {
-            self.0.env.spawn(async move { drop(inner.roll().await) });
+            let this = Rc::clone(self);
+            self.base.env.spawn(async move { drop(this.roll().await) });
         }
     }
 
     /// Verifies that the lane does not depend on the draining members of `replica_index`, whether or not they
     /// are reachable: the other members have a valid replica of every segment, and recovery replays only log
-    /// segments that were created on them. That holds until the lane is opened again, so the caller may commit
-    /// the release of those members under the lane's present ownership.
-    ///
-    /// # Errors
-    /// [`LaneError::Unavailable`] if the rebuild is not finished, or the error of a checkpoint.
-    pub async fn verify_release(&self, replica_index: u8) -> Result<(), LaneError> {
-        let inner = &*self.0;
-        let current = inner.log().segment();
-        self.refresh_replicas().await;
+    /// segments that were created on them. See [`crate::lane::Lane::verify_release`].
+    pub(crate) async fn verify_release(&self, replica_index: u8) -> Result<(), LaneError> {
+        let current = self.base.log().segment();
+        self.stores.refresh_replicas().await;
         // Replay trusts only the replicas that a segment was closed with, not rebuilt ones.
-        let replays_older = || inner.checkpointer.replay_start() < current;
-        if inner.is_complete_without_draining(replica_index) && replays_older() {
-            inner.request(Request::Log).await?;
+        let replays_older = || self.committer.replay_start() < current;
+        if self.is_complete_without_draining(replica_index) && replays_older() {
+            self.requests.execute(Request::Log).await?;
         }
-        inner.check()?;
-        if inner.is_complete_without_draining(replica_index) && !replays_older() {
+        self.base.check()?;
+        if self.is_complete_without_draining(replica_index) && !replays_older() {
             return Ok(());
         }
         Err(LaneError::Unavailable(format!("replica {replica_index} of the group is not complete yet")))
     }
-}
 
-impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns true if the active members of `replica_index` have a valid replica of every segment, including
     /// the open ones and those with checkpoints.
     pub(super) fn is_complete_without_draining(&self, replica_index: u8) -> bool {
-        if self.config.planted.release_early() {
+        if self.base.config.planted.release_early() {
             return true;
         }
-        let segments = &self.segments;
+        let segments = &self.base.segments;
         let is_valid = |id| {
-            let is_complete = |(kind, len)| self.segments.sealed_on(id, kind, replica_index) == Some(len);
-            self.segments.placed_replicas(id).contains(replica_index)
-                && self.sealed_at(id).is_none_or(is_complete)
+            let is_complete = |(kind, len)| segments.sealed_on(id, kind, replica_index) == Some(len);
+            segments.placed_replicas(id).contains(replica_index)
+                && self.base.sealed_at(id).is_none_or(is_complete)
         };
         // The log's next segment is empty and on active members. It is never rebuilt, and an idle log keeps it.
-        let current = self.log().segment();
+        let current = self.base.log().segment();
         let is_preallocated = |id| id > current && segments.kind(id) == Some(SegmentKind::Log);
         // A segment without any replica is dead or lost: the lane would not have opened without a member
         // that may have its live data.
@@ -191,125 +234,154 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             && segments.ids().into_iter().filter(is_needed).all(is_valid)
     }
 
-    /// Rebuilds a replica, by streaming if possible. Returns true if it was rebuilt.
-    async fn copy_replica(&self, what: MissingReplica, budget: &RebuildBudget) -> Result<bool, LaneError> {
-        // Check again: the intended device may have become unresponsive.
-        if !self.segments.missing_replicas(what.segment).contains(what.replica_index) {
-            return Ok(false);
+    /// Prepares for a checkpoint: rebuilds the segments that were written with too few replicas.
+    ///
+    /// # Errors
+    /// [`StoreError::NoDevice`] while too few stores are available. Any other error if such a segment is
+    /// unreadable; the lane must then be recovered from its last checkpoint.
+    pub(crate) async fn restore_min_replicas(&self) -> Result<(), LaneError> {
+        let segments = &self.base.segments;
+        if segments.waits_for_stores() && segments.lacks_stores() {
+            return Err(StoreError::NoDevice.into());
         }
-        if self.replace_replica(what, Source::Nearest(budget)).await? {
-            return Ok(true);
+        if segments.below_minimum().is_empty() {
+            return Ok(());
         }
-        if !self.segments.missing_replicas(what.segment).contains(what.replica_index) {
-            return Ok(false);
-        }
-        self.check()?;
-        budget.acquire(&self.env, what.len).await;
-        self.rebuild_replica(what).await
-    }
-
-    /// Appends the segment's first replica in read order to `target`, reading each piece while the previous
-    /// one is written. Returns false if that replica is unreadable or corrupt, or the lane has stopped.
-    pub(super) async fn stream_replica(
-        &self,
-        what: MissingReplica,
-        target: &C::Chunk,
-        budget: &RebuildBudget,
-    ) -> Result<bool, StoreError> {
-        let (segments, MissingReplica { segment, len, .. }) = (&self.segments, what);
-        let Some(source) = segments.replica_index_of(segment, 0) else { return Ok(false) };
-        // A slow target must not hold the lane's buffers, which compaction needs.
-        let buffers = self.env.pool(PoolPlan { limits: [2; CLASS_BYTES.len()] });
-        let read = async |offset: u32| {
-            let bytes = (len - offset).min(MAX_BYTES as u32).next_multiple_of(segments.align_bytes());
-            budget.acquire(&self.env, bytes).await;
-            let read = segments.read_replica(segment, source, offset, buffers.alloc(bytes as usize).await);
-            segments.read_unless_unresponsive(segment, source, read).await?.ok()
-        };
-        let append = async |piece: Option<(u32, Buf)>| match piece {
-            Some((offset, piece)) => segments.with_timeout(target.append(self.epoch, offset, &[piece])).await,
-            None => Ok(()),
-        };
-        let mut verifier = Verifier::new(self, segment, what.kind, len);
-        let (mut offset, mut previous) = (0, None);
-        while offset < len {
-            let (appended, piece) = join_two(append(previous.take()), read(offset)).await;
-            appended?;
-            let Some(mut piece) = piece.filter(|piece| verifier.verify(piece) && self.check().is_ok()) else {
-                return Ok(false);
-            };
-            segments.cipher().encrypt(segment, offset, &mut piece);
-            let start = offset;
-            offset += piece.len() as u32;
-            previous = Some((start, piece.freeze()));
-            yield_now().await;
-        }
-        append(previous).await?;
-        Ok(verifier.is_complete())
-    }
-}
-
-/// Runs two futures concurrently.
-pub(crate) async fn join_two<A: Future, B: Future>(first: A, second: B) -> (A::Output, B::Output) {
-    let (mut first_output, mut second_output) = (None, None);
-    {
-        let first = pin!(async { first_output = Some(first.await) });
-        let second = pin!(async { second_output = Some(second.await) });
-        let both: [Pin<&mut dyn Future<Output = ()>>; 2] = [first, second];
-        join(both).await;
-    }
-    first_output.zip(second_output).expect("both have completed")
-}
-
-/// Verifies the records or batches of a segment that is read in consecutive pieces.
-pub(crate) struct Verifier<'a, E: Env, C: Chunks> {
-    lane: &'a Inner<E, C>,
-    segment: SegmentId,
-    kind: SegmentKind,
-    len: u32,
-    /// The length of the verified prefix, in bytes.
-    verified: u32,
-    /// The CRC of the last record in that prefix.
-    previous: Option<u32>,
-    /// The start of the record or batch that continues in the next piece. Only these bytes are copied.
-    partial: Vec<u8>,
-}
-
-impl<'a, E: Env, C: Chunks> Verifier<'a, E, C> {
-    /// Creates a verifier for a sealed segment of `len` bytes.
-    pub(crate) fn new(lane: &'a Inner<E, C>, segment: SegmentId, kind: SegmentKind, len: u32) -> Self {
-        Self { lane, segment, kind, len, verified: 0, previous: None, partial: Vec::new() }
-    }
-
-    /// Returns true once the whole segment has been verified.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.verified >= self.len
-    }
-
-    /// Returns false if a record or batch that ends in `piece` is corrupt.
-    pub(crate) fn verify(&mut self, mut piece: &[u8]) -> bool {
-        let Self { segment, kind, len, .. } = *self;
-        while self.verified < len {
-            let is_in_place = self.partial.is_empty();
-            let bytes = if is_in_place { piece } else { &self.partial };
-            match self.lane.check_unit(segment, kind, self.verified..len, &mut self.previous, bytes) {
-                Unit::Corrupt => return false,
-                Unit::Short(_) if piece.is_empty() => break,
-                Unit::Short(need) => {
-                    let (more, rest) = piece.split_at((need - self.partial.len()).min(piece.len()));
-                    self.partial.extend_from_slice(more);
-                    piece = rest;
-                }
-                Unit::Intact(total) => {
-                    self.verified += total as u32;
-                    if is_in_place {
-                        piece = &piece[total..];
-                    } else {
-                        self.partial.drain(..total);
-                    }
+        self.checkpointer.invalidate_base();
+        self.checkpointer.close_open_segments().await?;
+        for segment in segments.below_minimum() {
+            let unreadable = || StoreError::Disk(DiskError::Gone).into();
+            let (kind, len) = self.base.sealed_at(segment).ok_or_else(unreadable)?;
+            for replica_index in segments.missing_replicas(segment).iter() {
+                let unrepaired = self.findings.unrepaired();
+                match self.repair.rebuild_replica(MissingReplica { segment, kind, len, replica_index }).await
+                {
+                    Ok(false) if self.findings.unrepaired() > unrepaired => return Err(unreadable()),
+                    Ok(_) => {}
+                    Err(LaneError::Store(error)) if error.is_device_error() => {}
+                    Err(error) => return Err(error),
                 }
             }
         }
-        true
+        if segments.below_minimum().is_empty() { Ok(()) } else { Err(StoreError::NoDevice.into()) }
+    }
+
+    /// Returns the sealed segments that have chunks: (number, kind, length in bytes).
+    fn sealed_with_chunks(&self) -> Vec<(SegmentId, SegmentKind, u32)> {
+        let state = self.base.state();
+        let sealed = |(id, segment): (SegmentId, &Segment)| {
+            let len =
+                segment.sealed.filter(|_| state.table.has_chunks(id) && self.base.segments.contains(id))?;
+            Some((id, segment.kind, len))
+        };
+        state.table.sorted().into_iter().filter_map(sealed).collect()
+    }
+
+    /// Returns all segments that have chunks: (number, false if relocated, length in bytes or 0 if unsealed).
+    /// Includes open segments, and those that compaction has emptied, which the last checkpoint may still
+    /// need.
+    pub(super) fn segments_with_chunks(&self) -> Vec<(SegmentId, bool, u32)> {
+        let state = self.base.state();
+        let known = state.table.sorted().into_iter().filter(|(id, _)| self.base.segments.contains(*id));
+        known.map(|(id, segment)| (id, state.table.has_chunks(id), segment.sealed.unwrap_or(0))).collect()
+    }
+
+    /// Moves all open streams to segments with as many replicas as the devices allow, and checkpoints so that
+    /// recovery no longer needs the degraded ones.
+    async fn roll_degraded_streams(&self) -> Result<(), LaneError> {
+        self.add_log_replicas().await;
+        if self.has_under_replicated_stream() {
+            // The second checkpoint deletes the segments that the first one left behind.
+            for _ in 0..2 {
+                self.checkpointer.request_roll();
+                self.requests.execute(Request::Checkpoint).await?;
+            }
+        }
+        if self.to_rebuild().iter().any(|(_, replica)| replica.kind == SegmentKind::Log) {
+            // Log replay trusts only the replicas that a segment was closed with, not rebuilt ones, so move
+            // past it.
+            self.requests.execute(Request::Log).await?;
+        }
+        if self.has_obsolete_degraded_segment() {
+            // Deleting emptied segments with a checkpoint is faster than rebuilding them.
+            self.requests.execute(Request::Checkpoint).await?;
+            self.has_dropped_obsolete.set(true);
+        }
+        Ok(())
+    }
+
+    /// Returns true if a checkpoint would drop a segment that lacks replicas: compaction has emptied it, or the
+    /// previous writer deleted it after its last full checkpoint.
+    pub(super) fn has_obsolete_degraded_segment(&self) -> bool {
+        let segments = &self.base.segments;
+        self.segments_with_chunks().iter().any(|(id, has_chunks, _)| match has_chunks {
+            true => segments.replica_set(*id).is_empty() && !self.has_dropped_obsolete.get(),
+            false => segments.placed_replicas(*id).len() < segments.stores().len(),
+        })
+    }
+
+    /// Tries to continue the log with as many replicas as the devices allow.
+    async fn add_log_replicas(&self) {
+        let log = self.base.log();
+        let healthy = self.base.segments.healthy_replicas(log.segment());
+        if !healthy.is_empty() && !log.replica_set().without(healthy).is_empty() {
+            // A device failed while the log was idle, which the log only notices when it writes. The next
+            // call retries a failure here.
+            let _ = log.roll().await;
+        }
+        if log.add_replicas().await {
+            // Once this completes, the log has left the degraded segment.
+            let _ = log.roll().await;
+        }
+    }
+
+    /// Returns the segments that cannot be rebuilt in their current state: open segments and checkpoint
+    /// segments.
+    fn open_segments(&self) -> Vec<SegmentId> {
+        let mut all = self.checkpointer.record_segments();
+        all.push(self.base.log().segment());
+        all.extend(self.checkpointer.open_streams().iter().map(|stream| stream.segment));
+        all
+    }
+
+    /// Returns true if an open segment or a checkpoint segment has fewer replicas than the devices allow.
+    pub(super) fn has_under_replicated_stream(&self) -> bool {
+        let placeable = self.base.segments.placeable(ReplicaSet::EMPTY).len();
+        self.open_segments()
+            .into_iter()
+            .any(|segment| self.base.segments.placed_replicas(segment).len() < placeable)
+    }
+
+    /// Returns the replicas to rebuild for which a device is available, each with its rank. Lower is more urgent.
+    pub(super) fn to_rebuild(&self) -> Vec<(usize, MissingReplica)> {
+        let mut to_rebuild = Vec::new();
+        for (segment, kind, len) in self.sealed_with_chunks() {
+            let missing = self.base.segments.missing_replicas(segment);
+            if missing.is_empty() {
+                continue;
+            }
+            let healthy = self.base.segments.healthy_replicas(segment);
+            // Each copy ranks by the number of replicas that the segment has before it. Moves add none.
+            let lacking = (healthy.len()..).zip(missing.without(healthy).iter());
+            let moving = missing.and(healthy).iter().map(|replica_index| (REPLICAS_MAX, replica_index));
+            let replica =
+                |(rank, replica_index)| (rank, MissingReplica { segment, kind, len, replica_index });
+            to_rebuild.extend(lacking.chain(moving).map(replica));
+        }
+        to_rebuild
+    }
+
+    /// Closes all open segments and continues in new ones.
+    pub(crate) async fn roll(&self) -> Result<(), LaneError> {
+        // Roll twice: the preallocated next segment is on the old device too.
+        self.base.log().roll().await?;
+        self.base.log().roll().await?;
+        self.checkpointer.request_roll();
+        self.requests.execute(Request::Checkpoint).await?;
+        // The second checkpoint deletes the previous checkpoint segment.
+        self.requests.execute(Request::Checkpoint).await?;
+        // A device that was slow or absent can have stale open chunks, and a drain does not wait for a sweep.
+        self.stores.reconcile_chunks(self.base.segments.all()).await;
+        Ok(())
     }
 }

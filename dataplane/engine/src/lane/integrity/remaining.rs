@@ -14,12 +14,12 @@ use ashlar_env::{Env, Instant};
 
 use crate::chunks::Chunks;
 use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
-use crate::lane::{Inner, Lane};
+use crate::lane::integrity::scrub::Scrubber;
 
 /// How long the findings of a pass that has outlived its caller remain valid. It equals the default scrub interval.
 const VALIDITY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The state of [`Lane::verify_remaining`].
+/// The state of [`Scrubber::verify_remaining`].
 #[derive(Default)]
 pub(super) struct Verification {
     /// Segment, replica index and verified length in bytes.
@@ -30,26 +30,26 @@ pub(super) struct Verification {
     ended: WaitList,
 }
 
-impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Verifies the replicas on the first `count` stores, and repairs them from all stores. Returns whether they are
-    /// intact, or `None` after `timeout`. The verification then continues, and a later call uses its findings.
-    pub async fn verify_remaining(&self, count: usize, timeout: Duration) -> Option<bool> {
-        let (env, state) = (&self.0.env, &self.0.repair.remaining);
+impl<E: Env, C: Chunks> Scrubber<E, C> {
+    /// Verifies the replicas on the first `count` stores, and repairs them from all stores. See
+    /// [`crate::lane::Lane::verify_remaining`].
+    pub(crate) async fn verify_remaining(self: &Rc<Self>, count: usize, timeout: Duration) -> Option<bool> {
+        let (env, state) = (&self.base.env, &self.remaining);
         let verify = async {
-            if self.0.spares_absent_replica() {
+            if self.minimum.spares_absent_replica() {
                 // This lets the lane continue without that replica, which the final checkpoint requires.
-                let _ = self.0.log().roll().await;
+                let _ = self.base.log().roll().await;
             }
             state.ended.wait_until(|| !state.is_running.get()).await;
             state.is_running.set(true);
             if state.outcome.take().is_none_or(|(ended, _)| env.now().since(ended) > VALIDITY) {
                 state.intact.borrow_mut().clear();
             }
-            let inner = Rc::clone(&self.0);
+            let this = Rc::clone(self);
             env.spawn(async move {
-                let is_intact = inner.verify_stores(ReplicaSet::first(count)).await;
-                let state = &inner.repair.remaining;
-                state.outcome.set(Some((inner.env.now(), is_intact)));
+                let is_intact = this.verify_stores(ReplicaSet::first(count)).await;
+                let state = &this.remaining;
+                state.outcome.set(Some((this.base.env.now(), is_intact)));
                 state.is_running.set(false);
                 state.ended.notify();
             });
@@ -58,19 +58,17 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         };
         with_deadline(env.sleep_until(env.now().plus(timeout)), verify).await
     }
-}
 
-impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns true if every replica on `stores` is intact or has been repaired.
     async fn verify_stores(&self, stores: ReplicaSet) -> bool {
-        let intact = &self.repair.remaining.intact;
+        let intact = &self.remaining.intact;
         for (segment, kind, len, _) in self.to_scrub() {
-            for replica_index in self.segments.replica_set(segment).and(stores).iter() {
+            for replica_index in self.base.segments.replica_set(segment).and(stores).iter() {
                 let key = (segment, replica_index, len as u32);
                 if intact.borrow().contains(&key) {
                     continue;
                 }
-                if self.check().is_err()
+                if self.base.check().is_err()
                     || !self.ensure_intact(segment, kind, replica_index, len as u32).await
                 {
                     return false;
@@ -89,17 +87,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         replica_index: u8,
         len: u32,
     ) -> bool {
-        let is_obsolete = || !self.segments.contains(segment) || !self.state().table.has_chunks(segment);
-        if self.verified_end(segment, kind, replica_index, len).await == len || is_obsolete() {
-            return self.restore_header(segment, kind, replica_index).await || is_obsolete();
+        let is_obsolete =
+            || !self.base.segments.contains(segment) || !self.base.state().table.has_chunks(segment);
+        if self.segment_reader.verified_end(segment, kind, replica_index, len).await == len || is_obsolete() {
+            return self.repair.restore_header(segment, kind, replica_index).await || is_obsolete();
         }
-        if self.check().is_err() || self.segments.is_unresponsive(segment, replica_index) {
+        if self.base.check().is_err() || self.base.segments.is_unresponsive(segment, replica_index) {
             return false;
         }
         // Only a sealed segment can be rebuilt.
-        if self.sealed_at(segment).is_none() && self.roll().await.is_err() {
+        if self.base.sealed_at(segment).is_none() && self.rebuilder.roll().await.is_err() {
             return false;
         }
-        self.repair_replica(segment, replica_index).await || is_obsolete()
+        self.repair.repair_replica(segment, replica_index).await || is_obsolete()
     }
 }

@@ -14,52 +14,40 @@
 //!
 //! Checkpoints are not read but rewritten to a new segment, because all of their contents are in memory.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_codec::crc32c;
 use ashlar_env::disk::DiskError;
 use ashlar_env::spawn::yield_now;
-use ashlar_env::units::VolumeId;
 use ashlar_env::{Env, Instant};
 
-use crate::chunks::{Chunk, Chunks, StoreError, timeout_error};
+use crate::chunks::{Chunks, StoreError, timeout_error};
 use crate::format::batch::{self, HEADER_BYTES};
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::format::relocation_index;
 use crate::format::scan::{CorruptRange, scan};
 use crate::format::stripe::StripeRecord;
 use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
-use crate::lane::background::Request;
-use crate::lane::state::VolumeNumber;
-use crate::lane::{Inner, Lane};
+use crate::lane::base::Base;
+use crate::lane::checkpoint::Checkpointer;
+use crate::lane::erasure::repair::ShardRepair;
+use crate::lane::integrity::findings::{Findings, ScrubCorruption};
+use crate::lane::integrity::minimum::ReplicaMinimum;
+use crate::lane::integrity::rebuild::Rebuilder;
+use crate::lane::integrity::remaining::Verification;
+use crate::lane::integrity::repair::Repair;
+use crate::lane::integrity::segment_reader::SegmentReader;
+use crate::lane::io::Pools;
+use crate::lane::maps::Maps;
+use crate::lane::requests::{Request, Requests};
+use crate::lane::state::segment_table::Segment;
 use crate::stripe::Stripe;
 
 /// Maximum size of one read, in bytes.
 const PIECE_BYTES: usize = 64 << 10;
-
-/// Maximum number of corruption records retained per lane.
-const CORRUPTIONS_MAX: usize = 1000;
-
-/// A corruption that scrubbing found.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScrubCorruption {
-    /// The volume's UUID, if the volume is known and still exists.
-    pub volume: Option<VolumeId>,
-    /// The volume's number in the lane, if known.
-    pub number: Option<VolumeNumber>,
-    /// The affected 4 KiB block of the volume, if the corrupt item is a data block.
-    pub block: Option<u64>,
-    /// The segment.
-    pub segment: SegmentId,
-    /// The replica index, starting at 0.
-    pub replica: u8,
-    /// The offset in the segment, in bytes.
-    pub byte: u32,
-    /// A description of the corruption.
-    pub what: String,
-}
 
 /// The progress and findings of scrubbing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,27 +80,23 @@ pub struct ScrubProgress {
     pub corruptions: u64,
 }
 
-/// The scrub state of a lane.
+/// The progress of the current pass, and the totals of all passes.
 #[derive(Default)]
-pub(crate) struct Scrub {
+struct Counters {
     progress: ScrubProgress,
     passes: u64,
     segments: u64,
     segments_done: u64,
     bytes: u64,
-    corruptions: BTreeMap<CorruptionKey, ScrubCorruption>,
 }
 
-impl Scrub {
+impl Counters {
     /// Records a completed segment whose replicas totalled `bytes` bytes at the start of the pass.
     fn segment_done(&mut self, bytes: u64) {
         self.segments_done += 1;
         self.progress.done_bytes += bytes;
     }
 }
-
-/// Segment, replica index and byte offset.
-type CorruptionKey = (SegmentId, u8, u32);
 
 /// Why the verification of a segment stopped early.
 enum Stop {
@@ -124,15 +108,62 @@ enum Stop {
 
 type Step<T> = Result<T, Stop>;
 
-impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Verifies every segment once, reading at most `bytes_per_second`. Stops early if the lane is closed.
-    /// [`Self::report`] has the findings.
-    pub async fn scrub(&self, bytes_per_second: u64) {
-        let inner = &*self.0;
-        let (segments, stripes) = (inner.to_scrub(), inner.segments.stripes().all());
+/// Verifies the replicas and shards of a lane segment by segment, and has the corrupt ones repaired.
+pub(crate) struct Scrubber<E: Env, C: Chunks> {
+    pub(super) base: Rc<Base<E, C>>,
+    pools: Rc<Pools>,
+    requests: Rc<Requests<E, C>>,
+    findings: Rc<Findings<E, C>>,
+    maps: Rc<Maps<E, C>>,
+    pub(super) segment_reader: Rc<SegmentReader<E, C>>,
+    shards: Rc<ShardRepair<E, C>>,
+    checkpointer: Rc<Checkpointer<E, C>>,
+    pub(super) repair: Rc<Repair<E, C>>,
+    pub(super) minimum: Rc<ReplicaMinimum<E, C>>,
+    pub(super) rebuilder: Rc<Rebuilder<E, C>>,
+
+    counters: RefCell<Counters>,
+    pub(super) remaining: Verification,
+}
+
+impl<E: Env, C: Chunks> Scrubber<E, C> {
+    #[expect(clippy::too_many_arguments, reason = "one for each component that it uses")]
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        pools: &Rc<Pools>,
+        requests: &Rc<Requests<E, C>>,
+        findings: &Rc<Findings<E, C>>,
+        maps: &Rc<Maps<E, C>>,
+        segment_reader: &Rc<SegmentReader<E, C>>,
+        shards: &Rc<ShardRepair<E, C>>,
+        checkpointer: &Rc<Checkpointer<E, C>>,
+        repair: &Rc<Repair<E, C>>,
+        minimum: &Rc<ReplicaMinimum<E, C>>,
+        rebuilder: &Rc<Rebuilder<E, C>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            pools: Rc::clone(pools),
+            requests: Rc::clone(requests),
+            findings: Rc::clone(findings),
+            maps: Rc::clone(maps),
+            segment_reader: Rc::clone(segment_reader),
+            shards: Rc::clone(shards),
+            checkpointer: Rc::clone(checkpointer),
+            repair: Rc::clone(repair),
+            minimum: Rc::clone(minimum),
+            rebuilder: Rc::clone(rebuilder),
+            counters: RefCell::default(),
+            remaining: Verification::default(),
+        }
+    }
+
+    /// Verifies every segment once, reading at most `bytes_per_second`. See [`crate::lane::Lane::scrub`].
+    pub(crate) async fn scrub(&self, bytes_per_second: u64) {
+        let (segments, stripes) = (self.to_scrub(), self.base.segments.stripes().all());
         let bytes_of = |record: &StripeRecord| u64::from(record.length) * record.code.shards() as u64;
         {
-            let mut scrub = inner.scrub.borrow_mut();
+            let mut scrub = self.counters.borrow_mut();
             (scrub.segments, scrub.segments_done) = ((segments.len() + stripes.len()) as u64, 0);
             let stripe_bytes = stripes.iter().map(|stripe| bytes_of(stripe.record()));
             let total_bytes = segments.iter().map(|(.., bytes)| *bytes).chain(stripe_bytes).sum();
@@ -140,95 +171,72 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             scrub.progress = ScrubProgress { running: true, total_bytes, ended, ..ScrubProgress::default() };
         }
         for (segment, kind, len, bytes) in segments {
-            for replica_index in inner.segments.replica_set(segment).iter() {
-                let pass = Pass { inner, segment, kind, len, replica_index, bytes_per_second };
+            for replica_index in self.base.segments.replica_set(segment).iter() {
+                let pass = Pass { scrubber: self, segment, kind, len, replica_index, bytes_per_second };
                 pass.run().await;
                 // After a failure, the next pass retries.
-                inner.restore_header(segment, kind, replica_index).await;
+                self.repair.restore_header(segment, kind, replica_index).await;
             }
-            if !inner.continue_scrub(bytes).await {
+            if !self.continue_scrub(bytes).await {
                 return;
             }
         }
         for stripe in stripes {
-            inner.scrub_stripe(&stripe, bytes_per_second).await;
-            if !inner.continue_scrub(bytes_of(stripe.record())).await {
+            self.scrub_stripe(&stripe, bytes_per_second).await;
+            if !self.continue_scrub(bytes_of(stripe.record())).await {
                 return;
             }
         }
-        inner.segments.stripes().request_sweep();
-        inner.checkpointer.close_record_segment();
+        self.base.segments.stripes().request_sweep();
+        self.checkpointer.close_record_segment();
         // A failure means that the lane has failed or is out of space. The next pass retries.
-        let _ = inner.request_optional(Request::Checkpoint).await;
-        let mut scrub = inner.scrub.borrow_mut();
-        scrub.progress = ScrubProgress { ended: Some(inner.env.now()), ..ScrubProgress::default() };
-        scrub.corruptions.retain(|(segment, ..), _| {
-            inner.state().table.has_chunks(*segment) || inner.segments.stripes().get(*segment).is_some()
+        let _ = self.requests.execute_optional(Request::Checkpoint).await;
+        let mut scrub = self.counters.borrow_mut();
+        scrub.progress = ScrubProgress { ended: Some(self.base.env.now()), ..ScrubProgress::default() };
+        self.findings.retain_corruptions(|segment| {
+            self.base.state().table.has_chunks(segment) || self.base.segments.stripes().get(segment).is_some()
         });
         scrub.passes += 1;
     }
 
     /// Returns the progress of scrubbing.
-    #[must_use]
-    pub fn scrub_progress(&self) -> ScrubProgress {
-        let scrub = self.0.scrub.borrow();
-        ScrubProgress { corruptions: scrub.corruptions.len() as u64, ..scrub.progress }
+    pub(crate) fn progress(&self) -> ScrubProgress {
+        let scrub = self.counters.borrow();
+        ScrubProgress { corruptions: self.findings.corruption_count(), ..scrub.progress }
     }
 
     /// Returns the bytes scrubbed since the lane was opened, and the number of known corruptions.
-    #[must_use]
-    pub fn scrub_totals(&self) -> (u64, u64) {
-        let scrub = self.0.scrub.borrow();
-        (scrub.bytes, scrub.corruptions.len() as u64)
+    pub(crate) fn totals(&self) -> (u64, u64) {
+        let scrub = self.counters.borrow();
+        (scrub.bytes, self.findings.corruption_count())
     }
-}
 
-impl<E: Env, C: Chunks> Inner<E, C> {
     /// Records a completed segment or stripe of `bytes` bytes. Returns false, and ends the pass, if the lane has
     /// stopped.
     async fn continue_scrub(&self, bytes: u64) -> bool {
-        if self.check().is_err() {
-            let progress = &mut self.scrub.borrow_mut().progress;
+        if self.base.check().is_err() {
+            let progress = &mut self.counters.borrow_mut().progress;
             *progress = ScrubProgress { ended: progress.ended, ..ScrubProgress::default() };
             return false;
         }
-        self.scrub.borrow_mut().segment_done(bytes);
+        self.counters.borrow_mut().segment_done(bytes);
         yield_now().await;
         true
-    }
-
-    /// Has the store verify and repair the slot header of a sealed replica. Returns false if it cannot. The header of
-    /// an open replica is rewritten when it is sealed.
-    pub(super) async fn restore_header(
-        &self,
-        segment: SegmentId,
-        kind: SegmentKind,
-        replica_index: u8,
-    ) -> bool {
-        if self.check().is_err() || self.segments.is_unresponsive(segment, replica_index) {
-            return false;
-        }
-        let (store, id) =
-            (self.segments.store(replica_index), self.segments.find(segment, kind, replica_index));
-        let Some((stat, chunk)) = store.stat(id).zip(store.open(id)) else { return false };
-        match stat.sealed {
-            Some(seal) => self.segments.with_timeout(chunk.seal(self.epoch, seal)).await.is_ok(),
-            None => true,
-        }
     }
 
     /// Verifies the data and parity shards of `stripe`, and reports those that cannot be repaired.
     async fn scrub_stripe(&self, stripe: &Rc<Stripe<C::Chunk>>, bytes_per_second: u64) {
         let pace = async |len: usize, took: Duration| {
-            self.scrub.borrow_mut().bytes += len as u64;
+            self.counters.borrow_mut().bytes += len as u64;
             let rest = read_time(len, bytes_per_second).saturating_sub(took);
-            self.env.sleep_until(self.env.now().plus(rest)).await;
+            self.base.sleep(rest).await;
         };
-        let (segment, corrupt) = (stripe.record().number, self.verify_and_repair_stripe(stripe, pace).await);
-        self.scrub.borrow_mut().corruptions.retain(|(other, ..), _| *other != segment);
+        let (segment, corrupt) =
+            (stripe.record().number, self.shards.verify_and_repair_stripe(stripe, pace).await);
+        self.findings.retain_corruptions(|other| other != segment);
         for replica in corrupt {
             let what = format!("shard {replica} of stripe {} is corrupt", segment.0);
-            self.record_corruption(ScrubCorruption {
+            self.findings.record_corruption(ScrubCorruption {
                 volume: None,
                 number: None,
                 block: None,
@@ -243,11 +251,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the segments to scrub: (number, kind, length in bytes, total bytes of all replicas).
     pub(super) fn to_scrub(&self) -> Vec<(SegmentId, SegmentKind, usize, u64)> {
         let open = self.durable();
-        let state = self.state();
-        let durable = |(id, segment): (SegmentId, &crate::lane::state::segment_table::Segment)| {
+        let state = self.base.state();
+        let durable = |(id, segment): (SegmentId, &Segment)| {
             let len =
                 segment.sealed.or_else(|| open.get(&id).copied()).filter(|_| state.table.has_chunks(id))?;
-            let replicas = self.segments.replica_set(id).len() as u64;
+            let replicas = self.base.segments.replica_set(id).len() as u64;
             Some((id, segment.kind, len as usize, replicas * u64::from(len)))
         };
         state.table.sorted().into_iter().filter_map(durable).collect()
@@ -256,48 +264,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the durable length of each open segment, in bytes. Segments that are being sealed, or that a
     /// writer is using right now, are left to the next pass.
     fn durable(&self) -> BTreeMap<SegmentId, u32> {
-        let streams = self.open_streams().into_iter().filter(|stream| stream.is_idle);
-        let log = self.log().position();
+        let streams = self.checkpointer.open_streams().into_iter().filter(|stream| stream.is_idle);
+        let log = self.base.log().position();
         streams.map(|stream| (stream.segment, stream.bytes)).chain([(log.segment, log.offset)]).collect()
     }
 
-    /// Records corruption that was found outside a scrub pass.
-    pub(super) fn record_corruption(&self, corruption: ScrubCorruption) {
-        let corruptions = &mut self.scrub.borrow_mut().corruptions;
-        if corruptions.len() < CORRUPTIONS_MAX {
-            corruptions.insert((corruption.segment, corruption.replica, corruption.byte), corruption);
-        }
-    }
-
-    /// Removes the corruption records of a replica or a shard that has been rewritten.
-    pub(crate) fn forget_corruptions(&self, segment: SegmentId, index: u8) {
-        self.scrub.borrow_mut().corruptions.retain(|key, _| (key.0, key.1) != (segment, index));
-    }
-
-    /// Returns the locations of the known corrupt data blocks.
-    pub(super) fn known_corruptions(&self) -> BTreeSet<CorruptionKey> {
-        let scrub = self.scrub.borrow();
-        scrub
-            .corruptions
-            .iter()
-            .filter(|(_, corruption)| corruption.block.is_some())
-            .map(|(key, _)| *key)
-            .collect()
-    }
-
-    /// Removes the corruption records in `known` that are not in `found`.
-    pub(super) fn clear_corruptions(&self, known: &BTreeSet<CorruptionKey>, found: &BTreeSet<CorruptionKey>) {
-        self.scrub.borrow_mut().corruptions.retain(|key, _| !known.contains(key) || found.contains(key));
-    }
-
-    pub(crate) fn scrub_report(&self) -> ScrubReport {
-        let scrub = self.scrub.borrow();
+    /// Returns the progress and findings of scrubbing.
+    pub(crate) fn report(&self) -> ScrubReport {
+        let scrub = self.counters.borrow();
         ScrubReport {
             passes: scrub.passes,
             segments: scrub.segments,
             segments_done: scrub.segments_done,
             bytes: scrub.bytes,
-            corruptions: scrub.corruptions.values().cloned().collect(),
+            corruptions: self.findings.corruptions(),
         }
     }
 }
@@ -309,7 +289,7 @@ fn read_time(len: usize, bytes_per_second: u64) -> Duration {
 
 /// The verification of one replica of a segment.
 struct Pass<'a, E: Env, C: Chunks> {
-    inner: &'a Inner<E, C>,
+    scrubber: &'a Scrubber<E, C>,
     segment: SegmentId,
     kind: SegmentKind,
     len: usize,
@@ -338,29 +318,25 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         // too, because a rebuild can copy only a segment that is intact throughout.
         let repaired = is_corrupt && self.repair_replica().await;
         let found = if repaired { Vec::new() } else { found };
-        let mut scrub = self.inner.scrub.borrow_mut();
-        let replica = self.replica_index;
-        scrub.corruptions.retain(|(segment, other, _), _| (*segment, *other) != (self.segment, replica));
+        self.scrubber.findings.forget_corruptions(self.segment, self.replica_index);
         for corruption in found {
-            if scrub.corruptions.len() < CORRUPTIONS_MAX {
-                scrub.corruptions.insert((corruption.segment, replica, corruption.byte), corruption);
-            }
+            self.scrubber.findings.record_corruption(corruption);
         }
     }
 
     /// Rebuilds the replica from the others, if they have the corrupt parts intact. Returns true on success.
     async fn repair_replica(&self) -> bool {
-        let inner = self.inner;
+        let scrubber = self.scrubber;
         let is_open =
-            || inner.state().table.get(self.segment).is_some_and(|segment| segment.sealed.is_none());
-        if inner.segments.is_replicated() && is_open() && inner.roll().await.is_err() {
+            || scrubber.base.state().table.get(self.segment).is_some_and(|segment| segment.sealed.is_none());
+        if scrubber.base.segments.is_replicated() && is_open() && scrubber.rebuilder.roll().await.is_err() {
             return false;
         }
-        inner.repair_replica(self.segment, self.replica_index).await
+        scrubber.repair.repair_replica(self.segment, self.replica_index).await
     }
 
     fn align(&self) -> usize {
-        self.inner.segments.align_bytes() as usize
+        self.scrubber.base.segments.align_bytes() as usize
     }
 
     /// Verifies a log segment, record by record.
@@ -372,7 +348,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             let (total, crc) = loop {
                 self.fill(at, need, &mut bytes).await?;
                 match decode_header(&bytes) {
-                    Ok(record) if record.header.lane != self.inner.id => return Err(Stop::Corrupt),
+                    Ok(record) if record.header.lane != self.scrubber.base.id => return Err(Stop::Corrupt),
                     Ok(record) if record.header.segment != self.segment => return Err(Stop::Corrupt),
                     Ok(record) if !record.follows(previous) => return Err(Stop::Corrupt),
                     Ok(record) if record.total_bytes() > bytes.len() => need = record.total_bytes(),
@@ -398,7 +374,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             bytes.clear();
             self.fill(at, HEADER_BYTES, &mut bytes).await?;
             let header = batch::peek(&bytes)
-                .filter(|header| header.lane == self.inner.id && header.segment == self.segment);
+                .filter(|header| header.lane == self.scrubber.base.id && header.segment == self.segment);
             let header = header.ok_or(Stop::Corrupt)?;
             self.fill(at, header.bytes(), &mut bytes).await?;
             // A batch without items is the relocation index, whose payload has its own checksum.
@@ -440,16 +416,17 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Appends `len` bytes from offset `from` to `bytes`, within the rate limit. Returns false on a read
     /// error.
     async fn piece(&self, from: usize, len: usize, bytes: &mut Vec<u8>) -> Step<bool> {
-        let inner = self.inner;
-        let began = inner.env.now();
-        let buf = inner.pools.device().alloc(len).await;
-        let read = inner
+        let scrubber = self.scrubber;
+        let began = scrubber.base.env.now();
+        let buf = scrubber.pools.device().alloc(len).await;
+        let read = scrubber
+            .base
             .segments
             .read_replica_with_timeout(self.segment, self.replica_index, from as u32, buf)
             .await;
-        inner.scrub.borrow_mut().bytes += len as u64;
-        inner.env.sleep_until(began.plus(read_time(len, self.bytes_per_second))).await;
-        if inner.check().is_err() || !inner.state().table.has_chunks(self.segment) {
+        scrubber.counters.borrow_mut().bytes += len as u64;
+        scrubber.base.env.sleep_until(began.plus(read_time(len, self.bytes_per_second))).await;
+        if scrubber.base.check().is_err() || !scrubber.base.state().table.has_chunks(self.segment) {
             return Err(Stop::Gone);
         }
         match read {
@@ -481,26 +458,30 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 }
             }
         }
-        let id = self.inner.segments.chunk_id(self.segment, self.kind, 0);
+        let id = self.scrubber.base.segments.chunk_id(self.segment, self.kind, 0);
         let found = scan(id, true, self.align(), &bytes);
-        let items = self.inner.parse_items(self.segment, &bytes).unwrap_or_default();
+        let items = self.scrubber.segment_reader.parse_items(self.segment, &bytes).unwrap_or_default();
         let mut versions = BTreeMap::new();
         let mut corruptions = Vec::new();
         for range in found.corrupt {
             let item =
                 items.iter().find(|item| item.position as usize * GRANULE_BYTES == range.byte as usize);
             if let Some(item) = item
-                && let Ok(None) = self.inner.live_item(self.segment, item, &mut versions).await
+                && let Ok(None) = self.scrubber.maps.live_item(self.segment, item, &mut versions).await
             {
                 continue;
             }
             corruptions.push(self.corruption(range));
         }
-        if self.inner.state().table.has_chunks(self.segment) { Ok(corruptions) } else { Err(Stop::Gone) }
+        if self.scrubber.base.state().table.has_chunks(self.segment) {
+            Ok(corruptions)
+        } else {
+            Err(Stop::Gone)
+        }
     }
 
     fn corruption(&self, range: CorruptRange) -> ScrubCorruption {
-        let state = self.inner.state();
+        let state = self.scrubber.base.state();
         let volume = range.volume.and_then(|number| state.volumes.get(&number)).map(|volume| volume.id);
         ScrubCorruption {
             volume,

@@ -1,7 +1,6 @@
 //! Lists a segment's items by parsing its own records and batches.
 
 use ashlar_env::Env;
-use ashlar_env::spawn::yield_now;
 
 use crate::chunks::Chunks;
 use crate::format::batch::{self, HEADER_BYTES, Item, ItemKind};
@@ -9,65 +8,14 @@ use crate::format::control::Control;
 use crate::format::record::{Extent, decode_header};
 use crate::format::translation::granules;
 use crate::ids::{Birth, SegmentId, SegmentKind};
-use crate::lane::{Inner, LaneError, RebuildBudget};
+use crate::lane::LaneError;
+use crate::lane::integrity::segment_reader::SegmentReader;
 use crate::map::Address;
-use crate::stripe::ShardRef;
 
-/// Bytes read between yields.
-const PIECE_BYTES: usize = 128 << 10;
-
-impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Reads an entire segment into `bytes`; for an unsealed segment, its full capacity.
-    ///
-    /// The caller reuses `bytes`, because a segment is large and fresh memory is expensive.
-    pub(crate) async fn read_segment(
-        &self,
-        segment: SegmentId,
-        bytes: &mut Vec<u8>,
-    ) -> Result<(), LaneError> {
-        let sealed = self.state().table.get(segment).and_then(|segment| segment.sealed);
-        let len = sealed.unwrap_or_else(|| self.segments.segment_bytes()) as usize;
-        let verified = match self.segments.stripes().of(segment) {
-            Some(shard) => self.read_encoded_segment(segment, &shard).await,
-            None => self.read_from_any_replica(segment).await,
-        };
-        if let Some(verified) = verified {
-            *bytes = verified;
-            bytes.truncate(len);
-            return Ok(());
-        }
-        bytes.truncate(len);
-        bytes.reserve_exact(len - bytes.len());
-        for start in (0..len).step_by(PIECE_BYTES) {
-            let end = len.min(start + PIECE_BYTES);
-            // Grow piecewise: zeroing the whole buffer at once takes milliseconds.
-            bytes.resize(bytes.len().max(end), 0);
-            let out = &mut bytes[start..end];
-            if !self.segments.read_now(segment, start as u32, out) {
-                let piece = self.pools.device().alloc(out.len()).await;
-                out.copy_from_slice(&self.segments.read(segment, start as u32, piece).await?);
-            }
-            self.throttle.within_step(end, len);
-            yield_now().await;
-        }
-        Ok(())
-    }
-
-    /// Returns the plaintext of the data shard of `segment`, if it can be verified.
-    async fn read_encoded_segment(&self, segment: SegmentId, shard: &ShardRef<C::Chunk>) -> Option<Vec<u8>> {
-        let mut bytes = self.read_whole_shard(shard, &RebuildBudget::default()).await?;
-        if self.segments.cipher().has_key() {
-            for (nth, piece) in bytes.chunks_mut(PIECE_BYTES).enumerate() {
-                self.segments.cipher().decrypt(segment, (nth * PIECE_BYTES) as u32, piece);
-                yield_now().await;
-            }
-        }
-        Some(bytes)
-    }
-
+impl<E: Env, C: Chunks> SegmentReader<E, C> {
     /// Parses `bytes`, the contents of `segment`, into its items in storage order.
     pub(crate) fn parse_items(&self, segment: SegmentId, bytes: &[u8]) -> Result<Vec<Item>, LaneError> {
-        let found = self.state().table.get(segment).map(|found| (found.kind, found.birth, found.sealed));
+        let found = self.base.state().table.get(segment).map(|found| (found.kind, found.birth, found.sealed));
         let Some((kind, birth, sealed)) = found else { return Ok(Vec::new()) };
         let (items, end) = match kind {
             SegmentKind::Log => self.log_items(segment, birth, bytes),
@@ -88,7 +36,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut previous = None;
         while let Ok(record) = decode_header(&bytes[at..]) {
             let (total, own) = (record.total_bytes(), record.header.segment == segment);
-            if record.header.lane != self.id || !own || !record.follows(previous) || total > bytes.len() - at
+            if record.header.lane != self.base.id
+                || !own
+                || !record.follows(previous)
+                || total > bytes.len() - at
             {
                 break;
             }
@@ -127,10 +78,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns the items of a batch segment, and the byte offset at which its valid batches end.
     fn batch_items(&self, segment: SegmentId, bytes: &[u8]) -> (Vec<Item>, usize) {
-        let align = self.segments.align_bytes() as usize;
+        let align = self.base.segments.align_bytes() as usize;
         let (mut items, mut at) = (Vec::new(), 0);
         while let Some(header) = batch::peek(&bytes[at.min(bytes.len())..]) {
-            let own = header.lane == self.id && header.segment == segment;
+            let own = header.lane == self.base.id && header.segment == segment;
             let descriptions = bytes.get(at + header.items_at()..);
             let found = descriptions
                 .and_then(|descriptions| batch::decode(&bytes[at..at + HEADER_BYTES], descriptions));

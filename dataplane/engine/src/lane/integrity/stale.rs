@@ -8,13 +8,12 @@ use std::ops::Range;
 
 use ashlar_env::Env;
 
-use super::repair::{PIECE_BYTES, Unit};
 use crate::chunks::{Chunk, ChunkStat, Chunks};
 use crate::ids::{SegmentId, SegmentKind};
-use crate::lane::Inner;
+use crate::lane::integrity::segment_reader::{PIECE_BYTES, SegmentReader, Unit};
 use crate::segment::heap_buffer;
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> SegmentReader<E, C> {
     /// Reads the record or batch at byte `within.start` of a sealed segment from any stale replica in which it is
     /// intact and ends within that range.
     pub(super) async fn read_stale_unit(
@@ -24,7 +23,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         within: Range<u32>,
         previous: &mut Option<u32>,
     ) -> Option<Vec<u8>> {
-        let segments = &self.segments;
+        let segments = &self.base.segments;
         for chunk in segments.all().iter().filter_map(|at| self.stale_chunk(segment, kind, at)) {
             let mut bytes = Vec::new();
             loop {
@@ -51,19 +50,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// takeover retains the same chunk.
     pub(crate) fn is_repair_source(&self, replica_index: u8, stat: &ChunkStat) -> bool {
         let (segment, kind) = (stat.id.segment, stat.id.kind);
-        self.segments.is_shared()
+        self.base.segments.is_shared()
             && stat.sealed.is_none()
-            && stat.id == self.segments.find(segment, kind, replica_index)
+            && stat.id == self.base.segments.find(segment, kind, replica_index)
             && self.stale_chunk(segment, kind, replica_index).is_some()
     }
 
     /// Returns a store's chunk of `segment` if it is reachable, is not in use, and has the epoch of a healthy replica.
     fn stale_chunk(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> Option<C::Chunk> {
-        let segments = &self.segments;
+        let segments = &self.base.segments;
         let epoch_on = |at: u8| segments.store(at).stat(segments.find(segment, kind, at)).map(|it| it.epoch);
         if segments.absent().with(segments.replica_set(segment)).contains(replica_index)
-            || self
-                .segments
+            || segments
                 .healthy_replicas(segment)
                 .iter()
                 .all(|valid| epoch_on(valid) != epoch_on(replica_index))

@@ -7,15 +7,15 @@ use ashlar_env::volume::EXTENTS_MAX;
 
 use crate::chunks::Chunks;
 use crate::ids::BLOCK_SHIFT;
+use crate::lane::LaneError;
 use crate::lane::io::parent::parent_error;
+use crate::lane::io::read::Reader;
 use crate::lane::state::VolumeNumber;
-use crate::lane::{Inner, LaneError};
-use crate::map::Entry;
 
 /// Maximum map lookups per query. They cover 64 MiB of a fully mapped volume, and far more of a sparse one.
 const LOOKUPS_MAX: usize = 16384;
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Reader<E, C> {
     /// Returns the allocation extents of `range`, which must be non-empty and within the volume. The result
     /// covers only a prefix of the range if the limit on lookups or extents is reached.
     pub(crate) async fn extents(
@@ -30,7 +30,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if at >= range.end() {
                 break;
             }
-            let (entry, end) = self.extent(volume, at >> BLOCK_SHIFT).await?;
+            let (entry, end) = self.maps.extent(volume, at >> BLOCK_SHIFT).await?;
             let end = if end > u64::MAX >> BLOCK_SHIFT { u64::MAX } else { end << BLOCK_SHIFT };
             let piece = ByteRange { start: at, len: end.min(range.end()) - at };
             let list = if entry.is_inherited() { &mut inherited } else { &mut extents };
@@ -43,20 +43,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let asked = ByteRange { start: first.range.start, len: last.range.end() - first.range.start };
         let of_parent = self.parents.get(volume)?.allocation(asked).await.map_err(parent_error)?;
         Ok(overlay(extents, &inherited, &of_parent).into())
-    }
-
-    /// Returns the entry of `block`, and the end of the run of blocks that are known to have the same.
-    pub(crate) async fn extent(&self, volume: VolumeNumber, block: u64) -> Result<(Entry, u64), LaneError> {
-        loop {
-            let found = {
-                let state = self.state();
-                state.volumes.get(&volume).ok_or(LaneError::NoVolume)?.tree.extent(block)
-            };
-            match found {
-                Ok(found) => return Ok(found),
-                Err(missing) => self.load_page(volume, missing).await?,
-            }
-        }
     }
 }
 

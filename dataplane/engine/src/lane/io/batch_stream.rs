@@ -2,6 +2,7 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::Poll;
 
 use ashlar_env::Env;
@@ -9,10 +10,13 @@ use ashlar_env::buf::{BufMut, BufPool, CLASS_BYTES, PoolPlan};
 
 use crate::chunks::Chunks;
 use crate::format::batch::{self, Header, ITEM_BYTES, ITEMS_MAX, Item};
-use crate::format::relocation_index::RelocationIndex;
+use crate::format::relocation_index::{self, RelocationIndex};
 use crate::format::translation::granules;
 use crate::ids::{SegmentId, SegmentKind};
-use crate::lane::{Inner, LaneError};
+use crate::lane::LaneError;
+use crate::lane::base::Base;
+use crate::lane::io::Pools;
+use crate::lane::space::watermarks::FreeSpace;
 use crate::map::Address;
 use crate::segment::{ReplicaError, SegmentWriter, heap_buffer};
 
@@ -55,16 +59,27 @@ pub(super) fn batch_pool(env: &impl Env, batch_bytes: usize, streams: usize) -> 
     env.pool(PoolPlan { limits })
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+/// Opens, fills and seals [`Stream`]s. Their owners keep them between uses.
+pub(crate) struct BatchWriter<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    pools: Rc<Pools>,
+    space: Rc<FreeSpace<E, C>>,
+}
+
+impl<E: Env, C: Chunks> BatchWriter<E, C> {
+    pub(crate) fn new(base: &Rc<Base<E, C>>, pools: &Rc<Pools>, space: &Rc<FreeSpace<E, C>>) -> Self {
+        Self { base: Rc::clone(base), pools: Rc::clone(pools), space: Rc::clone(space) }
+    }
+
     /// Creates a segment of the given `kind`, and a stream that writes to it.
     pub(crate) async fn open_stream(&self, kind: SegmentKind) -> Result<Stream<C>, LaneError> {
-        let writer = SegmentWriter::create(&self.segments, kind, self.epoch).await?;
-        let mut state = self.state();
+        let writer = SegmentWriter::create(&self.base.segments, kind, self.base.epoch).await?;
+        let mut state = self.base.state();
         let birth = state.birth;
         state.table.add(writer.segment(), kind, birth);
         let lead = match kind {
             // Align the payload, so that blocks can be read directly into host buffers.
-            SegmentKind::Relocated => self.segments.align_bytes() as usize,
+            SegmentKind::Relocated => self.base.segments.align_bytes() as usize,
             _ => batch::HEADER_BYTES,
         };
         let index_reserve_bytes = match kind {
@@ -84,17 +99,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         })
     }
 
-    /// Returns the map page and relocation streams, except those that a checkpoint or compaction round is
-    /// writing to right now.
-    pub(crate) fn open_streams(&self) -> Vec<StreamStatus> {
-        self.checkpointer.page_stream().into_iter().chain(self.compactor.streams()).collect()
-    }
-
     /// Returns a batch buffer. Allocates outside the pool if a hung device holds all pooled buffers.
     async fn batch_memory(&self) -> BufMut {
-        match self.pools.batches.try_alloc(self.config.batch_bytes) {
+        match self.pools.batches.try_alloc(self.base.config.batch_bytes) {
             Some(batch) => batch,
-            None => heap_buffer(self.config.batch_bytes).await,
+            None => heap_buffer(self.base.config.batch_bytes).await,
         }
     }
 
@@ -106,11 +115,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         mut item: Item,
         bytes: &[u8],
     ) -> Result<Address, LaneError> {
-        let with = stream.bytes_with(bytes.len(), self.align_bytes);
-        if with > self.config.batch_bytes || stream.items.len() >= ITEMS_MAX {
+        let with = stream.bytes_with(bytes.len(), self.base.align_bytes);
+        if with > self.base.config.batch_bytes || stream.items.len() >= ITEMS_MAX {
             self.close_batch(stream).await?;
         }
-        if stream.bytes_with(bytes.len(), self.align_bytes) + stream.index_reserve_bytes
+        if stream.bytes_with(bytes.len(), self.base.align_bytes) + stream.index_reserve_bytes
             > stream.writer.remaining_bytes() as usize
         {
             self.roll_stream(stream).await?;
@@ -137,7 +146,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn close_batch(&self, stream: &mut Stream<C>) -> Result<(), LaneError> {
         let Some(mut batch) = stream.batch.take() else { return Ok(()) };
         let header = Header {
-            lane: self.id,
+            lane: self.base.id,
             segment: stream.writer.segment(),
             items: stream.items.len() as u32,
             lead_bytes: stream.lead as u32,
@@ -147,10 +156,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         batch[..fixed.len()].copy_from_slice(&fixed);
         batch[fixed.len()..stream.lead].fill(0);
         batch[header.items_at()..header.bytes()].copy_from_slice(&descriptions);
-        let len = header.bytes().next_multiple_of(self.align_bytes);
+        let len = header.bytes().next_multiple_of(self.base.align_bytes);
         batch[header.bytes()..len].fill(0);
         batch.truncate(len);
-        self.compactor.add_reclaimed(-(len as i64));
+        self.space.add_reclaimed(-(len as i64));
         stream.wait_in_flight().await?;
         stream.items.clear();
         stream.payload_bytes = 0;
@@ -168,7 +177,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.finish_stream(stream).await?;
         let next = self.open_stream(stream.kind).await?;
         let full = std::mem::replace(stream, next);
-        self.compactor.add_reclaimed(-i64::from(full.writer.remaining_bytes()));
+        self.space.add_reclaimed(-i64::from(full.writer.remaining_bytes()));
         self.seal_stream(full).await
     }
 
@@ -186,7 +195,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         );
         let index = std::mem::take(&mut stream.index);
         if let Some(decoded) =
-            index.encode(self.id, stream.segment(), stream.index_reserve_bytes, self.align_bytes)
+            index.encode(self.base.id, stream.segment(), stream.index_reserve_bytes, self.base.align_bytes)
         {
             let mut batch = self.batch_memory().await;
             batch[..decoded.len()].copy_from_slice(&decoded);
@@ -194,10 +203,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             stream.writer.append(&[batch.freeze()]).await?;
         }
         let (segment, len) = stream.writer.seal().await?;
-        if let Some(segment) = self.state().table.get_mut(segment) {
+        if let Some(segment) = self.base.state().table.get_mut(segment) {
             segment.sealed = Some(len);
         }
         Ok(())
+    }
+
+    /// Returns the bytes that a relocation target reserves for its relocation index.
+    pub(crate) fn index_bytes_max(&self) -> usize {
+        let align = self.base.segments.align_bytes() as usize;
+        relocation_index::bytes_max(self.base.segments.segment_bytes(), align)
+            .min(self.base.config.batch_bytes)
     }
 }
 

@@ -1,14 +1,18 @@
 //! The data path: reads, writes and reflink copies, with their locks, pools and compression.
+//!
+//! A [`read`] looks its blocks up in the maps, and has [`fetch`] read their stored bytes. A
+//! [`write`](mod@write) builds log operations, which [`append`] admits to the log.
 
 mod allocation_query;
+pub(super) mod append;
 pub(super) mod batch_stream;
 mod buffer_pools;
 pub(super) mod compression;
-mod leak_check;
-mod object_pools;
+pub(super) mod fetch;
+pub(super) mod object_pools;
 pub(super) mod parent;
 pub(super) mod range_guard;
-mod read;
+pub(super) mod read;
 mod read_failover;
 mod read_fast_path;
 mod reflink;
@@ -17,18 +21,21 @@ pub(super) mod write;
 mod zstd;
 
 use std::cell::RefCell;
+use std::future::Future;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::buf::{BufMut, BufPool};
+use ashlar_env::join::join;
 
 use self::batch_stream::batch_pool;
 use self::buffer_pools::Buffers;
 use self::object_pools::{FuturePool, VecPool};
 use self::zstd::Zstd;
+use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT};
 use crate::lane::LaneConfig;
-use crate::lane::compaction::STREAMS_MAX;
-use crate::map::Entry;
+use crate::lane::compaction::relocations::STREAMS_MAX;
 
 /// The memory that a lane reuses for I/O. It is private to the lane, so that the lane never waits for buffers
 /// that its callers hold.
@@ -40,8 +47,7 @@ pub(crate) struct Pools {
     reads: Rc<FuturePool>,
     writes: Rc<FuturePool>,
     checksums: Rc<VecPool<u32>>,
-    entries: Rc<VecPool<Entry>>,
-    runs: Rc<VecPool<read::Run>>,
+    runs: Rc<VecPool<fetch::Run>>,
 }
 
 impl Pools {
@@ -56,7 +62,6 @@ impl Pools {
             reads: Rc::default(),
             writes: Rc::default(),
             checksums: Rc::default(),
-            entries: Rc::default(),
             runs: Rc::default(),
         }
     }
@@ -72,8 +77,35 @@ impl Pools {
         self.buffers.spares.alloc_now(len)
     }
 
+    /// Returns the number of buffers that host operations hold.
+    pub(crate) fn buffers_in_use(&self) -> usize {
+        self.buffers.in_use()
+    }
+
     /// Returns the pool for device I/O. A task that holds one of its buffers must wait for nothing else.
     pub(crate) const fn device(&self) -> &BufPool {
         &self.buffers.device
     }
+}
+
+/// Returns true if the `len` bytes at `start` are whole blocks.
+const fn is_block_aligned(start: u64, len: usize) -> bool {
+    start.is_multiple_of(BLOCK_BYTES as u64) && len.is_multiple_of(BLOCK_BYTES)
+}
+
+/// Returns the half-open range of blocks that covers the bytes `start..end`.
+const fn blocks(start: u64, end: u64) -> (u64, u64) {
+    (start >> BLOCK_SHIFT, end.div_ceil(BLOCK_BYTES as u64))
+}
+
+/// Runs two futures concurrently.
+pub(crate) async fn join_two<A: Future, B: Future>(first: A, second: B) -> (A::Output, B::Output) {
+    let (mut first_output, mut second_output) = (None, None);
+    {
+        let first = pin!(async { first_output = Some(first.await) });
+        let second = pin!(async { second_output = Some(second.await) });
+        let both: [Pin<&mut dyn Future<Output = ()>>; 2] = [first, second];
+        join(both).await;
+    }
+    first_output.zip(second_output).expect("both have completed")
 }

@@ -17,8 +17,9 @@ use ashlar_env::units::ByteRange;
 
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT};
+use crate::lane::LaneError;
+use crate::lane::io::read::Reader;
 use crate::lane::state::VolumeNumber;
-use crate::lane::{Inner, Lane, LaneError};
 use crate::map::Entry;
 
 /// The pending result of a request to a [`Parent`].
@@ -45,6 +46,10 @@ impl Parents {
         self.0.borrow().get(&volume).cloned().ok_or(parent_error(DiskError::Gone))
     }
 
+    pub fn insert(&self, volume: VolumeNumber, parent: Rc<dyn Parent>) {
+        self.0.borrow_mut().insert(volume, parent);
+    }
+
     pub fn remove(&self, volume: VolumeNumber) {
         self.0.borrow_mut().remove(&volume);
     }
@@ -54,14 +59,7 @@ pub(super) fn parent_error(error: DiskError) -> LaneError {
     StoreError::Disk(error).into()
 }
 
-impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Sets the source of the inherited blocks of `volume`, until the lane is closed.
-    pub fn set_parent(&self, volume: VolumeNumber, parent: Rc<dyn Parent>) {
-        self.0.parents.0.borrow_mut().insert(volume, parent);
-    }
-}
-
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Reader<E, C> {
     /// Waits for an answer of the parent and of the block store, if they have one of the blocks `first..end`.
     ///
     /// A write that must read them calls this before it is admitted. It would otherwise delay the next barrier, and
@@ -71,10 +69,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         volume: VolumeNumber,
         (first, end): (u64, u64),
     ) -> Result<(), LaneError> {
-        self.await_block_store(volume, (first, end)).await?;
+        self.dedup.await_block_store(volume, (first, end)).await?;
         let Ok(parent) = self.parents.get(volume) else { return Ok(()) };
-        let found =
-            self.lookup(volume, first, (end - first) as usize).await?.iter().position(|it| it.is_inherited());
+        let found = self
+            .maps
+            .lookup(volume, first, (end - first) as usize)
+            .await?
+            .iter()
+            .position(|it| it.is_inherited());
         let Some(index) = found else { return Ok(()) };
         let range = ByteRange { start: (first + index as u64) << BLOCK_SHIFT, len: BLOCK_BYTES as u64 };
         parent.read(range).await.map(drop).map_err(parent_error)

@@ -16,64 +16,19 @@ use ashlar_env::sync::{LockMode, LockRange, LockTicket, RangeLock, WaitList};
 
 use crate::chunks::Chunks;
 use crate::format::control::Control;
-use crate::lane::Inner;
+use crate::lane::base::Base;
 use crate::lane::state::VolumeNumber;
 use crate::log::{Append, Op};
 
-/// The range locks of a lane.
-#[derive(Default)]
-pub(crate) struct RangeLocks {
-    table: RangeLock,
-    /// The locks of operations dropped in flight, each with a log append that completes once all earlier ones
-    /// are applied.
-    orphans: RefCell<Vec<(LockTicket, Append)>>,
-    /// Wakes the task that releases them.
-    orphaned: WaitList,
-}
-
-impl RangeLocks {
-    /// Returns true if no held or awaited lock conflicts with `range`.
-    pub(crate) fn is_available(&self, range: LockRange) -> bool {
-        self.table.is_available(range)
-    }
-
-    /// Returns the number of locks held or awaited, and how many of them belong to dropped operations.
-    pub(super) fn counts(&self) -> (usize, usize) {
-        (self.table.in_flight(), self.orphans.borrow().len())
-    }
-
-    /// Wakes the task that releases orphaned locks, so that it sees that the lane has stopped.
-    pub(crate) fn wake(&self) {
-        self.orphaned.notify();
-    }
-}
-
 /// A range lock guard. An operation that runs to completion must call [`Self::end`].
 #[must_use = "the range lock is released when this is dropped"]
-pub(crate) struct RangeGuard<E: Env, C: Chunks> {
-    inner: Rc<Inner<E, C>>,
+pub(crate) struct RangeGuard<'a, E: Env, C: Chunks> {
+    locks: &'a RangeLocks<E, C>,
     ticket: LockTicket,
     ended: bool,
 }
 
-impl<E: Env, C: Chunks> RangeGuard<E, C> {
-    /// Locks the blocks `first..end` of `volume`, exclusively or shared.
-    pub async fn lock(
-        inner: &Rc<Inner<E, C>>,
-        volume: VolumeNumber,
-        (first, end): (u64, u64),
-        exclusive: bool,
-    ) -> Self {
-        let mode = if exclusive { LockMode::Exclusive } else { LockMode::Shared };
-        Self::lock_all(inner, &[LockRange { volume, first, end, mode }]).await
-    }
-
-    /// Locks several ranges at once.
-    pub async fn lock_all(inner: &Rc<Inner<E, C>>, ranges: &[LockRange]) -> Self {
-        let ticket = inner.range_locks.table.acquire(ranges, ()).await.into_ticket();
-        Self { inner: Rc::clone(inner), ticket, ended: false }
-    }
-
+impl<E: Env, C: Chunks> RangeGuard<'_, E, C> {
     /// Releases the lock of an operation that has nothing left in flight, and passes `result` through.
     pub fn end<T>(mut self, result: T) -> T {
         self.ended = true;
@@ -81,32 +36,80 @@ impl<E: Env, C: Chunks> RangeGuard<E, C> {
     }
 }
 
-impl<E: Env, C: Chunks> Drop for RangeGuard<E, C> {
+impl<E: Env, C: Chunks> Drop for RangeGuard<'_, E, C> {
     fn drop(&mut self) {
-        let inner = &self.inner;
-        if self.ended || inner.check().is_err() || inner.config.planted.unlock_early() {
-            return inner.range_locks.table.release(self.ticket);
+        let RangeLocks { base, table, orphans, orphaned } = self.locks;
+        if self.ended || base.check().is_err() || base.config.planted.unlock_early() {
+            return table.release(self.ticket);
         }
         // The operation's log records may still be applied, and a later read-modify-write must see them.
-        let after = inner.log().append(Op::Control(Buf::from_heap(Control::Noop.encode().into())));
-        inner.range_locks.orphans.borrow_mut().push((self.ticket, after));
-        inner.range_locks.orphaned.notify();
+        let after = base.log().append(Op::Control(Buf::from_heap(Control::Noop.encode().into())));
+        orphans.borrow_mut().push((self.ticket, after));
+        orphaned.notify();
     }
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+/// The range locks of a lane.
+pub(crate) struct RangeLocks<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+
+    table: RangeLock,
+    /// The locks of operations dropped in flight, each with a log append that completes once all earlier ones
+    /// are applied.
+    orphans: RefCell<Vec<(LockTicket, Append)>>,
+    /// Wakes the task that releases them.
+    orphaned: Rc<WaitList>,
+}
+
+impl<E: Env, C: Chunks> RangeLocks<E, C> {
+    pub(crate) fn new(base: &Rc<Base<E, C>>) -> Self {
+        Self {
+            base: Rc::clone(base),
+            orphaned: base.new_wait_list(),
+            table: RangeLock::default(),
+            orphans: RefCell::default(),
+        }
+    }
+
+    /// Locks the blocks `first..end` of `volume`, exclusively or shared.
+    pub(crate) async fn lock(
+        &self,
+        volume: VolumeNumber,
+        (first, end): (u64, u64),
+        exclusive: bool,
+    ) -> RangeGuard<'_, E, C> {
+        let mode = if exclusive { LockMode::Exclusive } else { LockMode::Shared };
+        self.lock_all(&[LockRange { volume, first, end, mode }]).await
+    }
+
+    /// Locks several ranges at once.
+    pub(super) async fn lock_all(&self, ranges: &[LockRange]) -> RangeGuard<'_, E, C> {
+        let ticket = self.table.acquire(ranges, ()).await.into_ticket();
+        RangeGuard { locks: self, ticket, ended: false }
+    }
+
+    /// Returns true if no held or awaited lock conflicts with `range`.
+    pub(crate) fn is_available(&self, range: LockRange) -> bool {
+        self.table.is_available(range)
+    }
+
+    /// Returns the number of locks held or awaited, and how many of them belong to dropped operations.
+    pub(crate) fn counts(&self) -> (usize, usize) {
+        (self.table.in_flight(), self.orphans.borrow().len())
+    }
+
     /// Releases the range locks of dropped operations, until the lane is closed or has failed.
-    pub(crate) async fn release_orphaned_locks(self: Rc<Self>) {
+    pub(crate) async fn release_orphaned_locks(&self) {
         loop {
-            let has_work = || !self.range_locks.orphans.borrow().is_empty() || self.check().is_err();
-            self.range_locks.orphaned.wait_until(has_work).await;
-            let next = self.range_locks.orphans.borrow_mut().pop();
+            let has_work = || !self.orphans.borrow().is_empty() || self.base.check().is_err();
+            self.orphaned.wait_until(has_work).await;
+            let next = self.orphans.borrow_mut().pop();
             match next {
                 // Either the records are applied or the log has failed; in both cases nothing is left in
                 // flight.
                 Some((ticket, after)) => {
                     let _ = after.await;
-                    self.range_locks.table.release(ticket);
+                    self.table.release(ticket);
                 }
                 None => return,
             }

@@ -6,17 +6,21 @@ use std::rc::Rc;
 use ashlar_env::Env;
 
 use crate::chunks::{Chunk, Chunks};
-use crate::lane::Inner;
+use crate::lane::io::fetch::Fetcher;
 use crate::segment::heap_buffer;
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Fetcher<E, C> {
     /// Fails slow reads over to other replicas and probes their devices, until the lane is closed or has
     /// failed.
-    pub(crate) async fn watch_reads(self: Rc<Self>) {
+    pub(crate) async fn watch_reads(self: &Rc<Self>) {
         let mut unresponsive = Vec::new();
-        while self.unless_stopped(async { unresponsive = self.segments.next_unresponsive().await }).await {
+        while self
+            .base
+            .unless_stopped(async { unresponsive = self.base.segments.next_unresponsive().await })
+            .await
+        {
             for chunk in unresponsive.drain(..) {
-                self.env.spawn(Rc::clone(&self).probe_device(chunk));
+                self.base.env.spawn(Rc::clone(self).probe_device(chunk));
             }
         }
     }
@@ -24,8 +28,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Probes an unresponsive device with a small read. Once that completes, the device is used for reads
     /// again.
     async fn probe_device(self: Rc<Self>, chunk: C::Chunk) {
-        let buf = heap_buffer(self.align_bytes).await;
+        let buf = heap_buffer(self.base.align_bytes).await;
         let _ = chunk.read(0, buf).await;
-        self.segments.mark_responsive(&chunk);
+        self.base.segments.mark_responsive(&chunk);
     }
 }

@@ -10,7 +10,7 @@ use ashlar_env::buf::BufMut;
 use crate::chunks::{Chunk, Chunks};
 use crate::encryption::LaneCipher;
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, BLOCK_SHIFT, GRANULE_BYTES, SegmentId};
-use crate::lane::Inner;
+use crate::lane::io::fetch::Fetcher;
 use crate::lane::io::object_pools::PooledVec;
 use crate::lane::state::VolumeNumber;
 use crate::map::Address;
@@ -48,7 +48,7 @@ impl<K: Chunk> DirectRead<K> {
     }
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Fetcher<E, C> {
     /// Looks up the whole blocks at byte `start` that fill `out`, which must lie within the volume, and
     /// copies them if they are in memory. Returns `None` if the general path is needed. The contents of `out`
     /// are unspecified unless the result is [`FastRead::Done`].
@@ -58,9 +58,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         start: u64,
         out: &mut [u8],
     ) -> Option<FastRead<C::Chunk>> {
-        let state = self.shared.state.borrow();
+        let state = self.base.shared.state.borrow();
         let tree = &state.volumes.get(&volume)?.tree;
-        let skip_checksums = self.config.planted.skip_checksums();
+        let skip_checksums = self.base.config.planted.skip_checksums();
         let first = start >> BLOCK_SHIFT;
         let mut contiguous = None::<(Address, PooledVec<u32>)>;
         for (block, out) in (first..).zip(out.as_chunks_mut::<BLOCK_BYTES>().0) {
@@ -79,7 +79,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     return None;
                 }
                 checksums.push(entry.crc());
-            } else if self.segments.read_now(location.segment, offset(location), out) {
+            } else if self.base.segments.read_now(location.segment, offset(location), out) {
                 if !skip_checksums && crc32c(out) != entry.crc() {
                     return None;
                 }
@@ -92,7 +92,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
         }
         let Some((start, checksums)) = contiguous else { return Some(FastRead::Done) };
-        let chunk = self.segments.first(start.segment)?;
+        let chunk = self.base.segments.first(start.segment)?;
         Some(FastRead::Contiguous(DirectRead {
             segment: start.segment,
             chunk,
@@ -108,16 +108,19 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         direct: DirectRead<C::Chunk>,
         buf: BufMut,
     ) -> Result<BufMut, Option<BufMut>> {
-        let cipher = self.segments.cipher();
-        let read =
-            self.segments.watch_direct_read(direct.segment, &direct.chunk, direct.read(cipher, buf)).await;
+        let cipher = self.base.segments.cipher();
+        let read = self
+            .base
+            .segments
+            .watch_direct_read(direct.segment, &direct.chunk, direct.read(cipher, buf))
+            .await;
         read.unwrap_or(Err(None))
     }
 
     /// Returns true if whole blocks at `location` meet the device's read alignment.
     fn is_aligned(&self, location: Address) -> bool {
-        (offset(location) as usize).is_multiple_of(self.align_bytes)
-            && BLOCK_BYTES.is_multiple_of(self.align_bytes)
+        (offset(location) as usize).is_multiple_of(self.base.align_bytes)
+            && BLOCK_BYTES.is_multiple_of(self.base.align_bytes)
     }
 }
 

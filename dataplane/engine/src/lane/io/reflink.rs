@@ -18,10 +18,9 @@ use ashlar_env::units::ByteRange;
 use crate::chunks::Chunks;
 use crate::format::control::Control;
 use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT, Birth};
-use crate::lane::io::range_guard::RangeGuard;
-use crate::lane::io::write::Clear;
+use crate::lane::LaneError;
+use crate::lane::io::write::{Clear, Writer};
 use crate::lane::state::VolumeNumber;
-use crate::lane::{Inner, Lane, LaneError};
 use crate::map::Entry;
 
 /// Maximum number of blocks reflinked by one log operation.
@@ -40,17 +39,10 @@ struct Piece {
     len: u64,
 }
 
-impl<E: Env, C: Chunks> Lane<E, C> {
+impl<E: Env, C: Chunks> Writer<E, C> {
     /// Copies the byte ranges `sources` of volume `from`, concatenated, to volume `to` starting at byte `at`.
-    ///
-    /// Ranges must be multiples of 512 bytes, and the destination must not overlap a source. The copy is
-    /// atomic per block only: a concurrent write to a source block may or may not be included, and after a
-    /// crash each destination block is either old or new.
-    ///
-    /// # Errors
-    /// [`LaneError::NoVolume`], [`LaneError::OutOfRange`] (also if the destination overlaps a source), or any
-    /// error from the log.
-    pub async fn copy(
+    /// See [`crate::lane::Lane::copy`].
+    pub(crate) async fn copy(
         &self,
         from: VolumeNumber,
         sources: &[ByteRange],
@@ -66,40 +58,38 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let mut at = at;
         for source in sources {
             let piece = Piece { from, start: source.start, to, at, len: source.len };
-            Inner::copy_range(&self.0, piece).await?;
+            self.copy_range(piece).await?;
             at += source.len;
         }
         Ok(())
     }
-}
 
-impl<E: Env, C: Chunks> Inner<E, C> {
     /// Reflinks the aligned whole blocks of `piece`, and copies the rest as data.
-    async fn copy_range(this: &Rc<Self>, mut piece: Piece) -> Result<(), LaneError> {
+    async fn copy_range(&self, mut piece: Piece) -> Result<(), LaneError> {
         let block = BLOCK_BYTES as u64;
         if piece.start % block != piece.at % block {
-            return this.copy_data(piece).await;
+            return self.copy_data(piece).await;
         }
         let head = (piece.start.next_multiple_of(block) - piece.start).min(piece.len);
-        this.copy_data(Piece { len: head, ..piece }).await?;
+        self.copy_data(Piece { len: head, ..piece }).await?;
         piece.advance(head);
         while piece.len >= block {
             let blocks = (piece.len / block).min(REFLINK_BLOCKS_MAX);
-            Self::copy_blocks(this, piece, blocks).await?;
+            self.copy_blocks(piece, blocks).await?;
             piece.advance(blocks * block);
         }
-        this.copy_data(piece).await
+        self.copy_data(piece).await
     }
 
     /// Copies `blocks` whole blocks.
-    async fn copy_blocks(this: &Rc<Self>, piece: Piece, blocks: u64) -> Result<(), LaneError> {
+    async fn copy_blocks(&self, piece: Piece, blocks: u64) -> Result<(), LaneError> {
         let (source, target) = (piece.start >> BLOCK_SHIFT, piece.at >> BLOCK_SHIFT);
         let ranges = [
             LockRange { volume: piece.from, first: source, end: source + blocks, mode: LockMode::Exclusive },
             LockRange { volume: piece.to, first: target, end: target + blocks, mode: LockMode::Shared },
         ];
-        let guard = RangeGuard::lock_all(this, &ranges).await;
-        let copied = this.copy_locked(piece, source, target, blocks).await;
+        let guard = self.range_locks.lock_all(&ranges).await;
+        let copied = self.copy_locked(piece, source, target, blocks).await;
         guard.end(copied)
     }
 
@@ -110,29 +100,29 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         target: u64,
         blocks: u64,
     ) -> Result<(), LaneError> {
-        self.await_other_lanes(piece.from, (source, source + blocks)).await?;
-        let _admitted = self.admit_write().await?;
+        self.reader.await_other_lanes(piece.from, (source, source + blocks)).await?;
+        let _admitted = self.appender.admit_write().await?;
         let len = blocks << BLOCK_SHIFT;
         self.check_bounds(piece.from, piece.start, len)?;
         self.check_bounds(piece.to, piece.at, len)?;
-        let entries = self.lookup(piece.from, source, blocks as usize).await?;
+        let entries = self.maps.lookup(piece.from, source, blocks as usize).await?;
         if entries.iter().all(|entry| entry.is_zero()) {
             return self.clear_blocks(piece.to, target, target + blocks, Clear::Unmap).await;
         }
-        let thick = self.state().is_thick(piece.from) || self.state().is_thick(piece.to);
+        let thick = self.base.state().is_thick(piece.from) || self.base.state().is_thick(piece.to);
         // A readdressed block's new address is not yet durable, so the log must not refer to it. A reference to
         // the block store needs a grant.
         if thick
             || entries.iter().any(|entry| entry.store_block().is_some() || entry.is_inherited())
-            || self.compactor.has_uncommitted_addresses()
-            || self.state().table.reflinks.len() + entries.len() > self.config.shared_blocks_max
+            || self.relocations.has_uncommitted_addresses()
+            || self.base.state().table.reflinks.len() + entries.len() > self.base.config.shared_blocks_max
         {
-            self.activity.update(|activity| activity.reflink_fallbacks += 1);
+            self.base.activity.update(|activity| activity.reflink_fallbacks += 1);
             return self.copy_blocks_as_data(piece, source, target, blocks).await;
         }
-        self.activity.update(|activity| activity.reflinks += 1);
+        self.base.activity.update(|activity| activity.reflinks += 1);
         let entries: Rc<[Entry]> = entries.iter().map(|entry| entry.reflinked(Birth::NONE)).collect();
-        self.log_control_locked(Control::Reflink { volume: piece.to, first: target, entries }).await
+        self.appender.log_control_locked(Control::Reflink { volume: piece.to, first: target, entries }).await
     }
 
     async fn copy_blocks_as_data(
@@ -146,7 +136,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         while done < blocks {
             let count = (self.data_bytes() >> BLOCK_SHIFT).min(blocks - done);
             let buf = self.pools.buffers.blocks.alloc((count << BLOCK_SHIFT) as usize).await;
-            let data = self.read_blocks(piece.from, source + done, buf).await?;
+            let data = self.reader.read_blocks(piece.from, source + done, buf).await?;
             self.write_blocks(piece.to, target + done, data.freeze()).await?;
             done += count;
         }
@@ -156,18 +146,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the size of one data copy in bytes, which fits in a log record even with a partial block at
     /// each end.
     pub(crate) fn data_bytes(&self) -> u64 {
-        let half = (self.config.log.record_bytes_max / 2) as u64;
+        let half = (self.base.config.log.record_bytes_max / 2) as u64;
         (half.min(DATA_BYTES_MAX) & !(BLOCK_BYTES as u64 - 1)).max(BLOCK_BYTES as u64)
     }
 
     /// Copies by reading and writing.
-    async fn copy_data(self: &Rc<Self>, mut piece: Piece) -> Result<(), LaneError> {
+    async fn copy_data(&self, mut piece: Piece) -> Result<(), LaneError> {
         while piece.len > 0 {
             let len = piece.len.min(self.data_bytes());
             self.check_bounds(piece.from, piece.start, len)?;
             let buf = self.pools.buffers.copies.alloc(len as usize).await;
-            let data = self.read_bytes(piece.from, piece.start, buf).await?;
-            Self::write_bytes(self, piece.to, piece.at, data.freeze()).await?;
+            let data = self.reader.read_bytes(piece.from, piece.start, buf).await?;
+            self.write_bytes(piece.to, piece.at, data.freeze()).await?;
             piece.advance(len);
         }
         Ok(())

@@ -1,28 +1,34 @@
 //! The write path of a volume.
 
+use std::rc::Rc;
+
 use ashlar_env::Env;
-use ashlar_env::buf::Buf;
+use ashlar_env::buf::{Buf, MAX_BYTES};
+use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::spawn::yield_now;
 
 use crate::chunks::Chunks;
 use crate::format::compression::Compression;
 use crate::format::control::Control;
-use crate::ids::BLOCK_BYTES;
+use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT};
+use crate::lane::LaneError;
+use crate::lane::base::Base;
+use crate::lane::compaction::relocations::Relocations;
+use crate::lane::dedup::client::DedupClient;
+use crate::lane::io::append::Appender;
 use crate::lane::io::compression::{Compressor, checksums_of, count_zero_blocks};
+use crate::lane::io::range_guard::RangeLocks;
+use crate::lane::io::read::Reader;
+use crate::lane::io::{Pools, blocks, is_block_aligned};
+use crate::lane::maps::Maps;
+use crate::lane::shared::OPERATION_BYTES;
+use crate::lane::space::reservation::SpaceReservation;
+use crate::lane::space::write_throttle::WriteThrottle;
 use crate::lane::state::VolumeNumber;
-use crate::lane::{Inner, LaneError, OPERATION_BYTES};
-use crate::log::{LogError, Op};
-use crate::rw_lock::SharedGuard;
+use crate::log::Op;
 
 /// Maximum number of blocks cleared by one log operation, which bounds the time to apply it.
 const CLEAR_BLOCKS_MAX: u64 = 1 << 16;
-
-/// Consecutive GC rounds without progress after which a write asks other lanes for space. The write fails if
-/// they reclaim none either.
-const STALLED_ROUNDS_MAX: u32 = 2;
-
-/// The limit on GC rounds without progress for a lane that has a space reservation.
-const STALLED_ROUNDS_MAX_RESERVED: u32 = 16;
 
 /// Blocks compressed between yields.
 const COMPRESSED_BLOCKS_PER_YIELD: u64 = 16;
@@ -41,9 +47,50 @@ pub(crate) enum Clear {
     Unmap,
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+/// Turns writes, unmaps and copies into log operations.
+pub(crate) struct Writer<E: Env, C: Chunks> {
+    pub(super) base: Rc<Base<E, C>>,
+    pub(super) pools: Rc<Pools>,
+    throttle: Rc<WriteThrottle>,
+    pub(super) range_locks: Rc<RangeLocks<E, C>>,
+    pub(super) maps: Rc<Maps<E, C>>,
+    dedup: Rc<DedupClient<E, C>>,
+    pub(super) reader: Rc<Reader<E, C>>,
+    reservation: Rc<SpaceReservation<E, C>>,
+    pub(super) relocations: Rc<Relocations<E, C>>,
+    pub(super) appender: Rc<Appender<E, C>>,
+}
+
+impl<E: Env, C: Chunks> Writer<E, C> {
+    #[expect(clippy::too_many_arguments, reason = "one for each component that it uses")]
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        pools: &Rc<Pools>,
+        throttle: &Rc<WriteThrottle>,
+        range_locks: &Rc<RangeLocks<E, C>>,
+        maps: &Rc<Maps<E, C>>,
+        dedup: &Rc<DedupClient<E, C>>,
+        reader: &Rc<Reader<E, C>>,
+        reservation: &Rc<SpaceReservation<E, C>>,
+        relocations: &Rc<Relocations<E, C>>,
+        appender: &Rc<Appender<E, C>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            pools: Rc::clone(pools),
+            throttle: Rc::clone(throttle),
+            range_locks: Rc::clone(range_locks),
+            maps: Rc::clone(maps),
+            dedup: Rc::clone(dedup),
+            reader: Rc::clone(reader),
+            reservation: Rc::clone(reservation),
+            relocations: Rc::clone(relocations),
+            appender: Rc::clone(appender),
+        }
+    }
+
     /// Atomically writes whole blocks starting at `first`, and returns once they are durable. The caller must
-    /// hold the guard from [`Self::admit_write`].
+    /// hold the guard from [`Appender::admit_write`].
     pub(crate) async fn write_blocks(
         &self,
         volume: VolumeNumber,
@@ -53,17 +100,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let count = data.len() / BLOCK_BYTES;
         let (zeros, longest_zero_run) = count_zero_blocks(&data);
         if zeros == count {
-            return self.append_locked(|| Op::Zero { volume, first, count: count as u32 }).await;
+            return self.appender.append_locked(|| Op::Zero { volume, first, count: count as u32 }).await;
         }
-        let duplicates = self.find_duplicates(volume, first, &data).await;
+        let duplicates = self.dedup.find_duplicates(volume, first, &data).await;
         let references = duplicates.as_ref().map_or(&[][..], |duplicates| &duplicates.references);
-        let compression = self.state().compression;
+        let compression = self.base.state().compression;
         let should_compress =
             compression != Compression::None || longest_zero_run >= HOLE_BLOCKS_MIN || !references.is_empty();
         let omitted = if should_compress { zeros + references.len() } else { 0 };
         let data_bytes = (count - omitted) * BLOCK_BYTES;
         self.throttle.acquire(data_bytes as u64 + OPERATION_BYTES).await;
-        let _thin = self.admit_bytes(volume, data_bytes as u64).await?;
+        let _thin = self.reservation.admit_bytes(volume, data_bytes as u64).await?;
         let compressed = if !should_compress {
             None
         } else {
@@ -88,18 +135,19 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         });
         let control = (!references.is_empty())
             .then(|| Control::Deduplicate { volume, references: references.into() }.encode().into());
-        self.append_locked(|| Op::Data {
-            volume,
-            first,
-            payload: payload.clone(),
-            checksums: checksums.clone(),
-            control: control.clone(),
-        })
-        .await
+        self.appender
+            .append_locked(|| Op::Data {
+                volume,
+                first,
+                payload: payload.clone(),
+                checksums: checksums.clone(),
+                control: control.clone(),
+            })
+            .await
     }
 
     /// Deallocates the blocks `first..end`, which then read as zeros. The caller must hold the guard from
-    /// [`Self::admit_write`].
+    /// [`Appender::admit_write`].
     pub(crate) async fn clear_blocks(
         &self,
         volume: VolumeNumber,
@@ -109,95 +157,160 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(), LaneError> {
         loop {
             // Skip unmapped ranges: a thin volume may be far larger than the data ever written to it.
-            first =
-                self.state().volumes.get(&volume).map_or(end, |found| found.tree.empty_subtree_end(first));
+            first = self
+                .base
+                .state()
+                .volumes
+                .get(&volume)
+                .map_or(end, |found| found.tree.empty_subtree_end(first));
             if first >= end {
                 return Ok(());
             }
             let count = (end - first).min(CLEAR_BLOCKS_MAX) as u32;
-            self.append_locked(|| match how {
-                Clear::Zero => Op::Zero { volume, first, count },
-                Clear::Unmap => Op::Unmap { volume, first, count },
-            })
-            .await?;
+            self.appender
+                .append_locked(|| match how {
+                    Clear::Zero => Op::Zero { volume, first, count },
+                    Clear::Unmap => Op::Unmap { volume, first, count },
+                })
+                .await?;
             first += u64::from(count);
         }
     }
 
-    /// Logs a control operation on volumes or snapshots. Returns once it is durable and applied.
-    pub(crate) async fn log_control(&self, control: Control) -> Result<(), LaneError> {
-        let bytes: std::sync::Arc<[u8]> = control.encode().into();
-        self.append(|| Op::Control(Buf::from_heap(bytes.clone()))).await
+    /// Writes `data` at byte `start`. Takes a shared range lock for whole blocks, and an exclusive one
+    /// otherwise.
+    pub(super) async fn write_bytes(
+        &self,
+        volume: VolumeNumber,
+        start: u64,
+        data: Buf,
+    ) -> Result<(), LaneError> {
+        let (first, end) = blocks(start, start + data.len() as u64);
+        if (end - first) << BLOCK_SHIFT > MAX_BYTES as u64 {
+            // Padded to whole blocks, the write exceeds one log operation, so split it.
+            let half = (((first + 1) << BLOCK_SHIFT) - start) as usize;
+            let (head, tail) = (data.slice(0, half), data.slice(half, data.len() - half));
+            Box::pin(self.write_bytes(volume, start, head)).await?;
+            return Box::pin(self.write_bytes(volume, start + half as u64, tail)).await;
+        }
+        let part = !is_block_aligned(start, data.len());
+        let guard = self.range_locks.lock(volume, (first, end), part).await;
+        let written = self.write_locked(volume, start, data).await;
+        guard.end(written)
     }
 
-    /// Logs a control operation for a caller that already holds the write lock.
-    pub(crate) async fn log_control_locked(&self, control: Control) -> Result<(), LaneError> {
-        let bytes: std::sync::Arc<[u8]> = control.encode().into();
-        self.append_locked(|| Op::Control(Buf::from_heap(bytes.clone()))).await
+    /// Writes `data` as two operations. A record never spans segments, so 1 MiB records would leave 1/16 of every
+    /// shard unused.
+    pub(super) async fn write_halves(
+        &self,
+        volume: VolumeNumber,
+        start: u64,
+        data: Buf,
+    ) -> Result<(), LaneError> {
+        let middle = (start + data.len() as u64 / 2).next_multiple_of(BLOCK_BYTES as u64);
+        let half = (middle - start) as usize;
+        let halves = [(start, data.slice(0, half)), (middle, data.slice(half, data.len() - half))];
+        let writes = halves.map(|(start, data)| self.write_bytes(volume, start, data));
+        ashlar_env::join::join(writes).await.into_iter().collect()
     }
 
-    async fn append(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
-        let _admitted = self.admit_write().await?;
-        self.append_locked(op).await
+    /// Writes at most [`MAX_BYTES`] bytes of blocks. The caller must hold their range lock.
+    async fn write_locked(&self, volume: VolumeNumber, start: u64, data: Buf) -> Result<(), LaneError> {
+        let is_aligned = is_block_aligned(start, data.len());
+        if !is_aligned {
+            Box::pin(self.reader.await_other_lanes(volume, blocks(start, start + data.len() as u64))).await?;
+        }
+        let _admitted = self.appender.admit_write().await?;
+        self.check_bounds(volume, start, data.len() as u64)?;
+        if is_aligned {
+            return self.write_blocks(volume, start >> BLOCK_SHIFT, data).await;
+        }
+        // Boxed because this future is large and rare; it would otherwise enlarge that of every whole-block
+        // write.
+        Box::pin(self.read_modify_write(volume, start, &data)).await
     }
 
-    /// Waits until a write is admitted. No restore can run while the returned guard is held.
-    pub(crate) async fn admit_write(&self) -> Result<SharedGuard<'_>, LaneError> {
-        self.wait_for_backpressure().await?;
-        let guard = self.write_lock.shared().await;
-        // The lane may have been closed during the wait for the write lock.
-        self.check()?;
-        Ok(guard)
+    /// Does a read-modify-write for data that starts or ends inside a block. The caller must be admitted and
+    /// hold an exclusive range lock.
+    async fn read_modify_write(
+        &self,
+        volume: VolumeNumber,
+        start: u64,
+        data: &[u8],
+    ) -> Result<(), LaneError> {
+        let (first, end) = blocks(start, start + data.len() as u64);
+        let cover = self.pools.buffers.partial_writes.alloc(((end - first) as usize) << BLOCK_SHIFT).await;
+        let mut cover = self.reader.read_blocks(volume, first, cover).await?;
+        let skip = (start - (first << BLOCK_SHIFT)) as usize;
+        memcpy::copy(CopyPath::PartialBlock, &mut cover[skip..skip + data.len()], data);
+        self.write_blocks(volume, first, cover.freeze()).await
     }
 
-    /// Appends the operation that `op` builds. If the log is out of space, reclaims space and retries.
-    async fn append_locked(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
-        let (mut stalled_rounds, mut has_waited) = (0, false);
-        loop {
-            match self.log().append(op()).await {
-                Ok(()) => {
-                    if has_waited {
-                        self.end_remote_gc_wait();
-                    }
-                    if self.shared.logged_bytes.get() >= self.budget.checkpoint_bytes()
-                        || self.may_need_headroom()
-                    {
-                        self.shared.work.notify();
-                    }
-                    return self.check();
-                }
-                Err(LogError::Full) if stalled_rounds < self.stalled_rounds_max() => {
-                    // While GC makes progress, delay the write instead of failing it.
-                    stalled_rounds =
-                        if Box::pin(self.try_reclaim_space()).await { 0 } else { stalled_rounds + 1 };
-                    self.check()?;
-                }
-                Err(LogError::Full) if Box::pin(self.segments.request_gc()).await => stalled_rounds = 0,
-                Err(LogError::Full) if Box::pin(self.wait_for_remote_gc()).await => has_waited = true,
-                Err(LogError::Full) => return self.check().and(Err(LaneError::Full)),
-                Err(error @ (LogError::Failed(_) | LogError::Fenced { .. } | LogError::Commit(_))) => {
-                    return Err(self.fail(error.into()));
-                }
-                Err(error) => return Err(error.into()),
+    /// Checks that the `len` bytes at `start` lie within the current size of `volume`.
+    pub(super) fn check_bounds(&self, volume: VolumeNumber, start: u64, len: u64) -> Result<(), LaneError> {
+        let state = self.base.state();
+        let size_bytes = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?.size_bytes;
+        let inside = start.checked_add(len).is_some_and(|end| end <= size_bytes);
+        if inside { Ok(()) } else { Err(LaneError::OutOfRange) }
+    }
+
+    /// Zeroes the bytes `start..end`.
+    pub(super) async fn clear_bytes(
+        &self,
+        volume: VolumeNumber,
+        start: u64,
+        end: u64,
+        how: Clear,
+    ) -> Result<(), LaneError> {
+        // Lock the partial blocks separately, because only they need an exclusive lock.
+        let (whole, whole_end) = whole_blocks(start, end);
+        for (start, end) in [(start, whole), (whole, whole_end), (whole_end, end)] {
+            if start < end {
+                let part = (start, end) != (whole, whole_end);
+                let guard = self.range_locks.lock(volume, blocks(start, end), part).await;
+                let cleared = self.clear_admitted(volume, start, end, how).await;
+                guard.end(cleared)?;
             }
         }
+        Ok(())
     }
 
-    /// Returns the limit on GC rounds without progress. Reserved space is guaranteed to exist, but may take
-    /// more rounds to reclaim.
-    fn stalled_rounds_max(&self) -> u32 {
-        if self.reservation.is_active() { STALLED_ROUNDS_MAX_RESERVED } else { STALLED_ROUNDS_MAX }
-    }
-
-    /// Applies backpressure: waits while the log to replay or the dirty map pages exceed their limits.
-    async fn wait_for_backpressure(&self) -> Result<(), LaneError> {
-        let is_admitted =
-            || self.shared.logged_bytes.get() < self.config.checkpoint_bytes_max || self.check().is_err();
-        if !is_admitted() {
-            self.shared.work.notify();
-            self.scheduler.wait_for_replicas_until(is_admitted).await?;
+    async fn clear_admitted(
+        &self,
+        volume: VolumeNumber,
+        start: u64,
+        end: u64,
+        how: Clear,
+    ) -> Result<(), LaneError> {
+        if whole_blocks(start, end) != (start, end) {
+            self.reader.await_other_lanes(volume, blocks(start, end)).await?;
         }
-        self.wait_for_headroom().await?;
-        self.check()
+        let _admitted = self.appender.admit_write().await?;
+        self.check_bounds(volume, start, end - start)?;
+        self.clear_locked(volume, start, end, how).await
     }
+
+    /// Zeroes the bytes `start..end`. The caller must be admitted and hold an exclusive range lock.
+    pub(crate) async fn clear_locked(
+        &self,
+        volume: VolumeNumber,
+        start: u64,
+        end: u64,
+        how: Clear,
+    ) -> Result<(), LaneError> {
+        let (whole, whole_end) = whole_blocks(start, end);
+        for (start, end) in [(start, whole), (whole_end, end)] {
+            if start < end {
+                self.read_modify_write(volume, start, &Buf::zeroes((end - start) as usize)).await?;
+            }
+        }
+        self.clear_blocks(volume, whole >> BLOCK_SHIFT, whole_end >> BLOCK_SHIFT, how).await
+    }
+}
+
+/// Returns the byte range of the whole blocks within `start..end`, or `(end, end)` if there are none.
+const fn whole_blocks(start: u64, end: u64) -> (u64, u64) {
+    let block = BLOCK_BYTES as u64;
+    let (whole, whole_end) = (start.next_multiple_of(block), end / block * block);
+    if whole < whole_end { (whole, whole_end) } else { (end, end) }
 }

@@ -10,8 +10,9 @@ use ashlar_env::spawn::yield_now;
 use crate::chunks::Chunks;
 use crate::format::map_page;
 use crate::ids::{Birth, Generation};
+use crate::lane::LaneError;
+use crate::lane::maps::Maps;
 use crate::lane::state::VolumeNumber;
-use crate::lane::{Inner, LaneError};
 use crate::map::node::Slot;
 use crate::map::save::Unsaved;
 use crate::map::{Entry, Shape, Tree};
@@ -83,7 +84,7 @@ struct Step {
     other: Slot,
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Maps<E, C> {
     /// Calls `on_difference` for every page and block that `this` has and `other`, another version of
     /// `volume`, does not. Skips the subtrees of `this` with a birth up to `floor`.
     pub(crate) async fn walk(
@@ -271,7 +272,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     async fn read_node(&self, stored: Entry, fanout: usize) -> Result<Box<[Entry]>, LaneError> {
-        let bytes = self.read_page(stored).await?;
+        let bytes = self.fetcher.read_page(stored).await?;
         map_page::decode(&bytes, fanout).ok_or_else(|| LaneError::Corrupt("invalid map page".into()))
     }
 }

@@ -1,3 +1,201 @@
-//! Access to the maps of volumes and snapshots.
+//! Access to the maps of volumes and snapshots, whose pages are loaded on demand.
+//!
+//! * `diff`: the traversal of the differences between two versions.
+//! * `liveness`: whether any version references a stored item.
+//! * `exclusive`: the space that only one version references.
 
 pub(super) mod diff;
+mod exclusive;
+pub(super) mod liveness;
+
+use std::rc::Rc;
+
+use ashlar_env::Env;
+use ashlar_env::join::join;
+use ashlar_env::spawn::yield_now;
+
+use crate::chunks::Chunks;
+use crate::lane::LaneError;
+use crate::lane::base::Base;
+use crate::lane::io::fetch::Fetcher;
+use crate::lane::io::object_pools::{PooledVec, VecPool};
+use crate::lane::space::budget::Budget;
+use crate::lane::state::{VolumeNumber, blocks_of};
+use crate::map::save::Unsaved;
+use crate::map::{Entry, Missing, Tree, merge_with};
+
+/// Leaves examined for eviction each time a page is loaded.
+const EVICTION_SCAN_LEAVES: usize = 64;
+
+/// Map pages loaded concurrently.
+const PAGES_PER_LOAD: usize = 16;
+
+/// Looks up and traverses the maps of a lane, and loads their pages as needed.
+pub(crate) struct Maps<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    budget: Rc<Budget<E, C>>,
+    fetcher: Rc<Fetcher<E, C>>,
+
+    /// The vectors that lookups return.
+    entries: Rc<VecPool<Entry>>,
+}
+
+impl<E: Env, C: Chunks> Maps<E, C> {
+    pub(crate) fn new(base: &Rc<Base<E, C>>, budget: &Rc<Budget<E, C>>, fetcher: &Rc<Fetcher<E, C>>) -> Self {
+        Self {
+            base: Rc::clone(base),
+            budget: Rc::clone(budget),
+            fetcher: Rc::clone(fetcher),
+            entries: Rc::default(),
+        }
+    }
+
+    /// Merges the pending changes of `leaves` with their on-disk pages.
+    pub(super) async fn merge_leaves(
+        &self,
+        volume: VolumeNumber,
+        tree: &Tree,
+        leaves: &[Unsaved],
+    ) -> Result<(), LaneError> {
+        loop {
+            let missing: Vec<_> = {
+                let mut state = self.base.state();
+                let mut accounting = state.accounting_for(volume);
+                let merge = |leaf: &Unsaved| {
+                    let merged = tree.merge_leaf(&leaf.node, leaf.first, &mut accounting);
+                    merged.err().map(|missing| (leaf.clone(), missing))
+                };
+                leaves.iter().filter_map(merge).collect()
+            };
+            if missing.is_empty() {
+                return Ok(());
+            }
+            let pages = join(missing.iter().map(|(_, missing)| self.fetcher.read_page(missing.page))).await;
+            for ((leaf, missing), page) in missing.iter().zip(pages) {
+                let page = page?;
+                let merged = merge_with(
+                    &leaf.node,
+                    tree.shape(),
+                    missing.page,
+                    &page,
+                    &mut self.base.state().accounting_for(volume),
+                );
+                merged.map_err(|_| LaneError::Corrupt(format!("invalid map page in volume {volume}")))?;
+                yield_now().await;
+            }
+        }
+    }
+
+    /// Returns the entry of `block`, and the end of the run of blocks that are known to have the same.
+    pub(super) async fn extent(&self, volume: VolumeNumber, block: u64) -> Result<(Entry, u64), LaneError> {
+        loop {
+            let found = {
+                let state = self.base.state();
+                state.volumes.get(&volume).ok_or(LaneError::NoVolume)?.tree.extent(block)
+            };
+            match found {
+                Ok(found) => return Ok(found),
+                Err(missing) => self.load_page(volume, missing).await?,
+            }
+        }
+    }
+
+    /// Looks up the map entries of `count` blocks starting at `first`, loading pages as needed.
+    pub(super) async fn lookup(
+        &self,
+        volume: VolumeNumber,
+        first: u64,
+        count: usize,
+    ) -> Result<PooledVec<Entry>, LaneError> {
+        let mut entries = self.entries.take();
+        while entries.len() < count {
+            let block = first + entries.len() as u64;
+            let found = {
+                let state = self.base.state();
+                let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
+                if block >= blocks_of(found.size_bytes) {
+                    return Err(LaneError::OutOfRange);
+                }
+                found.tree.find(block)
+            };
+            match found {
+                Ok(entry) => entries.push(entry),
+                Err(missing) => self.load_page(volume, missing).await?,
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Loads a missing page into the map of `volume`.
+    pub(super) async fn load_page(&self, volume: VolumeNumber, missing: Missing) -> Result<(), LaneError> {
+        let page = match self.fetcher.read_page(missing.page).await {
+            Ok(page) => page,
+            Err(error) => {
+                // A checkpoint may have rewritten the page and freed its old location.
+                let still = {
+                    let state = self.base.state();
+                    state.volumes.get(&volume).map(|volume| volume.tree.find(missing.block))
+                };
+                return if still == Some(Err(missing)) { Err(error) } else { Ok(()) };
+            }
+        };
+        self.budget.note_page_load();
+        let mut state = self.base.state();
+        // Evict first: the new page must stay cached until the caller has repeated its lookup.
+        state.evict_leaves(self.budget.leaves_max(), EVICTION_SCAN_LEAVES);
+        if state.install(volume, missing, &page) {
+            return Ok(());
+        }
+        Err(LaneError::Corrupt(format!("invalid map page in volume {volume}")))
+    }
+
+    /// Loads all inner pages of the map of `volume`, so that applying a log operation never waits for one.
+    pub(super) async fn load_inner_pages(&self, volume: VolumeNumber) -> Result<(), LaneError> {
+        loop {
+            let missing = {
+                let state = self.base.state();
+                state
+                    .volumes
+                    .get(&volume)
+                    .map_or(Vec::new(), |volume| volume.tree.missing_inner(PAGES_PER_LOAD))
+            };
+            if missing.is_empty() {
+                return Ok(());
+            }
+            for loaded in join(missing.into_iter().map(|missing| self.load_page(volume, missing))).await {
+                loaded?;
+            }
+        }
+    }
+
+    /// Reads all inner pages of `tree`, a saved version of `volume`, to check that a volume can be based on
+    /// it.
+    pub(super) async fn check_inner_pages(
+        &self,
+        volume: VolumeNumber,
+        mut tree: Tree,
+    ) -> Result<(), LaneError> {
+        loop {
+            let missing = tree.missing_inner(PAGES_PER_LOAD);
+            if missing.is_empty() {
+                return Ok(());
+            }
+            for missing in missing {
+                self.load_version(volume, &mut tree, missing).await?;
+            }
+        }
+    }
+
+    /// Loads a missing page into `tree`, an immutable version of `volume`.
+    async fn load_version(
+        &self,
+        volume: VolumeNumber,
+        tree: &mut Tree,
+        missing: Missing,
+    ) -> Result<(), LaneError> {
+        let page = self.fetcher.read_page(missing.page).await?;
+        let mut state = self.base.state();
+        let installed = tree.install(missing, &page, &mut state.accounting_for(volume));
+        installed.map_err(|_| LaneError::Corrupt(format!("invalid map page in volume {volume}")))
+    }
+}

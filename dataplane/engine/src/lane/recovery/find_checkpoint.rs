@@ -16,7 +16,8 @@ use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::encryption::has_other_key;
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
-use crate::lane::{Inner, LaneError};
+use crate::lane::LaneError;
+use crate::lane::recovery::recoverer::Recoverer;
 use crate::log::CheckpointMin;
 use crate::salvage::read_skipping_bad_sectors;
 use crate::segment::{Replica, Segments};
@@ -72,7 +73,7 @@ pub(super) struct Found {
     replicas: ReplicaSet,
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Recoverer<E, C> {
     /// Rejects a superseded checkpoint: a newer one is unreadable, and segments that this one needs are gone.
     /// `applied` is the result of loading its maps. With 1 replica, a segment is deleted only after a
     /// checkpoint that does not need it is durable, so the unreadable one must have been committed.
@@ -81,7 +82,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         found: &Found,
         applied: Result<(), LaneError>,
     ) -> Result<(), LaneError> {
-        if !found.is_torn || self.segments.is_replicated() {
+        if !found.is_torn || self.base.segments.is_replicated() {
             return applied;
         }
         // The contents of a missing relocation target are unknown, so rely on the checkpoint's list of
@@ -89,7 +90,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let live_sources = found.record.segments.iter().filter(|segment| segment.live > 0);
         let targets = live_sources.flat_map(|segment| segment.targets.iter().flatten().copied());
         let is_complete = || {
-            self.count_lost(|_| targets.collect()) <= found.record.lost
+            self.checkpointer.count_lost(|_| targets.collect()) <= found.record.lost
                 && self.has_log_from(found.record.position.segment)
         };
         match applied {
@@ -105,7 +106,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns true if the chain of log segments that starts at `segment` has no missing link.
     fn has_log_from(&self, mut segment: SegmentId) -> bool {
-        let all = self.segments.list();
+        let all = self.base.segments.list();
         let log = all.iter().filter(|(_, stat)| stat.id.kind == SegmentKind::Log);
         let seals: BTreeMap<_, _> = log.map(|(_, stat)| (stat.id.segment, stat.sealed)).collect();
         while let Some(seal) = seals.get(&segment) {

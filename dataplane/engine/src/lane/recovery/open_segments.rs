@@ -8,7 +8,8 @@ use super::unreachable_segments;
 use crate::chunks::{Chunk, Chunks, Inventory, Seal, StoreError};
 use crate::format::checkpoint::{Checkpoint, SegmentRecord};
 use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
-use crate::lane::{Inner, LaneError};
+use crate::lane::LaneError;
+use crate::lane::recovery::recoverer::Recoverer;
 
 /// A sealed segment whose only reachable replicas are complete, but open.
 pub(super) struct Unsealed {
@@ -17,30 +18,29 @@ pub(super) struct Unsealed {
     length: u32,
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Recoverer<E, C> {
     /// Finds the sealed segments of a shared lane that have no sealed replica, but an open one that is intact up to
     /// their length, and unregisters their other replicas. A store that fails after its last append leaves such a
     /// replica. A segment has one writer, which writes each offset once, so it equals the sealed ones.
     pub(super) async fn find_complete_replicas(&self, record: &Checkpoint) -> Vec<Unsealed> {
+        let segments = &self.base.segments;
         let mut found = Vec::new();
-        for it in
-            record.segments.iter().filter(|_| self.segments.is_shared() && self.segments.is_replicated())
-        {
+        for it in record.segments.iter().filter(|_| segments.is_shared() && segments.is_replicated()) {
             let (segment, kind) = (it.id, it.kind);
             let is_replayed = kind == SegmentKind::Log && segment >= record.position.segment;
             let Some(length) = it.sealed.filter(|_| !is_replayed) else { continue };
-            let replica_set = self.segments.replica_set(segment);
-            if replica_set.iter().any(|at| self.segments.sealed_on(segment, kind, at) == Some(length)) {
+            let replica_set = segments.replica_set(segment);
+            if replica_set.iter().any(|at| segments.sealed_on(segment, kind, at) == Some(length)) {
                 continue;
             }
             let mut complete = ReplicaSet::EMPTY;
-            for at in replica_set.iter().filter(|at| self.segments.sealed_on(segment, kind, *at).is_none()) {
-                if self.verified_end(segment, kind, at, length).await == length {
+            for at in replica_set.iter().filter(|at| segments.sealed_on(segment, kind, *at).is_none()) {
+                if self.segment_reader.verified_end(segment, kind, at, length).await == length {
                     complete = complete.with(ReplicaSet::single(at));
                 }
             }
             if !complete.is_empty() {
-                self.segments.drop_replicas(segment, replica_set.without(complete));
+                segments.drop_replicas(segment, replica_set.without(complete));
                 found.push(Unsealed { segment, kind, length });
             }
         }
@@ -83,17 +83,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// If the replicas of a batch segment have different seals, drops those that are corrupt within the first
     /// `length_min` bytes, unless all are. The longest seal would otherwise displace the only intact replica.
     async fn drop_corrupt_replicas(&self, segment: SegmentId, kind: SegmentKind, length_min: u32) {
-        let replica_set = self.segments.replica_set(segment);
+        let segments = &self.base.segments;
+        let replica_set = segments.replica_set(segment);
         let seals =
-            || replica_set.iter().map(|replica_index| self.segments.sealed_on(segment, kind, replica_index));
+            || replica_set.iter().map(|replica_index| segments.sealed_on(segment, kind, replica_index));
         if seals().min() == seals().max() {
             return;
         }
-        let ends = join(replica_set.iter().map(|at| self.verified_end(segment, kind, at, length_min))).await;
+        let ends = join(
+            replica_set.iter().map(|at| self.segment_reader.verified_end(segment, kind, at, length_min)),
+        )
+        .await;
         let corrupt: ReplicaSet =
             replica_set.iter().zip(ends).filter(|(_, end)| *end < length_min).map(|(at, _)| at).collect();
         if corrupt != replica_set {
-            self.segments.drop_replicas(segment, corrupt);
+            segments.drop_replicas(segment, corrupt);
         }
     }
 
@@ -108,10 +112,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         length_min: u32,
         inventory: Inventory,
     ) -> Result<(), LaneError> {
-        let replica_set = self.segments.replica_set(segment);
+        let segments = &self.base.segments;
+        let replica_set = segments.replica_set(segment);
         if replica_set == ReplicaSet::EMPTY {
             // Checkpoints drop only sealed segments, and this one would count as under-replicated for good.
-            let table = &mut self.state().table;
+            let table = &mut self.base.state().table;
             if table.is_empty(segment) && table.sources(segment).is_empty() {
                 table.get_mut(segment).expect("the segment is in the checkpoint's table").sealed = Some(0);
             }
@@ -121,31 +126,30 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         // the others at the checkpoint's length, which is shorter.
         let sealed = replica_set
             .iter()
-            .filter_map(|replica_index| self.segments.sealed_on(segment, kind, replica_index))
+            .filter_map(|replica_index| segments.sealed_on(segment, kind, replica_index))
             .max();
-        let limit = sealed.or(durable).unwrap_or_else(|| self.segments.segment_bytes());
-        let length = match self.segments.is_replicated() {
+        let limit = sealed.or(durable).unwrap_or_else(|| segments.segment_bytes());
+        let length = match segments.is_replicated() {
             true => self.keep_longest(segment, kind, length_min, limit).await,
             false => self.each_batch(segment, limit, |_| {}).await.unwrap_or(0),
         };
         if length < length_min {
-            if inventory == Inventory::Partial && !self.state().table.is_empty(segment) {
+            if inventory == Inventory::Partial && !self.base.state().table.is_empty(segment) {
                 return Err(unreachable_segments(1));
             }
-            self.compactor.exclude(segment, u32::MAX);
-            if self.segments.is_replicated() {
+            self.findings.exclude(segment, u32::MAX);
+            if segments.is_replicated() {
                 // A missing device may have an intact replica.
                 self.checkpointer.keep_unsealed(segment, length_min);
                 return Ok(());
             }
         }
         let length = sealed.unwrap_or(length.max(length_min));
-        let (replica_set, mut failed, mut last) =
-            (self.segments.replica_set(segment), ReplicaSet::EMPTY, Ok(()));
+        let (replica_set, mut failed, mut last) = (segments.replica_set(segment), ReplicaSet::EMPTY, Ok(()));
         for (replica_index, sealed) in self.seal_replicas(segment, kind, Seal { length, next: None }).await? {
             match sealed {
                 // This device rejects writes. Drop its replica, provided that another one remains.
-                Err(error) if self.segments.is_replicated() && error.is_device_error() => {
+                Err(error) if segments.is_replicated() && error.is_device_error() => {
                     failed = failed.with(ReplicaSet::single(replica_index));
                     last = Err(error);
                 }
@@ -155,8 +159,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if failed == replica_set {
             last?;
         }
-        self.segments.drop_replicas(segment, failed);
-        if let Some(segment) = self.state().table.get_mut(segment) {
+        segments.drop_replicas(segment, failed);
+        if let Some(segment) = self.base.state().table.get_mut(segment) {
             segment.sealed = Some(length);
         }
         self.require_minimum(segment, kind, length).await;
@@ -167,13 +171,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// of replicas. The absent ones are valid only under the present checkpoint. A corrupt segment cannot be copied,
     /// and would defer it for good.
     async fn require_minimum(&self, segment: SegmentId, kind: SegmentKind, length: u32) {
-        let replica_set = self.segments.replica_set(segment);
-        if !self.segments.is_shared() || length == 0 || self.segments.suffices(replica_set) {
+        let segments = &self.base.segments;
+        let replica_set = segments.replica_set(segment);
+        if !segments.is_shared() || length == 0 || segments.suffices(replica_set) {
             return;
         }
-        let ends = join(replica_set.iter().map(|at| self.verified_end(segment, kind, at, length))).await;
+        let ends =
+            join(replica_set.iter().map(|at| self.segment_reader.verified_end(segment, kind, at, length)))
+                .await;
         if ends.contains(&length) {
-            self.segments.mark_below_minimum(segment);
+            segments.mark_below_minimum(segment);
         }
     }
 
@@ -184,7 +191,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         kind: SegmentKind,
         seal: Seal,
     ) -> Result<Vec<(u8, Result<(), StoreError>)>, StoreError> {
-        let segments = &self.segments;
+        let segments = &self.base.segments;
         let chunks = segments.replica_set(segment).iter().filter_map(|replica_index| {
             Some((
                 replica_index,
@@ -193,15 +200,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         });
         if segments.is_shared() {
             let seals = chunks.map(|(replica_index, chunk)| {
-                (replica_index, async move { chunk.seal(self.epoch, seal).await })
+                (replica_index, async move { chunk.seal(self.base.epoch, seal).await })
             });
             return Ok(segments.join_stores(segments.timer(), seals).await);
         }
         let mut results = Vec::new();
         for (replica_index, chunk) in chunks {
             // Fence first, so that an older writer cannot append after the seal.
-            segments.store(replica_index).fence(self.id.key, self.epoch).await?;
-            results.push((replica_index, chunk.seal(self.epoch, seal).await));
+            segments.store(replica_index).fence(self.base.id.key, self.base.epoch).await?;
+            results.push((replica_index, chunk.seal(self.base.epoch, seal).await));
         }
         Ok(results)
     }
@@ -209,10 +216,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Drops the lagging replicas of a batch segment that was open, provided that the longest has at least
     /// `length_min` bytes. Scans up to `limit` bytes, and returns the length of the longest replica in bytes.
     async fn keep_longest(&self, segment: SegmentId, kind: SegmentKind, length_min: u32, limit: u32) -> u32 {
-        let ends = join(self.segments.replica_set(segment).iter().map(|replica_index| async move {
-            let end = match self.segments.sealed_on(segment, kind, replica_index) {
+        let segments = &self.base.segments;
+        let ends = join(segments.replica_set(segment).iter().map(|replica_index| async move {
+            let end = match segments.sealed_on(segment, kind, replica_index) {
                 Some(sealed) => sealed,
-                None => self.verified_end(segment, kind, replica_index, limit).await,
+                None => self.segment_reader.verified_end(segment, kind, replica_index, limit).await,
             };
             (replica_index, end)
         }))
@@ -221,7 +229,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if longest >= length_min {
             let shorter =
                 ends.iter().filter(|(_, end)| *end < longest).map(|(replica_index, _)| *replica_index);
-            self.segments.drop_replicas(segment, shorter.collect());
+            segments.drop_replicas(segment, shorter.collect());
         }
         longest
     }

@@ -14,8 +14,9 @@ use crate::format::control::Control;
 use crate::format::delta::DeltaEvent;
 use crate::format::record::BLOCK_END_MAX;
 use crate::ids::{Birth, Epoch, SegmentId, SegmentKind, SnapshotNumber};
+use crate::lane::LaneError;
+use crate::lane::shared::Shared;
 use crate::lane::state::{LaneState, Snapshot, VolumeNumber, blocks_of, tree_of};
-use crate::lane::{LaneError, Shared};
 use crate::log::{Applied, AppliedOp, Sink};
 use crate::map::{Entry, Shape};
 

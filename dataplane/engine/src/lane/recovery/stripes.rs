@@ -5,23 +5,25 @@ use ashlar_env::Env;
 use crate::chunks::{Chunks, Inventory};
 use crate::format::checkpoint::Checkpoint;
 use crate::ids::SegmentId;
-use crate::lane::{Inner, LaneError};
+use crate::lane::LaneError;
+use crate::lane::recovery::recoverer::Recoverer;
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Recoverer<E, C> {
     /// Registers the stripes that `record` names. `inventory` is that of the replicas.
-    pub(crate) fn load_stripes(&self, record: &Checkpoint, inventory: Inventory) -> Result<(), LaneError> {
-        let stripes = self.segments.stripes();
-        if !self.segments.is_shared() {
+    pub(super) fn load_stripes(&self, record: &Checkpoint, inventory: Inventory) -> Result<(), LaneError> {
+        let segments = &self.base.segments;
+        let stripes = segments.stripes();
+        if !segments.is_shared() {
             stripes.reveal_stores(inventory);
         }
         // An interrupted encoding may have used a number after the checkpoint.
-        self.segments.skip_to(stripes.last_number());
+        segments.skip_to(stripes.last_number());
         for segment in &record.segments {
             let Some(member) = &segment.stripe else { continue };
             let length = member.stripe.length;
             let fits = segment.sealed.is_some_and(|len| len <= length)
-                && length <= self.segments.segment_bytes()
-                && length.is_multiple_of(self.segments.align_bytes());
+                && length <= segments.segment_bytes()
+                && length.is_multiple_of(segments.align_bytes());
             if !fits || !stripes.restore(segment.id, member) {
                 return Err(LaneError::Corrupt(format!("segment {} has an invalid stripe", segment.id.0)));
             }
@@ -30,12 +32,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Fails if live data cannot be decoded, but may be once other stores or devices are available.
-    pub(crate) fn check_stripes_reachable(&self) -> Result<(), LaneError> {
+    pub(super) fn check_stripes_reachable(&self) -> Result<(), LaneError> {
+        let segments = &self.base.segments;
         let is_needed =
-            |id: &SegmentId| self.segments.is_undecodable(*id) && !self.state().table.is_empty(*id);
-        let stripes = self.segments.stripes().all();
+            |id: &SegmentId| segments.is_undecodable(*id) && !self.base.state().table.is_empty(*id);
+        let stripes = segments.stripes().all();
         match stripes.iter().filter(|stripe| stripe.members().iter().any(is_needed)).count() {
-            count if count == 0 || self.segments.shard_inventory() != Inventory::Partial => Ok(()),
+            count if count == 0 || segments.shard_inventory() != Inventory::Partial => Ok(()),
             count => {
                 Err(LaneError::Unavailable(format!("too few shards of {count} of its stripes are reachable")))
             }
@@ -44,9 +47,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns true if a stripe has no live data. The previous owner may have deleted some of its shards, so a
     /// checkpoint should free it before it is rebuilt.
-    pub(crate) fn has_dead_stripe(&self) -> bool {
-        let state = self.state();
-        let stripes = self.segments.stripes().all();
+    pub(super) fn has_dead_stripe(&self) -> bool {
+        let state = self.base.state();
+        let stripes = self.base.segments.stripes().all();
         stripes.iter().any(|stripe| stripe.members().iter().all(|member| state.table.is_empty(*member)))
     }
 }

@@ -9,26 +9,45 @@
 //! segments are freed and compacted between batches even if snapshots are deleted without pause.
 
 use std::ops::ControlFlow;
+use std::rc::Rc;
 
 use ashlar_env::Env;
 
 use crate::chunks::Chunks;
 use crate::ids::{Birth, SnapshotNumber};
+use crate::lane::LaneError;
+use crate::lane::base::Base;
+use crate::lane::checkpoint::Checkpointer;
+use crate::lane::maps::Maps;
 use crate::lane::maps::diff::{Visit, differing};
 use crate::lane::state::VolumeNumber;
 use crate::lane::state::segment_table::Released;
-use crate::lane::{Inner, LaneError};
 use crate::map::{Entry, Tree};
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+/// Releases the blocks and pages of deleted snapshots and volumes.
+pub(crate) struct Reclaimer<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    maps: Rc<Maps<E, C>>,
+    checkpointer: Rc<Checkpointer<E, C>>,
+}
+
+impl<E: Env, C: Chunks> Reclaimer<E, C> {
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        maps: &Rc<Maps<E, C>>,
+        checkpointer: &Rc<Checkpointer<E, C>>,
+    ) -> Self {
+        Self { base: Rc::clone(base), maps: Rc::clone(maps), checkpointer: Rc::clone(checkpointer) }
+    }
+
     /// Reclaims the current batch: its snapshots, and the deleted volumes that a checkpoint has saved.
     /// Returns true if the batch was not empty.
     pub(crate) async fn reclaim_batch(&self) -> Result<bool, LaneError> {
         // Fixed now, because checkpoints during the batch save further deleted volumes.
-        let versions = self.state().deletions.checkpointed_count();
+        let versions = self.base.state().deletions.checkpointed_count();
         let mut any = versions > 0;
         loop {
-            let next = self.state().next_to_reclaim();
+            let next = self.base.state().next_to_reclaim();
             let Some(number) = next else { break };
             self.reclaim_snapshot(number).await?;
             any = true;
@@ -41,14 +60,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     async fn reclaim_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let mut released = Released::default();
-        let neighbours = self.state().neighbours_of(number).unwrap_or_default();
+        let neighbours = self.base.state().neighbours_of(number).unwrap_or_default();
         for (volume, this, next, floor) in neighbours {
             self.collect_unreferenced(volume, &this, &next, floor, &mut released).await?;
         }
         // This releases pages that the last full checkpoint references.
-        self.invalidate_base();
-        let under_writes = self.state().finish_snapshot_reclamation(number, released);
-        self.activity.update(|activity| {
+        self.checkpointer.invalidate_base();
+        let under_writes = self.base.state().finish_snapshot_reclamation(number, released);
+        self.base.activity.update(|activity| {
             activity.snapshots_reclaimed += 1;
             activity.snapshots_reclaimed_under_writes += u64::from(under_writes);
         });
@@ -67,7 +86,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(), LaneError> {
         let mut collect = |entry: Entry| {
             if !entry.is_empty() && entry.birth() > floor {
-                self.state().table.defer_release(released, entry);
+                self.base.state().table.defer_release(released, entry);
             }
         };
         let mut from = Some(0);
@@ -79,35 +98,35 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     Visit::Page { .. } => {}
                     Visit::Leaf { first, this, other } => {
                         differing(first, this, other).for_each(|(_, entry)| collect(entry));
-                        if self.shared.logged_bytes.get() >= self.config.checkpoint_bytes {
+                        if self.base.shared.logged_bytes.get() >= self.base.config.checkpoint_bytes {
                             return ControlFlow::Break(());
                         }
                     }
                 }
                 ControlFlow::Continue(())
             };
-            from = match self.walk_from(start, volume, this, next, floor, visit).await {
+            from = match self.maps.walk_from(start, volume, this, next, floor, visit).await {
                 // Entries below an unreadable page stay counted as live until compaction checks their
                 // references.
                 Err(unreadable) if unreadable.error.is_data_error() => Some(unreadable.end),
                 walked => walked.map_err(|unreadable| unreadable.error)?,
             };
             if from.is_some() {
-                self.checkpoint().await?;
-                self.activity.update(|activity| activity.checkpoints_during_reclamation += 1);
+                self.checkpointer.checkpoint().await?;
+                self.base.activity.update(|activity| activity.checkpoints_during_reclamation += 1);
             }
         }
         Ok(())
     }
 
     async fn reclaim_oldest_version(&self) -> Result<(), LaneError> {
-        let (volume, floor, tree) = self.state().deletions.oldest();
+        let (volume, floor, tree) = self.base.state().deletions.oldest();
         let mut released = Released::default();
         let empty = Tree::at_level(tree.shape(), 0, Entry::EMPTY);
         self.collect_unreferenced(volume, &tree, &empty, floor, &mut released).await?;
-        self.invalidate_base();
-        self.state().finish_version_reclamation(&released);
-        self.activity.update(|activity| activity.versions_reclaimed += 1);
+        self.checkpointer.invalidate_base();
+        self.base.state().finish_version_reclamation(&released);
+        self.base.activity.update(|activity| activity.versions_reclaimed += 1);
         Ok(())
     }
 }

@@ -5,6 +5,7 @@
 //! Stored map pages bypass the cache, so that a transfer does not evict the leaves that hosts use.
 
 use std::ops::ControlFlow;
+use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::disk::DiskExtent;
@@ -16,9 +17,14 @@ use ashlar_env::units::ByteRange;
 use super::operations::coalesce;
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT, Birth, SnapshotNumber};
+use crate::lane::LaneError;
+use crate::lane::base::Base;
+use crate::lane::io::parent::Parents;
+use crate::lane::io::read::Reader;
+use crate::lane::maps::Maps;
 use crate::lane::maps::diff::{Holes, Visit};
+use crate::lane::snapshot::operations::Snapshots;
 use crate::lane::state::{VolumeNumber, blocks_of};
-use crate::lane::{Inner, Lane, LaneError};
 use crate::map::node::Slot;
 use crate::map::{Entry, Tree};
 
@@ -61,14 +67,35 @@ impl Cursor {
     }
 }
 
-impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Returns the concatenated contents of `ranges` of `volume` in snapshot `number`. The future can safely be
-    /// dropped.
-    ///
-    /// # Errors
-    /// [`LaneError::NoSnapshot`], also if it is deleted during the call; [`LaneError::NoVolume`];
-    /// [`LaneError::OutOfRange`]; or any error from a read.
-    pub async fn read_snapshot(
+/// Reads the contents and the changes of snapshots.
+pub(crate) struct Exporter<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    parents: Rc<Parents>,
+    maps: Rc<Maps<E, C>>,
+    reader: Rc<Reader<E, C>>,
+    snapshots: Rc<Snapshots<E, C>>,
+}
+
+impl<E: Env, C: Chunks> Exporter<E, C> {
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        parents: &Rc<Parents>,
+        maps: &Rc<Maps<E, C>>,
+        reader: &Rc<Reader<E, C>>,
+        snapshots: &Rc<Snapshots<E, C>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            parents: Rc::clone(parents),
+            maps: Rc::clone(maps),
+            reader: Rc::clone(reader),
+            snapshots: Rc::clone(snapshots),
+        }
+    }
+
+    /// Returns the concatenated contents of `ranges` of `volume` in snapshot `number`. See
+    /// [`crate::lane::Lane::read_snapshot`].
+    pub(crate) async fn read_snapshot(
         &self,
         volume: VolumeNumber,
         number: SnapshotNumber,
@@ -86,8 +113,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             }
         }
         let read = self.read_pieces(volume, number, &pieces).await;
-        self.check_snapshot(number)?;
-        read.map_err(|error| self.0.check().err().unwrap_or(error))
+        self.snapshots.check_snapshot(number)?;
+        read.map_err(|error| self.base.check().err().unwrap_or(error))
     }
 
     async fn read_pieces(
@@ -98,21 +125,21 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     ) -> Result<Vec<u8>, LaneError> {
         let mut data = vec![0; pieces.iter().map(|piece| piece.len as usize).sum()];
         let mut rest = &mut data[..];
-        let mut cursor = Cursor::new(self.version(volume, Some(number))?);
+        let mut cursor = Cursor::new(self.snapshots.version(volume, Some(number))?);
         for batch in pieces.chunks(PIECES_IN_FLIGHT) {
             let mut reads = Vec::new();
             for &piece in batch {
                 let mut attempts = 1;
                 let entries = loop {
-                    self.check_snapshot(number)?;
-                    match self.0.entries_of_piece(volume, &mut cursor, piece).await {
+                    self.snapshots.check_snapshot(number)?;
+                    match self.entries_of_piece(volume, &mut cursor, piece).await {
                         Err(_) if attempts < MAP_ATTEMPTS => attempts += 1,
                         entries => break entries?,
                     }
-                    cursor = Cursor::new(self.version(volume, Some(number))?);
+                    cursor = Cursor::new(self.snapshots.version(volume, Some(number))?);
                 };
                 let out = rest.split_off_mut(..piece.len as usize).expect("the pieces fill the data");
-                reads.push(self.0.export_piece(volume, piece.start, entries, out));
+                reads.push(self.export_piece(volume, piece.start, entries, out));
             }
             join(reads).await.into_iter().collect::<Result<(), _>>()?;
             yield_now().await;
@@ -120,16 +147,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Ok(data)
     }
 
-    /// Returns the 4 KiB blocks of `volume` in snapshot `to`, from block `start` on, that may differ from snapshot
-    /// `from`, or else from zeros. The two snapshots need not descend from each other.
-    ///
-    /// The result is as for [`Self::diff`], but a call does a bounded amount of work. It may therefore return a
-    /// block at which to resume without any range.
-    ///
-    /// # Errors
-    /// [`LaneError::NoSnapshot`], also if one is deleted during the call; [`LaneError::NoVolume`]; or any error from
-    /// reading the maps or querying the parent.
-    pub async fn snapshot_changes(
+    /// Returns the 4 KiB blocks of `volume` in snapshot `to`, from block `start` on, that may differ from
+    /// snapshot `from`, or else from zeros. See [`crate::lane::Lane::snapshot_changes`].
+    pub(crate) async fn snapshot_changes(
         &self,
         volume: VolumeNumber,
         from: Option<SnapshotNumber>,
@@ -138,37 +158,36 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         ranges_max: usize,
     ) -> Result<(Vec<(u64, u64)>, Option<u64>), LaneError> {
         let blocks = blocks_of(self.size_in_snapshot(volume, to)?);
-        let check = || from.into_iter().chain([to]).try_for_each(|number| self.check_snapshot(number));
+        let check =
+            || from.into_iter().chain([to]).try_for_each(|number| self.snapshots.check_snapshot(number));
         check()?;
         let mut attempts = 1;
         let mut page = loop {
-            let new = self.version(volume, Some(to))?;
+            let new = self.snapshots.version(volume, Some(to))?;
             let old = match from {
-                Some(_) => self.version(volume, from)?,
+                Some(_) => self.snapshots.version(volume, from)?,
                 None => Tree::at_level(new.shape(), new.level(), Entry::EMPTY),
             };
             let mut page =
                 Page { start, end: blocks, ranges_max, changed: Vec::new(), inherited: Vec::new() };
-            let compared = self.0.compare_versions(volume, &old, &new, &mut page).await;
+            let compared = self.compare_versions(volume, &old, &new, &mut page).await;
             check()?;
             match compared {
                 Ok(()) => break page,
                 Err(_) if attempts < MAP_ATTEMPTS => attempts += 1,
-                Err(error) => return self.0.check().and(Err(error)),
+                Err(error) => return self.base.check().and(Err(error)),
             }
         };
-        self.0.resolve_inherited(volume, &mut page).await?;
+        self.resolve_inherited(volume, &mut page).await?;
         Ok((union_before(page.changed, page.end), (page.end < blocks).then_some(page.end)))
     }
 
     fn size_in_snapshot(&self, volume: VolumeNumber, number: SnapshotNumber) -> Result<u64, LaneError> {
-        self.check_snapshot(number)?;
-        let state = self.0.state();
+        self.snapshots.check_snapshot(number)?;
+        let state = self.base.state();
         state.snapshots[&number].volumes.get(&volume).map(|it| it.size_bytes).ok_or(LaneError::NoVolume)
     }
-}
 
-impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the entries of the blocks that cover `piece`.
     async fn entries_of_piece(
         &self,
@@ -201,13 +220,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for (depth, level) in (1..=cursor.tree.level()).rev().enumerate() {
             let first = block - block % shape.span(level);
             if cursor.inner.get(depth).is_none_or(|(cached, _)| *cached != first) {
-                let children = self.children(&slot, shape.fanout()).await?;
+                let children = self.maps.children(&slot, shape.fanout()).await?;
                 cursor.inner.truncate(depth);
                 cursor.inner.push((first, children));
             }
             slot = cursor.inner[depth].1[((block - first) / shape.span(level - 1)) as usize].clone();
         }
-        self.leaf_entries(volume, &cursor.tree, &slot, block).await
+        self.maps.leaf_entries(volume, &cursor.tree, &slot, block).await
     }
 
     /// Fills `out`, which is zeroed, with the bytes from `start` on. `entries` are those of the covering blocks.
@@ -219,7 +238,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         out: &mut [u8],
     ) -> Result<(), LaneError> {
         if !entries.iter().all(|entry| entry.is_zero()) {
-            let blocks = self.read_immutable(volume, start >> BLOCK_SHIFT, &entries).await?;
+            let blocks = self.reader.read_immutable(volume, start >> BLOCK_SHIFT, &entries).await?;
             let (skip, len) = (start as usize % BLOCK_BYTES, out.len());
             memcpy::copy(CopyPath::LogRead, out, &blocks[skip..skip + len]);
         }
@@ -255,7 +274,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 let is_full = leaves >= LEAVES_PER_PAGE || page.changed.len() > ranges_max;
                 if is_full || first >= page.end { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
-            let end = self.walk_with(start, volume, trees, Birth::NONE, Holes::Inherited, visit).await;
+            let end = self.maps.walk_with(start, volume, trees, Birth::NONE, Holes::Inherited, visit).await;
             page.end = page.end.min(end.map_err(|unreadable| unreadable.error)?.unwrap_or(u64::MAX));
         }
         Ok(())

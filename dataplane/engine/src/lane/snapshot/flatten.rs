@@ -15,11 +15,16 @@ use ashlar_env::units::ByteRange;
 use crate::chunks::Chunks;
 use crate::format::control::Control;
 use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT, Birth, Generation};
-use crate::lane::io::range_guard::RangeGuard;
-use crate::lane::io::write::Clear;
+use crate::lane::LaneError;
+use crate::lane::base::Base;
+use crate::lane::io::Pools;
+use crate::lane::io::append::Appender;
+use crate::lane::io::range_guard::RangeLocks;
+use crate::lane::io::read::Reader;
+use crate::lane::io::write::{Clear, Writer};
+use crate::lane::maps::Maps;
 use crate::lane::maps::diff::{Holes, Visit};
 use crate::lane::state::{VolumeNumber, blocks_of};
-use crate::lane::{Inner, Lane, LaneError};
 use crate::map::{Entry, Tree};
 
 /// Maximum number of blocks that one step unmaps because the parent has no data there.
@@ -44,44 +49,68 @@ impl Pass {
     }
 }
 
-impl<E: Env, C: Chunks> Lane<E, C> {
+/// Makes clones independent of their origins and parents.
+pub(crate) struct Flattener<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    pools: Rc<Pools>,
+    range_locks: Rc<RangeLocks<E, C>>,
+    maps: Rc<Maps<E, C>>,
+    reader: Rc<Reader<E, C>>,
+    appender: Rc<Appender<E, C>>,
+    writer: Rc<Writer<E, C>>,
+}
+
+impl<E: Env, C: Chunks> Flattener<E, C> {
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        pools: &Rc<Pools>,
+        range_locks: &Rc<RangeLocks<E, C>>,
+        maps: &Rc<Maps<E, C>>,
+        reader: &Rc<Reader<E, C>>,
+        appender: &Rc<Appender<E, C>>,
+        writer: &Rc<Writer<E, C>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            pools: Rc::clone(pools),
+            range_locks: Rc::clone(range_locks),
+            maps: Rc::clone(maps),
+            reader: Rc::clone(reader),
+            appender: Rc::clone(appender),
+            writer: Rc::clone(writer),
+        }
+    }
+
     /// Copies all blocks that the current version of `volume` shares with its origin or inherits, while hosts
-    /// use it. The future can safely be dropped.
-    ///
-    /// # Errors
-    /// [`LaneError::NoVolume`], or any error from a read or a write. The blocks copied so far stay.
-    pub async fn flatten(&self, volume: VolumeNumber) -> Result<(), LaneError> {
-        let inner = &self.0;
+    /// use it. See [`crate::lane::Lane::flatten`].
+    pub(crate) async fn flatten(&self, volume: VolumeNumber) -> Result<(), LaneError> {
         loop {
-            let pass = inner.begin_pass(volume)?;
+            let pass = self.begin_pass(volume)?;
             let mut block = 0;
-            while let Some(first) = inner.next_shared(pass, block).await? {
-                block = match inner.flatten_from(pass, first).await {
+            while let Some(first) = self.next_shared(pass, block).await? {
+                block = match self.flatten_from(pass, first).await {
                     // The volume has shrunk.
                     Err(LaneError::OutOfRange) => first,
                     next => next?,
                 };
             }
-            let _admitted = inner.admit_write().await?;
-            if inner.begin_pass(volume)? != pass {
+            let _admitted = self.appender.admit_write().await?;
+            if self.begin_pass(volume)? != pass {
                 continue;
             }
             if pass.floor != Birth::NONE {
-                inner.log_control_locked(Control::Detach { volume }).await?;
-                inner.shared.work.notify();
+                self.appender.log_control_locked(Control::Detach { volume }).await?;
+                self.base.shared.work.notify();
             }
             return Ok(());
         }
     }
 
-    /// Returns true if neither `volume` nor any of its snapshots has an origin or an inherited block. That is
-    /// permanent, because every later version derives from one of these. Reads up to all of their maps.
-    ///
-    /// # Errors
-    /// [`LaneError::NoVolume`], or any error from reading the maps, which may be caused by concurrent changes.
-    pub async fn is_independent(&self, volume: VolumeNumber) -> Result<bool, LaneError> {
+    /// Returns true if neither `volume` nor any of its snapshots has an origin or an inherited block. See
+    /// [`crate::lane::Lane::is_independent`].
+    pub(crate) async fn is_independent(&self, volume: VolumeNumber) -> Result<bool, LaneError> {
         let (versions, mut before) = {
-            let state = self.0.state();
+            let state = self.base.state();
             let head = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
             let live = state.snapshots.values().filter(|snapshot| !snapshot.is_deleted());
             let members = live.filter_map(|snapshot| snapshot.volumes.get(&volume));
@@ -94,7 +123,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 Visit::Leaf { this, .. } if this.iter().any(|it| it.is_inherited()) => ControlFlow::Break(()),
                 _ => ControlFlow::Continue(()),
             };
-            let found = self.0.walk_with(0, volume, (&tree, &before), Birth::NONE, Holes::Inherited, visit);
+            let found =
+                self.maps.walk_with(0, volume, (&tree, &before), Birth::NONE, Holes::Inherited, visit);
             if origin.is_some() || found.await.map_err(|unreadable| unreadable.error)?.is_some() {
                 return Ok(false);
             }
@@ -102,19 +132,17 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
         Ok(true)
     }
-}
 
-impl<E: Env, C: Chunks> Inner<E, C> {
     fn begin_pass(&self, volume: VolumeNumber) -> Result<Pass, LaneError> {
-        self.check()?;
-        let state = self.state();
+        self.base.check()?;
+        let state = self.base.state();
         let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
         let floor = found.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth());
         Ok(Pass { volume, floor, since: found.space.since })
     }
 
     fn blocks_in(&self, volume: VolumeNumber) -> u64 {
-        self.state().volumes.get(&volume).map_or(0, |found| blocks_of(found.size_bytes))
+        self.base.state().volumes.get(&volume).map_or(0, |found| blocks_of(found.size_bytes))
     }
 
     /// Returns the first shared block from `block` on. Returns `None` if there is none, or after a restore.
@@ -124,7 +152,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 if block >= self.blocks_in(pass.volume) || self.begin_pass(pass.volume)? != pass {
                     return Ok(None);
                 }
-                match self.extent(pass.volume, block).await? {
+                match self.maps.extent(pass.volume, block).await? {
                     (entry, _) if pass.is_shared(entry) => return Ok(Some(block)),
                     (_, end) => block = end,
                 }
@@ -134,21 +162,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Flattens some blocks starting at `first`, and returns their end.
-    async fn flatten_from(self: &Rc<Self>, pass: Pass, first: u64) -> Result<u64, LaneError> {
+    async fn flatten_from(&self, pass: Pass, first: u64) -> Result<u64, LaneError> {
         let left = self.blocks_in(pass.volume).saturating_sub(first);
-        let count = left.min(self.data_bytes() >> BLOCK_SHIFT);
+        let count = left.min(self.writer.data_bytes() >> BLOCK_SHIFT);
         if count == 0 {
             return Ok(first);
         }
         // A block that is still shared under the lock has been shared all along. Reading it can thus precede the
         // lock, and hosts do not wait for an unreachable parent.
         let buf = self.pools.alloc_for_copy(count as usize * BLOCK_BYTES).await;
-        let data = self.read_blocks(pass.volume, first, buf).await?.freeze();
+        let data = self.reader.read_blocks(pass.volume, first, buf).await?.freeze();
         let (mut end, mut data) = (first + count, Some(data));
         if data.take_if(|data| data.iter().all(|byte| *byte == 0)).is_some() {
             end = self.hole_end(pass.volume, end, first + left.min(HOLE_BLOCKS_MAX)).await?;
         }
-        let guard = RangeGuard::lock(self, pass.volume, (first, end), true).await;
+        let guard = self.range_locks.lock(pass.volume, (first, end), true).await;
         let replaced = self.replace_shared(pass, first, end, data).await;
         guard.end(replaced).map(|()| end)
     }
@@ -159,7 +187,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return Ok(first);
         }
         let range = ByteRange { start: first << BLOCK_SHIFT, len: (limit - first) << BLOCK_SHIFT };
-        let extents = self.extents(volume, range).await?;
+        let extents = self.reader.extents(volume, range).await?;
         Ok(extents.first().filter(|it| !it.allocated).map_or(first, |it| it.range.end() >> BLOCK_SHIFT))
     }
 
@@ -172,7 +200,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         end: u64,
         data: Option<Buf>,
     ) -> Result<(), LaneError> {
-        let _admitted = self.admit_write().await?;
+        let _admitted = self.appender.admit_write().await?;
         if self.begin_pass(pass.volume)? != pass {
             return Ok(());
         }
@@ -180,7 +208,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut runs = Vec::<(u64, u64)>::new();
         let mut block = first;
         while block < end {
-            let (entry, next) = self.extent(pass.volume, block).await?;
+            let (entry, next) = self.maps.extent(pass.volume, block).await?;
             match runs.last_mut() {
                 _ if !pass.is_shared(entry) => {}
                 Some((_, run_end)) if *run_end == block => *run_end = next.min(end),
@@ -189,10 +217,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             block = next;
         }
         let replace = async |(start, end): (u64, u64)| match &data {
-            None => self.clear_blocks(pass.volume, start, end, Clear::Unmap).await,
+            None => self.writer.clear_blocks(pass.volume, start, end, Clear::Unmap).await,
             Some(data) => {
                 let bytes = |blocks: u64| blocks as usize * BLOCK_BYTES;
-                self.write_blocks(pass.volume, start, data.slice(bytes(start - first), bytes(end - start)))
+                self.writer
+                    .write_blocks(pass.volume, start, data.slice(bytes(start - first), bytes(end - start)))
                     .await
             }
         };

@@ -1,8 +1,8 @@
 //! Snapshots, clones and restores, and the reclamation of deleted snapshots and volumes.
 
 pub(super) mod deletion;
-mod export;
-mod flatten;
+pub(super) mod export;
+pub(super) mod flatten;
 pub mod multi_lane;
-mod operations;
+pub(super) mod operations;
 mod restore;

@@ -20,10 +20,8 @@ use std::time::Duration;
 
 use ashlar_env::Env;
 use ashlar_env::join::join;
-use ashlar_env::timeout::with_deadline;
 
 use crate::chunks::Chunks;
-use crate::format::control::Control;
 use crate::ids::SnapshotNumber;
 use crate::lane::{Lane, LaneError};
 
@@ -185,55 +183,42 @@ pub async fn finish<M: GroupMember>(lanes: &[M]) -> Result<(), RestoreError> {
 
 impl<E: Env, C: Chunks> GroupMember for Lane<E, C> {
     async fn pause(&self, timeout: Duration) -> Result<Option<SnapshotNumber>, LaneError> {
-        self.0.check()?;
-        let deadline = self.0.env.sleep_until(self.0.env.now().plus(timeout));
-        let exclusive = with_deadline(deadline, self.0.write_lock.exclusive()).await;
-        // Nothing resumes a lane that was closed during the wait.
-        self.0.check()?;
-        Ok(exclusive.map(|exclusive| {
-            exclusive.keep_locked();
-            self.next_snapshot()
-        }))
+        self.0.snapshots.pause(timeout).await
     }
 
     async fn resume(&self) {
-        self.0.write_lock.unlock_exclusive();
+        self.0.snapshots.resume();
     }
 
     async fn take_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        Self::take_snapshot(self, number).await
+        self.0.snapshots.take_snapshot(number).await
     }
 
     async fn reclaim_space(&self) -> Result<(), LaneError> {
-        self.reclaim_space_for_snapshot().await
+        self.0.snapshots.reclaim_space_for_snapshot().await
     }
 
     async fn delete_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        Self::delete_snapshot(self, number).await
+        self.0.snapshots.delete_snapshot(number).await
     }
 
     async fn prepare_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.prepare_restore(number).await
+        self.0.snapshots.prepare_restore(number).await
     }
 
     async fn check_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        Self::check_restore(self, number)
+        self.0.snapshots.check_restore(number)
     }
 
     async fn begin_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        let is_latest = self.0.state().snapshots.range(number.next()..).next().is_none();
-        let intent = if is_latest { Control::RestoreIntent } else { Control::RestoreIntentFor { number } };
-        self.0.log_control_locked(intent).await
+        self.0.snapshots.begin_restore(number).await
     }
 
     async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.restore_locked(number).await
+        self.0.snapshots.restore_locked(number).await
     }
 
     async fn pending_restore(&self) -> Result<Option<SnapshotNumber>, LaneError> {
-        let state = self.0.state();
-        let live = state.snapshots.iter().rev().filter(|(_, snapshot)| !snapshot.is_deleted());
-        let latest = live.map(|(number, _)| *number).next();
-        Ok(state.lineage.restore_target.or(latest).filter(|_| state.restoring))
+        Ok(self.0.snapshots.pending_restore())
     }
 }

@@ -1,34 +1,68 @@
 //! Taking, deleting, cloning and comparing snapshots.
 
+use std::rc::Rc;
+use std::time::Duration;
+
 use ashlar_env::Env;
+use ashlar_env::timeout::with_deadline;
 use ashlar_env::units::VolumeId;
 
 use crate::chunks::Chunks;
 use crate::format::control::Control;
 use crate::ids::SnapshotNumber;
-use crate::lane::background::Request;
-use crate::lane::recovery::commit_failed;
+use crate::lane::LaneError;
+use crate::lane::base::Base;
+use crate::lane::checkpoint::committer::commit_failed;
+use crate::lane::io::append::Appender;
+use crate::lane::maps::Maps;
+use crate::lane::requests::{Request, Requests};
+use crate::lane::space::reservation::SpaceReservation;
 use crate::lane::state::VolumeNumber;
-use crate::lane::{Lane, LaneError};
+use crate::lane::volumes::Volumes;
 use crate::map::Tree;
+use crate::rw_lock::RwLock;
 
-impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Takes a snapshot of all volumes, and returns its number. It contains every write that completed before
-    /// the call and none that starts after it returns. Costs one log record, regardless of the number and
-    /// size of the volumes.
-    ///
-    /// # Errors
-    /// [`LaneError::ReservationRefused`] if no space can be reserved for overwriting thick volumes
-    /// afterwards, or any error from the log.
-    pub async fn snapshot(&self) -> Result<SnapshotNumber, LaneError> {
-        let inner = &*self.0;
-        if !inner.reservation.is_active() {
-            let _admitted = inner.admit_write().await?;
+/// Takes, deletes, clones, compares and restores the snapshots of a lane.
+pub(crate) struct Snapshots<E: Env, C: Chunks> {
+    pub(super) base: Rc<Base<E, C>>,
+    pub(super) write_lock: Rc<RwLock>,
+    pub(super) requests: Rc<Requests<E, C>>,
+    pub(super) maps: Rc<Maps<E, C>>,
+    reservation: Rc<SpaceReservation<E, C>>,
+    pub(super) appender: Rc<Appender<E, C>>,
+    volumes: Rc<Volumes<E, C>>,
+}
+
+impl<E: Env, C: Chunks> Snapshots<E, C> {
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        write_lock: &Rc<RwLock>,
+        requests: &Rc<Requests<E, C>>,
+        maps: &Rc<Maps<E, C>>,
+        reservation: &Rc<SpaceReservation<E, C>>,
+        appender: &Rc<Appender<E, C>>,
+        volumes: &Rc<Volumes<E, C>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            write_lock: Rc::clone(write_lock),
+            requests: Rc::clone(requests),
+            maps: Rc::clone(maps),
+            reservation: Rc::clone(reservation),
+            appender: Rc::clone(appender),
+            volumes: Rc::clone(volumes),
+        }
+    }
+
+    /// Takes a snapshot of all volumes, and returns its number. See [`crate::lane::Lane::snapshot`].
+    pub(crate) async fn snapshot(&self) -> Result<SnapshotNumber, LaneError> {
+        if !self.reservation.is_active() {
+            let _admitted = self.appender.admit_write().await?;
             // Assign the number only now: waiters acquire the write lock in any order, and numbers must
             // ascend in the log.
             let number = self.next_snapshot();
-            inner.state().next_snapshot = number.next();
-            inner.log_control_locked(Control::Snapshot { number }).await?;
+            self.base.state().next_snapshot = number.next();
+            self.appender.log_control_locked(Control::Snapshot { number }).await?;
             return Ok(number);
         }
         match self.snapshot_exclusive().await {
@@ -42,7 +76,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 
     async fn snapshot_exclusive(&self) -> Result<SnapshotNumber, LaneError> {
         // Exclude writers between the space reservation and the snapshot record.
-        let _exclusive = self.0.write_lock.exclusive().await;
+        let _exclusive = self.write_lock.exclusive().await;
         let number = self.next_snapshot();
         self.take_snapshot(number).await?;
         Ok(number)
@@ -52,78 +86,81 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// minutes.
     pub(super) async fn reclaim_space_for_snapshot(&self) -> Result<(), LaneError> {
         // Overwritten blocks are only fully accounted for after a checkpoint. One round serves both requests.
-        self.0.submit_request(Request::Checkpoint);
-        self.reclaim_space().await
+        self.requests.submit(Request::Checkpoint);
+        self.requests.execute(Request::Space).await
+    }
+
+    /// Blocks new writes and drains those in flight. See [`super::multi_lane::GroupMember::pause`].
+    pub(super) async fn pause(&self, timeout: Duration) -> Result<Option<SnapshotNumber>, LaneError> {
+        self.base.check()?;
+        let deadline = self.base.sleep(timeout);
+        let exclusive = with_deadline(deadline, self.write_lock.exclusive()).await;
+        // Nothing resumes a lane that was closed during the wait.
+        self.base.check()?;
+        Ok(exclusive.map(|exclusive| {
+            exclusive.keep_locked();
+            self.next_snapshot()
+        }))
+    }
+
+    /// Resumes the writes of a paused lane.
+    pub(super) fn resume(&self) {
+        self.write_lock.unlock_exclusive();
     }
 
     /// Returns the lowest number available for a new snapshot.
-    pub(crate) fn next_snapshot(&self) -> SnapshotNumber {
-        let state = self.0.state();
+    fn next_snapshot(&self) -> SnapshotNumber {
+        let state = self.base.state();
         state.next_snapshot.max(state.birth.first_snapshot())
     }
 
     /// Takes snapshot `number`. The caller must hold the write lock exclusively.
     pub(super) async fn take_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        let inner = &*self.0;
-        inner.state().next_snapshot = number.next();
-        let _reserved = match inner.reservation.is_active() {
-            true => Some(inner.reserve_for_snapshot().await?),
+        self.base.state().next_snapshot = number.next();
+        let _reserved = match self.reservation.is_active() {
+            true => Some(self.reservation.reserve_for_snapshot().await?),
             false => None,
         };
-        inner.log_control_locked(Control::Snapshot { number }).await
+        self.appender.log_control_locked(Control::Snapshot { number }).await
     }
 
-    /// Deletes a snapshot. Its space is reclaimed in the background.
-    ///
-    /// # Errors
-    /// [`LaneError::NoSnapshot`], [`LaneError::InUse`] while a clone depends on it, or any error from the
-    /// log.
-    pub async fn delete_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        let inner = &*self.0;
+    /// Deletes a snapshot. See [`crate::lane::Lane::delete_snapshot`].
+    pub(crate) async fn delete_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.check_snapshot(number)?;
         // The deletion has no effect if a clone was created concurrently, so check again.
         while self.check_snapshot(number).is_ok() {
-            if inner.state().has_clones(number) {
+            if self.base.state().has_clones(number) {
                 return Err(LaneError::InUse(format!("snapshot {number} has clones; delete them first")));
             }
-            inner.log_control(Control::DeleteSnapshot { number }).await?;
+            self.appender.log_control(Control::DeleteSnapshot { number }).await?;
         }
-        inner.shared.work.notify();
+        self.base.shared.work.notify();
         Ok(())
     }
 
-    /// Deletes a snapshot even if it has clones. Its space is reclaimed once they are deleted or flattened.
-    ///
-    /// # Errors
-    /// [`LaneError::NoSnapshot`], or any error from the log.
-    pub async fn retire_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+    /// Deletes a snapshot even if it has clones. See [`crate::lane::Lane::retire_snapshot`].
+    pub(crate) async fn retire_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.check_snapshot(number)?;
-        self.0.log_control(Control::RetireSnapshot { number }).await?;
-        self.0.shared.work.notify();
+        self.appender.log_control(Control::RetireSnapshot { number }).await?;
+        self.base.shared.work.notify();
         Ok(())
     }
 
     pub(super) fn check_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        let state = self.0.state();
+        let state = self.base.state();
         let found = state.snapshots.get(&number).filter(|snapshot| !snapshot.is_deleted());
         found.map(|_| ()).ok_or(LaneError::NoSnapshot)
     }
 
-    /// Waits until a full checkpoint with the maps of snapshot `number` is committed. Cloning and restoring
-    /// require that, because recovery may ignore any other checkpoint and could then not replay them. This
-    /// can take a while for a large group.
-    ///
-    /// # Errors
-    /// [`LaneError::NoSnapshot`], [`LaneError::Full`] if there is no space for the checkpoint,
-    /// [`LaneError::Unavailable`] if it cannot be committed, or any other error from the checkpoint.
-    pub async fn persist_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        let inner = &*self.0;
+    /// Waits until a full checkpoint with the maps of snapshot `number` is committed. See
+    /// [`crate::lane::Lane::persist_snapshot`].
+    pub(crate) async fn persist_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.check_snapshot(number)?;
-        let is_pending = || inner.state().awaits_commit(number);
+        let is_pending = || self.base.state().awaits_commit(number);
         while is_pending() {
-            inner.request(Request::Checkpoint).await?;
-            let is_full = is_pending() && inner.scheduler.is_out_of_space();
-            if is_full && !inner.segments.request_gc().await {
+            self.requests.execute(Request::Checkpoint).await?;
+            let is_full = is_pending() && self.requests.is_out_of_space();
+            if is_full && !self.base.segments.request_gc().await {
                 return Err(LaneError::Full);
             }
             if !is_full && is_pending() {
@@ -133,48 +170,20 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.check_snapshot(number)
     }
 
-    /// Creates volume `id` as a clone of volume `of` in snapshot `number`, and returns its number.
-    ///
-    /// # Errors
-    /// [`LaneError::NoSnapshot`], [`LaneError::NoVolume`], [`LaneError::Exists`], or any error from the log.
-    pub async fn clone_volume(
-        &self,
-        id: VolumeId,
-        number: SnapshotNumber,
-        of: VolumeNumber,
-    ) -> Result<VolumeNumber, LaneError> {
-        self.create_clone(id, number, of, false).await
-    }
-
-    /// Creates a base volume: a clone that clones in other lanes read as their [`Parent`](crate::lane::Parent).
-    /// Later snapshots do not contain it, so it must never be written.
-    ///
-    /// # Errors
-    /// As for [`Self::clone_volume`].
-    pub async fn create_base(
-        &self,
-        id: VolumeId,
-        number: SnapshotNumber,
-        of: VolumeNumber,
-    ) -> Result<VolumeNumber, LaneError> {
-        self.create_clone(id, number, of, true).await
-    }
-
-    async fn create_clone(
+    pub(crate) async fn create_clone(
         &self,
         id: VolumeId,
         number: SnapshotNumber,
         of: VolumeNumber,
         is_base: bool,
     ) -> Result<VolumeNumber, LaneError> {
-        let inner = &*self.0;
         self.persist_snapshot(number).await?;
         self.check_version_readable(of, number).await?;
-        let volume = self.allocate_volume_number(id)?;
-        inner.log_control(Control::Clone { volume, id, snapshot: number, of, is_base }).await?;
+        let volume = self.volumes.allocate_volume_number(id)?;
+        self.appender.log_control(Control::Clone { volume, id, snapshot: number, of, is_base }).await?;
         // The snapshot may have been deleted concurrently.
-        self.check_created(volume).or_else(|exists| self.check_snapshot(number).and(Err(exists)))?;
-        inner.load_inner_pages(volume).await?;
+        self.volumes.check_created(volume).or_else(|exists| self.check_snapshot(number).and(Err(exists)))?;
+        self.maps.load_inner_pages(volume).await?;
         Ok(volume)
     }
 
@@ -186,20 +195,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         volume: VolumeNumber,
         number: SnapshotNumber,
     ) -> Result<(), LaneError> {
-        let read = self.0.check_inner_pages(volume, self.version(volume, Some(number))?).await;
+        let read = self.maps.check_inner_pages(volume, self.version(volume, Some(number))?).await;
         // The read also fails if the snapshot was reclaimed concurrently; report that instead.
         self.check_snapshot(number).and(read)
     }
 
     /// Returns the 4 KiB blocks of `volume`, from block `start` on, that differ between snapshot `from` and
-    /// snapshot `to` (or the current volume if `to` is `None`).
-    ///
-    /// The result is a list of (first block, count) ranges, ascending and coalesced. After about `ranges_max`
-    /// ranges the search stops early and also returns the block at which to resume.
-    ///
-    /// # Errors
-    /// [`LaneError::NoSnapshot`], [`LaneError::NoVolume`], or any error from reading the maps.
-    pub async fn diff(
+    /// snapshot `to` (or the current volume if `to` is `None`). See [`crate::lane::Lane::diff`].
+    pub(crate) async fn diff(
         &self,
         volume: VolumeNumber,
         from: SnapshotNumber,
@@ -209,8 +212,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     ) -> Result<(Vec<(u64, u64)>, Option<u64>), LaneError> {
         let (from, to) = (self.version(volume, Some(from))?, self.version(volume, to)?);
         // Walk in both directions, because each walk skips subtrees that only the other version has.
-        let (mut ranges, one) = self.0.changes(volume, &from, &to, start, ranges_max).await?;
-        let (others, other) = self.0.changes(volume, &to, &from, start, ranges_max).await?;
+        let (mut ranges, one) = self.maps.changes(volume, &from, &to, start, ranges_max).await?;
+        let (others, other) = self.maps.changes(volume, &to, &from, start, ranges_max).await?;
         let end = one.into_iter().chain(other).min();
         ranges.extend(others);
         ranges.retain(|(first, _)| end.is_none_or(|end| *first < end));
@@ -218,12 +221,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     }
 
     /// Returns the map of `volume` in `snapshot`, or its current map if `snapshot` is `None`.
-    pub(crate) fn version(
+    pub(super) fn version(
         &self,
         volume: VolumeNumber,
         snapshot: Option<SnapshotNumber>,
     ) -> Result<Tree, LaneError> {
-        let state = self.0.state();
+        let state = self.base.state();
         match snapshot {
             None => state.volumes.get(&volume).map(|volume| volume.tree.clone()).ok_or(LaneError::NoVolume),
             Some(number) => {

@@ -1,19 +1,12 @@
 //! A lane's part in the budgets that it shares with the other lanes of its reactor.
 
 use std::cell::Cell;
+use std::rc::Rc;
 
 use ashlar_env::Env;
 
 use crate::chunks::Chunks;
-use crate::lane::Lane;
-
-/// The lane's limit on unsaved log, and its activity since the budgets were last divided.
-pub(crate) struct Budget {
-    checkpoint_bytes: Cell<u64>,
-    has_loaded_pages: Cell<bool>,
-    /// The log's sequence number at the last sample.
-    sequence: Cell<Option<u64>>,
-}
+use crate::lane::base::Base;
 
 /// A sample of a lane's use of the budgets.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,10 +19,27 @@ pub(crate) struct Usage {
     pub has_written: bool,
 }
 
-impl Budget {
-    pub(crate) fn new(checkpoint_bytes: u64) -> Self {
-        let (has_loaded_pages, sequence) = Default::default();
-        Self { checkpoint_bytes: Cell::new(checkpoint_bytes), has_loaded_pages, sequence }
+/// The lane's limits on unsaved log and cached leaves, and its activity since the budgets were last divided.
+pub(crate) struct Budget<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+
+    checkpoint_bytes: Cell<u64>,
+    /// Maximum number of map leaves cached in memory.
+    leaves_max: Cell<usize>,
+    has_loaded_pages: Cell<bool>,
+    /// The log's sequence number at the last sample.
+    sequence: Cell<Option<u64>>,
+}
+
+impl<E: Env, C: Chunks> Budget<E, C> {
+    pub(crate) fn new(base: &Rc<Base<E, C>>) -> Self {
+        Self {
+            base: Rc::clone(base),
+            checkpoint_bytes: Cell::new(base.config.checkpoint_bytes),
+            leaves_max: Cell::new(base.config.leaves_max),
+            has_loaded_pages: Cell::default(),
+            sequence: Cell::default(),
+        }
     }
 
     /// Returns the bytes logged at which the next checkpoint starts.
@@ -37,26 +47,43 @@ impl Budget {
         self.checkpoint_bytes.get()
     }
 
+    /// Returns the maximum number of map leaves cached in memory.
+    pub(crate) fn leaves_max(&self) -> usize {
+        self.leaves_max.get()
+    }
+
+    /// Records a miss of the map cache.
     pub(crate) fn note_page_load(&self) {
         self.has_loaded_pages.set(true);
     }
-}
 
-impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns the lane's usage, and starts the next sampling period.
     pub(crate) fn sample_usage(&self) -> Usage {
-        let (budget, sequence) = (&self.0.budget, self.0.log().position().sequence);
+        let sequence = self.base.log().position().sequence;
         Usage {
-            leaves: self.0.state().leaves.len(),
-            has_loaded_pages: budget.has_loaded_pages.take(),
-            has_written: budget.sequence.replace(Some(sequence)).is_some_and(|before| before != sequence),
+            leaves: self.base.state().leaves.len(),
+            has_loaded_pages: self.has_loaded_pages.take(),
+            has_written: self.sequence.replace(Some(sequence)).is_some_and(|before| before != sequence),
         }
     }
 
     /// Makes a shared lane checkpoint after `bytes` of log, if that is less than its configuration allows.
     pub(crate) fn limit_replay(&self, bytes: u64) {
-        if self.0.segments.is_shared() {
-            self.0.budget.checkpoint_bytes.set(bytes.min(self.0.config.checkpoint_bytes));
+        if self.base.segments.is_shared() {
+            self.checkpoint_bytes.set(bytes.min(self.base.config.checkpoint_bytes));
         }
+    }
+
+    /// Sets the leaf cache limit to `leaves`. See [`crate::lane::Lane::set_leaves_max`].
+    pub(crate) fn set_leaves_max(&self, leaves: usize) {
+        if self.leaves_max.replace(leaves) > leaves {
+            self.base.state().evict_leaves(leaves, usize::MAX);
+        }
+    }
+
+    /// Returns true if the leaf cache is more than 25 % over its limit, so that leaves must be saved and
+    /// evicted.
+    pub(crate) fn is_leaf_cache_overfull(&self) -> bool {
+        self.base.state().leaves.len() > self.leaves_max() + self.leaves_max() / 4
     }
 }

@@ -1,23 +1,21 @@
 //! Cross-lane GC requests between lanes that share stores: see [`Chunks::request_gc`].
 
-use std::rc::Rc;
-
 use ashlar_env::Env;
 
 use crate::chunks::{Chunks, GcResponse};
-use crate::lane::Inner;
-use crate::lane::background::Request;
+use crate::lane::requests::Request;
+use crate::lane::space::watermarks::FreeSpace;
 use crate::log::Position;
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> FreeSpace<E, C> {
     /// Reclaims space at the request of the other lanes on a store, until this lane is closed or has failed.
-    pub(crate) async fn serve_gc_requests(self: Rc<Self>, replica_index: u8) {
-        let store = self.segments.store(replica_index);
+    pub(crate) async fn serve_gc_requests(&self, replica_index: u8) {
+        let store = self.base.segments.store(replica_index);
         let mut response = GcResponse::NoProgress;
         // The log position at which GC last made no progress. There is no new garbage until the log advances.
         let mut no_progress_position: Option<Position> = None;
-        while self.unless_stopped(store.next_gc_request(self.id, response)).await {
-            let position = self.log().position();
+        while self.base.unless_stopped(store.next_gc_request(self.base.id, response)).await {
+            let position = self.base.log().position();
             if no_progress_position != Some(position) {
                 response = if self.try_reclaim_space().await {
                     GcResponse::Reclaimed
@@ -27,12 +25,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 no_progress_position = (response == GcResponse::NoProgress).then_some(position);
             }
         }
-        store.next_gc_request(self.id, GcResponse::Closed).await;
+        store.next_gc_request(self.base.id, GcResponse::Closed).await;
     }
 
     /// Asks the background task to reclaim as much space as possible. Returns true if it reclaimed any.
     pub(crate) async fn try_reclaim_space(&self) -> bool {
-        let before = self.compactor.reclaimed_bytes();
-        self.request_optional(Request::Space).await.is_ok() && self.compactor.reclaimed_bytes() > before
+        let before = self.reclaimed_bytes();
+        self.requests.execute_optional(Request::Space).await.is_ok() && self.reclaimed_bytes() > before
     }
 }

@@ -1,4 +1,4 @@
-//! Space reservation, memory budgets, write throttling and usage reports.
+//! The watermarks of free space, space reservation, memory budgets and write throttling.
 
 pub(super) mod budget;
 mod gc_requests;

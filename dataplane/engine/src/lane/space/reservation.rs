@@ -17,15 +17,18 @@
 //! A reflink would share a thick volume's blocks, so copies from and to thick volumes copy the data instead.
 
 use std::cell::Cell;
+use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::sync::WaitList;
 
 use crate::chunks::{Chunks, Reservation, StoreError};
 use crate::ids::{BLOCK_BYTES, GRANULE_BYTES};
-use crate::lane::background::Request;
+use crate::lane::LaneError;
+use crate::lane::base::Base;
+use crate::lane::maps::Maps;
+use crate::lane::requests::{Request, Requests};
 use crate::lane::state::VolumeNumber;
-use crate::lane::{Inner, LaneError};
 
 /// The fraction of the reserved segments that data may fill.
 const UTILISATION_MAX: (u64, u64) = (4, 5);
@@ -33,44 +36,6 @@ const UTILISATION_MAX: (u64, u64) = (4, 5);
 /// Segments reserved in addition to those for data: the log, map and checkpoint segments that are open or
 /// about to be deleted.
 const OVERHEAD_SEGMENTS: u32 = 8;
-
-/// The space that a lane has reserved on its stores.
-#[derive(Default)]
-pub(crate) struct SpaceReservation {
-    /// Segments reserved on the stores.
-    segments: Cell<u32>,
-    /// Bytes of the reservation claimed by operations in flight.
-    claimed_bytes: Cell<u64>,
-    /// True while a snapshot is being taken. It will share the blocks that thick volumes now own exclusively.
-    is_snapshotting: Cell<bool>,
-    /// True while a task holds the [`ReservationLock`].
-    is_locked: Cell<bool>,
-    unlocked: WaitList,
-}
-
-impl SpaceReservation {
-    /// Returns true if any space is reserved, which means that the lane has or is creating a thick volume.
-    pub(crate) fn is_active(&self) -> bool {
-        self.segments.get() > 0
-    }
-
-    /// Returns the number of segments reserved.
-    pub(crate) fn segments(&self) -> u32 {
-        self.segments.get()
-    }
-
-    /// Returns the bytes of the reservation that operations in flight have claimed.
-    pub(crate) fn claimed_bytes(&self) -> u64 {
-        self.claimed_bytes.get()
-    }
-
-    /// Acquires the reservation lock. The stores may be on another reactor, so the reserved amount is known
-    /// only while no request is in flight.
-    async fn lock(&self) -> ReservationLock<'_> {
-        self.unlocked.wait_until(|| !self.is_locked.replace(true)).await;
-        ReservationLock(self)
-    }
-}
 
 /// A guard for bytes reserved in addition to the lane's worst-case usage.
 #[must_use = "the reservation is released when this is dropped"]
@@ -117,12 +82,15 @@ impl Drop for ReservedBytes<'_> {
 }
 
 /// The lock guard that serialises reservation requests to the stores.
-struct ReservationLock<'a>(&'a SpaceReservation);
+struct ReservationLock<'a> {
+    is_locked: &'a Cell<bool>,
+    unlocked: &'a WaitList,
+}
 
 impl Drop for ReservationLock<'_> {
     fn drop(&mut self) {
-        self.0.is_locked.set(false);
-        self.0.unlocked.notify();
+        self.is_locked.set(false);
+        self.unlocked.notify();
     }
 }
 
@@ -143,10 +111,62 @@ impl Drop for SnapshotReservation<'_> {
     }
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+/// The space that a lane has reserved on its stores.
+pub(crate) struct SpaceReservation<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    requests: Rc<Requests<E, C>>,
+    maps: Rc<Maps<E, C>>,
+
+    /// Segments reserved on the stores.
+    reserved: Cell<u32>,
+    /// Bytes of the reservation claimed by operations in flight.
+    claimed_bytes: Cell<u64>,
+    /// True while a snapshot is being taken. It will share the blocks that thick volumes now own exclusively.
+    is_snapshotting: Cell<bool>,
+    /// True while a task holds the [`ReservationLock`].
+    is_locked: Cell<bool>,
+    unlocked: WaitList,
+}
+
+impl<E: Env, C: Chunks> SpaceReservation<E, C> {
+    pub(crate) fn new(base: &Rc<Base<E, C>>, requests: &Rc<Requests<E, C>>, maps: &Rc<Maps<E, C>>) -> Self {
+        Self {
+            base: Rc::clone(base),
+            requests: Rc::clone(requests),
+            maps: Rc::clone(maps),
+            reserved: Cell::default(),
+            claimed_bytes: Cell::default(),
+            is_snapshotting: Cell::default(),
+            is_locked: Cell::default(),
+            unlocked: WaitList::default(),
+        }
+    }
+
+    /// Returns true if any space is reserved, which means that the lane has or is creating a thick volume.
+    pub(crate) fn is_active(&self) -> bool {
+        self.reserved.get() > 0
+    }
+
+    /// Returns the number of segments reserved.
+    pub(crate) fn segments(&self) -> u32 {
+        self.reserved.get()
+    }
+
+    /// Returns the bytes of the reservation that operations in flight have claimed.
+    pub(crate) fn claimed_bytes(&self) -> u64 {
+        self.claimed_bytes.get()
+    }
+
+    /// Acquires the reservation lock. The stores may be on another reactor, so the reserved amount is known
+    /// only while no request is in flight.
+    async fn lock(&self) -> ReservationLock<'_> {
+        self.unlocked.wait_until(|| !self.is_locked.replace(true)).await;
+        ReservationLock { is_locked: &self.is_locked, unlocked: &self.unlocked }
+    }
+
     /// Returns the number of segments to reserve for `bytes` of data.
     fn segments_for(&self, bytes: u64) -> u32 {
-        let each = u64::from(self.segments.segment_bytes()) * UTILISATION_MAX.0 / UTILISATION_MAX.1;
+        let each = u64::from(self.base.segments.segment_bytes()) * UTILISATION_MAX.0 / UTILISATION_MAX.1;
         u32::try_from(bytes.div_ceil(each)).unwrap_or(u32::MAX / 8).saturating_add(OVERHEAD_SEGMENTS)
     }
 
@@ -157,20 +177,24 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         _lock: &ReservationLock<'_>,
     ) -> Result<(), u32> {
         // A decrease takes effect immediately, an increase only once the stores have granted it.
-        self.reservation.segments.set(segments.min(self.reservation.segments()));
-        let granted = if self.segments.is_shared() {
+        self.reserved.set(segments.min(self.segments()));
+        let granted = if self.base.segments.is_shared() {
             let granted = self.reserve_on_all(segments, force).await;
             if granted.is_err() {
                 // Other stores may have granted it.
-                let _ = self.reserve_on_all(self.reservation.segments(), true).await;
+                let _ = self.reserve_on_all(self.segments(), true).await;
             }
             granted
         } else {
-            let replicas = self.segments.stores().len() as u8;
-            self.segments.store(0).reserve_space(self.id, Reservation { segments, replicas }, force).await
+            let replicas = self.base.segments.stores().len() as u8;
+            self.base
+                .segments
+                .store(0)
+                .reserve_space(self.base.id, Reservation { segments, replicas }, force)
+                .await
         };
         if granted.is_ok() {
-            self.reservation.segments.set(segments);
+            self.reserved.set(segments);
         }
         granted
     }
@@ -178,57 +202,63 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Reserves `segments` on each store of a shared lane. A store that does not respond becomes absent, and
     /// gets the reservation when it returns.
     async fn reserve_on_all(&self, segments: u32, force: bool) -> Result<(), u32> {
-        let present = self.segments.all().without(self.segments.absent());
+        let present = self.base.segments.all().without(self.base.segments.absent());
         let requests = present.iter().map(|replica_index| {
-            let store = self.segments.store(replica_index);
-            let request = store.reserve_space(self.id, Reservation { segments, replicas: 1 }, force);
+            let store = self.base.segments.store(replica_index);
+            let request = store.reserve_space(self.base.id, Reservation { segments, replicas: 1 }, force);
             (replica_index, async move {
                 let granted = request.await;
                 if granted.is_ok() || store.can_hold(0) { Ok(granted) } else { Err(StoreError::NoDevice) }
             })
         });
-        let responses = self.segments.join_stores(self.segments.timer(), requests).await;
+        let responses = self.base.segments.join_stores(self.base.segments.timer(), requests).await;
         let responses: Vec<_> = responses.into_iter().filter_map(|(_, response)| response.ok()).collect();
-        if responses.is_empty() && !force && segments > self.reservation.segments() {
-            return Err(self.reservation.segments());
+        if responses.is_empty() && !force && segments > self.segments() {
+            return Err(self.segments());
         }
         responses.into_iter().filter_map(Result::err).min().map_or(Ok(()), Err)
     }
 
+    /// Releases the reservation of a closed lane that is not shared.
+    pub(crate) async fn release(&self) {
+        // Releasing a space reservation is never refused.
+        let _ = self.base.segments.store(0).reserve_space(self.base.id, Reservation::default(), false).await;
+    }
+
     /// Repeats the reservation of a shared lane, for a store that has missed a change or has restarted.
-    pub(crate) async fn renew_reservation(&self) {
-        let _lock = self.reservation.lock().await;
-        let _ = self.reserve_on_all(self.reservation.segments(), true).await;
+    pub(crate) async fn renew(&self) {
+        let _lock = self.lock().await;
+        let _ = self.reserve_on_all(self.segments(), true).await;
     }
 
     /// Returns how many more bytes fit in a reservation of `segments`, beyond the worst-case usage and the
     /// bytes held by operations in flight.
     fn available_in(&self, segments: u32) -> u64 {
-        let each = u64::from(self.segments.segment_bytes()) * UTILISATION_MAX.0 / UTILISATION_MAX.1;
+        let each = u64::from(self.base.segments.segment_bytes()) * UTILISATION_MAX.0 / UTILISATION_MAX.1;
         let all = u64::from(segments.saturating_sub(OVERHEAD_SEGMENTS)) * each;
-        let state = self.state();
+        let state = self.base.state();
         let taken = state.worst_case_bytes(state.thick_exclusive()).unwrap_or_else(|| state.live_bytes());
-        let available = all.saturating_sub(taken.saturating_add(self.reservation.claimed_bytes()));
+        let available = all.saturating_sub(taken.saturating_add(self.claimed_bytes()));
         available - available % BLOCK_BYTES as u64
     }
 
     /// Returns the segments needed for the worst-case usage plus the bytes held by operations in flight; 0 if
     /// nothing needs a reservation.
     fn needed_segments(&self) -> u32 {
-        let more = self.reservation.claimed_bytes();
-        let state = self.state();
+        let more = self.claimed_bytes();
+        let state = self.base.state();
         // The snapshot also shares any data that a recount or merge finds to be exclusive before it is taken.
-        let exclusive = if self.reservation.is_snapshotting.get() { 0 } else { state.thick_exclusive() };
+        let exclusive = if self.is_snapshotting.get() { 0 } else { state.thick_exclusive() };
         let bytes = state.worst_case_bytes(exclusive).or_else(|| (more > 0).then(|| state.live_bytes()));
         bytes.map_or(0, |bytes| self.segments_for(bytes.saturating_add(more)))
     }
 
     /// Adjusts the reservation to the current worst-case usage, if the stores have the space; unconditionally
     /// with `force`.
-    pub(crate) async fn adjust_reservation(&self, force: bool) {
-        let lock = self.reservation.lock().await;
+    pub(crate) async fn adjust(&self, force: bool) {
+        let lock = self.lock().await;
         let needed_segments = self.needed_segments();
-        if needed_segments != self.reservation.segments() {
+        if needed_segments != self.segments() {
             // A refused increase is requested again at the next change.
             let _ = self.request_reservation(needed_segments, force, &lock).await;
         }
@@ -240,7 +270,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// The number of segments that the stores could reserve.
     async fn reserve_needed(&self, lock: &ReservationLock<'_>) -> Result<(), u32> {
         let needed_segments = self.needed_segments();
-        if needed_segments <= self.reservation.segments() {
+        if needed_segments <= self.segments() {
             Ok(())
         } else {
             self.request_reservation(needed_segments, false, lock).await
@@ -254,11 +284,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// # Errors
     /// [`LaneError::ReservationRefused`] if the stores lack the space.
     pub(crate) async fn reserve_for_snapshot(&self) -> Result<SnapshotReservation<'_>, LaneError> {
-        let lock = self.reservation.lock().await;
-        let guard = SnapshotReservation::new(&self.reservation.is_snapshotting);
+        let lock = self.lock().await;
+        let guard = SnapshotReservation::new(&self.is_snapshotting);
         let Err(segments) = self.reserve_needed(&lock).await else { return Ok(guard) };
         drop(guard);
-        let bytes = self.state().thick_exclusive() * GRANULE_BYTES as u64;
+        let bytes = self.base.state().thick_exclusive() * GRANULE_BYTES as u64;
         let what = "for overwriting thick volumes after the snapshot";
         Err(ReserveError::Full(self.available_in(segments)).refused(what, bytes))
     }
@@ -272,12 +302,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut bytes_max = 0;
         for again in [false, true] {
             if again {
-                self.request(Request::Space).await.map_err(ReserveError::Failed)?;
+                self.requests.execute(Request::Space).await.map_err(ReserveError::Failed)?;
             }
-            let lock = self.reservation.lock().await;
+            let lock = self.lock().await;
             // Add the bytes only under the lock: earlier requests would otherwise include them and might be
             // refused.
-            let claim = ReservedBytes::new(&self.reservation.claimed_bytes, bytes);
+            let claim = ReservedBytes::new(&self.claimed_bytes, bytes);
             match self.reserve_needed(&lock).await {
                 Ok(()) => return Ok(claim),
                 Err(segments) => {
@@ -298,7 +328,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         volume: VolumeNumber,
         bytes: u64,
     ) -> Result<Option<ReservedBytes<'_>>, LaneError> {
-        if !self.reservation.is_active() || self.state().is_thick(volume) {
+        if !self.is_active() || self.base.state().is_thick(volume) {
             return Ok(None);
         }
         Ok(Some(self.reserve_bytes(bytes).await?))
@@ -308,12 +338,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     pub(crate) async fn recount_thick(&self) {
         let mut counted = false;
         // Versions that await reclamation may still share blocks.
-        while !self.state().has_pending_deletions() {
-            counted |= self.state().needs_recount();
-            let Some((number, generation)) = self.state().begin_recount() else { break };
+        while !self.base.state().has_pending_deletions() {
+            counted |= self.base.state().needs_recount();
+            let Some((number, generation)) = self.base.state().begin_recount() else { break };
             // If the map is unreadable, only data written from now on counts as exclusive.
-            let exclusive = self.volume_exclusive_bytes(number).await.unwrap_or(0);
-            let mut state = self.state();
+            let exclusive = self.maps.volume_exclusive_bytes(number).await.unwrap_or(0);
+            let mut state = self.base.state();
             let same = state.generation == generation;
             if let Some(thick) = state.volumes.get_mut(&number).and_then(|volume| volume.thick.as_mut()) {
                 if !same {
@@ -325,7 +355,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
         }
         if counted {
-            self.adjust_reservation(false).await;
+            self.adjust(false).await;
         }
     }
 }

@@ -10,13 +10,15 @@
 //! with the most garbage therefore compact first.
 
 use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunks, StoreInfo};
-use crate::lane::{Inner, Lane};
+use crate::lane::base::Base;
+use crate::lane::requests::Requests;
 
 /// The denominator of all shares.
 pub(crate) const WHOLE: u32 = 256;
@@ -48,60 +50,74 @@ const REMOTE_GC_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// After such a wait has been in vain, writes fail without one for this long.
 const REMOTE_GC_PAUSE: Duration = Duration::from_secs(10);
 
-/// The outcome of a lane's recent attempts to free space.
-#[derive(Default)]
-pub(crate) struct Pressure {
+/// Compares the free space of a lane's stores with the watermarks, and tracks the progress of the attempts to
+/// gain more.
+pub(crate) struct FreeSpace<E: Env, C: Chunks> {
+    pub(super) base: Rc<Base<E, C>>,
+    pub(super) requests: Rc<Requests<E, C>>,
+
+    /// Net space reclaimed: bytes of deleted segments minus bytes written to streams. Counted in bytes
+    /// because a round may reclaim less than a segment.
+    reclaimed_bytes: Cell<i64>,
     /// The next segment number, and the required share of garbage, when compaction last ran out of victims.
     stalled_at: Cell<Option<(u32, u32)>>,
     /// When writers stop waiting for the lanes on other nodes.
     remote_gc_deadline: Cell<Option<Instant>>,
 }
 
-impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Has the lane compact if one of its stores is short of space, and waits for that until `deadline`. An
-    /// idle lane does not notice by itself that others have filled a store.
-    pub(crate) async fn relieve_stores(&self, deadline: Instant) {
-        let inner = &*self.0;
-        if inner.scheduler.is_out_of_space() && inner.free_bytes() > 0 {
-            inner.compactor.pressure.stalled_at.set(None);
-        }
-        if inner.wants_compaction() && !inner.segments.lacks_stores() {
-            inner.shared.work.notify();
-            let done = inner.scheduler.wait_until(|| !inner.wants_compaction() || inner.check().is_err());
-            with_deadline(inner.env.sleep_until(deadline), done).await;
+impl<E: Env, C: Chunks> FreeSpace<E, C> {
+    pub(crate) fn new(base: &Rc<Base<E, C>>, requests: &Rc<Requests<E, C>>) -> Self {
+        Self {
+            base: Rc::clone(base),
+            requests: Rc::clone(requests),
+            reclaimed_bytes: Cell::default(),
+            stalled_at: Cell::default(),
+            remote_gc_deadline: Cell::default(),
         }
     }
-}
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Has the lane compact if one of its stores is short of space, and waits for that until `deadline`. See
+    /// [`crate::lane::Lane::relieve_stores`].
+    pub(crate) async fn relieve_stores(&self, deadline: Instant) {
+        if self.requests.is_out_of_space() && self.free_bytes() > 0 {
+            self.stalled_at.set(None);
+        }
+        if self.wants_compaction() && !self.base.segments.lacks_stores() {
+            self.base.shared.work.notify();
+            let done = self.base.wait_until(|| !self.wants_compaction() || self.base.check().is_err());
+            with_deadline(self.base.env.sleep_until(deadline), done).await;
+        }
+    }
+
     /// Returns the number of free slots below which a store is low on space.
     fn low_watermark(&self, info: &StoreInfo) -> u32 {
-        let share = (u64::from(info.slots) * u64::from(self.config.free_share_min)).div_ceil(WHOLE.into());
+        let share =
+            (u64::from(info.slots) * u64::from(self.base.config.free_share_min)).div_ceil(WHOLE.into());
         if share == 0 { 0 } else { (share as u32).max((info.slots / 16).min(FREE_SLOTS_MIN)) }
     }
 
     /// Returns true if a store is below the low watermark.
     pub(crate) fn is_low_on_space(&self) -> bool {
-        self.segments.infos().any(|info| info.free < self.low_watermark(&info))
+        self.base.segments.infos().any(|info| info.free < self.low_watermark(&info))
     }
 
     /// Returns true if compaction has failed to keep the store of a replica at the low watermark, so that writes are
     /// about to fail.
     pub(crate) fn is_nearly_full(&self) -> bool {
         let is_short = |info: StoreInfo| info.free < info.slots / (WHOLE / NEARLY_FULL_SHARE);
-        self.free_bytes() == 0 || self.segments.infos().any(is_short)
+        self.free_bytes() == 0 || self.base.segments.infos().any(is_short)
     }
 
     /// Returns true if the store of a replica is below the high watermark, and no store for shards is fuller.
     pub(crate) fn is_replica_store_fullest(&self) -> bool {
-        self.garbage_share_for(self.segments.infos())
+        self.garbage_share_for(self.base.segments.infos())
             .is_some_and(|share| Some(share) == self.garbage_share_min())
     }
 
     /// Returns the share of garbage that makes a segment worth compacting now, or `None` if all stores are
     /// above the high watermark.
     pub(crate) fn garbage_share_min(&self) -> Option<u32> {
-        self.garbage_share_for(self.segments.infos().chain(self.segments.stripes().infos()))
+        self.garbage_share_for(self.base.segments.infos().chain(self.base.segments.stripes().infos()))
     }
 
     fn garbage_share_for(&self, infos: impl Iterator<Item = StoreInfo>) -> Option<u32> {
@@ -112,24 +128,24 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let free = (u64::from(info.free) * u64::from(WHOLE)).checked_div(info.slots.into())? as u32;
             (free < HIGH_WATERMARK).then(|| (free * (WHOLE / HIGH_WATERMARK)).max(GARBAGE_SHARE_MIN))
         };
-        infos.filter(|_| self.config.free_share_min > 0).filter_map(required).min()
+        infos.filter(|_| self.base.config.free_share_min > 0).filter_map(required).min()
     }
 
     /// Returns true if a store is below a watermark, and the lane may have victims.
     pub(crate) fn wants_compaction(&self) -> bool {
         let Some(share) = self.garbage_share_min() else { return false };
-        let Some((segment, stalled_share)) = self.compactor.pressure.stalled_at.get() else { return true };
+        let Some((segment, stalled_share)) = self.stalled_at.get() else { return true };
         let interval = match self.is_low_on_space() {
             true => 1,
-            false => SEARCH_INTERVAL_MIN.max(self.state().table.all().size_hint().0 as u32 / WHOLE),
+            false => SEARCH_INTERVAL_MIN.max(self.base.state().table.all().size_hint().0 as u32 / WHOLE),
         };
-        share < stalled_share || self.segments.next_number() - segment >= interval
+        share < stalled_share || self.base.segments.next_number() - segment >= interval
     }
 
     /// Records that another round is futile until the lane has new segments or the stores have less space.
     pub(crate) fn mark_stalled(&self) {
-        let stalled_at = self.garbage_share_min().map(|share| (self.segments.next_number(), share));
-        self.compactor.pressure.stalled_at.set(stalled_at);
+        let stalled_at = self.garbage_share_min().map(|share| (self.base.segments.next_number(), share));
+        self.stalled_at.set(stalled_at);
     }
 
     /// Returns the bytes that writers may log during a round that reclaims `gain_bytes`, or `None` if there is
@@ -143,39 +159,57 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 false => (info.free < UNTHROTTLED_SLOTS_MIN).then_some(u64::MAX),
             }
         };
-        self.segments.infos().filter_map(budget).min().map(|bytes| bytes.min(self.free_bytes()))
+        self.base.segments.infos().filter_map(budget).min().map(|bytes| bytes.min(self.free_bytes()))
     }
 
     /// Pauses a writer that has found no space, while lanes on other nodes may still be about to free some.
     /// Returns false if the write should fail.
     pub(crate) async fn wait_for_remote_gc(&self) -> bool {
-        let (now, known) = (self.env.now(), &self.compactor.pressure.remote_gc_deadline);
+        let (now, known) = (self.base.env.now(), &self.remote_gc_deadline);
         let deadline = known.get().filter(|deadline| now < deadline.plus(REMOTE_GC_PAUSE));
         let deadline = deadline.unwrap_or(now.plus(REMOTE_GC_TIMEOUT));
         known.set(Some(deadline));
-        if !self.segments.is_shared() || now >= deadline {
+        if !self.base.segments.is_shared() || now >= deadline {
             return false;
         }
-        self.unless_stopped(self.env.sleep_until(now.plus(REMOTE_GC_POLL_INTERVAL))).await
+        self.base.unless_stopped(self.base.env.sleep_until(now.plus(REMOTE_GC_POLL_INTERVAL))).await
     }
 
     /// Delays a rebuild for a limited time while its target is far below the low watermark, so that compaction
     /// keeps up with it and the last slots are left to hosts.
     pub(crate) async fn wait_for_rebuild_space(&self, replica_index: u8) {
-        let deadline = self.env.now().plus(REMOTE_GC_TIMEOUT);
+        let deadline = self.base.env.now().plus(REMOTE_GC_TIMEOUT);
         let is_short = || {
-            let info = self.segments.store(replica_index).info();
+            let info = self.base.segments.store(replica_index).info();
             info.free < self.low_watermark(&info) / 2
         };
-        // The slots that are reserved for the lane do not count as free.
-        let may_wait = self.segments.is_shared() && !self.reservation.is_active();
-        while may_wait && is_short() && self.env.now() < deadline && self.check().is_ok() {
-            self.env.sleep_until(self.env.now().plus(REMOTE_GC_POLL_INTERVAL)).await;
+        while is_short() && self.base.env.now() < deadline && self.base.check().is_ok() {
+            self.base.sleep(REMOTE_GC_POLL_INTERVAL).await;
         }
     }
 
     /// Records that a write has succeeded after [`Self::wait_for_remote_gc`].
     pub(crate) fn end_remote_gc_wait(&self) {
-        self.compactor.pressure.remote_gc_deadline.set(None);
+        self.remote_gc_deadline.set(None);
+    }
+
+    /// Returns the number of free slots on the fullest store.
+    pub(crate) fn free_slots(&self) -> u32 {
+        self.base.segments.infos().map(|info| info.free).min().unwrap_or(0)
+    }
+
+    /// Returns the free bytes on the fullest store, excluding the slot that the log preallocates.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        u64::from(self.free_slots().saturating_sub(1)) * u64::from(self.base.segments.segment_bytes())
+    }
+
+    /// Returns the net space reclaimed since the lane was opened, in bytes.
+    pub(crate) fn reclaimed_bytes(&self) -> i64 {
+        self.reclaimed_bytes.get()
+    }
+
+    /// Adds `bytes` to the net space reclaimed. A negative value records space consumed.
+    pub(crate) fn add_reclaimed(&self, bytes: i64) {
+        self.reclaimed_bytes.set(self.reclaimed_bytes.get() + bytes);
     }
 }

@@ -13,9 +13,10 @@ use rustc_hash::FxHashMap;
 use super::{Pass, Reference};
 use crate::chunks::Chunks;
 use crate::ids::SegmentId;
-use crate::lane::background::Request;
+use crate::lane::LaneError;
+use crate::lane::integrity::verify::Verifier;
+use crate::lane::requests::Request;
 use crate::lane::state::versions::Versions;
-use crate::lane::{Inner, LaneError};
 use crate::map::Entry;
 
 /// The live counts at the start of a verification, and the references found since.
@@ -28,17 +29,17 @@ pub(super) struct CountCheck {
     uncertain: BTreeSet<SegmentId>,
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Verifier<E, C> {
     /// Records the current live counts.
     pub(super) async fn begin_count_check(&self) -> Result<CountCheck, LaneError> {
         let complete: Vec<_> = {
-            let state = self.state();
+            let state = self.base.state();
             let sorted = state.table.sorted().into_iter();
             sorted.filter(|(_, segment)| segment.sealed.is_some()).map(|(id, _)| id).collect()
         };
         // The checkpoint merges the maps, which accounts for overwrites of blocks in these segments.
-        self.request(Request::Checkpoint).await?;
-        let state = self.state();
+        self.requests.execute(Request::Checkpoint).await?;
+        let state = self.base.state();
         let live = |id: SegmentId| Some((id, state.table.get(id)?.live.now()));
         let before = state
             .steady_versions()
@@ -78,7 +79,7 @@ impl CountCheck {
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Compares the references found with the recorded live counts.
     pub(super) fn compare_counts(&mut self) {
-        let state = self.inner.state();
+        let state = self.verifier.base.state();
         let Some((before, versions)) = self.counted.before.take() else { return };
         if state.steady_versions() != Some(versions) {
             return;
@@ -95,19 +96,5 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 report.miscounted.push((id, counted, found));
             }
         }
-    }
-}
-
-#[cfg(feature = "testing")]
-impl<E: Env, C: Chunks> crate::lane::Lane<E, C> {
-    /// Plants a bug: adds `granules` to the live count of a sealed segment. Returns that segment, or `None`
-    /// if no segment is sealed.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn miscount(&self, granules: i64) -> Option<SegmentId> {
-        let mut state = self.0.state();
-        let complete = state.table.sorted().into_iter().find(|(_, segment)| segment.sealed.is_some())?.0;
-        state.table.get_mut(complete)?.live.add(granules, true);
-        Some(complete)
     }
 }

@@ -23,18 +23,23 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     ) -> Result<(), LaneError> {
         let items: Vec<_> = items.iter().copied().filter(|item| item.entry.store_block().is_some()).collect();
         for batch in items.chunks(BATCH_BLOCKS) {
-            let began = self.inner.env.now();
+            let began = self.verifier.base.env.now();
             let mismatch = self.find_mismatch(batch).await?;
             self.throttle(began, (batch.len() * BLOCK_BYTES) as u64).await;
             for &item in batch.iter().filter(|_| mismatch.is_some()) {
                 // The store frees a block once it has been overwritten here.
                 if let Some(what) = self.find_mismatch(&[item]).await?
-                    && self.inner.still_references(version, item).await?
+                    && self.verifier.still_references(version, item).await?
                 {
                     let current = Version { snapshot: None, ..version };
-                    let in_volume = self.inner.still_references(current, item).await?;
+                    let in_volume = self.verifier.still_references(current, item).await?;
                     let blocks = item.first..=item.first;
-                    self.record(Corruption { in_volume, blocks, what, ..self.inner.corruption_of(version) });
+                    self.record(Corruption {
+                        in_volume,
+                        blocks,
+                        what,
+                        ..self.verifier.corruption_of(version)
+                    });
                 }
             }
         }
@@ -43,9 +48,9 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Reads `items` from the store, and describes the first one that is corrupt.
     async fn find_mismatch(&self, items: &[Reference]) -> Result<Option<String>, LaneError> {
-        self.inner.check()?;
+        self.verifier.base.check()?;
         let entries: Vec<Entry> = items.iter().map(|item| item.entry).collect();
-        match self.inner.read_deduplicated(&entries, &mut vec![0; items.len() * BLOCK_BYTES]).await {
+        match self.verifier.dedup.read_deduplicated(&entries, &mut vec![0; items.len() * BLOCK_BYTES]).await {
             Ok(()) => Ok(None),
             Err(LaneError::Corrupt(what)) => Ok(Some(what)),
             Err(_) => {

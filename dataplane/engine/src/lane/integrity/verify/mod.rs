@@ -8,7 +8,7 @@
 //! again before corruption is reported (`read`). Live counts are checked for the segments in which they did
 //! not change (`counts`). Finally, data and parity shards are compared with their checksums (`shards`).
 //!
-//! [`Lane::check`] verifies an idle lane and checks all counts.
+//! [`crate::lane::Lane::check`] verifies an idle lane and checks all counts.
 
 mod counts;
 mod deduplicated;
@@ -18,6 +18,7 @@ mod shards;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, RangeInclusive};
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::Env;
@@ -27,10 +28,17 @@ use uuid::Uuid;
 use self::counts::CountCheck;
 use crate::chunks::Chunks;
 use crate::ids::{Birth, SegmentId, SnapshotNumber};
-use crate::lane::background::Request;
+use crate::lane::LaneError;
+use crate::lane::base::Base;
+use crate::lane::dedup::client::DedupClient;
+use crate::lane::erasure::repair::ShardRepair;
+use crate::lane::integrity::findings::Findings;
+use crate::lane::integrity::repair::Repair;
+use crate::lane::io::Pools;
+use crate::lane::maps::Maps;
 use crate::lane::maps::diff::{Holes, Visit};
+use crate::lane::requests::{Request, Requests};
 use crate::lane::state::{LaneState, VolumeNumber};
-use crate::lane::{Inner, Lane, LaneError};
 use crate::map::{Entry, Tree};
 
 /// Blocks and pages collected before they are read.
@@ -143,7 +151,7 @@ struct Reference {
 
 /// A verification in progress.
 struct Pass<'a, E: Env, C: Chunks> {
-    inner: &'a Inner<E, C>,
+    verifier: &'a Verifier<E, C>,
     report: &'a RefCell<VerifyReport>,
     bytes_per_second: u64,
     /// Accumulated rate-limit delay that has not been slept yet.
@@ -159,26 +167,53 @@ struct Pass<'a, E: Env, C: Chunks> {
     unreachable: BTreeSet<(SegmentId, u8)>,
 }
 
-impl<E: Env, C: Chunks> Lane<E, C> {
+/// Verifies the data that the versions of a lane's volumes reference, while they are in use.
+pub(crate) struct Verifier<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    pools: Rc<Pools>,
+    requests: Rc<Requests<E, C>>,
+    findings: Rc<Findings<E, C>>,
+    maps: Rc<Maps<E, C>>,
+    dedup: Rc<DedupClient<E, C>>,
+    shards: Rc<ShardRepair<E, C>>,
+    repair: Rc<Repair<E, C>>,
+}
+
+impl<E: Env, C: Chunks> Verifier<E, C> {
+    #[expect(clippy::too_many_arguments, reason = "one for each component that it uses")]
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        pools: &Rc<Pools>,
+        requests: &Rc<Requests<E, C>>,
+        findings: &Rc<Findings<E, C>>,
+        maps: &Rc<Maps<E, C>>,
+        dedup: &Rc<DedupClient<E, C>>,
+        shards: &Rc<ShardRepair<E, C>>,
+        repair: &Rc<Repair<E, C>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            pools: Rc::clone(pools),
+            requests: Rc::clone(requests),
+            findings: Rc::clone(findings),
+            maps: Rc::clone(maps),
+            dedup: Rc::clone(dedup),
+            shards: Rc::clone(shards),
+            repair: Rc::clone(repair),
+        }
+    }
+
     /// Verifies the data of all volumes and snapshots while they are in use, and repairs corruption from
-    /// other replicas where possible.
-    ///
-    /// Runs at a low duty cycle and reads at most `bytes_per_second`. `report` is updated continuously. The
-    /// future can safely be dropped.
-    ///
-    /// # Errors
-    /// [`LaneError::Closed`], [`LaneError::Unavailable`] if no replica of a segment is reachable, or the error
-    /// with which the lane failed. Corruption is listed in the report.
-    pub async fn verify(
+    /// other replicas where possible. See [`crate::lane::Lane::verify`].
+    pub(crate) async fn verify(
         &self,
         bytes_per_second: u64,
         report: &RefCell<VerifyReport>,
     ) -> Result<(), LaneError> {
-        let inner = &*self.0;
-        let known = inner.known_corruptions();
-        let counted = inner.begin_count_check().await?;
+        let known = self.findings.known_corruptions();
+        let counted = self.begin_count_check().await?;
         let mut pass = Pass {
-            inner,
+            verifier: self,
             report,
             bytes_per_second: bytes_per_second.max(1),
             pending_delay: Duration::ZERO,
@@ -190,7 +225,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         };
         // Ignore volumes and snapshots created from now on, so that the pass terminates.
         let (volumes, newest) = {
-            let state = inner.state();
+            let state = self.base.state();
             (
                 state.all_volumes(),
                 state.snapshots.last_key_value().map_or(SnapshotNumber::NONE, |(number, _)| *number),
@@ -200,7 +235,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             pass.volume(volume, newest).await?;
         }
         pass.compare_counts();
-        inner.clear_corruptions(&known, &pass.locations);
+        self.findings.clear_corruptions(&known, &pass.locations);
         pass.verify_shards().await
     }
 }
@@ -246,7 +281,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let mut last = SnapshotNumber::NONE;
         loop {
             let next = {
-                let state = self.inner.state();
+                let state = self.verifier.base.state();
                 let has = |number: &SnapshotNumber| {
                     state.tree_of(Version { volume, snapshot: Some(*number) }).is_some()
                 };
@@ -269,9 +304,9 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     async fn version(&mut self, version: Version) -> Result<bool, LaneError> {
         let (mut from, mut attempts, mut ignore_predecessor) = (0, 0, false);
         loop {
-            self.inner.check()?;
+            self.verifier.base.check()?;
             let trees = {
-                let state = self.inner.state();
+                let state = self.verifier.base.state();
                 let before = state.tree_before(version, &self.done).filter(|_| !ignore_predecessor).cloned();
                 let empty = || Tree::at_level(state.shape, 0, Entry::EMPTY);
                 state.tree_of(version).map(|tree| (tree.clone(), before.unwrap_or_else(empty)))
@@ -287,11 +322,12 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 if inherited.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
             let trees = (&this, &before);
-            let walked = self.inner.walk_with(from, version.volume, trees, Birth::NONE, holes, visit).await;
+            let walked =
+                self.verifier.maps.walk_with(from, version.volume, trees, Birth::NONE, holes, visit).await;
             self.report.borrow_mut().inherited.extend(inherited.map(|block| Corruption {
                 blocks: block..=block,
                 what: "it is inherited from an origin that has been released".into(),
-                ..self.inner.corruption_of(version)
+                ..self.verifier.corruption_of(version)
             }));
             // Drop the references, so that writers need not preserve these versions.
             drop((this, before));
@@ -338,7 +374,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Returns the holes to search in `version`. One inherited block shows that its volume needs a parent, unless
     /// it is in a snapshot that is only retained for other volumes.
     fn holes_to_visit(&self, version: Version) -> Holes {
-        let state = self.inner.state();
+        let state = self.verifier.base.state();
         let is_retained =
             version.snapshot.and_then(|it| state.snapshots.get(&it)).is_some_and(|it| it.is_deleted());
         let is_known = self.report.borrow().inherited.last().is_some_and(|it| it.number == version.volume);
@@ -347,11 +383,11 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Waits before a retry, to let an unreadable item be relocated or become readable.
     async fn wait_before_retry(&self) -> Result<(), LaneError> {
-        if self.inner.state().volatile_from.is_some() {
+        if self.verifier.base.state().volatile_from.is_some() {
             // A checkpoint is writing pages, which are not readable until it completes.
-            return self.inner.request(Request::Checkpoint).await;
+            return self.verifier.requests.execute(Request::Checkpoint).await;
         }
-        self.inner.env.sleep_until(self.inner.env.now().plus(RETRY_DELAY)).await;
+        self.verifier.base.sleep(RETRY_DELAY).await;
         Ok(())
     }
 }

@@ -11,13 +11,13 @@ use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
 use smallvec::{SmallVec, smallvec};
 
+use super::{ATTEMPTS_MAX, CORRUPTIONS_MAX, Corruption, CorruptionLocation, Pass, Reference, Version};
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, ReplicaSet, SegmentId};
-use crate::lane::integrity::scrub::ScrubCorruption;
-use crate::lane::{Inner, LaneError};
+use crate::lane::LaneError;
+use crate::lane::integrity::findings::ScrubCorruption;
+use crate::lane::integrity::verify::Verifier;
 use crate::map::{Address, Entry};
-
-use super::{ATTEMPTS_MAX, CORRUPTIONS_MAX, Corruption, CorruptionLocation, Pass, Reference, Version};
 
 /// Maximum size of one read from a replica, in bytes.
 const PIECE_BYTES: usize = 128 << 10;
@@ -65,22 +65,22 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let (pieces, lost) = self.pieces(version, items);
         let mut suspects: Vec<(usize, u8)> = lost.into_iter().map(|at| (at, 0)).collect();
         for group in pieces.chunks(PIECES_READ_CONCURRENTLY) {
-            let began = self.inner.env.now();
-            let inner = self.inner;
+            let began = self.verifier.base.env.now();
+            let verifier = self.verifier;
             let reads = group.iter().flat_map(|piece| {
-                let replica_set = inner.copies_of(piece.segment);
+                let replica_set = verifier.copies_of(piece.segment);
                 replica_set.into_iter().map(move |replica_index| async move {
-                    (replica_index, inner.read_piece(piece, replica_index, items).await)
+                    (replica_index, verifier.read_piece(piece, replica_index, items).await)
                 })
             });
             for (replica_index, wrong) in join(reads).await {
                 suspects.extend(wrong.into_iter().map(|at| (at, replica_index)));
             }
-            let bytes = group
-                .iter()
-                .map(|piece| (piece.end - piece.start) as u64 * inner.copies_of(piece.segment).len() as u64);
+            let bytes = group.iter().map(|piece| {
+                (piece.end - piece.start) as u64 * verifier.copies_of(piece.segment).len() as u64
+            });
             self.throttle(began, bytes.sum()).await;
-            self.inner.check()?;
+            self.verifier.base.check()?;
         }
         for (at, replica_index) in suspects {
             self.recheck(version, items[at], replica_index).await?;
@@ -96,7 +96,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Groups `items` into contiguous pieces, sorted by address. Also returns the items whose address does
     /// not resolve.
     fn pieces(&self, version: Version, items: &[Reference]) -> (Vec<Piece>, Vec<usize>) {
-        let state = self.inner.state();
+        let state = self.verifier.base.state();
         let (mut locations, mut lost) = (Vec::with_capacity(items.len()), Vec::new());
         for (at, item) in items.iter().enumerate().filter(|(_, item)| item.entry.store_block().is_none()) {
             // Skip pages that a checkpoint is still writing, and a snapshot's dirty pages, which it will
@@ -138,7 +138,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Accounts for `bytes` read since `began`, and sleeps as the duty cycle and the rate limit require.
     pub(super) async fn throttle(&mut self, began: ashlar_env::Instant, bytes: u64) {
-        let env = &self.inner.env;
+        let env = &self.verifier.base.env;
         let delay = self.account_read(bytes, env.now().since(began));
         self.pending_delay += delay;
         if self.pending_delay >= SLEEP_MIN {
@@ -159,16 +159,17 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let mut confirmations = 0;
         let mut last = (None, ReadOutcome::Mismatch);
         for _ in 0..ATTEMPTS_MAX {
-            self.inner.check()?;
-            let place = self.inner.state().table.resolve(item.entry.address());
+            self.verifier.base.check()?;
+            let place = self.verifier.base.state().table.resolve(item.entry.address());
             let outcome = match place {
-                Some(place) => self.inner.read_and_verify(item.entry, place, replica_index).await,
+                Some(place) => self.verifier.read_and_verify(item.entry, place, replica_index).await,
                 None => ReadOutcome::Unreadable(StoreError::NotFound),
             };
-            if matches!(outcome, ReadOutcome::Valid) || !self.inner.still_references(version, item).await? {
+            if matches!(outcome, ReadOutcome::Valid) || !self.verifier.still_references(version, item).await?
+            {
                 return Ok(());
             }
-            let segments = &self.inner.segments;
+            let segments = &self.verifier.base.segments;
             if let (Some(place), ReadOutcome::Unreadable(error)) = (place, &outcome) {
                 if *error == StoreError::Disk(DiskError::Gone) {
                     self.unreachable.insert((place.segment, replica_index));
@@ -190,14 +191,14 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 }
             }
             let is_unmoved =
-                place.is_some() && self.inner.state().table.resolve(item.entry.address()) == place;
+                place.is_some() && self.verifier.base.state().table.resolve(item.entry.address()) == place;
             // A replica is briefly missing while it is rebuilt, and permanently once it is dropped.
             let exists = !matches!(outcome, ReadOutcome::Unreadable(StoreError::NotFound));
             last = (place, outcome);
             // Waiting again for each block of a lost segment would take minutes.
             let is_known_lost = place.is_some_and(|place| {
                 self.unrepairable.contains(&(place.segment, replica_index))
-                    && self.inner.has_no_copy(place.segment)
+                    && self.verifier.has_no_copy(place.segment)
             });
             if is_unmoved && (exists || is_known_lost) {
                 confirmations += 1;
@@ -210,13 +211,13 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         }
         let (place, outcome) = last;
         if let Some(place) = place
-            && !self.inner.segments.replica_set(place.segment).contains(replica_index)
-            && !self.inner.segments.replica_set(place.segment).is_empty()
+            && !self.verifier.base.segments.replica_set(place.segment).contains(replica_index)
+            && !self.verifier.base.segments.replica_set(place.segment).is_empty()
         {
             return Ok(());
         }
-        if let Some(place) = place.filter(|place| self.inner.has_no_copy(place.segment)) {
-            let segments = &self.inner.segments;
+        if let Some(place) = place.filter(|place| self.verifier.has_no_copy(place.segment)) {
+            let segments = &self.verifier.base.segments;
             if !segments.absent().is_empty()
                 || segments.all().iter().any(|index| segments.store(index).has_unlisted_members())
             {
@@ -237,12 +238,12 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         place: Option<Address>,
         outcome: &ReadOutcome,
     ) {
-        let inner = self.inner;
+        let verifier = self.verifier;
         let replica = place.map(|place| (place.segment, replica_index));
         let was_tried = replica.is_some_and(|replica| self.unrepairable.contains(&replica));
         let place = match place {
             Some(place) => {
-                let replicas = inner.segments.replicas(place.segment);
+                let replicas = verifier.base.segments.replicas(place.segment);
                 let replica = replicas.iter().find(|replica| replica.replica_index == replica_index);
                 if was_tried && replica.is_some_and(|replica| replica.chunk.is_failing()) {
                     // The whole replica is lost with its device, which is reported only once.
@@ -262,20 +263,20 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         }
         let repaired = match replica {
             Some((segment, replica_index)) if !was_tried => {
-                inner.repair_replica(segment, replica_index).await
+                verifier.repair.repair_replica(segment, replica_index).await
             }
             _ => false,
         };
         if !repaired {
             self.unrepairable.extend(replica);
         }
-        let others = inner.segments.all().without(ReplicaSet::single(replica_index));
+        let others = verifier.base.segments.all().without(ReplicaSet::single(replica_index));
         let mut has_intact_replica = false;
         if let Some(place) = place.filter(|_| !repaired) {
             let at = Address { segment: place.segment, position: place.byte / GRANULE_BYTES as u32 };
             for other in others.iter() {
                 has_intact_replica |=
-                    matches!(inner.read_and_verify(item.entry, at, other).await, ReadOutcome::Valid);
+                    matches!(verifier.read_and_verify(item.entry, at, other).await, ReadOutcome::Valid);
             }
         }
         let mut what = match outcome {
@@ -286,9 +287,12 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         if has_intact_replica {
             what += " (another replica is intact)";
         }
-        let span = item.level.map_or(1, |level| inner.state().shape.span(level));
+        let span = item.level.map_or(1, |level| verifier.base.state().shape.span(level));
         let in_volume = version.snapshot.is_none()
-            || matches!(inner.still_references(Version { snapshot: None, ..version }, item).await, Ok(true));
+            || matches!(
+                verifier.still_references(Version { snapshot: None, ..version }, item).await,
+                Ok(true)
+            );
         let blocks = item.first..=item.first.saturating_add(span - 1);
         let is_page = item.level.is_some();
         self.record(Corruption {
@@ -298,7 +302,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             location: place,
             repaired,
             what,
-            ..inner.corruption_of(version)
+            ..verifier.corruption_of(version)
         });
     }
 
@@ -312,13 +316,13 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         });
         if !is_reported {
             let what = format!("read failed: {error}");
-            self.record(Corruption { blocks, is_page: true, what, ..self.inner.corruption_of(version) });
+            self.record(Corruption { blocks, is_page: true, what, ..self.verifier.corruption_of(version) });
         }
     }
 
     pub(super) fn record(&self, corruption: Corruption) {
         if let Some(place) = corruption.location.filter(|_| !corruption.repaired) {
-            self.inner.record_corruption(ScrubCorruption {
+            self.verifier.findings.record_corruption(ScrubCorruption {
                 volume: corruption.volume,
                 number: Some(corruption.number),
                 block: (!corruption.is_page).then_some(*corruption.blocks.start()),
@@ -337,25 +341,28 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     }
 }
 
-impl<E: Env, C: Chunks> Inner<E, C> {
+impl<E: Env, C: Chunks> Verifier<E, C> {
     /// Returns the replica indexes of `segment` in read order. An encoded segment counts as replica 0. So does
     /// a lost one, so that reading its items fails.
     fn copies_of(&self, segment: SegmentId) -> SmallVec<[u8; REPLICAS_MAX]> {
+        let segments = &self.base.segments;
         if self.has_no_copy(segment) {
             return smallvec![0];
         }
-        match self.segments.contains(segment) || self.segments.stripes().of(segment).is_none() {
-            true => self.segments.read_order(segment),
+        match segments.contains(segment) || segments.stripes().of(segment).is_none() {
+            true => segments.read_order(segment),
             false => smallvec![0],
         }
     }
 
     /// Returns true if `segment` stores live data, but has neither a replica nor a stripe.
     fn has_no_copy(&self, segment: SegmentId) -> bool {
-        if !self.segments.replica_set(segment).is_empty() || self.segments.stripes().of(segment).is_some() {
+        if !self.base.segments.replica_set(segment).is_empty()
+            || self.base.segments.stripes().of(segment).is_some()
+        {
             return false;
         }
-        let state = self.state();
+        let state = self.base.state();
         state.table.has_chunks(segment) && !state.table.is_empty(segment)
     }
 
@@ -367,15 +374,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         offset: u32,
         buf: BufMut,
     ) -> Result<BufMut, StoreError> {
-        match self.segments.contains(segment) {
-            true => self.segments.read_replica(segment, replica_index, offset, buf).await,
-            false => self.segments.read_from(segment, 0, offset, buf).await,
+        let segments = &self.base.segments;
+        match segments.contains(segment) {
+            true => segments.read_replica(segment, replica_index, offset, buf).await,
+            false => segments.read_from(segment, 0, offset, buf).await,
         }
     }
 
     /// Reads `piece` from one replica, and returns the indexes of its corrupt or unreadable items.
     async fn read_piece(&self, piece: &Piece, replica_index: u8, items: &[Reference]) -> Vec<usize> {
-        let (from, to) = self.aligned_range(piece.start, piece.end);
+        let (from, to) = self.base.aligned_range(piece.start, piece.end);
         let buf = self.pools.device().alloc(to - from).await;
         let Ok(bytes) = self.read_copy(piece.segment, replica_index, from as u32, buf).await else {
             return piece.items.iter().map(|(at, _)| *at).collect();
@@ -390,7 +398,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Reads and verifies `entry` at `place` on one replica.
     async fn read_and_verify(&self, entry: Entry, place: Address, replica_index: u8) -> ReadOutcome {
         let start = place.position as usize * GRANULE_BYTES;
-        let (from, to) = self.aligned_range(start, start + bytes_of(entry));
+        let (from, to) = self.base.aligned_range(start, start + bytes_of(entry));
         let buf = self.pools.device().alloc(to - from).await;
         match self.read_copy(place.segment, replica_index, from as u32, buf).await {
             Ok(bytes) if crc32c(&bytes[start - from..][..bytes_of(entry)]) == entry.crc() => {
@@ -409,18 +417,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<bool, LaneError> {
         let Version { volume, snapshot } = version;
         let page = {
-            let state = self.state();
+            let state = self.base.state();
             let Some(tree) = state.tree_of(version) else { return Ok(false) };
             item.level.map(|level| tree.page_at(level, item.first))
         };
         match page {
             _ if snapshot.is_some() => Ok(true),
             Some(page) => Ok(page == Ok(item.entry)),
-            None => match self.lookup(volume, item.first, 1).await {
+            None => match self.maps.lookup(volume, item.first, 1).await {
                 Ok(entries) => Ok(entries[0] == item.entry),
                 Err(LaneError::NoVolume | LaneError::OutOfRange) => Ok(false),
                 // The lookup is inconclusive, so assume that it does, unless the lane has failed.
-                Err(_) => self.check().map(|()| true),
+                Err(_) => self.base.check().map(|()| true),
             },
         }
     }
@@ -428,7 +436,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns a corruption record for `version`, with the details left at their defaults.
     pub(super) fn corruption_of(&self, Version { volume, snapshot }: Version) -> Corruption {
         Corruption {
-            volume: self.state().volumes.get(&volume).map(|volume| volume.id),
+            volume: self.base.state().volumes.get(&volume).map(|volume| volume.id),
             number: volume,
             snapshot,
             in_volume: snapshot.is_none(),

@@ -5,25 +5,24 @@ use std::time::Duration;
 
 use ashlar_env::Env;
 
+use super::{CORRUPTIONS_MAX, CorruptionLocation, Pass};
 use crate::chunks::{Chunk, Chunks};
 use crate::lane::LaneError;
 use crate::lane::integrity::budget::RebuildBudget;
-use crate::lane::integrity::scrub::ScrubCorruption;
+use crate::lane::integrity::findings::ScrubCorruption;
 use crate::stripe::Stripe;
-
-use super::{CORRUPTIONS_MAX, CorruptionLocation, Pass};
 
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Verifies the reachable shards of all stripes, and rebuilds the corrupt ones where possible.
     pub(super) async fn verify_shards(&self) -> Result<(), LaneError> {
-        for stripe in self.inner.segments.stripes().all() {
+        for stripe in self.verifier.base.segments.stripes().all() {
             // A read error may be transient, so a second read must confirm it.
             if !self.corrupt_shards(&stripe).await.is_empty() {
                 for index in self.corrupt_shards(&stripe).await {
                     self.repair_and_report_shard(&stripe, index).await;
                 }
             }
-            self.inner.check()?;
+            self.verifier.base.check()?;
         }
         Ok(())
     }
@@ -34,10 +33,10 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let is_live = || !stripe.members().is_empty();
         let pace = async |len: usize, took: Duration| {
             let delay = self.account_read(len as u64, took);
-            self.inner.env.sleep_until(self.inner.env.now().plus(delay)).await;
+            self.verifier.base.sleep(delay).await;
         };
         if is_live() {
-            self.inner.verify_stripe(stripe, pace).await;
+            self.verifier.shards.verify_stripe(stripe, pace).await;
         }
         let is_corrupt =
             |index: u8| stripe.shard(index).is_some_and(|it| it.is_corrupt && !it.chunk.is_failing());
@@ -50,14 +49,15 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             None => None,
         };
         // A failure leaves the shard corrupt, which is reported below.
-        let _ = self.inner.rebuild_shard(&(Rc::clone(stripe), index), &RebuildBudget::default()).await;
+        let _ =
+            self.verifier.shards.rebuild_shard(&(Rc::clone(stripe), index), &RebuildBudget::default()).await;
         if stripe.members().is_empty() {
             return;
         }
         let segment = stripe.record().number;
         let repaired = stripe.shard(index).is_some_and(|shard| shard.is_healthy());
         if !repaired {
-            self.inner.record_corruption(ScrubCorruption {
+            self.verifier.findings.record_corruption(ScrubCorruption {
                 volume: None,
                 number: None,
                 block: None,

@@ -1,0 +1,197 @@
+//! The methods of a lane that report, verify and restore the redundancy of its data.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use ashlar_env::Env;
+
+use crate::chunks::{ChunkStat, Chunks};
+use crate::lane::integrity::budget::RebuildBudget;
+use crate::lane::integrity::health::ReplicationStatus;
+use crate::lane::integrity::offline_check::{CheckReport, MapReport};
+use crate::lane::integrity::scrub::ScrubProgress;
+use crate::lane::integrity::verify::VerifyReport;
+use crate::lane::{Lane, LaneError};
+use crate::stripe::Code;
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Sets the erasure code of the lane's sealed data, or `None` for replicas. Existing data is converted in the
+    /// background. The setting is not persisted, and has no effect on a lane without stores for shards.
+    pub fn set_erasure_code(&self, code: Option<Code>) {
+        self.0.encoder.set_erasure_code(code);
+    }
+
+    /// Encodes and converts now what the background task would later. Fewer than k segments remain replicated, as do
+    /// the open ones and those that are mostly garbage.
+    ///
+    /// # Errors
+    /// [`LaneError::Unavailable`] if a store for shards is unavailable, [`LaneError::Full`], or any error from a store
+    /// or a checkpoint. Completed stripes are kept.
+    pub async fn encode_all(&self) -> Result<(), LaneError> {
+        self.0.encoder.encode_all().await
+    }
+
+    /// Verifies that the lane does not depend on the draining stores of the shards in the bit mask `indexes`. New
+    /// shards never go there, so the caller may commit their release.
+    ///
+    /// # Errors
+    /// [`LaneError::Unavailable`] if the rebuild or the conversion is not finished.
+    pub async fn verify_shard_release(&self, indexes: u32) -> Result<(), LaneError> {
+        self.0.shards.verify_shard_release(indexes).await
+    }
+
+    /// Verifies all data, maps and counts of the lane. Concurrent writes may cause spurious count mismatches.
+    ///
+    /// # Errors
+    /// Any error from a checkpoint or a store. Corruption is not an error; it is listed in the report.
+    pub async fn check(&self) -> Result<CheckReport, LaneError> {
+        self.0.checker.check().await
+    }
+
+    /// Scans the entire map of each volume and of its snapshots. There must be no concurrent writes.
+    ///
+    /// # Errors
+    /// Any error from a checkpoint or a read.
+    pub async fn maps(&self) -> Result<MapReport, LaneError> {
+        self.0.checker.scan_maps().await
+    }
+
+    /// Rebuilds like [`Self::rebuild_within`], without a limit on the bandwidth.
+    ///
+    /// # Errors
+    /// As [`Self::rebuild_within`].
+    pub async fn rebuild(&self, progress: impl FnMut(u64, u64)) -> Result<u64, LaneError> {
+        self.rebuild_within(&RebuildBudget::default(), progress).await
+    }
+
+    /// Rebuilds every replica and shard that is missing, has failed or is on a draining member, if a device is available
+    /// for it. Starts with the data that survives the fewest failures. Calls `progress` with the bytes copied
+    /// and their expected total, which shrinks when a replica is skipped. Returns the number of replicas rebuilt.
+    /// The future may be dropped at any time.
+    ///
+    /// # Errors
+    /// [`LaneError::Full`], or any error from a store. Completed replicas are kept, and the next call
+    /// continues.
+    pub async fn rebuild_within(
+        &self,
+        budget: &RebuildBudget,
+        progress: impl FnMut(u64, u64),
+    ) -> Result<u64, LaneError> {
+        self.0.rebuilder.rebuild_within(budget, progress).await
+    }
+
+    /// Starts to replace `chunks`, which the drain of their device cannot move. The open ones are sealed. The sealed
+    /// ones are unreadable, and are rebuilt from the other replicas or shards.
+    pub fn unblock_drain(&self, chunks: &[ChunkStat]) {
+        self.0.rebuilder.unblock_drain(chunks);
+    }
+
+    /// Verifies that the lane does not depend on the draining members of `replica_index`, whether or not they
+    /// are reachable: the other members have a valid replica of every segment, and recovery replays only log
+    /// segments that were created on them. That holds until the lane is opened again, so the caller may commit
+    /// the release of those members under the lane's present ownership.
+    ///
+    /// # Errors
+    /// [`LaneError::Unavailable`] if the rebuild is not finished, or the error of a checkpoint.
+    pub async fn verify_release(&self, replica_index: u8) -> Result<(), LaneError> {
+        self.0.rebuilder.verify_release(replica_index).await
+    }
+
+    /// Verifies the replicas on the first `count` stores, and repairs them from all stores. Returns whether they are
+    /// intact, or `None` after `timeout`. The verification then continues, and a later call uses its findings.
+    pub async fn verify_remaining(&self, count: usize, timeout: Duration) -> Option<bool> {
+        self.0.scrubber.verify_remaining(count, timeout).await
+    }
+
+    /// Returns the replication status, as far as it is known without device I/O.
+    #[must_use]
+    pub fn replication_status(&self) -> ReplicationStatus {
+        self.0.health.replication_status()
+    }
+
+    /// Sets the number of replicas that new data must have, clamped to the number of stores.
+    pub fn set_min_replicas(&self, count: u8) {
+        self.0.base.log().set_min_replicas(count);
+    }
+
+    /// Returns true if each of the first `count` stores has a healthy replica of every segment, so that the
+    /// lane would lose no redundancy but that of the other stores if it were reopened without them.
+    #[must_use]
+    pub fn is_complete_on(&self, count: usize) -> bool {
+        self.0.health.is_complete_on(count)
+    }
+
+    /// Returns true if devices left the pool with every healthy replica of a segment that is in use. That
+    /// includes the segments that only a recovery would read. A replica on a failed device does not count as
+    /// a substitute, because it may be unreadable.
+    pub async fn has_unreachable_data(&self) -> bool {
+        self.0.health.has_unreachable_data().await
+    }
+
+    /// Returns the number of segments with live data that have no replica on any device in the pool.
+    #[must_use]
+    pub fn lost_segments(&self) -> usize {
+        self.0.health.lost_segments()
+    }
+
+    /// Verifies every segment once, reading at most `bytes_per_second`. Stops early if the lane is closed.
+    /// [`Self::report`] has the findings.
+    pub async fn scrub(&self, bytes_per_second: u64) {
+        self.0.scrubber.scrub(bytes_per_second).await;
+    }
+
+    /// Returns the progress of scrubbing.
+    #[must_use]
+    pub fn scrub_progress(&self) -> ScrubProgress {
+        self.0.scrubber.progress()
+    }
+
+    /// Returns the bytes scrubbed since the lane was opened, and the number of known corruptions.
+    #[must_use]
+    pub fn scrub_totals(&self) -> (u64, u64) {
+        self.0.scrubber.totals()
+    }
+
+    /// Plants a bug: adds `granules` to the live count of a sealed segment. Returns that segment, or `None`
+    /// if no segment is sealed.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn miscount(&self, granules: i64) -> Option<crate::ids::SegmentId> {
+        let mut state = self.0.base.state();
+        let complete = state.table.sorted().into_iter().find(|(_, segment)| segment.sealed.is_some())?.0;
+        state.table.get_mut(complete)?.live.add(granules, true);
+        Some(complete)
+    }
+
+    /// Verifies the data of all volumes and snapshots while they are in use, and repairs corruption from
+    /// other replicas where possible.
+    ///
+    /// Runs at a low duty cycle and reads at most `bytes_per_second`. `report` is updated continuously. The
+    /// future can safely be dropped.
+    ///
+    /// # Errors
+    /// [`LaneError::Closed`], [`LaneError::Unavailable`] if no replica of a segment is reachable, or the error
+    /// with which the lane failed. Corruption is listed in the report.
+    pub async fn verify(
+        &self,
+        bytes_per_second: u64,
+        report: &RefCell<VerifyReport>,
+    ) -> Result<(), LaneError> {
+        self.0.verifier.verify(bytes_per_second, report).await
+    }
+
+    /// Closes all open segments and continues in new ones, so that a device can be removed.
+    ///
+    /// # Errors
+    /// Any error from the log or from a checkpoint.
+    pub async fn roll(&self) -> Result<(), LaneError> {
+        self.0.rebuilder.roll().await
+    }
+
+    /// Lists the chunks on the stores of a shared lane again, so that [`Self::replication_status`] reflects
+    /// the devices that other nodes have lost or regained.
+    pub async fn refresh_replicas(&self) {
+        self.0.stores.refresh_replicas().await;
+    }
+}

@@ -1,0 +1,186 @@
+//! The methods of a lane that start and stop it, and run its background work on demand.
+
+use std::rc::Rc;
+
+use ashlar_env::Env;
+
+use crate::chunks::Chunks;
+use crate::ids::Epoch;
+use crate::lane::activity::Activity;
+use crate::lane::components::Components;
+use crate::lane::requests::Request;
+use crate::lane::{Lane, LaneError};
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Returns the counts of background activity since the lane was created or opened.
+    #[must_use]
+    pub fn activity(&self) -> Activity {
+        self.0.base.activity.get()
+    }
+
+    /// Returns the error that made the lane reject writes, if any. A failed lane must be reopened.
+    #[must_use]
+    pub fn failure(&self) -> Option<LaneError> {
+        self.0.base.shared.failed.borrow().clone()
+    }
+
+    /// Spawns the lane's tasks.
+    pub(crate) fn start(components: Rc<Components<E, C>>) -> Self {
+        let this = Self(components);
+        let base = &this.0.base;
+        base.task_started();
+        this.spawn(async |lane| lane.scheduler.run().await);
+        this.spawn(async |lane| lane.checkpointer.run_timed_checkpoints().await);
+        this.spawn(async |lane| lane.range_locks.release_orphaned_locks().await);
+        this.spawn(async |lane| lane.space.serve_gc_requests(0).await);
+        if base.segments.is_replicated() {
+            this.spawn(async |lane| lane.repair.run_repairs().await);
+        }
+        this.spawn(async |lane| lane.fetcher.watch_reads().await);
+        if base.segments.stripes().has_stores() {
+            this.spawn(async |lane| lane.encoder.run().await);
+            this.spawn(async |lane| lane.shards.maintain().await);
+        }
+        if base.segments.is_shared() {
+            if base.config.log.stand_in_timeout.is_some() {
+                this.spawn(async |lane| lane.minimum.watch().await);
+            }
+            for replica_index in base.segments.all().iter() {
+                this.spawn(async move |lane| lane.stores.watch_store(replica_index).await);
+                if replica_index > 0 {
+                    this.spawn(async move |lane| lane.space.serve_gc_requests(replica_index).await);
+                }
+            }
+        }
+        this
+    }
+
+    /// Spawns a task that keeps the lane's components alive until it ends.
+    fn spawn(&self, task: impl AsyncFnOnce(&Components<E, C>) + 'static) {
+        let components = Rc::clone(&self.0);
+        self.0.base.env.spawn(async move { task(&components).await });
+    }
+
+    /// Runs compaction to reclaim space, and waits for it to finish.
+    ///
+    /// # Errors
+    /// Any error from a checkpoint.
+    pub async fn reclaim_space(&self) -> Result<(), LaneError> {
+        self.0.requests.execute(Request::Space).await
+    }
+
+    /// Does the background work now: reclaims deleted snapshots and volumes, compacts until that gains nothing, and
+    /// erasure-codes what it can.
+    ///
+    /// # Errors
+    /// Any error from a checkpoint, or from [`Self::encode_all`].
+    pub async fn optimize(&self) -> Result<(), LaneError> {
+        self.0.scheduler.optimize().await
+    }
+
+    /// Does most of the work of [`Self::close`] and of the next recovery while hosts keep writing: saves the
+    /// maps, and seals the open map and relocation segments, which a recovery would have to verify.
+    pub async fn prepare_close(&self) {
+        // A store that hangs may still look available.
+        if !self.0.base.segments.lacks_stores()
+            && self.0.base.segments.suffices(self.0.base.log().healthy_replicas())
+        {
+            self.0.checkpointer.request_roll();
+            // `close` reports a lasting error.
+            let _ = self.0.requests.execute_optional(Request::Checkpoint).await;
+        }
+    }
+
+    /// Waits until the lane is closed or has failed.
+    pub async fn stopped(&self) {
+        self.0.base.unless_stopped(std::future::pending()).await;
+    }
+
+    /// Writes a final checkpoint, so that the next recovery replays nothing, and stops the lane's tasks.
+    ///
+    /// # Errors
+    /// The checkpoint's error. No acknowledged write is lost.
+    pub async fn close(&self) -> Result<(), LaneError> {
+        let saved = self.0.requests.final_checkpoint().await;
+        self.abandon().await;
+        saved
+    }
+
+    /// Stops the lane's tasks without a checkpoint, for a group that is about to be deleted or has a new
+    /// owner.
+    pub async fn abandon(&self) {
+        self.0.base.close();
+        if self.0.base.segments.waits_for_stores() {
+            // Its operations may be waiting for stores, which nothing takes into use any more.
+            self.0.base.log().stop();
+        }
+        self.0.base.wake_all_tasks();
+        self.0.base.wait_until(|| !self.0.base.is_running()).await;
+        // Let blocked writers see that the lane is closed.
+        self.0.write_lock.unlock_exclusive();
+        // The space reservation of a shared lane passes to its next owner.
+        if !self.0.base.segments.is_shared() {
+            self.0.reservation.release().await;
+        }
+    }
+
+    /// Makes a checkpoint if the log has empty sealed segments, which releases them. Each recovery starts a
+    /// new segment, and an idle lane makes no checkpoints, so it would otherwise grow by a slot with every
+    /// crash. Hosts wait for a shared lane, so its recovery requests that checkpoint in the background.
+    pub(crate) async fn release_empty_log_segments(&self) {
+        self.0.checkpointer.release_empty_log_segments().await;
+    }
+
+    /// Closes the lane like [`Self::close`]. On success, it may next be opened with only its first `count`
+    /// stores.
+    ///
+    /// # Errors
+    /// As [`Self::close`], and [`LaneError::Unavailable`] if those stores may lack data. The lane is closed
+    /// nevertheless, and must be opened with all stores again.
+    pub async fn close_complete_on(&self, count: usize) -> Result<(), LaneError> {
+        let lane = &*self.0;
+        lane.stores.refresh_replicas().await;
+        let saved = lane.requests.final_checkpoint().await;
+        let is_log_settled = lane.base.log().stop();
+        self.abandon().await;
+        saved?;
+        // Replay trusts only the replicas that a segment was closed with, even if others were rebuilt since.
+        let replays_one_segment = lane.committer.replay_start() == lane.base.log().segment();
+        if is_log_settled
+            && lane.committer.is_committed()
+            && replays_one_segment
+            && self.is_complete_on(count)
+        {
+            return Ok(());
+        }
+        Err(LaneError::Unavailable(format!("the first {count} replicas of the group are not complete")))
+    }
+
+    /// Returns the name and amount of each resource that operations currently hold.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn held_resources(&self) -> Vec<(&'static str, u64)> {
+        let lane = &*self.0;
+        let (locks, orphans) = lane.range_locks.counts();
+        let all = [
+            ("range locks", locks as u64),
+            ("range locks of cancelled operations", orphans as u64),
+            ("shared write locks", lane.write_lock.shared_count() as u64),
+            ("reserved bytes", lane.reservation.claimed_bytes()),
+            ("log operations", lane.base.log().backlog() as u64),
+            ("buffers", lane.pools.buffers_in_use() as u64),
+        ];
+        all.into_iter().filter(|(_, count)| *count > 0).collect()
+    }
+
+    /// Returns the epoch under which the lane is written.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        self.0.base.epoch
+    }
+
+    /// Returns the lane's stores, by replica index.
+    pub(crate) fn stores(&self) -> &[C] {
+        self.0.base.segments.stores()
+    }
+}

@@ -1,0 +1,191 @@
+//! The choice of the segments to compact, by reclaimable space and age.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use ashlar_env::Env;
+use ashlar_env::spawn::yield_now;
+
+use crate::chunks::Chunks;
+use crate::format::batch::ITEM_BYTES;
+use crate::ids::{BLOCK_BYTES, GRANULE_BYTES, SegmentId, SegmentKind};
+use crate::lane::base::Base;
+use crate::lane::checkpoint::Checkpointer;
+use crate::lane::erasure::Encoder;
+use crate::lane::integrity::findings::Findings;
+use crate::lane::space::watermarks::{FreeSpace, GARBAGE_SHARE_MIN, WHOLE};
+
+/// Lower bound on a round's victim limit when few slots are free.
+const VICTIMS_MIN: usize = 2;
+
+/// Segments scored between yields.
+const SCORED_PER_YIELD: usize = 1024;
+
+/// Number of runner-up segments cached for the following rounds.
+const CANDIDATES_MAX: usize = 256;
+
+/// How a round chooses its victims.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Victims {
+    /// By cost and benefit, among the segments with as much garbage as the watermarks require.
+    Due,
+    /// By cost and benefit, however much space is free.
+    Best,
+    /// Those that free space soonest, regardless of long-term write amplification.
+    Emptiest,
+    /// The members of stripes whose erasure code is not the lane's, however little garbage they have.
+    Outdated,
+}
+
+/// Chooses the segments to compact, and estimates the space that compaction can free.
+pub(crate) struct VictimSelector<E: Env, C: Chunks> {
+    pub(super) base: Rc<Base<E, C>>,
+    findings: Rc<Findings<E, C>>,
+    pub(super) space: Rc<FreeSpace<E, C>>,
+    pub(super) encoder: Rc<Encoder<E, C>>,
+    checkpointer: Rc<Checkpointer<E, C>>,
+
+    /// Cached victim candidates for the next rounds, on a large store.
+    candidates: RefCell<Vec<SegmentId>>,
+}
+
+impl<E: Env, C: Chunks> VictimSelector<E, C> {
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        findings: &Rc<Findings<E, C>>,
+        space: &Rc<FreeSpace<E, C>>,
+        encoder: &Rc<Encoder<E, C>>,
+        checkpointer: &Rc<Checkpointer<E, C>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            findings: Rc::clone(findings),
+            space: Rc::clone(space),
+            encoder: Rc::clone(encoder),
+            checkpointer: Rc::clone(checkpointer),
+            candidates: RefCell::default(),
+        }
+    }
+
+    /// Returns by how many replicated segments compaction can shrink the lane. Open segments do not count however empty
+    /// they are.
+    pub(crate) fn reclaimable_segments(&self) -> u64 {
+        let mut segments: Vec<_> = self.base.state().table.all().map(|(id, _)| id).collect();
+        segments.retain(|id| self.base.segments.stripes().of(*id).is_none());
+        let mut victims = Vec::new();
+        self.score_victims(&segments, Victims::Emptiest, &mut victims);
+        let live_bytes = victims.iter().map(|(score, _)| -score as u64).sum::<u64>() * GRANULE_BYTES as u64;
+        let needed = live_bytes.div_ceil(self.base.segments.segment_bytes().into());
+        ((victims.len() + self.base.state().dead.len()) as u64).saturating_sub(needed)
+    }
+
+    /// Returns true if a round that the watermarks call for would find a victim.
+    pub(crate) async fn has_victims(&self) -> bool {
+        let victims = self.choose_victims(Victims::Due).await;
+        self.candidates.borrow_mut().extend(&victims);
+        !victims.is_empty()
+    }
+
+    /// Returns the segments to compact, best first. On a large store, tries the cached candidates before it
+    /// scores all segments, because a recent good candidate is still a good one.
+    pub(super) async fn choose_victims(&self, choice: Victims) -> Vec<SegmentId> {
+        if choice == Victims::Outdated {
+            return self.with_whole_stripes(self.encoder.outdated_victims(), self.victims_per_round());
+        }
+        let is_large = self.base.segments.slots() as usize > SCORED_PER_YIELD;
+        let known = self.candidates.take();
+        if choice != Victims::Emptiest && known.len() >= 2 * self.base.config.victims_max {
+            let victims = self.best_of(known, choice, is_large).await;
+            if !victims.is_empty() {
+                return victims;
+            }
+        }
+        let all = self.base.state().table.all().map(|(id, _)| id).collect();
+        self.best_of(all, choice, is_large).await
+    }
+
+    /// Returns the best of `segments`, as many as one round compacts. With `cache_candidates`, caches the
+    /// runners-up.
+    async fn best_of(
+        &self,
+        segments: Vec<SegmentId>,
+        choice: Victims,
+        cache_candidates: bool,
+    ) -> Vec<SegmentId> {
+        let mut scored = Vec::new();
+        for group in segments.chunks(SCORED_PER_YIELD) {
+            self.score_victims(group, choice, &mut scored);
+            if segments.len() > SCORED_PER_YIELD {
+                yield_now().await;
+            }
+        }
+        scored.sort_unstable_by(|one, other| other.0.total_cmp(&one.0).then(one.1.cmp(&other.1)));
+        let mut best = scored.into_iter().map(|(_, id)| id);
+        let victims = self.with_whole_stripes(best.by_ref(), self.victims_per_round());
+        if cache_candidates {
+            self.candidates.replace(best.take(CANDIDATES_MAX).collect());
+        }
+        victims
+    }
+
+    /// Returns the number of victims of a round. Space is freed only at its end, so it is short when few slots are
+    /// free.
+    fn victims_per_round(&self) -> usize {
+        self.base.config.victims_max.min(VICTIMS_MIN.max(self.space.free_slots() as usize))
+    }
+
+    /// Appends each of `segments` that can be compacted to `scored`, with its score; higher is better. For
+    /// [`Victims::Emptiest`], the score is the negated number of granules that the live data would occupy after
+    /// relocation.
+    fn score_victims(&self, segments: &[SegmentId], choice: Victims, scored: &mut Vec<(f64, SegmentId)>) {
+        let share_min =
+            if choice == Victims::Due { self.space.garbage_share_min() } else { Some(GARBAGE_SHARE_MIN) };
+        let Some(share_min) = share_min else { return };
+        let state = self.base.state();
+        let position = self.base.log().position().segment;
+        let pages = self.checkpointer.page_stream().map(|stream| stream.segment);
+        let capacity = i64::from(self.base.segments.segment_bytes()) / GRANULE_BYTES as i64;
+        for id in segments.iter().copied() {
+            let Some(segment) = state.table.get(id) else { continue };
+            let replayed = segment.kind == SegmentKind::Log && id >= position;
+            if segment.sealed.is_none() || !state.table.has_chunks(id) || replayed || pages == Some(id) {
+                continue;
+            }
+            let live = match self.base.segments.stripes().of(id) {
+                Some((stripe, _)) => self.live_per_victim(&state, &stripe),
+                None => (!self.findings.is_excluded(id)).then(|| state.table.live_in(id).max(0)),
+            };
+            let Some(live) = live.and_then(|live| self.size_as_victim(live, Some(share_min))) else {
+                continue;
+            };
+            let age = self.base.segments.next_number() - id.0;
+            let score =
+                if choice == Victims::Emptiest { -(live as f64) } else { cost_benefit(live, capacity, age) };
+            scored.push((score, id));
+        }
+    }
+
+    /// Returns the granules that `live` ones take after relocation, including batch headers and items. Returns `None`
+    /// if a segment with them has less garbage than `share_min`, or than any victim must have.
+    pub(super) fn size_as_victim(&self, live: i64, share_min: Option<u32>) -> Option<i64> {
+        let capacity = i64::from(self.base.segments.segment_bytes()) / GRANULE_BYTES as i64;
+        let (batch, payload) = self.batch_capacity();
+        let size = (live * batch / payload).min(capacity);
+        let share_min = share_min.unwrap_or(GARBAGE_SHARE_MIN);
+        ((capacity - size) * i64::from(WHOLE) >= capacity * i64::from(share_min)).then_some(size)
+    }
+
+    /// Returns the size of a relocation batch and the size of its block payload, both in bytes.
+    fn batch_capacity(&self) -> (i64, i64) {
+        let blocks = (self.base.config.batch_bytes - self.base.align_bytes) / (BLOCK_BYTES + ITEM_BYTES);
+        (self.base.config.batch_bytes as i64, (blocks.max(1) * BLOCK_BYTES) as i64)
+    }
+}
+
+/// Returns the cost-benefit score of compacting a segment that is `age` segments old: space reclaimed per
+/// byte read and written, weighted towards cold data. The weight is the square root of the age; with the age
+/// itself (as in Rosenblum and Ousterhout's LFS), old segments with little garbage are compacted too early.
+fn cost_benefit(live: i64, capacity: i64, age: u32) -> f64 {
+    let used = live as f64 / capacity as f64;
+    (1.0 - used) / (1.0 + used) * f64::from(age).sqrt()
+}

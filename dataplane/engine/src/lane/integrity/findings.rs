@@ -1,0 +1,181 @@
+//! What is known to be wrong with a lane's segments. Reads, compaction, scrubbing and verification record
+//! their findings here, and repairs clear them. A read thus starts a repair without depending on it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use ashlar_env::Env;
+use ashlar_env::sync::WaitList;
+use ashlar_env::units::VolumeId;
+
+use crate::chunks::Chunks;
+use crate::ids::SegmentId;
+use crate::lane::base::Base;
+use crate::lane::state::VolumeNumber;
+
+/// Maximum number of corruption records retained per lane.
+const CORRUPTIONS_MAX: usize = 1000;
+
+/// A corruption that scrubbing found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScrubCorruption {
+    /// The volume's UUID, if the volume is known and still exists.
+    pub volume: Option<VolumeId>,
+    /// The volume's number in the lane, if known.
+    pub number: Option<VolumeNumber>,
+    /// The affected 4 KiB block of the volume, if the corrupt item is a data block.
+    pub block: Option<u64>,
+    /// The segment.
+    pub segment: SegmentId,
+    /// The replica index, starting at 0.
+    pub replica: u8,
+    /// The offset in the segment, in bytes.
+    pub byte: u32,
+    /// A description of the corruption.
+    pub what: String,
+}
+
+/// Segment, replica index and byte offset.
+type CorruptionKey = (SegmentId, u8, u32);
+
+/// The suspect replicas and corrupt segments of a lane.
+pub(crate) struct Findings<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+
+    /// Replicas that returned corrupt data or a read error, and await verification.
+    suspects: RefCell<BTreeSet<(SegmentId, u8)>>,
+    /// Wakes the repair task.
+    suspected: Rc<WaitList>,
+    /// Segments that compaction cannot read, each with the bit mask of the chunks that were tried.
+    excluded: RefCell<BTreeMap<SegmentId, u32>>,
+    /// The corruption that scrubbing or verification has found, and that is still present.
+    corruptions: RefCell<BTreeMap<CorruptionKey, ScrubCorruption>>,
+    repaired: Cell<u64>,
+    unrepaired: Cell<u64>,
+}
+
+impl<E: Env, C: Chunks> Findings<E, C> {
+    pub(crate) fn new(base: &Rc<Base<E, C>>) -> Self {
+        Self {
+            base: Rc::clone(base),
+            suspected: base.new_wait_list(),
+            suspects: RefCell::default(),
+            excluded: RefCell::default(),
+            corruptions: RefCell::default(),
+            repaired: Cell::default(),
+            unrepaired: Cell::default(),
+        }
+    }
+
+    /// Queues for verification and repair the replica that [`crate::segment::Segments::read_from`] reads as
+    /// `nth`, after a failed or corrupt read.
+    pub(crate) fn suspect(&self, segment: SegmentId, nth: usize) {
+        let segments = &self.base.segments;
+        if segments.is_replicated()
+            && let Some(replica_index) = segments.replica_index_of(segment, nth)
+        {
+            self.suspect_replica(segment, replica_index);
+        } else if let Some((stripe, _)) = segments.stripes().of(segment).filter(|it| it.0.is_decodable()) {
+            segments.stripes().suspect(&stripe);
+        }
+    }
+
+    /// Records a corruption, unless [`CORRUPTIONS_MAX`] are known already.
+    pub(super) fn record_corruption(&self, corruption: ScrubCorruption) {
+        let corruptions = &mut self.corruptions.borrow_mut();
+        if corruptions.len() < CORRUPTIONS_MAX {
+            corruptions.insert((corruption.segment, corruption.replica, corruption.byte), corruption);
+        }
+    }
+
+    /// Removes the corruption records of a replica or a shard that has been rewritten or verified again.
+    pub(crate) fn forget_corruptions(&self, segment: SegmentId, index: u8) {
+        self.corruptions.borrow_mut().retain(|key, _| (key.0, key.1) != (segment, index));
+    }
+
+    /// Returns the locations of the known corrupt data blocks.
+    pub(super) fn known_corruptions(&self) -> BTreeSet<CorruptionKey> {
+        self.corruptions
+            .borrow()
+            .iter()
+            .filter(|(_, corruption)| corruption.block.is_some())
+            .map(|(key, _)| *key)
+            .collect()
+    }
+
+    /// Removes the corruption records in `known` that are not in `found`.
+    pub(super) fn clear_corruptions(&self, known: &BTreeSet<CorruptionKey>, found: &BTreeSet<CorruptionKey>) {
+        self.corruptions.borrow_mut().retain(|key, _| !known.contains(key) || found.contains(key));
+    }
+
+    /// Returns the known corruptions, ordered by location.
+    pub(super) fn corruptions(&self) -> Vec<ScrubCorruption> {
+        self.corruptions.borrow().values().cloned().collect()
+    }
+
+    /// Returns the number of known corruptions.
+    pub(super) fn corruption_count(&self) -> u64 {
+        self.corruptions.borrow().len() as u64
+    }
+
+    /// Removes the corruption records of the segments and stripes for which `is_retained` returns false.
+    pub(super) fn retain_corruptions(&self, is_retained: impl Fn(SegmentId) -> bool) {
+        self.corruptions.borrow_mut().retain(|(segment, ..), _| is_retained(*segment));
+    }
+
+    /// Queues a replica for verification and repair.
+    pub(super) fn suspect_replica(&self, segment: SegmentId, replica_index: u8) {
+        self.suspects.borrow_mut().insert((segment, replica_index));
+        self.suspected.notify();
+    }
+
+    /// Waits until a replica is suspect, or the lane is closed or has failed.
+    pub(super) async fn wait_for_suspect(&self) {
+        self.suspected.wait_until(|| !self.suspects.borrow().is_empty() || self.base.check().is_err()).await;
+    }
+
+    /// Removes the next suspect replica from the queue.
+    pub(super) fn take_suspect(&self) -> Option<(SegmentId, u8)> {
+        self.suspects.borrow_mut().pop_first()
+    }
+
+    /// Keeps the corrupt `segment` from being a victim, until it is repaired or the lane is reopened, or
+    /// [`crate::segment::Segments::reachable_chunks`] has one that was not `tried`.
+    pub(crate) fn exclude(&self, segment: SegmentId, tried: u32) {
+        self.excluded.borrow_mut().insert(segment, tried);
+    }
+
+    /// Returns true if `segment` is kept from being a victim.
+    pub(crate) fn is_excluded(&self, segment: SegmentId) -> bool {
+        self.excluded
+            .borrow()
+            .get(&segment)
+            .is_some_and(|&tried| self.base.segments.reachable_chunks(segment) & !tried == 0)
+    }
+
+    /// Allows the repaired `segment` to be a victim again.
+    pub(crate) fn include(&self, segment: SegmentId) {
+        self.excluded.borrow_mut().remove(&segment);
+    }
+
+    /// Counts a replica or shard that has been rebuilt.
+    pub(crate) fn count_repaired(&self) {
+        self.repaired.update(|count| count + 1);
+    }
+
+    /// Counts a rebuild that failed because no source was intact.
+    pub(crate) fn count_unrepaired(&self) {
+        self.unrepaired.update(|count| count + 1);
+    }
+
+    /// Returns the number of replicas and shards rebuilt since the lane was opened.
+    pub(super) fn repaired(&self) -> u64 {
+        self.repaired.get()
+    }
+
+    /// Returns the number of rebuilds that failed because no source was intact.
+    pub(super) fn unrepaired(&self) -> u64 {
+        self.unrepaired.get()
+    }
+}

@@ -1,0 +1,324 @@
+//! Reads and verifies whole segments, by the checksums in their own records and batches. No map is consulted.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use ashlar_codec::crc32c;
+use ashlar_env::Env;
+use ashlar_env::spawn::yield_now;
+
+use crate::chunks::Chunks;
+use crate::format::batch::{self, HEADER_BYTES};
+use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
+use crate::format::relocation_index;
+use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind};
+use crate::lane::base::Base;
+use crate::lane::integrity::findings::Findings;
+use crate::lane::io::Pools;
+
+/// Size of each read of an assembled segment, in bytes.
+pub(super) const PIECE_BYTES: usize = 256 << 10;
+
+/// The result of verifying a record or batch.
+pub(super) enum Unit {
+    /// It is intact, and has this many bytes.
+    Intact(usize),
+    /// At least this many bytes are needed to tell.
+    Short(usize),
+    Corrupt,
+}
+
+/// The bytes that were read from a replica beyond those requested. A shared lane reads ahead, because each
+/// read takes a round trip and most records are small.
+#[derive(Default)]
+struct ReadAhead {
+    /// Segment offset of `bytes`.
+    start: usize,
+    bytes: Vec<u8>,
+}
+
+impl ReadAhead {
+    /// Returns up to `len` bytes at segment offset `from`; none if they were not read.
+    fn get(&self, from: usize, len: usize) -> &[u8] {
+        let rest = from.checked_sub(self.start).and_then(|at| self.bytes.get(at..)).unwrap_or_default();
+        &rest[..len.min(rest.len())]
+    }
+}
+
+/// Verifies the records or batches of a segment that is read in consecutive pieces.
+pub(crate) struct StreamVerifier<'a, E: Env, C: Chunks> {
+    reader: &'a SegmentReader<E, C>,
+    segment: SegmentId,
+    kind: SegmentKind,
+    len: u32,
+    /// The length of the verified prefix, in bytes.
+    verified: u32,
+    /// The CRC of the last record in that prefix.
+    previous: Option<u32>,
+    /// The start of the record or batch that continues in the next piece. Only these bytes are copied.
+    partial: Vec<u8>,
+}
+
+impl<'a, E: Env, C: Chunks> StreamVerifier<'a, E, C> {
+    /// Creates a verifier for a sealed segment of `len` bytes.
+    pub(crate) fn new(
+        reader: &'a SegmentReader<E, C>,
+        segment: SegmentId,
+        kind: SegmentKind,
+        len: u32,
+    ) -> Self {
+        Self { reader, segment, kind, len, verified: 0, previous: None, partial: Vec::new() }
+    }
+
+    /// Returns true once the whole segment has been verified.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.verified >= self.len
+    }
+
+    /// Returns false if a record or batch that ends in `piece` is corrupt.
+    pub(crate) fn verify(&mut self, mut piece: &[u8]) -> bool {
+        let Self { segment, kind, len, .. } = *self;
+        while self.verified < len {
+            let is_in_place = self.partial.is_empty();
+            let bytes = if is_in_place { piece } else { &self.partial };
+            match self.reader.check_unit(segment, kind, self.verified..len, &mut self.previous, bytes) {
+                Unit::Corrupt => return false,
+                Unit::Short(_) if piece.is_empty() => break,
+                Unit::Short(need) => {
+                    let (more, rest) = piece.split_at((need - self.partial.len()).min(piece.len()));
+                    self.partial.extend_from_slice(more);
+                    piece = rest;
+                }
+                Unit::Intact(total) => {
+                    self.verified += total as u32;
+                    if is_in_place {
+                        piece = &piece[total..];
+                    } else {
+                        self.partial.drain(..total);
+                    }
+                }
+            }
+        }
+        true
+    }
+}
+
+/// Reads the records and batches of a segment from the replicas in which they are intact.
+pub(crate) struct SegmentReader<E: Env, C: Chunks> {
+    pub(super) base: Rc<Base<E, C>>,
+    pools: Rc<Pools>,
+    findings: Rc<Findings<E, C>>,
+}
+
+impl<E: Env, C: Chunks> SegmentReader<E, C> {
+    pub(crate) fn new(base: &Rc<Base<E, C>>, pools: &Rc<Pools>, findings: &Rc<Findings<E, C>>) -> Self {
+        Self { base: Rc::clone(base), pools: Rc::clone(pools), findings: Rc::clone(findings) }
+    }
+
+    /// Reads a sealed, replicated segment, taking each record or batch from a replica in which it is intact.
+    /// Replicas with corrupt parts are marked as suspect. Returns `None` if the segment cannot be assembled.
+    pub(crate) async fn read_from_any_replica(&self, segment: SegmentId) -> Option<Vec<u8>> {
+        if !self.base.segments.is_replicated() {
+            return None;
+        }
+        let (kind, len) =
+            self.base.sealed_at(segment).filter(|(kind, _)| *kind != SegmentKind::Checkpoint)?;
+        self.assemble(segment, kind, len, true).await
+    }
+
+    /// Assembles a sealed segment from the intact records or batches of its replicas. Returns `None` if one
+    /// is intact in no replica. With `suspects`, marks corrupt replicas as suspect, and waits for a slow
+    /// device that has the only intact copy.
+    pub(super) async fn assemble(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        len: u32,
+        suspects: bool,
+    ) -> Option<Vec<u8>> {
+        let mut bytes = Vec::with_capacity(len as usize);
+        let mut ahead: [ReadAhead; REPLICAS_MAX] = Default::default();
+        let (mut previous, mut skip, mut unconfirmed) = (None, 0, None);
+        while bytes.len() < len as usize {
+            let (at, mut found, mut source) = (bytes.len(), None, None);
+            for (nth, replica_index) in
+                self.base.segments.read_order(segment).into_iter().enumerate().skip(skip)
+            {
+                let ahead = &mut ahead[usize::from(replica_index)];
+                let unit = self.read_unit(segment, kind, replica_index, at as u32..len, &mut previous, ahead);
+                found = match suspects {
+                    true => unit.await,
+                    false => self
+                        .base
+                        .segments
+                        .read_unless_unresponsive(segment, replica_index, unit)
+                        .await
+                        .flatten(),
+                };
+                if found.is_some() {
+                    source = Some(nth);
+                    break;
+                }
+                if suspects {
+                    self.findings.suspect(segment, nth);
+                }
+            }
+            if found.is_none() {
+                found = self.read_stale_unit(segment, kind, at as u32..len, &mut previous).await;
+            }
+            let Some(unit) = found else {
+                let (start, nth): (usize, usize) = unconfirmed.take()?;
+                bytes.truncate(start);
+                (previous, skip) = (None, nth + 1);
+                continue;
+            };
+            // A first record or a relocation index turns out to be misplaced only when nothing can follow it.
+            let may_be_misplaced = batch::peek(&unit).map_or(at == 0, |header| header.items == 0);
+            (skip, unconfirmed) = (0, source.filter(|_| may_be_misplaced).map(|nth| (at, nth)));
+            bytes.extend_from_slice(&unit);
+        }
+        Some(bytes)
+    }
+
+    /// Returns the length in bytes of a replica's intact prefix, up to `limit`.
+    pub(crate) async fn verified_end(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        replica_index: u8,
+        limit: u32,
+    ) -> u32 {
+        let (mut at, mut previous, mut ahead) = (0, None, ReadAhead::default());
+        while at < limit {
+            let unit = self.read_unit(segment, kind, replica_index, at..limit, &mut previous, &mut ahead);
+            let Some(unit) = unit.await else { break };
+            at += unit.len() as u32;
+        }
+        at
+    }
+
+    /// Reads the record or batch at byte `at` of a replica. Returns `None` unless it is intact and ends
+    /// within `limit`.
+    async fn read_unit(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        replica_index: u8,
+        Range { start: at, end: limit }: Range<u32>,
+        previous: &mut Option<u32>,
+        ahead: &mut ReadAhead,
+    ) -> Option<Vec<u8>> {
+        let mut bytes = Vec::new();
+        loop {
+            match self.check_unit(segment, kind, at..limit, previous, &bytes) {
+                Unit::Corrupt => return None,
+                Unit::Short(need) => {
+                    self.read_at_least((segment, replica_index), at, need, limit, &mut bytes, ahead).await?;
+                }
+                Unit::Intact(total) => {
+                    bytes.truncate(total);
+                    return Some(bytes);
+                }
+            }
+        }
+    }
+
+    /// Verifies the record or batch at the start of `bytes`, which must start at byte `within.start` of the
+    /// segment and end within that range. `previous` is the CRC of the preceding record; an intact one advances it.
+    pub(super) fn check_unit(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        within: Range<u32>,
+        previous: &mut Option<u32>,
+        bytes: &[u8],
+    ) -> Unit {
+        let header_bytes = if kind == SegmentKind::Log { FIXED_BYTES } else { HEADER_BYTES };
+        let (total, record) = match kind {
+            _ if bytes.len() < header_bytes => (header_bytes, None),
+            SegmentKind::Log => match decode_header(bytes) {
+                Ok(record) => (record.total_bytes(), Some(record)),
+                Err(RecordError::Short { need }) => (need, None),
+                Err(_) => return Unit::Corrupt,
+            },
+            _ => match batch::peek(bytes) {
+                Some(header) => (header.bytes().next_multiple_of(self.base.align_bytes), None),
+                None => return Unit::Corrupt,
+            },
+        };
+        if total > within.len() {
+            return Unit::Corrupt;
+        }
+        let Some(bytes) = bytes.get(..total) else { return Unit::Short(total) };
+        let crc = record.as_ref().map(|record| record.crc);
+        let is_intact = match record {
+            Some(record) => {
+                let own = record.header.segment == segment && record.header.lane == self.base.id;
+                own && record.follows(*previous) && verify_payload(&record, bytes).is_ok()
+            }
+            None => kind != SegmentKind::Log && self.is_valid_batch(segment, within.start, bytes),
+        };
+        if !is_intact && !self.base.config.planted.repair_from_corrupt() {
+            return Unit::Corrupt;
+        }
+        *previous = crc;
+        Unit::Intact(total)
+    }
+
+    fn is_valid_batch(&self, segment: SegmentId, at: u32, bytes: &[u8]) -> bool {
+        let Some(header) = batch::peek(bytes) else { return false };
+        let own = header.segment == segment && header.lane == self.base.id;
+        let items = batch::decode(&bytes[..HEADER_BYTES], &bytes[header.items_at()..]);
+        own && items.is_some_and(|items| {
+            // A batch without items is the relocation index, whose payload has its own checksum.
+            let has_contents =
+                !items.is_empty() || relocation_index::sources(bytes, self.base.id, segment).is_some();
+            has_contents
+                && items.iter().all(|item| {
+                    let start = (item.position as usize * GRANULE_BYTES).checked_sub(at as usize);
+                    let end = start.map(|start| start + usize::from(item.granules) * GRANULE_BYTES);
+                    let stored = start.zip(end).and_then(|(start, end)| bytes.get(start..end));
+                    stored.is_some_and(|stored| crc32c(stored) == item.crc)
+                })
+        })
+    }
+
+    /// Extends `bytes`, which starts at byte `at` of the replica, to at least `need` bytes.
+    async fn read_at_least(
+        &self,
+        (segment, replica_index): (SegmentId, u8),
+        at: u32,
+        need: usize,
+        limit: u32,
+        bytes: &mut Vec<u8>,
+        ahead: &mut ReadAhead,
+    ) -> Option<()> {
+        let segments = &self.base.segments;
+        let align = segments.align_bytes() as usize;
+        while bytes.len() < need {
+            let from = at as usize + bytes.len();
+            let left = (limit as usize - from).next_multiple_of(align);
+            let len = (need - bytes.len()).next_multiple_of(align).min(PIECE_BYTES).min(left);
+            let read = async |len| {
+                let buf = self.pools.device().alloc(len).await;
+                segments.read_replica_with_timeout(segment, replica_index, from as u32, buf).await
+            };
+            let must_read = ahead.get(from, len).is_empty();
+            if segments.is_shared()
+                && must_read
+                && let Ok(piece) = read(PIECE_BYTES.min(left)).await
+            {
+                *ahead = ReadAhead { start: from, bytes: piece.to_vec() };
+            }
+            match ahead.get(from, len) {
+                // An unreadable sector may have failed the larger read.
+                [] => bytes.extend_from_slice(&read(len).await.ok()?),
+                known => bytes.extend_from_slice(known),
+            }
+            if must_read {
+                yield_now().await;
+            }
+        }
+        Some(())
+    }
+}

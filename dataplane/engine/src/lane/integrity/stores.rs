@@ -1,0 +1,220 @@
+//! Takes the stores that were unreachable into use again, and reconciles their chunks with the lane's
+//! segments.
+
+use std::future::pending;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_env::Env;
+use ashlar_env::timeout::with_deadline;
+
+use crate::chunks::{Chunk, Chunks, StoreError, timeout_error};
+use crate::ids::{ReplicaSet, SegmentKind};
+use crate::lane::LaneConfig;
+use crate::lane::base::Base;
+use crate::lane::checkpoint::committer::Committer;
+use crate::lane::erasure::repair::ShardRepair;
+use crate::lane::space::reservation::SpaceReservation;
+use crate::segment::{FenceMode, Listings, Replica};
+use crate::timeout::pause_tolerant_sleep;
+
+/// Maximum interval between attempts to use a store again, in retry intervals. Each attempt with a store that
+/// still lags delays writes once.
+const BACKOFF_MAX: u32 = 32;
+
+/// The time, in retry intervals, for which a store must have worked to reset that interval.
+const STABLE_INTERVALS: u32 = 100;
+
+/// Minimum interval between two sweeps of a store that is in use.
+const SWEEP_INTERVAL_MIN: Duration = Duration::from_secs(60);
+
+/// The share of that interval for each segment, which bounds the cost of listing a large lane.
+const SWEEP_INTERVAL_PER_SEGMENT: Duration = Duration::from_millis(20);
+
+/// Keeps the lane's view of its stores up to date.
+pub(crate) struct StoreWatcher<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    committer: Rc<Committer<E, C>>,
+    reservation: Rc<SpaceReservation<E, C>>,
+    shards: Rc<ShardRepair<E, C>>,
+}
+
+impl<E: Env, C: Chunks> StoreWatcher<E, C> {
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        committer: &Rc<Committer<E, C>>,
+        reservation: &Rc<SpaceReservation<E, C>>,
+        shards: &Rc<ShardRepair<E, C>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            committer: Rc::clone(committer),
+            reservation: Rc::clone(reservation),
+            shards: Rc::clone(shards),
+        }
+    }
+
+    /// Lists the chunks on the stores of a shared lane again, so that [`crate::lane::Lane::replication_status`] reflects
+    /// the devices that other nodes have lost or regained.
+    pub(crate) async fn refresh_replicas(&self) {
+        let segments = &self.base.segments;
+        if !segments.is_shared() {
+            return;
+        }
+        let present = segments.all().without(segments.absent());
+        let listings = present.iter().map(|at| (at, segments.store(at).refresh_listing(self.base.id.key)));
+        segments.join_stores(segments.timer(), listings).await;
+        self.list_draining(present).await;
+        self.adopt_listings(present);
+        self.shards.refresh_stores(true).await;
+    }
+
+    /// Takes a store into use again whenever it is absent or the log lacks it, until the lane is closed or
+    /// has failed.
+    pub(crate) async fn watch_store(&self, replica_index: u8) {
+        let (segments, store) = (&self.base.segments, ReplicaSet::single(replica_index));
+        let interval = self.base.config.log.create_retry_interval;
+        let sleep = |intervals: u32| self.base.sleep(interval * intervals);
+        let is_unused = || self.base.log().replica_set().without(segments.absent()).and(store).is_empty();
+        let (mut backoff, mut last_attempt) = (1, self.base.env.now());
+        while self.base.unless_stopped(self.sweep_until(replica_index, is_unused)).await {
+            if self.base.env.now().since(last_attempt) > interval * STABLE_INTERVALS {
+                backoff = 1;
+            }
+            // Writes wait for this store if the lane has too few others.
+            let due = with_deadline(segments.wait_until(|| segments.lacks_stores()), sleep(backoff - 1));
+            if !self.base.unless_stopped(async { _ = due.await }).await {
+                return;
+            }
+            let has_returned = self.fence_if_returned(replica_index).await;
+            if !segments.absent().contains(replica_index) {
+                self.base.log().add_replicas().await;
+            }
+            if has_returned {
+                self.list_draining(store).await;
+                self.reconcile_chunks(store).await;
+            }
+            if !self.base.unless_stopped(sleep(1)).await {
+                return;
+            }
+            (backoff, last_attempt) = ((backoff * 2).min(BACKOFF_MAX), self.base.env.now());
+        }
+    }
+
+    /// Deletes the unneeded chunks of a store at intervals, until `condition` holds. A create or a delete whose
+    /// connection is lost can leave a chunk behind, although the store never becomes absent.
+    async fn sweep_until(&self, replica_index: u8, condition: impl Fn() -> bool) {
+        let segments = &self.base.segments;
+        loop {
+            let interval = SWEEP_INTERVAL_MIN.max(SWEEP_INTERVAL_PER_SEGMENT * segments.count() as u32);
+            let due = self.base.sleep(interval);
+            if with_deadline(due, segments.wait_until(&condition)).await.is_some() {
+                return;
+            }
+            if segments
+                .with_timeout(segments.store(replica_index).refresh_listing(self.base.id.key))
+                .await
+                .is_ok()
+            {
+                self.reconcile_chunks(ReplicaSet::single(replica_index)).await;
+            }
+        }
+    }
+
+    /// Fences and lists a store if it is absent but appears to be reachable. Returns true if that has taken
+    /// it into use again.
+    async fn fence_if_returned(&self, replica_index: u8) -> bool {
+        let (segments, store) = (&self.base.segments, ReplicaSet::single(replica_index));
+        if !segments.absent().contains(replica_index) || !segments.store(replica_index).can_hold(0) {
+            return false;
+        }
+        let deadline = fence_deadline(&self.base.env, &self.base.config);
+        if let Err(fenced) = segments.fence(store, FenceMode::List, pending(), deadline).await {
+            self.base.fail(fenced.into());
+        }
+        if segments.absent().contains(replica_index) {
+            return false;
+        }
+        self.adopt_listings(store);
+        self.reservation.renew().await;
+        true
+    }
+
+    /// Makes the draining members of `stores` visible if they respond promptly.
+    pub(super) async fn list_draining(&self, stores: ReplicaSet) {
+        let lag = || pause_tolerant_sleep(self.base.env.clone(), self.base.config.log.fence_timeout);
+        if let Err(fenced) = self.base.segments.list_draining(stores, lag, &mut Listings::default()).await {
+            self.base.fail(fenced.into());
+        }
+    }
+
+    /// Adopts the valid replicas on `stores` that the lane does not use, so that they need no rebuild, and
+    /// drops those of sealed segments that the stores no longer have.
+    fn adopt_listings(&self, stores: ReplicaSet) {
+        let segments = &self.base.segments;
+        let stores = stores.without(segments.absent());
+        for segment in segments.ids() {
+            let Some((kind, length)) = self.base.sealed_at(segment) else { continue };
+            // Replay trusts only the replicas that a segment was closed with.
+            let is_replayed = kind == SegmentKind::Log && segment >= self.committer.replay_start();
+            for replica_index in stores.iter() {
+                let (store, id) =
+                    (segments.store(replica_index), segments.find(segment, kind, replica_index));
+                let (stat, used) = (store.stat(id), segments.replica_set(segment));
+                // The last handle is retained, because the chunk's device may return.
+                if stat.is_none() && used.len() > 1 {
+                    segments.drop_replicas(segment, ReplicaSet::single(replica_index));
+                }
+                // The handle in use may be on a draining member, if an interrupted rebuild has sealed its copy.
+                if (!used.contains(replica_index) || segments.with_draining_members().contains(replica_index))
+                    && !is_replayed
+                    && stat.and_then(|stat| stat.sealed).is_some_and(|seal| seal.length == length)
+                    && let Some(chunk) = store.open(id).filter(|chunk| !chunk.is_failing())
+                {
+                    segments.replace(segment, Replica { replica_index, chunk });
+                }
+            }
+        }
+    }
+
+    /// Adopts the valid replicas on `stores`, and deletes the chunks that the lane does not need.
+    ///
+    /// A local pool reconciles a device before it rejoins. Its lanes therefore delete only open chunks of their own
+    /// epoch, which a slow device leaves when it completes a create that has timed out.
+    pub(super) async fn reconcile_chunks(&self, stores: ReplicaSet) {
+        let segments = &self.base.segments;
+        let mut chunks = segments.list();
+        if segments.is_shared() {
+            self.adopt_listings(stores);
+        } else {
+            chunks.retain(|(_, stat)| stat.sealed.is_none() && stat.epoch == self.base.epoch);
+        }
+        for (replica_index, stat) in chunks {
+            let is_reachable = stores.without(segments.absent()).contains(replica_index);
+            if self.base.check().is_err() || !is_reachable || !segments.is_garbage(replica_index, stat.id) {
+                continue;
+            }
+            let (store, segment) = (segments.store(replica_index), stat.id.segment);
+            if stat.sealed.is_some() && segments.contains(segment) {
+                // The handle in use may lead to either copy.
+                let retained = store.open(segments.find(segment, stat.id.kind, replica_index));
+                let Some(chunk) = retained.filter(|chunk| !chunk.is_failing()) else { continue };
+                segments.replace(segment, Replica { replica_index, chunk });
+            }
+            let deleted = store.delete(stat.id, self.base.epoch);
+            match segments.with_timeout(deleted).await {
+                Ok(()) | Err(StoreError::NotFound) => {}
+                Err(fenced @ StoreError::Fenced { .. }) => return drop(self.base.fail(fenced.into())),
+                // A drain of a failed device waits for an attempt to delete each of its stale chunks.
+                Err(error) if error.is_device_error() && error != timeout_error() => {}
+                // The next call continues.
+                Err(_) => return,
+            }
+        }
+    }
+}
+
+/// Returns the deadline for fencing and listing a store that the caller cannot do without.
+pub(crate) fn fence_deadline<E: Env>(env: &E, config: &LaneConfig) -> impl Future<Output = ()> + use<E> {
+    pause_tolerant_sleep(env.clone(), config.log.response_timeout.max(config.log.fence_timeout))
+}

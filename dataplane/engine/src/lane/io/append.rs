@@ -1,0 +1,137 @@
+//! Admission of operations to the log, and what happens to them when it is out of space.
+
+use std::rc::Rc;
+
+use ashlar_env::Env;
+use ashlar_env::buf::Buf;
+
+use crate::chunks::Chunks;
+use crate::format::control::Control;
+use crate::lane::LaneError;
+use crate::lane::base::Base;
+use crate::lane::checkpoint::headroom::Headroom;
+use crate::lane::requests::Requests;
+use crate::lane::space::budget::Budget;
+use crate::lane::space::reservation::SpaceReservation;
+use crate::lane::space::watermarks::FreeSpace;
+use crate::log::{LogError, Op};
+use crate::rw_lock::{RwLock, SharedGuard};
+
+/// Consecutive GC rounds without progress after which a write asks other lanes for space. The write fails if
+/// they reclaim none either.
+const STALLED_ROUNDS_MAX: u32 = 2;
+
+/// The limit on GC rounds without progress for a lane that has a space reservation.
+const STALLED_ROUNDS_MAX_RESERVED: u32 = 16;
+
+/// Appends operations to the log, subject to backpressure and to the write lock.
+pub(crate) struct Appender<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    write_lock: Rc<RwLock>,
+    requests: Rc<Requests<E, C>>,
+    budget: Rc<Budget<E, C>>,
+    space: Rc<FreeSpace<E, C>>,
+    reservation: Rc<SpaceReservation<E, C>>,
+    headroom: Rc<Headroom<E, C>>,
+}
+
+impl<E: Env, C: Chunks> Appender<E, C> {
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        write_lock: &Rc<RwLock>,
+        requests: &Rc<Requests<E, C>>,
+        budget: &Rc<Budget<E, C>>,
+        space: &Rc<FreeSpace<E, C>>,
+        reservation: &Rc<SpaceReservation<E, C>>,
+        headroom: &Rc<Headroom<E, C>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            write_lock: Rc::clone(write_lock),
+            requests: Rc::clone(requests),
+            budget: Rc::clone(budget),
+            space: Rc::clone(space),
+            reservation: Rc::clone(reservation),
+            headroom: Rc::clone(headroom),
+        }
+    }
+
+    /// Logs a control operation on volumes or snapshots. Returns once it is durable and applied.
+    pub(crate) async fn log_control(&self, control: Control) -> Result<(), LaneError> {
+        let bytes: std::sync::Arc<[u8]> = control.encode().into();
+        self.append(|| Op::Control(Buf::from_heap(bytes.clone()))).await
+    }
+
+    /// Logs a control operation for a caller that already holds the write lock.
+    pub(crate) async fn log_control_locked(&self, control: Control) -> Result<(), LaneError> {
+        let bytes: std::sync::Arc<[u8]> = control.encode().into();
+        self.append_locked(|| Op::Control(Buf::from_heap(bytes.clone()))).await
+    }
+
+    async fn append(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
+        let _admitted = self.admit_write().await?;
+        self.append_locked(op).await
+    }
+
+    /// Waits until a write is admitted. No restore can run while the returned guard is held.
+    pub(crate) async fn admit_write(&self) -> Result<SharedGuard<'_>, LaneError> {
+        self.wait_for_backpressure().await?;
+        let guard = self.write_lock.shared().await;
+        // The lane may have been closed during the wait for the write lock.
+        self.base.check()?;
+        Ok(guard)
+    }
+
+    /// Appends the operation that `op` builds. If the log is out of space, reclaims space and retries.
+    pub(super) async fn append_locked(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
+        let (mut stalled_rounds, mut has_waited) = (0, false);
+        loop {
+            match self.base.log().append(op()).await {
+                Ok(()) => {
+                    if has_waited {
+                        self.space.end_remote_gc_wait();
+                    }
+                    if self.base.shared.logged_bytes.get() >= self.budget.checkpoint_bytes()
+                        || self.headroom.may_need_headroom()
+                    {
+                        self.base.shared.work.notify();
+                    }
+                    return self.base.check();
+                }
+                Err(LogError::Full) if stalled_rounds < self.stalled_rounds_max() => {
+                    // While GC makes progress, delay the write instead of failing it.
+                    stalled_rounds =
+                        if Box::pin(self.space.try_reclaim_space()).await { 0 } else { stalled_rounds + 1 };
+                    self.base.check()?;
+                }
+                Err(LogError::Full) if Box::pin(self.base.segments.request_gc()).await => stalled_rounds = 0,
+                Err(LogError::Full) if Box::pin(self.space.wait_for_remote_gc()).await => has_waited = true,
+                Err(LogError::Full) => return self.base.check().and(Err(LaneError::Full)),
+                Err(error @ (LogError::Failed(_) | LogError::Fenced { .. } | LogError::Commit(_))) => {
+                    return Err(self.base.fail(error.into()));
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Returns the limit on GC rounds without progress. Reserved space is guaranteed to exist, but may take
+    /// more rounds to reclaim.
+    fn stalled_rounds_max(&self) -> u32 {
+        if self.reservation.is_active() { STALLED_ROUNDS_MAX_RESERVED } else { STALLED_ROUNDS_MAX }
+    }
+
+    /// Applies backpressure: waits while the log to replay or the dirty map pages exceed their limits.
+    async fn wait_for_backpressure(&self) -> Result<(), LaneError> {
+        let is_admitted = || {
+            self.base.shared.logged_bytes.get() < self.base.config.checkpoint_bytes_max
+                || self.base.check().is_err()
+        };
+        if !is_admitted() {
+            self.base.shared.work.notify();
+            self.requests.wait_for_replicas_until(is_admitted).await?;
+        }
+        self.headroom.wait_for_headroom().await?;
+        self.base.check()
+    }
+}

@@ -1,0 +1,288 @@
+//! Reads of stored blocks and map pages by their map entries, from any replica or shard that has them intact.
+
+use std::rc::Rc;
+
+use ashlar_codec::crc32c;
+use ashlar_env::Env;
+use ashlar_env::buf::BufMut;
+use ashlar_env::disk::DiskError;
+use ashlar_env::memcpy::{self, CopyPath};
+
+use crate::chunks::{Chunks, StoreError};
+use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES, SegmentId};
+use crate::lane::LaneError;
+use crate::lane::base::Base;
+use crate::lane::integrity::findings::Findings;
+use crate::lane::io::Pools;
+use crate::lane::io::compression::decompress;
+use crate::lane::io::object_pools::PooledVec;
+use crate::lane::io::zstd::Zstd;
+use crate::lane::state::VolumeNumber;
+use crate::map::Entry;
+
+/// Maximum read attempts before data is reported as corrupt. Compaction may relocate a block and reuse its
+/// old location during a read.
+pub(super) const ATTEMPTS_MAX: usize = 8;
+
+/// Blocks that are contiguous within one segment.
+pub(crate) struct Run {
+    /// The index of the first block within the read.
+    first: usize,
+    count: usize,
+    segment: SegmentId,
+    /// The start and end offsets in the segment, in bytes.
+    start: usize,
+    end: usize,
+}
+
+/// Why a block's stored bytes could not be read.
+pub(super) enum Fault {
+    Store(StoreError),
+    Checksum,
+}
+
+/// Reads and verifies the stored bytes that map entries point to. It loads no map page itself.
+pub(crate) struct Fetcher<E: Env, C: Chunks> {
+    pub(super) base: Rc<Base<E, C>>,
+    pub(super) pools: Rc<Pools>,
+    findings: Rc<Findings<E, C>>,
+}
+
+impl<E: Env, C: Chunks> Fetcher<E, C> {
+    pub(crate) fn new(base: &Rc<Base<E, C>>, pools: &Rc<Pools>, findings: &Rc<Findings<E, C>>) -> Self {
+        Self { base: Rc::clone(base), pools: Rc::clone(pools), findings: Rc::clone(findings) }
+    }
+
+    /// Reads the blocks of `entries`, which must be local, whichever version has them. Returns `None` if that fails.
+    pub(crate) async fn read_entries(&self, entries: &[Entry]) -> Option<BufMut> {
+        let mut buf = self.pools.buffers.copies.alloc(entries.len() * BLOCK_BYTES).await;
+        for replica in 0..=self.base.segments.all().len() {
+            match self.fetch(entries, buf, replica).await {
+                (filled, None) => return Some(filled),
+                (returned, Some(_)) => buf = returned,
+            }
+        }
+        None
+    }
+
+    /// Returns the number of failed attempts that establishes corruption. The replica order may change
+    /// between attempts, and a replica that is being rebuilt may disappear during a read.
+    pub(super) fn attempts_to_confirm(&self, fault: &Fault) -> usize {
+        match fault {
+            _ if !self.base.segments.is_replicated() => 1,
+            Fault::Store(StoreError::NotFound) => ATTEMPTS_MAX,
+            _ => 2 * self.base.segments.all().len(),
+        }
+    }
+
+    /// Marks replica `nth` of the segments that store `entries` as suspect, after a failed or corrupt read.
+    pub(super) fn suspect_all(&self, entries: &[Entry], nth: usize) {
+        if self.base.segments.is_replicated() {
+            let runs = self.contiguous_runs(entries);
+            runs.iter().flat_map(|runs| runs.iter()).for_each(|run| self.findings.suspect(run.segment, nth));
+        }
+    }
+
+    /// Returns true if one of `entries` is no longer stored at its own address.
+    pub(super) fn was_relocated(&self, entries: &[Entry]) -> bool {
+        let state = self.base.state();
+        let here = |entry: &&Entry| {
+            !entry.is_local() || state.table.resolve(entry.address()) == Some(entry.address())
+        };
+        entries.iter().filter(here).count() != entries.len()
+    }
+
+    /// Returns true if a node that is unreachable may have `entries` intact. A failed read is then an outage, which
+    /// hosts retry, and not a loss.
+    fn may_be_intact_elsewhere(&self, entries: &[Entry]) -> bool {
+        let runs = self.contiguous_runs(entries);
+        runs.is_some_and(|runs| runs.iter().any(|run| self.base.segments.has_unreachable_source(run.segment)))
+    }
+
+    /// Returns the error to report for `entries`, which `volume` has from block `first` on, after `fault`.
+    pub(super) fn fault_error(
+        &self,
+        fault: &Fault,
+        entries: &[Entry],
+        volume: VolumeNumber,
+        first: u64,
+    ) -> LaneError {
+        match fault {
+            _ if self.may_be_intact_elsewhere(entries) => LaneError::Store(DiskError::Gone.into()),
+            Fault::Store(error) => LaneError::Store(error.clone()),
+            Fault::Checksum => {
+                LaneError::Corrupt(format!("volume {volume}, near block {first}: checksum mismatch"))
+            }
+        }
+    }
+
+    /// Reads and verifies a map page, retrying across replicas.
+    pub(crate) async fn read_page(&self, page: Entry) -> Result<BufMut, LaneError> {
+        let mut last = Fault::Checksum;
+        let location = self.base.state().table.resolve(page.address());
+        let sources = location.map_or(1, |location| self.base.segments.read_attempts(location.segment));
+        for attempts in 0..ATTEMPTS_MAX.max(sources) {
+            let replica = attempts % sources.max(self.base.segments.all().len());
+            match self.read_stored(page, replica).await {
+                Ok(bytes) => return Ok(bytes),
+                Err(fault) => {
+                    self.suspect_all(&[page], replica);
+                    last = fault;
+                }
+            }
+        }
+        Err(match last {
+            _ if self.may_be_intact_elsewhere(&[page]) => LaneError::Store(DiskError::Gone.into()),
+            Fault::Store(error) => LaneError::Store(error),
+            Fault::Checksum => LaneError::Corrupt("checksum mismatch in a map page".into()),
+        })
+    }
+
+    /// Reads the stored bytes of `entry` from one replica and verifies their checksum.
+    async fn read_stored(&self, entry: Entry, replica: usize) -> Result<BufMut, Fault> {
+        let location =
+            self.base.state().table.resolve(entry.address()).ok_or(Fault::Store(StoreError::NotFound))?;
+        let start = location.position as usize * GRANULE_BYTES;
+        let len = usize::from(entry.granules()) * GRANULE_BYTES;
+        let (from, to) = self.base.aligned_range(start, start + len);
+        let cover = self.pools.buffers.device.alloc(to - from).await;
+        let read = self.base.segments.read_from(location.segment, replica, from as u32, cover).await;
+        let mut bytes = read.map_err(Fault::Store)?;
+        // architecture: allows copy_within, because a map page is not host data
+        bytes.copy_within(start - from..start - from + len, 0);
+        bytes.truncate(len);
+        if crc32c(&bytes) == entry.crc() { Ok(bytes) } else { Err(Fault::Checksum) }
+    }
+
+    /// Fills `buf` with the blocks of `entries`, trying the source at `replica` in read order first. Leaves
+    /// inherited and deduplicated blocks to the caller.
+    pub(super) async fn fetch(
+        &self,
+        entries: &[Entry],
+        mut buf: BufMut,
+        replica: usize,
+    ) -> (BufMut, Option<Fault>) {
+        let Some(runs) = self.contiguous_runs(entries) else {
+            return (buf, Some(Fault::Store(StoreError::NotFound)));
+        };
+        if let [run] = &runs[..]
+            && (replica == 0 || self.base.segments.stripes().of(run.segment).is_none())
+            && run.count == entries.len()
+            && run.end - run.start == buf.len()
+            && self.base.aligned_range(run.start, run.end) == (run.start, run.end)
+        {
+            return self.fetch_into(entries, run, buf, replica).await;
+        }
+        for (entry, block) in entries.iter().zip(buf.chunks_exact_mut(BLOCK_BYTES)) {
+            if entry.is_zero() {
+                block.fill(0);
+            }
+        }
+        for run in runs.iter() {
+            let out = &mut buf[run.first * BLOCK_BYTES..(run.first + run.count) * BLOCK_BYTES];
+            let entries = &entries[run.first..run.first + run.count];
+            let mut fetched = self.fetch_run(entries, run, out, replica).await;
+            // The intact replica may differ from run to run.
+            for nth in 1..self.base.segments.read_attempts(run.segment) {
+                if fetched.is_ok() {
+                    break;
+                }
+                self.findings.suspect(run.segment, replica + nth - 1);
+                fetched = self.fetch_run(entries, run, out, replica + nth).await;
+            }
+            if let Err(fault) = fetched {
+                return (buf, Some(fault));
+            }
+        }
+        (buf, None)
+    }
+
+    /// Fills `out` with the blocks of one run, from one replica.
+    async fn fetch_run(
+        &self,
+        entries: &[Entry],
+        run: &Run,
+        out: &mut [u8],
+        replica: usize,
+    ) -> Result<(), Fault> {
+        let (from, to) = self.base.aligned_range(run.start, run.end);
+        let cover = self.pools.buffers.device.alloc(to - from).await;
+        let read = self.base.segments.read_from(run.segment, replica, from as u32, cover).await;
+        let stored = read.map_err(Fault::Store)?;
+        let stored = &stored[run.start - from..run.end - from];
+        decode_blocks(entries, stored, out, &mut self.pools.zstd.borrow_mut(), self.skips_checksums())
+            .ok_or(Fault::Checksum)
+    }
+
+    /// Reads a single run of uncompressed blocks directly into `buf` (zero-copy).
+    async fn fetch_into(
+        &self,
+        entries: &[Entry],
+        run: &Run,
+        buf: BufMut,
+        replica: usize,
+    ) -> (BufMut, Option<Fault>) {
+        let len = buf.len();
+        match self.base.segments.read_from(run.segment, replica, run.start as u32, buf).await {
+            Ok(buf) => {
+                let is_valid = |(entry, block): (&Entry, &[u8])| crc32c(block) == entry.crc();
+                let all =
+                    self.skips_checksums() || entries.iter().zip(buf.chunks_exact(BLOCK_BYTES)).all(is_valid);
+                (buf, (!all).then_some(Fault::Checksum))
+            }
+            Err(error) => (self.pools.spare_buffer(len), Some(Fault::Store(error))),
+        }
+    }
+
+    fn skips_checksums(&self) -> bool {
+        self.base.config.planted.skip_checksums()
+    }
+
+    /// Groups the local `entries` into physically contiguous runs. Returns `None` if an address does not
+    /// resolve.
+    fn contiguous_runs(&self, entries: &[Entry]) -> Option<PooledVec<Run>> {
+        let state = self.base.state();
+        let mut runs = self.pools.runs.take();
+        for (at, entry) in entries.iter().enumerate() {
+            if !entry.is_local() {
+                continue;
+            }
+            let location = state.table.resolve(entry.address())?;
+            let start = location.position as usize * GRANULE_BYTES;
+            let end = start + usize::from(entry.granules()) * GRANULE_BYTES;
+            match runs.last_mut() {
+                Some(run)
+                    if run.segment == location.segment && run.end == start && run.first + run.count == at =>
+                {
+                    run.count += 1;
+                    run.end = end;
+                }
+                _ => runs.push(Run { first: at, count: 1, segment: location.segment, start, end }),
+            }
+        }
+        Some(runs)
+    }
+}
+
+/// Verifies and decompresses the consecutive blocks in `stored` into `out`. Returns `None` on corruption.
+fn decode_blocks(
+    entries: &[Entry],
+    mut stored: &[u8],
+    out: &mut [u8],
+    zstd: &mut Zstd,
+    skip_checksums: bool,
+) -> Option<()> {
+    for (entry, block) in entries.iter().zip(out.chunks_exact_mut(BLOCK_BYTES)) {
+        let (bytes, rest) = stored.split_at_checked(usize::from(entry.granules()) * GRANULE_BYTES)?;
+        stored = rest;
+        if crc32c(bytes) != entry.crc() && !skip_checksums {
+            return None;
+        }
+        if entry.granules() == BLOCK_GRANULES {
+            memcpy::copy(CopyPath::LogRead, block, bytes);
+        } else if decompress(bytes, block, zstd).is_none() && !skip_checksums {
+            return None;
+        }
+    }
+    Some(())
+}
