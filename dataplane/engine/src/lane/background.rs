@@ -168,6 +168,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
     }
 
     async fn round(&self, full: bool, space: bool) -> Result<(), LaneError> {
+        assert!(!self.base.state().is_checkpoint_running(), "a round begins during a full checkpoint");
         let full = full || self.base.state().needs_recount() || !self.checkpointer.may_be_incremental();
         if full {
             self.readdresser.readdress().await?;

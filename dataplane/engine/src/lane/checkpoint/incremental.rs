@@ -123,6 +123,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Checkpoints all operations applied so far, incrementally if possible, and deletes the segments that
     /// are no longer needed. Returns once the checkpoint is durable.
     pub(crate) async fn checkpoint_log(&self) -> Result<(), LaneError> {
+        // This frees segments, which a running full checkpoint may still refer to.
+        assert!(!self.base.state().is_checkpoint_running(), "two checkpoints overlap");
         let position = self.base.log().sealed_position().await?;
         // The state read below matches `position` until the next await.
         if !self.may_be_incremental() {

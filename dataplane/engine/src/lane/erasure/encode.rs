@@ -167,6 +167,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
     /// Writes and registers a stripe of `segments`. Returns false if one of them is unreadable or has been freed.
     async fn write_stripe(&self, attempt: &Attempt, segments: &[SegmentId]) -> Result<bool, StoreError> {
         let code = attempt.shards.code;
+        assert_eq!(segments.len(), code.data(), "a stripe has one member for each data shard");
         let member = |&segment: &SegmentId| {
             let (kind, len) = self.base.sealed_at(segment)?;
             Some(Member {

@@ -162,6 +162,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             }
             return Ok(false);
         };
+        assert_eq!(bytes.len(), len as usize, "a replica is sealed at the length of its contents");
         self.replace_replica(what, Source::Assembled(&bytes)).await
     }
 

@@ -54,6 +54,7 @@ impl<E: Env, C: Chunks> Reader<E, C> {
         first: u64,
         mut buf: BufMut,
     ) -> Result<BufMut, LaneError> {
+        assert!(buf.len().is_multiple_of(BLOCK_BYTES), "the maps address only whole blocks");
         let mut attempts = 0;
         loop {
             let entries = self.maps.lookup(volume, first, buf.len() / BLOCK_BYTES).await?;

@@ -97,6 +97,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         first: u64,
         data: Buf,
     ) -> Result<(), LaneError> {
+        assert!(data.len().is_multiple_of(BLOCK_BYTES), "the log takes only whole blocks");
         let count = data.len() / BLOCK_BYTES;
         let (zeros, longest_zero_run) = count_zero_blocks(&data);
         if zeros == count {

@@ -43,6 +43,7 @@ impl<E: Env, C: Chunks> Reclaimer<E, C> {
     /// Reclaims the current batch: its snapshots, and the deleted volumes that a checkpoint has saved.
     /// Returns true if the batch was not empty.
     pub(crate) async fn reclaim_batch(&self) -> Result<bool, LaneError> {
+        assert!(!self.base.state().is_checkpoint_running(), "reclamation begins during a full checkpoint");
         // Fixed now, because checkpoints during the batch save further deleted volumes.
         let versions = self.base.state().deletions.checkpointed_count();
         let mut any = versions > 0;
