@@ -105,6 +105,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
                 .work
                 .wait_until(|| self.is_due() || self.space.wants_compaction() || self.base.check().is_err())
                 .await;
+            // A round without a victim would only write a checkpoint, which itself takes space.
             let is_futile = self.base.check().is_ok() && !self.is_due() && !self.victims.has_victims().await;
             if self.base.check().is_err() {
                 self.base.task_exited();
@@ -171,6 +172,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
         assert!(!self.base.state().is_checkpoint_running(), "a round begins during a full checkpoint");
         let full = full || self.base.state().needs_recount() || !self.checkpointer.may_be_incremental();
         if full {
+            // Readdressing is not logged, so only a full checkpoint can make it durable.
             self.readdresser.readdress().await?;
             self.checkpoint_and_reclaim().await?;
         }
@@ -208,6 +210,8 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
 
     /// Writes a full checkpoint and reclaims one batch of deleted snapshots and volumes.
     async fn checkpoint_and_reclaim(&self) -> Result<(), LaneError> {
+        // The first checkpoint gives the pages of the deleted versions their addresses. The second one makes
+        // the release durable, and frees the segments that it has emptied.
         self.base.state().begin_reclamation();
         self.checkpointer.checkpoint().await?;
         if self.reclaimer.reclaim_batch().await? {

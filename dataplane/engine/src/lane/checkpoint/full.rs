@@ -118,6 +118,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         let replay_start = frozen.position.segment;
         drop(frozen);
         written?;
+        // Last, because a recovery may choose the previous checkpoint until this one is committed.
         self.commit_and_free_segments(replay_start).await
     }
 
@@ -177,6 +178,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             }
             None => self.batches.open_stream(SegmentKind::Map).await?,
         };
+        // Leaves that are saved from here on must stay cached until their pages are durable. After a failure,
+        // the earlier bound remains.
         self.base.state().volatile_from.get_or_insert(stream.end());
         let saved = self.save_all(frozen, &mut stream).await;
         if saved.is_ok() {

@@ -209,6 +209,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
             let run = Run { from, granules, target: to.segment, to: to.position };
             moves.entry(item.address.segment).or_default().push(run);
         }
+        // Reads follow the table as soon as it changes, so the data must be at its new location first.
         for stream in streams.iter_mut().flatten() {
             self.batches.finish_stream(stream).await?;
         }

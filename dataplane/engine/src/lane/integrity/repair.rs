@@ -171,6 +171,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         let segments = &self.base.segments;
         let MissingReplica { segment, kind, replica_index, .. } = what;
         let Some(_claim) = self.claim(segment, replica_index) else { return Ok(false) };
+        // Keeps a concurrent sweep from deleting the new chunk, which is no replica yet.
         let _creation = segments.begin_creation(segment);
         let Some(seal) = self.seal_of(what) else { return Ok(false) };
         let (first, copy) = (
@@ -212,6 +213,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
                 return Err(error.into());
             }
         };
+        // Compaction or encoding may have freed the segment during the copy.
         if self.base.sealed_at(segment).is_none() || !segments.contains(segment) {
             let _ = segments.with_timeout(store.delete(name, self.base.epoch)).await;
             return Ok(false);

@@ -167,6 +167,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
                 found = self.read_stale_unit(segment, kind, at as u32..len, &mut previous).await;
             }
             let Some(unit) = found else {
+                // Nothing follows the previous unit. If that may be misplaced, take it from the next replica.
                 let (start, nth): (usize, usize) = unconfirmed.take()?;
                 bytes.truncate(start);
                 (previous, skip) = (None, nth + 1);

@@ -104,9 +104,11 @@ impl<E: Env, C: Chunks> Appender<E, C> {
                         if Box::pin(self.space.try_reclaim_space()).await { 0 } else { stalled_rounds + 1 };
                     self.base.check()?;
                 }
+                // This lane gains nothing more. Ask the others on its stores, then wait for those on other nodes.
                 Err(LogError::Full) if Box::pin(self.base.segments.request_gc()).await => stalled_rounds = 0,
                 Err(LogError::Full) if Box::pin(self.space.wait_for_remote_gc()).await => has_waited = true,
                 Err(LogError::Full) => return self.base.check().and(Err(LaneError::Full)),
+                // The log accepts nothing after these errors, so the lane stops with it.
                 Err(error @ (LogError::Failed(_) | LogError::Fenced { .. } | LogError::Commit(_))) => {
                     return Err(self.base.fail(error.into()));
                 }

@@ -57,6 +57,8 @@ impl<E: Env, C: Chunks> Reader<E, C> {
         assert!(buf.len().is_multiple_of(BLOCK_BYTES), "the maps address only whole blocks");
         let mut attempts = 0;
         loop {
+            // A read takes no lock and pins no segment, so its blocks may be overwritten, relocated or freed
+            // while it waits. The checksums detect that, and each attempt starts from the current map.
             let entries = self.maps.lookup(volume, first, buf.len() / BLOCK_BYTES).await?;
             let replica = attempts % self.base.segments.all().len().max(1);
             let (returned, fault) = self.fetcher.fetch(&entries, buf, replica).await;
@@ -81,6 +83,7 @@ impl<E: Env, C: Chunks> Reader<E, C> {
             self.fetcher.suspect_all(&entries, replica);
             attempts += 1;
             let replicas_tried = attempts >= self.fetcher.attempts_to_confirm(&fault);
+            // A failure means corruption only if the blocks were where the read looked for them.
             let again = self.maps.lookup(volume, first, entries.len()).await?;
             if (*again == *entries && replicas_tried && !self.fetcher.was_relocated(&entries))
                 || attempts >= ATTEMPTS_MAX

@@ -103,6 +103,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         if zeros == count {
             return self.appender.append_locked(|| Op::Zero { volume, first, count: count as u32 }).await;
         }
+        // Held until the write is logged, so that the block store cannot free these blocks before a map has them.
         let duplicates = self.dedup.find_duplicates(volume, first, &data).await;
         let references = duplicates.as_ref().map_or(&[][..], |duplicates| &duplicates.references);
         let compression = self.base.state().compression;
@@ -111,6 +112,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         let omitted = if should_compress { zeros + references.len() } else { 0 };
         let data_bytes = (count - omitted) * BLOCK_BYTES;
         self.throttle.acquire(data_bytes as u64 + OPERATION_BYTES).await;
+        // Held until the write is applied, from when its bytes count as live data instead.
         let _thin = self.reservation.admit_bytes(volume, data_bytes as u64).await?;
         let compressed = if !should_compress {
             None
