@@ -46,8 +46,7 @@ pub struct Schedule {
 impl Schedule {
     /// Returns the name of a scheduled snapshot that is taken at `time_ms`.
     pub fn snapshot_name(time_ms: u64) -> Name {
-        const END_OF_9999_MS: u64 = 253_402_300_799_000;
-        let time = format_utc(time_ms.min(END_OF_9999_MS)).replace(['-', ':'], "");
+        let time = format_utc(time_ms).replace(['-', ':'], "");
         Name::parse(&format!("auto-{time}")).expect("the characters are valid")
     }
 
