@@ -132,7 +132,7 @@ impl StateMachine for ControlMachine {
     }
 
     fn purges(&self) -> u64 {
-        self.state.purges()
+        self.state.master_keys().purges()
     }
 
     fn snapshot(&self, out: &mut Vec<u8>) {
@@ -171,13 +171,18 @@ impl Machine for ControlMachine {
     }
 
     fn can_certify(&self, node: ashlar_member::NodeId) -> bool {
-        self.state.cluster().is_some_and(|cluster| self.state.can_reveal(node_id(node), &cluster.ca_key))
+        self.state
+            .cluster()
+            .is_some_and(|cluster| self.state.master_keys().can_reveal(node_id(node), &cluster.ca_key))
     }
 
     fn token(&self, hash: &[u8; 32], key: &[u8; 32]) -> Option<Token> {
-        let token = self.state.join_tokens().get(&SecretHash(*hash))?;
-        let used_by =
-            self.state.earlier_join(token, &PublicKey(*key)).map(|(key, node)| (key.0, member_id(node)));
+        let token = self.state.membership().join_tokens().get(&SecretHash(*hash))?;
+        let used_by = self
+            .state
+            .membership()
+            .earlier_join(token, &PublicKey(*key))
+            .map(|(key, node)| (key.0, member_id(node)));
         Some(Token { expires_at_ms: token.expires_at_ms, used_by })
     }
 

@@ -1,6 +1,7 @@
 //! Errors of commands: a human-readable message and a machine-readable kind.
 
 use serde::{Deserialize, Serialize};
+use strsim::levenshtein;
 
 /// The category of an error. Determines the HTTP status and the exit code of the command line.
 #[derive(
@@ -153,6 +154,65 @@ impl Reason {
     }
 }
 
+/// Builds a not-found error that suggests the closest existing name.
+pub(crate) fn not_found<'a>(what: &str, name: &str, existing: impl Iterator<Item = &'a str>) -> Reason {
+    let reason = Reason::new(ApiErrorKind::NotFound, format!("there is no {what} {name}"));
+    match nearest(name, existing) {
+        Some(near) => reason.hint(format!("did you mean {near}?")),
+        None => reason.hint(format!("run `ashlar {what} list` to see the existing {what}s")),
+    }
+}
+
+/// Returns the existing name closest to `name`, if the edit distance is at most 1/3 of the length of `name`.
+fn nearest<'a>(name: &str, existing: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    const CANDIDATES_MAX: usize = 10_000;
+    // A comparison takes time in proportion to the product of the two lengths.
+    const STEPS_MAX: usize = 20_000_000;
+    let limit = name.len().div_ceil(3);
+    existing
+        .take(CANDIDATES_MAX)
+        .filter(|candidate| candidate.len().abs_diff(name.len()) <= limit)
+        .take(STEPS_MAX / name.len().pow(2).max(1))
+        .map(|candidate| (levenshtein(name, candidate), candidate))
+        .filter(|(distance, _)| *distance <= limit)
+        .min()
+        .map(|(_, candidate)| candidate)
+}
+
+/// Builds the error for a request that conflicts with the state.
+pub(crate) fn conflict(cause: String) -> Reason {
+    Reason::new(ApiErrorKind::Conflict, cause)
+}
+
+/// Builds the error for a request that may succeed later.
+pub(crate) fn unavailable(cause: impl Into<String>) -> Reason {
+    Reason::new(ApiErrorKind::Unavailable, cause).hint("retry later")
+}
+
+/// Formats up to 5 names for a message, followed by the count of the rest.
+pub(crate) fn list_names(names: Vec<String>) -> String {
+    const SHOWN_MAX: usize = 5;
+    let shown = names.iter().take(SHOWN_MAX).cloned().collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(SHOWN_MAX) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
+/// Maximum length of a stored failure reason, in bytes.
+pub const FAILURE_BYTES_MAX: usize = 1024;
+
+/// Truncates a failure reason to [`FAILURE_BYTES_MAX`] at a character boundary.
+pub(crate) fn truncate_failure(cause: &str) -> String {
+    let end = (0..=cause.len().min(FAILURE_BYTES_MAX)).rev().find(|end| cause.is_char_boundary(*end));
+    cause[..end.unwrap_or(0)].to_owned()
+}
+
+/// Returns the message built by `rule` as an error unless `holds` is true.
+pub(crate) fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(rule()) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -177,5 +237,14 @@ mod tests {
             assert_eq!((kind.http_status(), kind.exit_code()), (status, exit), "{kind:?}");
             assert_eq!(serde_json::to_string(&kind).unwrap(), format!("\"{}\"", kind.as_str()));
         }
+    }
+
+    #[test]
+    fn hint_suggests_the_closest_name() {
+        assert_eq!(levenshtein("kitten", "sitting"), 3);
+        assert_eq!(levenshtein("", "abc"), 3);
+        assert_eq!(nearest("vmwrae", ["vmware", "lab"].into_iter()), Some("vmware"));
+        assert_eq!(nearest("db", ["vmware"].into_iter()), None);
+        assert!(not_found("volume", "dbb", ["db"].into_iter()).hint.contains("did you mean db?"));
     }
 }

@@ -2,7 +2,7 @@
 //! change copies only the path to the changed entry.
 
 use std::fmt;
-use std::ops::{Index, RangeBounds};
+use std::ops::{AddAssign, Index, RangeBounds, SubAssign};
 
 use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -282,6 +282,11 @@ impl Numbers {
             (Some(_), true) | (None, false) => {}
         }
     }
+}
+
+/// Adds `part` to the `total` of an index if its record is `present`, and otherwise subtracts it.
+pub(crate) fn count<T: AddAssign + SubAssign>(total: &mut T, part: T, present: bool) {
+    if present { *total += part } else { *total -= part }
 }
 
 #[cfg(test)]

@@ -48,7 +48,7 @@ pub fn job_view(state: &State, number: u64, job: &BackupJob) -> BackupJobView {
 
 /// Returns the view of the repository `name`.
 pub fn repository_view(state: &State, name: &Name, repository: &BackupRepository) -> RepositoryView {
-    let jobs = state.running_backup_jobs().filter(|(_, job)| job.repository == *name);
+    let jobs = state.backups().running_jobs().filter(|(_, job)| job.repository == *name);
     let errors: std::collections::BTreeMap<_, _> =
         jobs.filter_map(|(_, job)| job.task.source().zip(error_of(job))).collect();
     let mut groups = Vec::new();
@@ -81,7 +81,7 @@ pub fn repository_view(state: &State, name: &Name, repository: &BackupRepository
 
 /// Returns the views of all repositories.
 pub fn repository_list(state: &State) -> RepositoryList {
-    let all = state.backup_repositories().iter();
+    let all = state.backups().repositories().iter();
     RepositoryList {
         repositories: all.map(|(name, repository)| repository_view(state, name, repository)).collect(),
     }
@@ -99,7 +99,7 @@ pub fn warnings(state: &State) -> Vec<String> {
         }
     }
     let mut seen = std::collections::BTreeSet::new();
-    for (number, job) in state.backup_jobs().iter().rev() {
+    for (number, job) in state.backups().jobs().iter().rev() {
         // The errors of backups are reported above, and only their remarks are problems.
         let is_problem = job.task.source().is_some() == error_of(job).is_none();
         if seen.insert((&job.repository, job.task.describe()))

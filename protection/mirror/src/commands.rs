@@ -38,7 +38,7 @@ impl Mirror {
             let hint = "the remote of an encrypted group needs a master key of its own";
             self.remotes.call(&remote, Request::CheckEncryption).await.map_err(|it| fail(it).hint(hint))?;
         }
-        let existing = state.replications().get(&group);
+        let existing = state.mirror().replications().get(&group);
         let change = match existing {
             Some(it) if it.remote == remote && it.role == Primary => {
                 ReplicationChange::SetInterval(interval_ms)
@@ -61,7 +61,7 @@ impl Mirror {
             }
         };
         let after = self.change(&group, change).await?;
-        let &Replication { id, revision, .. } = after.find_replication(&group).map_err(fail)?;
+        let &Replication { id, revision, .. } = after.mirror().find_replication(&group).map_err(fail)?;
         let invite = Request::Invite { id, group: remote_group, interval_ms };
         if let Err(reason) = self.remotes.call(&remote, invite).await {
             let is_undone = existing.is_none()
@@ -124,7 +124,7 @@ impl Mirror {
         command: ReplicationCommand,
     ) -> Result<Option<ReplicationChange>, Reason> {
         let state = self.current_state().await?;
-        let own = state.find_replication(group)?;
+        let own = state.mirror().find_replication(group)?;
         let set_role =
             |role, may_discard| ReplicationChange::SetRole { revision: own.revision, role, may_discard };
         Ok(Some(match (command, own.role) {
@@ -246,7 +246,7 @@ impl Mirror {
             return Err(fail(Reason::new(ApiErrorKind::Exists, format!("group {to} already exists"))));
         }
         let point_in = |state: &State| -> Result<Name, Reason> {
-            let own = state.find_replication(group)?;
+            let own = state.mirror().find_replication(group)?;
             let point = own.progress.points.first().filter(|_| own.role == Replica);
             Ok(point.ok_or_else(|| conflict("it is not a replica with a complete snapshot"))?.name.clone())
         };

@@ -49,7 +49,7 @@ impl Mirror {
         let own = self.describe_cluster(request.addresses).map_err(fail)?;
         self.current_state()
             .await
-            .and_then(|state| state.check_pairing(&name, request.replace))
+            .and_then(|state| state.mirror().check_pairing(&name, request.replace))
             .map_err(fail)?;
         let secret = own.secret.clone();
         self.remotes
@@ -85,7 +85,7 @@ impl Mirror {
     ) -> Result<(), Reason> {
         let token = SecretHash::of(secret.expose());
         let invalid = || Reason::new(ApiErrorKind::Unauthenticated, "the token has expired or has been used");
-        let name = state.pairing_token(token, self.runtime.now_ms()).ok_or_else(invalid)?;
+        let name = state.mirror().pairing_token(token, self.runtime.now_ms()).ok_or_else(invalid)?;
         self.change_remote(name, RemoteChange::Redeem { token, remote: caller })
             .await
             .map_err(failed_step)?;

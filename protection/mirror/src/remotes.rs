@@ -47,7 +47,7 @@ impl Remotes {
     /// Sends `request` to the paired cluster `name`.
     pub async fn call(&self, name: &Name, request: Request) -> Result<Response, Reason> {
         let state = self.control.state();
-        self.call_at(name, state.find_remote(name)?, request).await
+        self.call_at(name, state.mirror().find_remote(name)?, request).await
     }
 
     /// Tries the addresses of `remote` until one gives a definite answer.
@@ -122,7 +122,7 @@ impl Remotes {
     fn set_status(&self, name: &Name, status: Result<Sides, Reason>) {
         let (mut contacts, state) = (self.contacts.borrow_mut(), self.control.state());
         contacts.entry(name.clone()).or_default().status = Some((self.runtime.now_ms(), status));
-        contacts.retain(|name, _| state.remotes().contains_key(name));
+        contacts.retain(|name, _| state.mirror().remotes().contains_key(name));
     }
 
     /// Returns true if the last probe of `name` has failed.
@@ -132,7 +132,7 @@ impl Remotes {
 
     /// Returns the recent status of `name`, or why there is none.
     pub fn status(&self, name: &Name) -> Result<Sides, Reason> {
-        self.control.state().find_remote(name)?;
+        self.control.state().mirror().find_remote(name)?;
         match self.contacts.borrow().get(name).and_then(|contact| contact.status.as_ref()) {
             Some((time_ms, status))
                 if status.is_err() || time_ms.abs_diff(self.runtime.now_ms()) < STATUS_LIFETIME_MS =>

@@ -27,7 +27,7 @@ impl Mirror {
         }
         let state = self.current_state().await?;
         let unpaired = || Reason::new(ApiErrorKind::Unauthenticated, "it is not paired with this cluster");
-        let remote = state.remote_with_secret(secret).ok_or_else(unpaired);
+        let remote = state.mirror().remote_with_secret(secret).ok_or_else(unpaired);
         match wire::decode_request(request)? {
             Request::Pair(caller) => self.redeem(&state, secret, caller).await.map(|()| Response::Done),
             Request::Health => {
@@ -37,8 +37,10 @@ impl Mirror {
                 Ok(Response::Health(status_view(&state, &live, Some(&cluster), Phase::Ready).health))
             }
             Request::Sides { id } => {
-                let wanted =
-                    state.replications_with(remote?).filter(|(_, it)| id.is_none_or(|id| id == it.id));
+                let wanted = state
+                    .mirror()
+                    .replications_with(remote?)
+                    .filter(|(_, it)| id.is_none_or(|id| id == it.id));
                 Ok(Response::Sides(wanted.map(|(group, it)| side_of(&state, group, it)).collect()))
             }
             Request::CheckEncryption => {
@@ -46,7 +48,7 @@ impl Mirror {
             }
             Request::Invite { id, group, interval_ms } => {
                 let remote = remote?;
-                if state.replications_with(remote).all(|(_, it)| it.id != id) {
+                if state.mirror().replications_with(remote).all(|(_, it)| it.id != id) {
                     let (remote, volume_mask) = (remote.clone(), self.new_uuid());
                     let new = NewReplication { id, remote, volume_mask, interval_ms, is_primary: false };
                     self.change(&group, ReplicationChange::Create(new)).await.map_err(failed_step)?;
@@ -88,7 +90,8 @@ impl Mirror {
 
 fn side_of(state: &State, group: &Name, replication: &Replication) -> Side {
     let progress = &replication.progress;
-    let points = progress.points.iter().filter(|point| state.snapshot_of_point(group, point).is_some());
+    let points =
+        progress.points.iter().filter(|point| state.catalog().snapshot_of_point(group, point).is_some());
     Side {
         id: replication.id,
         role: replication.role,
@@ -119,11 +122,11 @@ impl<'a> Source<'a> {
         point: &Name,
         base: Option<&Name>,
     ) -> Result<Self, Reason> {
-        let found = state.replications_with(remote).find(|(_, it)| it.id == id);
+        let found = state.mirror().replications_with(remote).find(|(_, it)| it.id == id);
         let (group, replication) = found.ok_or_else(|| not_offered("group"))?;
         let lookup = |name: &Name| {
             let point = replication.progress.points.iter().find(|point| point.name == *name);
-            let snapshot = point.and_then(|point| state.snapshot_of_point(group, point));
+            let snapshot = point.and_then(|point| state.catalog().snapshot_of_point(group, point));
             point.zip(snapshot).ok_or_else(|| not_offered("snapshot"))
         };
         let (point, snapshot) = lookup(point)?;

@@ -29,7 +29,9 @@ impl Mirror {
         let mut running = FuturesUnordered::new();
         loop {
             if running.is_empty() {
-                let is_used = |state: &State| !state.remotes().is_empty() || !state.replications().is_empty();
+                let is_used = |state: &State| {
+                    !state.mirror().remotes().is_empty() || !state.mirror().replications().is_empty()
+                };
                 self.control.wait_for_state(|state| is_used(state).then_some(())).await;
             }
             let wanted = self.tasks().await;
@@ -58,10 +60,10 @@ impl Mirror {
         }
         let state = self.control.state();
         let mut leader = None;
-        if state.replications().keys().any(|group| !state.groups().contains_key(group)) {
+        if state.mirror().replications().keys().any(|group| !state.groups().contains_key(group)) {
             leader = self.control.cluster_status().await.ok().and_then(|status| status.leader);
         }
-        let own = state.replications().iter().filter(|(group, it)| {
+        let own = state.mirror().replications().iter().filter(|(group, it)| {
             let node = state
                 .groups()
                 .get(group)
@@ -71,7 +73,7 @@ impl Mirror {
             node == Some(state.local_node()) && !it.is_paused && it.role != ReplicationRole::Suspended
         });
         let work = own.map(|(group, it)| Task::Work { group: group.clone(), revision: it.revision });
-        work.chain(state.remotes().keys().cloned().map(Task::Probe)).collect()
+        work.chain(state.mirror().remotes().keys().cloned().map(Task::Probe)).collect()
     }
 
     async fn perform(&self, task: Task) {

@@ -52,21 +52,26 @@ impl Mirror {
     pub fn overview(&self) -> Overview {
         let state = self.control.state();
         Overview {
-            remotes: state.remotes().keys().map(|name| self.remote_view(name)).collect(),
-            replications: state.replications().iter().map(|(group, it)| self.view(group, it)).collect(),
+            remotes: state.mirror().remotes().keys().map(|name| self.remote_view(name)).collect(),
+            replications: state
+                .mirror()
+                .replications()
+                .iter()
+                .map(|(group, it)| self.view(group, it))
+                .collect(),
         }
     }
 
     /// Returns all remotes with their current health.
     pub async fn remotes(&self) -> RemoteList {
         let state = self.control.state();
-        RemoteList { remotes: join_all(state.remotes().keys().map(|name| self.remote(name))).await }
+        RemoteList { remotes: join_all(state.mirror().remotes().keys().map(|name| self.remote(name))).await }
     }
 
     /// Returns the current status of all replications.
     pub async fn replications(&self) -> ReplicationList {
         let state = self.control.state();
-        join_all(state.remotes().keys().map(|name| self.verify_status(name))).await;
+        join_all(state.mirror().remotes().keys().map(|name| self.verify_status(name))).await;
         ReplicationList { replications: self.overview().replications }
     }
 
@@ -74,8 +79,8 @@ impl Mirror {
     pub async fn replication(&self, group: &Name) -> Result<ReplicationView, ApiError> {
         let fail = |reason: Reason| reason.into_error(format!("show the replication of group {group}"));
         let state = self.current_state().await.map_err(fail)?;
-        self.verify_status(&state.find_replication(group).map_err(fail)?.remote).await;
-        Ok(self.view(group, self.control.state().find_replication(group).map_err(fail)?))
+        self.verify_status(&state.mirror().find_replication(group).map_err(fail)?.remote).await;
+        Ok(self.view(group, self.control.state().mirror().find_replication(group).map_err(fail)?))
     }
 
     /// Probes a remote that counts as reachable. One that is known to be down must not delay the operator.
@@ -100,11 +105,16 @@ impl Mirror {
     fn remote_view(&self, name: &Name) -> RemoteView {
         let state = self.control.state();
         let lags: Vec<_> =
-            state.replications_with(name).map(|(group, it)| self.view(group, it).lag_ms).collect();
+            state.mirror().replications_with(name).map(|(group, it)| self.view(group, it).lag_ms).collect();
         let error = self.remotes.status(name).err().map(|reason| reason.cause);
         RemoteView {
             name: name.to_string(),
-            addresses: state.remotes().get(name).map(|remote| remote.addresses.clone()).unwrap_or_default(),
+            addresses: state
+                .mirror()
+                .remotes()
+                .get(name)
+                .map(|remote| remote.addresses.clone())
+                .unwrap_or_default(),
             reachable: error.is_none(),
             error,
             health: None,

@@ -119,7 +119,7 @@ fn a_node_without_its_key_loses_nothing_and_recovers_online() {
     node.crash();
 
     let (state, ring) = (stored_state(&dir), KeyRing::default());
-    assert_eq!(state.purges(), 0, "the file has its whole history");
+    assert_eq!(state.master_keys().purges(), 0, "the file has its whole history");
     ring.set(Ok(vec![MasterKey::new([1; 32])]));
     let data_key = state.groups()[&Name::parse("db").unwrap()].data_key.clone().unwrap();
     let ca_key = ring.reveal(&state.cluster().unwrap().ca_key).unwrap();

@@ -175,7 +175,7 @@ async fn create_join_token(
 )]
 async fn list_join_tokens(State(control): State<ControlHandle>) -> Json<JoinTokenList> {
     let (state, now_ms) = (control.state(), now_ms());
-    let valid = state.join_tokens().iter().filter(|(_, token)| now_ms < token.expires_at_ms);
+    let valid = state.membership().join_tokens().iter().filter(|(_, token)| now_ms < token.expires_at_ms);
     let mut tokens: Vec<_> = valid.map(|(hash, token)| summary(&state, hash, token)).collect();
     tokens.sort_by_key(|token| token.expires_at_ms);
     Json(JoinTokenList { tokens })
@@ -195,11 +195,13 @@ async fn revoke_join_token(
 ) -> Result<Json<JoinTokenSummary>, HttpError> {
     let state = control.state();
     let (hash, token) =
-        state.join_tokens().iter().find(|(hash, _)| JoinToken::id(hash) == id).ok_or_else(|| {
-            // The id is not quoted, because the caller may have passed the secret by mistake.
-            ApiError::new(ApiErrorKind::NotFound, "revoke a join token", "no token has this id")
-                .hint("`ashlar cluster join-token list` shows the ids")
-        })?;
+        state.membership().join_tokens().iter().find(|(hash, _)| JoinToken::id(hash) == id).ok_or_else(
+            || {
+                // The id is not quoted, because the caller may have passed the secret by mistake.
+                ApiError::new(ApiErrorKind::NotFound, "revoke a join token", "no token has this id")
+                    .hint("`ashlar cluster join-token list` shows the ids")
+            },
+        )?;
     control.submit(Action::RevokeJoinToken { hash: *hash }).await?;
     Ok(Json(summary(&state, hash, token)))
 }

@@ -27,7 +27,7 @@ pub(super) async fn view(
     what: &str,
 ) -> Result<Json<HostView>, HttpError> {
     let state = control.state();
-    let host = state.find_host(name).map_err(|reason| reason.into_error(what))?;
+    let host = state.exports().find_host(name).map_err(|reason| reason.into_error(what))?;
     let live = report(control, &state, Scope::NONE).await;
     Ok(Json(host_view(&state, &live, host)))
 }
@@ -114,7 +114,7 @@ async fn update(
     if nqn.is_some() || iqn.is_some() {
         // Validate the limits before the name is set, because their error states that nothing was changed.
         let state = control.state();
-        let limits = state.find_host(&host).and_then(|found| found.limits.changed(&request.limits));
+        let limits = state.exports().find_host(&host).and_then(|found| found.limits.changed(&request.limits));
         limits.map_err(|reason| reason.into_error(&what))?;
         control.submit(Action::SetHostNames { host: host.clone(), nqn, iqn }).await?;
     }

@@ -237,7 +237,7 @@ async fn diff(
     }
     let state = control.state();
     let to_error = |reason: ashlar_state::Reason| reason.into_error(what.clone());
-    let (earlier, volume) = state.find_in_snapshot(&from).map_err(to_error)?;
+    let (earlier, volume) = state.catalog().find_in_snapshot(&from).map_err(to_error)?;
     let later = match &to {
         None => None,
         Some(to) if to.group != from.snapshot.group => {

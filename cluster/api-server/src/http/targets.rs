@@ -41,7 +41,7 @@ pub(super) async fn view(
     what: &str,
 ) -> Result<Json<TargetView>, HttpError> {
     let state = control.state();
-    let target = state.find_target(name).map_err(|reason| reason.into_error(what))?;
+    let target = state.exports().find_target(name).map_err(|reason| reason.into_error(what))?;
     let live = report(control, &state, Scope::NONE).await;
     Ok(Json(target_view(&state, &live, target)))
 }
@@ -86,9 +86,9 @@ async fn connect_help(
 ) -> Result<Json<ConnectHelp>, HttpError> {
     let what = format!("show how to connect to target {name}");
     let (name, state) = (parse(Name::parse(&name), &what)?, control.state());
-    let target = state.find_target(&name).map_err(|reason| reason.into_error(what))?;
+    let target = state.exports().find_target(&name).map_err(|reason| reason.into_error(what))?;
     let live = report(&control, &state, Scope::NONE).await;
-    let hosts = state.hosts_of(target).map(|host| host_view(&state, &live, host)).collect();
+    let hosts = state.exports().hosts_of(target).map(|host| host_view(&state, &live, host)).collect();
     let target = target_view(&state, &live, target);
     Ok(Json(ConnectHelp::of(&target, hosts, transport.local_address)))
 }

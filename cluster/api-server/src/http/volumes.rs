@@ -52,8 +52,12 @@ fn report_rounding(Json(view): Json<VolumeView>, requested_bytes: Option<u64>) -
 async fn list(State(control): State<ControlHandle>) -> Json<VolumeList> {
     let state = control.state();
     let live = report(&control, &state, Scope::All).await;
-    let by_name =
-        state.volume_names().values().map(|id| &state.volumes()[id]).filter(|it| state.is_listed(it));
+    let by_name = state
+        .catalog()
+        .volume_names()
+        .values()
+        .map(|id| &state.volumes()[id])
+        .filter(|it| state.is_listed(it));
     Json(VolumeList { volumes: by_name.map(|volume| volume_view(&state, &live, volume)).collect() })
 }
 

@@ -71,7 +71,9 @@ fn acknowledged_commands_survive_kills() {
         total = state.volumes().len();
         // The command in flight may be there as well.
         assert!(total == acknowledged || total == acknowledged + 1, "{total} of {acknowledged}");
-        assert!(state.volume_names().keys().map(ToString::to_string).eq((0..total).map(volume_name)));
+        assert!(
+            state.catalog().volume_names().keys().map(ToString::to_string).eq((0..total).map(volume_name))
+        );
     }
     assert!(total >= 40);
 }

@@ -53,13 +53,14 @@ fn texts<'a>(keys: impl IntoIterator<Item = &'a KeyId>) -> Vec<String> {
 impl MasterKeyView {
     /// Returns the view of `state`. Takes linear time during a rotation.
     pub fn of(state: &State) -> Self {
-        let (current, needed) = (state.master_key(), state.used_master_keys());
-        let nodes = || state.nodes().values().filter(|node| state.needs_master_key(node));
-        let listed =
-            |node: &Node| state.keys_of(node.node_id).map(|it| it.listed.clone()).unwrap_or_default();
+        let (current, needed) = (state.master_key(), state.master_keys().used());
+        let nodes = || state.nodes().values().filter(|node| state.master_keys().needs_key(node));
+        let listed = |node: &Node| {
+            state.master_keys().keys_of(node.node_id).map(|it| it.listed.clone()).unwrap_or_default()
+        };
         let unused: std::collections::BTreeSet<_> =
             nodes().flat_map(listed).filter(|key| !needed.contains(key)).collect();
-        let holders = if state.is_rewrapping() { state.secret_holders() } else { Vec::new() };
+        let holders = if state.master_keys().is_rewrapping() { state.secret_holders() } else { Vec::new() };
         let view = |node: &Node| NodeKeysView {
             name: node.name.to_string(),
             keys: texts(&listed(node)),
@@ -67,7 +68,7 @@ impl MasterKeyView {
         };
         Self {
             current: current.map(|key| key.to_string()),
-            rotating: state.is_rewrapping(),
+            rotating: state.master_keys().is_rewrapping(),
             remaining: holders.iter().filter(|(_, key)| *key != current).count() as u64,
             needed: texts(&needed),
             unused: texts(&unused),
@@ -78,10 +79,11 @@ impl MasterKeyView {
 
 /// Describes why `node` lacks a master key that it needs, or would lack it after a restart.
 pub fn master_key_problem(state: &State, node: &Node) -> Option<String> {
-    if !state.needs_master_key(node) {
+    if !state.master_keys().needs_key(node) {
         return None;
     }
-    let (keys, used) = (state.keys_of(node.node_id).cloned().unwrap_or_default(), state.used_master_keys());
+    let (keys, used) =
+        (state.master_keys().keys_of(node.node_id).cloned().unwrap_or_default(), state.master_keys().used());
     if let Some(key) = used.iter().find(|key| !keys.has(**key)) {
         let cause =
             if keys.listed.is_empty() { "it has no key source" } else { "its source has only other keys" };
@@ -99,7 +101,7 @@ pub fn master_key_problem(state: &State, node: &Node) -> Option<String> {
 pub fn master_key_warnings(state: &State) -> Vec<String> {
     let warning = |node: &Node| Some(format!("node {} {}", node.name, master_key_problem(state, node)?));
     let mut warnings: Vec<_> = state.nodes().values().filter_map(warning).take(WARNINGS_MAX).collect();
-    if state.is_rewrapping() {
+    if state.master_keys().is_rewrapping() {
         warnings.push("secrets are being rewrapped; see `ashlar master-key status`".to_owned());
     }
     if state.master_key().is_none() && state.newest_master_key().is_some() {

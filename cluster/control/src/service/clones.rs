@@ -32,9 +32,10 @@ impl ControlHandle {
         request: &str,
     ) -> Result<Applied, ApiError> {
         let (mut state, group) = (self.state(), &from.snapshot.group);
-        let (snapshot, _) = state.find_in_snapshot(&from).map_err(|reason| reason.into_error(request))?;
+        let (snapshot, _) =
+            state.catalog().find_in_snapshot(&from).map_err(|reason| reason.into_error(request))?;
         let is_local = new.name.group() == *group;
-        if is_local || state.base_of(&from).is_none() {
+        if is_local || state.catalog().base_of(&from).is_none() {
             // Outside the command queue, because it may take minutes.
             let persisted = self.persist_snapshot(state.groups()[group].id, snapshot.id).await;
             persisted.map_err(|reason| reason.into_error(request))?;
@@ -46,7 +47,7 @@ impl ControlHandle {
             state = self.submit(Action::CloneVolume(NewClone::base(id, from.clone()))).await?.state;
         }
         let deleted = || ApiError::new(ApiErrorKind::NotFound, request, "the snapshot has been deleted");
-        let base = state.base_of(&from).ok_or_else(deleted)?;
+        let base = state.catalog().base_of(&from).ok_or_else(deleted)?;
         let inherited = state.groups()[group].policy.compression;
         let is_new_group = !state.groups().contains_key(&new.name.group());
         let clone = NewVolume {

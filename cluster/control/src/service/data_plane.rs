@@ -121,7 +121,7 @@ impl Scope {
         if let Self::Objects { volumes, groups } = &mut self {
             let listed = volumes.iter().filter_map(|id| state.volumes().get(id));
             let mut names: BTreeSet<_> = listed.clone().map(Volume::group).collect();
-            for base in listed.flat_map(|volume| state.ancestors_of(volume)).collect::<Vec<_>>() {
+            for base in listed.flat_map(|volume| state.catalog().ancestors_of(volume)).collect::<Vec<_>>() {
                 volumes.push(base.id);
                 groups.push(state.groups()[&base.group()].id);
             }
@@ -239,7 +239,7 @@ impl Live {
 
     /// Returns the reason why the blocks that `volume` inherits cannot be read, or are not known to be readable.
     pub(super) fn parent_fault(&self, state: &State, volume: &Volume) -> Option<String> {
-        state.ancestors_of(volume).find_map(|base| {
+        state.catalog().ancestors_of(volume).find_map(|base| {
             let (name, cause) = (base.group(), self.volume_fault(state, base)?);
             Some(format!("the blocks that it shares with group {name} are unavailable: {cause}"))
         })

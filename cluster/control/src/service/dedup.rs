@@ -26,7 +26,8 @@ pub(super) async fn maintain_block_stores<E: Env>(
     };
     let mut pause = PAUSE_MIN;
     loop {
-        let state = handle.wait_for_state(|state| state.has_dedup_domains().then(|| state.clone())).await;
+        let state =
+            handle.wait_for_state(|state| state.catalog().has_dedup_domains().then(|| state.clone())).await;
         let changes = state.block_store_changes(new_id);
         if changes.is_empty() {
             let differs = |new: &State| {
@@ -60,10 +61,10 @@ async fn submit<E: Env>(replica: &Replica<E>, action: Action, node: Option<ashla
 
 /// Returns a warning for each domain whose store keeps a member from being deduplicated.
 pub(super) fn dedup_warnings(state: &State) -> impl Iterator<Item = String> {
-    state.dedup_domains().into_iter().filter_map(|domain| {
+    state.catalog().dedup_domains().into_iter().filter_map(|domain| {
         let (name, store) = state.block_store(domain)?;
         let (member, _) =
-            state.dedup_members(domain).find(|(_, member)| !store.is_as_redundant_as(member))?;
+            state.catalog().dedup_members(domain).find(|(_, member)| !store.is_as_redundant_as(member))?;
         Some(format!(
             "group {member} is not deduplicated while {name}, which stores the shared blocks of its domain, \
              tolerates fewer failures than it does; see `ashlar group show {name}`"
@@ -75,11 +76,11 @@ pub(super) fn dedup_warnings(state: &State) -> impl Iterator<Item = String> {
 pub(super) fn domain_views(state: &State, live: &Live) -> Vec<DedupDomainView> {
     let view = |domain: &Name| DedupDomainView {
         name: domain.to_string(),
-        groups: state.dedup_members(domain).count() as u64,
+        groups: state.catalog().dedup_members(domain).count() as u64,
         store: state.block_store(domain).map(|(name, _)| name.to_string()),
         space: domain_space(state, live, domain),
     };
-    state.dedup_domains().into_iter().map(view).collect()
+    state.catalog().dedup_domains().into_iter().map(view).collect()
 }
 
 fn space_of(live: &Live, group: &Group) -> SpaceView {
@@ -87,7 +88,7 @@ fn space_of(live: &Live, group: &Group) -> SpaceView {
 }
 
 fn domain_space(state: &State, live: &Live, domain: &Name) -> SpaceView {
-    let members = state.dedup_members(domain).map(|(_, group)| space_of(live, group));
+    let members = state.catalog().dedup_members(domain).map(|(_, group)| space_of(live, group));
     let members = members.fold(SpaceView::ZERO, SpaceView::plus);
     state.block_store(domain).map_or(members, |(_, store)| members.with_block_store(space_of(live, store)))
 }
@@ -96,6 +97,6 @@ fn domain_space(state: &State, live: &Live, domain: &Name) -> SpaceView {
 pub(super) fn cluster_space(state: &State, live: &Live) -> SpaceView {
     let others =
         state.groups().iter().filter(|(name, group)| group.dedup.is_none() && state.has_log_volume(name));
-    let domains = state.dedup_domains().into_iter().map(|domain| domain_space(state, live, domain));
+    let domains = state.catalog().dedup_domains().into_iter().map(|domain| domain_space(state, live, domain));
     others.map(|(_, group)| space_of(live, group)).chain(domains).fold(SpaceView::ZERO, SpaceView::plus)
 }

@@ -24,7 +24,7 @@ pub fn rebuild_view(state: &State, live: &Live, now_ms: u64) -> Option<RebuildVi
     let leader = live.healing.as_ref();
     let mut groups: BTreeSet<_> = live.storage.rebuilds.keys().copied().collect();
     let (mut causes, mut left_bytes) = (Vec::new(), 0);
-    for (_, group) in state.moving_groups() {
+    for (_, group) in state.catalog().moving_groups() {
         groups.insert(group.id);
         left_bytes += bytes_left(live, group);
         let draining = group.members.iter().filter(|member| member.role == MemberRole::Draining);
@@ -305,7 +305,7 @@ fn placement_reasons(state: &State, name: &Name, group: &Group) -> Vec<String> {
         };
         return vec![format!("all its data is on node {owner}, and it has no failover, because {storage}")];
     }
-    let policy = match state.site_masks(group).len() {
+    let policy = match state.membership().site_masks(group).len() {
         0 => format!("its replica count is {replicas}, with at most one replica per {domain}"),
         sites => format!("its {replicas} replicas are spread over {sites} values of the label {domain}"),
     };

@@ -61,8 +61,8 @@ impl KeyVersion {
     fn new(keys: &KeyRing, state: &State) -> Self {
         Self {
             generation: keys.generation(),
-            used: state.used_master_keys(),
-            is_rewrapping: state.is_rewrapping(),
+            used: state.master_keys().used(),
+            is_rewrapping: state.master_keys().is_rewrapping(),
         }
     }
 }

@@ -284,6 +284,7 @@ impl<E: Env> Replica<E> {
         request: &str,
     ) -> Result<Transition, ProposeError> {
         self.state()
+            .membership()
             .check_version_of(&change)
             .map_err(|reason| ProposeError::Rejected(reason.into_error(request)))?;
         let proposal = Proposal { time_ms: self.env.wall_ms(), actor, change };

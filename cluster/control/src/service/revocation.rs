@@ -34,10 +34,10 @@ impl Revocation {
                 state.targets().get(target).map(volumes_of).unwrap_or_default()
             }
             Action::SetChap { host, .. } | Action::SetHostNames { host, .. } => {
-                state.targets_allowing(host).flat_map(volumes_of).collect()
+                state.exports().targets_allowing(host).flat_map(volumes_of).collect()
             }
             Action::NvmeSecurity { step } => {
-                step.affected_targets(state).into_iter().flat_map(volumes_of).collect()
+                state.exports().targets_affected_by(step).into_iter().flat_map(volumes_of).collect()
             }
             // No allow list names the host, but its key opens the targets that admit any host over TLS.
             Action::DeleteHost { host } if state.hosts().get(host).is_some_and(|it| it.tls.is_some()) => {

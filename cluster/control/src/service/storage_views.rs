@@ -28,7 +28,7 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
 /// Returns the view of one group.
 pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> GroupView {
     let volumes: Vec<_> = state.volumes_of(name).filter(|it| state.is_listed(it)).collect();
-    let clones = state.volumes_of(name).flat_map(|base| state.children_of(base.id));
+    let clones = state.volumes_of(name).flat_map(|base| state.catalog().children_of(base.id));
     let members =
         |role| group.members.iter().filter(|it| it.role == role).map(|it| state.node_name(it.node)).collect();
     GroupView {
@@ -81,7 +81,7 @@ pub fn snapshot_view(
         id: snapshot.id,
         created_ms: snapshot.created_ms,
         volumes,
-        clones: sorted_names(state.clones_of(name, snapshot.id)),
+        clones: sorted_names(state.catalog().clones_of(name, snapshot.id)),
         exclusive_bytes: space.map(|space| space.exclusive_bytes),
         shared_bytes: space.map(|space| space.shared_bytes),
     }

@@ -35,7 +35,8 @@ pub(super) fn check_version(state: &State, versions: &RangeInclusive<u16>) -> Re
 pub(super) async fn raise_version<E: Env>(replica: &Replica<E>) -> Infallible {
     let next_version = |state: &State| {
         let next = Some(state.cluster_version() + 1).filter(|next| CLUSTER_VERSIONS.contains(next))?;
-        (state.cluster().is_some() && state.nodes_without_version(next).next().is_none()).then_some(next)
+        (state.cluster().is_some() && state.membership().nodes_without_version(next).next().is_none())
+            .then_some(next)
     };
     loop {
         let to = replica.handle().wait_for_state(|state| next_version(state)).await;
@@ -55,7 +56,7 @@ pub(super) async fn raise_version<E: Env>(replica: &Replica<E>) -> Infallible {
 pub(super) fn version_warning(state: &State) -> Option<String> {
     let version = state.cluster_version();
     let next = Some(version + 1).filter(|next| CLUSTER_VERSIONS.contains(next))?;
-    let behind = state.nodes_without_version(next).take(NAMED_NODES_MAX);
+    let behind = state.membership().nodes_without_version(next).take(NAMED_NODES_MAX);
     let names: Vec<_> = behind.map(|node| node.name.as_str()).collect();
     (!names.is_empty()).then(|| {
         format!(

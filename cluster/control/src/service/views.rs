@@ -34,7 +34,7 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
         read_only: volume.read_only,
         encrypted: group.is_encrypted(),
         created_ms: volume.created_ms,
-        origin: state.source_of(volume),
+        origin: state.catalog().source_of(volume),
         flatten: volume.flatten.clone(),
         snapshots: group.snapshots_of(volume.id).count() as u64,
         space: live.storage.volumes.get(&volume.id).copied().unwrap_or_default(),
@@ -82,7 +82,7 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
             group: group.to_string(),
         });
     }
-    let node = state.node_of_target(target);
+    let node = state.catalog().node_of_target(target);
     let [nvme_addresses, iscsi_addresses] = target_addresses(state, target, here);
     let may_serve = |node: &&_| {
         let is_gateway = || state.gateways().any(|gateway| gateway.node_id == **node);
@@ -171,7 +171,7 @@ pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
         name: host.name.to_string(),
         nqn: host.nqn.as_ref().map(ToString::to_string),
         iqn: host.iqn.as_ref().map(ToString::to_string),
-        targets: state.targets_allowing(&host.name).map(|target| target.name.to_string()).collect(),
+        targets: state.exports().targets_allowing(&host.name).map(|target| target.name.to_string()).collect(),
         controllers: controllers.filter(|controller| is_host(host, &controller.host_nqn)).count() as u64,
         chap: match &host.chap {
             None => ChapMode::None,
@@ -189,7 +189,7 @@ pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
         }),
         tls: host.tls.is_some(),
         rotating: host.is_rotating(),
-        warnings: state.host_warnings(host),
+        warnings: state.exports().host_warnings(host),
     }
 }
 
@@ -270,7 +270,7 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         Some(node) => (node.id, node.name.to_string(), node.created_ms),
         None => (uuid::Uuid::nil(), String::new(), 0),
     };
-    let usage = state.total_usage();
+    let usage = state.catalog().total_usage();
     let active_devices = || {
         state.devices().values().filter(|it| it.state == DeviceState::Active && !live.is_replaced(it.node))
     };
@@ -302,7 +302,7 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         nodes: member_views(state, cluster),
         health,
         counts: CountsView {
-            volumes: state.visible_volume_count() as u64,
+            volumes: state.catalog().visible_volume_count() as u64,
             snapshots: usage.snapshots as u64,
             devices: state.devices().values().filter(|device| device.is_open()).count() as u64,
             targets: state.targets().len() as u64,
@@ -359,8 +359,9 @@ fn warnings(state: &State, live: &Live) -> Vec<String> {
         ));
     }
     warnings.extend(group_warnings(state, live));
-    warnings
-        .extend(state.hosts().values().flat_map(|host| state.host_warnings(host)).take(HOST_WARNINGS_MAX));
+    warnings.extend(
+        state.hosts().values().flat_map(|host| state.exports().host_warnings(host)).take(HOST_WARNINGS_MAX),
+    );
     warnings.extend(dedup_warnings(state));
     warnings.extend(super::erasure::undersized_warnings(state, live));
     warnings.extend(version_warning(state));

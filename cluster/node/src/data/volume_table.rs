@@ -411,7 +411,7 @@ impl<P: Platform> VolumeTable<P> {
         }
         let state = self.control.state();
         let base = state.volumes().get(&ashlar_state::VolumeId(id.0))?;
-        let rank = Rank::of_base(state.ancestors_of(base).count())?;
+        let rank = Rank::of_base(state.catalog().ancestors_of(base).count())?;
         let Some(routed) = self.routing.add_path(&state, base) else {
             return Some((OneOf::First(self.bare(id)?), rank));
         };

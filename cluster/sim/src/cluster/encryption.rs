@@ -188,7 +188,7 @@ async fn rotate(bed: &Testbed, old: u8, may_force: bool) {
         let result = result.await;
         machine.log(format_args!("rotate to {new}; force: {force}: {result:?}"));
     }
-    bed.wait_until(|| bed.state().is_some_and(|state| state.used_master_keys() == [new])).await;
+    bed.wait_until(|| bed.state().is_some_and(|state| state.master_keys().used() == [new])).await;
     holders().for_each(|machine| machine.keys.list(&[old + 1]));
     bed.env.marks().hit("keys: rotated");
 }

@@ -173,7 +173,7 @@ impl<'a> Nemesis<'a> {
     /// Returns the members of the groups that have a draining member.
     fn moving_nodes(&self) -> Vec<NodeId> {
         let Some(state) = self.bed.state() else { return Vec::new() };
-        let nodes = state.moving_groups().flat_map(|(_, group)| group.nodes());
+        let nodes = state.catalog().moving_groups().flat_map(|(_, group)| group.nodes());
         nodes.filter_map(|node| self.bed.machine_of(node)).map(|machine| machine.id).collect()
     }
 

@@ -1,13 +1,23 @@
-//! The dispatch of actions to their rules.
+//! The entry points that change the state, and the dispatch of actions to their rules.
 
-use strsim::levenshtein;
+use std::collections::BTreeSet;
 
-use crate::{Action, ApiError, ApiErrorKind, Command, Event, JoinToken, NodeId, Reason, State};
+use super::State;
+use super::audit::Audit;
+use crate::model::event::Outcome;
+use crate::{
+    Action, ApiError, Change, Command, Event, JoinToken, NodeId, Placement, Proposal, Reason, Severity,
+    Target, Tombstone,
+};
 
-/// Result of a rule: the events of its change, or the reason for rejecting it.
-///
-/// A rule acts on behalf of the local node. Every rule validates before it mutates, so an error leaves the state unchanged.
-pub(crate) type Outcome = Result<Vec<Event>, Reason>;
+/// The effects of a proposal.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Effects {
+    /// The events, in order.
+    pub events: Vec<Event>,
+    /// The nodes whose storage must act on the events. Events about targets and hosts concern all nodes.
+    pub nodes: BTreeSet<NodeId>,
+}
 
 impl State {
     /// Applies `command` at once and returns the resulting events. The caller does the data plane's part
@@ -19,13 +29,68 @@ impl State {
         let Command { time_ms, action } = command;
         self.check_import_access(action).map_err(|reason| reason.into_error(action.describe()))?;
         let action = action.without_session();
-        let node = self.node_of(action).unwrap_or(self.local_node());
+        let node = self.placer().node_of(action).unwrap_or(self.local_node());
         self.transition(node, |state| state.dispatch(action, *time_ms))
             .map_err(|reason| reason.into_error(action.describe()))
     }
 
+    /// Applies a proposal of the node `proposer`. The result does not depend on the local node. A
+    /// proposal without events changes nothing, not even [`State::applied`].
+    ///
+    /// # Errors
+    /// If the proposal is refused; the state is then unchanged. An intent that fails is not an error here,
+    /// but is reported by [`Event::IntentEnded`].
+    pub fn apply_proposal(&mut self, proposer: NodeId, proposal: &Proposal) -> Result<Effects, ApiError> {
+        let Proposal { time_ms, change, .. } = proposal;
+        let to_error = |reason: Reason| reason.into_error(change.describe());
+        // A joiner is authorized by its token.
+        if !matches!(change, Change::Submit { action: Action::JoinNode { .. }, .. }) {
+            self.membership.check_member(proposer).map_err(to_error)?;
+        }
+        self.membership.check_version_of(change).map_err(to_error)?;
+        let applied = self.applied;
+        let node = match change {
+            Change::Submit { action, epoch, placement } => self
+                .check_import_access(action)
+                .and_then(|()| self.check_wrapping(action))
+                .and_then(|()| self.placer().route(proposer, action.without_session(), *epoch, placement)),
+            Change::Cancel { intent } => self.intents.find(*intent).map(|intent| intent.node),
+            Change::Finish { .. } | Change::ClearTombstones { .. } => Ok(proposer),
+        }
+        .map_err(to_error)?;
+        let events = self
+            .transition(node, |state| match change {
+                Change::Submit { action, placement, .. } if state.must_queue(action.without_session()) => {
+                    state.queue_intent(proposer, action.without_session(), placement, *time_ms)
+                }
+                Change::Submit { action, .. } => state.execute(action.without_session(), *time_ms),
+                Change::Finish { intent, epoch, result } => {
+                    state.finish_intent(*intent, *epoch, result.as_ref(), *time_ms)
+                }
+                Change::Cancel { intent } => state.cancel_intent(*intent),
+                Change::ClearTombstones { tombstones } => {
+                    state.tombstones.clear(state.local_node(), tombstones)
+                }
+            })
+            .map_err(to_error)?;
+        if events.is_empty() {
+            self.applied = applied;
+        }
+        let operation = events.iter().find_map(|event| match event {
+            Event::CheckStarted { operation, .. } | Event::OperationEnded { operation } => {
+                self.operations.all().get(operation)
+            }
+            _ => None,
+        });
+        let mut nodes = operation.map(|operation| operation.nodes.clone()).unwrap_or_default();
+        if !events.iter().any(|event| matches!(event, Event::CheckStarted { .. })) {
+            nodes.insert(node);
+        }
+        Ok(Effects { events, nodes })
+    }
+
     /// Runs `rule` with `node` as the local node, and counts it as one command if it succeeds.
-    pub(crate) fn transition(&mut self, node: NodeId, rule: impl FnOnce(&mut Self) -> Outcome) -> Outcome {
+    pub(super) fn transition(&mut self, node: NodeId, rule: impl FnOnce(&mut Self) -> Outcome) -> Outcome {
         let local = self.local_node();
         self.set_local_node(node);
         let mut outcome = rule(self);
@@ -43,84 +108,134 @@ impl State {
         outcome
     }
 
+    /// Applies `action` on behalf of the local node, and records tombstones for the data that it deletes.
+    pub(super) fn execute(&mut self, action: &Action, time_ms: u64) -> Outcome {
+        let action = self.with_defaults(action.clone());
+        self.exports.admit(&action)?;
+        let mut events = self.dispatch(&action, time_ms)?;
+        // The tombstones of a shared group also stand for its last volume.
+        let is_covered = events.iter().any(|event| matches!(event, Event::GroupsReassigned { .. }));
+        let is_needed = !is_covered && !self.membership.is_removed(self.local_node());
+        let tombstones: Vec<_> =
+            events.iter().filter_map(Tombstone::of_event).filter(|_| is_needed).collect();
+        events.extend(
+            tombstones.into_iter().map(|tombstone| self.tombstones.add(self.local_node(), tombstone)),
+        );
+        Ok(events)
+    }
+
+    /// Fills in the values that depend on the order of commands, which a proposer cannot know.
+    fn with_defaults(&self, mut action: Action) -> Action {
+        match &mut action {
+            Action::AttachVolume { target, volume, nsid: nsid @ None } => {
+                // Repeating an attachment must not look like a request for another namespace id.
+                let volume = self.catalog.volume(volume).map(|volume| volume.id);
+                let is_new = |target: &&Target| volume.is_some_and(|id| target.nsid_of(id).is_none());
+                *nsid = self.exports.targets().get(target).filter(is_new).and_then(Target::next_nsid);
+            }
+            Action::SetReservation { volume, generation: generation @ 0, .. } => {
+                let saved = self.catalog.volumes().get(volume).and_then(|volume| volume.reservation.as_ref());
+                *generation = saved.map_or(0, |saved| saved.generation).saturating_add(1);
+            }
+            _ => {}
+        }
+        action
+    }
+
+    /// Runs the rule of `action`: that of its domain, or one of the machine if the action spans domains.
     pub(crate) fn dispatch(&mut self, action: &Action, time_ms: u64) -> Outcome {
         self.protect_block_store(action)?;
         match action {
-            Action::AddDevice(new) => self.add_device(new, time_ms),
-            Action::AllowHost { target, host } => self.allow_host(target, host),
-            Action::AttachVolume { target, volume, nsid } => self.attach_volume(target, volume, *nsid),
+            // Reports, which only the responsible node may submit: see `Action::is_report`.
             Action::AcceptRollback { generation } => self.accept_rollback(*generation),
             Action::ConfirmListed { group } => Ok(self.confirm_listed(*group)),
-            Action::NvmeSecurity { step } => self.apply_nvme_security(step),
-            Action::ClearChap { host } => self.clear_chap(host),
-            Action::CheckGroups { group } => self.start_check(group.as_ref(), time_ms),
-            Action::CloneVolume(new) => self.clone_volume(new, time_ms),
-            Action::CreateSnapshot { snapshot, id } => self.create_snapshot(snapshot, *id, time_ms),
-            Action::CreateHost(new) => self.create_host(new, time_ms),
-            Action::CreateTarget(new) => self.create_target(new, time_ms),
-            Action::CreateVolume(new) => self.create_volume(new, time_ms),
-            Action::DeleteHost { host } => self.delete_host(host),
-            Action::DeleteSnapshot { snapshot } => self.delete_snapshot(snapshot),
-            Action::DeleteTarget { target, force } => self.delete_target(target, *force),
-            Action::DeleteVolume { volume } => self.delete_volume(volume),
-            Action::DenyHost { target, host } => self.deny_host(target, host),
-            Action::DetachVolume { target, volume } => self.detach_volume(target, volume),
             Action::DisplaceDisk { disk } => self.displace_disk(*disk),
-            Action::LocateDisk { disk, path, identity } => self.locate_disk(*disk, path, identity.as_ref()),
-            Action::DrainDevice { device } => self.drain_device(*device, time_ms),
-            Action::FailDevice { device, cause } => self.fail_device(*device, cause),
+            Action::FailDevice { device, cause } => self.change_devices(|it| it.fail(*device, cause)),
             Action::FinishOperation { operation, failure } => {
                 self.finish_operation(*operation, failure.as_deref(), time_ms)
             }
-            Action::Backup(action) => self.apply_backup(action, time_ms),
-            Action::MasterKey(action) => self.apply_key_action(action),
-            Action::Mirror(action) => self.apply_mirror(action, time_ms),
-            Action::Import(action) => self.apply_import(action),
-            Action::InitCluster(cluster) => self.init_cluster(cluster),
-            #[cfg(any(test, feature = "testing"))]
-            Action::Announce { message } => {
-                self.log_as(None, crate::Severity::Info, "announcement", message.clone(), time_ms);
-                Ok(vec![Event::Logged])
+            Action::FollowHost { group, node } => {
+                self.catalog
+                    .set_preference(&self.membership, &self.devices, group, *node, |it| &mut it.follows)
             }
-            Action::RaiseClusterVersion { to } => self.raise_cluster_version(*to),
-            Action::InitNode { id, name } => self.init_node(*id, name, time_ms),
-            Action::CreateJoinToken { hash, expires_at_ms, reusable } => {
-                self.create_join_token(*hash, JoinToken::new(*expires_at_ms, *reusable), time_ms)
+            Action::GrowDevice { device, size_bytes } => {
+                self.change_devices(|it| it.grow(*device, *size_bytes))
             }
-            Action::RevokeJoinToken { hash } => self.revoke_join_token(hash),
-            Action::JoinNode { token, node } => self.join_node(token, node, time_ms),
-            Action::UpdateNode { node, change } => self.update_node(*node, change),
-            Action::CreateToken(new) => self.create_token(new, time_ms),
-            Action::RevokeToken { token } => self.revoke_token(token),
-            Action::StopCheck { operation } => self.stop_check(*operation, time_ms),
-            Action::UpdateLane { group, lane, update } => self.update_lane(*group, *lane, update),
-            Action::SetPortals { listen } => self.set_portals(listen),
-            Action::OptimizeGroup { group } => self.start_optimization(group, time_ms),
-            Action::JoinDedupDomain { group, domain } => self.join_dedup_domain(group, domain),
-            Action::RebuildReplicas => self.rebuild_replicas(time_ms),
-            Action::RemoveDevice { device, force } => self.remove_device(*device, *force),
-            Action::GrowDevice { device, size_bytes } => self.grow_device(*device, *size_bytes),
-            Action::LoseDevice { device } => self.lose_device(*device),
-            Action::LoseVolume { volume, failure } => self.lose_volume(*volume, failure.as_deref()),
-            Action::SetHostNames { host, nqn, iqn } => self.set_host_names(host, nqn.as_ref(), iqn.as_ref()),
-            Action::ReopenDevice { device, clear_failure } => self.reopen_device(*device, *clear_failure),
-            Action::ReopenVolume { volume } => self.reopen_volume(*volume),
-            Action::FlattenVolume { volume } => self.flatten_volume(volume),
-            Action::FinishFlatten { volume, pending } => Ok(self.finish_flatten(*volume, pending.as_ref())),
-            Action::RenameGroup { group, to } => self.rename_group(group, to),
+            Action::InitNode { id, name } => self.membership.init_node(self.local_node(), *id, name, time_ms),
+            Action::LoseDevice { device } => self.devices.lose(*device),
+            Action::LoseVolume { volume, failure } => self.catalog.lose_volume(*volume, failure.as_deref()),
+            Action::RebuildReplicas => self.operations.start_rebuild(self.local_node(), time_ms),
             Action::RenameNode { name } => self.rename_node(name),
+            Action::ReportUsage { capacity_bytes, groups } => self.report_usage(*capacity_bytes, groups),
+            Action::SetPortals { listen } => self.exports.set_portals(self.local_node(), listen),
+            Action::SetReservation { volume, generation, blob } => {
+                self.catalog.set_reservation(*volume, *generation, blob)
+            }
+            Action::UpdateLane { group, lane, update } => {
+                self.lanes.update(&mut self.catalog, *group, *lane, update)
+            }
+
+            // Commands for the cluster, its nodes and its tokens.
+            Action::InitCluster(cluster) => self.membership.init_cluster(cluster),
+            Action::RaiseClusterVersion { to } => self.membership.raise_cluster_version(*to),
+            Action::CreateJoinToken { hash, expires_at_ms, reusable } => {
+                self.membership.create_join_token(*hash, JoinToken::new(*expires_at_ms, *reusable), time_ms)
+            }
+            Action::RevokeJoinToken { hash } => self.membership.revoke_join_token(hash),
+            Action::JoinNode { token, node } => self.membership.join_node(token, node, time_ms),
+            Action::UpdateNode { node, change } => self.update_node(*node, change),
+            Action::DrainNode { node, draining } => {
+                self.membership.change_service(*node, |it| it.draining = *draining)
+            }
+            Action::SetMaintenance { node, until_ms } => {
+                self.membership.change_service(*node, |it| it.maintenance_until_ms = *until_ms)
+            }
+            Action::ReplaceNode { node } => self.membership.abandon(*node),
+            Action::CreateToken(new) => self.tokens.create(&self.membership, new, time_ms),
+            Action::RevokeToken { token } => self.tokens.revoke(token),
+
+            // Commands for devices and operations.
+            Action::AddDevice(new) => self.add_device(new, time_ms),
+            Action::DrainDevice { device } => self.drain_device(*device, time_ms),
+            Action::LocateDisk { disk, path, identity } => self.locate_disk(*disk, path, identity.as_ref()),
+            Action::RemoveDevice { device, force } => self.remove_device(*device, *force),
+            Action::ReopenDevice { device, clear_failure } => {
+                self.change_devices(|it| it.reopen(*device, *clear_failure))
+            }
+            Action::CheckGroups { group } => self.operations.start_check(
+                &self.membership,
+                &self.catalog,
+                self.local_node(),
+                group.as_ref(),
+                time_ms,
+            ),
+            Action::OptimizeGroup { group } => {
+                self.operations.start_optimization(&self.catalog, self.local_node(), group, time_ms)
+            }
+            Action::StopCheck { operation } => self.operations.stop(*operation, time_ms),
+
+            // Commands for volumes and snapshots.
+            Action::CreateVolume(new) => self.create_volume(new, time_ms),
+            Action::CloneVolume(new) => self.catalog.clone_volume(&self.tombstones, new, time_ms),
+            Action::DeleteVolume { volume } => self.delete_volume(volume),
+            Action::FlattenVolume { volume } => self.catalog.flatten_volume(volume),
+            Action::FinishFlatten { volume, pending } => {
+                Ok(self.catalog.finish_flatten(*volume, pending.as_ref()))
+            }
             Action::RenameVolume { volume, to } => self.rename_volume(volume, to),
+            Action::ReopenVolume { volume } => self.catalog.reopen_volume(*volume),
             Action::ResizeVolume { volume, size_bytes, allow_shrink } => {
-                self.resize_volume(volume, *size_bytes, *allow_shrink)
+                self.catalog.resize_volume(volume, *size_bytes, *allow_shrink)
             }
+            Action::SetVolumeLimits { volume, change } => self.catalog.set_volume_limits(volume, change),
+            Action::CreateSnapshot { snapshot, id } => self.create_snapshot(snapshot, *id, time_ms),
+            Action::DeleteSnapshot { snapshot } => self.delete_snapshot(snapshot),
             Action::RestoreSnapshot { snapshot, force } => self.restore_snapshot(snapshot, *force),
-            Action::Log(action) => self.apply_log(action, time_ms),
             Action::Schedule { group, step } => self.apply_schedule(group, step, time_ms),
-            Action::SetAnaState { target, group, state } => self.set_ana_state(target, group, *state),
-            Action::SetAnyHost { target, any_host } => self.set_any_host(target, *any_host),
-            Action::SetChap { host, secret, mutual, user } => {
-                self.set_chap(host, secret.as_ref(), mutual.as_ref(), user.as_ref())
-            }
+
+            // Commands for groups and their placement.
+            Action::RenameGroup { group, to } => self.rename_group(group, to),
+            Action::JoinDedupDomain { group, domain } => self.catalog.join_dedup_domain(group, domain),
             Action::SetGroupPolicy {
                 group,
                 compression,
@@ -137,6 +252,14 @@ impl State {
                 failure_domain.as_ref(),
             ),
             Action::MoveGroup { group, to } => self.move_group(group, *to),
+            Action::PinGroup { group, node } => match *node {
+                Some(to) if !self.master_keys.can_open(to, self.catalog.find_group(group)?) => {
+                    Err(self.membership.lacks_master_key(to))
+                }
+                _ => self
+                    .catalog
+                    .set_preference(&self.membership, &self.devices, group, *node, |it| &mut it.pinned),
+            },
             Action::ReplaceMember { group, from, to, cause } => {
                 self.replace_member(group, *from, *to, *cause)
             }
@@ -144,62 +267,111 @@ impl State {
             Action::ReleaseDraining { group, index } => self.release_draining(group, *index),
             Action::ReplaceShard { group, from, to, cause } => self.replace_shard(group, *from, *to, *cause),
             Action::ReleaseShards { group, indexes } => self.release_shards(group, *indexes),
-            Action::ReportUsage { capacity_bytes, groups } => self.report_usage(*capacity_bytes, groups),
-            Action::FollowHost { group, node } => self.set_preference(group, *node, |it| &mut it.follows),
-            Action::PinGroup { group, node } => match *node {
-                Some(to) if !self.can_open(to, self.find_group(group)?) => Err(self.lacks_master_key(to)),
-                _ => self.set_preference(group, *node, |it| &mut it.pinned),
-            },
-            Action::DrainNode { node, draining } => self.change_service(*node, |it| it.draining = *draining),
-            Action::SetMaintenance { node, until_ms } => {
-                self.change_service(*node, |it| it.maintenance_until_ms = *until_ms)
+
+            // Commands for targets and hosts.
+            Action::CreateTarget(new) => self.exports.create_target(new, time_ms),
+            Action::DeleteTarget { target, force } => {
+                self.exports.delete_target(&self.catalog, self.applied, target, *force)
             }
-            Action::ReplaceNode { node } => self.replace_node(*node),
-            Action::SetHostLimits { host, change } => self.set_host_limits(host, change),
-            Action::SetListen { target, listen } => self.set_listen(target, listen),
-            Action::SetReservation { volume, generation, blob } => {
-                self.set_reservation(*volume, *generation, blob)
+            Action::AttachVolume { target, volume, nsid } => {
+                self.exports.attach_volume(&self.catalog, target, volume, *nsid)
             }
-            Action::SetVolumeLimits { volume, change } => self.set_volume_limits(volume, change),
+            Action::DetachVolume { target, volume } => {
+                self.exports.detach_volume(&self.catalog, target, volume)
+            }
+            Action::SetAnaState { target, group, state } => {
+                self.exports.set_ana_state(&self.catalog, target, group, *state)
+            }
+            Action::SetListen { target, listen } => self.exports.set_listen(target, listen),
+            Action::SetAnyHost { target, any_host } => self.exports.set_any_host(target, *any_host),
+            Action::AllowHost { target, host } => self.exports.allow_host(target, host),
+            Action::DenyHost { target, host } => self.exports.deny_host(target, host),
+            Action::CreateHost(new) => self.exports.create_host(new, time_ms),
+            Action::DeleteHost { host } => self.exports.delete_host(host),
+            Action::SetHostNames { host, nqn, iqn } => {
+                self.exports.set_host_names(host, nqn.as_ref(), iqn.as_ref())
+            }
+            Action::SetHostLimits { host, change } => self.exports.set_host_limits(host, change),
+            Action::SetChap { host, secret, mutual, user } => {
+                self.exports.set_chap(host, secret.as_ref(), mutual.as_ref(), user.as_ref())
+            }
+            Action::ClearChap { host } => self.exports.clear_chap(host),
+            Action::NvmeSecurity { step } => self.exports.apply_nvme_security(step),
+
+            // Features that have their own commands and reports.
+            Action::Backup(action) => self.apply_backup(action, time_ms),
+            Action::Import(action) => self.apply_import(action),
+            Action::Log(action) => {
+                self.event_log.apply(self.membership.node_name(self.local_node()), action, time_ms)
+            }
+            Action::MasterKey(action) => self.apply_key_action(action),
+            Action::Mirror(action) => self.apply_mirror(action, time_ms),
+            #[cfg(any(test, feature = "testing"))]
+            Action::Announce { message } => {
+                self.log(Severity::Info, "announcement", message.clone(), time_ms);
+                Ok(vec![Event::Logged])
+            }
         }
     }
 
-    /// Increments the discovery generation counter and returns the event for it.
-    pub(crate) fn discovery_changed(&mut self) -> Event {
-        self.discovery_generation += 1;
-        Event::DiscoveryChanged { generation: self.discovery_generation }
+    /// Advances the generation of the nodes that store the data that `events` add or change.
+    fn advance_generation(&mut self, events: &[Event]) {
+        let local = self.local_node();
+        if events.iter().any(|event| matches!(event, Event::DeviceAdded { .. })) {
+            self.generations.advance_for_device(self.applied, local);
+        }
+        let Some(group) = events.iter().find_map(|event| self.catalog.group_with_new_data(event)) else {
+            return;
+        };
+        // Any node can end an import. The other changes are made by the node that stores the group.
+        let has_import_ended = events.iter().any(|event| matches!(event, Event::ImportEnded { .. }));
+        let owner = if has_import_ended { group.owner } else { local };
+        for node in if group.is_shared() { group.nodes().collect() } else { vec![owner] } {
+            self.generations.advance(self.applied, node);
+        }
+    }
+
+    /// Appends an entry about the local node, from a rule that has succeeded and returns an event.
+    pub(crate) fn log(&mut self, severity: Severity, kind: &str, message: String, time_ms: u64) {
+        let node = self.membership.node_name(self.local_node());
+        self.event_log.record(node, None, severity, kind, message, time_ms);
+    }
+
+    /// Logs the `events` that led from `before` to this state. `cause` is the proposal and its proposer, or `None`
+    /// for a change that consensus has decided.
+    pub fn audit(&mut self, before: &State, cause: Option<(NodeId, &Proposal)>, events: &[Event]) {
+        if events.is_empty() {
+            return;
+        }
+
+        if let Some((_, proposal)) = cause {
+            self.event_log.timestamp(proposal.time_ms);
+        }
+        let mut submitted = cause;
+        // An intent is logged when its outcome is known.
+        if let Some(Event::IntentQueued { intent, .. }) = events.first()
+            && self.intents.all().contains_key(intent)
+        {
+            self.intents
+                .set_actor(*intent, submitted.take().and_then(|(_, proposal)| proposal.actor.clone()));
+        }
+        let entries = Audit::entries(before, self, cause, submitted, events);
+        entries.into_iter().for_each(|entry| self.event_log.append(entry));
     }
 }
 
-/// Builds a not-found error that suggests the closest existing name.
-pub(crate) fn not_found<'a>(what: &str, name: &str, existing: impl Iterator<Item = &'a str>) -> Reason {
-    let reason = Reason::new(ApiErrorKind::NotFound, format!("there is no {what} {name}"));
-    match nearest(name, existing) {
-        Some(near) => reason.hint(format!("did you mean {near}?")),
-        None => reason.hint(format!("run `ashlar {what} list` to see the existing {what}s")),
+impl Change {
+    /// Builds a [`Change::Submit`] under the epoch that `state` has.
+    pub fn submit(state: &State, action: Action, placement: Placement) -> Self {
+        Self::Submit { epoch: state.epoch_of(&action), action, placement }
     }
-}
-
-/// Returns the existing name closest to `name`, if the edit distance is at most 1/3 of the length of `name`.
-fn nearest<'a>(name: &str, existing: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    const CANDIDATES_MAX: usize = 10_000;
-    // A comparison takes time in proportion to the product of the two lengths.
-    const STEPS_MAX: usize = 20_000_000;
-    let limit = name.len().div_ceil(3);
-    existing
-        .take(CANDIDATES_MAX)
-        .filter(|candidate| candidate.len().abs_diff(name.len()) <= limit)
-        .take(STEPS_MAX / name.len().pow(2).max(1))
-        .map(|candidate| (levenshtein(name, candidate), candidate))
-        .filter(|(distance, _)| *distance <= limit)
-        .min()
-        .map(|(_, candidate)| candidate)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testing::{command, name};
+    use crate::*;
 
     #[test]
     fn node_is_initialized_once() {
@@ -214,14 +386,5 @@ mod tests {
         assert_eq!(state.node().unwrap().id, uuid::Uuid::from_u128(1));
         assert_eq!(state.node().unwrap().name, name("b"));
         assert_eq!(state.applied(), 3);
-    }
-
-    #[test]
-    fn hint_suggests_the_closest_name() {
-        assert_eq!(levenshtein("kitten", "sitting"), 3);
-        assert_eq!(levenshtein("", "abc"), 3);
-        assert_eq!(nearest("vmwrae", ["vmware", "lab"].into_iter()), Some("vmware"));
-        assert_eq!(nearest("db", ["vmware"].into_iter()), None);
-        assert!(not_found("volume", "dbb", ["db"].into_iter()).hint.contains("did you mean db?"));
     }
 }

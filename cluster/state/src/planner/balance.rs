@@ -5,14 +5,16 @@ use std::cmp::Reverse;
 use super::destination::{Part, Request, Search};
 use super::pass::{NodeView, POINT, Pass, level};
 use super::repair::order_by_fit;
-use crate::shared::usage::saturate;
+use crate::model::shared::usage::saturate;
 use crate::{FULL_PERCENT, MoveCause, NodeId, NodeLoad};
 
 /// The difference in utilisation above which two nodes are out of balance.
 const SPREAD_LEVEL: u64 = 8 * POINT;
+
 /// The least by which a move narrows the difference between its two nodes. Each move thus lowers the variance of
 /// the utilisation, and no sequence of moves can return to its start.
 const GAIN_LEVEL: u64 = 2 * POINT;
+
 /// Maximum number of nodes whose groups one rule of a pass examines. An imbalance that cannot be fixed, as between
 /// racks of different sizes, therefore costs the same in a cluster of any size.
 pub(super) const WINDOW_NODES: usize = 32;

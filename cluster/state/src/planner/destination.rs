@@ -69,7 +69,7 @@ const EXCESS_LEVEL_MAX: u64 = 4 * POINT;
 impl<'a> Pass<'a> {
     /// Returns a request to replace the member `from` of `group`.
     pub fn request(&self, group: &'a Group, from: NodeId, cause: MoveCause, percent_max: u64) -> Request<'a> {
-        let bytes = self.state.share_bytes(group, from);
+        let bytes = self.state.catalog().share_bytes(group, from);
         Request {
             group,
             part: Part::Replica,
@@ -152,10 +152,10 @@ impl<'a> Pass<'a> {
         let Request { group, from, extends, cause, .. } = request;
         match group.writable_index(from).filter(|_| extends) {
             _ if request.part == Part::Shard => {
-                self.state.with_shard_replacement(group, from, node, cause).is_ok()
+                self.state.placer().with_shard_replacement(group, from, node, cause).is_ok()
             }
-            Some(index) => self.state.with_extension(group, index, node).is_ok(),
-            None => self.state.with_replacement(group, from, node, cause).is_ok(),
+            Some(index) => self.state.placer().with_extension(group, index, node).is_ok(),
+            None => self.state.placer().with_replacement(group, from, node, cause).is_ok(),
         }
     }
 
@@ -171,7 +171,7 @@ impl<'a> Pass<'a> {
 
     fn is_in(&self, domains: &Domains<'_>, node: NodeId) -> bool {
         let Some(label) = domains.label else { return true };
-        self.state.nodes[&node].profile.labels.get(label).is_some_and(|own| {
+        self.state.nodes()[&node].profile.labels.get(label).is_some_and(|own| {
             !domains.taken.contains(&own.as_str()) && domains.required.is_none_or(|site| site == own)
         })
     }
@@ -182,7 +182,7 @@ impl<'a> Pass<'a> {
             return Domains { label: None, taken: Vec::new(), required: None };
         };
         let of = |node: NodeId| {
-            Some(&state.nodes[&node]).filter(|it| !it.removed).and_then(|it| group.failure_domain.of(it))
+            Some(&state.nodes()[&node]).filter(|it| !it.removed).and_then(|it| group.failure_domain.of(it))
         };
         if request.part == Part::Shard {
             let others = group.shard_nodes.iter().copied().filter(|node| *node != request.from);

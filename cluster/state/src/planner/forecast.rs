@@ -9,7 +9,7 @@ use super::pass::Pass;
 use super::{Move, Observations, PlannerSettings};
 use crate::{
     Action, ApiErrorKind, DEVICE_BYTES_MIN, FULL_PERCENT, FailureDomain, Group, Name, NewDevice, Node,
-    NodeId, NodeLoad, NodeProfile, Reason, State,
+    NodeId, NodeLoad, Reason, State,
 };
 
 /// Maximum number of passes of a forecast. The planner terminates, so this only bounds the time.
@@ -72,6 +72,10 @@ pub struct Risk {
     pub reason: String,
 }
 
+fn risk(name: &Name, replicas_left: u8, reason: &str) -> (Name, Risk) {
+    (name.clone(), Risk { group: name.clone(), replicas_left, reason: reason.to_owned() })
+}
+
 impl State {
     /// Returns what the planner would do in `scenario` with the default settings.
     ///
@@ -94,33 +98,43 @@ impl State {
             Scenario::Add { capacity_bytes, ref labels } => {
                 forecast.added = Some(state.add_hypothetical_node(capacity_bytes, labels)?);
             }
-            Scenario::Drain(node) => drop(state.change_service(node, |it| it.draining = true)?),
+            Scenario::Drain(node) => drop(state.membership.change_service(node, |it| it.draining = true)?),
             Scenario::Lose(node) => {
-                state.change_service(node, |it| it.maintenance_until_ms = None)?;
+                state.membership.change_service(node, |it| it.maintenance_until_ms = None)?;
                 state.end_incarnation(node);
                 risks.extend(
-                    state.stored_groups_of(node).filter_map(|(name, it)| state.risk_of_loss(name, it)),
+                    state
+                        .catalog
+                        .stored_groups_of(node)
+                        .filter_map(|(name, it)| state.risk_of_loss(name, it)),
                 );
             }
         }
         if let Scenario::Drain(node) | Scenario::Lose(node) = *scenario {
-            let local = state.groups_of(node).filter(|(_, group)| !group.is_shared());
+            let local = state.catalog.groups_of(node).filter(|(_, group)| !group.is_shared());
             risks.extend(local.map(|(name, _)| risk(name, 0, "all its data is on this node")));
         }
         let start = state.clone();
         let settings = PlannerSettings { grace_ms: 0, settle_ms: 0, ..*settings };
         for (name, reason) in state.run_planner(&settings, &mut forecast) {
-            risks.extend([risk(&name, start.complete_replicas(&start.groups[&name]), reason)]);
+            risks.extend([risk(
+                &name,
+                start.placer().complete_replicas(&start.catalog.groups()[&name]),
+                reason,
+            )]);
         }
         if let Scenario::Drain(node) = *scenario {
-            for (name, group) in state.stored_groups_of(node).filter(|(name, _)| state.has_log_volume(name)) {
-                let (name, stranded) = risk(name, state.complete_replicas(group), "the group is unavailable");
+            for (name, group) in
+                state.catalog.stored_groups_of(node).filter(|(name, _)| state.catalog.has_log_volume(name))
+            {
+                let (name, stranded) =
+                    risk(name, state.placer().complete_replicas(group), "the group is unavailable");
                 risks.entry(name).or_insert(stranded);
             }
         }
         forecast.at_risk = risks.into_values().collect();
-        for &node in state.nodes.keys() {
-            let (before, after) = (self.node_load(node), state.node_load(node));
+        for &node in state.membership.nodes().keys() {
+            let (before, after) = (self.placer().node_load(node), state.placer().node_load(node));
             if (before, after) != Default::default() {
                 let effect = forecast.nodes.entry(node).or_default();
                 (effect.before, effect.after) = (before, after);
@@ -130,9 +144,11 @@ impl State {
     }
 
     fn risk_of_loss(&self, name: &Name, group: &Group) -> Option<(Name, Risk)> {
-        let spare =
-            group.policy.erasure_code.map(|code| self.complete_shards(group).checked_sub(code.data()));
-        let reason = match self.complete_replicas(group) {
+        let spare = group
+            .policy
+            .erasure_code
+            .map(|code| self.placer().complete_shards(group).checked_sub(code.data()));
+        let reason = match self.placer().complete_replicas(group) {
             0 => "no complete replica is left",
             _ if spare == Some(None) => "too few complete shards are left",
             left if left < group.policy.min_replicas => "writes wait until a replica has been replaced",
@@ -140,15 +156,7 @@ impl State {
             _ if spare == Some(Some(0)) => "its stripes have no redundancy until they have been rebuilt",
             _ => return None,
         };
-        Some(risk(name, self.complete_replicas(group), reason))
-    }
-
-    /// Drops the intents and tombstones, which would otherwise hold up moves for ever.
-    fn complete_pending_work(&mut self) {
-        for intent in std::mem::take(&mut self.intents).values() {
-            self.index.intent(intent, false);
-        }
-        (self.tombstones, self.index.reserved_ids, self.index.reserved_groups) = Default::default();
+        Some(risk(name, self.placer().complete_replicas(group), reason))
     }
 
     fn add_hypothetical_node(
@@ -156,33 +164,17 @@ impl State {
         capacity_bytes: u64,
         labels: &BTreeMap<Name, String>,
     ) -> Result<NodeId, Reason> {
-        let Some((last, template)) = self.nodes.last_key_value() else {
-            return Err(Reason::new(ApiErrorKind::NotFound, "the node is not initialized yet"));
-        };
-        let node_id = NodeId(last.0.saturating_add(1));
-        let node = Node {
-            node_id,
-            id: Uuid::max(),
-            name: Name::parse("new-node").expect("a valid name"),
-            public_key: None,
-            profile: NodeProfile { labels: labels.clone(), ..NodeProfile::default() },
-            removed: false,
-            abandoned: false,
-            draining: false,
-            maintenance_until_ms: None,
-            slot: self.free_slot(),
-            ..template.clone()
-        };
-        node.profile.check()?;
+        let node_id = self.membership.add_hypothetical_member(labels)?;
         // The new node is assumed to set aside the same share of its devices as the others.
-        let reported = self.capacities.iter().filter(|(_, bytes)| **bytes > 0);
+        let reported = self.membership.capacities().iter().filter(|(_, bytes)| **bytes > 0);
         let (usable, raw) = reported.fold((1, 1), |(usable, raw), (node, _)| {
-            (usable + u128::from(self.node_load(*node).capacity_bytes), raw + self.capacity_bytes(*node))
+            (
+                usable + u128::from(self.placer().node_load(*node).capacity_bytes),
+                raw + self.devices.capacity_bytes(*node),
+            )
         });
-        self.nodes.insert(node_id, node);
-        self.incarnations.insert(node_id, 1);
         let share = (usable << 16) / raw;
-        self.capacities.insert(node_id, ((u128::from(capacity_bytes) * share) >> 16) as u64);
+        self.membership.set_capacity(node_id, ((u128::from(capacity_bytes) * share) >> 16) as u64);
         let device = NewDevice {
             id: Uuid::max(),
             path: "/new".into(),
@@ -212,7 +204,11 @@ impl State {
                 has_changed = true;
                 if let (Some(group), Some(to)) = (&step.group, step.to) {
                     let add = |total: &mut u64| *total = total.saturating_add(step.bytes);
-                    add(&mut forecast.nodes.entry(self.groups[group].owner).or_default().sent_bytes);
+                    add(&mut forecast
+                        .nodes
+                        .entry(self.catalog.groups()[group].owner)
+                        .or_default()
+                        .sent_bytes);
                     add(&mut forecast.nodes.entry(to).or_default().received_bytes);
                     add(&mut forecast.bytes);
                 }
@@ -220,7 +216,7 @@ impl State {
             }
             if has_changed || self.complete_rebuilds() {
                 idle_passes = 0;
-            } else if idle_passes >= self.nodes.len() / WINDOW_NODES {
+            } else if idle_passes >= self.membership.nodes().len() / WINDOW_NODES {
                 return proposed.stuck;
             } else {
                 (idle_passes, seen.pass) = (idle_passes + 1, seen.pass + 1);
@@ -233,16 +229,18 @@ impl State {
     /// move can be completed.
     pub(crate) fn complete_rebuilds(&mut self) -> bool {
         let mut has_changed = false;
-        for name in self.index.moving_groups.clone().iter() {
-            let group = &self.groups[name];
-            let ready = group.draining_indexes() & self.live_replicas(group);
+        let names: Vec<_> = self.catalog.moving_groups().map(|(name, _)| name.clone()).collect();
+        for name in &names {
+            let group = &self.catalog.groups()[name];
+            let ready = group.draining_indexes() & self.membership.live_replicas(group);
             for index in (0..group.policy.replicas).filter(|index| ready >> index & 1 == 1) {
                 self.spill(name, index.into());
                 has_changed |=
                     self.dispatch(&Action::ReleaseDraining { group: name.clone(), index }, 0).is_ok();
             }
-            let group = &self.groups[name];
-            let homes = group.shard_nodes.iter().enumerate().filter(|(_, home)| !self.is_working(**home));
+            let group = &self.catalog.groups()[name];
+            let homes =
+                group.shard_nodes.iter().enumerate().filter(|(_, home)| !self.placer().is_working(**home));
             let indexes = homes.fold(group.draining_shard_indexes(), |mask, (index, _)| mask & !(1 << index));
             let release = Action::ReleaseShards { group: name.clone(), indexes };
             has_changed |= indexes != 0 && self.dispatch(&release, 0).is_ok();
@@ -253,19 +251,13 @@ impl State {
 
     /// Assigns the data that does not fit on a member of a replica to its other extensions.
     fn spill(&mut self, name: &Name, index: usize) {
-        let nodes: Vec<_> = self.groups[name].writable_nodes(index).collect();
+        let nodes: Vec<_> = self.catalog.groups()[name].writable_nodes(index).collect();
         for (from, to) in nodes.iter().flat_map(|from| nodes.iter().map(move |to| (*from, *to))) {
-            let (source, destination) = (self.node_load(from), self.node_load(to));
+            let (source, destination) = (self.placer().node_load(from), self.placer().node_load(to));
             let bytes = (source.bytes.saturating_sub(source.bytes_at(FULL_PERCENT)))
                 .min(destination.bytes_at(FULL_PERCENT).saturating_sub(destination.bytes))
-                .min(self.share_bytes(&self.groups[name], from));
-            self.update_group(name, |group| {
-                let assigned = &mut group.usage.extension_bytes;
-                assigned.entry(from).and_modify(|total| *total -= bytes);
-                if to != nodes[0] && bytes > 0 {
-                    *assigned.entry(to).or_default() += bytes;
-                }
-            });
+                .min(self.catalog.share_bytes(&self.catalog.groups()[name], from));
+            self.catalog.shift_usage(name, from, (to != nodes[0]).then_some(to), bytes);
         }
     }
 
@@ -294,15 +286,16 @@ impl State {
     pub fn check_maintenance(&self, node: NodeId) -> Result<(), Reason> {
         self.check_no_local_group(node)?;
         let mut after = self.clone();
-        for (name, group) in self.stored_groups_of(node) {
-            let is_absent =
-                |other: &NodeId| *other == node || self.nodes[other].maintenance_until_ms.is_some();
+        for (name, group) in self.catalog.stored_groups_of(node) {
+            let is_absent = |other: &NodeId| {
+                *other == node || self.membership.nodes()[other].maintenance_until_ms.is_some()
+            };
             for other in group.nodes().filter(is_absent) {
-                after.incarnations.remove(&other);
+                after.membership.set_incarnation(other, None);
             }
-            let (left, needed) = (after.complete_replicas(group), group.policy.min_replicas);
+            let (left, needed) = (after.placer().complete_replicas(group), group.policy.min_replicas);
             let (shards, data) =
-                (after.complete_shards(group), group.policy.erasure_code.map_or(0, |it| it.data()));
+                (after.placer().complete_shards(group), group.policy.erasure_code.map_or(0, |it| it.data()));
             let cause = if left < needed {
                 format!("group {name} would have {left} complete replicas, but writes need {needed}")
             } else if shards < data {
@@ -322,7 +315,7 @@ impl State {
     /// If it has. The error says how to move the data.
     pub fn check_removal(&self, node: NodeId) -> Result<(), Reason> {
         self.check_no_local_group(node)?;
-        match self.stored_group_count(node) {
+        match self.catalog.stored_group_count(node) {
             0 => Ok(()),
             groups => {
                 Err(Reason::new(ApiErrorKind::InUse, format!("it still has replicas (groups: {groups})"))
@@ -332,15 +325,16 @@ impl State {
     }
 
     fn check_no_local_group(&self, node: NodeId) -> Result<(), Reason> {
-        self.check_member(node)?;
-        let Some((name, group)) = self.groups_of(node).find(|(_, group)| !group.is_shared()) else {
+        self.membership.check_member(node)?;
+        let Some((name, group)) = self.catalog.groups_of(node).find(|(_, group)| !group.is_shared()) else {
             return Ok(());
         };
-        let hint = match self.volumes_of(name).all(|it| it.backing.is_log()) && group.policy.replicas == 1 {
-            true => format!("replicate it first: ashlar group set {name} --replicas 3"),
-            false => "copy its volumes to a replicated group through a host, and delete them".to_owned(),
-        };
-        let cause = format!("all data of group {name} is on node {}", self.node_name(node));
+        let hint =
+            match self.catalog.volumes_of(name).all(|it| it.backing.is_log()) && group.policy.replicas == 1 {
+                true => format!("replicate it first: ashlar group set {name} --replicas 3"),
+                false => "copy its volumes to a replicated group through a host, and delete them".to_owned(),
+            };
+        let cause = format!("all data of group {name} is on node {}", self.membership.node_name(node));
         Err(Reason::new(ApiErrorKind::InUse, cause).hint(hint))
     }
 
@@ -348,15 +342,21 @@ impl State {
     /// loss; or `None` if they have enough. Ignores replicas that no amount of space could heal, as on 3 nodes with
     /// 3 replicas. Takes time in proportion to the number of nodes and to the groups of that node.
     pub fn loss_shortfall(&self) -> Option<(NodeId, u64)> {
-        let nodes: Vec<_> = self.storage_nodes().map(|node| (node, self.node_load(node.node_id))).collect();
+        let nodes: Vec<_> = self
+            .devices
+            .storage_nodes(&self.membership)
+            .map(|node| (node, self.placer().node_load(node.node_id)))
+            .collect();
         let (largest, _) = nodes.iter().max_by_key(|(_, load)| load.bytes)?;
         let lost = largest.node_id;
         let mut needs: Vec<(&FailureDomain, u8, u64)> = Vec::new();
         // The data that each node cannot take, because it already stores the group.
         let mut barred: BTreeMap<NodeId, u64> = BTreeMap::new();
-        for (_, group) in self.stored_groups_of(lost).filter(|(_, it)| it.writable_index(lost).is_some()) {
+        for (_, group) in
+            self.catalog.stored_groups_of(lost).filter(|(_, it)| it.writable_index(lost).is_some())
+        {
             let (kind, bytes) =
-                ((&group.failure_domain, group.policy.replicas), self.share_bytes(group, lost));
+                ((&group.failure_domain, group.policy.replicas), self.catalog.share_bytes(group, lost));
             for node in group.replica_holders() {
                 let total = barred.entry(node).or_default();
                 *total = total.saturating_add(bytes);
@@ -374,7 +374,7 @@ impl State {
         let free_bytes = |is_candidate: &dyn Fn(&Node) -> bool| {
             let others = nodes.iter().filter(|(node, _)| node.node_id != lost && is_candidate(node));
             let free = others.map(|(node, load)| {
-                match node.draining || self.incarnation_of(node.node_id).is_none() {
+                match node.draining || self.membership.incarnation_of(node.node_id).is_none() {
                     true => 0,
                     false => usable_bytes(node.node_id, load),
                 }
@@ -390,7 +390,8 @@ impl State {
                 domain.of(node).is_some_and(|own| !is_confined || Some(own) == domain.of(largest))
             };
             // More space would not make up for a node that is down.
-            let is_up = |node: &Node| node.node_id == lost || self.incarnation_of(node.node_id).is_some();
+            let is_up =
+                |node: &Node| node.node_id == lost || self.membership.incarnation_of(node.node_id).is_some();
             let candidates = nodes.iter().filter(|(node, _)| is_candidate(node) && is_up(node)).count();
             if candidates > if is_confined { domain.replicas_per_domain(replicas) } else { replicas.into() } {
                 total_bytes = total_bytes.saturating_add(bytes);
@@ -400,8 +401,4 @@ impl State {
         let shortfall = shortfall.max(total_bytes.saturating_sub(free_bytes(&|_| true).unwrap_or(0)));
         (shortfall > 0).then_some((lost, shortfall))
     }
-}
-
-fn risk(name: &Name, replicas_left: u8, reason: &str) -> (Name, Risk) {
-    (name.clone(), Risk { group: name.clone(), replicas_left, reason: reason.to_owned() })
 }

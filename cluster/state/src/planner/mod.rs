@@ -6,7 +6,7 @@
 
 mod balance;
 mod destination;
-pub(super) mod forecast;
+pub(crate) mod forecast;
 mod pass;
 mod repair;
 mod shards;
@@ -129,9 +129,9 @@ impl Observer {
     pub fn observe(&mut self, state: &State, monotonic_ms: u64, now_ms: u64) -> Observations {
         let mut seen = Observations { now_ms, pass: self.passes, ..Observations::default() };
         self.passes += 1;
-        self.nodes.retain(|node, _| state.nodes.contains_key(node));
-        for &node in state.nodes.keys() {
-            let (incarnation, owned) = (state.incarnation_of(node), state.index.groups.count(&node));
+        self.nodes.retain(|node, _| state.nodes().contains_key(node));
+        for &node in state.nodes().keys() {
+            let (incarnation, owned) = (state.incarnation_of(node), state.catalog.owned_count(node));
             let has_device = incarnation.is_some() && state.node_load(node).capacity_bytes > 0;
             let new = History::new(incarnation, has_device, owned, monotonic_ms);
             let history = self.nodes.entry(node).or_insert(new);
@@ -175,6 +175,12 @@ impl State {
     /// is in flight. Without work to do, takes time in proportion to the number of nodes.
     pub fn plan(&self, seen: &Observations, settings: &PlannerSettings) -> Vec<Move> {
         pass::Pass::run(self, seen, settings).moves
+    }
+
+    /// Returns the move that gives one of the replica indexes in the bit mask `lacking` to another node, if there is
+    /// one in a suitable failure domain with enough space. The owner cannot write to these indexes, but to another.
+    pub fn stand_in(&self, name: &Name, lacking: u8) -> Option<Move> {
+        stand_in::choose(self, name, lacking)
     }
 }
 

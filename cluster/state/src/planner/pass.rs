@@ -98,7 +98,10 @@ impl<'a> Pass<'a> {
         settings: &'a PlannerSettings,
         choose: impl FnOnce(&mut Self),
     ) -> Proposed {
-        let is_unconfirmed = state.unconfirmed_pool.is_some_and(|node| state.check_member(node).is_ok());
+        let is_unconfirmed = state
+            .generations
+            .unconfirmed_pool()
+            .is_some_and(|node| state.membership.check_member(node).is_ok());
         if is_unconfirmed {
             return Proposed::default();
         }
@@ -137,7 +140,7 @@ impl<'a> Pass<'a> {
 
     fn view_nodes(&mut self) {
         let (state, seen) = (self.state, self.seen);
-        for (&node, record) in &state.nodes {
+        for (&node, record) in state.nodes() {
             if record.maintenance_until_ms.is_some_and(|until| until <= seen.now_ms) && !record.removed {
                 let reason = format!("the maintenance of node {} has expired", record.name);
                 let (action, cause) = (Action::SetMaintenance { node, until_ms: None }, MoveCause::Drain);
@@ -151,11 +154,11 @@ impl<'a> Pass<'a> {
                 is_working,
                 is_eligible: is_working
                     && is_settled
-                    && !state.is_leaving(node)
+                    && !state.membership().is_leaving(node)
                     && !seen.excluded.contains(&node),
-                owned: state.index.groups.count(&node),
+                owned: state.catalog.owned_count(node),
                 stored: state.stored_group_count(node),
-                intents: state.index.node_intents.count(&node),
+                intents: state.intents.count_of(node),
                 ..NodeView::default()
             };
             self.update(node, |it| *it = view);
@@ -164,7 +167,7 @@ impl<'a> Pass<'a> {
 
     fn count_moves_in_flight(&mut self) {
         let state = self.state;
-        for (_, group) in state.moving_groups() {
+        for (_, group) in state.catalog().moving_groups() {
             for index in 0..group.replica_nodes.len() {
                 let causes = group.draining_nodes(index).filter_map(|node| group.member(node));
                 // A move to a node that is down makes no progress, and must not hold up others.
@@ -181,7 +184,7 @@ impl<'a> Pass<'a> {
                 }
             }
         }
-        for intent in state.intents.values() {
+        for intent in state.intents().values() {
             match (&intent.action, state.group_of(&intent.action)) {
                 (&Action::ReplaceMember { from, to, cause, .. }, Some(group)) => {
                     self.count_replacement(self.request(group, from, cause, 0), to);
@@ -252,8 +255,8 @@ impl<'a> Pass<'a> {
     /// Returns true if `group` has all its replicas and shards, and none of them is moving.
     pub fn is_at_rest(&self, group: &Group) -> bool {
         !group.is_moving()
-            && self.state.complete_replicas(group) == group.policy.replicas
-            && usize::from(self.state.complete_shards(group)) == group.shard_nodes.len()
+            && self.state.placer().complete_replicas(group) == group.policy.replicas
+            && usize::from(self.state.placer().complete_shards(group)) == group.shard_nodes.len()
     }
 
     /// Returns true if this pass may still choose a move of the group `name`, and the rules would consider it.
@@ -261,17 +264,17 @@ impl<'a> Pass<'a> {
         self.proposed.moves.len() < MOVES_MAX
             && !self.chosen.contains(name)
             && !self.seen.postponed.contains(name)
-            && self.state.changeable_group(name).is_ok()
+            && self.state.catalog.changeable_group(&self.state.membership, name).is_ok()
     }
 
     /// Returns true if the group `name` may change without failing a request or repeating a queued move.
     pub fn is_idle(&self, name: &Name) -> bool {
-        self.may_change(name) && !self.state.has_intents(name)
+        self.may_change(name) && !self.state.intents.has_any(name)
     }
 
     /// Returns true if a move that can wait may change the group `name`. A new epoch fails a check of the group.
     pub fn may_optimise(&self, name: &Name, group: &Group) -> bool {
-        self.is_idle(name) && self.state.check_covering(group.owner, name).is_none()
+        self.is_idle(name) && self.state.operations.check_covering(group.owner, name).is_none()
     }
 
     pub fn mark_stuck(&mut self, name: &Name, reason: &'static str) {
@@ -286,7 +289,7 @@ impl<'a> Pass<'a> {
         cause: MoveCause,
         reason: String,
     ) {
-        self.replace_part(name, self.request(&self.state.groups[name], from, cause, 0), to, reason);
+        self.replace_part(name, self.request(&self.state.groups()[name], from, cause, 0), to, reason);
     }
 
     /// Chooses `to` as the destination of `request`, which the rules must permit.
@@ -314,7 +317,7 @@ impl<'a> Pass<'a> {
 
     /// Chooses to make the primary `to` the owner.
     pub fn move_owner(&mut self, name: &'a Name, to: NodeId, cause: MoveCause, reason: String) {
-        let from = self.state.groups[name].owner;
+        let from = self.state.groups()[name].owner;
         self.count_handover(from, to);
         self.update(from, |it| it.intents += 1);
         let action = Action::MoveGroup { group: name.clone(), to };
@@ -327,18 +330,5 @@ impl<'a> Pass<'a> {
     fn push(&mut self, name: Option<&'a Name>, step: Move) {
         self.chosen.extend(name);
         self.proposed.moves.push(Move { group: name.cloned(), ..step });
-    }
-}
-
-impl State {
-    /// Returns the number of replicas of `group` that are complete as far as the state knows, and whose nodes are
-    /// all up and have a working device.
-    pub fn complete_replicas(&self, group: &Group) -> u8 {
-        let is_working = |node| self.is_working(node);
-        let is_complete = |index: &usize| {
-            group.usage.incomplete >> index & 1 == 0
-                && group.writable_nodes(*index).chain(group.draining_nodes(*index)).all(is_working)
-        };
-        (0..group.replica_nodes.len()).filter(is_complete).count() as u8
     }
 }

@@ -2,13 +2,15 @@
 
 use super::destination::{Request, Search};
 use super::pass::{NodeView, Pass};
-use crate::{Action, FULL_PERCENT, Group, MoveCause, Name, NodeId};
+use crate::{Action, FULL_PERCENT, Group, Intent, MoveCause, Name, NodeId};
 
 /// The utilisation up to which a node takes replicas that could stay elsewhere, in percent. The distance to
 /// [`FULL_PERCENT`] keeps them from being moved on at once.
 pub(super) const SPARE_PERCENT: u64 = 80;
+
 /// The utilisation up to which redundancy takes precedence over free space, in percent.
 pub(super) const HEAL_PERCENT: u64 = 95;
+
 /// Maximum number of queued handovers of a node that enters maintenance.
 const HANDOVERS_MAX: usize = 32;
 
@@ -22,7 +24,7 @@ impl<'a> Pass<'a> {
             for (name, group) in
                 state.stored_groups_of(node).filter(|(_, it)| it.writable_index(node).is_some())
             {
-                let complete = state.complete_replicas(group);
+                let complete = state.placer().complete_replicas(group);
                 if is_overdue || complete <= 1 {
                     endangered.push((complete, name, node));
                 }
@@ -30,15 +32,16 @@ impl<'a> Pass<'a> {
         }
         endangered.sort_unstable();
         for (_, name, node) in endangered {
-            let group = &state.groups[name];
+            let group = &state.groups()[name];
             let present =
                 (0..group.replica_nodes.len()).filter(|index| self.is_present(group, *index)).count();
             if present == 0 {
                 self.mark_stuck(name, "no other replica is available");
                 continue;
             }
-            let is_queued = |id: &u64| matches!(state.intents[id].action, Action::ReplaceMember { from, .. } if from == node);
-            if !self.may_change(name) || state.index.group_intents.get(name).any(is_queued) {
+            let is_queued =
+                |intent: &Intent| matches!(intent.action, Action::ReplaceMember { from, .. } if from == node);
+            if !self.may_change(name) || state.intents.of_group(name).any(is_queued) {
                 continue;
             }
             // Writes are stalled until the group has its minimum again.
@@ -60,14 +63,14 @@ impl<'a> Pass<'a> {
     /// redundancy; or `None` if none may be healed yet.
     pub fn is_lost(&self, node: NodeId) -> Option<bool> {
         // The destination of a queued move may have left the cluster.
-        let (record, settings) = (self.state.nodes.get(&node)?, self.settings);
+        let (record, settings) = (self.state.nodes().get(&node)?, self.settings);
         let is_up = self.state.incarnation_of(node).is_some();
         let durations = if is_up { &self.seen.deviceless_ms } else { &self.seen.down_ms };
         let elapsed_ms = durations.get(&node).copied().unwrap_or(0);
         let is_expected = record.maintenance_until_ms.is_some() && !record.removed;
         let is_enabled = (settings.heal && !is_expected) || record.draining;
         // Missing devices may return, but failed ones and removed nodes do not.
-        let is_final = record.draining || record.removed || self.state.capacity_bytes(node) == 0;
+        let is_final = record.draining || record.removed || self.state.devices.capacity_bytes(node) == 0;
         (is_enabled && elapsed_ms >= settings.settle_ms.min(settings.grace_ms))
             .then_some(is_final || elapsed_ms >= settings.grace_ms)
     }
@@ -78,7 +81,7 @@ impl<'a> Pass<'a> {
         let index = group.replica_index(from).expect("the node is a member");
         // A former member still has most of the data.
         let former = group.draining_nodes(index).find(|node| self.can_take_back(request, *node));
-        let needs_key = self.state.needs_key_holder(group, from);
+        let needs_key = self.state.master_keys.needs_key_holder(group, from);
         let mut search =
             former.map_or_else(|| self.search(Request { needs_key, ..request }, |_| true), Search::Found);
         if needs_key && matches!(search, Search::NoDomain | Search::NoSpace) {
@@ -108,14 +111,14 @@ impl<'a> Pass<'a> {
     /// Gives a replica back to a node that was replaced, if it has returned before half of it was rebuilt.
     pub fn swap_back(&mut self) {
         let state = self.state;
-        for (name, group) in state.moving_groups() {
+        for (name, group) in state.catalog().moving_groups() {
             for (index, &from) in group.replica_nodes.iter().enumerate() {
                 let mut draining = group.draining_nodes(index).filter_map(|node| group.member(node));
                 // A second draining member means that the replica has moved twice, so the first may have little.
                 let (Some(former), None) = (draining.next(), draining.next()) else { continue };
                 let request = self.request(group, from, MoveCause::Return, FULL_PERCENT);
                 if former.cause == MoveCause::Heal
-                    && !state.is_unresponsive(former)
+                    && !state.membership.is_unresponsive(former)
                     && group.usage.rebuild_bytes >= former.bytes.div_ceil(2)
                     && group.extensions(index).next().is_none()
                     && self.node(from).is_working
@@ -132,7 +135,7 @@ impl<'a> Pass<'a> {
     /// Moves the ownership of groups off the nodes that are in maintenance.
     pub fn hand_over(&mut self) {
         let state = self.state;
-        let is_leaving = |node| state.nodes.get(&node).is_some_and(|it| it.maintenance_until_ms.is_some());
+        let is_leaving = |node| state.nodes().get(&node).is_some_and(|it| it.maintenance_until_ms.is_some());
         for node in self.nodes_where(|node, view| view.owned > 0 && is_leaving(node)) {
             for (name, group) in state.groups_of(node) {
                 if self.node(node).intents >= HANDOVERS_MAX {
@@ -154,11 +157,11 @@ impl<'a> Pass<'a> {
 
     /// Moves the ownership of encrypted groups off the nodes that lack their master key.
     pub fn follow_keys(&mut self) {
-        let (state, used) = (self.state, self.state.used_master_keys());
-        let lacks_key = |node| used.iter().any(|key| !state.has_master_key(node, Some(*key)));
+        let (state, used) = (self.state, self.state.master_keys().used());
+        let lacks_key = |node| used.iter().any(|key| !state.master_keys().has_key(node, Some(*key)));
         for node in self.nodes_where(|node, view| view.owned > 0 && lacks_key(node)) {
             for (name, group) in state.groups_of(node).filter(|(_, group)| !state.can_open(node, group)) {
-                if let Some(to) = state.successor(group).filter(|to| state.can_open(*to, group))
+                if let Some(to) = state.placer().successor(group).filter(|to| state.can_open(*to, group))
                     && self.node(node).intents < HANDOVERS_MAX
                     && self.is_idle(name)
                 {
@@ -178,7 +181,7 @@ impl<'a> Pass<'a> {
     /// Moves the replicas off the nodes that are being drained.
     pub fn drain(&mut self) {
         let state = self.state;
-        let is_draining = |node| state.nodes.get(&node).is_some_and(|it| it.draining);
+        let is_draining = |node| state.nodes().get(&node).is_some_and(|it| it.draining);
         for node in self.nodes_where(|node, view| view.is_working && view.stored > 0 && is_draining(node)) {
             let reason = format!("node {} is being drained", state.node_name(node));
             // The largest first, while there is still a node on which it fits.
@@ -200,7 +203,7 @@ impl<'a> Pass<'a> {
         let state = self.state;
         let writable = state.stored_groups_of(node).filter(|(_, group)| group.writable_index(node).is_some());
         let mut replicas: Vec<_> =
-            writable.map(|(name, it)| (state.share_bytes(it, node), name, it)).collect();
+            writable.map(|(name, it)| (state.catalog().share_bytes(it, node), name, it)).collect();
         replicas.sort_by_key(|(bytes, ..)| *bytes);
         replicas
     }
@@ -213,7 +216,7 @@ impl<'a> Pass<'a> {
             view.is_working
                 && view.load.is_full()
                 && lowest.is_some_and(|lowest| lowest < extension_percent(view.load.percent()))
-                && !state.is_leaving(node)
+                && !state.membership().is_leaving(node)
         };
         let full = self.nodes_where(is_full);
         for &node in self.window(&full) {
@@ -265,7 +268,9 @@ impl<'a> Pass<'a> {
         let free_bytes =
             others.map(|other| self.node(other).free_bytes(percent_max)).fold(0, u64::saturating_add);
         let overflow_bytes = load.bytes.saturating_sub(load.bytes_at(HEAL_PERCENT));
-        if free_bytes > overflow_bytes.min(self.state.share_bytes(group, node)) || !self.may_change(name) {
+        if free_bytes > overflow_bytes.min(self.state.catalog().share_bytes(group, node))
+            || !self.may_change(name)
+        {
             return;
         }
         let request = self.request(group, node, MoveCause::Full, percent_max);
@@ -278,8 +283,8 @@ impl<'a> Pass<'a> {
     /// Moves each group to the node that it is pinned to or that it follows, with a replica if that has none.
     pub fn follow_preferences(&mut self) {
         let state = self.state;
-        for name in state.index.displaced_groups.iter() {
-            let group = &state.groups[name];
+        for name in state.catalog.displaced_groups() {
+            let group = &state.groups()[name];
             let Some(to) =
                 group.preferred_owner().filter(|to| self.may_own(*to) && state.can_open(*to, group))
             else {

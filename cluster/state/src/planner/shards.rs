@@ -33,14 +33,14 @@ impl<'a> Pass<'a> {
             let Some(is_overdue) = self.is_lost(node) else { continue };
             for (_, name, group) in self.shards_on(node) {
                 let needed = group.policy.erasure_code.map_or(0, |code| code.data());
-                let spare = state.complete_shards(group).saturating_sub(needed);
+                let spare = state.placer().complete_shards(group).saturating_sub(needed);
                 endangered.extend((is_overdue || spare == 0).then_some((spare, name, node)));
             }
         }
         endangered.sort_unstable();
         for (_, name, node) in endangered {
             if self.may_change(name) {
-                let request = self.shard_request(&state.groups[name], node, MoveCause::Heal, FULL_PERCENT);
+                let request = self.shard_request(&state.groups()[name], node, MoveCause::Heal, FULL_PERCENT);
                 self.evacuate_shard(name, request, self.loss_reason(node));
             }
         }

@@ -107,20 +107,24 @@ fn reusable_token_admits_distinct_nodes_until_it_expires() {
 
     // A joiner whose reply was lost gets its id again, also after another node has joined.
     let (state, retry) = (State::decode(&state.encode()).unwrap(), new_node(N2));
-    assert_eq!(state.check_join(&REUSABLE, &retry.public_key, &retry.name, retry.id, TIME_MS), Ok(Some(N2)));
-    assert_eq!(Vec::from_iter(state.join_tokens()[&REUSABLE].nodes()), [N2, N3]);
+    assert_eq!(
+        state.membership().check_join(&REUSABLE, &retry.public_key, &retry.name, retry.id, TIME_MS),
+        Ok(Some(N2))
+    );
+    assert_eq!(Vec::from_iter(state.membership().join_tokens()[&REUSABLE].nodes()), [N2, N3]);
 }
 
 #[test]
 fn join_tokens_are_bounded_and_expired_ones_are_dropped() {
     let mut state = State::default();
     assert_eq!(expect_error(&mut state, join_token("old", TIME_MS)).kind, ApiErrorKind::Invalid);
-    state.join_tokens = (0..JOIN_TOKENS_MAX)
-        .map(|n| (SecretHash::of(&n.to_le_bytes()), JoinToken::new(TIME_MS + 1, false)))
-        .collect();
+    for n in 0..JOIN_TOKENS_MAX {
+        let (hash, token) = (SecretHash::of(&n.to_le_bytes()), JoinToken::new(TIME_MS + 1, false));
+        state.membership.create_join_token(hash, token, TIME_MS).unwrap();
+    }
     assert_eq!(expect_error(&mut state, join_token("new", TIME_MS + 5)).kind, ApiErrorKind::Limit);
     state.apply(&Command { time_ms: TIME_MS + 1, action: join_token("new", TIME_MS + 5) }).unwrap();
-    assert_eq!(state.join_tokens().len(), 1);
+    assert_eq!(state.membership().join_tokens().len(), 1);
 }
 
 #[test]
@@ -178,7 +182,7 @@ fn paths_portals_and_generations_belong_to_a_node() {
     for (node, tag) in [(N1, 1), (N2, 2)] {
         let state = state.seen_from(node);
         assert_eq!(state.device_at("/d").unwrap().node, node);
-        assert_eq!(state.owner_of(state.image_at("/i").unwrap()), node);
+        assert_eq!(state.owner_of(state.catalog().image_on(state.local_node(), "/i").unwrap()), node);
         assert_eq!((state.disks().count(), state.local_volumes().count()), (2, 1));
         assert_eq!(state.portal_tags(&listen), [tag]);
     }
@@ -225,7 +229,11 @@ fn removed_node_keeps_its_data_and_blocks_nothing() {
         );
     }
     assert!(state.nodes()[&N2].removed && !state.nodes().contains_key(&N3));
-    assert!(state.intents().is_empty() && state.tokens().is_empty() && state.join_tokens().is_empty());
+    assert!(
+        state.intents().is_empty()
+            && state.tokens().is_empty()
+            && state.membership().join_tokens().is_empty()
+    );
     assert!(!state.operations()[&1].is_running());
     assert_eq!((state.usage_of(N2).volumes, state.devices_of(N2).count()), (1, 1));
     assert_eq!(submit(&mut state, N1, snapshot).unwrap_err().kind, ApiErrorKind::Unavailable);

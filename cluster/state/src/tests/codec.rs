@@ -57,7 +57,7 @@ fn state_round_trips() {
         let decoded = State::decode(&state.encode()).unwrap();
         assert_eq!(decoded, state);
         assert_eq!(decoded.hash(), state.hash());
-        assert_eq!(decoded.volume_names(), state.volume_names());
+        assert_eq!(decoded.catalog().volume_names(), state.catalog().volume_names());
     }
 }
 

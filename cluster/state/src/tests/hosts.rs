@@ -24,7 +24,7 @@ fn bench() -> State {
 }
 
 fn may_connect(state: &State, nqn: &str) -> bool {
-    state.may_connect(&state.targets()[&name("t")], nqn)
+    state.exports().may_connect(&state.targets()[&name("t")], nqn)
 }
 
 #[test]
@@ -187,11 +187,13 @@ fn secrets_never_appear_in_messages() {
 fn login_follows_the_allow_list() {
     let mut state = bench();
     run(&mut state, [Action::CreateHost(chap_host("win1", FIRST))]);
-    let may = |state: &State| state.may_log_in(&state.targets()[&name("t")], "iqn.1998-01.com.vmware:win1");
+    let may = |state: &State| {
+        state.exports().may_log_in(&state.targets()[&name("t")], "iqn.1998-01.com.vmware:win1")
+    };
     assert!(!may(&state));
     run(&mut state, [allow("t", "win1")]);
     assert!(may(&state));
-    assert!(!state.may_log_in(&state.targets()[&name("t")], "iqn.1998-01.com.vmware:win2"));
+    assert!(!state.exports().may_log_in(&state.targets()[&name("t")], "iqn.1998-01.com.vmware:win2"));
 }
 
 #[test]

@@ -63,7 +63,7 @@ fn every_gateway_exports_a_target_with_volumes_of_several_nodes() {
     let mut state = cluster_with_volumes();
     let attach = |volume| Action::AttachVolume { target: name("t"), volume: volume_name(volume), nsid: None };
     let exporters = |state: &State| [N1, N2, N3].map(|node| state.seen_from(node).local_targets().count());
-    let owner = |state: &State| state.node_of_target(&state.targets()[&name("t")]);
+    let owner = |state: &State| state.catalog().node_of_target(&state.targets()[&name("t")]);
     perform(&mut state, N3, Action::CreateTarget(new_target("t")));
     perform(&mut state, N3, attach("v2"));
     assert_eq!(owner(&state), Some(N2));
@@ -112,7 +112,7 @@ fn reports_are_refused_from_other_nodes_and_old_epochs() {
     ];
     let failed = Action::FailDevice { device: device_on(N2, "/d").id, cause: "write error".into() };
     let old = state.clone();
-    state.update_group(&name("v2"), |group| group.epoch += 1);
+    state.catalog.update_group(&name("v2"), |group| group.epoch += 1);
     for action in &of_group {
         let error = propose(&mut state, N2, Change::submit(&old, action.clone(), Placement::default()));
         assert!(error.unwrap_err().cause.contains("epoch 1"));
@@ -133,11 +133,11 @@ fn reports_are_refused_from_other_nodes_and_old_epochs() {
 #[test]
 fn only_the_responsible_node_finishes_its_intents_and_in_order() {
     let mut state = cluster_with_volumes();
-    let first = state.last_intent + 1;
+    let first = state.intents.last_id() + 1;
     for text in ["v2@a", "v2@b"] {
         submit(&mut state, N3, create_snapshot(text)).unwrap();
     }
-    assert_eq!(state.total_usage().snapshots, 0);
+    assert_eq!(state.catalog().total_usage().snapshots, 0);
     let result = Ok(Action::CreateSnapshot { snapshot: snapshot_name("v2@a"), id: Some(7) });
     let finish = |intent| Change::Finish { intent, epoch: 1, result: result.clone() };
     assert_eq!(propose(&mut state, N1, finish(first)).unwrap_err().kind, ApiErrorKind::Conflict);
@@ -161,7 +161,7 @@ fn refused_result_leaves_a_tombstone() {
     let mut base = cluster_with_volumes();
     let (group, action) = (base.groups()[&name("v2")].id, Action::CreateVolume(log_volume("v2/x")));
     submit(&mut base, N1, action.clone()).unwrap();
-    let intent = base.last_intent;
+    let intent = base.intents.last_id();
     let mut failed = base.clone();
     submit(&mut failed, N2, Action::FailDevice { device: device_on(N2, "/d").id, cause: "error".into() })
         .unwrap();
@@ -191,7 +191,7 @@ fn cancellation_leaves_a_tombstone_only_if_work_may_have_started() {
         let mut state = base.clone();
         submit(&mut state, N2, action).unwrap();
         submit(&mut state, N2, Action::CreateVolume(log_volume("v2/later"))).unwrap();
-        for intent in [state.last_intent, state.last_intent - 1] {
+        for intent in [state.intents.last_id(), state.intents.last_id() - 1] {
             let effects = propose(&mut state, N3, Change::Cancel { intent }).unwrap();
             assert_eq!(failure(&effects), Some(ApiErrorKind::Unavailable));
         }
@@ -206,7 +206,7 @@ fn nothing_invalidates_a_restore_that_may_have_started() {
     perform(&mut state, N1, Action::CreateTarget(new_target("t")));
     perform(&mut state, N1, create_snapshot("v2@a"));
     submit(&mut state, N1, Action::RestoreSnapshot { snapshot: snapshot.clone(), force: false }).unwrap();
-    let cancel = Change::Cancel { intent: state.last_intent };
+    let cancel = Change::Cancel { intent: state.intents.last_id() };
     assert_eq!(propose(&mut state, N1, cancel).unwrap_err().kind, ApiErrorKind::Conflict);
     for action in [
         Action::AttachVolume { target: name("t"), volume: volume_name("v2"), nsid: None },
@@ -250,7 +250,7 @@ fn ids_under_a_tombstone_are_not_reused() {
     assert_eq!(tombstones(&State::decode(&state.encode()).unwrap(), N2), all);
     let create = Action::CreateVolume(log_volume("v2"));
     assert!(submit(&mut state, N1, create.clone()).unwrap_err().cause.contains("pending deletion"));
-    assert_ne!(state.free_group_id(volume), group);
+    assert_ne!(state.catalog.free_group_id(&state.tombstones, volume), group);
 
     let (clear, applied) = (Change::ClearTombstones { tombstones: all }, state.applied());
     assert_eq!((propose(&mut state, N1, clear.clone()).unwrap().events, state.applied()), (vec![], applied));

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod codec;
+mod dedup;
 mod devices;
 mod groups;
 mod healing;

@@ -25,7 +25,7 @@ fn numbers(state: &State, text: &str) -> (Vec<(u8, u16)>, u16) {
     let numbers = state.targets()[&name(text)].port_ids.as_ref().unwrap();
     let last = |address: &SocketAddr| address.to_string().split(['.', ':']).nth(3).unwrap().parse().unwrap();
     let mut ports: Vec<_> =
-        state.portals().iter().map(|(tag, address)| (last(address), numbers.ports[tag])).collect();
+        state.exports().portals().iter().map(|(tag, address)| (last(address), numbers.ports[tag])).collect();
     ports.sort_unstable();
     (ports, numbers.port_group_offset)
 }
@@ -90,6 +90,6 @@ fn replacement_address_inherits_the_port_id() {
     assert_eq!(numbers(&state, "t").0, [(1, before[0].1), (7, before[1].1)]);
     // One address may be listed twice where the kernel picks the port.
     run(&mut state, [listen(&[8, 8, 1])]);
-    assert_eq!(state.portal_tags(&[state.portals()[&1]; 1]), [1]);
-    assert_eq!(state.portals().len(), 3);
+    assert_eq!(state.portal_tags(&[state.exports().portals()[&1]; 1]), [1]);
+    assert_eq!(state.exports().portals().len(), 3);
 }

@@ -1,6 +1,7 @@
 //! Random command sequences over a small set of names, so that commands often refer to the same objects.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -273,17 +274,17 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         }
         Event::ClusterInitialized => state.cluster().is_some(),
         Event::ClusterVersionRaised { version } => state.cluster_version() == *version,
-        Event::JoinTokenRevoked { hash } => !state.join_tokens().contains_key(hash),
-        Event::JoinTokenCreated => !state.join_tokens().is_empty(),
+        Event::JoinTokenRevoked { hash } => !state.membership().join_tokens().contains_key(hash),
+        Event::JoinTokenCreated => !state.membership().join_tokens().is_empty(),
         Event::NodeJoined { node } | Event::NodeChanged { node } => state.nodes().contains_key(node),
-        Event::NodeRemoved { node } => state.check_member(*node).is_err(),
+        Event::NodeRemoved { node } => state.membership.check_member(*node).is_err(),
         Event::TokenCreated { token } => state.tokens().contains_key(token),
         // A node's new token may have the name of the one that it replaces.
         Event::TokenRevoked { token } => state.tokens().get(token).is_none_or(|token| token.node.is_some()),
         Event::IntentQueued { intent, node } => state.intents()[intent].node == *node,
         Event::IntentEnded { intent, .. } => !state.intents().contains_key(intent),
         Event::TombstoneAdded { node } => state.tombstones_of(*node).next().is_some(),
-        Event::TombstonesCleared { node } => state.is_member(*node),
+        Event::TombstonesCleared { node } => state.membership.is_member(*node),
         Event::OperationReported { operation, node } => {
             state.operations()[operation].is_running()
                 && !state.operations()[operation].pending.contains(node)
@@ -325,7 +326,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         Event::RebuildStarted { operation } => {
             state.operations()[operation].kind == OperationKind::RebuildReplicas {}
         }
-        Event::PortalsChanged => !state.portals().is_empty(),
+        Event::PortalsChanged => !state.exports().portals().is_empty(),
         Event::OperationEnded { operation } => !state.operations()[operation].is_running(),
         Event::SnapshotCreated { group, snapshot } => {
             state.groups()[group].snapshots.last_key_value().unwrap().0 == snapshot
@@ -339,7 +340,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             let as_held = |(id, size): (&VolumeId, &u64)| state.volumes()[id].size_bytes == *size;
             snapshot.volumes.iter().all(as_held) && snapshot.volumes.keys().eq(volumes)
         }
-        Event::DiscoveryChanged { generation } => state.discovery_generation() == *generation,
+        Event::DiscoveryChanged { generation } => state.exports().discovery_generation() == *generation,
         Event::HostChanged { host } => state.hosts().contains_key(host),
         Event::HostLimitsChanged { host } => state.hosts().contains_key(host),
         Event::VolumeLimitsChanged { volume } => state.volumes().contains_key(volume),
@@ -399,7 +400,7 @@ pub(super) fn steer(state: &State, action: &mut Action, pick: usize) -> Option<(
         return None;
     }
     let fresh = Uuid::from_u128(u128::from(state.applied()) + 1000);
-    let a_volume = || nth(pick, state.volume_names().keys()).cloned();
+    let a_volume = || nth(pick, state.catalog().volume_names().keys()).cloned();
     let a_target = || nth(pick, state.targets().keys()).cloned();
     let a_host = || nth(pick / 7, state.hosts().keys()).cloned();
     match action {
@@ -479,7 +480,7 @@ pub(super) fn steer(state: &State, action: &mut Action, pick: usize) -> Option<(
             *target = found.name.clone();
             *group = state.volumes()[nth(pick / 5, found.namespaces.values())?].group();
         }
-        Action::SetReservation { volume, .. } => *volume = state.volume_names()[&a_volume()?],
+        Action::SetReservation { volume, .. } => *volume = state.catalog().volume_names()[&a_volume()?],
         Action::LoseVolume { volume, .. } | Action::ReopenVolume { volume } => {
             let is_image = |volume: &&Volume| matches!(volume.backing, Backing::Image { .. });
             *volume = nth(pick, state.volumes().values().filter(is_image))?.id;

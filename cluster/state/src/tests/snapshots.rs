@@ -110,12 +110,12 @@ fn snapshots_per_group_are_limited() {
         volumes: [(id("db"), 1 << 20)].into(),
         is_scheduled: false,
     };
-    let group = state.groups.get_mut(&name("db")).unwrap();
+    let mut group = state.groups()[&name("db")].clone();
     for number in 1..=SNAPSHOTS_PER_GROUP_MAX as u64 {
         let snapshot = Snapshot { id: number, name: name(&format!("s{number}")), ..base.clone() };
         group.snapshots.insert(number, snapshot);
     }
-    state.index = Index::build(&state);
+    state.catalog.reindex_group(&name("db"), |stored| *stored = group);
     assert_fails(
         &mut state,
         create_snapshot("db@last", 1 << 40),
@@ -212,7 +212,7 @@ fn clone_stays_in_its_group() {
     let made = state.volume(&volume_name("vm/test")).unwrap();
     assert_eq!(made.origin, Some(Origin { snapshot: 1, volume: id("vm/boot") }));
     assert_eq!((made.size_bytes, &made.backing), (1 << 20, &Backing::Log { thick: false }));
-    assert_eq!(state.clones_of(&name("vm"), 1).count(), 1);
+    assert_eq!(state.catalog().clones_of(&name("vm"), 1).count(), 1);
 
     use ApiErrorKind::*;
     assert_fails(&mut state, clone("vm@a/boot", "test"), Conflict, "must be in group vm", "vm/test");
@@ -269,7 +269,10 @@ fn any_snapshot_is_restored_and_deleted() {
         &mut state,
         [clone("db@a", "db/copy"), delete_snapshot("db@a"), delete_snapshot("db@b"), delete("db")],
     );
-    assert_eq!(state.source_of(&state.volumes()[&id("db/copy")]).unwrap(), "a deleted snapshot of db");
+    assert_eq!(
+        state.catalog().source_of(&state.volumes()[&id("db/copy")]).unwrap(),
+        "a deleted snapshot of db"
+    );
 }
 
 #[test]
@@ -282,14 +285,20 @@ fn a_base_outlives_its_snapshot_and_its_group_until_its_last_clone_is_gone() {
     assert_fails(&mut state, deletion, InUse, "together with its snapshot", "");
     run(&mut state, [inherit("base", "one"), inherit("base", "vm/two"), create_snapshot("db@b", 2)]);
     assert_eq!(state.find_snapshot(&snapshot_name("db@b")).unwrap().1.volumes.len(), 1);
-    assert_eq!((state.clones_of(&name("db"), 1).count(), state.visible_volume_count()), (2, 5));
+    assert_eq!(
+        (state.catalog().clones_of(&name("db"), 1).count(), state.catalog().visible_volume_count()),
+        (2, 5)
+    );
     assert!(state.find_volume(&state.volumes()[&id("base")].name).is_err());
 
     run(&mut state, [delete_snapshot("db@a"), delete_snapshot("db@b"), delete("db")]);
     assert_fails(&mut state, inherit("base", "late"), NotFound, "has been deleted", "");
     let hidden = state.volumes()[&id("base")].group();
     assert!(hidden.as_str().starts_with("deleted-") && state.find_group(&name("db")).is_err());
-    assert_eq!(state.source_of(&state.volumes()[&id("one")]), Some(format!("{hidden}@a (deleted)")));
+    assert_eq!(
+        state.catalog().source_of(&state.volumes()[&id("one")]),
+        Some(format!("{hidden}@a (deleted)"))
+    );
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
 
     // A clone within the group of a clone inherits from the same base.
@@ -338,7 +347,7 @@ fn a_group_is_renamed_with_its_volumes_snapshots_and_bases() {
     run(&mut state, [rename("vm", "template"), rename("db", "prod"), restore("template@a", false)]);
     let names = ["vm/boot", "db", "db/copy"].map(|volume| state.volumes()[&id(volume)].name.as_str());
     assert_eq!(names, ["template/boot", "prod", "prod/copy"]);
-    assert_eq!(state.source_of(&state.volumes()[&id("db/copy")]).unwrap(), "template@a");
+    assert_eq!(state.catalog().source_of(&state.volumes()[&id("db/copy")]).unwrap(), "template@a");
 }
 
 #[test]

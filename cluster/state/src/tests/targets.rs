@@ -55,7 +55,7 @@ fn new_target_has_default_names_and_admits_no_host() {
     assert_eq!(target.iqn.as_str(), "iqn.2026-11.io.ashlar:vmware");
     assert_eq!(target.serial.len(), SERIAL_CHARS);
     assert!(!target.access.any_host);
-    assert!(!state.may_connect(target, "nqn.2014-08.org.example:esx1"));
+    assert!(!state.exports().may_connect(target, "nqn.2014-08.org.example:esx1"));
 }
 
 #[test]
@@ -159,11 +159,11 @@ fn recreated_target_continues_its_nsids() {
 
     // Only the most recently deleted targets are remembered.
     run(&mut state, [delete("t"), delete("u")]);
-    for number in 0..export::target::DELETED_TARGETS_MAX {
+    for number in 0..exports::target::DELETED_TARGETS_MAX {
         let text = format!("x{number}");
         run(&mut state, [create(&text), attach(&text, "a", Some(7)), delete(&text)]);
     }
-    assert_eq!(state.deleted_targets.len(), export::target::DELETED_TARGETS_MAX);
+    assert_eq!(state.exports.deleted_targets().len(), exports::target::DELETED_TARGETS_MAX);
     run(&mut state, [create("t"), create("x0")]);
     assert_eq!((next(&state, "t"), next(&state, "x0")), (1, 8));
 }
@@ -195,7 +195,7 @@ fn deleting_a_target_with_volumes_requires_force() {
     assert_eq!(error.kind, ApiErrorKind::InUse);
     assert!(error.cause.contains("volume a and 1 more are"), "{error:?}");
     let nqn = state.targets()[&name("t")].nqn.clone();
-    let before = state.discovery_generation();
+    let before = state.exports().discovery_generation();
     let events = run(&mut state, [Action::DeleteTarget { target: name("t"), force: true }]);
     assert_eq!(
         events,

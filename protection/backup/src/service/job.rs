@@ -89,7 +89,7 @@ impl Job {
     }
 
     async fn open(&self) -> Result<Repository> {
-        let record = self.control.state().find_backup_repository(&self.record.repository)?.clone();
+        let record = self.control.state().backups().find_repository(&self.record.repository)?.clone();
         Repository::open(&record.location.revealed(self.control.keys())?, Some(record.id)).await
     }
 
@@ -255,7 +255,7 @@ impl Job {
     /// Deletes the snapshots of earlier jobs after a success, and otherwise that of this job.
     async fn delete_snapshots(&self, group: GroupId, is_done: bool) -> Result<()> {
         let state = self.control.state();
-        let prefix = state.find_backup_repository(&self.record.repository)?.snapshot_prefix();
+        let prefix = state.backups().find_repository(&self.record.repository)?.snapshot_prefix();
         let Some((name, group)) = state.group_by_id(group) else { return Ok(()) };
         for snapshot in group.snapshots.values() {
             let job =
@@ -276,7 +276,8 @@ impl Job {
     /// Applies the schedule's retention in a job of its own, whose failure does not affect the backup.
     async fn start_pruning(&self, group: &Name, id: GroupId) -> Result<()> {
         let (state, repository) = (self.control.state(), self.record.repository.clone());
-        let schedule = state.find_backup_repository(&repository)?.series.get(&id).and_then(|it| it.schedule);
+        let schedule =
+            state.backups().find_repository(&repository)?.series.get(&id).and_then(|it| it.schedule);
         if let Some(retention) = schedule.map(|it| it.retention).filter(|it| !it.is_empty()) {
             let task = BackupTask::Prune { group: group.clone(), retention, scheduled_of: Some(id) };
             // If this fails, the next backup prunes.

@@ -67,7 +67,7 @@ struct Slots {
 async fn wait_until_needed(control: &ControlHandle) {
     let is_ready = || control.phase() == ashlar_api::Phase::Ready;
     control
-        .wait_for_state(|state| (is_ready() && !state.backup_repositories().is_empty()).then_some(()))
+        .wait_for_state(|state| (is_ready() && !state.backups().repositories().is_empty()).then_some(()))
         .await;
 }
 
@@ -83,7 +83,7 @@ async fn run_jobs(control: &ControlHandle) {
         let state = control.state();
         let mut previous = std::mem::take(&mut tasks);
         for (number, record) in
-            state.running_backup_jobs().filter(|(_, job)| state.backup_runner(job) == state.local_node())
+            state.backups().running_jobs().filter(|(_, job)| state.backup_runner(job) == state.local_node())
         {
             let key = (number, record.report.outcome.is_some());
             let start =
@@ -91,8 +91,8 @@ async fn run_jobs(control: &ControlHandle) {
             tasks.insert(key, previous.remove(&key).filter(|task| !task.is_finished()).unwrap_or_else(start));
         }
         previous.values().for_each(JoinHandle::abort);
-        let changed =
-            control.wait_for_state(|now| (!now.backup_jobs().is_clone_of(state.backup_jobs())).then_some(()));
+        let changed = control
+            .wait_for_state(|now| (!now.backups().jobs().is_clone_of(state.backups().jobs())).then_some(()));
         let _ = tokio::time::timeout(TICK, changed).await;
     }
 }
@@ -102,7 +102,7 @@ async fn run_schedules(control: &ControlHandle) {
     loop {
         wait_until_needed(control).await;
         let (state, time_ms) = (control.state(), now_ms());
-        for (repository, record) in state.backup_repositories() {
+        for (repository, record) in state.backups().repositories() {
             let mut due: Vec<_> = record.series.iter().filter(|(_, series)| series.is_due(time_ms)).collect();
             // At the limit of jobs, the group that has waited longest goes first.
             due.sort_by_key(|(_, series)| series.last_scheduled_ms);

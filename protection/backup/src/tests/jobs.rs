@@ -77,7 +77,7 @@ fn partial_restore_is_opened_only_after_a_rollback() {
     };
     assert_eq!(apply(&mut state, restore("vm")), Err(ApiErrorKind::Exists));
     apply(&mut state, restore("new")).unwrap();
-    let session = state.backup_jobs()[&1].session;
+    let session = state.backups().jobs()[&1].session;
     perform(&mut state, N1, Action::CreateVolume(log_volume("new/a")).in_import(session));
     apply(&mut state, BackupAction::Cancel { job: 1 }).unwrap();
     assert_eq!(apply(&mut state, END), Err(ApiErrorKind::Conflict));

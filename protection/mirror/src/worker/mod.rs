@@ -42,7 +42,7 @@ pub(crate) struct Worker<'a> {
 
 impl<'a> Worker<'a> {
     pub fn new(mirror: &'a Mirror, group: &'a Name) -> Result<Self, Reason> {
-        let own = mirror.control.state().find_replication(group)?.clone();
+        let own = mirror.control.state().mirror().find_replication(group)?.clone();
         Ok(Self { mirror, group, own, session: None, errors: 0 })
     }
 
@@ -85,7 +85,7 @@ impl<'a> Worker<'a> {
             self.mirror.runtime.sleep(TICK).await;
             // Commands can set the interval within an epoch, and a former owner can make a late claim.
             let state = self.mirror.control.state();
-            let current = state.find_replication(self.group)?;
+            let current = state.mirror().find_replication(self.group)?;
             if current.epoch > self.own.epoch {
                 return Err(Reason::new(
                     ApiErrorKind::Conflict,
@@ -124,14 +124,14 @@ impl<'a> Worker<'a> {
     /// Commits a change that is conditional on the epoch. The resulting epoch is therefore this worker's.
     async fn change(&mut self, change: ReplicationChange) -> Result<(), Reason> {
         let state = self.mirror.change(self.group, change).await.map_err(failed_step)?;
-        self.own = state.find_replication(self.group)?.clone();
+        self.own = state.mirror().find_replication(self.group)?.clone();
         self.session = state.import(self.group).map(|import| import.session);
         Ok(())
     }
 
     async fn report_failure(&mut self, cause: String) {
         let state = self.mirror.control.state();
-        let Ok(current) = state.find_replication(self.group) else { return };
+        let Ok(current) = state.mirror().find_replication(self.group) else { return };
         if current.revision != self.own.revision || current.progress.failure.as_ref() == Some(&cause) {
             return;
         }
@@ -190,7 +190,7 @@ impl<'a> Worker<'a> {
     async fn delete_unused_snapshots(&self) -> Result<(), Reason> {
         let state = self.mirror.control.state();
         let Some(group) = state.groups().get(self.group) else { return Ok(()) };
-        let current = state.find_replication(self.group)?;
+        let current = state.mirror().find_replication(self.group)?;
         let pinned = current.pin.as_ref().filter(|(_, until_ms)| self.mirror.runtime.now_ms() < *until_ms);
         for snapshot in group.snapshots.values().filter(|it| point_suffix(&it.name).is_some()) {
             let is_used = current.progress.points.iter().any(|point| point.name == snapshot.name)

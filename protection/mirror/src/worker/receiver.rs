@@ -83,7 +83,7 @@ impl Worker<'_> {
                 format!("an earlier snapshot {name} is still in use"),
             ));
         }
-        let base = base.and_then(|base| state.snapshot_of_point(self.group, &base));
+        let base = base.and_then(|base| state.catalog().snapshot_of_point(self.group, &base));
         for volume in &mut layout.volumes {
             let id = self.own.volume_id(volume.key);
             volume.is_incremental &= base.is_some_and(|base| base.volumes.contains_key(&id));
@@ -221,8 +221,12 @@ impl Worker<'_> {
             self.restore_point().await?;
             self.delete_unused_snapshots().await?;
             let state = self.mirror.control.state();
-            let point =
-                self.own.progress.points.first().and_then(|it| state.snapshot_of_point(self.group, it));
+            let point = self
+                .own
+                .progress
+                .points
+                .first()
+                .and_then(|it| state.catalog().snapshot_of_point(self.group, it));
             self.delete_volumes_except(&|id| point.is_some_and(|point| point.volumes.contains_key(&id)))
                 .await?;
         }

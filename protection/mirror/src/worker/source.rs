@@ -144,7 +144,7 @@ impl Mirror {
         if volumes.is_empty() || self.has_bug(PlantedBug::IgnoreSplitBrain) {
             return Ok(false);
         }
-        let base = base.and_then(|point| state.snapshot_of_point(group, point));
+        let base = base.and_then(|point| state.catalog().snapshot_of_point(group, point));
         let Some(from) = base.filter(|base| base.volumes == volumes).map(|base| base.id) else {
             return Ok(true);
         };

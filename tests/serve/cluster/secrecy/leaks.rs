@@ -412,7 +412,10 @@ fn no_output_contains_a_secret() {
             "a data key",
             ring.reveal(state.groups()[&db].data_key.as_ref().unwrap()).unwrap().expose(),
         );
-        audit.secret("the pair secret", ring.reveal(&state.remotes()[&db].secret).unwrap().0.expose());
+        audit.secret(
+            "the pair secret",
+            ring.reveal(&state.mirror().remotes()[&db].secret).unwrap().0.expose(),
+        );
     }
     let leaks = audit.leaks();
     assert!(

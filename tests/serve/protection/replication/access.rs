@@ -43,8 +43,10 @@ fn remote_reaches_only_its_own_replications() {
     a.crash();
     let state = read_state(&a.dir.data().join(FILE_NAME)).unwrap();
     a.start(&[]);
-    let (own, of_b) =
-        (state.replications().values().next().unwrap(), state.remotes().values().next().unwrap());
+    let (own, of_b) = (
+        state.mirror().replications().values().next().unwrap(),
+        state.mirror().remotes().values().next().unwrap(),
+    );
     let (point, of_b) = (own.progress.points[0].name.as_str(), of_b.secret.plain().unwrap().0.expose());
     let read = |point: &str, volume: &str, length_bytes: u64| {
         let volume = own.volume_key(state.volume(&VolumeName::parse(volume).unwrap()).unwrap().id);

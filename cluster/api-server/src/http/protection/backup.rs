@@ -51,18 +51,18 @@ async fn ask_store<T>(
 async fn open(control: &ControlHandle, name: &Name) -> Result<Repository, ApiError> {
     let state = control.state();
     let what = format!("open backup repository {name}");
-    let record = state.find_backup_repository(name).map_err(|reason| reason.into_error(&what))?;
+    let record = state.backups().find_repository(name).map_err(|reason| reason.into_error(&what))?;
     let location = record.location.revealed(control.keys()).map_err(|reason| reason.into_error(&what))?;
     ask_store(&what, Repository::open(&location, Some(record.id))).await
 }
 
 fn show_repository(state: &state::State, name: &Name, what: &str) -> Result<Json<RepositoryView>, ApiError> {
-    let record = state.find_backup_repository(name).map_err(|reason| reason.into_error(what))?;
+    let record = state.backups().find_repository(name).map_err(|reason| reason.into_error(what))?;
     Ok(Json(repository_view(state, name, record)))
 }
 
 fn show_job(state: &state::State, number: u64) -> Result<Json<BackupJobView>, ApiError> {
-    let record = state.find_backup_job(number).map_err(|reason| reason.into_error("show a backup job"))?;
+    let record = state.backups().find_job(number).map_err(|reason| reason.into_error("show a backup job"))?;
     Ok(Json(job_view(state, number, record)))
 }
 
@@ -87,7 +87,7 @@ async fn add_repository(
 ) -> Result<Json<RepositoryView>, HttpError> {
     let name = parse(Name::parse(&name), "add a backup repository")?;
     let (state, what) = (control.state(), format!("add backup repository {name}"));
-    let id = match state.backup_repositories().contains_key(&name) {
+    let id = match state.backups().repositories().contains_key(&name) {
         true => ask_store(&format!("change backup repository {name}"), Repository::open(&location, None))
             .await?
             .id(),
@@ -205,7 +205,7 @@ async fn start_job(
     let task = resolve(&state, &open(&control, &repository).await?, request, what).await?;
     let id = Uuid::new_v4();
     let state = control.submit(Action::Backup(BackupAction::Start { id, repository, task })).await?.state;
-    let number = state.backup_jobs().iter().rfind(|(_, it)| it.id == id).map_or(0, |(number, _)| *number);
+    let number = state.backups().jobs().iter().rfind(|(_, it)| it.id == id).map_or(0, |(number, _)| *number);
     Ok((StatusCode::ACCEPTED, show_job(&state, number)?))
 }
 
@@ -265,7 +265,7 @@ async fn resolve(
 async fn jobs(State(control): State<ControlHandle>) -> Json<BackupJobList> {
     let state = control.state();
     Json(BackupJobList {
-        jobs: state.backup_jobs().iter().map(|(number, it)| job_view(&state, *number, it)).collect(),
+        jobs: state.backups().jobs().iter().map(|(number, it)| job_view(&state, *number, it)).collect(),
     })
 }
 

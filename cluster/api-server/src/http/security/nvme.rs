@@ -90,7 +90,7 @@ async fn finish_key_rotation(
 
 async fn check_previous_keys_unused(control: &ControlHandle, name: &Name) -> Result<(), Reason> {
     let state = control.state();
-    let Some(nqn) = &state.find_host(name)?.nqn else { return Ok(()) };
+    let Some(nqn) = &state.exports().find_host(name)?.nqn else { return Ok(()) };
     let live = report(control, &state, Scope::NONE).await;
     let controllers = live.targets.values().flat_map(|target| &target.controllers);
     let count = controllers.filter(|it| it.uses_previous_key && it.host_nqn == nqn.as_str()).count();

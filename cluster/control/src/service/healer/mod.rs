@@ -310,7 +310,7 @@ impl HealingConfig {
 
 impl Term {
     fn track_activity(&mut self, state: &State, now: Instant) {
-        let mut moving = state.moving_groups().map(|(_, group)| group).peekable();
+        let mut moving = state.catalog().moving_groups().map(|(_, group)| group).peekable();
         if moving.peek().is_none() {
             self.activity.take_if(|activity| now.since(activity.last_seen) > LINGER);
             return self.activity.iter_mut().for_each(|activity| activity.counted.clear());

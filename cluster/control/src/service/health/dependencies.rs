@@ -15,14 +15,14 @@ pub(in crate::service) fn dependency_warnings(state: &State, live: &Live, name: 
         let blocks = if dependency == Dependency::Base { "inherited" } else { "deduplicated" };
         Some(format!("it reads {blocks} blocks from group {other}, which is {}", health.as_str()))
     };
-    state.dependencies(name).into_iter().filter_map(warning).collect()
+    state.catalog().dependencies(name).into_iter().filter_map(warning).collect()
 }
 
 /// Names the groups that are unavailable because a group that they need is.
 pub(super) fn dependents_warning(state: &State, live: &Live) -> Option<String> {
     let mut is_down = BTreeMap::new();
     let mut needs_one = |name: &&Name| {
-        state.dependencies(name).into_keys().any(|other| {
+        state.catalog().dependencies(name).into_keys().any(|other| {
             let health = |it: &Name| own_health(state, live, it, &state.groups()[it]);
             *is_down.entry(other).or_insert_with_key(|it| health(it) == Health::Unavailable)
         })
@@ -55,7 +55,7 @@ fn weakness(group: &Group, other: &Group) -> Option<String> {
 /// Warns if the clone `volume` inherits blocks from a group that survives fewer failures than its own.
 pub(in crate::service) fn weak_base_warning(state: &State, volume: &Volume) -> Option<String> {
     let group = &state.groups()[&volume.group()];
-    state.ancestors_of(volume).find_map(|base| {
+    state.catalog().ancestors_of(volume).find_map(|base| {
         let name = base.group();
         let loss = weakness(group, &state.groups()[&name])?;
         Some(format!(

@@ -83,7 +83,7 @@ fn placement_health(state: &State, live: &Live, name: &Name, group: &Group) -> H
 /// Returns the health of one group, which is no better than its hosts find it, and than that of the groups that
 /// it depends on.
 pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
-    let needed = state.dependencies(name).into_keys();
+    let needed = state.catalog().dependencies(name).into_keys();
     let needed = needed.map(|name| own_health(state, live, &name, &state.groups()[&name]));
     let observed = state.volumes_of(name).map(|volume| io_health(state, live, volume));
     needed.chain(observed).fold(own_health(state, live, name, group), Health::max)
@@ -130,8 +130,8 @@ fn failed_replica_nodes<'a>(state: &'a State, live: &'a Live) -> impl Iterator<I
 
 /// Returns true if the owner of a group lacks its master key.
 fn has_locked_group(state: &State) -> bool {
-    let keys = state.used_master_keys();
-    let lacks_key = |node: &&NodeId| keys.iter().any(|key| !state.has_master_key(**node, Some(*key)));
+    let keys = state.master_keys().used();
+    let lacks_key = |node: &&NodeId| keys.iter().any(|key| !state.master_keys().has_key(**node, Some(*key)));
     let is_locked =
         |(name, group): (&Name, &Group)| !state.can_open(group.owner, group) && state.has_log_volume(name);
     state.nodes().keys().filter(lacks_key).any(|node| state.groups_of(*node).any(is_locked))

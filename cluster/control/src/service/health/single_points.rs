@@ -96,7 +96,7 @@ fn exposures<'a>(state: &'a State, live: &Live) -> Vec<(&'a Name, Exposures)> {
     let own: BTreeMap<_, _> = own.collect();
     let with_dependencies = |(name, exposures): (&&'a Name, &Exposures)| {
         let mut all = exposures.clone();
-        for (other, dependency) in state.dependencies(name) {
+        for (other, dependency) in state.catalog().dependencies(name) {
             let exposure = if dependency == Dependency::Base { Exposure::Base } else { Exposure::BlockStore };
             for node in own.get(&other).into_iter().flat_map(BTreeMap::keys) {
                 all.entry(*node).and_modify(|it| *it = exposure.min(*it)).or_insert(exposure);
@@ -142,9 +142,9 @@ fn critical_roles(state: &State, live: &Live, cluster: Option<&ClusterStatus>) -
     if gateways.len() == 1 {
         roles.push(("the only gateway that is up".to_owned(), gateways));
     }
-    for key in state.used_master_keys() {
+    for key in state.master_keys().used() {
         let holders: Vec<_> =
-            members().filter(|it| is_up(it) && state.has_master_key(*it, Some(key))).collect();
+            members().filter(|it| is_up(it) && state.master_keys().has_key(*it, Some(key))).collect();
         if holders.len() == 1 {
             roles.push((format!("the only available copy of master key {key}"), holders));
         }

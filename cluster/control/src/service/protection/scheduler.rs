@@ -42,10 +42,10 @@ pub(in crate::service) async fn run_schedules<E: Env>(
     loop {
         let state = replica
             .handle()
-            .wait_for_state(|state| state.schedules_of(replica.id()).next().map(|_| state.clone()))
+            .wait_for_state(|state| state.catalog().schedules_of(replica.id()).next().map(|_| state.clone()))
             .await;
         let mut previous = std::mem::take(&mut groups);
-        for (name, group, _) in state.schedules_of(replica.id()) {
+        for (name, group, _) in state.catalog().schedules_of(replica.id()) {
             let mut progress = previous.remove(&group.id).unwrap_or_default();
             visit(replica, storage, name, &mut progress).await;
             groups.insert(group.id, progress);

@@ -114,7 +114,9 @@ impl ControlHandle {
     /// If none of them issues it.
     pub async fn certify(&self, subject: Subject, lifetime: Lifetime) -> Result<Certificate, Reason> {
         let (state, status) = (self.state(), self.cluster_status().await?);
-        let is_issuer = |node: &NodeId| state.cluster().is_some_and(|it| state.can_reveal(*node, &it.ca_key));
+        let is_issuer = |node: &NodeId| {
+            state.cluster().is_some_and(|it| state.master_keys().can_reveal(*node, &it.ca_key))
+        };
         let mut issuers: Vec<_> = status.members.keys().copied().filter(is_issuer).collect();
         issuers.retain(|node| *node != state.local_node());
         // A node that has just started has not probed its peers yet.

@@ -25,14 +25,14 @@ const HELPERS_MAX: usize = 3;
 
 impl ControlHandle {
     /// Makes `to`, or else the newest key of the nodes' sources, the master key. The secrets are rewrapped in the
-    /// background, while [`State::is_rewrapping`].
+    /// background, while [`MasterKeys::is_rewrapping`](ashlar_state::MasterKeys::is_rewrapping).
     ///
     /// # Errors
     /// Without `force`, if a node that needs the key lacks it.
     pub async fn rotate_master_key(&self, to: Option<KeyId>, force: bool) -> Result<Applied, ApiError> {
         let (state, request) = (self.state(), "rotate the master key");
         let from = state.master_key();
-        let newest = state.newest_master_key().filter(|key| !state.used_master_keys().contains(key));
+        let newest = state.newest_master_key().filter(|key| !state.master_keys().used().contains(key));
         let to = to.or(newest).ok_or_else(|| {
             ApiError::new(ApiErrorKind::Conflict, request, "no node has reported a new key").hint(
                 "append one to the key source of each node, and wait until `ashlar master-key status` lists it",
@@ -61,7 +61,8 @@ pub(in crate::service) async fn protect<E: Env>(
     let mut failure =
         Reason::new(ApiErrorKind::Unavailable, format!("no reachable node has master key {key}"))
             .hint("see `ashlar master-key status`");
-    let helpers = replica.reachable_nodes().into_iter().filter(|node| state.has_master_key(*node, Some(key)));
+    let helpers =
+        replica.reachable_nodes().into_iter().filter(|node| state.master_keys().has_key(*node, Some(key)));
     for node in helpers.take(HELPERS_MAX) {
         match peers.ask(node, Request::Wrap(Box::new(action.clone()))).await {
             Ok(Response::Wrapped(wrapped)) => return Ok(*wrapped),
@@ -113,10 +114,10 @@ async fn rewrap<E: Env>(replica: &Replica<E>, holders: &[SecretHolder], to: KeyI
 /// Records this node's keys, and gives the cluster its first master key once every node that needs it has it.
 pub(in crate::service) async fn report_keys<E: Env>(replica: &Replica<E>) -> Result<(), ApiError> {
     let (state, keys) = (replica.state(), replica.handle().keys());
-    keys.forget_unused(&state.used_master_keys());
+    keys.forget_unused(&state.master_keys().used());
     let report = keys.report();
     let first = report.listed.last().copied().filter(|_| state.master_key().is_none());
-    if state.keys_of(replica.id()).cloned().unwrap_or_default() != report {
+    if state.master_keys().keys_of(replica.id()).cloned().unwrap_or_default() != report {
         commit(replica, KeyAction::Report(report)).await?;
     }
     let Some(to) = first else { return Ok(()) };
@@ -128,12 +129,13 @@ pub(in crate::service) async fn report_keys<E: Env>(replica: &Replica<E>) -> Res
 
 /// Returns the node that rewraps: a live one with the `current` key and the most earlier ones.
 fn rewrapping_node(state: &State, current: KeyId) -> Option<NodeId> {
-    let used = state.used_master_keys();
+    let used = state.master_keys().used();
     let is_live = |node: NodeId| node == state.local_node() || state.incarnation_of(node).is_some();
-    let count = |node: NodeId| used.iter().filter(|key| state.has_master_key(node, Some(**key))).count();
+    let count =
+        |node: NodeId| used.iter().filter(|key| state.master_keys().has_key(node, Some(**key))).count();
     let nodes = state.nodes().keys().copied();
     nodes
-        .filter(|node| is_live(*node) && state.has_master_key(*node, Some(current)))
+        .filter(|node| is_live(*node) && state.master_keys().has_key(*node, Some(current)))
         .min_by_key(|node| Reverse(count(*node)))
 }
 
@@ -141,10 +143,12 @@ fn rewrapping_node(state: &State, current: KeyId) -> Option<NodeId> {
 async fn pass<E: Env>(replica: &Replica<E>) -> Result<bool, ApiError> {
     report_keys(replica).await?;
     let state = replica.state();
-    let is_due = |key: &KeyId| state.is_rewrapping() && rewrapping_node(&state, *key) == Some(replica.id());
+    let is_due = |key: &KeyId| {
+        state.master_keys().is_rewrapping() && rewrapping_node(&state, *key) == Some(replica.id())
+    };
     let Some(current) = state.master_key().filter(is_due) else { return Ok(true) };
     let mut holders = state.secret_holders();
-    holders.retain(|(_, key)| *key != Some(current) && state.has_master_key(replica.id(), *key));
+    holders.retain(|(_, key)| *key != Some(current) && state.master_keys().has_key(replica.id(), *key));
     let holders: Vec<_> = holders.into_iter().map(|(holder, _)| holder).collect();
     for batch in holders.chunks(REWRAPS_MAX) {
         rewrap(replica, batch, current).await?;
@@ -152,7 +156,7 @@ async fn pass<E: Env>(replica: &Replica<E>) -> Result<bool, ApiError> {
         futures_lite::future::yield_now().await;
     }
     commit(replica, KeyAction::Finish).await?;
-    Ok(!replica.state().is_rewrapping())
+    Ok(!replica.state().master_keys().is_rewrapping())
 }
 
 /// Keeps the state's record of this node's keys up to date, and does this node's part of rotations.
@@ -167,7 +171,8 @@ pub(in crate::service) async fn manage_master_keys<E: Env>(replica: &Replica<E>)
     };
     let work = async {
         let version = || (keys.generation(), replica.state().applied());
-        let has_keys = || keys.generation() > 0 || replica.state().keys_of(replica.id()).is_some();
+        let has_keys =
+            || keys.generation() > 0 || replica.state().master_keys().keys_of(replica.id()).is_some();
         let (mut done, mut pause) = (None, PAUSE_MIN);
         loop {
             let seen =

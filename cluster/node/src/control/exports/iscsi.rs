@@ -101,7 +101,7 @@ fn remote_node(
 
 /// Returns the hosts on the allow list of `target`.
 fn listed(state: &State, keys: &KeyRing, target: &state::Target) -> BTreeMap<String, Host> {
-    state.hosts_of(target).filter_map(|host| initiator(host, keys, target.iqn.as_str())).collect()
+    state.exports().hosts_of(target).filter_map(|host| initiator(host, keys, target.iqn.as_str())).collect()
 }
 
 /// Returns the hosts that have CHAP secrets. Some hosts authenticate even to a target that admits any host,

@@ -22,14 +22,14 @@ fn rates(limits: &QosLimits) -> Option<RateLimits> {
 pub(super) fn limits(state: &State, before: &Limits, now: Instant) -> (Limits, Vec<ThrottleRow>) {
     let mut limits = Limits::default();
     let mut rows = Vec::new();
-    for volume in state.limited_volumes() {
+    for volume in state.catalog().limited_volumes() {
         let Some(rates) = rates(&volume.limits) else { continue };
         let id = VolumeId(volume.id.0);
         let limiter = Limiter::updated(rates, before.volumes.get(&id), now);
         rows.push(("volume", volume.name.to_string(), Arc::clone(&limiter.waits)));
         limits.volumes.insert(id, limiter);
     }
-    for host in state.limited_hosts() {
+    for host in state.exports().limited_hosts() {
         let Some(rates) = rates(&host.limits) else { continue };
         let names = [host.nqn.as_ref().map(|nqn| nqn.as_str()), host.iqn.as_ref().map(|iqn| iqn.as_str())];
         let keys: Vec<_> = names.into_iter().flatten().map(InitiatorKey::from_name).collect();

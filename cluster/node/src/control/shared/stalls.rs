@@ -266,7 +266,7 @@ fn could_others_serve(state: &State, name: &Name, is_write: bool) -> bool {
     };
     others.count() >= group.policy.min_replicas.into()
         && (is_write || group.nodes().all(|node| node == group.owner || is_working(node)))
-        && state.dependencies(name).keys().all(is_intact)
+        && state.catalog().dependencies(name).keys().all(is_intact)
 }
 
 fn epoch_of(state: &State, id: GroupId) -> Option<u64> {

@@ -140,7 +140,7 @@ impl<P: Platform> Host<P> {
         let state = self.control.state();
         let Some((name, group)) = state.group_by_id(id) else { return Ok(()) };
         let (needed, total) = (usize::from(group.policy.min_replicas), group.replica_nodes.len());
-        let live = state.live_replicas(group);
+        let live = state.membership().live_replicas(group);
         if live.count_ones() as usize >= needed || state.stand_in(name, !live).is_some() {
             return Ok(());
         }
@@ -149,7 +149,7 @@ impl<P: Platform> Host<P> {
         let down: Vec<_> = down.map(|node| state.node_name(node)).collect();
         // The draining members of a replica have what it lacks.
         let lacking = state.stale_replicas(group) | (group.usage.incomplete & !group.draining_indexes());
-        let remedy = match state.live_replicas(group) & !lacking {
+        let remedy = match state.membership().live_replicas(group) & !lacking {
             0 => "No replica that is up has all its data, so one of these must return",
             _ => "Restore a node, or lower the group's minimum with `ashlar group set --min-replicas`",
         };

@@ -224,7 +224,7 @@ impl<P: Platform> DeviceMonitor<P> {
             writable_devices: seen.pool.writable_devices,
             missing_devices: missing.map(|device| device.id).collect(),
             space_generation: seen.pool.space_generation,
-            master_keys: (self.control.keys().generation(), seen.state.used_master_keys()),
+            master_keys: (self.control.keys().generation(), seen.state.master_keys().used()),
         };
         self.update_commit_failures(&seen.state).await?;
         if conditions == self.reopened_under && self.commit_failures.is_empty() {

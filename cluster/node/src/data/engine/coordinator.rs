@@ -222,10 +222,11 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
     fn sites(&self, lane: LaneId) -> Option<Sites> {
         let state = self.control.state();
         let (_, group) = state.group_of_lane(GroupId(lane.key.0))?;
-        let sites: Vec<_> = state.site_masks(group).into_iter().map(ReplicaSet).collect();
+        let sites: Vec<_> = state.membership().site_masks(group).into_iter().map(ReplicaSet).collect();
         let site_of = |index: usize| sites.iter().copied().find(|site| site.contains(index as u8));
         let members = std::array::from_fn(|index| site_of(index).unwrap_or(ReplicaSet::EMPTY));
-        (!sites.is_empty()).then(|| Sites { members, live: ReplicaSet(state.live_replicas(group)) })
+        (!sites.is_empty())
+            .then(|| Sites { members, live: ReplicaSet(state.membership().live_replicas(group)) })
     }
 
     fn find_remedy(

@@ -272,7 +272,8 @@ fn single_buffer(payload: Payload) -> Buf {
 impl<P: Platform> Domains for LaneCalls<P> {
     fn membership(&self, lane: LaneKey) -> Option<Membership> {
         self.with_recent_state(|state| {
-            let (name, group) = state.has_dedup_domains().then(|| state.group_of_lane(GroupId(lane.0)))??;
+            let (name, group) =
+                state.catalog().has_dedup_domains().then(|| state.group_of_lane(GroupId(lane.0)))??;
             let (_, store) = state.block_store_of(name)?;
             Some(Membership { store: LaneKey(store.id.0), may_share: store.is_as_redundant_as(group) })
         })
@@ -280,8 +281,9 @@ impl<P: Platform> Domains for LaneCalls<P> {
 
     fn store_volume(&self, lane: LaneKey) -> Option<VolumeId> {
         self.with_recent_state(|state| {
-            let (name, _) = state.has_dedup_domains().then(|| state.group_by_id(GroupId(lane.0)))??;
-            Some(VolumeId(state.block_store_volume(name)?.id.0))
+            let (name, _) =
+                state.catalog().has_dedup_domains().then(|| state.group_by_id(GroupId(lane.0)))??;
+            Some(VolumeId(state.catalog().block_store_volume(name)?.id.0))
         })
     }
 
@@ -293,7 +295,8 @@ impl<P: Platform> Domains for LaneCalls<P> {
         };
         let is_complete =
             state.lists_all_groups() && !self.0.directory.0.is_rolled_back.load(Ordering::Acquire);
-        is_complete.then(|| state.dedup_members(domain).flat_map(|(_, group)| lane_keys(group)).collect())
+        is_complete
+            .then(|| state.catalog().dedup_members(domain).flat_map(|(_, group)| lane_keys(group)).collect())
     }
 
     fn call(&self, lane: LaneKey, request: Buf, reply_bytes_max: usize) -> Call {

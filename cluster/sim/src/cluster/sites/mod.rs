@@ -461,7 +461,7 @@ impl<'a> Scenario<'a> {
     /// that no more than those are sent.
     async fn demote(&self, base: &Image, discard: bool, writes: Option<u64>) {
         let (primary, old) = self.roles();
-        let received_bytes = |state: &State| state.replications()[&group()].progress.received_bytes;
+        let received_bytes = |state: &State| state.mirror().replications()[&group()].progress.received_bytes;
         let before = old.state().await;
         old.switch(Demote { discard }, Replica).await;
         self.check_sync().await;

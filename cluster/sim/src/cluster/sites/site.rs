@@ -97,7 +97,7 @@ impl<'a> Site<'a> {
 
     /// Returns the record of the replication on the running nodes. It may be outdated.
     pub fn record(&self) -> Option<Replication> {
-        self.bed.state()?.replications().get(&group()).cloned()
+        self.bed.state()?.mirror().replications().get(&group()).cloned()
     }
 
     /// Describes the site for a failure message.

@@ -36,7 +36,7 @@ fn finish(state: &mut State) -> bool {
     let rewrap = rewrap_all(state);
     submit(state, N1, rewrap).unwrap();
     submit(state, N1, Action::MasterKey(KeyAction::Finish)).unwrap();
-    !state.is_rewrapping()
+    !state.master_keys().is_rewrapping()
 }
 
 /// Gives keys 1 and 2 to `holders`, and wraps everything with key 1.
@@ -110,10 +110,10 @@ fn first_master_key_wraps_existing_secrets() {
     assert!(rotate(&mut state, 1, false).unwrap_err().cause.ends_with("n2"));
     protect(&mut state, &[N2]);
 
-    assert_eq!((found(&state), state.purges()), (0, 1));
+    assert_eq!((found(&state), state.master_keys().purges()), (0, 1));
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
-    assert_eq!(state.remote_with_secret(&pair), Some(&name("west")));
-    let stored = &state.backup_repositories()[&name("r")].location;
+    assert_eq!(state.mirror().remote_with_secret(&pair), Some(&name("west")));
+    let stored = &state.backups().repositories()[&name("r")].location;
     assert_eq!(stored.revealed(&ring(&[1])), Ok(location));
     assert_eq!(stored.revealed(&ring(&[2])).unwrap_err().kind, ApiErrorKind::Unavailable);
     assert!(stored.plain_key().is_err());
@@ -146,7 +146,7 @@ fn rotation_neither_reverts_a_change_nor_retires_a_key_in_use() {
         |state: &State, key| ring(&[key]).reveal(state.groups()[&name("db")].data_key.as_ref().unwrap());
     let before = data_key(&state, 1).unwrap();
     assert!(finish(&mut state));
-    assert_eq!((data_key(&state, 2), state.used_master_keys()), (Ok(before), vec![key_id(2)]));
+    assert_eq!((data_key(&state, 2), state.master_keys().used()), (Ok(before), vec![key_id(2)]));
 
     // The late batch now has the current key, and only the comparison keeps it from restoring the first secret.
     rotate(&mut state, 1, false).unwrap();
@@ -203,7 +203,7 @@ fn encrypted_groups_share_blocks_only_with_each_other_and_keys_outlast_clones() 
     let changes = state.block_store_changes(|| VolumeId(id_of("store")));
     assert!(matches!(&changes[0].0, Action::CreateVolume(store) if store.encrypt));
 
-    let (source, purges) = (state.groups()[&name("db")].clone(), state.purges());
+    let (source, purges) = (state.groups()[&name("db")].clone(), state.master_keys().purges());
     perform(&mut state, N1, encrypted(log_volume("db/b")));
     perform(&mut state, N1, Action::DeleteSnapshot { snapshot: snapshot_name("db@a") });
     for volume in ["db", "db/b", "plain", "copy"].map(volume_name) {
@@ -212,7 +212,7 @@ fn encrypted_groups_share_blocks_only_with_each_other_and_keys_outlast_clones() 
     }
     let volume = state.volumes()[&base].name.clone();
     perform(&mut state, N1, Action::DeleteVolume { volume });
-    assert_eq!((state.group_by_id(source.id), state.purges()), (None, purges + 2));
+    assert_eq!((state.group_by_id(source.id), state.master_keys().purges()), (None, purges + 2));
 }
 
 #[test]

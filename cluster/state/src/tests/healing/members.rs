@@ -125,7 +125,7 @@ fn usage_changes_only_the_load_and_only_in_its_epoch() {
     let effects = world.state.apply_proposal(N1, &Proposal::decode(&proposal.encode()).unwrap()).unwrap();
     assert_eq!(effects.events, [Event::UsageReported { node: N1 }]);
     assert_eq!([N1, N2, N4, N5].map(|node| world.state.node_load(node).bytes / GIB), [20, 15, 5, 0]);
-    assert_eq!((&world.state.generations, world.group("db").epoch), (&before.generations, epoch));
+    assert_eq!((world.state.generations.all(), world.group("db").epoch), (before.generations.all(), epoch));
     assert!(usage.differs_from(&before.groups()[&name("db")].usage));
     assert!(!GroupUsage { bytes: usage.bytes + GIB / 2, ..usage.clone() }.differs_from(&usage));
 }

@@ -49,7 +49,7 @@ impl World {
     }
 
     pub fn run(&mut self, action: Action) -> Vec<Event> {
-        let node = *self.state.incarnations.keys().next().unwrap();
+        let node = *self.state.membership.incarnations().keys().next().unwrap();
         perform(&mut self.state, node, action)
     }
 
@@ -66,7 +66,8 @@ impl World {
     }
 
     fn fill(&mut self, policy: (&str, u8), sizes: impl IntoIterator<Item = u64>) {
-        let nodes: Vec<_> = self.state.storage_nodes().map(|node| node.node_id).collect();
+        let nodes: Vec<_> =
+            self.state.devices.storage_nodes(&self.state.membership).map(|node| node.node_id).collect();
         for (number, bytes) in sizes.into_iter().enumerate() {
             self.create(nodes[number % nodes.len()], &format!("g{number}"), policy, bytes);
         }
@@ -89,7 +90,7 @@ impl World {
 
     /// Submits the moves of one pass, none of which may be refused or be repeated while it is queued.
     fn step(&mut self) -> Vec<Move> {
-        let (moves, leader) = (self.plan(), *self.state.incarnations.keys().next().unwrap());
+        let (moves, leader) = (self.plan(), *self.state.membership.incarnations().keys().next().unwrap());
         for step in &moves {
             submit(&mut self.state, leader, step.action.clone())
                 .unwrap_or_else(|e| panic!("{step:?}: {e:?}"));
@@ -120,7 +121,7 @@ impl World {
     }
 
     fn spread(&self) -> u64 {
-        let working = self.state.incarnations.keys().map(|node| self.state.node_load(*node));
+        let working = self.state.membership.incarnations().keys().map(|node| self.state.node_load(*node));
         let percents: Vec<_> = working.filter(|it| it.capacity_bytes > 0).map(|it| it.percent()).collect();
         percents.iter().max().unwrap() - percents.iter().min().unwrap()
     }
@@ -241,7 +242,7 @@ fn destination_of_a_queued_move_may_leave_the_cluster() {
     submit(&mut world.state, N1, step.action.clone()).unwrap();
     submit(&mut world.state, N1, Action::DrainNode { node: to, draining: true }).unwrap();
     world.state.remove_node(to, 0);
-    assert!(!world.state.nodes().contains_key(&to) && world.state.has_intents(&name("db")));
+    assert!(!world.state.nodes().contains_key(&to) && world.state.intents.has_any(&name("db")));
     assert_eq!(world.plan(), []);
 }
 
@@ -297,12 +298,12 @@ fn loss_of_a_site_is_not_healed_into_the_other() {
     let mut world = World::of(&[100; 7]);
     world.label("aaaabbb");
     world.create(N1, "db", ("site", 4), GIB);
-    assert_eq!(world.state.site_masks(world.group("db")), [0b0101, 0b1010]);
+    assert_eq!(world.state.membership().site_masks(world.group("db")), [0b0101, 0b1010]);
     world.stop(NodeId(5), GRACE_MS);
     assert_eq!((world.settle(), world.group("db").replica_nodes[1]), (GIB, NodeId(7)));
     world.stop(NodeId(6), GRACE_MS);
     world.stop(NodeId(7), GRACE_MS);
-    assert_eq!((world.settle(), world.state.live_replicas(world.group("db"))), (0, 0b0101));
+    assert_eq!((world.settle(), world.state.membership().live_replicas(world.group("db"))), (0, 0b0101));
 }
 
 #[test]

@@ -138,7 +138,7 @@ fn a_seventh_node_takes_over_the_shards_of_a_lost_one() {
     world.stop(lost, 600_000);
     assert_eq!(world.settle(), 10 * GIB);
     assert!(!world.group("db").is_stored_on(lost));
-    assert_eq!(world.state.complete_shards(world.group("db")), 6);
+    assert_eq!(world.state.placer().complete_shards(world.group("db")), 6);
 }
 
 #[test]

@@ -88,7 +88,7 @@ impl MirrorHandle {
 
     async fn overview(&self) -> Option<Overview> {
         let state = self.control.state();
-        if state.remotes().is_empty() && state.replications().is_empty() {
+        if state.mirror().remotes().is_empty() && state.mirror().replications().is_empty() {
             return Some(Overview::default());
         }
         tokio::time::timeout(OVERVIEW_TIMEOUT, self.call(|mirror| async move { mirror.overview() }))

@@ -39,7 +39,7 @@ impl UsageReporter {
         survey: &Survey,
     ) -> Result<(), Stopped> {
         let state = &survey.state;
-        let committed = state.reported_capacity(state.local_node());
+        let committed = state.membership().reported_capacity(state.local_node());
         let has_storage = committed.is_some() || ownership::devices(state).next().is_some();
         if self.task.is_running() || state.nodes().len() < 2 || !has_storage {
             return Ok(());

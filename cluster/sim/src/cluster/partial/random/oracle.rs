@@ -57,7 +57,8 @@ impl<'a> Oracle<'a> {
     /// Returns true if the reads and writes of `group` through `gateway` must complete.
     pub fn must_serve(&self, gateway: NodeId, group: &Name) -> bool {
         let state = self.state;
-        let needed: Vec<Name> = state.dependencies(group).into_keys().chain([group.clone()]).collect();
+        let needed: Vec<Name> =
+            state.catalog().dependencies(group).into_keys().chain([group.clone()]).collect();
         let suffices = |nodes| needed.iter().all(|name| self.has_enough(nodes, &state.groups()[name]));
         self.quorums.iter().any(|nodes| nodes.contains(&gateway) && suffices(nodes))
     }

@@ -1,0 +1,169 @@
+//! Rules for backup repositories and schedules.
+
+mod job;
+
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::catalog::Catalog;
+use crate::error::ensure;
+use crate::model::event::Outcome;
+use crate::secret::value::Secrets;
+use crate::{
+    ApiErrorKind, BackupJob, BackupLocation, BackupRepository, BackupSchedule, BackupSeries, Event, GroupId,
+    Map, Name, Reason,
+};
+
+const REPOSITORIES_MAX: usize = 64;
+
+const INTERVAL_SECONDS: RangeInclusive<u64> = 1..=366 * 86_400;
+
+/// The backup repositories of a cluster, with their schedules and jobs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Backups {
+    repositories: Map<Name, BackupRepository>,
+    jobs: Map<u64, BackupJob>,
+    last_job: u64,
+}
+
+impl Backups {
+    /// Returns true if there is nothing to store.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.repositories.is_empty() && self.jobs.is_empty() && self.last_job == 0
+    }
+
+    /// Returns all backup repositories by name.
+    pub fn repositories(&self) -> &Map<Name, BackupRepository> {
+        &self.repositories
+    }
+
+    /// Returns the running and the recently ended backup jobs by number.
+    pub fn jobs(&self) -> &Map<u64, BackupJob> {
+        &self.jobs
+    }
+
+    /// Looks up a backup repository by name.
+    pub fn find_repository(&self, name: &Name) -> Result<&BackupRepository, Reason> {
+        self.repositories.get(name).ok_or_else(|| {
+            Reason::new(ApiErrorKind::NotFound, format!("there is no backup repository {name}"))
+                .hint("run `ashlar backup repository list` to see the existing repositories")
+        })
+    }
+
+    /// Returns the secrets of the repository `name`, if it exists.
+    pub(crate) fn repository_secrets(&mut self, name: &Name) -> Option<Secrets<'_>> {
+        self.repositories.get_mut(name).map(|it| it.location.secrets_mut())
+    }
+
+    /// Refuses to back up an encrypted group to an unencrypted repository, unless an admin has allowed that.
+    pub fn check_encryption(
+        &self,
+        catalog: &Catalog,
+        repository: &Name,
+        group: GroupId,
+    ) -> Result<(), Reason> {
+        let location = &self.find_repository(repository)?.location;
+        match catalog.group_by_id(group) {
+            Some((name, group))
+                if group.is_encrypted() && location.key.is_none() && !location.allow_plaintext =>
+            {
+                let cause = format!("group {name} is encrypted, but repository {repository} is not");
+                Err(Reason::new(ApiErrorKind::Conflict, cause)
+                    .hint("use a repository with a key, or add this one again with --allow-plaintext"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds a repository, or changes how it is accessed. Its name and its UUID stay paired.
+    pub(crate) fn set_repository(&mut self, name: &Name, id: Uuid, location: &BackupLocation) -> Outcome {
+        location.check()?;
+        let all = &mut self.repositories;
+        if let Some((other, _)) = all.iter().find(|(other, it)| (*other == name) != (it.id == id)) {
+            let cause = match other == name {
+                true => "another repository has that name".to_owned(),
+                false => format!("the repository was already added as {other}"),
+            };
+            return Err(Reason::new(ApiErrorKind::Exists, cause));
+        }
+        if !all.contains_key(name) && all.len() >= REPOSITORIES_MAX {
+            let cause = format!("the limit of {REPOSITORIES_MAX} repositories has been reached");
+            return Err(Reason::new(ApiErrorKind::Limit, cause));
+        }
+        let series = all.get(name).map(|old| old.series.clone()).unwrap_or_default();
+        all.insert(name.clone(), BackupRepository { id, location: location.clone(), series });
+        Ok(vec![Event::BackupsChanged])
+    }
+
+    /// Forgets a repository that no job uses.
+    pub(crate) fn remove_repository(&mut self, name: &Name) -> Outcome {
+        self.find_repository(name)?;
+        if let Some((number, _)) = self.running_jobs().find(|(_, job)| job.repository == *name) {
+            return Err(Reason::new(ApiErrorKind::InUse, format!("backup job {number} uses it"))
+                .hint(format!("wait for the job, or run `ashlar backup cancel {number}`")));
+        }
+        self.repositories.remove(name);
+        Ok(vec![Event::BackupsChanged])
+    }
+
+    /// Sets or removes the backup schedule of a group.
+    pub(crate) fn set_schedule(
+        &mut self,
+        catalog: &Catalog,
+        repository: &Name,
+        group: &Name,
+        schedule: Option<BackupSchedule>,
+        time_ms: u64,
+    ) -> Outcome {
+        self.find_repository(repository)?;
+        let group = catalog.find_group(group)?.id;
+        if schedule.is_some() {
+            self.check_encryption(catalog, repository, group)?;
+        }
+        if schedule.is_some_and(|it| !INTERVAL_SECONDS.contains(&it.interval_seconds)) {
+            return Err(Reason::new(ApiErrorKind::Invalid, "the interval must be from 1 s to 366 days"));
+        }
+        self.update_series(catalog, repository, group, |series| {
+            if schedule.is_none() {
+                (series.failure, series.last_scheduled_ms, series.scheduled_since_ms) = (None, None, 0);
+            } else if series.schedule.is_none() {
+                series.scheduled_since_ms = time_ms;
+            }
+            series.schedule = schedule;
+        });
+        Ok(vec![Event::BackupsChanged])
+    }
+
+    /// Changes a series. Also drops those of deleted groups, once they are the majority.
+    fn update_series(
+        &mut self,
+        catalog: &Catalog,
+        repository: &Name,
+        group: GroupId,
+        change: impl FnOnce(&mut BackupSeries),
+    ) {
+        let Some(record) = self.repositories.get_mut(repository) else { return };
+        record.series.update(group, change);
+        if record.series.len() > 2 * catalog.groups().len() {
+            let existing = record.series.iter().filter(|(id, _)| catalog.group_by_id(**id).is_some());
+            record.series = existing.map(|(id, series)| (*id, series.clone())).collect();
+        }
+    }
+
+    /// Checks the repositories and the running jobs.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        for (name, repository) in &self.repositories {
+            let mut schedules = repository.series.values().filter_map(|series| series.schedule);
+            let is_valid = repository.location.check().is_ok()
+                && schedules.all(|it| INTERVAL_SECONDS.contains(&it.interval_seconds));
+            ensure(is_valid, || format!("backup repository {name} has an invalid location or schedule"))?;
+        }
+        self.running_jobs().try_for_each(|(number, job)| {
+            let is_valid = number <= self.last_job && self.repositories.contains_key(&job.repository);
+            ensure(is_valid, || format!("backup job {number} has an invalid number or repository"))
+        })
+    }
+}

@@ -1,0 +1,227 @@
+//! Clones, their bases, and flattening.
+
+use std::collections::BTreeMap;
+
+use super::Catalog;
+use crate::error::{ensure, list_names, truncate_failure};
+use crate::model::event::Outcome;
+use crate::tombstones::Tombstones;
+use crate::{
+    ANCESTORS_MAX, ApiErrorKind, Backing, Dependency, Event, Flatten, Name, NewClone, NewVolume, NodeId,
+    Origin, QosLimits, Reason, SnapshotVolumeName, Volume, VolumeId, VolumeName, name_in_group,
+};
+
+impl Catalog {
+    /// Returns the volumes of a group that are not bases, in the order of [`Self::volumes_of`].
+    pub fn visible_volumes_of<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Volume> {
+        self.volumes_of(group).filter(|volume| !volume.is_base())
+    }
+
+    /// Returns the number of volumes in the cluster that are [listed](crate::State::is_listed).
+    pub fn visible_volume_count(&self) -> usize {
+        let bases: usize = self.index.bases.keys().map(|node| self.index.bases.count(node)).sum();
+        self.volumes.len() - bases - self.index.block_stores.len()
+    }
+
+    /// Returns the clones of a snapshot of `group`, in any group.
+    pub fn clones_of<'a>(&'a self, group: &'a Name, snapshot: u64) -> impl Iterator<Item = &'a Volume> {
+        let is_clone =
+            move |volume: &&Volume| volume.origin.is_some_and(|origin| origin.snapshot == snapshot);
+        let clones = self.volumes_of(group).filter(is_clone);
+        let all = clones.flat_map(|clone| std::iter::once(clone).chain(self.children_of(clone.id)));
+        all.filter(|clone| !clone.is_base())
+    }
+
+    /// Returns the base of `from`, if it has one.
+    pub fn base_of<'a>(&'a self, from: &'a SnapshotVolumeName) -> Option<&'a Volume> {
+        let (snapshot, source) = self.find_in_snapshot(from).ok()?;
+        let origin = Some(Origin { snapshot: snapshot.id, volume: source.id });
+        self.volumes_of(&from.snapshot.group).find(|volume| volume.is_base() && volume.origin == origin)
+    }
+
+    /// Returns the volumes that inherit from `base`.
+    pub fn children_of(&self, base: VolumeId) -> impl Iterator<Item = &Volume> {
+        self.index.children.get(&base).map(|id| &self.volumes[id])
+    }
+
+    /// Returns the bases through which `volume` inherits, nearest first.
+    pub fn ancestors_of<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = &'a Volume> {
+        let parent = |volume: &Volume| self.volumes.get(&volume.parent?);
+        std::iter::successors(parent(volume), move |volume| parent(volume))
+    }
+
+    /// Returns the snapshot from which `volume` was cloned, as `group@snapshot`, unless it is independent. A
+    /// deleted snapshot is marked as such.
+    pub fn source_of(&self, volume: &Volume) -> Option<String> {
+        let clone = if volume.origin.is_some() { volume } else { self.ancestors_of(volume).next()? };
+        let group = clone.group();
+        Some(match (self.groups[&group].snapshots.get(&clone.origin?.snapshot), &clone.base_of) {
+            (Some(snapshot), _) => format!("{group}@{}", snapshot.name),
+            (None, Some(snapshot)) => format!("{group}@{snapshot} (deleted)"),
+            (None, None) => format!("a deleted snapshot of {group}"),
+        })
+    }
+
+    /// Returns the groups other than `name` that its reads need, directly or not.
+    pub fn dependencies(&self, name: &Name) -> BTreeMap<Name, Dependency> {
+        let bases = self.volumes_of(name).flat_map(|volume| self.ancestors_of(volume));
+        let mut groups: BTreeMap<_, _> = bases.map(|base| (base.group(), Dependency::Base)).collect();
+        let stores = groups.keys().chain([name]).filter_map(|name| self.block_store_of(name));
+        let stores: Vec<_> = stores.map(|(store, _)| (store.clone(), Dependency::BlockStore)).collect();
+        groups.extend(stores);
+        groups.remove(name);
+        groups
+    }
+
+    /// Returns the bases of `node` that have neither a snapshot nor a clone any more. They never get a clone
+    /// again.
+    pub fn unused_bases(&self, node: NodeId) -> impl Iterator<Item = &Volume> {
+        let bases = self.index.bases.get(&node).map(|id| &self.volumes[id]);
+        bases.filter(|base| !self.has_origin(base) && self.index.children.count(&base.id) == 0)
+    }
+
+    /// Returns the volumes of `node` that have a [`Volume::flatten`] state.
+    pub fn flattening_volumes(&self, node: NodeId) -> impl Iterator<Item = &Volume> {
+        self.index.flattening.get(&node).map(|id| &self.volumes[id])
+    }
+
+    /// Returns true if `node` has a base or a volume that is being flattened.
+    pub fn has_clone_work(&self, node: NodeId) -> bool {
+        self.index.bases.count(&node) + self.index.flattening.count(&node) > 0
+    }
+
+    /// Returns true if `volume` is a clone of a snapshot of its own group that still exists.
+    fn has_origin(&self, volume: &Volume) -> bool {
+        let snapshots = &self.groups[&volume.group()].snapshots;
+        volume.origin.is_some_and(|origin| snapshots.contains_key(&origin.snapshot))
+    }
+
+    /// Checks that a new volume can inherit from its parent, if it has one.
+    pub(super) fn check_parent(&self, new: &NewVolume) -> Result<(), Reason> {
+        let Some(parent) = new.parent else { return Ok(()) };
+        let Some(base) = self.volumes.get(&parent).filter(|it| it.is_base() && self.has_origin(it)) else {
+            return Err(Reason::new(ApiErrorKind::NotFound, "its snapshot has been deleted"));
+        };
+        if new.backing != (Backing::Log { thick: false })
+            || (new.size_bytes, new.block_size_bytes) != (Some(base.size_bytes), Some(base.block_size_bytes))
+        {
+            let cause = "a clone must be a thin log-structured volume with the geometry of its source";
+            return Err(Reason::new(ApiErrorKind::Invalid, cause));
+        }
+        if self.ancestors_of(base).count() >= ANCESTORS_MAX {
+            let cause = format!("its source is at the end of a chain of {ANCESTORS_MAX} clones");
+            return Err(Reason::new(ApiErrorKind::Limit, cause)
+                .hint("run `ashlar volume flatten` on the source, and replace its snapshots"));
+        }
+        Ok(())
+    }
+
+    /// Checks that `volume` is not a base that is still needed.
+    pub(crate) fn check_unused_base(&self, volume: &Volume) -> Result<(), Reason> {
+        let clones: Vec<_> = self.children_of(volume.id).map(|clone| clone.name.to_string()).collect();
+        if !clones.is_empty() {
+            let cause = format!("it holds the shared data of these clones: {}", list_names(clones));
+            return Err(Reason::new(ApiErrorKind::InUse, cause).hint("delete or flatten them first"));
+        }
+        if volume.is_base() && self.has_origin(volume) {
+            return Err(Reason::new(ApiErrorKind::InUse, "it is deleted together with its snapshot"));
+        }
+        Ok(())
+    }
+
+    /// Adds a clone or a base to the group of its snapshot.
+    pub(crate) fn clone_volume(&mut self, tombstones: &Tombstones, new: &NewClone, time_ms: u64) -> Outcome {
+        let (snapshot, source) = self.find_in_snapshot(&new.from)?;
+        let group = &new.from.snapshot.group;
+        if new.name.group() != *group {
+            return Err(Reason::new(
+                ApiErrorKind::Conflict,
+                format!("a clone shares blocks with its snapshot, so it must be in group {group}"),
+            )
+            .hint(format!("name it {group}/{}", name_in_group(&new.name))));
+        }
+        if new.is_base && self.base_of(&new.from).is_some() {
+            return Ok(Vec::new());
+        }
+        self.check_new(tombstones, new.id, &new.name)?;
+        let clone = Volume {
+            id: new.id,
+            name: new.name.clone(),
+            size_bytes: snapshot.volumes[&source.id],
+            block_size_bytes: source.block_size_bytes,
+            // The origin's reservation covers the shared blocks, but not the clone's own writes.
+            backing: Backing::Log { thick: false },
+            read_only: new.is_base,
+            created_ms: time_ms,
+            reservation: None,
+            origin: Some(Origin { snapshot: snapshot.id, volume: source.id }),
+            parent: source.parent,
+            base_of: new.is_base.then(|| snapshot.name.clone()),
+            flatten: None,
+            limits: QosLimits::default(),
+            failure: None,
+            identity: crate::DiskIdentity::default(),
+            displaced: false,
+        };
+        self.insert_volume(clone);
+        Ok(vec![Event::VolumeCreated { volume: new.id }])
+    }
+
+    /// Asks the owner of a clone to make it independent.
+    pub(crate) fn flatten_volume(&mut self, name: &VolumeName) -> Outcome {
+        let volume = self.find_volume(name)?;
+        let is_clone = volume.origin.is_some() || volume.parent.is_some();
+        Ok(if is_clone { self.set_flatten(volume.id, Flatten::Copying) } else { Vec::new() })
+    }
+
+    /// Records the result of flattening. Without a `pending` state, the volume is independent.
+    pub(crate) fn finish_flatten(&mut self, id: VolumeId, pending: Option<&Flatten>) -> Vec<Event> {
+        // The volume may have been deleted, or an earlier owner may have finished.
+        if self.volumes.get(&id).is_none_or(|volume| volume.flatten.is_none()) {
+            return Vec::new();
+        }
+        match pending {
+            Some(Flatten::Failed { cause }) => {
+                self.set_flatten(id, Flatten::Failed { cause: truncate_failure(cause) })
+            }
+            Some(pending) => self.set_flatten(id, pending.clone()),
+            None => {
+                self.update_volume(id, |it| (it.origin, it.parent, it.flatten) = (None, None, None));
+                vec![Event::FlattenChanged { volume: id }]
+            }
+        }
+    }
+
+    fn set_flatten(&mut self, id: VolumeId, flatten: Flatten) -> Vec<Event> {
+        if self.volumes[&id].flatten.as_ref() == Some(&flatten) {
+            return Vec::new();
+        }
+        self.update_volume(id, |volume| volume.flatten = Some(flatten));
+        vec![Event::FlattenChanged { volume: id }]
+    }
+
+    /// Checks the references of clones.
+    pub(crate) fn check_clones(&self) -> Result<(), String> {
+        for volume in self.volumes.values() {
+            let (name, is_clone) = (&volume.name, volume.origin.is_some() || volume.parent.is_some());
+            let snapshots = &self.groups[&volume.group()].snapshots;
+            // A clone may outlive its snapshot.
+            let has_source = |origin: Origin| {
+                snapshots.get(&origin.snapshot).is_none_or(|it| it.volumes.contains_key(&origin.volume))
+            };
+            ensure(volume.origin.is_none_or(has_source) && (!is_clone || volume.backing.is_log()), || {
+                format!("volume {name} is a clone whose origin does not exist")
+            })?;
+            let is_base = |id| self.volumes.get(&id).is_some_and(Volume::is_base);
+            ensure(volume.parent.is_none_or(is_base), || {
+                format!("the parent of volume {name} is not a base")
+            })?;
+            ensure(self.ancestors_of(volume).nth(ANCESTORS_MAX).is_none(), || {
+                format!("volume {name} has too many ancestors")
+            })?;
+            let is_immutable = || volume.read_only && volume.flatten.is_none() && volume.origin.is_some();
+            ensure(!volume.is_base() || is_immutable(), || format!("the base {name} can change"))?;
+        }
+        Ok(())
+    }
+}

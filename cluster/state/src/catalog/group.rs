@@ -1,0 +1,209 @@
+//! Lookups, creation and renaming of groups.
+
+use std::collections::BTreeSet;
+
+use super::Catalog;
+use crate::error::not_found;
+use crate::model::storage::group::FIRST_EPOCH;
+use crate::secret::value::{Secrets, erase};
+use crate::tombstones::Tombstones;
+use crate::{
+    ApiErrorKind, FailureDomain, Group, GroupId, GroupUsage, LANES_MAX, Map, Name, NewVolume, NodeId, Policy,
+    Reason, Volume, VolumeId, VolumeName,
+};
+
+impl Catalog {
+    /// Looks up a group by name. The error tells the operator how to find an existing one.
+    pub fn find_group(&self, name: &Name) -> Result<&Group, Reason> {
+        self.groups
+            .get(name)
+            .ok_or_else(|| not_found("group", name.as_str(), self.groups.keys().map(Name::as_str)))
+    }
+
+    /// Looks up a group by id, and returns it with its name.
+    pub fn group_by_id(&self, id: GroupId) -> Option<(&Name, &Group)> {
+        self.groups.get_key_value(self.index.group_names.get(&id)?)
+    }
+
+    /// Returns the group that has `lane` among its [`Group::lanes`], with its name.
+    pub fn group_of_lane(&self, lane: GroupId) -> Option<(&Name, &Group)> {
+        let (first, name) = self.index.group_names.range(..=lane).next_back()?;
+        self.groups.get_key_value(name).filter(|(_, group)| lane.0 - first.0 < group.policy.lanes.into())
+    }
+
+    /// Returns the groups that `node` owns, ordered by name.
+    pub fn groups_of(&self, node: NodeId) -> impl Iterator<Item = (&Name, &Group)> {
+        self.index.groups.get(&node).map(|name| (name, &self.groups[name]))
+    }
+
+    /// Returns the number of groups that `node` owns.
+    pub(crate) fn owned_count(&self, node: NodeId) -> usize {
+        self.index.groups.count(&node)
+    }
+
+    /// Returns the groups of `node` that have a log-structured volume, ordered by name.
+    pub fn log_groups(&self, node: NodeId) -> impl Iterator<Item = (&Name, &Group)> {
+        self.index.log_groups.get(&node).map(|name| (name, &self.groups[name]))
+    }
+
+    /// Returns the nodes that own a group with a log-structured volume.
+    pub(crate) fn log_owners(&self) -> impl Iterator<Item = NodeId> {
+        self.index.log_groups.keys().copied()
+    }
+
+    /// Returns true if `group` exists and has a log-structured volume.
+    pub fn has_log_volume(&self, group: &Name) -> bool {
+        self.groups.get(group).is_some_and(|group| self.index.log_volume_counts.contains_key(&group.id))
+    }
+
+    /// Returns the volumes of a group: first the one named like the group, then the others ordered by name.
+    ///
+    /// A group's names are not contiguous in the map (`db`, `db-2`, `db/x`), so this takes two lookups.
+    pub fn volumes_of<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Volume> {
+        let ungrouped = VolumeName::parse(group.as_str()).expect("a name is a volume name");
+        let first = VolumeName::parse(&format!("{group}/0")).expect("a group and a name");
+        let in_group = |(name, _): &(&VolumeName, &VolumeId)| {
+            name.as_str().strip_prefix(group.as_str()).is_some_and(|rest| rest.starts_with('/'))
+        };
+        let inside = self.index.volume_names.range(first..).take_while(in_group).map(|(_, id)| id);
+        self.index.volume_names.get(&ungrouped).into_iter().chain(inside).map(|id| &self.volumes[id])
+    }
+
+    /// Checks that a shared group has its first volume.
+    pub(crate) fn check_created(&self, name: &Name) -> Result<(), Reason> {
+        if self.has_log_volume(name) {
+            return Ok(());
+        }
+        Err(Reason::new(ApiErrorKind::Unavailable, format!("group {name} is still being created"))
+            .hint("retry"))
+    }
+
+    /// Creates the group of the new volume `first` on `node` unless it exists. With `lazy`, its lanes start unwritten.
+    pub(super) fn join_group(
+        &mut self,
+        tombstones: &Tombstones,
+        node: NodeId,
+        name: Name,
+        first: &NewVolume,
+        policy: Policy,
+        lazy: bool,
+    ) {
+        if self.groups.contains_key(&name) {
+            return;
+        }
+        let unwritten_lanes = (0..policy.lanes).filter(|_| lazy).collect();
+        let group = Group { unwritten_lanes, ..self.new_group(tombstones, node, first, policy) };
+        self.insert_group(name, group);
+    }
+
+    /// Returns a group on `node` for the new volume `first`.
+    pub(crate) fn new_group(
+        &self,
+        tombstones: &Tombstones,
+        node: NodeId,
+        first: &NewVolume,
+        policy: Policy,
+    ) -> Group {
+        Group {
+            id: self.free_group_id(tombstones, first.id),
+            ana_group_id: self.index.group_numbers.lowest_free(),
+            owner: node,
+            epoch: FIRST_EPOCH,
+            failure_domain: FailureDomain::Device,
+            replica_nodes: Vec::new(),
+            members: Vec::new(),
+            shard_nodes: Vec::new(),
+            draining_shards: Vec::new(),
+            pinned: None,
+            follows: None,
+            usage: GroupUsage::default(),
+            policy,
+            dedup: None,
+            data_key: first.data_key.clone(),
+            snapshots: Map::default(),
+            schedule: None,
+            unwritten_lanes: BTreeSet::new(),
+            is_unconfirmed: false,
+        }
+    }
+
+    /// Returns an unused id for a group whose first volume is `first`. Never returns 0, which means no id.
+    pub(crate) fn free_group_id(&self, tombstones: &Tombstones, first: VolumeId) -> GroupId {
+        let mut id = GroupId::from_first_volume(first);
+        let apart = u64::from(LANES_MAX);
+        // A group's lanes use the ids that follow its own.
+        let is_taken = |id: u64| {
+            let (first, last) = (id.saturating_sub(apart - 1), id + (apart - 1));
+            self.index.group_names.range(GroupId(first)..=GroupId(last)).next().is_some()
+                || tombstones.node_with_tombstone(first, last).is_some()
+        };
+        while id.0 == 0 || id.0 > u64::MAX - apart || is_taken(id.0) {
+            id.0 = id.0.wrapping_add(apart);
+        }
+        id
+    }
+
+    /// Gives a group and its volumes the unused name `to`.
+    pub(crate) fn rename_group(&mut self, from: &Name, to: &Name) {
+        let ids: Vec<_> = self.volumes_of(from).map(|volume| volume.id).collect();
+        let volumes: Vec<_> = ids.into_iter().map(|id| self.remove_volume(id)).collect();
+        let group = self.remove_group(from);
+        self.insert_group(to.clone(), group);
+        for volume in volumes {
+            let name = format!("{to}{}", &volume.name.as_str()[from.as_str().len()..]);
+            self.insert_volume(Volume {
+                name: VolumeName::parse(&name).expect("both parts are valid"),
+                ..volume
+            });
+        }
+    }
+
+    /// Changes the policy of a group in a way that needs no new epoch.
+    pub(crate) fn set_policy(&mut self, name: &Name, policy: Policy) {
+        self.reindex_group(name, |group| {
+            assert_eq!((group.policy.replicas, group.policy.lanes), (policy.replicas, policy.lanes));
+            group.policy = policy;
+        });
+    }
+
+    /// Returns the secrets of the group `id`, if it exists.
+    pub(crate) fn group_secrets(&mut self, id: GroupId) -> Option<Secrets<'_>> {
+        let group = self.groups.get_mut(self.index.group_names.get(&id)?)?;
+        Some(group.data_key.iter_mut().map(erase).collect())
+    }
+
+    /// Records that `lane` has data on the devices. Returns false if that was known.
+    pub(crate) fn mark_written(&mut self, lane: GroupId) -> bool {
+        let found = self.group_of_lane(lane).map(|(name, of)| (name.clone(), lane.0 - of.id.0));
+        found.is_some_and(|(name, number)| {
+            let lanes = &mut self.groups.get_mut(&name).expect("found above").unwritten_lanes;
+            u8::try_from(number).is_ok_and(|number| lanes.remove(&number))
+        })
+    }
+
+    /// Forgets which lanes of a group without log-structured volumes were unwritten. The engine drops the lanes, and
+    /// creates them with the next such volume.
+    pub(crate) fn reset_lanes(&mut self, name: &Name) {
+        assert!(!self.has_log_volume(name), "the lanes of group {name} are in use");
+        self.groups.get_mut(name).expect("the group exists").unwritten_lanes.clear();
+    }
+
+    /// Marks all groups that have lanes as unconfirmed.
+    pub(crate) fn unconfirm_groups(&mut self) {
+        for name in self.groups.keys().filter(|name| self.has_log_volume(name)).cloned().collect::<Vec<_>>() {
+            self.groups.get_mut(&name).expect("listed above").is_unconfirmed = true;
+        }
+    }
+
+    /// Records that the state lists everything in the group `id`. Returns false if that was known.
+    pub(crate) fn confirm_group(&mut self, id: GroupId) -> bool {
+        let name = self.group_by_id(id).map(|(name, _)| name.clone());
+        let group = name.and_then(|name| self.groups.get_mut(&name));
+        group.is_some_and(|group| std::mem::take(&mut group.is_unconfirmed))
+    }
+
+    /// Marks all groups as confirmed.
+    pub(crate) fn confirm_groups(&mut self) {
+        self.groups = self.groups.map_values(|group| Group { is_unconfirmed: false, ..group });
+    }
+}

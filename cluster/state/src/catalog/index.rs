@@ -1,0 +1,256 @@
+//! The indexes of the catalog, so that the cost of a command does not depend on the number of objects.
+//!
+//! Each kind of object has one function that adds its entries (`present`) or removes them. Rules change indexed fields
+//! only through the `insert_`, `remove_`, `update_` and `reindex_` methods of the catalog, which call that function.
+
+use crate::devices::Devices;
+use crate::map::{MultiMap, Numbers, Set, count};
+use crate::model::shared::usage::saturate;
+use crate::model::storage::device::disk_key;
+use crate::{Backing, DedupRole, Group, GroupId, Map, Name, NodeId, Volume, VolumeId, VolumeName};
+
+/// Totals over the volumes and groups that a node owns.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Number of volumes.
+    pub volumes: usize,
+    /// Number of log-structured volumes.
+    pub log_volumes: usize,
+    /// Number of pass-through volumes.
+    pub images: usize,
+    /// Number of lanes of the groups that have a log-structured volume.
+    pub lanes: usize,
+    /// Number of snapshots.
+    pub snapshots: usize,
+    /// Size of all volumes, in bytes.
+    pub provisioned_bytes: u128,
+    /// Size of the log-structured volumes, in bytes.
+    pub log_bytes: u128,
+    /// Size of the memory volumes, in bytes.
+    pub memory_bytes: u128,
+}
+
+impl Usage {
+    pub(super) fn count(&mut self, part: &Usage, present: bool) {
+        count(&mut self.volumes, part.volumes, present);
+        count(&mut self.log_volumes, part.log_volumes, present);
+        count(&mut self.images, part.images, present);
+        count(&mut self.lanes, part.lanes, present);
+        count(&mut self.snapshots, part.snapshots, present);
+        count(&mut self.provisioned_bytes, part.provisioned_bytes, present);
+        count(&mut self.log_bytes, part.log_bytes, present);
+        count(&mut self.memory_bytes, part.memory_bytes, present);
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Index {
+    pub usage: Map<NodeId, Usage>,
+    pub volume_names: Map<VolumeName, VolumeId>,
+    /// The groups with a snapshot schedule, by owner.
+    pub scheduled_groups: MultiMap<NodeId, Name>,
+    pub limited_volumes: Set<VolumeId>,
+    pub log_volumes: MultiMap<NodeId, VolumeId>,
+    /// The number of log-structured volumes of each group that has any.
+    pub log_volume_counts: Map<GroupId, usize>,
+    pub bases: MultiMap<NodeId, VolumeId>,
+    /// The volumes that inherit from each base.
+    pub children: MultiMap<VolumeId, VolumeId>,
+    pub flattening: MultiMap<NodeId, VolumeId>,
+    pub images: MultiMap<NodeId, VolumeId>,
+    /// Images that are not displaced, by node and [`disk_key`].
+    pub image_paths: MultiMap<(NodeId, String), VolumeId>,
+    pub group_names: Map<GroupId, Name>,
+    pub group_numbers: Numbers,
+    pub groups: MultiMap<NodeId, Name>,
+    pub log_groups: MultiMap<NodeId, Name>,
+    /// Shared groups by each of their [`Group::nodes`].
+    pub stored_groups: MultiMap<NodeId, Name>,
+    /// The provisioned size of the replicas on each node, in bytes.
+    pub stored_bytes: Map<NodeId, u128>,
+    /// The size of the active devices of each node, in bytes. A copy of [`Devices::capacities`].
+    pub device_bytes: Map<NodeId, u128>,
+    /// The nodes with an active device, by [`Index::provisioned_share`] and by their number of shared groups.
+    pub ranked_nodes: Set<(u128, usize, NodeId)>,
+    pub loads: Map<NodeId, Load>,
+    /// The size of the thick volumes of each group, in bytes.
+    pub thick_bytes: Map<GroupId, u128>,
+    /// The groups that have a draining member.
+    pub moving_groups: Set<Name>,
+    /// The groups whose owner is not the preferred one.
+    pub displaced_groups: Set<Name>,
+    /// The member groups of each dedup domain.
+    pub dedup_members: MultiMap<Name, Name>,
+    /// The block store of each dedup domain.
+    pub block_stores: Map<Name, Name>,
+}
+
+impl Index {
+    /// Builds the indexes of these records, which need not satisfy the invariants.
+    pub fn build(groups: &Map<Name, Group>, volumes: &Map<VolumeId, Volume>, devices: &Devices) -> Self {
+        let mut index = Self::default();
+        for (name, group) in groups {
+            index.group(name, group, true);
+        }
+        for volume in volumes.values() {
+            if let Some(group) = groups.get(&volume.group()) {
+                index.volume(volume, group, true);
+            }
+        }
+        devices.capacities().iter().for_each(|(node, bytes)| index.set_device_bytes(*node, *bytes));
+        index
+    }
+
+    pub(super) fn volume(&mut self, volume: &Volume, group: &Group, present: bool) {
+        // The size of a block store says nothing about its data.
+        let size_bytes = if group.is_block_store() { 0 } else { u128::from(volume.size_bytes) };
+        let (id, node) = (volume.id, group.owner);
+        self.volume_names.set(volume.name.clone(), id, present);
+        if !volume.limits.is_none() {
+            self.limited_volumes.set(id, present);
+        }
+        if let Some(parent) = volume.parent {
+            self.children.set(parent, id, present);
+        }
+        if volume.flatten.is_some() {
+            self.flattening.set(node, id, present);
+        }
+        // A base cannot grow, and has no data of its own.
+        let size_bytes = if volume.is_base() {
+            self.bases.set(node, id, present);
+            0
+        } else {
+            size_bytes
+        };
+        let mut usage = Usage { volumes: 1, provisioned_bytes: size_bytes, ..Usage::default() };
+        match &volume.backing {
+            Backing::Image { path } => {
+                usage.images = 1;
+                self.images.set(node, id, present);
+                if !volume.displaced {
+                    self.image_paths.set((node, disk_key(path)), id, present);
+                }
+            }
+            Backing::Log { thick } => {
+                if *thick {
+                    self.load(group, false);
+                    self.thick_bytes.update(group.id, |total| count(total, size_bytes, present));
+                    self.load(group, true);
+                }
+                (usage.log_volumes, usage.log_bytes) = (1, size_bytes);
+                self.log_volumes.set(node, id, present);
+                let (nodes, bytes) = match group.policy.erasure_code {
+                    Some(code) => (&group.shard_nodes, size_bytes / u128::from(code.data())),
+                    None => (&group.replica_nodes, size_bytes),
+                };
+                for index in 0..usize::from(group.policy.width()) {
+                    let node = nodes.get(index).copied().unwrap_or(node);
+                    self.rerank(node, |it| {
+                        it.stored_bytes.update(node, |total| count(total, bytes, present))
+                    });
+                }
+                let had_any = self.log_volume_counts.contains_key(&group.id);
+                self.log_volume_counts.update(group.id, |total| count(total, 1, present));
+                if had_any != self.log_volume_counts.contains_key(&group.id) {
+                    usage.lanes = group.policy.lanes.into();
+                    self.log_groups.set(node, volume.group(), present);
+                }
+            }
+            Backing::Memory => usage.memory_bytes = size_bytes,
+            Backing::Null => {}
+        }
+        self.usage.update(node, |total| total.count(&usage, present));
+    }
+
+    pub(super) fn group(&mut self, name: &Name, group: &Group, present: bool) {
+        self.group_names.set(group.id, name.clone(), present);
+        self.group_numbers.set(group.ana_group_id, present);
+        self.groups.set(group.owner, name.clone(), present);
+        for node in group.nodes() {
+            self.rerank(node, |it| it.stored_groups.set(node, name.clone(), present));
+        }
+        match &group.dedup {
+            Some(DedupRole::Member(domain)) => self.dedup_members.set(domain.clone(), name.clone(), present),
+            Some(DedupRole::Store(domain)) => self.block_stores.set(domain.clone(), name.clone(), present),
+            None => {}
+        }
+        self.group_details(name, group, present);
+    }
+
+    /// The entries of a group that depend on more than its id and its nodes.
+    pub(super) fn group_details(&mut self, name: &Name, group: &Group, present: bool) {
+        self.load(group, present);
+        if group.schedule.is_some() {
+            self.scheduled_groups.set(group.owner, name.clone(), present);
+        }
+        if group.is_moving() {
+            self.moving_groups.set(name.clone(), present);
+        }
+        if group.preferred_owner().is_some_and(|node| node != group.owner) {
+            self.displaced_groups.set(name.clone(), present);
+        }
+        self.usage.update(group.owner, |total| count(&mut total.snapshots, group.snapshots.len(), present));
+    }
+
+    /// Returns the space that one replica of `group` needs, in bytes.
+    pub fn replica_bytes(&self, group: &Group) -> u64 {
+        group.usage.bytes.max(saturate(self.thick_bytes.get(&group.id).copied().unwrap_or(0)))
+    }
+
+    fn load(&mut self, group: &Group, present: bool) {
+        let (replica_bytes, shard_bytes) = (self.replica_bytes(group), u128::from(group.usage.shard_bytes));
+        if !group.is_shared() {
+            let bytes = u128::from(replica_bytes) * u128::from(group.policy.replicas)
+                + shard_bytes * u128::from(group.policy.width());
+            self.loads.update(group.owner, |load| count(&mut load.bytes, bytes, present));
+        }
+        for node in &group.shard_nodes {
+            self.loads.update(*node, |load| count(&mut load.bytes, shard_bytes, present));
+        }
+        for member in &group.draining_shards {
+            self.loads
+                .update(member.node, |load| count(&mut load.draining_bytes, member.bytes.into(), present));
+        }
+        for node in group.nodes() {
+            let bytes = u128::from(group.share_bytes(replica_bytes, node));
+            match group.writable_index(node) {
+                _ if bytes == 0 => {}
+                Some(_) => self.loads.update(node, |load| count(&mut load.bytes, bytes, present)),
+                None => self.loads.update(node, |load| count(&mut load.draining_bytes, bytes, present)),
+            }
+        }
+    }
+
+    /// Returns the provisioned size of the replicas on `node` plus `added_bytes`, in units of 2^-32 of its devices.
+    pub fn provisioned_share(&self, node: NodeId, added_bytes: u128) -> u128 {
+        let bytes = self.stored_bytes.get(&node).unwrap_or(&0) + added_bytes;
+        (bytes << 32) / self.device_bytes.get(&node).unwrap_or(&1)
+    }
+
+    /// Records the size of the active devices of `node`. A node without any is not ranked.
+    pub fn set_device_bytes(&mut self, node: NodeId, bytes: u128) {
+        if self.device_bytes.get(&node).copied().unwrap_or(0) != bytes {
+            self.rerank(node, |it| it.device_bytes.set(node, bytes, bytes > 0));
+        }
+    }
+
+    /// Applies a `change` on which the rank of `node` depends.
+    fn rerank(&mut self, node: NodeId, change: impl FnOnce(&mut Self)) {
+        let set = |index: &mut Self, present| {
+            if index.device_bytes.contains_key(&node) {
+                let rank = (index.provisioned_share(node, 0), index.stored_groups.count(&node), node);
+                index.ranked_nodes.set(rank, present);
+            }
+        };
+        set(self, false);
+        change(self);
+        set(self, true);
+    }
+}
+
+/// The estimated live data on a node; see [`NodeLoad`](crate::NodeLoad).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Load {
+    pub bytes: u128,
+    pub draining_bytes: u128,
+}

@@ -1,0 +1,180 @@
+//! Which nodes store a group, and the records of a change of them.
+
+use super::Catalog;
+use super::index::Index;
+use crate::devices::Devices;
+use crate::error::{conflict, ensure, unavailable};
+use crate::membership::Membership;
+use crate::model::event::Outcome;
+use crate::{ApiErrorKind, Event, Group, GroupId, GroupUsage, Member, Name, Node, NodeId, Reason};
+
+impl Catalog {
+    /// Returns the shared groups that have a replica or shards on `node`, ordered by name.
+    pub fn stored_groups_of(&self, node: NodeId) -> impl Iterator<Item = (&Name, &Group)> {
+        self.index.stored_groups.get(&node).map(|name| (name, &self.groups[name]))
+    }
+
+    /// Returns the number of shared groups that have a replica or shards on `node`.
+    pub fn stored_group_count(&self, node: NodeId) -> usize {
+        self.index.stored_groups.count(&node)
+    }
+
+    /// Returns true if the chunks of `lane` belong on the devices of `node`.
+    pub fn stores_lane(&self, node: NodeId, lane: GroupId) -> bool {
+        self.group_of_lane(lane).is_some_and(|(name, group)| match group.is_shared() {
+            true => group.is_stored_on(node),
+            false => group.owner == node && self.has_log_volume(name),
+        })
+    }
+
+    /// Returns the number of volumes that have data on the devices of `node`.
+    pub(crate) fn stored_volumes(&self, node: NodeId) -> usize {
+        let foreign = self.stored_groups_of(node).filter(|(_, group)| group.owner != node);
+        let counts = foreign.filter_map(|(_, group)| self.index.log_volume_counts.get(&group.id));
+        self.usage_of(node).log_volumes + counts.sum::<usize>()
+    }
+
+    /// Describes the data that would be lost with a device, for an error message.
+    pub(crate) fn describe_data_at_risk(&self, node: NodeId) -> String {
+        const LISTED_MAX: usize = 5;
+        let single: Vec<_> = self.log_groups(node).filter(|(_, group)| group.policy.replicas == 1).collect();
+        if single.is_empty() {
+            return "its replicas may not have been rebuilt on other devices yet".to_owned();
+        }
+        let named: Vec<_> = single.iter().take(LISTED_MAX).map(|(name, _)| name.as_str()).collect();
+        let more = match single.len().saturating_sub(LISTED_MAX) {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        format!("it has the only replica of data of these groups: {}{more}", named.join(", "))
+    }
+
+    /// Returns the groups that have a draining member, ordered by name.
+    pub fn moving_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
+        self.index.moving_groups.iter().map(|name| (name, &self.groups[name]))
+    }
+
+    /// Returns the names of the groups whose owner is not the preferred one.
+    pub(crate) fn displaced_groups(&self) -> impl Iterator<Item = &Name> {
+        self.index.displaced_groups.iter()
+    }
+
+    /// Returns the group `name` if its members may change now.
+    pub(crate) fn changeable_group(&self, membership: &Membership, name: &Name) -> Result<&Group, Reason> {
+        let group = self.find_group(name)?;
+        if !group.is_shared() {
+            return Err(conflict(format!("all its data is on node {}", membership.node_name(group.owner))));
+        }
+        self.check_created(name)?;
+        if group.is_unconfirmed {
+            return Err(unavailable("its data has not been compared with the recovered control state yet"));
+        }
+        if !membership.has_live_owner(group) {
+            return Err(unavailable("all replica nodes of its group are down"));
+        }
+        Ok(group)
+    }
+
+    /// Checks that the replicas of all groups keep their failure domains if `node` replaces its record.
+    pub(crate) fn check_labels(&self, membership: &Membership, node: &Node) -> Result<(), Reason> {
+        let record = |id: NodeId| if id == node.node_id { node } else { &membership.nodes()[&id] };
+        for (name, group) in self.stored_groups_of(node.node_id) {
+            let keeps_sites = || group.site_masks(record) == membership.site_masks(group);
+            group
+                .check_domains(record)
+                .and_then(|()| group.check_shard_domains(record))
+                .and_then(|()| ensure(keeps_sites(), || "its sites would change".into()))
+                .map_err(|rule| {
+                    let cause = format!("group {name} would lose its failure domains: {rule}");
+                    Reason::new(ApiErrorKind::InUse, cause)
+                        .hint(format!("first run `ashlar group set {name} --failure-domain node`"))
+                })?;
+        }
+        Ok(())
+    }
+
+    /// Applies a `change` of its owner, members or replica counts to a group, and increments its epoch.
+    pub(crate) fn advance_epoch(&mut self, name: &Name, change: impl FnOnce(&mut Group)) {
+        self.reindex_group(name, |group| {
+            let before = (group.id, group.epoch);
+            change(group);
+            // A change that was prepared in an earlier epoch would undo a later one, and reuse its number.
+            assert_eq!((group.id, group.epoch), before, "the change of group {name} is outdated");
+            group.epoch += 1;
+        });
+    }
+
+    /// Sets the node that a group is pinned to, or that it follows. The planner moves the group.
+    pub(crate) fn set_preference(
+        &mut self,
+        membership: &Membership,
+        devices: &Devices,
+        name: &Name,
+        node: Option<NodeId>,
+        field: fn(&mut Group) -> &mut Option<NodeId>,
+    ) -> Outcome {
+        let mut group = self.find_group(name)?.clone();
+        if *field(&mut group) == node {
+            return Ok(Vec::new());
+        }
+        if !group.is_shared() {
+            return Err(conflict(format!("all its data is on node {}", membership.node_name(group.owner)))
+                .hint(format!("replicate it first: ashlar group set {name} --replicas 3")));
+        }
+        if let Some(node) = node {
+            membership.check_member(node)?;
+            let record = &membership.nodes()[&node];
+            if devices.capacity_bytes(node) == 0 {
+                return Err(conflict(format!(
+                    "node {} has no device for log-structured volumes",
+                    record.name
+                )));
+            }
+            if group.failure_domain.of(record).is_none() {
+                return Err(conflict(format!("node {} has no label {}", record.name, group.failure_domain)));
+            }
+        }
+        self.update_group(name, |group| *field(group) = node);
+        Ok(vec![Event::GroupPreferenceChanged { group: name.clone() }])
+    }
+
+    /// Keeps a rebuilt cluster from serving a single replica until the operator lowers the minimum again. The seal
+    /// record that excluded that replica may be in the lost part of the log. No group may have a live owner.
+    pub(crate) fn require_second_replica(&mut self) {
+        self.groups = self.groups.map_values(|mut group| {
+            if group.replica_nodes.len() > 1 {
+                group.policy.min_replicas = group.policy.min_replicas.max(2);
+            }
+            group
+        });
+    }
+
+    /// Gives the groups and replicas of node `from` to node `to`.
+    pub(crate) fn reassign(&mut self, devices: &Devices, from: NodeId, to: NodeId) {
+        let one = |node: NodeId| if node == from { to } else { node };
+        self.groups = self.groups.map_values(|it| Group {
+            owner: one(it.owner),
+            replica_nodes: it.replica_nodes.iter().copied().map(one).collect(),
+            members: it.members.iter().map(|member| Member { node: one(member.node), ..*member }).collect(),
+            shard_nodes: it.shard_nodes.iter().copied().map(one).collect(),
+            draining_shards: it
+                .draining_shards
+                .iter()
+                .map(|it| Member { node: one(it.node), ..*it })
+                .collect(),
+            pinned: it.pinned.map(one),
+            follows: it.follows.map(one),
+            usage: GroupUsage {
+                extension_bytes: it
+                    .usage
+                    .extension_bytes
+                    .iter()
+                    .map(|(node, bytes)| (one(*node), *bytes))
+                    .collect(),
+                ..it.usage
+            },
+            ..it
+        });
+        self.index = Index::build(&self.groups, &self.volumes, devices);
+    }
+}

@@ -1,0 +1,77 @@
+//! The estimated space that groups take on each node, and the ranking of the nodes that follows from it.
+
+use super::Catalog;
+use super::index::Load;
+use crate::{Group, MemberRole, Name, NodeId, UsageReport};
+
+impl Catalog {
+    /// Returns true if `group` has a thick volume.
+    pub(crate) fn has_thick_volume(&self, group: &Group) -> bool {
+        self.index.thick_bytes.contains_key(&group.id)
+    }
+
+    /// Returns the space that one replica of `group` needs, in bytes.
+    pub(crate) fn replica_bytes(&self, group: &Group) -> u64 {
+        self.index.replica_bytes(group)
+    }
+
+    /// Returns the estimated size of the data of the shared `group` on `node`, in bytes.
+    pub fn share_bytes(&self, group: &Group, node: NodeId) -> u64 {
+        group.share_bytes(self.replica_bytes(group), node)
+    }
+
+    /// Returns the estimated live data on `node`.
+    pub(crate) fn stored_load(&self, node: NodeId) -> Load {
+        self.index.loads.get(&node).copied().unwrap_or_default()
+    }
+
+    /// Returns the provisioned size of the replicas on `node` plus `added_bytes`, in units of 2^-32 of its devices.
+    pub(crate) fn provisioned_share(&self, node: NodeId, added_bytes: u128) -> u128 {
+        self.index.provisioned_share(node, added_bytes)
+    }
+
+    /// Returns the nodes with an active device in ascending order of their [`Self::provisioned_share`] and their number
+    /// of shared groups, each after these two values.
+    pub(crate) fn ranked_nodes(&self) -> impl Iterator<Item = &(u128, usize, NodeId)> {
+        self.index.ranked_nodes.iter()
+    }
+
+    /// Records the size of the active devices of `node`, on which its rank depends.
+    pub(crate) fn set_device_bytes(&mut self, node: NodeId, bytes: u128) {
+        self.index.set_device_bytes(node, bytes);
+    }
+
+    /// Records the usage that `node` reports for a group. Returns the group unless the report is outdated or
+    /// changes nothing.
+    pub(crate) fn record_usage(&mut self, node: NodeId, report: &UsageReport) -> Option<&Group> {
+        let is_current = |(_, it): &(_, &Group)| it.owner == node && it.epoch == report.epoch;
+        let (name, group) = self.group_by_id(report.group).filter(is_current)?;
+        let mut usage = report.usage.clone();
+        let is_extension = |node| group.member(node).is_some_and(|it| it.role == MemberRole::Extension);
+        usage.extension_bytes.retain(|node, _| is_extension(*node));
+        // An extension that is being rebuilt is about to get the data that was assigned to it.
+        for (node, assigned) in group.usage.extension_bytes.iter().filter(|_| report.usage.rebuild_bytes > 0)
+        {
+            let bytes = usage.extension_bytes.entry(*node).or_default();
+            *bytes = (*bytes).max(*assigned);
+        }
+        if usage == group.usage {
+            return None;
+        }
+        let name = name.clone();
+        self.update_group(&name, |group| group.usage = usage);
+        self.groups.get(&name)
+    }
+
+    /// Moves `bytes` of the estimated data of a replica from its member `from` to the extension `to`, or else to its
+    /// primary. Only for the copy on which a forecast runs.
+    pub(crate) fn shift_usage(&mut self, name: &Name, from: NodeId, to: Option<NodeId>, bytes: u64) {
+        self.update_group(name, |group| {
+            let assigned = &mut group.usage.extension_bytes;
+            assigned.entry(from).and_modify(|total| *total -= bytes);
+            if let Some(to) = to.filter(|_| bytes > 0) {
+                *assigned.entry(to).or_default() += bytes;
+            }
+        });
+    }
+}

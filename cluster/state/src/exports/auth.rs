@@ -1,0 +1,245 @@
+//! Rules for the CHAP secrets and NVMe keys of hosts, and for the TLS policies of targets.
+
+use super::Exports;
+use crate::model::event::Outcome;
+use crate::model::export::chap::check_chap;
+use crate::secret::value::Secrets;
+use crate::{
+    ApiErrorKind, Chap, ChapSecret, ChapUser, Event, Host, Name, NvmeSecurityAction, Reason, Secret, Target,
+    TlsPolicy,
+};
+
+impl Exports {
+    /// Returns the secrets of the host `name`, if it exists.
+    pub(crate) fn host_secrets(&mut self, name: &Name) -> Option<Secrets<'_>> {
+        self.hosts.get_mut(name).map(Host::secrets_mut)
+    }
+
+    /// Sets the CHAP credentials of a host. Omitted ones are unchanged.
+    pub(crate) fn set_chap(
+        &mut self,
+        name: &Name,
+        secret: Option<&Secret<ChapSecret>>,
+        mutual: Option<&Secret<ChapSecret>>,
+        user: Option<&ChapUser>,
+    ) -> Outcome {
+        let host = self.find_host(name)?;
+        let before = host.chap.as_ref();
+        let Some(secret) = secret.or(before.map(|chap| &chap.secret)) else {
+            if mutual.is_none() {
+                return Err(Reason::new(ApiErrorKind::Invalid, "the host has no CHAP secret")
+                    .hint(format!("ashlar host rotate {name} --chap --chap-user USER")));
+            }
+            let cause = "the host has no CHAP secret, and mutual CHAP needs one in each direction";
+            return Err(Reason::new(ApiErrorKind::Invalid, cause)
+                .hint(format!("ashlar host rotate {name} --chap --mutual")));
+        };
+        let mutual = mutual.or(before.and_then(|chap| chap.mutual.as_ref()));
+        let user = user.or(before.and_then(|chap| chap.user.as_ref()));
+        let chap = Chap { secret: secret.clone(), mutual: mutual.cloned(), user: user.cloned() };
+        check_chap(host.iqn.is_some(), &chap)?;
+        if before == Some(&chap) {
+            return Ok(Vec::new());
+        }
+        Ok(self.store_chap(name, Some(chap)))
+    }
+
+    /// Removes the CHAP credentials of a host.
+    pub(crate) fn clear_chap(&mut self, name: &Name) -> Outcome {
+        if self.find_host(name)?.chap.is_none() {
+            return Ok(Vec::new());
+        }
+        Ok(self.store_chap(name, None))
+    }
+
+    fn store_chap(&mut self, name: &Name, chap: Option<Chap>) -> Vec<Event> {
+        let host: &mut Host = self.hosts.get_mut(name).expect("the caller checked that it exists");
+        host.chap = chap;
+        vec![Event::HostChanged { host: name.clone() }]
+    }
+
+    /// Changes the NVMe keys of a host, or the TLS policy of a target.
+    pub(crate) fn apply_nvme_security(&mut self, step: &NvmeSecurityAction) -> Outcome {
+        match step {
+            NvmeSecurityAction::SetKeys(name, change) => {
+                let mut host = self.find_host(name)?.clone();
+                host.set_nvme_keys(change)?;
+                Ok(self.store_nvme_keys(host))
+            }
+            NvmeSecurityAction::FinishRotation(name) => {
+                let mut host = self.find_host(name)?.clone();
+                host.dhchap.iter_mut().for_each(|it| it.keys.previous = None);
+                host.tls.iter_mut().for_each(|it| it.previous = None);
+                Ok(self.store_nvme_keys(host))
+            }
+            NvmeSecurityAction::ClearDhchap(name) => {
+                Ok(self.store_nvme_keys(Host { dhchap: None, ..self.find_host(name)?.clone() }))
+            }
+            NvmeSecurityAction::ClearTls(name) => {
+                Ok(self.store_nvme_keys(Host { tls: None, ..self.find_host(name)?.clone() }))
+            }
+            NvmeSecurityAction::SetTlsPolicy(target, policy) => {
+                if self.find_target(target)?.tls == *policy {
+                    return Ok(Vec::new());
+                }
+                self.target_mut(target).tls = *policy;
+                Ok(self.access_changed(target))
+            }
+        }
+    }
+
+    fn store_nvme_keys(&mut self, host: Host) -> Vec<Event> {
+        let name = host.name.clone();
+        if self.hosts[&name] == host {
+            return Vec::new();
+        }
+        self.hosts.insert(name.clone(), host);
+        // Discovery tells each host whether to use TLS.
+        vec![Event::HostChanged { host: name }, self.discovery_changed()]
+    }
+
+    /// Returns the targets on which `step` may end a host's access.
+    pub fn targets_affected_by(&self, step: &NvmeSecurityAction) -> Vec<&Target> {
+        match step {
+            NvmeSecurityAction::SetTlsPolicy(target, _) => self.targets.get(target).into_iter().collect(),
+            NvmeSecurityAction::SetKeys(host, _)
+            | NvmeSecurityAction::FinishRotation(host)
+            | NvmeSecurityAction::ClearDhchap(host)
+            | NvmeSecurityAction::ClearTls(host) => {
+                // Any host's TLS key opens a target that requires TLS and has no allow list.
+                let admits = |target: &&Target| {
+                    target.access.hosts.contains(host)
+                        || (target.access.any_host && target.tls == TlsPolicy::Required)
+                };
+                self.targets.values().filter(admits).collect()
+            }
+        }
+    }
+
+    /// Returns the ways in which the secrets of `host` can be bypassed, and the obstacles to its access.
+    pub fn host_warnings(&self, host: &Host) -> Vec<String> {
+        let (name, mut warnings) = (&host.name, Vec::new());
+        let find = |policies: &[TlsPolicy]| {
+            self.targets_allowing(name).find(|it| policies.contains(&it.tls)).map(|it| it.name.clone())
+        };
+        let not_required: &[TlsPolicy] = &[TlsPolicy::Off, TlsPolicy::Optional];
+        let without_tls: &[TlsPolicy] = if host.tls.is_some() { &[TlsPolicy::Off] } else { not_required };
+        let has_secret = host.chap.is_some() || host.has_nvme_keys();
+        for (is_open, policies, protocol, option) in [
+            (host.nqn.is_some() && host.dhchap.is_none(), without_tls, "NVMe/TCP", "--dhchap"),
+            (host.iqn.is_some() && host.chap.is_none(), not_required, "iSCSI", "--chap"),
+        ] {
+            if has_secret
+                && is_open
+                && let Some(target) = find(policies)
+            {
+                warnings.push(format!(
+                    "host {name} can be impersonated over {protocol}, where target {target} admits it without a \
+                     secret; add one with `ashlar host rotate {name} {option}`"
+                ));
+            }
+        }
+        if host.tls.is_none()
+            && let Some(target) = find(&[TlsPolicy::Required])
+        {
+            warnings.push(format!(
+                "host {name} cannot connect to target {target}, which requires TLS; add a key with `ashlar host \
+                 rotate {name} --tls`"
+            ));
+        }
+        if host.is_rotating() {
+            warnings.push(format!(
+                "the previous NVMe keys of host {name} are still accepted; once it uses the new ones, run `ashlar \
+                 host rotate {name} --finish`"
+            ));
+        }
+        warnings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use crate::NvmeSecurityAction::{ClearDhchap, FinishRotation, SetKeys, SetTlsPolicy};
+    use crate::testing::{name, new_host, new_target, run};
+    use crate::*;
+
+    fn state() -> State {
+        let host = NewHost { iqn: Iqn::parse("iqn.2014-08.org.example:h").ok(), ..new_host("h") };
+        let allow = Action::AllowHost { target: name("t"), host: name("h") };
+        let mut state = State::default();
+        run(&mut state, [Action::CreateHost(host), Action::CreateTarget(new_target("t")), allow]);
+        state
+    }
+
+    fn apply(state: &mut State, step: NvmeSecurityAction) -> Result<(), String> {
+        let result = state.apply(&Command { time_ms: 0, action: Action::NvmeSecurity { step } });
+        assert_eq!(State::decode(&state.encode()).unwrap().hosts(), state.hosts());
+        result.map(drop).map_err(|error| error.to_string())
+    }
+
+    fn key(byte: u8) -> Secret<DhchapSecret> {
+        DhchapSecret::from_random(&[byte; 32]).into()
+    }
+
+    fn set(state: &mut State, host: u8, controller: Option<u8>, compromised: bool) -> Result<(), String> {
+        let (dhchap, controller) = (Some(key(host)), controller.map(key));
+        let change = NvmeKeyChange { dhchap, controller, compromised, ..NvmeKeyChange::default() };
+        apply(state, SetKeys(name("h"), change.into()))
+    }
+
+    fn accepted(state: &State) -> Vec<Secret<DhchapSecret>> {
+        state.hosts()[&name("h")]
+            .dhchap
+            .iter()
+            .flat_map(|it| it.keys.accepted())
+            .map(|it| it.host.clone())
+            .collect()
+    }
+
+    #[test]
+    fn only_a_finish_or_a_compromise_drops_a_key() {
+        let state = &mut state();
+        for byte in [1, 2, 2] {
+            set(state, byte, None, false).unwrap();
+        }
+        assert!(set(state, 3, None, false).unwrap_err().contains("not finished"));
+        assert_eq!(accepted(state), [key(2), key(1)]);
+        set(state, 1, None, false).unwrap();
+        assert_eq!(accepted(state), [key(1), key(2)]);
+        apply(state, FinishRotation(name("h"))).unwrap();
+        assert_eq!(accepted(state), [key(1)]);
+        set(state, 3, None, false).unwrap();
+        assert!(set(state, 3, None, true).unwrap_err().contains("is the current one"));
+        set(state, 4, None, true).unwrap();
+        assert_eq!(accepted(state), [key(4)]);
+    }
+
+    #[test]
+    fn a_key_has_one_direction_and_one_partner() {
+        let state = &mut state();
+        assert!(set(state, 1, Some(1), false).unwrap_err().contains("both the host and"));
+        set(state, 1, Some(2), false).unwrap();
+        assert!(set(state, 2, Some(3), false).unwrap_err().contains("both the host and"));
+        assert!(set(state, 1, Some(3), true).unwrap_err().contains("needs a new host key"));
+        set(state, 3, None, false).unwrap();
+        assert_eq!(state.hosts()[&name("h")].dhchap.as_ref().unwrap().keys.current.controller, Some(key(2)));
+    }
+
+    #[test]
+    fn warnings_name_each_protocol_without_a_secret() {
+        let state = &mut state();
+        let warnings = |state: &State| state.exports().host_warnings(&state.hosts()[&name("h")]).join("\n");
+        assert_eq!(warnings(state), "");
+        set(state, 1, None, false).unwrap();
+        assert!(warnings(state).contains("over iSCSI") && !warnings(state).contains("over NVMe"));
+        apply(state, SetTlsPolicy(name("t"), TlsPolicy::Required)).unwrap();
+        assert!(warnings(state).starts_with("host h cannot connect"));
+        let tls = Some(TlsSecret::from_random(&[1; 32]).into());
+        apply(state, SetKeys(name("h"), NvmeKeyChange { tls, ..NvmeKeyChange::default() }.into())).unwrap();
+        apply(state, ClearDhchap(name("h"))).unwrap();
+        assert_eq!(warnings(state), "");
+        apply(state, SetTlsPolicy(name("t"), TlsPolicy::Off)).unwrap();
+        assert!(warnings(state).contains("over NVMe/TCP"));
+    }
+}

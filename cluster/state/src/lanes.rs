@@ -1,0 +1,249 @@
+//! The recovery metadata of lanes, and the epochs and segment numbers that were issued to their writers.
+
+use std::collections::BTreeMap;
+
+use crate::catalog::Catalog;
+use crate::error::ensure;
+use crate::model::event::Outcome;
+use crate::{
+    ApiErrorKind, Event, Group, GroupId, LANE_SEALS_MAX, LaneRecord, LaneSeal, LaneUpdate, LaneWriter, Map,
+    RESERVED_SEGMENTS, Reason,
+};
+
+/// The segment numbers that a rebuilt cluster skips, because the lost part of the log may have reserved them.
+const REBUILD_SEGMENT_GAP: u32 = 1 << 24;
+
+/// The epochs that a rebuilt cluster skips. The engine accepts only epochs below 2^31, because it uses them as
+/// the upper half of checkpoint numbers.
+const REBUILD_EPOCH_GAP: u64 = 1 << 20;
+
+/// The period, in milliseconds, and the limit of the clock that a rebuilt cluster's epochs start from.
+const EPOCH_CLOCK_PERIOD_MS: u64 = 4000;
+
+const EPOCH_CLOCK_MAX: u64 = 1 << 30;
+
+/// The records of all lanes, by the engine's group id and the lane index.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Lanes {
+    /// Log recovery metadata that the engine needs regardless of which device is missing.
+    lanes: Map<GroupId, BTreeMap<u16, LaneRecord>>,
+    /// The epochs and segment numbers that were issued to the writers of shared lanes.
+    lane_writers: Map<GroupId, BTreeMap<u16, LaneWriter>>,
+}
+
+impl Lanes {
+    /// Builds the domain from its stored records, which need not satisfy the invariants.
+    pub(crate) fn new(
+        lanes: Map<GroupId, BTreeMap<u16, LaneRecord>>,
+        lane_writers: Map<GroupId, BTreeMap<u16, LaneWriter>>,
+    ) -> Self {
+        Self { lanes, lane_writers }
+    }
+
+    /// Returns the recovery metadata of all lanes, by group and lane index.
+    pub(crate) fn records(&self) -> &Map<GroupId, BTreeMap<u16, LaneRecord>> {
+        &self.lanes
+    }
+
+    /// Returns the values that were issued to the writers of all shared lanes.
+    pub(crate) fn writers(&self) -> &Map<GroupId, BTreeMap<u16, LaneWriter>> {
+        &self.lane_writers
+    }
+
+    /// Returns the values that were issued for a lane; all zero if there are none.
+    pub(crate) fn writer(&self, group: GroupId, lane: u16) -> LaneWriter {
+        self.lane_writers.get(&group).and_then(|lanes| lanes.get(&lane)).copied().unwrap_or_default()
+    }
+
+    fn update_writer(&mut self, group: GroupId, lane: u16, change: impl FnOnce(&mut LaneWriter)) {
+        self.lane_writers.update(group, |lanes| change(lanes.entry(lane).or_default()));
+    }
+
+    /// Returns the bit mask of the replicas that are known to be stale in a lane of `group`.
+    pub(crate) fn stale_replicas(&self, group: &Group) -> u8 {
+        let writers =
+            group.lanes().filter_map(|lane| self.lane_writers.get(&lane)).flat_map(BTreeMap::values);
+        writers.fold(0, |mask, writer| mask | writer.stale_replicas)
+    }
+
+    /// Records that the replica `index` is stale in all lanes of `group`.
+    pub(crate) fn mark_stale(&mut self, group: &Group, index: usize) {
+        for lane in group.lanes() {
+            self.update_writer(lane, 0, |writer| writer.stale_replicas |= 1 << index);
+        }
+    }
+
+    /// Records that the replicas outside the bit mask `stale` have caught up in `lane`.
+    pub(crate) fn retain_stale(&mut self, lane: GroupId, stale: u8) {
+        if self.writer(lane, 0).stale_replicas & !stale != 0 {
+            self.update_writer(lane, 0, |writer| writer.stale_replicas &= stale);
+        }
+    }
+
+    /// Skips the epochs and segment numbers that a lost part of the log may have issued. The epochs also
+    /// depend on `time_ms`, so that they exceed those of an earlier restore of the same backup.
+    pub(crate) fn skip_writers(&mut self, catalog: &Catalog, time_ms: u64) {
+        let clock = (time_ms / EPOCH_CLOCK_PERIOD_MS).min(EPOCH_CLOCK_MAX);
+        let shared = catalog.groups().values().filter(|group| group.is_shared());
+        for lane in shared.flat_map(Group::lanes).collect::<Vec<_>>() {
+            self.update_writer(lane, 0, |writer| {
+                writer.epoch = writer.epoch.max(clock).saturating_add(REBUILD_EPOCH_GAP);
+                writer.segments_end = writer.segments_end.saturating_add(REBUILD_SEGMENT_GAP);
+            });
+        }
+    }
+
+    /// Applies an `update` from the engine. Updates from a writer with an earlier epoch are refused.
+    pub(crate) fn update(
+        &mut self,
+        catalog: &mut Catalog,
+        group: GroupId,
+        lane: u16,
+        update: &LaneUpdate,
+    ) -> Outcome {
+        let before = self.lanes.get(&group).and_then(|lanes| lanes.get(&lane)).cloned();
+        let mut record = before.clone().unwrap_or_default();
+        let shared =
+            catalog.group_of_lane(group).filter(|(_, it)| it.is_shared()).map(|(_, it)| it.policy.replicas);
+        let writer = self.writer(group, lane);
+        let newest = record.epoch.max(writer.epoch);
+        let fenced = |epoch: u64| {
+            let cause = format!("the writer with epoch {epoch} is fenced by epoch {newest}");
+            Err(Reason::new(ApiErrorKind::Conflict, cause))
+        };
+        let exhausted =
+            |what: &str| Reason::new(ApiErrorKind::Limit, format!("the lane has used up its {what}"));
+        match update {
+            LaneUpdate::IssueEpoch { .. } | LaneUpdate::ReserveSegments { .. } if shared.is_none() => {
+                return Err(Reason::new(ApiErrorKind::Conflict, "the lane belongs to no shared group"));
+            }
+            LaneUpdate::IssueEpoch { above } => {
+                let epoch = newest.max(*above).checked_add(1).ok_or_else(|| exhausted("epochs"))?;
+                self.update_writer(group, lane, |writer| writer.epoch = epoch);
+                return Ok(vec![Event::LaneUpdated { group, lane }]);
+            }
+            LaneUpdate::ReserveSegments { epoch, .. } if *epoch < newest => return fenced(*epoch),
+            LaneUpdate::ReserveSegments { first, .. } => {
+                let end = writer.segments_end.max(*first).checked_add(RESERVED_SEGMENTS);
+                let end = end.ok_or_else(|| exhausted("segment numbers"))?;
+                self.update_writer(group, lane, |writer| writer.segments_end = end);
+                return Ok(vec![Event::LaneUpdated { group, lane }]);
+            }
+            LaneUpdate::Written => {
+                let was_unwritten = catalog.mark_written(group);
+                return Ok(if was_unwritten { vec![Event::LaneUpdated { group, lane }] } else { Vec::new() });
+            }
+            LaneUpdate::Deleted => {
+                let Some(lanes) = self.lanes.get_mut(&group) else { return Ok(Vec::new()) };
+                let known = lanes.remove(&lane).is_some();
+                if lanes.is_empty() {
+                    self.lanes.remove(&group);
+                }
+                return Ok(if known { vec![Event::LaneUpdated { group, lane }] } else { Vec::new() });
+            }
+            LaneUpdate::Seal { seal, .. } if seal.epoch < newest => return fenced(seal.epoch),
+            LaneUpdate::Checkpoint { epoch, .. } if *epoch < newest => return fenced(*epoch),
+            LaneUpdate::Seal { segment, seal } => {
+                if record.seals.len() >= LANE_SEALS_MAX && !record.seals.contains_key(segment) {
+                    let cause = format!(
+                        "the limit of {LANE_SEALS_MAX} seal records between checkpoints has been reached"
+                    );
+                    return Err(Reason::new(ApiErrorKind::Limit, cause));
+                }
+                record.epoch = seal.epoch;
+                record.seals.insert(*segment, *seal);
+            }
+            LaneUpdate::Checkpoint { epoch, checkpoint, start_segment } => {
+                record.epoch = *epoch;
+                record.checkpoint = record.checkpoint.max(*checkpoint);
+                record.start_segment = *start_segment;
+                record.seals.retain(|segment, _| segment >= start_segment);
+            }
+        }
+        if before.as_ref() == Some(&record) {
+            return Ok(Vec::new());
+        }
+        // A log that has a provisional end has continued on no replica.
+        let is_provisional = |seal: &LaneSeal| seal.next_replicas == 0;
+        if let (LaneUpdate::Seal { seal, .. }, Some(replicas)) = (update, shared)
+            && !is_provisional(seal)
+            && !record.seals.get(&seal.next).is_some_and(is_provisional)
+        {
+            let stale = !seal.next_replicas & ((1 << replicas) - 1);
+            self.update_writer(group, lane, |writer| writer.stale_replicas = stale);
+        }
+        self.lanes.update(group, |lanes| drop(lanes.insert(lane, record)));
+        Ok(vec![Event::LaneUpdated { group, lane }])
+    }
+
+    /// Drops the records and the writers of the lanes of a deleted `group`.
+    pub(crate) fn forget(&mut self, group: &Group) {
+        for lane in group.lanes() {
+            self.lanes.remove(&lane);
+            self.lane_writers.remove(&lane);
+        }
+    }
+
+    /// Checks that only the lanes of shared groups have writers.
+    pub(crate) fn check(&self, catalog: &Catalog) -> Result<(), String> {
+        let is_shared = |lane| catalog.group_of_lane(lane).is_some_and(|(_, group)| group.is_shared());
+        ensure(self.lane_writers.keys().copied().all(is_shared), || {
+            "an epoch was issued for a lane of no shared group".into()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use crate::testing::{command, log_volume, name, new_device, run};
+    use crate::*;
+
+    fn seal(epoch: u64) -> LaneSeal {
+        LaneSeal { epoch, length: 4096, stale_replicas: 2, next: 8, next_replicas: 1 }
+    }
+
+    fn update(state: &mut State, update: LaneUpdate) -> Result<usize, ApiErrorKind> {
+        let action = Action::UpdateLane { group: GroupId(7), lane: 0, update };
+        state.apply(&command(action)).map(|events| events.len()).map_err(|error| error.kind)
+    }
+
+    #[test]
+    fn only_lazy_lanes_start_unwritten() {
+        let mut state = State::default();
+        let new = NewVolume { lazy: true, lanes: Some(2), size_bytes: Some(1 << 30), ..log_volume("new") };
+        let old = log_volume("old");
+        run(
+            &mut state,
+            [Action::AddDevice(new_device("/d")), Action::CreateVolume(new), Action::CreateVolume(old)],
+        );
+        let unwritten =
+            |state: &State, group| Vec::from_iter(state.groups()[&name(group)].unwritten_lanes.clone());
+        assert_eq!((unwritten(&state, "new"), unwritten(&state, "old")), (vec![0, 1], vec![]));
+        let group = state.groups()[&name("new")].lanes().last().unwrap();
+        run(&mut state, [Action::UpdateLane { group, lane: 0, update: LaneUpdate::Written }]);
+        assert_eq!(unwritten(&State::decode(&state.encode()).unwrap(), "new"), [0]);
+    }
+
+    #[test]
+    fn seals_are_retained_until_a_checkpoint_and_round_trip() {
+        let mut state = State::default();
+        assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(1));
+        assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(0));
+        assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 6, seal: seal(4) }), Ok(1));
+        assert_eq!(
+            update(&mut state, LaneUpdate::Seal { segment: 7, seal: seal(3) }),
+            Err(ApiErrorKind::Conflict)
+        );
+        let checkpoint = LaneUpdate::Checkpoint { epoch: 4, checkpoint: 9, start_segment: 6 };
+        assert_eq!(update(&mut state, checkpoint), Ok(1));
+        let again = State::decode(&state.encode()).unwrap();
+        assert_eq!(again, state);
+        let record = &again.lanes()[&GroupId(7)][&0];
+        assert_eq!((record.checkpoint, record.epoch, record.seals.len()), (9, 4, 1));
+        assert_eq!(record.seals[&6], seal(4));
+        assert_eq!(update(&mut state, LaneUpdate::Deleted), Ok(1));
+        assert!(state.lanes().is_empty());
+        assert_eq!(update(&mut state, LaneUpdate::Deleted), Ok(0));
+    }
+}

@@ -1,0 +1,279 @@
+//! The derivation of event log entries from changes of the state.
+//!
+//! An action is logged if it has an actor. Internal actions have none, so they appear only through the faults and
+//! recoveries that this module lists.
+
+use uuid::Uuid;
+
+use super::State;
+use crate::Severity::{Error, Info, Warning};
+use crate::error::list_names;
+use crate::{
+    Action, Change, Event, Group, LogEntry, Name, NodeId, Operation, OperationKind, Proposal, Severity,
+};
+
+/// The entries for one change.
+pub(super) struct Audit<'a> {
+    before: &'a State,
+    after: &'a State,
+    time_ms: Option<u64>,
+    entries: Vec<LogEntry>,
+}
+
+impl<'a> Audit<'a> {
+    /// Returns the entries for the `events` that led from `before` to `after`. `submitted` is `cause`, unless that has
+    /// only queued an intent.
+    pub(super) fn entries(
+        before: &'a State,
+        after: &'a State,
+        cause: Option<(NodeId, &Proposal)>,
+        submitted: Option<(NodeId, &Proposal)>,
+        events: &[Event],
+    ) -> Vec<LogEntry> {
+        let time_ms = cause.map(|(_, proposal)| proposal.time_ms);
+        let mut audit = Audit { before, after, time_ms, entries: Vec::new() };
+        if let Some((node, Proposal { actor: Some(actor), change: Change::Submit { action, .. }, .. })) =
+            submitted
+            && !matches!(action, Action::Log(_))
+        {
+            audit.request(node, actor, action, None);
+        }
+        for event in events {
+            match event {
+                Event::IncarnationChanged { node } => audit.incarnation(*node, events),
+                _ => _ = audit.event(event, cause.map(|(node, _)| node)),
+            }
+        }
+        audit.entries
+    }
+
+    /// Describes `action` with the names of nodes and devices, because their ids mean nothing once they are removed.
+    fn describe_by_name(&self, action: &Action) -> String {
+        let (state, text) = (self.before, action.describe());
+        match action {
+            Action::DrainNode { node, .. }
+            | Action::SetMaintenance { node, .. }
+            | Action::UpdateNode { node, .. } => text.replace(&node.to_string(), &state.node_name(*node)),
+            Action::MoveGroup { to, .. }
+            | Action::PinGroup { node: Some(to), .. }
+            | Action::ReplaceMember { to, .. } => {
+                format!("{text} to node {}", state.node_name(*to))
+            }
+            Action::DrainDevice { device }
+            | Action::RemoveDevice { device, .. }
+            | Action::ReopenDevice { device, .. } => match state.devices().get(device) {
+                Some(it) => format!("{text} ({} on node {})", it.path, state.node_name(it.node)),
+                None => text,
+            },
+            Action::CreateToken(new) => format!("{text} with the role {}", new.role.as_str()),
+            _ => text,
+        }
+    }
+
+    fn node_name(&self, node: NodeId) -> String {
+        let state = if self.after.nodes().contains_key(&node) { self.after } else { self.before };
+        state.node_name(node)
+    }
+
+    fn push(&mut self, severity: Severity, kind: &str, node: NodeId, message: String) {
+        let (time_ms, node) = (self.time_ms, self.node_name(node));
+        self.entries.push(LogEntry { time_ms, severity, kind: kind.into(), actor: None, node, message });
+    }
+
+    fn request(&mut self, node: NodeId, actor: &Name, action: &Action, failure: Option<&str>) {
+        let request = self.describe_by_name(action);
+        match failure {
+            None => self.push(Info, action.label(), node, request),
+            Some(cause) => self.push(Warning, "request_failed", node, format!("cannot {request}: {cause}")),
+        }
+        self.entries.last_mut().expect("pushed above").actor = Some(actor.clone());
+    }
+
+    /// Logs `event` if it is notable. Returns `None` if its object is gone.
+    fn event(&mut self, event: &Event, proposer: Option<NodeId>) -> Option<()> {
+        let (before, after) = (self.before, self.after);
+        match event {
+            Event::IntentEnded { intent, origin, error, .. } => {
+                let (intent, failure) =
+                    (before.intents().get(intent)?, error.as_ref().map(|it| it.cause.as_str()));
+                if let Some(actor) = &intent.actor {
+                    self.request(*origin, actor, &intent.action, failure);
+                }
+            }
+            Event::NodeJoined { node } => self.node(Info, "node_joined", *node, "has joined the cluster"),
+            Event::NodeRemoved { node } => self.node(Info, "node_removed", *node, "has left the cluster"),
+            Event::ClusterVersionRaised { version } => {
+                self.push(
+                    Info,
+                    "cluster_upgraded",
+                    proposer?,
+                    format!("the cluster version is now {version}"),
+                );
+            }
+            Event::MasterKeysChanged
+                if before.master_keys().is_rewrapping() && !after.master_keys().is_rewrapping() =>
+            {
+                self.push(
+                    Info,
+                    "secrets_rewrapped",
+                    proposer?,
+                    format!("master key {} wraps all secrets", after.master_key()?),
+                );
+            }
+            Event::RollbackAccepted => {
+                self.node(
+                    Warning,
+                    "rollback_accepted",
+                    proposer?,
+                    "discards data that is newer than the control state",
+                );
+            }
+            Event::DeviceFailed { device } => {
+                let cause = after.devices().get(device)?.failure.as_deref().unwrap_or_default();
+                self.device(Error, "device_failed", device, &format!("has failed: {cause}"))?;
+            }
+            Event::DeviceLost { device } => self.device(Error, "device_missing", device, "is missing")?,
+            Event::DeviceReopened { device } => {
+                self.device(Info, "device_online", device, "is back online")?
+            }
+            Event::VolumeLost { volume } => {
+                self.push(
+                    Error,
+                    "volume_offline",
+                    proposer?,
+                    format!("volume {} is offline", after.volumes().get(volume)?.name),
+                );
+            }
+            Event::VolumeReopened { volume } => {
+                self.push(
+                    Info,
+                    "volume_online",
+                    proposer?,
+                    format!("volume {} is back online", after.volumes().get(volume)?.name),
+                );
+            }
+            Event::OperationEnded { operation } => {
+                let operation = after.operations().get(operation)?;
+                self.operation(operation, proposer.or(operation.nodes.first().copied())?);
+            }
+            _ => {}
+        }
+        Some(())
+    }
+
+    fn node(&mut self, severity: Severity, kind: &str, node: NodeId, what: &str) {
+        self.push(severity, kind, node, format!("node {} {what}", self.node_name(node)));
+    }
+
+    fn device(&mut self, severity: Severity, kind: &str, id: &Uuid, what: &str) -> Option<()> {
+        let device = self.after.devices().get(id)?;
+        self.push(severity, kind, device.node, format!("device {} {what}", device.path));
+        Some(())
+    }
+
+    fn operation(&mut self, operation: &Operation, node: NodeId) {
+        let what = match &operation.kind {
+            OperationKind::DrainDevice { path, .. } => format!("drain device {path}"),
+            OperationKind::RebuildReplicas {} => Action::RebuildReplicas.describe(),
+            OperationKind::CheckGroups { group } => Action::CheckGroups { group: group.clone() }.describe(),
+            OperationKind::OptimizeGroup { group, .. } => format!("optimize group {group}"),
+        };
+        let what = format!("operation {} ({what})", operation.id);
+        match &operation.failure {
+            Some(cause) => self.push(Error, "operation_failed", node, format!("{what} has failed: {cause}")),
+            None => self.push(Info, "operation_completed", node, format!("{what} is complete")),
+        }
+    }
+
+    /// Logs that `node` is up or down, and the consequences for its groups. These take at most 2 further entries,
+    /// however many groups there are.
+    fn incarnation(&mut self, node: NodeId, events: &[Event]) {
+        let (before, after) = (self.before, self.after);
+        match after.incarnation_of(node) {
+            Some(_) => self.node(Info, "node_up", node, "is up"),
+            None => self.node(Warning, "node_down", node, "is down: its lease has ended"),
+        }
+        let ids = events.iter().flat_map(|event| match event {
+            Event::GroupsReassigned { groups } => groups.as_slice(),
+            _ => &[],
+        });
+        let (mut moved, mut ownerless) = (Vec::new(), Vec::new());
+        for (name, group) in ids.filter_map(|id| after.group_by_id(*id)) {
+            if !after.has_live_owner(group) {
+                ownerless.push(name.to_string());
+            } else if before.groups().get(name).is_some_and(|former: &Group| former.owner != group.owner) {
+                moved.push(format!("{name} to node {}", after.node_name(group.owner)));
+            }
+        }
+        if !moved.is_empty() {
+            self.push(Warning, "failover", node, format!("groups have failed over: {}", list_names(moved)));
+        }
+        if !ownerless.is_empty() {
+            let message = format!("all replica nodes of these groups are down: {}", list_names(ownerless));
+            self.push(Error, "group_unavailable", node, message);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::*;
+    use crate::*;
+
+    fn commit(state: &mut State, actor: Option<&str>, change: Change) {
+        let (before, proposal) =
+            (state.clone(), Proposal { time_ms: TIME_MS, actor: actor.map(name), change });
+        let events = state.apply_proposal(N1, &proposal).unwrap().events;
+        state.audit(&before, Some((N1, &proposal)), &events);
+    }
+
+    fn request(state: &mut State, actor: Option<&str>, action: Action) {
+        let change = Change::submit(state, action, Placement::default());
+        commit(state, actor, change);
+    }
+
+    fn lose(state: &mut State, node: NodeId) {
+        let before = state.clone();
+        let events = state.end_incarnation(node);
+        state.audit(&before, None, &events);
+    }
+
+    fn kinds(state: &State) -> Vec<&str> {
+        state.event_log().before(u64::MAX).map(|(_, entry)| entry.kind.as_str()).collect()
+    }
+
+    #[test]
+    fn requests_are_logged_once_with_their_outcome() {
+        let mut state = storage_cluster_of(1);
+        request(&mut state, None, Action::CreateHost(new_host("internal")));
+        for volume in ["a", "b"] {
+            request(&mut state, Some("alice"), Action::CreateVolume(log_volume(volume)));
+        }
+        assert!(state.event_log().is_empty());
+        state = State::decode(&state.encode()).unwrap();
+        let finish = result_of(&state, state.next_intent(N1).unwrap());
+        commit(&mut state, None, finish);
+        let intent = state.next_intent(N1).unwrap().id;
+        commit(&mut state, None, Change::Cancel { intent });
+        assert_eq!(kinds(&state), ["request_failed", "create_volume"]);
+        assert!(state.event_log().before(u64::MAX).all(|(_, entry)| entry.actor == Some(name("alice"))));
+    }
+
+    #[test]
+    fn failover_takes_one_entry_and_gets_the_time_of_the_next_proposal() {
+        let mut state = storage_cluster_of(3);
+        for number in 0..8 {
+            perform(&mut state, N2, Action::CreateVolume(volume_in_domain(&format!("v{number}"), "node")));
+        }
+        lose(&mut state, N2);
+        assert!(state.event_log().needs_timestamp());
+        request(
+            &mut state,
+            None,
+            Action::FailDevice { device: device_on(N1, "/d").id, cause: "timeout".into() },
+        );
+        assert_eq!(kinds(&state), ["device_failed", "failover", "node_down"]);
+        assert!(state.event_log().before(u64::MAX).all(|(_, entry)| entry.time_ms == Some(TIME_MS)));
+    }
+}

@@ -1,0 +1,269 @@
+//! The creation, renaming and deletion of groups, and the transitions between their epochs.
+//! `docs/design/cluster-state.md` has the safety arguments.
+
+use super::State;
+use crate::error::unavailable;
+use crate::model::event::Outcome;
+use crate::model::storage::group::FIRST_EPOCH;
+use crate::placer::new_group::Plan;
+use crate::placer::policy::PolicyChange;
+use crate::{
+    Action, ApiErrorKind, Compression, ErasureCode, Event, FailureDomain, Group, GroupId, MemberRole,
+    MoveCause, Name, NewVolume, NodeId, Reason, Tombstone, VolumeId,
+};
+
+impl State {
+    /// Creates a shared group without volumes, so that its nodes are committed before they store anything. The
+    /// caller must queue the intent that creates the volume `first`.
+    pub(super) fn create_shared_group(&mut self, name: Name, first: &NewVolume, plan: Plan) -> Event {
+        let Plan { failure_domain, policy, replica_nodes, shard_nodes } = plan;
+        let group = Group {
+            // Reports about a group that does not exist have the first epoch.
+            epoch: FIRST_EPOCH + 1,
+            owner: replica_nodes[0],
+            failure_domain,
+            replica_nodes,
+            shard_nodes,
+            ..self.catalog.new_group(&self.tombstones, self.local_node(), first, policy)
+        };
+        group.nodes().for_each(|node| self.generations.advance(self.applied, node));
+        let groups = vec![group.id];
+        self.catalog.insert_group(name, group);
+        self.groups_reassigned(groups)
+    }
+
+    /// Deletes a shared group that has no volumes, and orders its nodes to delete their replicas. The caller
+    /// must end its intents.
+    pub(super) fn delete_shared_group(&mut self, name: &Name) -> Vec<Event> {
+        let group = self.destroy_group(name);
+        self.tombstones.take(group.owner, group.id, []);
+        self.lanes.forget(&group);
+        let tombstone = Tombstone::of_replicas(&group);
+        let mut events = vec![self.groups_reassigned(vec![group.id])];
+        events.extend(
+            group
+                .nodes()
+                .filter_map(|node| self.tombstones.add_unless_removed(&self.membership, node, tombstone)),
+        );
+        events
+    }
+
+    /// Removes the record of a group for good, which destroys its data key.
+    pub(super) fn destroy_group(&mut self, name: &Name) -> Group {
+        let group = self.catalog.remove_group(name);
+        if group.is_encrypted() {
+            self.master_keys.request_purge();
+        }
+        group
+    }
+
+    /// Renames a group with its volumes.
+    pub(super) fn rename_group(&mut self, from: &Name, to: &Name) -> Outcome {
+        let is_shared = self.catalog.find_group(from)?.is_shared();
+        if from == to {
+            return Ok(Vec::new());
+        }
+        self.mirror.check_not_primary(from)?;
+        self.imports.check_not_importing(to)?;
+        if self.catalog.groups().contains_key(to) || self.intents.has_any(to) {
+            return Err(Reason::new(ApiErrorKind::Exists, format!("group {to} already exists"))
+                .hint("choose another name"));
+        }
+        if is_shared {
+            self.catalog.check_created(from)?;
+        }
+        let ids: Vec<_> = self.catalog.volumes_of(from).map(|volume| volume.id).collect();
+        let renamed = |id: &VolumeId| Event::VolumeRenamed {
+            volume: *id,
+            from: self.catalog.volumes()[id].name.clone(),
+        };
+        let mut events: Vec<_> = ids.iter().map(renamed).collect();
+        if is_shared {
+            // They could otherwise create an unreplicated group of the former name.
+            events.extend(self.fail_waiting_intents(from, "its group was renamed"));
+        }
+        self.catalog.rename_group(from, to);
+        self.exports.rename_group(&ids, from, to);
+        Ok(events)
+    }
+
+    /// Changes the policy of a group, in a new epoch if its members or replica counts change.
+    pub(super) fn set_group_policy(
+        &mut self,
+        name: &Name,
+        compression: Option<Compression>,
+        replicas: Option<u8>,
+        erasure_code: Option<ErasureCode>,
+        min_replicas: Option<u8>,
+        domain: Option<&FailureDomain>,
+    ) -> Outcome {
+        let is_intent = replicas.is_some() || erasure_code.is_some() || domain.is_some();
+        let changed = Event::GroupPolicyChanged { group: name.clone() };
+        let after = match self.placer().plan_policy(
+            name,
+            compression,
+            replicas,
+            erasure_code,
+            min_replicas,
+            domain,
+        )? {
+            None => return Ok(Vec::new()),
+            Some(PolicyChange::InPlace(policy)) => {
+                self.catalog.set_policy(name, policy);
+                return Ok(vec![changed]);
+            }
+            Some(PolicyChange::NewEpoch(after)) => *after,
+        };
+        // A group that was not shared lists no replica nodes, but its owner has replica 0.
+        let added = self.catalog.groups()[name].replica_nodes.len().max(1)..after.replica_nodes.len();
+        let mut events = self.commit_members(name, after.clone(), is_intent)?;
+        added.for_each(|index| self.lanes.mark_stale(&after, index));
+        events.push(changed);
+        Ok(events)
+    }
+
+    /// Commits a planned move. It is an intent, so the former owner has stopped serving the group.
+    pub(super) fn move_group(&mut self, name: &Name, to: NodeId) -> Outcome {
+        let group = self.catalog.find_group(name)?;
+        self.membership.check_member(to)?;
+        let node = self.membership.node_name(to);
+        if group.owner == to {
+            return Ok(Vec::new());
+        }
+        self.placer().check_move(name, to)?;
+        let mut events = self.fail_waiting_intents(name, &format!("its group has moved to node {node}"));
+        let change =
+            |group: &mut Group| (group.owner, group.follows) = (to, group.follows.filter(|it| *it == to));
+        let group = self.start_epoch(name, change, &mut events);
+        events.push(self.groups_reassigned(vec![group]));
+        Ok(events)
+    }
+
+    pub(super) fn replace_member(
+        &mut self,
+        name: &Name,
+        from: NodeId,
+        to: NodeId,
+        cause: MoveCause,
+    ) -> Outcome {
+        let group = self.catalog.changeable_group(&self.membership, name)?;
+        let after = self.placer().with_replacement(group, from, to, cause)?;
+        self.commit_members(name, after, group.needs_handover(from, cause))
+    }
+
+    pub(super) fn extend_replica(&mut self, name: &Name, index: u8, node: NodeId) -> Outcome {
+        let after = self.placer().with_extension(
+            self.catalog.changeable_group(&self.membership, name)?,
+            index.into(),
+            node,
+        )?;
+        self.commit_members(name, after, false)
+    }
+
+    /// Drops the draining members of a replica. It is an intent, so the owner has verified that they are not needed.
+    pub(super) fn release_draining(&mut self, name: &Name, index: u8) -> Outcome {
+        let mut after = self.catalog.changeable_group(&self.membership, name)?.clone();
+        if after.remove_members(|it| it.index == index && it.role == MemberRole::Draining).is_empty() {
+            return Ok(Vec::new());
+        }
+        after.usage.incomplete &= !(1 << index);
+        after.settle_usage();
+        self.commit_members(name, after, true)
+    }
+
+    pub(super) fn replace_shard(
+        &mut self,
+        name: &Name,
+        from: NodeId,
+        to: NodeId,
+        cause: MoveCause,
+    ) -> Outcome {
+        let after = self.placer().with_shard_replacement(
+            self.catalog.changeable_group(&self.membership, name)?,
+            from,
+            to,
+            cause,
+        )?;
+        self.commit_members(name, after, !cause.is_urgent())
+    }
+
+    /// Drops the draining nodes of the shards in the bit mask `indexes`. It is an intent, so the owner has verified
+    /// that they are not needed.
+    pub(super) fn release_shards(&mut self, name: &Name, indexes: u32) -> Outcome {
+        let mut after = self.catalog.changeable_group(&self.membership, name)?.clone();
+        if after.draining_shard_indexes() & indexes == 0 {
+            return Ok(Vec::new());
+        }
+        after.draining_shards.retain(|member| indexes >> member.index & 1 == 0);
+        after.usage.incomplete_shards &= !indexes;
+        after.settle_usage();
+        self.commit_members(name, after, true)
+    }
+
+    /// Starts an epoch in which the group `name` is `after`. `is_intent` is true if its owner has closed it.
+    fn commit_members(&mut self, name: &Name, after: Group, is_intent: bool) -> Outcome {
+        const CAUSE: &str = "the replication of its group has changed";
+        let before = self.catalog.groups()[name].clone();
+        let started = self.intents.next_of(before.owner).filter(|intent| intent.group.as_ref() == Some(name));
+        if !is_intent && started.is_some_and(|it| matches!(it.action, Action::RestoreSnapshot { .. })) {
+            return Err(unavailable("a snapshot of it is being restored").hint("retry"));
+        }
+        let mut events = match is_intent {
+            false => self.fail_group_intents(name, started.map(|intent| intent.id), CAUSE),
+            // Requests that wait behind a move in the background are still valid for the same owner.
+            true if (after.owner, after.policy) == (before.owner, before.policy)
+                && after.failure_domain == before.failure_domain =>
+            {
+                Vec::new()
+            }
+            true => self.fail_waiting_intents(name, CAUSE),
+        };
+        for node in before.replica_holders().filter(|node| after.replica_index(*node).is_none()) {
+            events.extend(self.tombstones.add_unless_removed(
+                &self.membership,
+                node,
+                Tombstone::of_replicas(&after),
+            ));
+        }
+        for node in before.shard_holders().filter(|node| after.shard_index(*node).is_none()) {
+            events.extend(self.tombstones.add_unless_removed(
+                &self.membership,
+                node,
+                Tombstone::of_shards(&after),
+            ));
+        }
+        let is_new = |node: &NodeId| !before.is_stored_on(*node) && *node != before.owner;
+        for node in after.nodes().filter(is_new) {
+            self.generations.advance(self.applied, node);
+        }
+        let group = self.start_epoch(name, |group| *group = after, &mut events);
+        events.push(self.groups_reassigned(vec![group]));
+        Ok(events)
+    }
+
+    /// Applies `change` to a group and increments its epoch. Its tombstones follow a new owner.
+    pub(super) fn start_epoch(
+        &mut self,
+        name: &Name,
+        change: impl FnOnce(&mut Group),
+        events: &mut Vec<Event>,
+    ) -> GroupId {
+        let former = self.catalog.groups()[name].owner;
+        events.extend(self.operations.interrupt_checks(&self.membership, former, name));
+        self.catalog.advance_epoch(name, change);
+        let Group { id, owner, .. } = self.catalog.groups()[name];
+        if owner != former {
+            let volumes: Vec<_> = self.catalog.volumes_of(name).map(|volume| volume.id).collect();
+            for tombstone in self.tombstones.take(former, id, volumes) {
+                events.extend(self.tombstones.add_unless_removed(&self.membership, owner, tombstone));
+            }
+        }
+        id
+    }
+
+    /// Advances the assignment version, and returns the event for the reassigned `groups`.
+    pub(super) fn groups_reassigned(&mut self, groups: Vec<GroupId>) -> Event {
+        self.assignment_version += 1;
+        Event::GroupsReassigned { groups }
+    }
+}

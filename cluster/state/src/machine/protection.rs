@@ -1,0 +1,424 @@
+//! Rules that tie schedules, imports, replications and backups to the catalog and to each other.
+
+use uuid::Uuid;
+
+use super::State;
+use crate::event_log::sanitized;
+use crate::model::event::Outcome;
+use crate::{
+    Action, ApiErrorKind, BackupAction, BackupJob, BackupOutcome, BackupTask, Event, ImportAction,
+    ImportPurpose, MirrorAction, Name, Reason, ReplicationChange, ReplicationRole, Schedule, ScheduleAction,
+    Severity, Snapshot, SnapshotName, Volume,
+};
+
+/// Maximum number of snapshots that one action deletes. The owner's intents wait while it releases them.
+const PRUNED_MAX: usize = 8;
+
+impl State {
+    /// Returns what needs `snapshot` of `group`, such as `the replication to site-b`, if it is held.
+    pub fn snapshot_holder(&self, group: &Name, snapshot: &Snapshot) -> Option<String> {
+        // A hold is derived from the records of its feature, so it cannot outlive them.
+        let job =
+            self.catalog.groups().get(group).and_then(|group| self.backups.holder_of(group.id, snapshot));
+        job.or_else(|| self.mirror.holder_of(group, snapshot))
+    }
+
+    pub(super) fn check_not_held(&self, group: &Name, snapshot: &Snapshot) -> Result<(), Reason> {
+        let Some(holder) = self.snapshot_holder(group, snapshot) else { return Ok(()) };
+        Err(Reason::new(ApiErrorKind::InUse, format!("it is held by {holder}"))
+            .hint("wait until it is no longer needed, or stop what holds it"))
+    }
+
+    /// Returns true if the schedule of `group` waits for an import to end.
+    pub fn is_schedule_paused(&self, group: &Name) -> bool {
+        self.imports.get(group).is_some()
+    }
+
+    pub(super) fn apply_schedule(&mut self, name: &Name, action: &ScheduleAction, time_ms: u64) -> Outcome {
+        let current = self.catalog.find_group(name)?.schedule.as_deref().cloned();
+        let schedule = match (action, current) {
+            (&ScheduleAction::Set { interval_seconds, retention }, current) => {
+                if current
+                    .as_ref()
+                    .is_some_and(|it| (it.interval_seconds, it.retention) == (interval_seconds, retention))
+                {
+                    return Ok(Vec::new());
+                }
+                let (last_ms, failure) = current.map(|it| (it.last_ms, it.failure)).unwrap_or_default();
+                let schedule =
+                    Schedule { interval_seconds, retention, changed_ms: time_ms, last_ms, failure };
+                schedule.check()?;
+                self.catalog.check_supports_snapshots(name)?;
+                Some(Box::new(schedule))
+            }
+            (_, None) => {
+                return Err(Reason::new(
+                    ApiErrorKind::NotFound,
+                    format!("group {name} has no snapshot schedule"),
+                )
+                .hint("run `ashlar schedule list` to see the existing schedules"));
+            }
+            (ScheduleAction::Remove, Some(_)) => None,
+            (ScheduleAction::Prune, Some(_)) => return Ok(self.prune_snapshots(name)),
+            (ScheduleAction::Fail { cause }, Some(current)) => {
+                if current.failure.is_some() || !current.is_due(time_ms) || self.is_schedule_paused(name) {
+                    return Ok(Vec::new());
+                }
+                let message = format!("cannot take a scheduled snapshot of group {name}: {cause}");
+                self.log(Severity::Warning, "schedule_failed", message, time_ms);
+                Some(Box::new(Schedule { failure: Some(sanitized(cause)), ..current }))
+            }
+        };
+        self.catalog.set_schedule(name, schedule);
+        Ok(vec![Event::ScheduleChanged { group: name.clone() }])
+    }
+
+    fn prune_snapshots(&mut self, name: &Name) -> Vec<Event> {
+        let group = &self.catalog.groups()[name];
+        // An intent may be restoring or cloning an expired snapshot.
+        if self.intents.has_any(name) || self.is_schedule_paused(name) || group.is_unconfirmed {
+            return Vec::new();
+        }
+        let full_name = |it: &Snapshot| SnapshotName { group: name.clone(), snapshot: it.name.clone() };
+        let expired: Vec<_> = group.expired_snapshots().map(full_name).collect();
+        // The deletion of a held snapshot is refused.
+        expired.iter().filter_map(|it| self.delete_snapshot(it).ok()).take(PRUNED_MAX).flatten().collect()
+    }
+
+    /// Advances the schedule if the new snapshot `name` belongs to it, and returns whether it does.
+    pub(super) fn advance_schedule(&mut self, name: &SnapshotName, time_ms: u64) -> Result<bool, Reason> {
+        let group = &name.group;
+        let is_own = Schedule::is_reserved(&name.snapshot) && !self.is_schedule_paused(group);
+        let Some(mut schedule) = self.catalog.groups()[group].schedule.clone().filter(|_| is_own) else {
+            return Ok(false);
+        };
+        if !schedule.is_due(time_ms) {
+            return Err(Reason::new(ApiErrorKind::Exists, "this period already has a scheduled snapshot"));
+        }
+        if schedule.failure.take().is_some() {
+            let message = format!("scheduled snapshots of group {group} have resumed");
+            self.log(Severity::Info, "schedule_recovered", message, time_ms);
+        }
+        schedule.last_ms = Some(time_ms);
+        self.catalog.set_schedule(group, Some(schedule));
+        Ok(true)
+    }
+
+    /// Returns true if an operator may not apply `action` to an importing group. Bases are exempt, because they
+    /// belong to the clones in other groups.
+    fn conflicts_with_import(&self, action: &Action) -> bool {
+        match action {
+            Action::CloneVolume(new) => !new.is_base,
+            // A former primary has snapshots of its own, and those of the replication are held.
+            Action::DeleteSnapshot { snapshot } => !self.mirror.replications().contains_key(&snapshot.group),
+            Action::DeleteVolume { volume } => !self.catalog.volume(volume).is_some_and(Volume::is_base),
+            Action::AttachVolume { .. }
+            | Action::CreateVolume(_)
+            | Action::FlattenVolume { .. }
+            | Action::RenameGroup { .. }
+            | Action::RenameVolume { .. } => true,
+            _ => action.is_allowed_in_import(),
+        }
+    }
+
+    /// Checks a submitted action against the imports. [`Action::without_session`] is then the one to apply.
+    pub(super) fn check_import_access(&self, action: &Action) -> Result<(), Reason> {
+        if let Action::Import(ImportAction::Change { session, action }) = action {
+            let group =
+                self.catalog.group_of_action(&self.devices, action).filter(|_| action.is_allowed_in_import());
+            return self.imports.check_session(&group.ok_or_else(not_allowed)?, *session);
+        }
+        if self.imports.all().is_empty() || !self.conflicts_with_import(action) {
+            return Ok(());
+        }
+        self.catalog
+            .group_of_action(&self.devices, action)
+            .map_or(Ok(()), |group| self.imports.check_not_importing(&group))
+    }
+
+    /// Checks that no intent would be performed under another session than the one that admitted it.
+    fn check_settled(&self, group: &Name) -> Result<(), Reason> {
+        let mut pending = self.intents.of_group(group).map(|intent| &intent.action);
+        let Some(action) = pending.find(|action| self.conflicts_with_import(action)) else { return Ok(()) };
+        let cause = format!("the request to {} is still in progress", action.describe());
+        Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry in a few seconds"))
+    }
+
+    pub(super) fn apply_import(&mut self, action: &ImportAction) -> Outcome {
+        match action {
+            ImportAction::Begin { group, purpose } => self.begin_import(group, *purpose),
+            ImportAction::Renew { group, session } => {
+                self.imports.check_session(group, *session)?;
+                self.renew_import(group)
+            }
+            ImportAction::Resume { group } => self.resume_import(group),
+            ImportAction::End { group, session } => {
+                self.imports.check_holder(group, *session)?;
+                self.end_import(group)
+            }
+            ImportAction::SuspendAll if self.imports.all().values().all(|it| it.is_suspended) => {
+                Ok(Vec::new())
+            }
+            ImportAction::SuspendAll => Ok(self.suspend_imports()),
+            ImportAction::Change { .. } => Err(not_allowed()),
+        }
+    }
+
+    /// Implements [`ImportAction::Begin`].
+    fn begin_import(&mut self, group: &Name, purpose: ImportPurpose) -> Outcome {
+        self.imports.check_new(group)?;
+        self.check_importable(group)?;
+        self.start_session(group, purpose)
+    }
+
+    fn check_importable(&self, group: &Name) -> Result<(), Reason> {
+        for volume in self.catalog.visible_volumes_of(group) {
+            let name = &volume.name;
+            if !volume.backing.is_log() || !self.catalog.is_listed(volume) {
+                let cause = format!("volume {name} does not support snapshots");
+                return Err(Reason::new(ApiErrorKind::Conflict, cause).hint("choose another group"));
+            }
+            if let Some((target, _)) = self.exports.attachments(volume.id).first() {
+                let cause = format!("volume {name} is attached to target {target}");
+                return Err(Reason::new(ApiErrorKind::InUse, cause).hint(format!(
+                    "unmount it on every host, then run `ashlar target detach {target} {name}`"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a new session of an import that is not suspended.
+    fn renew_import(&mut self, group: &Name) -> Outcome {
+        let purpose = self.imports.active(group)?.purpose;
+        self.start_session(group, purpose)
+    }
+
+    /// Implements [`ImportAction::Resume`]. Changes nothing unless the import is suspended.
+    fn resume_import(&mut self, group: &Name) -> Outcome {
+        let import = *self.imports.find(group)?;
+        if import.is_suspended { self.start_session(group, import.purpose) } else { Ok(Vec::new()) }
+    }
+
+    fn start_session(&mut self, group: &Name, purpose: ImportPurpose) -> Outcome {
+        self.check_settled(group)?;
+        Ok(vec![self.imports.open_session(group, purpose)])
+    }
+
+    /// Ends an import, even a suspended one, regardless of its session.
+    fn end_import(&mut self, group: &Name) -> Outcome {
+        self.imports.find(group)?;
+        self.check_settled(group)?;
+        Ok(vec![self.imports.close(group)])
+    }
+
+    /// Suspends all imports and replications after a rollback of the control state.
+    pub(super) fn suspend_imports(&mut self) -> Vec<Event> {
+        self.mirror.suspend_all();
+        self.imports.suspend_all()
+    }
+
+    pub(super) fn apply_mirror(&mut self, action: &MirrorAction, time_ms: u64) -> Outcome {
+        match action {
+            MirrorAction::Remote { name, change } => {
+                self.mirror.change_remote(&self.membership, name, change, time_ms)
+            }
+            MirrorAction::Replication { group, change } => self.change_replication(group, change),
+        }
+    }
+
+    /// Changes a replication together with the import of its group. The import goes first, because only it can still
+    /// refuse the change.
+    fn change_replication(&mut self, group: &Name, change: &ReplicationChange) -> Outcome {
+        let Some(next) = self.mirror.changed(&self.intents, &self.catalog, &self.imports, group, change)?
+        else {
+            let events = self.align_import(group, ReplicationRole::Primary)?;
+            self.mirror.remove(group);
+            return Ok([events, vec![Event::MirrorChanged]].concat());
+        };
+        let mut events = vec![Event::MirrorChanged];
+        if self.mirror.starts_epoch(&next) {
+            events.extend(self.align_import(group, next.role)?);
+        }
+        self.mirror.store(&self.catalog, group, next);
+        Ok(events)
+    }
+
+    /// Begins, renews or ends the import of `group` for a new epoch in `role`.
+    fn align_import(&mut self, group: &Name, role: ReplicationRole) -> Outcome {
+        match (role, self.imports.get(group).map(|import| import.is_suspended)) {
+            (ReplicationRole::Primary, None) | (ReplicationRole::Suspended, _) => Ok(Vec::new()),
+            (ReplicationRole::Primary, Some(_)) => self.end_import(group),
+            (_, None) => self.begin_import(group, ImportPurpose::Replica),
+            (ReplicationRole::Demoting, Some(true)) => self.resume_import(group),
+            (_, Some(_)) => self.renew_import(group),
+        }
+    }
+
+    pub(super) fn apply_backup(&mut self, action: &BackupAction, time_ms: u64) -> Outcome {
+        match action {
+            BackupAction::SetRepository { repository, id, location } => {
+                self.backups.set_repository(repository, *id, location)
+            }
+            BackupAction::RemoveRepository { repository } => self.backups.remove_repository(repository),
+            BackupAction::SetSchedule { repository, group, schedule } => {
+                self.backups.set_schedule(&self.catalog, repository, group, *schedule, time_ms)
+            }
+            BackupAction::Start { id, repository, task } => {
+                self.start_backup_job(*id, repository, task, time_ms)
+            }
+            BackupAction::Report { job, node, report } => self.backups.report_job(
+                &self.membership,
+                &self.master_keys,
+                &self.catalog,
+                *job,
+                *node,
+                report,
+            ),
+            BackupAction::Cancel { job } => self.backups.cancel_job(*job),
+            BackupAction::End { job } => self.end_backup_job(*job, time_ms),
+        }
+    }
+
+    /// Starts a job. A restore also begins an import, which closes its group to hosts and operators.
+    fn start_backup_job(&mut self, id: Uuid, repository: &Name, task: &BackupTask, time_ms: u64) -> Outcome {
+        let job = BackupJob::new(id, repository, task, self.local_node(), time_ms);
+        let mut job = self.backups.admit_job(&self.catalog, &self.imports, job)?;
+        let mut events = vec![Event::BackupsChanged];
+        if let BackupTask::Restore { to, .. } = task {
+            if self.catalog.groups().contains_key(to) || self.intents.has_any(to) {
+                return Err(Reason::new(ApiErrorKind::Exists, format!("group {to} already exists"))
+                    .hint("a restore never overwrites a group; name a new one with --to"));
+            }
+            events.extend(self.begin_import(to, ImportPurpose::Restore)?);
+            job.session = self.imports.get(to).map_or(0, |import| import.session);
+        }
+        self.backups.start_job(&self.catalog, job);
+        Ok(events)
+    }
+
+    /// Ends a job that has an outcome, and the import of a restore.
+    fn end_backup_job(&mut self, number: u64, time_ms: u64) -> Outcome {
+        let job = self.backups.find_job(number)?.clone();
+        let Some(outcome) = job.report.outcome.filter(|_| job.ended_ms.is_none()) else {
+            return Err(Reason::new(ApiErrorKind::Conflict, "the job is still running or has ended"));
+        };
+        let mut events = vec![Event::BackupsChanged];
+        if let BackupTask::Restore { to, .. } = &job.task
+            && let Some(import) = self.imports.get(to).filter(|import| import.session == job.session)
+        {
+            if outcome != BackupOutcome::Done
+                && !import.is_suspended
+                && self.catalog.volumes_of(to).next().is_some()
+            {
+                return Err(Reason::new(
+                    ApiErrorKind::Conflict,
+                    "the group still has partly restored volumes",
+                ));
+            }
+            events.extend(self.end_import(to)?);
+        }
+        self.backups.end_job(&self.catalog, number, time_ms);
+        Ok(events)
+    }
+}
+
+fn not_allowed() -> Reason {
+    Reason::new(ApiErrorKind::Invalid, "an import cannot make this change")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::RangeInclusive;
+
+    use super::*;
+    use crate::testing::*;
+    use crate::*;
+
+    const HOUR_MS: u64 = 3_600_000;
+
+    fn step(step: ScheduleAction) -> Action {
+        Action::Schedule { group: name("v1"), step }
+    }
+
+    fn hourly(hourly: u32) -> Action {
+        step(ScheduleAction::Set {
+            interval_seconds: 3600,
+            retention: Retention { hourly, ..Retention::default() },
+        })
+    }
+
+    /// Takes a snapshot with a reserved name, and returns true if it was accepted.
+    fn take(state: &mut State, time_ms: u64) -> bool {
+        let snapshot = SnapshotName { group: name("v1"), snapshot: Schedule::snapshot_name(time_ms) };
+        let action = state.provisional(Action::CreateSnapshot { snapshot, id: None });
+        state.apply(&Command { time_ms, action }).is_ok()
+    }
+
+    /// Prunes through a node that is not the owner, and returns the hours of the remaining snapshots.
+    fn prune(state: &mut State) -> Vec<u64> {
+        submit(state, N3, step(ScheduleAction::Prune)).unwrap();
+        state.groups()[&name("v1")].snapshots.values().map(|it| it.created_ms / HOUR_MS).collect()
+    }
+
+    fn scheduled(retained: u32, hours: RangeInclusive<u64>) -> State {
+        let mut state = cluster_with_volumes();
+        run(&mut state, [hourly(retained)]);
+        hours.for_each(|hour| assert!(take(&mut state, hour * HOUR_MS)));
+        state
+    }
+
+    #[test]
+    fn only_the_snapshots_of_the_current_schedule_expire() {
+        let mut state = scheduled(1, 1..=1);
+        run(&mut state, [step(ScheduleAction::Remove)]);
+        assert!(take(&mut state, 2 * HOUR_MS));
+        run(&mut state, [hourly(1)]);
+        assert!(take(&mut state, 3 * HOUR_MS) && take(&mut state, 4 * HOUR_MS));
+        assert_eq!(prune(&mut state), [1, 2, 4]);
+        assert_eq!(state.tombstones_of(N1).count(), 1);
+        assert_eq!(State::decode(&state.encode()).unwrap(), state);
+    }
+
+    #[test]
+    fn period_gets_one_snapshot_although_clocks_differ() {
+        let mut state = scheduled(5, 1..=1);
+        assert!(!take(&mut state, 2 * HOUR_MS - 1) && !take(&mut state, HOUR_MS - 30_000));
+        let (_, _, schedule) = state.schedules().next().unwrap();
+        assert_eq!(schedule.next_ms(), 2 * HOUR_MS);
+        assert!(!schedule.is_overdue(2 * HOUR_MS + 900_000) && schedule.is_overdue(2 * HOUR_MS + 900_001));
+    }
+
+    #[test]
+    fn clock_jump_neither_wipes_the_history_nor_stops_the_schedule() {
+        let mut state = scheduled(4, 1..=4);
+        assert!(take(&mut state, 900_000 * HOUR_MS));
+        assert_eq!(prune(&mut state), [2, 3, 4, 900_000]);
+        assert!(take(&mut state, 5 * HOUR_MS));
+        assert_eq!(prune(&mut state), [3, 4, 900_000, 5]);
+    }
+
+    #[test]
+    fn pruning_waits_for_intents_and_imports() {
+        let mut state = scheduled(1, 1..=2);
+        let snapshot = snapshot_name("v1@auto-19700101T010000Z");
+        submit(&mut state, N1, Action::RestoreSnapshot { snapshot, force: false }).unwrap();
+        assert_eq!(prune(&mut state), [1, 2]);
+        finish_all(&mut state);
+        assert_eq!(prune(&mut state.clone()), [2]);
+        run(
+            &mut state,
+            [Action::Import(ImportAction::Begin { group: name("v1"), purpose: ImportPurpose::Replica })],
+        );
+        assert_eq!(prune(&mut state), [1, 2]);
+    }
+
+    #[test]
+    fn unbounded_schedules_are_refused() {
+        let retention = Retention { last: 1, ..Retention::default() };
+        for action in [hourly(0), hourly(1001), step(ScheduleAction::Set { interval_seconds: 0, retention })]
+        {
+            assert_eq!(expect_error(&mut cluster_with_volumes(), action).kind, ApiErrorKind::Invalid);
+        }
+    }
+}

@@ -1,0 +1,568 @@
+//! Read access to the domains, and the common queries. These supply the local node and the other domains that a
+//! query needs.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use uuid::Uuid;
+
+use super::State;
+use crate::backups::Backups;
+use crate::catalog::Catalog;
+use crate::event_log::EventLog;
+use crate::exports::Exports;
+use crate::master_keys::MasterKeys;
+use crate::membership::Membership;
+use crate::mirror::Mirror;
+use crate::placer::Placer;
+use crate::{
+    Action, ApiToken, BackupJob, Cluster, Device, ErasureCode, FailureDomain, Group, GroupId, Host, Import,
+    Intent, KeyId, LaneRecord, LaneWriter, Map, MeasuredSpace, Name, NewVolume, Node, NodeId, NodeLoad,
+    NodeRole, Operation, Reason, Schedule, SecretHash, Snapshot, SnapshotName, StateGeneration, Target,
+    Tombstone, Usage, Volume, VolumeId, VolumeName,
+};
+
+impl State {
+    /// Returns the cluster and its nodes.
+    pub fn membership(&self) -> &Membership {
+        &self.membership
+    }
+
+    /// Returns the master keys.
+    pub fn master_keys(&self) -> &MasterKeys {
+        &self.master_keys
+    }
+
+    /// Returns the groups, volumes and snapshots.
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    /// Returns the targets, hosts and portals.
+    pub fn exports(&self) -> &Exports {
+        &self.exports
+    }
+
+    /// Returns the remotes and replications.
+    pub fn mirror(&self) -> &Mirror {
+        &self.mirror
+    }
+
+    /// Returns the backup repositories and jobs.
+    pub fn backups(&self) -> &Backups {
+        &self.backups
+    }
+
+    /// Returns the view that decides on placement.
+    pub(crate) fn placer(&self) -> Placer<'_> {
+        let Self { membership, master_keys, tombstones, intents, devices, catalog, lanes, .. } = self;
+        Placer { membership, master_keys, tombstones, intents, devices, catalog, lanes }
+    }
+
+    /// Returns the event log.
+    pub fn event_log(&self) -> &EventLog {
+        &self.event_log
+    }
+
+    /// Returns the local node, once it is initialized.
+    pub fn node(&self) -> Option<&Node> {
+        self.membership.nodes().get(&self.local_node())
+    }
+
+    /// Returns the groups that the local node owns, ordered by name.
+    pub fn local_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
+        self.catalog.groups_of(self.local_node())
+    }
+
+    /// Returns the shared groups that have a replica or shards on the local node, ordered by name.
+    pub fn stored_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
+        self.catalog.stored_groups_of(self.local_node())
+    }
+
+    /// Returns the shared groups that the local node owns, ordered by name.
+    pub fn owned_shared_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
+        self.stored_groups().filter(|(_, group)| group.owner == self.local_node())
+    }
+
+    /// Returns the volumes of the local node, ordered by group.
+    pub fn local_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.local_groups().flat_map(|(name, _)| self.catalog.volumes_of(name))
+    }
+
+    /// Returns true if the local node owns the group of `volume`.
+    pub fn is_local(&self, volume: &Volume) -> bool {
+        self.catalog.owner_of(volume) == self.local_node()
+    }
+
+    /// Returns the totals of the local node.
+    pub fn usage(&self) -> Usage {
+        self.catalog.usage_of(self.local_node())
+    }
+
+    /// Returns the devices of the local node, ordered by UUID.
+    pub fn local_devices(&self) -> impl Iterator<Item = &Device> {
+        self.devices.of_node(self.local_node())
+    }
+
+    /// Returns the targets that the local node exports: all of them, unless it lacks the gateway role.
+    pub fn local_targets(&self) -> impl Iterator<Item = &Target> {
+        let is_gateway = self.node().is_none_or(|node| node.profile.roles.contains(&NodeRole::Gateway));
+        self.exports.targets().values().filter(move |_| is_gateway)
+    }
+
+    /// Returns the cluster's identity, once it is initialized.
+    pub fn cluster(&self) -> Option<&Cluster> {
+        self.membership.cluster()
+    }
+
+    /// Returns all nodes by id.
+    pub fn nodes(&self) -> &Map<NodeId, Node> {
+        self.membership.nodes()
+    }
+
+    /// Looks up a node by name. The error suggests the closest existing name.
+    pub fn find_node(&self, name: &Name) -> Result<&Node, Reason> {
+        self.membership.find_node(name)
+    }
+
+    /// Returns the name of `node` for a message, or its id if it has no record.
+    pub fn node_name(&self, node: NodeId) -> String {
+        self.membership.node_name(node)
+    }
+
+    /// Returns true if `node` has left the cluster, but still has a record.
+    pub fn is_removed(&self, node: NodeId) -> bool {
+        self.membership.is_removed(node)
+    }
+
+    /// Returns the nodes that export the targets, in the order of their ids.
+    pub fn gateways(&self) -> impl Iterator<Item = &Node> {
+        self.membership.gateways()
+    }
+
+    /// Returns the number of the live incarnation of `node`. The epoch of each shared group that the node owns
+    /// belongs to that incarnation, and no other may serve the group.
+    pub fn incarnation_of(&self, node: NodeId) -> Option<u64> {
+        self.membership.incarnation_of(node)
+    }
+
+    /// Returns false for a shared group that waits for one of its replica nodes to return.
+    pub fn has_live_owner(&self, group: &Group) -> bool {
+        self.membership.has_live_owner(group)
+    }
+
+    /// Returns the version whose rules and formats the cluster uses. A new state has the latest.
+    pub fn cluster_version(&self) -> u16 {
+        self.membership.cluster_version()
+    }
+
+    /// Returns true if `bytes` are a proposal that every member can decode, including those of an older release.
+    pub fn can_all_members_decode(&self, bytes: &[u8]) -> bool {
+        self.membership.can_all_members_decode(bytes)
+    }
+
+    /// Returns all API tokens by name.
+    pub fn tokens(&self) -> &Map<Name, ApiToken> {
+        self.tokens.all()
+    }
+
+    /// Looks up an API token by name. The error suggests the closest existing name.
+    pub fn find_token(&self, name: &Name) -> Result<&ApiToken, Reason> {
+        self.tokens.find(name)
+    }
+
+    /// Looks up an API token by the hash of its secret.
+    pub fn token_by_hash(&self, hash: &SecretHash) -> Option<&ApiToken> {
+        self.tokens.by_hash(hash)
+    }
+
+    /// Returns the API token that `node` stores in its data directory.
+    pub fn token_of_node(&self, node: NodeId) -> Option<&ApiToken> {
+        self.tokens.of_node(node)
+    }
+
+    /// Returns the master key that wraps new secrets, if the cluster has one.
+    pub fn master_key(&self) -> Option<KeyId> {
+        self.master_keys.current()
+    }
+
+    /// Returns true unless `group` is encrypted and `node` lacks its master key.
+    pub fn can_open(&self, node: NodeId, group: &Group) -> bool {
+        self.master_keys.can_open(node, group)
+    }
+
+    /// Returns the node that does the work of `node` that needs secrets: a live one with the master key if `node`
+    /// lacks it.
+    pub fn key_holder_for(&self, node: NodeId) -> NodeId {
+        self.master_keys.key_holder_for(&self.membership, node)
+    }
+
+    /// Returns the last key of the members' sources. If they differ, prefers one that is not in use yet.
+    pub fn newest_master_key(&self) -> Option<KeyId> {
+        self.master_keys.newest(&self.membership)
+    }
+
+    /// Returns the state generation of the local node.
+    pub fn generation(&self) -> StateGeneration {
+        self.generations.of(self.local_node())
+    }
+
+    /// Returns true if the devices of the local node may have lanes that only a lost part of the log lists.
+    pub fn is_pool_unconfirmed(&self) -> bool {
+        self.generations.is_pool_unconfirmed(self.local_node())
+    }
+
+    /// Returns the tombstones of `node`, in the order in which it must act on them.
+    pub fn tombstones_of(&self, node: NodeId) -> impl Iterator<Item = &Tombstone> {
+        self.tombstones.of(node)
+    }
+
+    /// Returns the intents of all nodes by number.
+    pub fn intents(&self) -> &Map<u64, Intent> {
+        self.intents.all()
+    }
+
+    /// Returns the oldest intent of `node`, which is the only one that it may work on.
+    pub fn next_intent(&self, node: NodeId) -> Option<&Intent> {
+        self.intents.next_of(node)
+    }
+
+    /// Returns all devices by UUID.
+    pub fn devices(&self) -> &Map<Uuid, Device> {
+        self.devices.all()
+    }
+
+    /// Looks up a device by id. The error tells the operator how to find an existing one.
+    pub fn find_device(&self, id: Uuid) -> Result<&Device, Reason> {
+        self.devices.find(id)
+    }
+
+    /// Returns the devices of `node`, ordered by UUID.
+    pub fn devices_of(&self, node: NodeId) -> impl Iterator<Item = &Device> {
+        self.devices.of_node(node)
+    }
+
+    /// Returns the local node's devices that accept new data.
+    pub fn active_devices(&self) -> impl Iterator<Item = &Device> {
+        self.devices.active(self.local_node())
+    }
+
+    /// Returns the local node's device at `path`. Returns a displaced or removed device only if there is no
+    /// other.
+    pub fn device_at(&self, path: &str) -> Option<&Device> {
+        self.devices.at(self.local_node(), path)
+    }
+
+    /// Returns all volumes by id.
+    pub fn volumes(&self) -> &Map<VolumeId, Volume> {
+        self.catalog.volumes()
+    }
+
+    /// Looks up a volume by name.
+    pub fn volume(&self, name: &VolumeName) -> Option<&Volume> {
+        self.catalog.volume(name)
+    }
+
+    /// Returns all volume groups by name.
+    pub fn groups(&self) -> &Map<Name, Group> {
+        self.catalog.groups()
+    }
+
+    /// Returns the totals of `node`.
+    pub fn usage_of(&self, node: NodeId) -> Usage {
+        self.catalog.usage_of(node)
+    }
+
+    /// Returns the existing group that `action` is about.
+    pub fn group_of(&self, action: &Action) -> Option<&Group> {
+        self.catalog.group_of(&self.devices, action)
+    }
+
+    /// Returns the epoch of the group that `action` is about. Without such a group, returns the epoch with
+    /// which a group starts, because the engine reports on lanes before their creation is committed.
+    pub fn epoch_of(&self, action: &Action) -> u64 {
+        self.catalog.epoch_of(&self.devices, action)
+    }
+
+    /// Looks up a group by name. The error tells the operator how to find an existing one.
+    pub fn find_group(&self, name: &Name) -> Result<&Group, Reason> {
+        self.catalog.find_group(name)
+    }
+
+    /// Looks up a group by id, and returns it with its name.
+    pub fn group_by_id(&self, id: GroupId) -> Option<(&Name, &Group)> {
+        self.catalog.group_by_id(id)
+    }
+
+    /// Returns the group that has `lane` among its [`Group::lanes`], with its name.
+    pub fn group_of_lane(&self, lane: GroupId) -> Option<(&Name, &Group)> {
+        self.catalog.group_of_lane(lane)
+    }
+
+    /// Returns the groups that `node` owns, ordered by name.
+    pub fn groups_of(&self, node: NodeId) -> impl Iterator<Item = (&Name, &Group)> {
+        self.catalog.groups_of(node)
+    }
+
+    /// Returns the local node's groups that have a log-structured volume, ordered by name.
+    pub fn log_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
+        self.catalog.log_groups(self.local_node())
+    }
+
+    /// Returns true if `group` exists and has a log-structured volume.
+    pub fn has_log_volume(&self, group: &Name) -> bool {
+        self.catalog.has_log_volume(group)
+    }
+
+    /// Returns the volumes of a group: first the one named like the group, then the others ordered by name.
+    pub fn volumes_of<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Volume> {
+        self.catalog.volumes_of(group)
+    }
+
+    /// Returns the shared groups that have a replica or shards on `node`, ordered by name.
+    pub fn stored_groups_of(&self, node: NodeId) -> impl Iterator<Item = (&Name, &Group)> {
+        self.catalog.stored_groups_of(node)
+    }
+
+    /// Returns the number of shared groups that have a replica or shards on `node`.
+    pub fn stored_group_count(&self, node: NodeId) -> usize {
+        self.catalog.stored_group_count(node)
+    }
+
+    /// Returns true if the chunks of `lane` belong on the local node's devices.
+    pub fn stores_lane(&self, lane: GroupId) -> bool {
+        self.catalog.stores_lane(self.local_node(), lane)
+    }
+
+    /// Looks up a volume by name. The error tells the operator how to find an existing one.
+    pub fn find_volume(&self, name: &VolumeName) -> Result<&Volume, Reason> {
+        self.catalog.find_volume(name)
+    }
+
+    /// Returns the node that owns the group of `volume`.
+    pub fn owner_of(&self, volume: &Volume) -> NodeId {
+        self.catalog.owner_of(volume)
+    }
+
+    /// Returns the only node through which hosts can reach `volume`, or `None` if every gateway exports it.
+    pub fn bound_node(&self, volume: &Volume) -> Option<NodeId> {
+        self.catalog.bound_node(volume)
+    }
+
+    /// Returns the log-structured volumes of the local node.
+    pub fn log_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.catalog.log_volumes(self.local_node())
+    }
+
+    /// Returns the pass-through volumes of the local node.
+    pub fn images(&self) -> impl Iterator<Item = &Volume> {
+        self.catalog.images(self.local_node())
+    }
+
+    /// Returns the paths of all disks that the local node uses: open devices and images.
+    pub fn disks(&self) -> impl Iterator<Item = &str> {
+        self.catalog.disks(&self.devices, self.local_node())
+    }
+
+    /// Checks that no open device and no volume of the local node uses the disk at `path`.
+    pub fn check_unused(&self, path: &str) -> Result<(), Reason> {
+        self.catalog.check_unused(&self.devices, self.local_node(), path)
+    }
+
+    /// Looks up a snapshot by name, and returns it with its group.
+    pub fn find_snapshot(&self, name: &SnapshotName) -> Result<(&Group, &Snapshot), Reason> {
+        self.catalog.find_snapshot(name)
+    }
+
+    /// Returns the groups that have a schedule, ordered by owner and then by name.
+    pub fn schedules(&self) -> impl Iterator<Item = (&Name, &Group, &Schedule)> {
+        self.catalog.schedules()
+    }
+
+    /// Returns the volumes of a group that are not bases, in the order of [`State::volumes_of`].
+    pub fn visible_volumes_of<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Volume> {
+        self.catalog.visible_volumes_of(group)
+    }
+
+    /// Returns the local node's bases that have neither a snapshot nor a clone any more. They never get a clone
+    /// again.
+    pub fn unused_bases(&self) -> impl Iterator<Item = &Volume> {
+        self.catalog.unused_bases(self.local_node())
+    }
+
+    /// Returns the local node's volumes that have a [`Volume::flatten`] state.
+    pub fn flattening_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.catalog.flattening_volumes(self.local_node())
+    }
+
+    /// Returns true if the local node has a base or a volume that is being flattened.
+    pub fn has_clone_work(&self) -> bool {
+        self.catalog.has_clone_work(self.local_node())
+    }
+
+    /// Returns the block store of `domain`, once it has been created.
+    pub fn block_store(&self, domain: &Name) -> Option<(&Name, &Group)> {
+        self.catalog.block_store(domain)
+    }
+
+    /// Returns the block store to which the group `name` may refer, if it is one of [`Catalog::dedup_members`].
+    pub fn block_store_of(&self, name: &Name) -> Option<(&Name, &Group)> {
+        self.catalog.block_store_of(name)
+    }
+
+    /// Returns true unless `volume` is internal: a base of clones, or a block store.
+    pub fn is_listed(&self, volume: &Volume) -> bool {
+        self.catalog.is_listed(volume)
+    }
+
+    /// Returns false after the loss of a quorum, while the state may lack groups that have data, or the
+    /// domain of a group.
+    pub fn lists_all_groups(&self) -> bool {
+        self.catalog.lists_all_groups(&self.generations)
+    }
+
+    /// Returns the actions that the block stores need, each with the node that must own a new store.
+    /// `new_id` generates the UUID of a volume.
+    pub fn block_store_changes(&self, new_id: impl FnMut() -> VolumeId) -> Vec<(Action, Option<NodeId>)> {
+        self.catalog.block_store_changes(&self.generations, new_id)
+    }
+
+    /// Returns the recovery metadata of all lanes, by group and lane index.
+    pub fn lanes(&self) -> &Map<GroupId, BTreeMap<u16, LaneRecord>> {
+        self.lanes.records()
+    }
+
+    /// Returns the values that were issued for a lane; all zero if there are none.
+    pub fn lane_writer(&self, group: GroupId, lane: u16) -> LaneWriter {
+        self.lanes.writer(group, lane)
+    }
+
+    /// Returns the bit mask of the replicas that are known to be stale in a lane of `group`.
+    pub fn stale_replicas(&self, group: &Group) -> u8 {
+        self.lanes.stale_replicas(group)
+    }
+
+    /// Returns running and recently ended operations by number.
+    pub fn operations(&self) -> &Map<u64, Operation> {
+        self.operations.all()
+    }
+
+    /// Looks up an operation by number. The error tells the operator how to find an existing one.
+    pub fn find_operation(&self, id: u64) -> Result<&Operation, Reason> {
+        self.operations.find(id)
+    }
+
+    /// Returns the running operations whose part the local node has not finished.
+    pub fn local_operations(&self) -> impl Iterator<Item = &Operation> {
+        self.operations.pending_on(self.local_node())
+    }
+
+    /// Returns all targets by name.
+    pub fn targets(&self) -> &Map<Name, Target> {
+        self.exports.targets()
+    }
+
+    /// Returns all hosts by name.
+    pub fn hosts(&self) -> &Map<Name, Host> {
+        self.exports.hosts()
+    }
+
+    /// Returns the targets and namespace ids through which `volume` is exported.
+    pub fn attachments(&self, volume: VolumeId) -> Vec<(&Name, u32)> {
+        self.exports.attachments(volume)
+    }
+
+    /// Refuses an action whose result the data path could not serve.
+    pub fn admit(&self, action: &Action) -> Result<(), Reason> {
+        self.exports.admit(action)
+    }
+
+    /// Returns true if `target` reports a volatile write cache to NVMe hosts, so that they flush. Once false,
+    /// it stays false: Linux reads the setting when it creates a disk and keeps it across reconnects.
+    pub fn has_volatile_cache(&self, target: &Target) -> bool {
+        Exports::has_volatile_cache(&self.catalog, target)
+    }
+
+    /// Returns the portal group tag of each of the local node's addresses in `listen`. A known address keeps
+    /// its tag at any position. A new one gets its position in the list as its tag, or else the first free tag.
+    pub fn portal_tags(&self, listen: &[SocketAddr]) -> Vec<u16> {
+        self.exports.portal_tags(self.local_node(), listen)
+    }
+
+    /// Returns true if all of `listen` are recorded as portals.
+    pub fn has_portals(&self, listen: &[SocketAddr]) -> bool {
+        self.exports.has_portals(self.local_node(), listen)
+    }
+
+    /// Returns all imports by the name of their group.
+    pub fn imports(&self) -> &Map<Name, Import> {
+        self.imports.all()
+    }
+
+    /// Returns the import into `group`, if there is one.
+    pub fn import(&self, group: &Name) -> Option<&Import> {
+        self.imports.get(group)
+    }
+
+    /// Checks that the holder of `session` may change `group`.
+    ///
+    /// # Errors
+    /// [`ApiErrorKind::Conflict`](crate::ApiErrorKind::Conflict) if the import has ended, is suspended, or has another
+    /// session.
+    pub fn check_session(&self, group: &Name, session: u64) -> Result<(), Reason> {
+        self.imports.check_session(group, session)
+    }
+
+    /// Refuses to back up an encrypted group to an unencrypted repository, unless an admin has allowed that.
+    pub fn check_backup_encryption(&self, repository: &Name, group: GroupId) -> Result<(), Reason> {
+        self.backups.check_encryption(&self.catalog, repository, group)
+    }
+
+    /// Returns the node that runs `job`: the owner of its group, or else its previous node, or else any live one.
+    pub fn backup_runner(&self, job: &BackupJob) -> NodeId {
+        Backups::runner(&self.membership, &self.master_keys, &self.catalog, job)
+    }
+
+    /// Returns the capacity of `node` and the data that is assigned to it.
+    pub fn node_load(&self, node: NodeId) -> NodeLoad {
+        self.placer().node_load(node)
+    }
+
+    /// Returns the bit mask of the replica indexes whose writable nodes are all up and have a working device.
+    pub fn working_replicas(&self, group: &Group) -> u8 {
+        self.placer().working_replicas(group)
+    }
+
+    /// Returns true if a node that is up cannot store `group` only until it has deleted its former replica.
+    pub fn is_deleting_replica_of(&self, group: &Group) -> bool {
+        self.placer().is_deleting_replica_of(group)
+    }
+
+    /// Checks that `group` fits with the requested replica count or erasure code, on any of the storage nodes. Only a
+    /// conversion to, from or between erasure codes is checked.
+    ///
+    /// # Errors
+    /// If it would fill nodes beyond [`FULL_PERCENT`](crate::FULL_PERCENT). The error has the space that is needed and
+    /// available.
+    pub fn check_conversion_space(
+        &self,
+        group: &Group,
+        replicas: Option<u8>,
+        code: Option<ErasureCode>,
+        domain: Option<&FailureDomain>,
+        space: MeasuredSpace,
+    ) -> Result<(), Reason> {
+        self.placer().check_conversion_space(group, replicas, code, domain, space)
+    }
+
+    /// Returns the node of the existing device or group that `action` is about.
+    pub fn node_of(&self, action: &Action) -> Option<NodeId> {
+        self.placer().node_of(action)
+    }
+
+    /// Returns true if `new` creates a group, and `node` is a suitable owner of it: it has a lease, enough devices
+    /// and a failure domain, and is neither full, draining nor in maintenance.
+    pub fn is_suitable_owner(&self, node: &Node, new: &NewVolume) -> bool {
+        self.placer().is_suitable_owner(node, new)
+    }
+}

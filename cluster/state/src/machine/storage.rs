@@ -1,0 +1,361 @@
+//! Rules for devices, volumes and snapshots that involve several domains.
+
+use uuid::Uuid;
+
+use super::State;
+use crate::devices::Devices;
+use crate::model::event::Outcome;
+use crate::model::storage::dedup::redundancy;
+use crate::model::storage::location::Location;
+use crate::model::storage::volume::check_backing;
+use crate::{
+    Action, ApiErrorKind, Backing, DedupRole, DeviceState, DiskIdentity, Event, Name, NewDevice, NewVolume,
+    NodeId, OperationKind, Reason, SnapshotName, VolumeId, VolumeName,
+};
+
+impl State {
+    /// Adds a device to the local node, unless a pass-through volume uses its disk.
+    pub(crate) fn add_device(&mut self, new: &NewDevice, time_ms: u64) -> Outcome {
+        let size_bytes =
+            self.devices.check_new(&self.membership, &self.tombstones, self.local_node(), new)?;
+        if let Some(volume) = self.catalog.image_on(self.local_node(), &new.path) {
+            return Err(Reason::new(
+                ApiErrorKind::InUse,
+                format!("pass-through volume {} uses {}", volume.name, new.path),
+            )
+            .hint("a disk cannot be both a device and a pass-through volume; choose another disk"));
+        }
+        let added = self.devices.add(self.local_node(), new, size_bytes, time_ms);
+        self.rerank(self.local_node());
+        Ok(vec![added])
+    }
+
+    /// Starts to drain a device, unless the data of the local node would have nowhere to go.
+    pub(super) fn drain_device(&mut self, id: Uuid, time_ms: u64) -> Outcome {
+        let device = self.devices.find(id)?;
+        let path = device.path.clone();
+        match device.state {
+            DeviceState::Draining => return Ok(Vec::new()),
+            DeviceState::Removed => {
+                return Err(Reason::new(ApiErrorKind::Conflict, "it has already been drained"));
+            }
+            DeviceState::Active | DeviceState::Failed => {}
+        }
+        let others = self.devices.active(self.local_node()).filter(|other| other.id != id).count();
+        let volumes = self.catalog.stored_volumes(self.local_node());
+        if others == 0 && volumes > 0 {
+            let cause =
+                format!("there is no other device to move its data to (log-structured volumes: {volumes})");
+            let hint = "add another device first: ashlar device add PATH";
+            return Err(if device.state == DeviceState::Failed {
+                let cause = format!("{cause}, and {}", self.catalog.describe_data_at_risk(self.local_node()));
+                Reason::new(ApiErrorKind::InUse, cause)
+                    .hint(format!("{hint}; only if the disk is beyond repair, --force abandons its data"))
+            } else {
+                Reason::new(ApiErrorKind::InUse, cause).hint(hint)
+            });
+        }
+        let kind = OperationKind::DrainDevice { device: id, path };
+        let operation = self.operations.start(kind, [self.local_node()].into(), time_ms);
+        self.devices.start_drain(id);
+        self.rerank(self.local_node());
+        Ok(vec![Event::DeviceDraining { device: id, operation }])
+    }
+
+    /// Records the end of the local node's part of an operation, and completes a drain.
+    pub(super) fn finish_operation(&mut self, id: u64, failure: Option<&str>, time_ms: u64) -> Outcome {
+        // Ending an old operation may also evict its record.
+        let drained = self.operations.find(id)?.kind.drained_device();
+        let events =
+            self.operations.finish_part(&self.membership, self.local_node(), id, failure, time_ms)?;
+        // A drain runs on one node, so the first report ends it.
+        let Some(device) = drained.filter(|_| !events.is_empty()) else { return Ok(events) };
+        let closed = self.devices.finish_drain(device, failure.is_some());
+        self.rerank(self.local_node());
+        Ok(closed.into_iter().chain(events).collect())
+    }
+
+    /// Deletes the record of a drained or failed device. Neither counts towards the rank of its node.
+    pub(super) fn remove_device(&mut self, id: Uuid, force: bool) -> Outcome {
+        let state = self.devices.find(id)?.state;
+        let volumes = self.catalog.stored_volumes(self.local_node());
+        match state {
+            DeviceState::Removed => {
+                self.devices.remove(id);
+                Ok(vec![Event::DeviceRemoved { device: id }])
+            }
+            DeviceState::Failed if force || volumes == 0 => {
+                self.devices.remove(id);
+                Ok(vec![Event::DeviceClosed { device: id }, Event::DeviceRemoved { device: id }])
+            }
+            DeviceState::Failed => {
+                let cause =
+                    format!("it failed, and {}", self.catalog.describe_data_at_risk(self.local_node()));
+                Err(Reason::new(ApiErrorKind::InUse, cause).hint(
+                    "without --force, `ashlar device remove` first moves the readable data to other devices; only \
+                     if the disk is beyond repair, --force abandons its data",
+                ))
+            }
+            DeviceState::Active | DeviceState::Draining => Err(Reason::new(
+                ApiErrorKind::InUse,
+                format!("it is {}, and its data must be migrated first", state.as_str()),
+            )
+            .hint("`ashlar device remove` drains it, and `ashlar operation list` shows the progress")),
+        }
+    }
+
+    /// Runs a `rule` that may change the devices of the local node.
+    pub(super) fn change_devices(&mut self, rule: impl FnOnce(&mut Devices) -> Outcome) -> Outcome {
+        let events = rule(&mut self.devices)?;
+        self.rerank(self.local_node());
+        Ok(events)
+    }
+
+    /// Tells the catalog, which ranks the nodes for placement, that the devices of `node` may have changed.
+    pub(super) fn rerank(&mut self, node: NodeId) {
+        self.catalog.set_device_bytes(node, self.devices.capacity_bytes(node));
+    }
+
+    /// Records the path and the identity of a disk, and displaces the others that claim the path.
+    pub(super) fn locate_disk(&mut self, disk: Uuid, path: &str, identity: Option<&DiskIdentity>) -> Outcome {
+        check_backing(&Backing::Image { path: path.to_owned() })?;
+        let former = self.update_location(disk, |own| {
+            if own.path == path && identity == Some(&*own.identity) && !*own.displaced {
+                return None;
+            }
+            (*own.identity, *own.displaced) = (identity.cloned().unwrap_or_default(), false);
+            Some(std::mem::replace(own.path, path.to_owned()))
+        })?;
+        let Some(former) = former else { return Ok(Vec::new()) };
+        let is_device = self.devices.all().contains_key(&disk);
+        self.devices.displace(self.local_node(), path, disk);
+        self.catalog.displace_images(self.local_node(), path, (!is_device).then_some(VolumeId(disk)));
+        self.devices.record_former_path(disk, former);
+        Ok(vec![Event::DiskLocated { disk }])
+    }
+
+    /// Records that another disk was found at the path of `disk`.
+    pub(super) fn displace_disk(&mut self, disk: Uuid) -> Outcome {
+        let was_displaced = self.update_location(disk, |own| std::mem::replace(own.displaced, true))?;
+        Ok(if was_displaced { Vec::new() } else { vec![Event::DiskLocated { disk }] })
+    }
+
+    /// Changes the location of a device or pass-through volume, and returns the result of `change`.
+    fn update_location<T>(
+        &mut self,
+        disk: Uuid,
+        change: impl FnOnce(Location<'_>) -> T,
+    ) -> Result<T, Reason> {
+        match self.devices.location_mut(disk) {
+            Some(location) => Ok(change(location)),
+            None => self.catalog.update_image_location(disk, change),
+        }
+    }
+
+    /// Creates a volume, and its group on the local node unless that exists.
+    pub(super) fn create_volume(&mut self, new: &NewVolume, time_ms: u64) -> Outcome {
+        self.catalog.check_new(&self.tombstones, new.id, &new.name)?;
+        self.membership.check_storage_role(self.local_node())?;
+        self.catalog.check_volume(
+            &self.membership,
+            &self.master_keys,
+            &self.devices,
+            self.local_node(),
+            new,
+        )?;
+        self.catalog.add_volume(&self.tombstones, self.local_node(), new, time_ms)
+    }
+
+    /// Renames a volume. The only volume of a group may take the group with it.
+    pub(super) fn rename_volume(&mut self, name: &VolumeName, to: &VolumeName) -> Outcome {
+        let id = self.catalog.find_volume(name)?.id;
+        if name == to {
+            return Ok(Vec::new());
+        }
+        self.catalog.check_rename(&self.intents, name, to)?;
+        let (group, group_to) = (name.group(), to.group());
+        let events = match group == group_to {
+            true => vec![Event::VolumeRenamed { volume: id, from: name.clone() }],
+            false => self.rename_group(&group, &group_to)?,
+        };
+        self.catalog.rename_volume(id, to);
+        Ok(events)
+    }
+
+    /// Deletes a volume, unless a clone, a target, a replication or a snapshot needs it. The last one deletes its
+    /// group.
+    pub(super) fn delete_volume(&mut self, name: &VolumeName) -> Outcome {
+        let volume = self.catalog.volume(name).map_or_else(|| self.catalog.find_volume(name), Ok)?;
+        let id = volume.id;
+        self.catalog.check_unused_base(volume)?;
+        if let Some((target, _)) = self.exports.attachments(id).first() {
+            return Err(Reason::new(ApiErrorKind::InUse, format!("it is attached to target {target}"))
+                .hint(format!("ashlar target detach {target} {name}")));
+        }
+        if self.catalog.visible_volumes_of(&name.group()).all(|other| other.id == id) {
+            self.mirror.check_not_primary(&name.group())?;
+        }
+        self.catalog.check_in_no_snapshot(&self.catalog.volumes()[&id])?;
+        let volume = self.catalog.remove_volume(id);
+        let group = name.group();
+        let group_id = self.catalog.groups()[&group].id;
+        let mut events = vec![Event::VolumeDeleted { volume: Box::new(volume), group_id }];
+        if self.catalog.groups()[&group].is_shared() {
+            if !self.catalog.has_log_volume(&group) {
+                events.extend(self.delete_shared_group(&group));
+                events.extend(self.fail_waiting_intents(&group, "its group was deleted"));
+            }
+        } else if self.catalog.volumes_of(&group).next().is_none() {
+            self.destroy_group(&group);
+        } else if !self.catalog.has_log_volume(&group) {
+            self.catalog.reset_lanes(&group);
+        }
+        events.extend(self.hide_group_if_deleted(&group));
+        Ok(events)
+    }
+
+    /// Frees the name of a group that has only bases left.
+    fn hide_group_if_deleted(&mut self, name: &Name) -> Vec<Event> {
+        let Some(group) = self.catalog.groups().get(name) else { return Vec::new() };
+        if self.catalog.visible_volumes_of(name).next().is_some() {
+            return Vec::new();
+        }
+        let hidden = Name::parse(&format!("deleted-{:016x}", group.id.0)).expect("it is a valid name");
+        // If an operator has taken that name, the group keeps its own.
+        self.rename_group(name, &hidden).unwrap_or_default()
+    }
+
+    /// Refuses an action that would expose or endanger the contents of a block store.
+    pub(super) fn protect_block_store(&self, action: &Action) -> Result<(), Reason> {
+        let Some(DedupRole::Store(domain)) =
+            self.catalog.group_of(&self.devices, action).and_then(|group| group.dedup.as_ref())
+        else {
+            return Ok(());
+        };
+        let mut members = self.catalog.dedup_members(domain);
+        let is_refused = match action {
+            Action::AttachVolume { .. }
+            | Action::CreateSnapshot { .. }
+            | Action::CreateVolume(_)
+            | Action::RenameVolume { .. }
+            | Action::ResizeVolume { .. }
+            | Action::Schedule { .. } => true,
+            Action::DeleteVolume { .. } => members.next().is_some(),
+            Action::SetGroupPolicy { group, replicas, erasure_code, .. } => {
+                let store = &self.catalog.groups()[group];
+                let after =
+                    redundancy(&self.placer().requested_layout(store, *replicas, *erasure_code, None)?.0);
+                after < redundancy(&store.policy)
+                    && members.any(|(_, member)| redundancy(&member.policy) > after)
+            }
+            _ => false,
+        };
+        if !is_refused {
+            return Ok(());
+        }
+        let cause = format!("the group stores the shared blocks of dedup domain {domain}");
+        Err(Reason::new(ApiErrorKind::InUse, cause)
+            .hint("it is as redundant as the groups of the domain, and is deleted with the last of them"))
+    }
+
+    /// Records a snapshot that the engine has taken, and advances the schedule that it belongs to.
+    pub(super) fn create_snapshot(&mut self, name: &SnapshotName, id: Option<u64>, time_ms: u64) -> Outcome {
+        let id = self.catalog.check_new_snapshot(&self.tombstones, name, id)?;
+        // This is the last step that can fail, and the first that changes anything.
+        let is_scheduled = self.advance_schedule(name, time_ms)?;
+        Ok(vec![self.catalog.add_snapshot(name, id, is_scheduled, time_ms)])
+    }
+
+    /// Deletes a snapshot, unless a backup or a replication holds it.
+    pub(super) fn delete_snapshot(&mut self, name: &SnapshotName) -> Outcome {
+        let (_, snapshot) = self.catalog.find_snapshot(name)?;
+        self.check_not_held(&name.group, snapshot)?;
+        Ok(vec![self.catalog.remove_snapshot(&name.group, snapshot.id)])
+    }
+
+    /// Restores a snapshot. Without `force`, none of its volumes may be attached.
+    pub(super) fn restore_snapshot(&mut self, name: &SnapshotName, force: bool) -> Outcome {
+        let (_, snapshot) = self.catalog.find_snapshot(name)?;
+        let attached = snapshot.volumes.keys().find_map(|volume| {
+            let (target, _) = *self.exports.attachments(*volume).first()?;
+            Some((&self.catalog.volumes()[volume].name, target))
+        });
+        if let Some((volume, target)) = attached
+            && !force
+        {
+            return Err(Reason::new(
+                ApiErrorKind::InUse,
+                format!("volume {volume} is attached to target {target}, and its contents would change while hosts use it"),
+            )
+            .hint(format!(
+                "ashlar target detach {target} {volume}; or unmount it on every host and retry with --force"
+            )));
+        }
+        Ok(vec![self.catalog.roll_back(&name.group, snapshot.id)])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::*;
+    use crate::*;
+
+    fn identity(names: &[&str], attachment: &str) -> DiskIdentity {
+        DiskIdentity {
+            names: names.iter().map(|&name| name.into()).collect(),
+            attachment: Some(attachment.into()),
+        }
+    }
+
+    fn locate(disk: &str, path: &str) -> Action {
+        Action::LocateDisk { disk: id_of(disk), path: path.into(), identity: Some(identity(&[disk], "1")) }
+    }
+
+    #[test]
+    fn the_most_specific_common_name_decides() {
+        let recorded = identity(&["wwid a", "serial s"], "1");
+        assert_eq!(recorded.matches(&identity(&["wwid a", "serial t"], "2")), Some(true));
+        assert_eq!(recorded.matches(&identity(&["wwid b", "serial s"], "1")), Some(false));
+        assert_eq!(recorded.matches(&identity(&["serial s"], "2")), Some(true));
+        assert_eq!(recorded.matches(&identity(&[], "2")), Some(false));
+        let nameless = identity(&[], "1");
+        assert_eq!(nameless.matches(&identity(&[], "1")), Some(true));
+        assert_eq!(nameless.matches(&identity(&[], "2")), None);
+    }
+
+    #[test]
+    fn disks_can_swap_paths() {
+        let mut state = State::default();
+        let image = NewVolume { backing: Backing::Image { path: "/c".into() }, ..new_volume("img") };
+        let [a, b] = ["/a", "/b"].map(|path| Action::AddDevice(new_device(path)));
+        run(&mut state, [a, b, Action::CreateVolume(image)]);
+        for (disk, path) in [("/a", "/b"), ("/b", "/c"), ("img", "/a")] {
+            assert_eq!(run(&mut state, [locate(disk, path)]), [Event::DiskLocated { disk: id_of(disk) }]);
+            assert_eq!(run(&mut state, [locate(disk, path)]), []);
+            assert_eq!(state.check(), Ok(()));
+            assert_eq!(State::decode(&state.encode()).unwrap(), state);
+            assert_eq!(state.device_at("/b").unwrap().id, id_of("/a"));
+        }
+        assert_eq!(state.disks().count(), 3);
+        assert_eq!(state.device_at("/c").unwrap().former_paths, ["/b"]);
+    }
+
+    #[test]
+    fn a_new_device_can_take_the_path_of_a_displaced_one() {
+        let mut state = State::default();
+        let new = Action::AddDevice(NewDevice { id: id_of("new"), ..new_device("/a") });
+        run(&mut state, [Action::AddDevice(new_device("/a"))]);
+        assert_eq!(state.apply(&command(new.clone())).unwrap_err().kind, ApiErrorKind::Exists);
+        run(&mut state, [Action::DisplaceDisk { disk: id_of("/a") }, new]);
+        assert_eq!((state.devices().len(), state.device_at("/a").unwrap().id), (2, id_of("new")));
+    }
+
+    #[test]
+    fn former_paths_are_bounded_and_include_the_first() {
+        let mut state = State::default();
+        run(&mut state, [Action::AddDevice(new_device("/a"))]);
+        run(&mut state, (0..20).map(|number| locate("/a", &format!("/{number}"))));
+        let former = &state.device_at("/19").unwrap().former_paths;
+        assert_eq!((former.len(), &*former[0], &*former[7]), (8, "/a", "/18"));
+    }
+}

@@ -1,0 +1,7 @@
+//! The cluster itself: its identity, its nodes, and the tokens that admit nodes and API clients.
+
+pub(crate) mod identity;
+pub(crate) mod join;
+pub(crate) mod node;
+pub(crate) mod token;
+pub(crate) mod version;

@@ -1,0 +1,5 @@
+//! Targets and hosts.
+
+pub(crate) mod chap;
+pub(crate) mod host;
+pub(crate) mod target;

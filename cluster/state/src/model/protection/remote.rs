@@ -1,0 +1,106 @@
+//! Remotes: the clusters that this one is paired with.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{ApiErrorKind, Reason, Secret, SecretHash, SecretKey, SecretValue};
+
+/// Maximum number of remotes, and of unused pairing tokens.
+pub const REMOTES_MAX: usize = 32;
+
+/// Maximum number of addresses of a remote.
+pub const REMOTE_ADDRESSES_MAX: usize = 16;
+
+const HOST_BYTES_MAX: usize = 253;
+
+const CERTIFICATE_BYTES_MAX: usize = 8192;
+
+/// The random secret of a pair of clusters.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct PairSecret(pub SecretKey);
+
+impl SecretValue for PairSecret {
+    const PURPOSE: &'static str = "pair secret";
+
+    fn verifier(&self) -> Option<SecretHash> {
+        Some(SecretHash::of(self.0.expose()))
+    }
+}
+
+/// How to reach and authenticate another cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Remote {
+    /// Its API addresses, as `HOST:PORT`.
+    pub addresses: Vec<String>,
+    /// The certificate of its authority, in DER encoding. No other is trusted for it.
+    #[serde(with = "hex")]
+    pub ca_certificate: Vec<u8>,
+    /// Authenticates the requests of both clusters to each other.
+    pub secret: Secret<PairSecret>,
+}
+
+impl Remote {
+    /// Checks the addresses and the size of the certificate.
+    pub fn check(&self) -> Result<(), Reason> {
+        let cause = if !(1..=REMOTE_ADDRESSES_MAX).contains(&self.addresses.len()) {
+            format!("a cluster must have 1 to {REMOTE_ADDRESSES_MAX} addresses")
+        } else if !self.addresses.iter().all(|address| is_address(address)) {
+            "each address must look like HOST:PORT".to_owned()
+        } else if !(1..=CERTIFICATE_BYTES_MAX).contains(&self.ca_certificate.len()) {
+            format!("the CA certificate must have 1 to {CERTIFICATE_BYTES_MAX} bytes")
+        } else {
+            return Ok(());
+        };
+        Err(Reason::new(ApiErrorKind::Invalid, cause))
+    }
+}
+
+fn is_address(text: &str) -> bool {
+    let Some((host, port)) = text.rsplit_once(':') else { return false };
+    let is_name = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+    (1..=HOST_BYTES_MAX).contains(&host.len())
+        && port.parse::<u16>().is_ok_and(|number| number.to_string() == port)
+        && (is_name || text.parse::<core::net::SocketAddr>().is_ok())
+}
+
+/// An unused token with which one cluster can pair with this one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PairingToken {
+    /// The hash of its secret.
+    pub hash: SecretHash,
+    /// When it expires, in milliseconds since 1970 UTC.
+    pub expires_at_ms: u64,
+    /// Whether its holder may take the place of an existing remote.
+    pub replace: bool,
+}
+
+/// A change of a remote.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum RemoteChange {
+    /// Issue its pairing token, in place of an earlier one.
+    CreateToken(PairingToken),
+    /// Add it, and consume its token.
+    Redeem {
+        /// The hash of the token's secret.
+        token: SecretHash,
+        /// The token's holder.
+        remote: Remote,
+    },
+    /// Add it, after it has accepted this cluster.
+    Add {
+        /// The other cluster.
+        remote: Remote,
+        /// Whether it may take the place of an existing remote.
+        replace: bool,
+    },
+    /// Replace its addresses.
+    SetAddresses(Vec<String>),
+    /// Revoke its secret and its token.
+    Remove {
+        /// Proceed even if it has replications, which then stall.
+        force: bool,
+    },
+}

@@ -1,0 +1,172 @@
+//! The further members of a shared group. `docs/design/placement.md` has the safety arguments.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Group, NodeId};
+
+/// Maximum number of further members of a group.
+pub const MEMBERS_MAX: usize = 32;
+
+/// The function of a further member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MemberRole {
+    /// It also takes new chunks, because the replica has outgrown its primary.
+    Extension,
+    /// It takes no new chunks. Its chunks stay readable until they have been rebuilt on the other members.
+    Draining,
+}
+
+/// Why a replica or the ownership of a group moves, most urgent first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MoveCause {
+    /// A node is down, or has no working device.
+    Heal,
+    /// A replaced node has returned before much of its data was rebuilt.
+    Return,
+    /// A node is being drained, or is in maintenance.
+    Drain,
+    /// A node is full.
+    Full,
+    /// The group is pinned to a node, or follows a host.
+    Locality,
+    /// Utilisation or ownership is uneven.
+    Balance,
+    /// The group's new erasure code, if any, does not have the shard index.
+    Convert,
+}
+
+impl MoveCause {
+    /// Returns true if the move does not wait for a checkpoint, which may be impossible without it.
+    pub(crate) fn is_urgent(self) -> bool {
+        matches!(self, Self::Heal | Self::Full)
+    }
+
+    /// Returns the name used on the command line and in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Heal => "heal",
+            Self::Return => "return",
+            Self::Drain => "drain",
+            Self::Full => "full",
+            Self::Locality => "locality",
+            Self::Balance => "balance",
+            Self::Convert => "convert",
+        }
+    }
+}
+
+/// A node that stores chunks of a replica, but is not its primary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Member {
+    /// The node.
+    pub node: NodeId,
+    /// The replica index.
+    pub index: u8,
+    /// Its function.
+    pub role: MemberRole,
+    /// Why it has that role.
+    pub cause: MoveCause,
+    /// The estimated size of its data when it began to drain, in bytes; 0 for an extension.
+    pub bytes: u64,
+    /// The incarnation in which it was replaced because it did not respond, although it was up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unresponsive_in: Option<u64>,
+}
+
+impl Group {
+    /// Returns all nodes that store chunks of a shared group: those with a replica, then those with only shards.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.replica_holders().chain(self.shard_holders().filter(|node| self.replica_index(*node).is_none()))
+    }
+
+    /// Returns true if `node` is one of the [`Group::nodes`].
+    pub fn is_stored_on(&self, node: NodeId) -> bool {
+        self.replica_index(node).or(self.shard_index(node)).is_some()
+    }
+
+    /// Returns the nodes that store replicas: the primaries, then the further members.
+    pub fn replica_holders(&self) -> impl Iterator<Item = NodeId> {
+        self.replica_nodes.iter().copied().chain(self.members.iter().map(|member| member.node))
+    }
+
+    /// Returns the replica index that `node` stores, as a primary or as a further member.
+    pub fn replica_index(&self, node: NodeId) -> Option<usize> {
+        let primary = self.replica_nodes.iter().position(|other| *other == node);
+        primary.or_else(|| self.member(node).map(|member| member.index.into()))
+    }
+
+    /// Returns the nodes that take new chunks of the replica `index`: its primary, then its extensions.
+    pub fn writable_nodes(&self, index: usize) -> impl Iterator<Item = NodeId> {
+        self.replica_nodes.get(index).copied().into_iter().chain(self.extensions(index))
+    }
+
+    /// Returns the draining members of the replica `index`.
+    pub fn draining_nodes(&self, index: usize) -> impl Iterator<Item = NodeId> {
+        self.members_with(index, MemberRole::Draining)
+    }
+
+    /// Returns the bit mask of the replica indexes that have a draining member.
+    pub fn draining_indexes(&self) -> u8 {
+        let draining = self.members.iter().filter(|member| member.role == MemberRole::Draining);
+        draining.fold(0, |mask, member| mask | 1_u8.checked_shl(member.index.into()).unwrap_or(0))
+    }
+
+    /// Returns the node that should own the group: the one that it is pinned to, or else that of its host.
+    pub fn preferred_owner(&self) -> Option<NodeId> {
+        self.pinned.or(self.follows)
+    }
+
+    pub(crate) fn member(&self, node: NodeId) -> Option<&Member> {
+        self.members.iter().find(|member| member.node == node)
+    }
+
+    pub(crate) fn extensions(&self, index: usize) -> impl Iterator<Item = NodeId> {
+        self.members_with(index, MemberRole::Extension)
+    }
+
+    /// Returns the replica index of which `node` takes new chunks.
+    pub(crate) fn writable_index(&self, node: NodeId) -> Option<usize> {
+        self.replica_index(node).filter(|index| self.writable_nodes(*index).any(|other| other == node))
+    }
+
+    fn members_with(&self, index: usize, role: MemberRole) -> impl Iterator<Item = NodeId> {
+        let matches = move |member: &&Member| usize::from(member.index) == index && member.role == role;
+        self.members.iter().filter(matches).map(|member| member.node)
+    }
+
+    /// Returns true if the owner must close the group before `from` is replaced. An urgent replacement of another
+    /// node does not wait for that, because a checkpoint may be impossible without it.
+    pub(crate) fn needs_handover(&self, from: NodeId, cause: MoveCause) -> bool {
+        from == self.owner || !cause.is_urgent()
+    }
+
+    /// Removes the further members that match, and returns their nodes.
+    pub(crate) fn remove_members(&mut self, matches: impl Fn(&Member) -> bool) -> Vec<NodeId> {
+        let removed: Vec<_> = self.members.iter().filter(|it| matches(it)).map(|it| it.node).collect();
+        self.members.retain(|member| !removed.contains(&member.node));
+        self.usage.extension_bytes.retain(|node, _| !removed.contains(node));
+        removed
+    }
+
+    /// Gives the place of the writable member `from` of `index`, with its `bytes`, to `to`. `from` leaves the group.
+    pub(crate) fn substitute(&mut self, index: usize, from: NodeId, to: NodeId, bytes: u64) {
+        let cause = self.member(from).map_or(MoveCause::Full, |member| member.cause);
+        let own_bytes = self.usage.extension_bytes.get(&to).copied().unwrap_or(0);
+        self.remove_members(|member| member.node == from || member.node == to);
+        if self.replica_nodes[index] == from {
+            self.replica_nodes[index] = to;
+        } else if self.replica_nodes[index] != to {
+            self.members.push(Member::extension(to, index, cause));
+            self.usage.extension_bytes.insert(to, own_bytes.saturating_add(bytes));
+        }
+    }
+}
+
+impl Member {
+    pub(crate) fn extension(node: NodeId, index: usize, cause: MoveCause) -> Self {
+        Self { node, index: index as u8, role: MemberRole::Extension, cause, bytes: 0, unresponsive_in: None }
+    }
+}

@@ -1,0 +1,129 @@
+//! Coarse usage of groups and nodes, which the planner works from. It is a hint: no safety rule depends on it.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Group, GroupId, MemberRole, NodeId};
+
+/// Maximum number of groups in one [`Action::ReportUsage`](crate::Action::ReportUsage).
+pub const USAGE_REPORTS_MAX: usize = 1024;
+
+/// The utilisation above which a node is full, in percent. The rest absorbs writes while data moves away.
+pub const FULL_PERCENT: u64 = 85;
+
+/// The smallest change that is worth a log entry, in bytes.
+const CHANGE_BYTES_MIN: u64 = 256 << 10;
+
+/// The usage of a group, as its owner last reported it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct GroupUsage {
+    /// The space that one replica needs after compaction, in bytes.
+    pub bytes: u64,
+    /// Bit mask of the replica indexes that lack data. Chunks on a reachable draining member are not lacking.
+    #[serde(skip_serializing_if = "is_default")]
+    pub incomplete: u8,
+    /// The data that has yet to be copied, over all replicas, in bytes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rebuild_bytes: u64,
+    /// The part of `bytes` that is on each extension. The primary has the rest.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub extension_bytes: BTreeMap<NodeId, u64>,
+    /// The space that the shards with one index need after compaction, in bytes. It is not part of `bytes`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub shard_bytes: u64,
+    /// Bit mask of the shard indexes that lack data. Shards on a reachable draining node are not lacking.
+    #[serde(skip_serializing_if = "is_default")]
+    pub incomplete_shards: u32,
+}
+
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl GroupUsage {
+    /// Returns true if other replicas or shards are incomplete than in `other`.
+    pub fn lacks_other_data_than(&self, other: &Self) -> bool {
+        (self.incomplete, self.incomplete_shards) != (other.incomplete, other.incomplete_shards)
+    }
+
+    /// Returns true if the difference to the `committed` usage is worth a report.
+    pub fn differs_from(&self, committed: &Self) -> bool {
+        let exceeds = |one: u64, other: u64, fraction: u64| {
+            one.abs_diff(other) > CHANGE_BYTES_MIN.max(committed.bytes.max(committed.shard_bytes) / fraction)
+        };
+        let on = |usage: &Self, node: &NodeId| usage.extension_bytes.get(node).copied().unwrap_or(0);
+        let mut extensions = self.extension_bytes.keys().chain(committed.extension_bytes.keys());
+        self.lacks_other_data_than(committed)
+            || exceeds(self.shard_bytes, committed.shard_bytes, 32)
+            || (self.rebuild_bytes == 0) != (committed.rebuild_bytes == 0)
+            || exceeds(self.bytes, committed.bytes, 32)
+            || exceeds(self.rebuild_bytes, committed.rebuild_bytes, 8)
+            || (self.rebuild_bytes == 0 && extensions.any(|it| exceeds(on(self, it), on(committed, it), 32)))
+    }
+}
+
+/// The usage of one group in a report.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UsageReport {
+    /// The group.
+    pub group: GroupId,
+    /// The epoch in which it was measured.
+    pub epoch: u64,
+    /// The usage.
+    pub usage: GroupUsage,
+}
+
+/// The capacity of a node and the data that is assigned to it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct NodeLoad {
+    /// The live data that its working devices can hold, in bytes.
+    pub capacity_bytes: u64,
+    /// The live data that it has once the moves in flight have ended, in bytes. Thick volumes count in full.
+    pub bytes: u64,
+    /// The data that it still has as a draining member, in bytes.
+    pub draining_bytes: u64,
+}
+
+impl NodeLoad {
+    /// Returns the utilisation in percent, or 0 without capacity. It exceeds 100 if the data does not fit.
+    pub fn percent(&self) -> u64 {
+        (u128::from(self.bytes) * 100).checked_div(self.capacity_bytes.into()).map_or(0, saturate)
+    }
+
+    /// Returns true if the utilisation exceeds [`FULL_PERCENT`].
+    pub fn is_full(&self) -> bool {
+        self.bytes > self.bytes_at(FULL_PERCENT)
+    }
+
+    /// Returns `percent` of the capacity, in bytes.
+    pub(crate) fn bytes_at(&self, percent: u64) -> u64 {
+        saturate(u128::from(self.capacity_bytes) * u128::from(percent) / 100)
+    }
+}
+
+pub(crate) fn saturate(bytes: u128) -> u64 {
+    bytes.try_into().unwrap_or(u64::MAX)
+}
+
+impl Group {
+    /// Clears the estimate of the data to copy, if nothing is moving or incomplete.
+    pub(crate) fn settle_usage(&mut self) {
+        if !self.is_moving() && !self.usage.lacks_other_data_than(&GroupUsage::default()) {
+            self.usage.rebuild_bytes = 0;
+        }
+    }
+
+    /// Returns the part of a replica of `replica_bytes` that is on `node`.
+    pub(crate) fn share_bytes(&self, replica_bytes: u64, node: NodeId) -> u64 {
+        let on = |node: NodeId| self.usage.extension_bytes.get(&node).copied().unwrap_or(0);
+        match (self.member(node), self.replica_index(node)) {
+            (Some(member), _) if member.role == MemberRole::Draining => member.bytes,
+            (Some(_), _) => on(node),
+            (None, Some(index)) => self.extensions(index).map(on).fold(replica_bytes, u64::saturating_sub),
+            (None, None) => 0,
+        }
+    }
+}

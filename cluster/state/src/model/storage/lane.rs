@@ -1,0 +1,93 @@
+//! Log recovery metadata that the storage engine needs regardless of which device is missing: the stale
+//! replicas, and the oldest valid checkpoint. Groups with one replica do not need it.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of seal records per lane. A checkpoint drops the records that precede it.
+pub const LANE_SEALS_MAX: usize = 4096;
+
+/// The number of segment numbers that one [`LaneUpdate::ReserveSegments`] reserves.
+pub const RESERVED_SEGMENTS: u32 = 1024;
+
+/// The values that were issued to the writers of a shared lane. They outlive the lane's [`LaneRecord`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LaneWriter {
+    /// The last epoch that was issued.
+    pub epoch: u64,
+    /// The end of the last range of segment numbers that was reserved.
+    pub segments_end: u32,
+    /// Bit mask of the replicas that the log was last known to lack. Only a hint for the choice of an owner.
+    pub stale_replicas: u8,
+}
+
+/// A seal record: where a log segment ends, which replicas are stale, and where the log continues.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LaneSeal {
+    /// The writer's epoch.
+    pub epoch: u64,
+    /// Length of the segment in bytes.
+    pub length: u32,
+    /// Bit mask of the stale replicas.
+    pub stale_replicas: u8,
+    /// The segment in which the log continues.
+    pub next: u32,
+    /// Bit mask of the next segment's replicas.
+    pub next_replicas: u8,
+}
+
+/// Recovery metadata of a lane, which is a group's share on one reactor.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LaneRecord {
+    /// The epoch of the last writer that updated this record.
+    pub epoch: u64,
+    /// The oldest valid checkpoint. Checkpoints with lower numbers are obsolete.
+    pub checkpoint: u64,
+    /// The segment at which recovery from that checkpoint begins.
+    pub start_segment: u32,
+    /// Seal records from that segment on, by segment.
+    pub seals: BTreeMap<u32, LaneSeal>,
+}
+
+/// An update of a lane's recovery metadata, submitted by the engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum LaneUpdate {
+    /// A segment was sealed. The latest record for a segment wins.
+    Seal {
+        /// The segment.
+        segment: u32,
+        /// The seal record.
+        seal: LaneSeal,
+    },
+    /// Checkpoints before this one are obsolete.
+    Checkpoint {
+        /// The writer's epoch.
+        epoch: u64,
+        /// The checkpoint's number.
+        checkpoint: u64,
+        /// The segment at which recovery from it begins.
+        start_segment: u32,
+    },
+    /// Issue an epoch to a new writer of a shared lane, and refuse older writers from now on. The result is
+    /// [`LaneWriter::epoch`].
+    IssueEpoch {
+        /// An epoch that the new one must exceed.
+        above: u64,
+    },
+    /// Reserve the [`RESERVED_SEGMENTS`] numbers before the resulting [`LaneWriter::segments_end`].
+    ReserveSegments {
+        /// The writer's epoch.
+        epoch: u64,
+        /// The lowest acceptable number.
+        first: u32,
+    },
+    /// The lane is on the devices and about to be written for the first time.
+    Written,
+    /// The lane was permanently deleted.
+    Deleted,
+}

@@ -1,0 +1,13 @@
+//! Stored data: devices, groups, volumes, snapshots and the operations on them.
+
+pub(crate) mod clone;
+pub(crate) mod dedup;
+pub(crate) mod device;
+pub(crate) mod erasure;
+pub(crate) mod generation;
+pub(crate) mod group;
+pub(crate) mod lane;
+pub(crate) mod location;
+pub(crate) mod operation;
+pub(crate) mod snapshot;
+pub(crate) mod volume;

@@ -1,0 +1,56 @@
+//! Snapshots of groups.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Group, Name, VolumeId, VolumeName};
+
+/// Maximum number of snapshots per group.
+pub const SNAPSHOTS_PER_GROUP_MAX: usize = 4096;
+
+/// A crash-consistent, point-in-time image of all volumes of a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Snapshot {
+    /// The sequence number assigned by the engine, from 1.
+    pub id: u64,
+    /// Its name within the group.
+    pub name: Name,
+    /// Creation time, in milliseconds since 1970 UTC.
+    pub created_ms: u64,
+    /// Its volumes, with their sizes in bytes at snapshot time. They cannot be deleted while the snapshot
+    /// exists.
+    pub volumes: BTreeMap<VolumeId, u64>,
+    /// True if the group's current schedule has taken it, and will delete it.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_scheduled: bool,
+}
+
+/// The source of a clone: a volume in a snapshot of the same group. If the snapshot is deleted, the engine
+/// retains its blocks for as long as the clone needs them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Origin {
+    /// The snapshot's sequence number.
+    pub snapshot: u64,
+    /// The volume that was cloned.
+    pub volume: VolumeId,
+}
+
+impl Group {
+    /// Looks up a snapshot by name.
+    pub fn snapshot(&self, name: &Name) -> Option<&Snapshot> {
+        self.snapshots.values().find(|snapshot| snapshot.name == *name)
+    }
+
+    /// Returns the snapshots that contain `volume`, oldest first.
+    pub fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = &Snapshot> {
+        self.snapshots.values().filter(move |snapshot| snapshot.volumes.contains_key(&volume))
+    }
+}
+
+/// Returns a volume's name without its group prefix.
+pub fn name_in_group(name: &VolumeName) -> &str {
+    name.as_str().split_once('/').map_or(name.as_str(), |(_, name)| name)
+}

@@ -1,0 +1,192 @@
+//! Changes of the owner and of the members of a shared group.
+
+use super::Placer;
+use crate::error::{conflict, unavailable};
+use crate::{
+    ApiErrorKind, Group, MEMBERS_MAX, Member, MemberRole, MoveCause, Name, NodeId, Reason, Tombstone,
+};
+
+/// Maximum number of extensions of a group. The rest of [`MEMBERS_MAX`] keeps replacements possible.
+const EXTENSIONS_MAX: usize = 24;
+
+impl Placer<'_> {
+    /// Checks that the owner of the group `name` can hand it over to the other node `to`.
+    pub(crate) fn check_move(&self, name: &Name, to: NodeId) -> Result<(), Reason> {
+        let (group, node) = (&self.catalog.groups()[name], self.membership.node_name(to));
+        if !group.is_shared() {
+            let cause = format!("all its data is on node {}", self.membership.node_name(group.owner));
+            return Err(Reason::new(ApiErrorKind::Conflict, cause)
+                .hint(format!("replicate it first: ashlar group set {name} --replicas 3")));
+        }
+        if !group.replica_nodes.contains(&to) {
+            let nodes: Vec<_> =
+                group.replica_nodes.iter().map(|node| self.membership.node_name(*node)).collect();
+            return Err(Reason::new(ApiErrorKind::Conflict, format!("node {node} has no replica of it"))
+                .hint(format!("choose one of {}", nodes.join(", "))));
+        }
+        if self.membership.incarnation_of(to).is_none() {
+            return Err(Reason::new(ApiErrorKind::Unavailable, format!("node {node} is down"))
+                .hint("run `ashlar node list` to see the state of the nodes"));
+        }
+        if !self.master_keys.can_open(to, group) {
+            return Err(self.membership.lacks_master_key(to));
+        }
+        self.catalog.check_created(name)
+    }
+
+    /// Checks that `node` can take new chunks of the replica `index`.
+    fn check_newcomer(&self, group: &Group, index: usize, node: NodeId) -> Result<(), Reason> {
+        self.membership.check_member(node)?;
+        if group.replica_index(node).is_some_and(|own| own != index) {
+            return Err(conflict(format!(
+                "node {} stores another replica of it",
+                self.membership.node_name(node)
+            )));
+        }
+        self.check_destination(node, Tombstone::of_replicas(group))
+    }
+
+    /// Checks that the member `node` can take the data that `tombstone` would delete.
+    pub(super) fn check_destination(&self, node: NodeId, tombstone: Tombstone) -> Result<(), Reason> {
+        let name = || self.membership.node_name(node);
+        if self.node_load(node).capacity_bytes == 0 {
+            return Err(conflict(format!("node {} has no working device", name())));
+        }
+        if self.membership.incarnation_of(node).is_none() {
+            return Err(unavailable(format!("node {} is down", name())));
+        }
+        if self.membership.is_leaving(node) {
+            return Err(conflict(format!("node {} is draining or in maintenance", name())));
+        }
+        // The node would delete its new replica together with its former one.
+        if self.tombstones.contains(&node, &tombstone) {
+            return Err(unavailable(format!("node {} is still deleting its former replica", name())));
+        }
+        Ok(())
+    }
+
+    fn check_members(&self, group: &Group) -> Result<(), Reason> {
+        let extensions = group.members.iter().filter(|member| member.role == MemberRole::Extension);
+        if group.members.len() > MEMBERS_MAX || extensions.count() > EXTENSIONS_MAX {
+            let cause = format!(
+                "a group has at most {MEMBERS_MAX} further members, of which {EXTENSIONS_MAX} are extensions"
+            );
+            return Err(Reason::new(ApiErrorKind::Limit, cause));
+        }
+        group.check_domains(|node| &self.membership.nodes()[&node]).map_err(|rule| {
+            conflict(format!("its replicas would not be in distinct failure domains: {rule}"))
+        })
+    }
+
+    /// Returns `group` as it would be after [`Action::ReplaceMember`](crate::Action::ReplaceMember).
+    pub(crate) fn with_replacement(
+        &self,
+        group: &Group,
+        from: NodeId,
+        to: NodeId,
+        cause: MoveCause,
+    ) -> Result<Group, Reason> {
+        let Some(index) = group.writable_index(from).filter(|_| from != to) else {
+            return Err(conflict(format!(
+                "node {} has no replica to hand over",
+                self.membership.node_name(from)
+            )));
+        };
+        // After the loss of a quorum, an empty replica must not be the reason that a stale one is served.
+        if self.membership.is_removed(from)
+            && self.membership.live_replicas(group).count_ones() < group.policy.min_replicas.into()
+        {
+            return Err(conflict(format!("fewer than {} of its replicas are up", group.policy.min_replicas)));
+        }
+        self.check_newcomer(group, index, to)?;
+        let (bytes, mut after) = (self.catalog.share_bytes(group, from), group.clone());
+        let returned_bytes = group.member(to).map_or(0, |member| member.bytes);
+        after.substitute(index, from, to, bytes);
+        after.members.push(Member {
+            node: from,
+            index: index as u8,
+            role: MemberRole::Draining,
+            cause,
+            bytes,
+            unresponsive_in: self
+                .membership
+                .incarnation_of(from)
+                .filter(|_| cause == MoveCause::Heal && self.is_working(from)),
+        });
+        after.usage.rebuild_bytes =
+            after.usage.rebuild_bytes.saturating_add(bytes).saturating_sub(2 * returned_bytes.min(bytes));
+        if self.membership.incarnation_of(from).is_none() {
+            after.usage.incomplete |= 1 << index;
+        }
+        self.check_members(&after)?;
+        if cause == MoveCause::Locality && after.replica_nodes[index] == to {
+            after.owner = to;
+        } else if from == group.owner {
+            after.owner = self.successor(&after).expect("the new primary is up");
+        }
+        self.master_keys.check_new_owner(self.membership, group, &after)?;
+        let is_optional = matches!(cause, MoveCause::Balance | MoveCause::Full | MoveCause::Locality);
+        if is_optional
+            && self.master_keys.can_open(from, group)
+            && !self.master_keys.can_open(to, group)
+            && self.master_keys.needs_key_holder(group, from)
+        {
+            return Err(self.membership.lacks_master_key(to));
+        }
+        Ok(after)
+    }
+
+    /// Returns `group` as it would be after [`Action::ExtendReplica`](crate::Action::ExtendReplica).
+    pub(crate) fn with_extension(&self, group: &Group, index: usize, node: NodeId) -> Result<Group, Reason> {
+        if index >= group.replica_nodes.len() {
+            return Err(conflict(format!("it has no replica {index}")));
+        }
+        if group.replica_index(node).is_some() {
+            return Err(conflict(format!(
+                "node {} already stores a replica of it",
+                self.membership.node_name(node)
+            )));
+        }
+        self.check_newcomer(group, index, node)?;
+        let mut after = group.clone();
+        after.members.push(Member::extension(node, index, MoveCause::Full));
+        self.check_members(&after)?;
+        Ok(after)
+    }
+
+    /// Returns true if too few replicas of a shared group are up, not counting those that are moving. It then gets no
+    /// replica without a draining member, because an empty one must not be the reason that it opens.
+    pub(super) fn lacks_minimum(&self, group: &Group) -> bool {
+        let counts = self.membership.live_replicas(group) & !group.draining_indexes();
+        counts.count_ones() < u32::from(group.policy.min_replicas)
+    }
+
+    /// Returns `group` without the abandoned node `lost`, unless the group lacks its minimum, or no live node can take
+    /// the place of a primary. Unlike a draining member, `lost` is not waited for: its chunks count as lost.
+    pub(crate) fn without_abandoned(&self, group: &Group, lost: NodeId) -> Option<Group> {
+        let is_up = |node| self.membership.incarnation_of(node).is_some();
+        if self.lacks_minimum(group) {
+            return None;
+        }
+        let mut after = group.clone();
+        if !after.remove_members(|member| member.node == lost).is_empty() {
+            return Some(after);
+        }
+        let index = group.replica_index(lost)?;
+        let node = group.extensions(index).find(|node| is_up(*node)).or_else(|| {
+            let mut nodes: Vec<_> =
+                group.replica_nodes.iter().copied().filter(|node| *node != lost).collect();
+            self.add_replica_nodes(
+                &mut nodes,
+                group.policy.replicas,
+                &group.failure_domain,
+                Some(group),
+                is_up,
+            )
+            .ok()?;
+            nodes.pop().filter(|node| is_up(*node))
+        })?;
+        after.substitute(index, lost, node, 0);
+        after.check_domains(|node| &self.membership.nodes()[&node]).is_ok().then_some(after)
+    }
+}

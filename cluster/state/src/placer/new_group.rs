@@ -1,0 +1,235 @@
+//! The choice of replica nodes for a new group, or for a further replica.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Placer;
+use crate::model::security::data_key::KEY_HOLDERS_MIN;
+use crate::model::storage::erasure::requested_replicas;
+use crate::model::storage::group::{avoids_single_copy, check_replica_counts, default_min_replicas};
+use crate::{
+    Action, ApiErrorKind, FailureDomain, Group, MemberRole, NewVolume, NodeId, Placement, Policy, Reason,
+    Tombstone,
+};
+
+/// Replica count of a new shared group, if there are enough failure domains.
+const REPLICAS_DEFAULT: u8 = 3;
+
+/// The order of the candidates for a new replica: the replicas in the node's domain, whether it is down, whether it is
+/// avoided, its provisioned share, its number of groups, and its id.
+type Rank = (usize, bool, bool, u128, usize, NodeId);
+
+/// The placement of a new shared group.
+pub(crate) struct Plan {
+    pub failure_domain: FailureDomain,
+    pub policy: Policy,
+    /// The first is the owner.
+    pub replica_nodes: Vec<NodeId>,
+    pub shard_nodes: Vec<NodeId>,
+}
+
+impl Placer<'_> {
+    /// Returns the placement of the group that `new` creates, or `None` if that group is not shared. `owner`
+    /// is the node that must own it, if any.
+    pub(crate) fn plan_group(
+        &self,
+        new: &NewVolume,
+        proposer: NodeId,
+        owner: Option<NodeId>,
+        placement: &Placement,
+    ) -> Result<Option<Plan>, Reason> {
+        let name = new.name.group();
+        if !new.backing.is_log() || self.catalog.groups().contains_key(&name) || self.intents.has_any(&name) {
+            return Ok(None);
+        }
+        let failure_domain = match &new.failure_domain {
+            Some(domain) => domain.clone(),
+            None if placement.spread && self.devices.storage_nodes(self.membership).nth(1).is_some() => {
+                FailureDomain::Node
+            }
+            None => FailureDomain::Device,
+        };
+        if failure_domain.is_device() {
+            return Ok(None);
+        }
+        self.membership.check_may_share()?;
+        let erasure_code = new.erasure_code;
+        erasure_code.map_or(Ok(()), |code| self.check_domain_count(code, &failure_domain))?;
+        let replicas =
+            requested_replicas(new.replicas, erasure_code, &failure_domain)?.unwrap_or_else(|| {
+                let mut seen = BTreeSet::new();
+                let domains =
+                    self.devices.storage_nodes(self.membership).filter_map(|node| failure_domain.of(node));
+                domains.filter(|domain| seen.insert(*domain)).take(REPLICAS_DEFAULT.into()).count().max(1)
+                    as u8
+            });
+        let min_replicas = new.min_replicas.unwrap_or(default_min_replicas(&failure_domain, replicas));
+        check_replica_counts(replicas, min_replicas)?;
+
+        let is_up = |node: NodeId| {
+            self.membership.incarnation_of(node).is_some()
+                && (node == proposer || placement.reachable.contains(&node))
+        };
+        let may_own = |node: NodeId| {
+            is_up(node)
+                && self.devices.capacity_bytes(node) > 0
+                && failure_domain.of(&self.membership.nodes()[&node]).is_some()
+        };
+        if let Some(owner) = owner.filter(|owner| !may_own(*owner)) {
+            return Err(self.cannot_own(owner, is_up(owner), &failure_domain));
+        }
+        let first = owner
+            .or(Some(proposer)
+                .filter(|node| !self.is_avoided(*node) && self.master_keys.can_create(*node, new)))
+            .filter(|node| may_own(*node));
+        let mut replica_nodes = Vec::from_iter(first);
+        if new.encrypt {
+            let has_key = |node| is_up(node) && self.master_keys.can_create(node, new);
+            self.add_replica_nodes(
+                &mut replica_nodes,
+                replicas.min(KEY_HOLDERS_MIN as u8),
+                &failure_domain,
+                None,
+                has_key,
+            )?;
+            replica_nodes.retain(|node| first == Some(*node) || has_key(*node));
+        }
+        self.add_replica_nodes(&mut replica_nodes, replicas, &failure_domain, None, is_up)?;
+        let up = replica_nodes.iter().filter(|node| is_up(**node)).count();
+        if up < usize::from(min_replicas) {
+            let cause = format!("writes need {min_replicas} replicas, but only {up} suitable nodes are up");
+            return Err(Reason::new(ApiErrorKind::Unavailable, cause)
+                .hint("run `ashlar node list` to see the state of the nodes"));
+        }
+        if first.is_none() {
+            replica_nodes.sort_by_key(|node| {
+                (
+                    !is_up(*node),
+                    !self.master_keys.can_create(*node, new),
+                    self.is_avoided(*node),
+                    self.catalog.owned_count(*node),
+                )
+            });
+        }
+        if !self.master_keys.can_create(replica_nodes[0], new) {
+            return Err(self.membership.lacks_master_key(replica_nodes[0]));
+        }
+        let (compression, lanes) = (new.compression.unwrap_or_default(), new.lanes.unwrap_or(1));
+        let avoids_single_copy = new.min_replicas.is_none() && avoids_single_copy(&failure_domain, replicas);
+        let policy = Policy { compression, replicas, min_replicas, avoids_single_copy, lanes, erasure_code };
+        let mut group = Group {
+            failure_domain,
+            replica_nodes,
+            ..self.catalog.new_group(self.tombstones, proposer, new, policy)
+        };
+        self.assign_shard_nodes(&mut group, is_up)?;
+        let Group { failure_domain, replica_nodes, shard_nodes, .. } = group;
+        Ok(Some(Plan { failure_domain, policy, replica_nodes, shard_nodes }))
+    }
+
+    fn cannot_own(&self, node: NodeId, is_up: bool, domain: &FailureDomain) -> Reason {
+        let name = self.membership.node_name(node);
+        let (kind, cause) = match is_up {
+            false => (ApiErrorKind::Unavailable, format!("node {name} is unreachable or has no lease")),
+            true if self.devices.capacity_bytes(node) == 0 => {
+                (ApiErrorKind::Conflict, format!("node {name} has no device for log-structured volumes"))
+            }
+            true => (ApiErrorKind::Conflict, format!("node {name} has no label {domain}")),
+        };
+        Reason::new(kind, cause).hint("choose another node, or omit --node")
+    }
+
+    /// Extends the primaries `nodes` to `replicas` nodes, evenly over the failure domains. Prefers nodes that are up,
+    /// then those that are not avoided, then the lowest provisioned share of the capacity, then the fewest groups.
+    /// `group` is the group if it exists.
+    pub(super) fn add_replica_nodes(
+        &self,
+        nodes: &mut Vec<NodeId>,
+        replicas: u8,
+        domain: &FailureDomain,
+        group: Option<&Group>,
+        is_up: impl Fn(NodeId) -> bool,
+    ) -> Result<(), Reason> {
+        let pending_bytes = self.pending_bytes();
+        let members = group.map_or(&[][..], |group| &group.members);
+        // The node would delete its new replica together with its former one.
+        let is_deleting = |node: &NodeId| {
+            group.is_some_and(|group| self.tombstones.contains(node, &Tombstone::of_replicas(group)))
+        };
+        let limit = domain.replicas_per_domain(replicas);
+        while nodes.len() < usize::from(replicas) {
+            // The extensions of a replica in a site are in the site of its primary.
+            let extensions = members.iter().filter(|it| it.role == MemberRole::Extension && limit == 1);
+            let used =
+                nodes.iter().chain(extensions.map(|it| &it.node)).map(|node| &self.membership.nodes()[node]);
+            let taken: Vec<_> =
+                used.filter(|node| !node.removed).filter_map(|node| domain.of(node)).collect();
+            let (mut best, mut deleting): (Option<Rank>, Option<NodeId>) = (None, None);
+            for &(share, groups, node) in self.catalog.ranked_nodes() {
+                // Pending volumes only lower the rank of a node, so no later one can be better.
+                if best.is_some_and(|best| best < (0, false, false, share, groups, node)) {
+                    break;
+                }
+                let own =
+                    self.membership.nodes().get(&node).filter(|it| !it.removed).and_then(|it| domain.of(it));
+                let sharing = own.map_or(limit, |own| taken.iter().filter(|it| **it == own).count());
+                if sharing >= limit || nodes.contains(&node) || members.iter().any(|it| it.node == node) {
+                    continue;
+                }
+                if is_deleting(&node) {
+                    deleting = Some(deleting.map_or(node, |other| node.min(other)));
+                    continue;
+                }
+                let share =
+                    self.catalog.provisioned_share(node, pending_bytes.get(&node).copied().unwrap_or(0));
+                let rank = (sharing, !is_up(node), self.is_avoided(node), share, groups, node);
+                best = Some(best.map_or(rank, |best| rank.min(best)));
+            }
+            match (best, deleting) {
+                (Some((.., node)), _) => nodes.push(node),
+                (None, None) => return Err(too_few_domains(domain, replicas, nodes.len())),
+                (None, Some(node)) => {
+                    let cause = format!(
+                        "node {} is still deleting its former replica",
+                        self.membership.node_name(node)
+                    );
+                    return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry later"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the size of the volumes that each node is about to store, so that concurrent requests are spread.
+    fn pending_bytes(&self) -> BTreeMap<NodeId, u128> {
+        let mut bytes = BTreeMap::new();
+        for intent in self.intents.all().values() {
+            if let Action::CreateVolume(new) = &intent.action
+                && let Some(group) = self.catalog.groups().get(&new.name.group())
+            {
+                for node in group.nodes().filter(|node| group.member(*node).is_none()) {
+                    *bytes.entry(node).or_default() += u128::from(new.size_bytes.unwrap_or(0));
+                }
+            }
+        }
+        bytes
+    }
+}
+
+fn too_few_domains(domain: &FailureDomain, replicas: u8, available: usize) -> Reason {
+    let (unit, hint) = match domain {
+        FailureDomain::Label(label) if domain.replicas_per_domain(replicas) > 1 => (
+            format!("storage node, and at most 2 may have the same {label}"),
+            "add nodes, set labels with `ashlar node set`, or request fewer replicas",
+        ),
+        FailureDomain::Label(label) => (
+            format!("value of the label {label} among the storage nodes"),
+            "set labels with `ashlar node set`, or request fewer replicas",
+        ),
+        FailureDomain::Device | FailureDomain::Node => (
+            "node with an active device".to_owned(),
+            "add nodes or devices, request fewer replicas, or specify --failure-domain device",
+        ),
+    };
+    let cause = format!("each replica needs its own {unit}: {replicas} requested, {available} available");
+    Reason::new(ApiErrorKind::Conflict, cause).hint(hint)
+}
