@@ -53,8 +53,7 @@ fn top_level_modules_form_no_import_cycle() {
     let workspace = Workspace::load();
     let files = workspace.rust_texts();
     let is_crate = |root: &&String| root.ends_with("src/lib.rs") || root.ends_with("src/main.rs");
-    // Every domain of the control state has methods of `State`, which contains all of them.
-    let roots = workspace.targets.iter().filter(is_crate).filter(|root| *root != "cluster/state/src/lib.rs");
+    let roots = workspace.targets.iter().filter(is_crate);
     assert_no_violations(roots.flat_map(|root| cycles::check(root, &files)).collect());
 }
 
