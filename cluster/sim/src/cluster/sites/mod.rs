@@ -438,12 +438,12 @@ impl<'a> Scenario<'a> {
     /// Promotes the replica, checks it, and writes to it. Returns its contents before that, and the number of writes.
     async fn promote(&self, force: bool) -> (Image, u64) {
         let (_, new) = self.roles();
-        let before = new.state().await.replications()[&group()].progress.clone();
+        let before = new.state().await.mirror().replications()[&group()].progress.clone();
         if before.incoming.is_some_and(|it| !it.is_complete()) {
             self.env.marks().hit("sites: promoted during a transfer");
         }
         new.switch(Promote { force }, Primary).await;
-        let point = new.state().await.replications()[&group()].progress.points[0].name.clone();
+        let point = new.state().await.mirror().replications()[&group()].progress.points[0].name.clone();
         let image = new.read(&group()).await;
         self.check_point("promotion", point.as_str(), &image);
         new.timeline.replace(Timeline::new(image.clone()));

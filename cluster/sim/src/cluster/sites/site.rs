@@ -166,7 +166,7 @@ impl<'a> Site<'a> {
     }
 
     async fn role(&self) -> ReplicationRole {
-        self.state().await.replications()[&group()].role
+        self.state().await.mirror().replications()[&group()].role
     }
 
     pub async fn await_role(&self, role: ReplicationRole) {
