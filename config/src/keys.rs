@@ -14,7 +14,7 @@ pub(crate) struct Table {
 /// The schema, except for `[[device]]`, which repeats, and `node.labels`, whose keys are user-defined.
 pub(crate) const TABLES: [Table; 15] = [
     Table { path: "node", keys: &["name", "data", "labels", "roles"] },
-    Table { path: "reactors", keys: &["cores", "numa_node", "spin"] },
+    Table { path: "reactors", keys: &["cores", "pin", "numa_node", "spin"] },
     Table { path: "memory", keys: &["buffers", "map_cache", "dedup_index"] },
     Table { path: "scrub", keys: &["rate"] },
     Table { path: "space", keys: &["warn_below"] },

@@ -90,6 +90,7 @@ fn read_tables<'a>(root: &DeTable<'a>, errors: &Errors<'a>) -> Config {
         node: read_node(&node, default.node),
         reactors: Reactors {
             cores: reactors.read("cores", default.reactors.cores, value::cores),
+            pin: reactors.read("pin", default.reactors.pin, value::boolean),
             numa_node: reactors.read("numa_node", default.reactors.numa_node, value::numa_node),
             spin: reactors.read("spin", default.reactors.spin, value::spin),
         },

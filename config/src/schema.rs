@@ -87,6 +87,8 @@ pub enum Role {
 pub struct Reactors {
     /// `cores`: which cores get a reactor.
     pub cores: Cores,
+    /// `pin`: whether each reactor stays on one core.
+    pub pin: bool,
     /// `numa_node`: the NUMA node that reactors run on.
     pub numa_node: NumaNode,
     /// `spin`: how long an idle reactor polls before it sleeps.
@@ -418,7 +420,12 @@ impl Default for Node {
 
 impl Default for Reactors {
     fn default() -> Self {
-        Self { cores: Cores::All, numa_node: NumaNode::Auto, spin: Spin::For(Duration::from_micros(50)) }
+        Self {
+            cores: Cores::All,
+            pin: true,
+            numa_node: NumaNode::Auto,
+            spin: Spin::For(Duration::from_micros(50)),
+        }
     }
 }
 

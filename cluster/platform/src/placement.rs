@@ -7,11 +7,15 @@ use ashlar_runtime::Topology;
 ///
 /// The first reactor accepts connections and the last one has the pool, so they are placed on the NUMA
 /// nodes of the network card and of the disks where possible. If only some of the `usable` cores are wanted,
-/// those local to the disks are preferred, because all data passes through them.
+/// those local to the disks are preferred, because all data passes through them. Unpinned reactors may
+/// outnumber the cores.
 ///
 /// # Errors
 /// The requested cores are not available.
 pub(super) fn place(wanted: &Reactors, usable: &[u32], machine: &Topology) -> Result<Vec<u32>, String> {
+    if let (false, Cores::Count(count)) = (wanted.pin, &wanted.cores) {
+        return Ok(usable.iter().copied().cycle().take(*count as usize).collect());
+    }
     let on = |core: u32, node: Option<u32>| node.is_some() && machine.cores.get(&core).copied() == node;
     let (disks, network) = match wanted.numa_node {
         NumaNode::Any => (None, None),
@@ -80,6 +84,12 @@ mod tests {
         assert_eq!(listed.unwrap(), [5, 3]);
         let one = placed(Cores::Count(1), NumaNode::Auto, &machine(Some(0), Some(1)));
         assert_eq!(one.unwrap(), [0]);
+    }
+
+    #[test]
+    fn unpinned_reactors_may_outnumber_the_cores() {
+        let wanted = Reactors { cores: Cores::Count(5), pin: false, ..Reactors::default() };
+        assert_eq!(place(&wanted, &[2, 3], &Topology::default()).unwrap().len(), 5);
     }
 
     #[test]

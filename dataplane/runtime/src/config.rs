@@ -33,6 +33,8 @@ pub enum BufferRegistration {
 pub struct RuntimeConfig {
     /// The cores to run on, one reactor each. A core may be listed more than once.
     pub cores: Vec<usize>,
+    /// Whether each reactor and its buffers are bound to its core. Otherwise only the length of `cores` matters.
+    pub pin: bool,
     /// When an idle reactor sleeps.
     pub spin: Spin,
     /// The size of each reactor's host buffer pool, in bytes. The node's internal pools get the same amount
@@ -56,6 +58,7 @@ impl Default for RuntimeConfig {
     fn default() -> Self {
         Self {
             cores: vec![0],
+            pin: true,
             spin: Spin::Adaptive(Duration::from_micros(50)),
             buffer_bytes: 64 << 20,
             register: BufferRegistration::Hugepages,

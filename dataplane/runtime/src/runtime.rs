@@ -96,7 +96,7 @@ impl<M: Send + 'static> Clone for ReactorHandle<M> {
 /// The role of a runtime's reactors.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
-    /// Host and disk I/O: pinned, with buffers in slabs.
+    /// Host and disk I/O: pinned if so configured, with buffers in slabs.
     Data,
     /// The control plane: unpinned, with buffers on the heap.
     Control,
@@ -105,6 +105,7 @@ enum Role {
 /// The state passed to a reactor's thread.
 struct ReactorInit<M: Send + 'static> {
     id: ReactorId,
+    role: Role,
     /// The core to pin the thread to.
     core: Option<usize>,
     config: Arc<RuntimeConfig>,
@@ -138,6 +139,7 @@ impl<M: Send + 'static> Runtime<M> {
     /// [`StartError`].
     pub fn start_control() -> Result<Self, StartError> {
         let config = RuntimeConfig {
+            pin: false,
             spin: Spin::NEVER,
             buffer_bytes: 0,
             link_capacity: 1,
@@ -175,7 +177,8 @@ impl<M: Send + 'static> Runtime<M> {
         {
             let init = ReactorInit {
                 id: ReactorId(at as u16),
-                core: (role == Role::Data).then_some(config.cores[at]),
+                role,
+                core: config.pin.then_some(config.cores[at]),
                 config: Arc::clone(&config),
                 buffers,
                 internal_buffers,
@@ -318,7 +321,7 @@ fn buffers(config: &RuntimeConfig) -> Result<Buffers, StartError> {
     let plan = PoolPlan::for_bytes(config.buffer_bytes);
     let bytes = plan.total_bytes();
     let nodes = topology::cores(Path::new("/sys"));
-    let node = |core: &usize| nodes.get(&u32::try_from(*core).ok()?).copied();
+    let node = |core: &usize| nodes.get(&u32::try_from(*core).ok()?).copied().filter(|_| config.pin);
     let map = || {
         let slabs = config.cores.iter().map(|core| memory::map_on(bytes, node(core)));
         slabs.collect::<io::Result<Vec<_>>>().map_err(|source| StartError::Memory { bytes, source })
@@ -355,10 +358,12 @@ fn abort_on_panic(body: impl FnOnce()) {
 /// The body of a reactor's thread.
 fn run_reactor<M: Send + 'static>(init: ReactorInit<M>, started: &mpsc::Sender<Result<(), StartError>>) {
     let reactor = usize::from(init.id.0);
-    if let Some(core) = init.core {
-        if let Err(error) = sys::pin_thread(core) {
-            tracing::warn!(reactor, core, %error, "cannot pin a reactor; running it unpinned");
-        }
+    if let Some(core) = init.core
+        && let Err(error) = sys::pin_thread(core)
+    {
+        tracing::warn!(reactor, core, %error, "cannot pin a reactor; running it unpinned");
+    }
+    if init.role == Role::Data {
         sys::minimize_timer_slack();
     }
     let executor = LocalExecutorBuilder::new(Placement::Unbound)

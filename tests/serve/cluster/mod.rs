@@ -57,7 +57,7 @@ fn configure(dir: &NodeDir, name: &str, node_keys: &str) {
 /// Writes the configuration of a member with its listen addresses for NVMe/TCP, iSCSI, the API and its peers.
 fn configure_at(dir: &NodeDir, name: &str, node_keys: &str, [nvme, iscsi, api, peers]: &[String; 4]) {
     let text = format!(
-        "[node]\nname = {name:?}\ndata = {:?}\n{node_keys}\n[reactors]\ncores = 1\nspin = \"0s\"\n\
+        "[node]\nname = {name:?}\ndata = {:?}\n{node_keys}\n[reactors]\ncores = 1\npin = false\nspin = \"0s\"\n\
          [memory]\nbuffers = \"16MiB\"\n[nvmeof]\nlisten = [{nvme:?}]\n[iscsi]\nlisten = [{iscsi:?}]\n\
          [api]\nlisten = {api:?}\n[cluster]\nlisten = {peers:?}\n{NO_AUTOMATIC_MOVES}",
         dir.data()

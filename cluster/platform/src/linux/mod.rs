@@ -60,6 +60,7 @@ impl Machine {
         }
         let data = Runtime::start(RuntimeConfig {
             cores: cores.iter().map(|&core| core as usize).collect(),
+            pin: config.reactors.pin,
             spin: match config.reactors.spin {
                 Spin::For(time) => ashlar_runtime::Spin::Adaptive(time),
                 Spin::Always => ashlar_runtime::Spin::Always,
