@@ -321,51 +321,51 @@ tests:
               description: "See `ashlar remote list`."
   - interval: 1m
     input_series:
-      - series: ashlar_replication_lag_seconds{job="east", group="db", remote="west", instance="a"}
+      - series: ashlar_mirror_lag_seconds{job="east", group="db", remote="west", instance="a"}
         values: 20x19 90x20
-      - series: ashlar_replication_lag_limit_seconds{job="east", group="db", remote="west", instance="a"}
+      - series: ashlar_mirror_lag_limit_seconds{job="east", group="db", remote="west", instance="a"}
         values: 60x19 60x20
-      - series: ashlar_replication_lag_seconds{job="east", group="db", remote="west", instance="b"}
+      - series: ashlar_mirror_lag_seconds{job="east", group="db", remote="west", instance="b"}
         values: 90x40
-      - series: ashlar_replication_lag_limit_seconds{job="east", group="db", remote="west", instance="b"}
+      - series: ashlar_mirror_lag_limit_seconds{job="east", group="db", remote="west", instance="b"}
         values: 60x40
       - series: ashlar_cluster_quorum{job="east", instance="a"}
         values: 1x40
       - series: ashlar_cluster_quorum{job="east", instance="b"}
         values: 0x40
     alert_rule_test:
-      - { alertname: AshlarReplicationLagging, eval_time: 24m }
-      - alertname: AshlarReplicationLagging
+      - { alertname: AshlarMirrorLagging, eval_time: 24m }
+      - alertname: AshlarMirrorLagging
         eval_time: 25m
         exp_alerts:
           - exp_labels: { severity: warning, job: "east", group: "db", remote: "west" }
             exp_annotations:
               summary: "The replica of group db exceeds its lag limit"
-              description: "Check the link, and see `ashlar replication show GROUP`."
+              description: "Check the link, and see `ashlar mirror show GROUP`."
   - interval: 1m
     input_series:
-      - series: ashlar_replication_healthy{job="east", group="db", remote="west", instance="a"}
+      - series: ashlar_mirror_healthy{job="east", group="db", remote="west", instance="a"}
         values: 1x19 0x20
-      - series: ashlar_replication_healthy{job="east", group="db", remote="west", instance="b"}
+      - series: ashlar_mirror_healthy{job="east", group="db", remote="west", instance="b"}
         values: 0x40
       - series: ashlar_cluster_quorum{job="east", instance="a"}
         values: 1x40
       - series: ashlar_cluster_quorum{job="east", instance="b"}
         values: 0x40
     alert_rule_test:
-      - { alertname: AshlarReplicationUnhealthy, eval_time: 34m }
-      - alertname: AshlarReplicationUnhealthy
+      - { alertname: AshlarMirrorUnhealthy, eval_time: 34m }
+      - alertname: AshlarMirrorUnhealthy
         eval_time: 35m
         exp_alerts:
           - exp_labels: { severity: warning, job: "east", group: "db", remote: "west" }
             exp_annotations:
-              summary: "Replication does not protect group db"
-              description: "See `ashlar replication show GROUP`."
+              summary: "The mirror does not protect group db"
+              description: "See `ashlar mirror show GROUP`."
   - interval: 1m
     input_series:
-      - series: ashlar_replication_split_brain{job="east", group="db", remote="west", instance="a"}
+      - series: ashlar_mirror_split_brain{job="east", group="db", remote="west", instance="a"}
         values: 0x19 1x20
-      - series: ashlar_replication_split_brain{job="east", group="db", remote="west", instance="b"}
+      - series: ashlar_mirror_split_brain{job="east", group="db", remote="west", instance="b"}
         values: 1x40
       - series: ashlar_cluster_quorum{job="east", instance="a"}
         values: 1x40

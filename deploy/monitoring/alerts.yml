@@ -154,27 +154,27 @@ groups:
         annotations:
           summary: "The paired cluster {{ $labels.remote }} is unreachable"
           description: "See `ashlar remote list`."
-      - alert: AshlarReplicationLagging
+      - alert: AshlarMirrorLagging
         expr: >-
-          min by (job, group, remote) ((ashlar_replication_lag_seconds - ashlar_replication_lag_limit_seconds)
+          min by (job, group, remote) ((ashlar_mirror_lag_seconds - ashlar_mirror_lag_limit_seconds)
           and on (job, instance) ashlar_cluster_quorum == 1) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "The replica of group {{ $labels.group }} exceeds its lag limit"
-          description: "Check the link, and see `ashlar replication show GROUP`."
-      - alert: AshlarReplicationUnhealthy
+          description: "Check the link, and see `ashlar mirror show GROUP`."
+      - alert: AshlarMirrorUnhealthy
         expr: >-
-          max by (job, group, remote) (ashlar_replication_healthy
+          max by (job, group, remote) (ashlar_mirror_healthy
           and on (job, instance) ashlar_cluster_quorum == 1) == 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "Replication does not protect group {{ $labels.group }}"
-          description: "See `ashlar replication show GROUP`."
+          summary: "The mirror does not protect group {{ $labels.group }}"
+          description: "See `ashlar mirror show GROUP`."
       - alert: AshlarSplitBrain
         expr: >-
-          max by (job, group, remote) (ashlar_replication_split_brain
+          max by (job, group, remote) (ashlar_mirror_split_brain
           and on (job, instance) ashlar_cluster_quorum == 1) == 1
         for: 1m
         labels: { severity: critical }

@@ -160,9 +160,9 @@ enum Command {
     /// Pair with other clusters
     #[command(subcommand)]
     Remote(protection::remote::RemoteCommand),
-    /// Replicate groups to a paired cluster, and fail over to it
+    /// Mirror groups to a paired cluster, and fail over to it
     #[command(subcommand)]
-    Replication(protection::replication::Command),
+    Mirror(protection::mirror::Command),
     /// Manage the disks that store log-structured volumes
     #[command(subcommand)]
     Device(device::DeviceCommand),
@@ -279,7 +279,7 @@ fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         Command::Snapshot(command) => snapshot::run(command, &global),
         Command::Backup(command) => protection::backup::run(command, &global),
         Command::Remote(command) => protection::remote::run(command, &global),
-        Command::Replication(command) => protection::replication::run(command, &global),
+        Command::Mirror(command) => protection::mirror::run(command, &global),
         Command::Device(command) => device::run(command, &global),
         Command::Operation(command) => operation::run(command, &global),
         Command::Target(command) => target::run(command, &global),

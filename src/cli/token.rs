@@ -16,7 +16,7 @@ pub(crate) enum TokenCommand {
         /// The token's name; by default its role and a random suffix
         name: Option<String>,
         /// A viewer only reads. An operator also manages volumes, snapshots, targets and hosts. An admin also
-        /// manages devices, images, nodes, tokens, replications and backup schedules, and deletes backups
+        /// manages devices, images, nodes, tokens, mirrors and backup schedules, and deletes backups
         #[arg(long, value_parser = role_parser())]
         role: Role,
         /// Lifetime of the token, such as 12h or 30d; by default it does not expire

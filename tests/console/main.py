@@ -265,7 +265,7 @@ class Cases:
         with running_cluster(self.directory / "west", 1) as west:
             token = self.cluster.cli("remote token west", *self.cluster.address_options())
             west.cli("remote add east", token, *west.address_options())
-            self.cluster.cli("replication enable vm --to west --interval 1h")
+            self.cluster.cli("mirror enable vm --to west --interval 1h")
             self.go("sites")
             self.page.see(named("Paired clusters") + " tr:has(.good)", "west")
             wait("the lag", lambda: re.match(r"\d", "".join(self.page.texts("td[data-label=Lag]"))))

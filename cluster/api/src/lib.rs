@@ -34,10 +34,10 @@ pub use protection::backups::{
     BackupList, BackupView, RepositoryList, RepositoryView,
 };
 pub use protection::events::{EventList, EventQuery, EventView};
-pub use protection::replication::{
-    AddRemoteRequest, CreatePairingTokenRequest, EnableReplicationRequest, PairingTokenText,
-    PairingTokenView, RemoteList, RemoteView, ReplicationCommand, ReplicationList, ReplicationState,
-    ReplicationView, TestFailoverRequest, TestFailoverView, UpdateRemoteRequest,
+pub use protection::mirror::{
+    AddRemoteRequest, CreatePairingTokenRequest, EnableMirrorRequest, MirrorCommand, MirrorList, MirrorState,
+    MirrorView, PairingTokenText, PairingTokenView, RemoteList, RemoteView, TestFailoverRequest,
+    TestFailoverView, UpdateRemoteRequest,
 };
 pub use protection::schedules::{ScheduleList, ScheduleView, SetScheduleRequest};
 pub use requests::{

@@ -6,9 +6,9 @@ mod backup;
 pub mod connect_help;
 pub mod credentials;
 mod master_keys;
+mod mirror;
 mod nvme_keys;
 mod objects;
-mod replication;
 mod schedules;
 pub mod tls;
 

@@ -53,7 +53,7 @@ pub use machine::{State, StateHash};
 pub use map::Map;
 pub use master_keys::MasterKeys;
 pub use membership::Membership;
-pub use mirror::Mirror;
+pub use mirror::Mirrors;
 pub use model::cluster::identity::Cluster;
 pub use model::cluster::join::{JOIN_TOKENS_MAX, JoinError, JoinToken, NewNode};
 pub use model::cluster::node::{LABELS_MAX, NODES_MAX, Node, NodeChange, NodeId, NodeProfile, NodeRole};
@@ -82,13 +82,12 @@ pub use model::protection::backup::location::{BackupKey, BackupLocation, S3Crede
 pub use model::protection::backup::{BackupAction, BackupRepository, BackupSchedule, BackupSeries};
 pub use model::protection::event_log::{LogAction, LogEntry, Severity};
 pub use model::protection::import::{IMPORTS_MAX, Import, ImportAction, ImportPurpose};
+pub use model::protection::mirror::{
+    IncomingPoint, MIRRORED_VOLUMES_MAX, MIRRORS_MAX, Mirror, MirrorAction, MirrorChange, MirrorProgress,
+    MirrorRole, MirroredVolume, NewMirror, PointLayout, RECOVERY_POINTS_MAX, RecoveryPoint, TransferCursor,
+};
 pub use model::protection::remote::{
     PairSecret, PairingToken, REMOTE_ADDRESSES_MAX, REMOTES_MAX, Remote, RemoteChange,
-};
-pub use model::protection::replication::{
-    IncomingPoint, MirrorAction, NewReplication, PointLayout, RECOVERY_POINTS_MAX, REPLICATED_VOLUMES_MAX,
-    REPLICATIONS_MAX, RecoveryPoint, ReplicatedVolume, Replication, ReplicationChange, ReplicationProgress,
-    ReplicationRole, TransferCursor,
 };
 pub use model::protection::retention::Retention;
 pub use model::protection::schedule::{Schedule, ScheduleAction};

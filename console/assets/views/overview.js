@@ -98,7 +98,7 @@ export function overviewPage() {
     ]),
     charts(),
     h("div.columns", {}, details),
-    hasRemotes && card("Paired clusters", loaded(remotes, remoteTable), link("#sites", "Replication")),
+    hasRemotes && card("Paired clusters", loaded(remotes, remoteTable), link("#sites", "Mirrors")),
     card("Recent events", loaded(use("/v1/events?limit=5"), eventTable), link("#events", "All events")),
   ];
   return sections.map((section) => h("div.stack", {}, section));

@@ -1,4 +1,4 @@
-// Paired clusters and replicated groups. This node asks the other clusters; the browser never does.
+// Paired clusters and mirrored groups. This node asks the other clusters; the browser never does.
 
 import { use } from "../api.js";
 import { h } from "../dom.js";
@@ -17,14 +17,14 @@ export function remoteTable({ remotes }) {
   const columns = {
     Cluster: (remote) => remote.name,
     Health: (remote) => explained(remote.reachable ? remote.health : "unreachable", remote.error),
-    "Replicated groups": (remote) => remote.replications,
-    "Highest known lag": (remote) => (remote.replications > 0 ? duration(remote.lag_ms) : "-"),
+    "Mirrored groups": (remote) => remote.mirrors,
+    "Highest known lag": (remote) => (remote.mirrors > 0 ? duration(remote.lag_ms) : "-"),
     Console: (remote) => h("div.wrap", {}, remote.addresses.slice(0, 3).map(consoleLink)),
   };
   return table(remotes, columns, "No cluster is paired. Start with ", code("ashlar remote token"), ".");
 }
 
-function replicationTable({ replications }) {
+function mirrorTable({ mirrors }) {
   const columns = {
     Group: (it) => it.group,
     "Role here": (it) => words(it.role),
@@ -34,16 +34,16 @@ function replicationTable({ replications }) {
     Interval: (it) => duration(it.interval_ms),
     Transfer: (it) => (it.transfer_bytes == null ? "-" : `${bytes(it.transfer_bytes)} so far`),
   };
-  const rows = problemsFirst(filter.apply(replications, "group"), (it) => it.state === "ok");
-  return table(rows, columns, "None found. See ", code("ashlar replication enable"), ".");
+  const rows = problemsFirst(filter.apply(mirrors, "group"), (it) => it.state === "ok");
+  return table(rows, columns, "None found. See ", code("ashlar mirror enable"), ".");
 }
 
 export function sitesPage() {
   return [
     card("Paired clusters", loaded(use("/v1/remotes"), remoteTable)),
     card(
-      "Replicated groups",
-      loaded(use("/v1/replications"), replicationTable),
+      "Mirrored groups",
+      loaded(use("/v1/mirrors"), mirrorTable),
       filter.input("Filter groups"),
     ),
   ];

@@ -1,13 +1,13 @@
-//! The requests of operators about replications. Most only commit a decision, which the worker then carries out.
+//! The requests of operators about mirrors. Most only commit a decision, which the worker then carries out.
 
-use ashlar_api::{EnableReplicationRequest, ReplicationCommand, ReplicationView, TestFailoverView};
-use ashlar_state::ReplicationRole::{Demoting, HandingOver, Primary, Promoting, Replica, Suspended};
+use ashlar_api::{EnableMirrorRequest, MirrorCommand, MirrorView, TestFailoverView};
+use ashlar_state::MirrorRole::{Demoting, HandingOver, Primary, Promoting, Replica, Suspended};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Group, Name, NewReplication, NewVolume, Reason, Replication,
-    ReplicationChange, SnapshotName, SnapshotVolumeName, State, VolumeId, VolumeName, name_in_group,
+    Action, ApiError, ApiErrorKind, Group, Mirror, MirrorChange, Name, NewMirror, NewVolume, Reason,
+    SnapshotName, SnapshotVolumeName, State, VolumeId, VolumeName, name_in_group,
 };
 
-use crate::mirror::Mirror;
+use crate::service::MirrorService;
 use crate::wire::{Request, Side, point_suffix};
 use crate::worker::{self, Worker};
 
@@ -22,15 +22,15 @@ fn conflict(cause: impl Into<String>) -> Reason {
     Reason::new(ApiErrorKind::Conflict, cause)
 }
 
-impl Mirror {
-    /// Starts to replicate a group. If it is already replicated to that remote, sets the interval, and creates the
+impl MirrorService {
+    /// Starts to mirror a group. If it is already mirrored to that remote, sets the interval, and creates the
     /// replica if that is missing.
-    pub async fn enable(&self, request: EnableReplicationRequest) -> Result<ReplicationView, ApiError> {
-        let parse = |text: &str| parse_name(text, "enable a replication");
+    pub async fn enable(&self, request: EnableMirrorRequest) -> Result<MirrorView, ApiError> {
+        let parse = |text: &str| parse_name(text, "enable a mirror");
         let (group, remote, interval_ms) =
             (parse(&request.group)?, parse(&request.remote)?, request.interval_ms);
         let remote_group = parse(request.remote_group.as_ref().unwrap_or(&request.group))?;
-        let fail = |reason: Reason| reason.into_error(format!("replicate group {group} to remote {remote}"));
+        let fail = |reason: Reason| reason.into_error(format!("mirror group {group} to remote {remote}"));
         let state = self.current_state().await.map_err(fail)?;
         self.remotes.refresh(&remote).await;
         self.remotes.status(&remote).map_err(fail)?;
@@ -38,11 +38,9 @@ impl Mirror {
             let hint = "the remote of an encrypted group needs a master key of its own";
             self.remotes.call(&remote, Request::CheckEncryption).await.map_err(|it| fail(it).hint(hint))?;
         }
-        let existing = state.mirror().replications().get(&group);
+        let existing = state.mirrors().all().get(&group);
         let change = match existing {
-            Some(it) if it.remote == remote && it.role == Primary => {
-                ReplicationChange::SetInterval(interval_ms)
-            }
+            Some(it) if it.remote == remote && it.role == Primary => MirrorChange::SetInterval(interval_ms),
             Some(it) => {
                 let cause = format!("it already has the role {} with remote {}", it.role.as_str(), it.remote);
                 return Err(fail(
@@ -51,22 +49,16 @@ impl Mirror {
             }
             None => {
                 let (id, volume_mask, remote) = (self.new_uuid(), self.new_uuid(), remote.clone());
-                ReplicationChange::Create(NewReplication {
-                    id,
-                    remote,
-                    volume_mask,
-                    interval_ms,
-                    is_primary: true,
-                })
+                MirrorChange::Create(NewMirror { id, remote, volume_mask, interval_ms, is_primary: true })
             }
         };
         let after = self.change(&group, change).await?;
-        let &Replication { id, revision, .. } = after.mirror().find_replication(&group).map_err(fail)?;
+        let &Mirror { id, revision, .. } = after.mirrors().find(&group).map_err(fail)?;
         let invite = Request::Invite { id, group: remote_group, interval_ms };
         if let Err(reason) = self.remotes.call(&remote, invite).await {
             let is_undone = existing.is_none()
                 && reason.kind != ApiErrorKind::Unavailable
-                && self.change(&group, ReplicationChange::Remove { revision }).await.is_ok();
+                && self.change(&group, MirrorChange::Remove { revision }).await.is_ok();
             let error = fail(reason)
                 .hint("repeat the command; if the name is in use there, choose another with --as");
             return Err(if is_undone {
@@ -75,32 +67,28 @@ impl Mirror {
                 error.impact("this side is enabled, but may have no replica")
             });
         }
-        self.replication(&group).await
+        self.mirror(&group).await
     }
 
     /// Commits `command`, which completes in the background. Repeating it is harmless.
-    pub async fn command(
-        &self,
-        group: &Name,
-        command: ReplicationCommand,
-    ) -> Result<ReplicationView, ApiError> {
+    pub async fn command(&self, group: &Name, command: MirrorCommand) -> Result<MirrorView, ApiError> {
         let verb = match command {
-            ReplicationCommand::Sync => "synchronize",
-            ReplicationCommand::Pause => "pause the replication of",
-            ReplicationCommand::Resume => "resume the replication of",
-            ReplicationCommand::Failover => "fail over",
-            ReplicationCommand::Promote { .. } => "promote",
-            ReplicationCommand::Demote { .. } => "demote",
+            MirrorCommand::Sync => "synchronize",
+            MirrorCommand::Pause => "pause the mirror of",
+            MirrorCommand::Resume => "resume the mirror of",
+            MirrorCommand::Failover => "fail over",
+            MirrorCommand::Promote { .. } => "promote",
+            MirrorCommand::Demote { .. } => "demote",
         };
         let decision = self.decide(group, command).await;
         if let Some(change) = decision.map_err(|reason| reason.into_error(format!("{verb} group {group}")))? {
             self.change_when_settled(group, change).await?;
         }
-        self.replication(group).await
+        self.mirror(group).await
     }
 
     /// Commits `change` between two intents of the worker, because an import session cannot change during one.
-    async fn change_when_settled(&self, group: &Name, change: ReplicationChange) -> Result<(), ApiError> {
+    async fn change_when_settled(&self, group: &Name, change: MirrorChange) -> Result<(), ApiError> {
         const ATTEMPTS_MAX: usize = 50;
         for _ in 1..ATTEMPTS_MAX {
             match self.change(group, change.clone()).await {
@@ -118,56 +106,51 @@ impl Mirror {
     }
 
     /// Returns the change for `command`, or `None` if it has already been made.
-    async fn decide(
-        &self,
-        group: &Name,
-        command: ReplicationCommand,
-    ) -> Result<Option<ReplicationChange>, Reason> {
+    async fn decide(&self, group: &Name, command: MirrorCommand) -> Result<Option<MirrorChange>, Reason> {
         let state = self.current_state().await?;
-        let own = state.mirror().find_replication(group)?;
+        let own = state.mirrors().find(group)?;
         let set_role =
-            |role, may_discard| ReplicationChange::SetRole { revision: own.revision, role, may_discard };
+            |role, may_discard| MirrorChange::SetRole { revision: own.revision, role, may_discard };
         Ok(Some(match (command, own.role) {
-            (ReplicationCommand::Sync, _) => ReplicationChange::Sync,
-            (ReplicationCommand::Pause, Primary | Replica) => ReplicationChange::SetPaused(true),
-            (ReplicationCommand::Resume, role) if role != Suspended => ReplicationChange::SetPaused(false),
-            (ReplicationCommand::Failover, HandingOver)
-            | (ReplicationCommand::Promote { .. }, Primary | Promoting)
-            | (ReplicationCommand::Demote { .. }, Replica) => return Ok(None),
-            (ReplicationCommand::Failover, Primary) => {
+            (MirrorCommand::Sync, _) => MirrorChange::Sync,
+            (MirrorCommand::Pause, Primary | Replica) => MirrorChange::SetPaused(true),
+            (MirrorCommand::Resume, role) if role != Suspended => MirrorChange::SetPaused(false),
+            (MirrorCommand::Failover, HandingOver)
+            | (MirrorCommand::Promote { .. }, Primary | Promoting)
+            | (MirrorCommand::Demote { .. }, Replica) => return Ok(None),
+            (MirrorCommand::Failover, Primary) => {
                 if !self.other_side(own).await?.is_some_and(|other| other.role == Replica && !other.is_paused)
                 {
                     let cause = format!("remote {} has no active replica of it", own.remote);
-                    return Err(conflict(cause).hint(format!("see `ashlar replication show {group}`")));
+                    return Err(conflict(cause).hint(format!("see `ashlar mirror show {group}`")));
                 }
                 set_role(HandingOver, false)
             }
-            (ReplicationCommand::Promote { force }, role) => {
+            (MirrorCommand::Promote { force }, role) => {
                 if !force {
                     self.check_promotion(group, own).await?;
                 }
                 set_role(if role == Replica { Promoting } else { Primary }, false)
             }
-            (ReplicationCommand::Demote { discard }, _) => {
+            (MirrorCommand::Demote { discard }, _) => {
                 self.check_demotion(&state, group, own, discard).await?;
                 set_role(Demoting, discard)
             }
             (_, role) => {
                 let cause = format!("this side has the role {}", role.as_str());
-                let hint = format!(
-                    "see `ashlar replication show {group}`; a planned failover starts on the primary"
-                );
+                let hint =
+                    format!("see `ashlar mirror show {group}`; a planned failover starts on the primary");
                 return Err(conflict(cause).hint(hint));
             }
         }))
     }
 
-    async fn other_side(&self, own: &Replication) -> Result<Option<Side>, Reason> {
+    async fn other_side(&self, own: &Mirror) -> Result<Option<Side>, Reason> {
         self.remotes.refresh(&own.remote).await;
         self.remotes.recent_side(own)
     }
 
-    async fn check_promotion(&self, group: &Name, own: &Replication) -> Result<(), Reason> {
+    async fn check_promotion(&self, group: &Name, own: &Mirror) -> Result<(), Reason> {
         if own.role == Suspended {
             return Err(conflict(
                 "the control state was rolled back, so the volumes may hold part of a transfer",
@@ -182,7 +165,7 @@ impl Mirror {
         if self.other_side(own).await.ok().flatten().is_some_and(|other| other.is_source()) {
             let cause = format!("its primary on remote {} is running, and may have newer data", own.remote);
             return Err(conflict(cause).hint(format!(
-                "run `ashlar replication failover {group}` there, which loses nothing; or specify --force"
+                "run `ashlar mirror failover {group}` there, which loses nothing; or specify --force"
             )));
         }
         Ok(())
@@ -194,12 +177,12 @@ impl Mirror {
         &self,
         state: &State,
         group: &Name,
-        own: &Replication,
+        own: &Mirror,
         discard: bool,
     ) -> Result<(), Reason> {
         let Some(other) = self.other_side(own).await?.filter(Side::is_source) else {
             return Err(conflict(format!("remote {} has no primary of it", own.remote)).hint(format!(
-                "to exchange the roles, run `ashlar replication failover {group}` on the primary"
+                "to exchange the roles, run `ashlar mirror failover {group}` on the primary"
             )));
         };
         if !discard && self.has_changed(state, group, worker::common_point(own, &other), None).await? {
@@ -210,25 +193,25 @@ impl Mirror {
         Ok(())
     }
 
-    /// Ends this side of a replication. A replica becomes an ordinary group with its last complete snapshot, or is
+    /// Ends this side of a mirror. A replica becomes an ordinary group with its last complete snapshot, or is
     /// deleted if it has none.
     pub async fn disable(&self, group: &Name) -> Result<(), ApiError> {
         let fail = |reason: Reason| {
-            let error = reason.into_error(format!("disable the replication of group {group}"));
-            error.impact("the replication is paused").hint("repeat the command, or resume the replication")
+            let error = reason.into_error(format!("disable the mirror of group {group}"));
+            error.impact("the mirror is paused").hint("repeat the command, or resume the mirror")
         };
-        self.change_when_settled(group, ReplicationChange::SetPaused(true)).await?;
+        self.change_when_settled(group, MirrorChange::SetPaused(true)).await?;
         let mut worker = Worker::new(self, group).map_err(fail)?;
         // A demoting side can have been suspended before.
         if matches!(worker.role(), Suspended | Demoting)
             && self.control.state().visible_volumes_of(group).next().is_some()
         {
             return Err(fail(conflict("its volumes may hold part of a transfer")).hint(format!(
-                "run `ashlar replication promote {group} --force` first, and check the data or restore a snapshot"
+                "run `ashlar mirror promote {group} --force` first, and check the data or restore a snapshot"
             )));
         }
         let revision = worker.abandon().await.map_err(fail)?;
-        let state = self.change(group, ReplicationChange::Remove { revision }).await?;
+        let state = self.change(group, MirrorChange::Remove { revision }).await?;
         let snapshots = state.groups().get(group).into_iter().flat_map(|group| group.snapshots.values());
         for snapshot in snapshots.filter(|it| point_suffix(&it.name).is_some()) {
             let snapshot = SnapshotName { group: group.clone(), snapshot: snapshot.name.clone() };
@@ -238,7 +221,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Clones the last complete snapshot of the replica `group` into the new group `to`. Replication continues.
+    /// Clones the last complete snapshot of the replica `group` into the new group `to`. Mirroring continues.
     pub async fn test_failover(&self, group: &Name, to: &Name) -> Result<TestFailoverView, ApiError> {
         let fail = |reason: Reason| reason.into_error(format!("test the failover of group {group}"));
         let mut state = self.current_state().await.map_err(fail)?;
@@ -246,14 +229,14 @@ impl Mirror {
             return Err(fail(Reason::new(ApiErrorKind::Exists, format!("group {to} already exists"))));
         }
         let point_in = |state: &State| -> Result<Name, Reason> {
-            let own = state.mirror().find_replication(group)?;
+            let own = state.mirrors().find(group)?;
             let point = own.progress.points.first().filter(|_| own.role == Replica);
             Ok(point.ok_or_else(|| conflict("it is not a replica with a complete snapshot"))?.name.clone())
         };
         let snapshot = loop {
             let point = point_in(&state).map_err(fail)?;
             let pin = (point.clone(), self.runtime.now_ms().saturating_add(PIN_LIFETIME_MS));
-            state = self.change(group, ReplicationChange::SetPin(Some(pin))).await?;
+            state = self.change(group, MirrorChange::SetPin(Some(pin))).await?;
             // Otherwise a transfer has completed first, and the worker may be deleting the snapshot.
             if point_in(&state).is_ok_and(|current| current == point) {
                 break SnapshotName { group: group.clone(), snapshot: point };
@@ -261,7 +244,7 @@ impl Mirror {
         };
         let cloned = self.clone_all(&state, &snapshot, to).await;
         // The pin expires by itself.
-        let _ = self.change(group, ReplicationChange::SetPin(None)).await;
+        let _ = self.change(group, MirrorChange::SetPin(None)).await;
         Ok(TestFailoverView { snapshot: snapshot.to_string(), volumes: cloned? })
     }
 

@@ -1,4 +1,4 @@
-//! The clock and the network, as a mirror sees them.
+//! The clock and the network, as the service sees them.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub struct Endpoint {
 
 /// A confidential and tamper-proof transport to other clusters.
 pub trait Link {
-    /// Passes `request` to [`Mirror::serve`] on the node `to`, and returns its response or the cause of the failure.
+    /// Passes `request` to [`MirrorService::serve`] on the node `to`, and returns its response or the cause of the failure.
     /// The caller drops the future after `timeout` at the latest.
     fn call(
         &self,

@@ -1,6 +1,6 @@
-//! Asynchronous replication of volume groups between clusters. `docs/design/mirror.md` has the design.
+//! Asynchronous mirroring of volume groups between clusters. `docs/design/mirror.md` has the design.
 //!
-//! Each node has one [`Mirror`]. It reaches the clock through a [`Runtime`] and other clusters through a [`Link`], so
+//! Each node has one [`MirrorService`]. It reaches the clock through a [`Runtime`] and other clusters through a [`Link`], so
 //! the same code runs in a process and in the simulator.
 //!
 //! | Module | Contents |
@@ -14,10 +14,10 @@
 
 mod commands;
 mod environment;
-mod mirror;
 mod pairing;
 mod remotes;
 mod server;
+mod service;
 mod supervisor;
 mod views;
 mod windows;
@@ -25,6 +25,6 @@ mod wire;
 mod worker;
 
 pub use environment::{Endpoint, Link, Runtime};
-pub use mirror::{Mirror, PlantedBug};
+pub use service::{MirrorService, PlantedBug};
 pub use views::Overview;
 pub use wire::{RESPONSE_BYTES_MAX, decode_any};

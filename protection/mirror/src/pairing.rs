@@ -12,12 +12,12 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use crate::commands::parse_name;
-use crate::mirror::{Mirror, failed_step};
+use crate::service::{MirrorService, failed_step};
 use crate::wire::{Request, TOKEN_PREFIX, decode_token};
 
 const TOKEN_LIFETIME_MS: u64 = 3_600_000;
 
-impl Mirror {
+impl MirrorService {
     /// Creates a token with which one cluster can pair with this one within an hour.
     pub async fn create_pairing_token(
         &self,
@@ -49,7 +49,7 @@ impl Mirror {
         let own = self.describe_cluster(request.addresses).map_err(fail)?;
         self.current_state()
             .await
-            .and_then(|state| state.mirror().check_pairing(&name, request.replace))
+            .and_then(|state| state.mirrors().check_pairing(&name, request.replace))
             .map_err(fail)?;
         let secret = own.secret.clone();
         self.remotes
@@ -71,7 +71,7 @@ impl Mirror {
         Ok(self.remote(name).await)
     }
 
-    /// Revokes the access of a remote, or its unused token. Without `force`, it must have no replications.
+    /// Revokes the access of a remote, or its unused token. Without `force`, it must have no mirrors.
     pub async fn remove_remote(&self, name: &Name, force: bool) -> Result<(), ApiError> {
         self.change_remote(name, RemoteChange::Remove { force }).await
     }
@@ -85,7 +85,7 @@ impl Mirror {
     ) -> Result<(), Reason> {
         let token = SecretHash::of(secret.expose());
         let invalid = || Reason::new(ApiErrorKind::Unauthenticated, "the token has expired or has been used");
-        let name = state.mirror().pairing_token(token, self.runtime.now_ms()).ok_or_else(invalid)?;
+        let name = state.mirrors().pairing_token(token, self.runtime.now_ms()).ok_or_else(invalid)?;
         self.change_remote(name, RemoteChange::Redeem { token, remote: caller })
             .await
             .map_err(failed_step)?;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_state::{ApiErrorKind, Name, Reason, Remote, Replication};
+use ashlar_state::{ApiErrorKind, Mirror, Name, Reason, Remote};
 use uuid::Uuid;
 
 use crate::environment::{Endpoint, Link, Runtime, timeout};
@@ -21,7 +21,7 @@ const STATUS_LIFETIME_MS: u64 = 10_000;
 /// The interval at which a call checks whether its node has been abandoned.
 const ABANDON_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The sides that a remote has reported, by the id of their replication.
+/// The sides that a remote has reported, by the id of their mirror.
 type Sides = Rc<BTreeMap<Uuid, Side>>;
 
 #[derive(Default)]
@@ -47,7 +47,7 @@ impl Remotes {
     /// Sends `request` to the paired cluster `name`.
     pub async fn call(&self, name: &Name, request: Request) -> Result<Response, Reason> {
         let state = self.control.state();
-        self.call_at(name, state.mirror().find_remote(name)?, request).await
+        self.call_at(name, state.mirrors().find_remote(name)?, request).await
     }
 
     /// Tries the addresses of `remote` until one gives a definite answer.
@@ -122,7 +122,7 @@ impl Remotes {
     fn set_status(&self, name: &Name, status: Result<Sides, Reason>) {
         let (mut contacts, state) = (self.contacts.borrow_mut(), self.control.state());
         contacts.entry(name.clone()).or_default().status = Some((self.runtime.now_ms(), status));
-        contacts.retain(|name, _| state.mirror().remotes().contains_key(name));
+        contacts.retain(|name, _| state.mirrors().remotes().contains_key(name));
     }
 
     /// Returns true if the last probe of `name` has failed.
@@ -132,7 +132,7 @@ impl Remotes {
 
     /// Returns the recent status of `name`, or why there is none.
     pub fn status(&self, name: &Name) -> Result<Sides, Reason> {
-        self.control.state().mirror().find_remote(name)?;
+        self.control.state().mirrors().find_remote(name)?;
         match self.contacts.borrow().get(name).and_then(|contact| contact.status.as_ref()) {
             Some((time_ms, status))
                 if status.is_err() || time_ms.abs_diff(self.runtime.now_ms()) < STATUS_LIFETIME_MS =>
@@ -143,14 +143,14 @@ impl Remotes {
         }
     }
 
-    /// Returns the other side of `replication` as it was recently, or `None` if the remote has none.
-    pub fn recent_side(&self, replication: &Replication) -> Result<Option<Side>, Reason> {
-        Ok(self.status(&replication.remote)?.get(&replication.id).cloned())
+    /// Returns the other side of `mirror` as it was recently, or `None` if the remote has none.
+    pub fn recent_side(&self, mirror: &Mirror) -> Result<Option<Side>, Reason> {
+        Ok(self.status(&mirror.remote)?.get(&mirror.id).cloned())
     }
 
-    /// Returns the other side of `replication` as it is during the call. A role may change only on this basis.
-    pub async fn current_side(&self, replication: &Replication) -> Result<Option<Side>, Reason> {
-        Ok(self.ask_sides(&replication.remote, Some(replication.id)).await?.get(&replication.id).cloned())
+    /// Returns the other side of `mirror` as it is during the call. A role may change only on this basis.
+    pub async fn current_side(&self, mirror: &Mirror) -> Result<Option<Side>, Reason> {
+        Ok(self.ask_sides(&mirror.remote, Some(mirror.id)).await?.get(&mirror.id).cloned())
     }
 
     async fn ask_sides(&self, name: &Name, id: Option<Uuid>) -> Result<Sides, Reason> {

@@ -1,20 +1,20 @@
 //! Answers the requests of remotes.
 //!
-//! A remote can read the recovery points of the groups that are replicated with it, and create an empty replica under
+//! A remote can read the recovery points of the groups that are mirrored with it, and create an empty replica under
 //! an unused name. It can change nothing else, and never names an existing group.
 
 use ashlar_api::Phase;
 use ashlar_control::service::{Scope, status_view};
 use ashlar_state::{
-    ApiErrorKind, Group, Name, NewReplication, PointLayout, REPLICATED_VOLUMES_MAX, Reason, RecoveryPoint,
-    ReplicatedVolume, Replication, ReplicationChange, SecretKey, Snapshot, State, VolumeId,
+    ApiErrorKind, Group, MIRRORED_VOLUMES_MAX, Mirror, MirrorChange, MirroredVolume, Name, NewMirror,
+    PointLayout, Reason, RecoveryPoint, SecretKey, Snapshot, State, VolumeId,
 };
 use uuid::Uuid;
 
-use crate::mirror::{Mirror, failed_step, require_master_key};
+use crate::service::{MirrorService, failed_step, require_master_key};
 use crate::wire::{self, PAGE_EXTENTS_MAX, Request, Response, Side};
 
-impl Mirror {
+impl MirrorService {
     /// Answers a request that arrived through a [`Link`](crate::environment::Link) with `secret`.
     pub async fn serve(&self, secret: &SecretKey, request: &[u8]) -> Vec<u8> {
         wire::encode_response(self.answer(secret, request).await)
@@ -27,7 +27,7 @@ impl Mirror {
         }
         let state = self.current_state().await?;
         let unpaired = || Reason::new(ApiErrorKind::Unauthenticated, "it is not paired with this cluster");
-        let remote = state.mirror().remote_with_secret(secret).ok_or_else(unpaired);
+        let remote = state.mirrors().remote_with_secret(secret).ok_or_else(unpaired);
         match wire::decode_request(request)? {
             Request::Pair(caller) => self.redeem(&state, secret, caller).await.map(|()| Response::Done),
             Request::Health => {
@@ -37,10 +37,8 @@ impl Mirror {
                 Ok(Response::Health(status_view(&state, &live, Some(&cluster), Phase::Ready).health))
             }
             Request::Sides { id } => {
-                let wanted = state
-                    .mirror()
-                    .replications_with(remote?)
-                    .filter(|(_, it)| id.is_none_or(|id| id == it.id));
+                let wanted =
+                    state.mirrors().with_remote(remote?).filter(|(_, it)| id.is_none_or(|id| id == it.id));
                 Ok(Response::Sides(wanted.map(|(group, it)| side_of(&state, group, it)).collect()))
             }
             Request::CheckEncryption => {
@@ -48,10 +46,10 @@ impl Mirror {
             }
             Request::Invite { id, group, interval_ms } => {
                 let remote = remote?;
-                if state.mirror().replications_with(remote).all(|(_, it)| it.id != id) {
+                if state.mirrors().with_remote(remote).all(|(_, it)| it.id != id) {
                     let (remote, volume_mask) = (remote.clone(), self.new_uuid());
-                    let new = NewReplication { id, remote, volume_mask, interval_ms, is_primary: false };
-                    self.change(&group, ReplicationChange::Create(new)).await.map_err(failed_step)?;
+                    let new = NewMirror { id, remote, volume_mask, interval_ms, is_primary: false };
+                    self.change(&group, MirrorChange::Create(new)).await.map_err(failed_step)?;
                 }
                 Ok(Response::Done)
             }
@@ -88,26 +86,26 @@ impl Mirror {
     }
 }
 
-fn side_of(state: &State, group: &Name, replication: &Replication) -> Side {
-    let progress = &replication.progress;
+fn side_of(state: &State, group: &Name, mirror: &Mirror) -> Side {
+    let progress = &mirror.progress;
     let points =
         progress.points.iter().filter(|point| state.catalog().snapshot_of_point(group, point).is_some());
     Side {
-        id: replication.id,
-        role: replication.role,
+        id: mirror.id,
+        role: mirror.role,
         points: points.map(|point| point.name.clone()).collect(),
-        interval_ms: replication.interval_ms,
-        is_paused: replication.is_paused,
+        interval_ms: mirror.interval_ms,
+        is_paused: mirror.is_paused,
         is_final: progress.is_final,
         has_diverged: progress.has_diverged,
         failure: progress.failure.clone(),
-        transfer_bytes: crate::views::transfer_bytes(replication),
+        transfer_bytes: crate::views::transfer_bytes(mirror),
     }
 }
 
 /// A recovery point that a remote is entitled to read.
 struct Source<'a> {
-    replication: &'a Replication,
+    mirror: &'a Mirror,
     group: &'a Group,
     point: &'a RecoveryPoint,
     snapshot: &'a Snapshot,
@@ -122,32 +120,32 @@ impl<'a> Source<'a> {
         point: &Name,
         base: Option<&Name>,
     ) -> Result<Self, Reason> {
-        let found = state.mirror().replications_with(remote).find(|(_, it)| it.id == id);
-        let (group, replication) = found.ok_or_else(|| not_offered("group"))?;
+        let found = state.mirrors().with_remote(remote).find(|(_, it)| it.id == id);
+        let (group, mirror) = found.ok_or_else(|| not_offered("group"))?;
         let lookup = |name: &Name| {
-            let point = replication.progress.points.iter().find(|point| point.name == *name);
+            let point = mirror.progress.points.iter().find(|point| point.name == *name);
             let snapshot = point.and_then(|point| state.catalog().snapshot_of_point(group, point));
             point.zip(snapshot).ok_or_else(|| not_offered("snapshot"))
         };
         let (point, snapshot) = lookup(point)?;
         let base = base.map(lookup).transpose()?.map(|(_, snapshot)| snapshot);
-        Ok(Self { replication, group: &state.groups()[group], point, snapshot, base })
+        Ok(Self { mirror, group: &state.groups()[group], point, snapshot, base })
     }
 
     fn volume(&self, key: Uuid) -> Result<VolumeId, Reason> {
-        let id = self.replication.volume_id(key);
+        let id = self.mirror.volume_id(key);
         if self.snapshot.volumes.contains_key(&id) { Ok(id) } else { Err(not_offered("volume")) }
     }
 
     fn layout(&self, state: &State) -> Result<PointLayout, Reason> {
-        if self.snapshot.volumes.len() > REPLICATED_VOLUMES_MAX {
-            let cause = format!("the group has more than {REPLICATED_VOLUMES_MAX} volumes");
+        if self.snapshot.volumes.len() > MIRRORED_VOLUMES_MAX {
+            let cause = format!("the group has more than {MIRRORED_VOLUMES_MAX} volumes");
             return Err(Reason::new(ApiErrorKind::Limit, cause));
         }
         let volumes = self.snapshot.volumes.iter().map(|(id, size_bytes)| {
             let volume = &state.volumes()[id];
-            ReplicatedVolume {
-                key: self.replication.volume_key(*id),
+            MirroredVolume {
+                key: self.mirror.volume_key(*id),
                 name: volume.name.as_str().split_once('/').and_then(|(_, name)| Name::parse(name).ok()),
                 size_bytes: *size_bytes,
                 block_size_bytes: volume.block_size_bytes,
@@ -166,5 +164,5 @@ impl<'a> Source<'a> {
 }
 
 fn not_offered(what: &str) -> Reason {
-    Reason::new(ApiErrorKind::NotFound, format!("it replicates no such {what} with this cluster"))
+    Reason::new(ApiErrorKind::NotFound, format!("it mirrors no such {what} with this cluster"))
 }

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_api::Phase;
-use ashlar_state::{Name, ReplicationRole, State};
+use ashlar_state::{MirrorRole, Name, State};
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 
 use crate::environment::timeout;
-use crate::mirror::Mirror;
+use crate::service::MirrorService;
 use crate::worker::{TICK, Worker};
 
 /// The interval between two probes of a remote. It adds to the lag, because probes announce new snapshots.
@@ -22,7 +22,7 @@ enum Task {
     Work { group: Name, revision: u64 },
 }
 
-impl Mirror {
+impl MirrorService {
     /// Does the background work of this node. Never returns, and may be dropped at any time.
     pub async fn run(&self) {
         let mut handles = BTreeMap::<Task, AbortHandle>::new();
@@ -30,7 +30,7 @@ impl Mirror {
         loop {
             if running.is_empty() {
                 let is_used = |state: &State| {
-                    !state.mirror().remotes().is_empty() || !state.mirror().replications().is_empty()
+                    !state.mirrors().remotes().is_empty() || !state.mirrors().all().is_empty()
                 };
                 self.control.wait_for_state(|state| is_used(state).then_some(())).await;
             }
@@ -60,20 +60,20 @@ impl Mirror {
         }
         let state = self.control.state();
         let mut leader = None;
-        if state.mirror().replications().keys().any(|group| !state.groups().contains_key(group)) {
+        if state.mirrors().all().keys().any(|group| !state.groups().contains_key(group)) {
             leader = self.control.cluster_status().await.ok().and_then(|status| status.leader);
         }
-        let own = state.mirror().replications().iter().filter(|(group, it)| {
+        let own = state.mirrors().all().iter().filter(|(group, it)| {
             let node = state
                 .groups()
                 .get(group)
                 .map(|group| group.owner)
                 .or(leader)
                 .map(|node| state.key_holder_for(node));
-            node == Some(state.local_node()) && !it.is_paused && it.role != ReplicationRole::Suspended
+            node == Some(state.local_node()) && !it.is_paused && it.role != MirrorRole::Suspended
         });
         let work = own.map(|(group, it)| Task::Work { group: group.clone(), revision: it.revision });
-        work.chain(state.mirror().remotes().keys().cloned().map(Task::Probe)).collect()
+        work.chain(state.mirrors().remotes().keys().cloned().map(Task::Probe)).collect()
     }
 
     async fn perform(&self, task: Task) {

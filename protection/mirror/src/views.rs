@@ -1,14 +1,14 @@
-//! The status of remotes and replications, as this node sees it.
+//! The status of remotes and mirrors, as this node sees it.
 
 use std::time::Duration;
 
-use ashlar_api::{RemoteList, RemoteView, ReplicationList, ReplicationState, ReplicationView};
-use ashlar_state::ReplicationRole::{Demoting, HandingOver, Primary, Replica, Suspended};
-use ashlar_state::{ApiError, Name, Reason, Replication};
+use ashlar_api::{MirrorList, MirrorState, MirrorView, RemoteList, RemoteView};
+use ashlar_state::MirrorRole::{Demoting, HandingOver, Primary, Replica, Suspended};
+use ashlar_state::{ApiError, Mirror, Name, Reason};
 use futures_util::future::join_all;
 
 use crate::environment::timeout;
-use crate::mirror::Mirror;
+use crate::service::MirrorService;
 use crate::wire::{Request, Response, Side};
 
 /// The lowest lag that causes a warning. Shorter intervals cannot cover the failover of a node.
@@ -17,70 +17,64 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of groups that the warnings name.
 const WARNINGS_MAX: usize = 10;
 
-/// All remotes and replications according to the last probes.
+/// All remotes and mirrors according to the last probes.
 #[derive(Debug, Clone, Default)]
 pub struct Overview {
     /// The remotes, without their health.
     pub remotes: Vec<RemoteView>,
-    /// The replications.
-    pub replications: Vec<ReplicationView>,
+    /// The mirrors.
+    pub mirrors: Vec<MirrorView>,
 }
 
 impl Overview {
     /// Returns the warnings for the status of the cluster.
     pub fn warnings(&self) -> Vec<String> {
-        let unused = self.remotes.iter().filter(|remote| remote.replications == 0);
+        let unused = self.remotes.iter().filter(|remote| remote.mirrors == 0);
         let mut warnings: Vec<_> = unused.filter_map(|remote| remote.error.clone()).collect();
-        let mut affected: Vec<_> =
-            self.replications.iter().filter(|it| it.state != ReplicationState::Ok).collect();
-        affected.sort_by_key(|it| it.state != ReplicationState::SplitBrain);
+        let mut affected: Vec<_> = self.mirrors.iter().filter(|it| it.state != MirrorState::Ok).collect();
+        affected.sort_by_key(|it| it.state != MirrorState::SplitBrain);
         for view in affected.iter().take(WARNINGS_MAX) {
             let lag = view.lag_ms.map(|lag_ms| format!(" (lag {} s)", lag_ms / 1000)).unwrap_or_default();
             let detail = view.detail.as_deref().unwrap_or_default();
-            warnings.push(format!("replication of group {}{lag}: {detail}", view.group));
+            warnings.push(format!("mirror of group {}{lag}: {detail}", view.group));
         }
         if affected.len() > WARNINGS_MAX {
             let count = affected.len() - WARNINGS_MAX;
-            warnings.push(format!("{count} more replications are not ok; see `ashlar replication list`"));
+            warnings.push(format!("{count} more mirrors are not ok; see `ashlar mirror list`"));
         }
         warnings
     }
 }
 
-impl Mirror {
+impl MirrorService {
     /// Returns the status without contacting any remote.
     pub fn overview(&self) -> Overview {
         let state = self.control.state();
         Overview {
-            remotes: state.mirror().remotes().keys().map(|name| self.remote_view(name)).collect(),
-            replications: state
-                .mirror()
-                .replications()
-                .iter()
-                .map(|(group, it)| self.view(group, it))
-                .collect(),
+            remotes: state.mirrors().remotes().keys().map(|name| self.remote_view(name)).collect(),
+            mirrors: state.mirrors().all().iter().map(|(group, it)| self.view(group, it)).collect(),
         }
     }
 
     /// Returns all remotes with their current health.
     pub async fn remotes(&self) -> RemoteList {
         let state = self.control.state();
-        RemoteList { remotes: join_all(state.mirror().remotes().keys().map(|name| self.remote(name))).await }
+        RemoteList { remotes: join_all(state.mirrors().remotes().keys().map(|name| self.remote(name))).await }
     }
 
-    /// Returns the current status of all replications.
-    pub async fn replications(&self) -> ReplicationList {
+    /// Returns the current status of all mirrors.
+    pub async fn mirrors(&self) -> MirrorList {
         let state = self.control.state();
-        join_all(state.mirror().remotes().keys().map(|name| self.verify_status(name))).await;
-        ReplicationList { replications: self.overview().replications }
+        join_all(state.mirrors().remotes().keys().map(|name| self.verify_status(name))).await;
+        MirrorList { mirrors: self.overview().mirrors }
     }
 
-    /// Returns the current status of the replication of `group`.
-    pub async fn replication(&self, group: &Name) -> Result<ReplicationView, ApiError> {
-        let fail = |reason: Reason| reason.into_error(format!("show the replication of group {group}"));
+    /// Returns the current status of the mirror of `group`.
+    pub async fn mirror(&self, group: &Name) -> Result<MirrorView, ApiError> {
+        let fail = |reason: Reason| reason.into_error(format!("show the mirror of group {group}"));
         let state = self.current_state().await.map_err(fail)?;
-        self.verify_status(&state.mirror().find_replication(group).map_err(fail)?.remote).await;
-        Ok(self.view(group, self.control.state().mirror().find_replication(group).map_err(fail)?))
+        self.verify_status(&state.mirrors().find(group).map_err(fail)?.remote).await;
+        Ok(self.view(group, self.control.state().mirrors().find(group).map_err(fail)?))
     }
 
     /// Probes a remote that counts as reachable. One that is known to be down must not delay the operator.
@@ -105,12 +99,12 @@ impl Mirror {
     fn remote_view(&self, name: &Name) -> RemoteView {
         let state = self.control.state();
         let lags: Vec<_> =
-            state.mirror().replications_with(name).map(|(group, it)| self.view(group, it).lag_ms).collect();
+            state.mirrors().with_remote(name).map(|(group, it)| self.view(group, it).lag_ms).collect();
         let error = self.remotes.status(name).err().map(|reason| reason.cause);
         RemoteView {
             name: name.to_string(),
             addresses: state
-                .mirror()
+                .mirrors()
                 .remotes()
                 .get(name)
                 .map(|remote| remote.addresses.clone())
@@ -118,12 +112,12 @@ impl Mirror {
             reachable: error.is_none(),
             error,
             health: None,
-            replications: lags.len(),
+            mirrors: lags.len(),
             lag_ms: lags.into_iter().flatten().max(),
         }
     }
 
-    fn view(&self, group: &Name, own: &Replication) -> ReplicationView {
+    fn view(&self, group: &Name, own: &Mirror) -> MirrorView {
         let (progress, side) = (&own.progress, self.remotes.recent_side(own));
         let other = side.as_ref().ok().and_then(Option::as_ref);
         let point = other.and_then(|other| crate::worker::common_point(own, other));
@@ -132,13 +126,13 @@ impl Mirror {
         let point = point.or(progress.points.first().filter(|_| progress.is_confirmed && !is_lost));
         let lag_ms = point.map(|point| self.runtime.now_ms().saturating_sub(point.time_ms));
         let (state, detail) = condition(group, own, &side, lag_ms);
-        ReplicationView {
+        MirrorView {
             group: group.to_string(),
             remote: own.remote.to_string(),
             role: own.role,
             remote_role: other.map(|other| other.role),
             state,
-            detail: (state != ReplicationState::Ok).then_some(detail),
+            detail: (state != MirrorState::Ok).then_some(detail),
             interval_ms: own.interval_ms,
             snapshot: point.map(|point| point.name.to_string()),
             lag_ms,
@@ -151,28 +145,28 @@ impl Mirror {
     }
 }
 
-pub(crate) fn transfer_bytes(own: &Replication) -> Option<u64> {
+pub(crate) fn transfer_bytes(own: &Mirror) -> Option<u64> {
     own.progress.incoming.as_ref().map(|incoming| incoming.cursor.unwrap_or_default().received_bytes)
 }
 
-fn lag_limit_ms(own: &Replication) -> u64 {
+fn lag_limit_ms(own: &Mirror) -> u64 {
     own.interval_ms.saturating_mul(2).max(LAG_LIMIT_MS_MIN)
 }
 
 /// Returns the most serious condition that applies, and its explanation.
 fn condition(
     group: &Name,
-    own: &Replication,
+    own: &Mirror,
     other: &Result<Option<Side>, Reason>,
     lag_ms: Option<u64>,
-) -> (ReplicationState, String) {
-    use ReplicationState::{
+) -> (MirrorState, String) {
+    use MirrorState::{
         BothPrimary, Failed, Initializing, Lagging, Paused, SplitBrain, Switching, Unreachable,
     };
     let (remote, progress) = (&own.remote, &own.progress);
-    let demote = format!("`ashlar replication demote {group}`");
+    let demote = format!("`ashlar mirror demote {group}`");
     if own.role == Suspended {
-        let promote = format!("`ashlar replication promote {group} --force`");
+        let promote = format!("`ashlar mirror promote {group} --force`");
         return (
             Failed,
             format!(
@@ -188,10 +182,7 @@ fn condition(
     let other = match other {
         Ok(Some(other)) => other,
         Ok(None) => {
-            return (
-                Failed,
-                format!("remote {remote} does not replicate it; enable it again, or disable it"),
-            );
+            return (Failed, format!("remote {remote} does not mirror it; enable it again, or disable it"));
         }
         Err(reason) => return (Unreachable, reason.cause.clone()),
     };
@@ -228,7 +219,7 @@ fn condition(
             Some(lag_ms) if lag_ms > lag_limit_ms(own) => {
                 (Lagging, format!("the lag exceeds {} s", lag_limit_ms(own) / 1000))
             }
-            Some(_) => (ReplicationState::Ok, String::new()),
+            Some(_) => (MirrorState::Ok, String::new()),
         },
         _ => (Switching, "the roles are changing".to_owned()),
     }

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use ashlar_api::{ExtentView, Health};
 use ashlar_control::service::{Diff, TRANSFER_BYTES_MAX};
 use ashlar_state::{
-    ApiErrorKind, FAILURE_BYTES_MAX, Name, PointLayout, RECOVERY_POINTS_MAX, REPLICATED_VOLUMES_MAX,
-    REPLICATIONS_MAX, Reason, Remote, ReplicationRole, VOLUME_BYTES_MAX,
+    ApiErrorKind, FAILURE_BYTES_MAX, MIRRORED_VOLUMES_MAX, MIRRORS_MAX, MirrorRole, Name, PointLayout,
+    RECOVERY_POINTS_MAX, Reason, Remote, VOLUME_BYTES_MAX,
 };
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -22,16 +22,16 @@ pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
 pub(crate) const PAGE_EXTENTS_MAX: usize = 4096;
 /// The unit in which zeros are omitted from a response.
 pub(crate) const BLOCK_BYTES: usize = 4096;
-const POINT_PREFIX: &str = "replication-";
+const POINT_PREFIX: &str = "mirror-";
 
-/// A request. `id` names a replication, and `volume` is the key of one of its volumes.
+/// A request. `id` names a mirror, and `volume` is the key of one of its volumes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
     /// Redeems a pairing token, and describes the caller.
     Pair(Remote),
     Health,
-    /// Asks for one side, or for all sides, of the replications with the caller.
+    /// Asks for one side, or for all sides, of the mirrors with the caller.
     Sides {
         id: Option<Uuid>,
     },
@@ -79,11 +79,11 @@ pub(crate) enum Response {
     Data(Vec<u8>),
 }
 
-/// What one side of a replication reports to the other. The fields are those of its record.
+/// What one side of a mirror reports to the other. The fields are those of its record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Side {
     pub id: Uuid,
-    pub role: ReplicationRole,
+    pub role: MirrorRole,
     pub points: Vec<Name>,
     pub interval_ms: u64,
     pub is_paused: bool,
@@ -96,7 +96,7 @@ pub(crate) struct Side {
 impl Side {
     /// Returns true if a replica should follow this side.
     pub fn is_source(&self) -> bool {
-        matches!(self.role, ReplicationRole::Primary | ReplicationRole::HandingOver)
+        matches!(self.role, MirrorRole::Primary | MirrorRole::HandingOver)
     }
 }
 
@@ -198,12 +198,12 @@ fn is_valid(response: &Response) -> bool {
                 side.points.len() <= RECOVERY_POINTS_MAX
                     && side.points.iter().all(|it| point_suffix(it).is_some())
             };
-            sides.len() <= REPLICATIONS_MAX && sides.iter().all(has_valid_points)
+            sides.len() <= MIRRORS_MAX && sides.iter().all(has_valid_points)
         }
         Response::Layout { layout: PointLayout { volumes, .. }, .. } => {
             let keys: BTreeSet<_> = volumes.iter().map(|volume| volume.key).collect();
             let names: BTreeSet<_> = volumes.iter().map(|volume| &volume.name).collect();
-            (1..=REPLICATED_VOLUMES_MAX).contains(&volumes.len())
+            (1..=MIRRORED_VOLUMES_MAX).contains(&volumes.len())
                 && (keys.len(), names.len()) == (volumes.len(), volumes.len())
                 && volumes.iter().all(|volume| volume.size_bytes <= VOLUME_BYTES_MAX)
         }

@@ -1,8 +1,8 @@
-//! The commands of data protection: snapshot schedules, backup and asynchronous replication.
+//! The commands of data protection: snapshot schedules, backup and asynchronous mirroring.
 
 pub(super) mod backup;
 pub(super) mod context;
 pub(super) mod events;
+pub(super) mod mirror;
 pub(super) mod remote;
-pub(super) mod replication;
 pub(super) mod schedule;

@@ -19,7 +19,7 @@ pub(crate) enum RemoteCommand {
         /// The output of `ashlar remote token` on the other cluster, or - to read it from standard input
         token: String,
     },
-    /// List the paired clusters, with their health and replication lag
+    /// List the paired clusters, with their health and mirror lag
     #[command(visible_alias = "ls")]
     List,
     /// Replace the addresses of a paired cluster
@@ -34,7 +34,7 @@ pub(crate) enum RemoteCommand {
     Remove {
         /// The remote
         name: String,
-        /// Proceed even if groups are replicated with it; their replication stalls
+        /// Proceed even if groups are mirrored with it; their mirrors stall
         #[arg(long)]
         force: bool,
     },
@@ -48,7 +48,7 @@ pub(crate) struct Pairing {
     /// address of --api, and the nodes' cluster addresses with its port
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     address: Vec<String>,
-    /// Take the place of the remote with that name, and continue its replications
+    /// Take the place of the remote with that name, and continue its mirrors
     #[arg(long)]
     replace: bool,
 }
@@ -96,7 +96,7 @@ fn table(remotes: &[RemoteView]) -> String {
         [
             remote.name.clone(),
             remote.health.map_or(unknown, |health| health.as_str()).to_owned(),
-            remote.replications.to_string(),
+            remote.mirrors.to_string(),
             output::or_dash(remote.lag_ms.map(output::age).unwrap_or_default()),
             remote.addresses.join(", "),
         ]

@@ -157,12 +157,12 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("POST", "/v1/remotes", ADMIN),
     ("PATCH", "/v1/remotes/{name}", ADMIN),
     ("DELETE", "/v1/remotes/{name}", ADMIN),
-    ("GET", "/v1/replications", VIEWER),
-    ("POST", "/v1/replications", ADMIN),
-    ("GET", "/v1/replications/{group}", VIEWER),
-    ("DELETE", "/v1/replications/{group}", ADMIN),
-    ("POST", "/v1/replications/{group}/commands", OPERATOR),
-    ("POST", "/v1/replications/{group}/test", OPERATOR),
+    ("GET", "/v1/mirrors", VIEWER),
+    ("POST", "/v1/mirrors", ADMIN),
+    ("GET", "/v1/mirrors/{group}", VIEWER),
+    ("DELETE", "/v1/mirrors/{group}", ADMIN),
+    ("POST", "/v1/mirrors/{group}/commands", OPERATOR),
+    ("POST", "/v1/mirrors/{group}/test", OPERATOR),
     ("POST", link::PATH, Access::Remote),
     ("GET", "/v1/tokens", ADMIN),
     ("POST", "/v1/tokens", ADMIN),
@@ -226,8 +226,8 @@ impl RequestBody for ashlar_state::BackupSchedule {}
 impl RequestBody for api::CreatePairingTokenRequest {}
 impl RequestBody for api::AddRemoteRequest {}
 impl RequestBody for api::UpdateRemoteRequest {}
-impl RequestBody for api::EnableReplicationRequest {}
-impl RequestBody for api::ReplicationCommand {}
+impl RequestBody for api::EnableMirrorRequest {}
+impl RequestBody for api::MirrorCommand {}
 impl RequestBody for api::TestFailoverRequest {}
 impl RequestBody for link::LinkRequest {}
 impl RequestBody for api::AllowHostRequest {}

@@ -52,7 +52,7 @@ impl Keyring {
     /// Returns true if `secret` is that of a paired cluster, or of a valid pairing token.
     pub(super) fn is_remote(&self, secret: &ashlar_state::SecretKey) -> bool {
         let (state, hash) = (self.control.state(), SecretHash::of(secret.expose()));
-        state.mirror().remote_with_secret(secret).or(state.mirror().pairing_token(hash, now_ms())).is_some()
+        state.mirrors().remote_with_secret(secret).or(state.mirrors().pairing_token(hash, now_ms())).is_some()
     }
 
     /// Returns the role and the name of a valid token. An unregistered one is named after its file.

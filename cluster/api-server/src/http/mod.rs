@@ -83,7 +83,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
         (name = "groups", description = "Volume groups: the unit of snapshots and storage policy"),
         (name = "snapshots", description = "Crash-consistent snapshots of volume groups, and clones"),
         (name = "backup", description = "Backups of volume groups: repositories, schedules and jobs"),
-        (name = "replication", description = "Paired clusters, and asynchronous replication between them"),
+        (name = "mirror", description = "Paired clusters, and asynchronous mirroring between them"),
         (name = "devices", description = "Disks that store log-structured volumes"),
         (name = "operations", description = "Long-running operations: drains, rebuilds and checks"),
         (name = "targets", description = "NVMe subsystems and iSCSI targets that export volumes"),

@@ -56,7 +56,7 @@ fn required_role(method: &str, path: &str) -> Option<Role> {
             "volumes" | "clones" | "groups" | "snapshots" | "targets" | "hosts" | "checks" | "operations",
         ) => Some(Role::Operator),
         (_, "backup") if path.contains("/jobs") => Some(Role::Operator),
-        (_, "replications") if path.ends_with("/commands") || path.ends_with("/test") => Some(Role::Operator),
+        (_, "mirrors") if path.ends_with("/commands") || path.ends_with("/test") => Some(Role::Operator),
         _ => Some(Role::Admin),
     }
 }

@@ -1,6 +1,6 @@
-//! The request and response types of data protection: snapshot schedules, backup and asynchronous replication.
+//! The request and response types of data protection: snapshot schedules, backup and asynchronous mirroring.
 
 pub(super) mod backups;
 pub(super) mod events;
-pub(super) mod replication;
+pub(super) mod mirror;
 pub(super) mod schedules;

@@ -15,7 +15,7 @@ use ashlar_control::store::Store;
 use ashlar_engine::ids::LaneKey;
 use ashlar_env::Spawn;
 use ashlar_member::testing::MemoryDisk;
-use ashlar_mirror::Mirror;
+use ashlar_mirror::MirrorService;
 use ashlar_node::platform::Platform;
 use ashlar_node::{Node, Settings, StorageCounters, TargetLimits};
 use ashlar_sim::conformance::{Signal, sleep};
@@ -60,7 +60,7 @@ pub async fn join_cluster(env: &SimEnv, machines: &[Rc<Machine>]) {
 }
 
 /// Creates the mirror of a process.
-pub type MirrorFactory = Box<dyn Fn(SimEnv, ControlHandle) -> Mirror>;
+pub type MirrorFactory = Box<dyn Fn(SimEnv, ControlHandle) -> MirrorService>;
 
 pub struct Machine {
     pub id: NodeId,
@@ -83,7 +83,7 @@ pub struct Machine {
     node: RefCell<Weak<Node<SimPlatform>>>,
     mirror_factory: RefCell<Option<MirrorFactory>>,
     /// Present with `handle`, if there is a factory.
-    mirror: RefCell<Option<Mirror>>,
+    mirror: RefCell<Option<MirrorService>>,
     /// The counters of the latest process, by data reactor.
     counters: RefCell<Vec<Arc<StorageCounters>>>,
     /// Asks the current process to shut down, like SIGTERM.
@@ -348,7 +348,7 @@ impl Machine {
         self.call(async move |_| Some(node.upgrade()?.read_buffers_in_use().await)).await?
     }
 
-    /// Makes all later processes take part in the replication with other clusters.
+    /// Makes all later processes take part in the mirroring with other clusters.
     pub fn set_mirror_factory(&self, factory: MirrorFactory) {
         self.mirror_factory.replace(Some(factory));
     }
@@ -356,7 +356,7 @@ impl Machine {
     /// Runs `request` like [`Self::call`], with the mirror of the process.
     pub async fn call_mirror<T: 'static>(
         &self,
-        request: impl AsyncFnOnce(Mirror) -> T + 'static,
+        request: impl AsyncFnOnce(MirrorService) -> T + 'static,
     ) -> Option<T> {
         let mirror = self.mirror.borrow().clone()?;
         self.call(async move |_| request(mirror).await).await

@@ -25,7 +25,7 @@ fn encrypted_keyless_storage() {
 }
 
 #[test]
-fn encrypted_replication() {
+fn encrypted_mirror() {
     crate::run_seeds(1, &["keys: devices searched"], sites::run_encrypted);
 }
 

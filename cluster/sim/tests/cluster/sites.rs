@@ -1,4 +1,4 @@
-//! Replication between two clusters.
+//! Mirroring between two clusters.
 
 use ashlar_cluster_sim::cluster::sites::{Episode, MARKS, PlantedBug, run, run_drills, run_script};
 

@@ -63,7 +63,7 @@ impl State {
         if from == to {
             return Ok(Vec::new());
         }
-        self.mirror.check_not_primary(from)?;
+        self.mirrors.check_not_primary(from)?;
         self.imports.check_not_importing(to)?;
         if self.catalog.groups().contains_key(to) || self.intents.has_any(to) {
             return Err(Reason::new(ApiErrorKind::Exists, format!("group {to} already exists"))
@@ -202,7 +202,7 @@ impl State {
 
     /// Starts an epoch in which the group `name` is `after`. `is_intent` is true if its owner has closed it.
     fn commit_members(&mut self, name: &Name, after: Group, is_intent: bool) -> Outcome {
-        const CAUSE: &str = "the replication of its group has changed";
+        const CAUSE: &str = "the mirror of its group has changed";
         let before = self.catalog.groups()[name].clone();
         let started = self.intents.next_of(before.owner).filter(|intent| intent.group.as_ref() == Some(name));
         if !is_intent && started.is_some_and(|it| matches!(it.action, Action::RestoreSnapshot { .. })) {

@@ -30,7 +30,7 @@ use crate::intents::Intents;
 use crate::lanes::Lanes;
 use crate::master_keys::MasterKeys;
 use crate::membership::Membership;
-use crate::mirror::Mirror;
+use crate::mirror::Mirrors;
 use crate::model::codec::{from_json, to_json};
 use crate::operations::Operations;
 use crate::tokens::Tokens;
@@ -79,7 +79,7 @@ pub struct State {
     pub(crate) operations: Operations,
     pub(crate) exports: Exports,
     pub(crate) imports: Imports,
-    pub(crate) mirror: Mirror,
+    pub(crate) mirrors: Mirrors,
     pub(crate) backups: Backups,
 }
 
@@ -191,7 +191,7 @@ impl State {
         self.lanes.check(&self.catalog)?;
         self.catalog.check_clones()?;
         self.backups.check()?;
-        self.mirror.check()?;
+        self.mirrors.check()?;
         self.imports.check(&self.catalog, &self.exports)?;
         self.exports.check_hosts()?;
         self.check_master_keys()?;

@@ -1,4 +1,4 @@
-//! Rules that tie schedules, imports, replications and backups to the catalog and to each other.
+//! Rules that tie schedules, imports, mirrors and backups to the catalog and to each other.
 
 use uuid::Uuid;
 
@@ -7,20 +7,20 @@ use crate::event_log::sanitized;
 use crate::model::event::Outcome;
 use crate::{
     Action, ApiErrorKind, BackupAction, BackupJob, BackupOutcome, BackupTask, Event, ImportAction,
-    ImportPurpose, MirrorAction, Name, Reason, ReplicationChange, ReplicationRole, Schedule, ScheduleAction,
-    Severity, Snapshot, SnapshotName, Volume,
+    ImportPurpose, MirrorAction, MirrorChange, MirrorRole, Name, Reason, Schedule, ScheduleAction, Severity,
+    Snapshot, SnapshotName, Volume,
 };
 
 /// Maximum number of snapshots that one action deletes. The owner's intents wait while it releases them.
 const PRUNED_MAX: usize = 8;
 
 impl State {
-    /// Returns what needs `snapshot` of `group`, such as `the replication to site-b`, if it is held.
+    /// Returns what needs `snapshot` of `group`, such as `the mirror with remote west`, if it is held.
     pub fn snapshot_holder(&self, group: &Name, snapshot: &Snapshot) -> Option<String> {
         // A hold is derived from the records of its feature, so it cannot outlive them.
         let job =
             self.catalog.groups().get(group).and_then(|group| self.backups.holder_of(group.id, snapshot));
-        job.or_else(|| self.mirror.holder_of(group, snapshot))
+        job.or_else(|| self.mirrors.holder_of(group, snapshot))
     }
 
     pub(super) fn check_not_held(&self, group: &Name, snapshot: &Snapshot) -> Result<(), Reason> {
@@ -109,8 +109,8 @@ impl State {
     fn conflicts_with_import(&self, action: &Action) -> bool {
         match action {
             Action::CloneVolume(new) => !new.is_base,
-            // A former primary has snapshots of its own, and those of the replication are held.
-            Action::DeleteSnapshot { snapshot } => !self.mirror.replications().contains_key(&snapshot.group),
+            // A former primary has snapshots of its own, and those of the mirror are held.
+            Action::DeleteSnapshot { snapshot } => !self.mirrors.all().contains_key(&snapshot.group),
             Action::DeleteVolume { volume } => !self.catalog.volume(volume).is_some_and(Volume::is_base),
             Action::AttachVolume { .. }
             | Action::CreateVolume(_)
@@ -212,45 +212,45 @@ impl State {
         Ok(vec![self.imports.close(group)])
     }
 
-    /// Suspends all imports and replications after a rollback of the control state.
+    /// Suspends all imports and mirrors after a rollback of the control state.
     pub(super) fn suspend_imports(&mut self) -> Vec<Event> {
-        self.mirror.suspend_all();
+        self.mirrors.suspend_all();
         self.imports.suspend_all()
     }
 
     pub(super) fn apply_mirror(&mut self, action: &MirrorAction, time_ms: u64) -> Outcome {
         match action {
             MirrorAction::Remote { name, change } => {
-                self.mirror.change_remote(&self.membership, name, change, time_ms)
+                self.mirrors.change_remote(&self.membership, name, change, time_ms)
             }
-            MirrorAction::Replication { group, change } => self.change_replication(group, change),
+            MirrorAction::Group { group, change } => self.change_mirror(group, change),
         }
     }
 
-    /// Changes a replication together with the import of its group. The import goes first, because only it can still
+    /// Changes a mirror together with the import of its group. The import goes first, because only it can still
     /// refuse the change.
-    fn change_replication(&mut self, group: &Name, change: &ReplicationChange) -> Outcome {
-        let Some(next) = self.mirror.changed(&self.intents, &self.catalog, &self.imports, group, change)?
+    fn change_mirror(&mut self, group: &Name, change: &MirrorChange) -> Outcome {
+        let Some(next) = self.mirrors.changed(&self.intents, &self.catalog, &self.imports, group, change)?
         else {
-            let events = self.align_import(group, ReplicationRole::Primary)?;
-            self.mirror.remove(group);
+            let events = self.align_import(group, MirrorRole::Primary)?;
+            self.mirrors.remove(group);
             return Ok([events, vec![Event::MirrorChanged]].concat());
         };
         let mut events = vec![Event::MirrorChanged];
-        if self.mirror.starts_epoch(&next) {
+        if self.mirrors.starts_epoch(&next) {
             events.extend(self.align_import(group, next.role)?);
         }
-        self.mirror.store(&self.catalog, group, next);
+        self.mirrors.store(&self.catalog, group, next);
         Ok(events)
     }
 
     /// Begins, renews or ends the import of `group` for a new epoch in `role`.
-    fn align_import(&mut self, group: &Name, role: ReplicationRole) -> Outcome {
+    fn align_import(&mut self, group: &Name, role: MirrorRole) -> Outcome {
         match (role, self.imports.get(group).map(|import| import.is_suspended)) {
-            (ReplicationRole::Primary, None) | (ReplicationRole::Suspended, _) => Ok(Vec::new()),
-            (ReplicationRole::Primary, Some(_)) => self.end_import(group),
+            (MirrorRole::Primary, None) | (MirrorRole::Suspended, _) => Ok(Vec::new()),
+            (MirrorRole::Primary, Some(_)) => self.end_import(group),
             (_, None) => self.begin_import(group, ImportPurpose::Replica),
-            (ReplicationRole::Demoting, Some(true)) => self.resume_import(group),
+            (MirrorRole::Demoting, Some(true)) => self.resume_import(group),
             (_, Some(_)) => self.renew_import(group),
         }
     }

@@ -13,7 +13,7 @@ use crate::event_log::EventLog;
 use crate::exports::Exports;
 use crate::master_keys::MasterKeys;
 use crate::membership::Membership;
-use crate::mirror::Mirror;
+use crate::mirror::Mirrors;
 use crate::placer::Placer;
 use crate::{
     Action, ApiToken, BackupJob, Cluster, Device, ErasureCode, FailureDomain, Group, GroupId, Host, Import,
@@ -43,9 +43,9 @@ impl State {
         &self.exports
     }
 
-    /// Returns the remotes and replications.
-    pub fn mirror(&self) -> &Mirror {
-        &self.mirror
+    /// Returns the remotes and mirrors.
+    pub fn mirrors(&self) -> &Mirrors {
+        &self.mirrors
     }
 
     /// Returns the backup repositories and jobs.

@@ -15,7 +15,7 @@ impl State {
             SecretHolder::Authority => self.membership.authority_secrets(),
             SecretHolder::Group(id) => self.catalog.group_secrets(*id),
             SecretHolder::Host(name) => self.exports.host_secrets(name),
-            SecretHolder::Remote(name) => self.mirror.remote_secrets(name),
+            SecretHolder::Remote(name) => self.mirrors.remote_secrets(name),
             SecretHolder::Repository(name) => self.backups.repository_secrets(name),
         }
         .unwrap_or_default()
@@ -35,7 +35,7 @@ impl State {
         let others = [SecretHolder::Authority]
             .into_iter()
             .chain(self.exports.hosts().keys().cloned().map(SecretHolder::Host))
-            .chain(self.mirror.remotes().keys().cloned().map(SecretHolder::Remote))
+            .chain(self.mirrors.remotes().keys().cloned().map(SecretHolder::Remote))
             .chain(self.backups.repositories().keys().cloned().map(SecretHolder::Repository))
             .filter_map(|holder| {
                 let keys = scratch.secrets_mut(&holder).into_iter().map(|secret| secret.wrapped_by());

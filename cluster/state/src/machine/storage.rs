@@ -182,7 +182,7 @@ impl State {
         Ok(events)
     }
 
-    /// Deletes a volume, unless a clone, a target, a replication or a snapshot needs it. The last one deletes its
+    /// Deletes a volume, unless a clone, a target, a mirror or a snapshot needs it. The last one deletes its
     /// group.
     pub(super) fn delete_volume(&mut self, name: &VolumeName) -> Outcome {
         let volume = self.catalog.volume(name).map_or_else(|| self.catalog.find_volume(name), Ok)?;
@@ -193,7 +193,7 @@ impl State {
                 .hint(format!("ashlar target detach {target} {name}")));
         }
         if self.catalog.visible_volumes_of(&name.group()).all(|other| other.id == id) {
-            self.mirror.check_not_primary(&name.group())?;
+            self.mirrors.check_not_primary(&name.group())?;
         }
         self.catalog.check_in_no_snapshot(&self.catalog.volumes()[&id])?;
         let volume = self.catalog.remove_volume(id);
@@ -266,7 +266,7 @@ impl State {
         Ok(vec![self.catalog.add_snapshot(name, id, is_scheduled, time_ms)])
     }
 
-    /// Deletes a snapshot, unless a backup or a replication holds it.
+    /// Deletes a snapshot, unless a backup or a mirror holds it.
     pub(super) fn delete_snapshot(&mut self, name: &SnapshotName) -> Outcome {
         let (_, snapshot) = self.catalog.find_snapshot(name)?;
         self.check_not_held(&name.group, snapshot)?;

@@ -20,7 +20,7 @@ use crate::lanes::Lanes;
 use crate::map::MultiMap;
 use crate::master_keys::MasterKeys;
 use crate::membership::Membership;
-use crate::mirror::Mirror;
+use crate::mirror::Mirrors;
 use crate::operations::Operations;
 use crate::tokens::Tokens;
 use crate::tombstones::Tombstones;
@@ -61,8 +61,8 @@ pub(super) struct StoredState {
     assignment_version: u64,
     #[serde(default, skip_serializing_if = "Imports::is_unused")]
     imports: Imports,
-    #[serde(default, skip_serializing_if = "Mirror::is_unused")]
-    mirror: Mirror,
+    #[serde(default, skip_serializing_if = "Mirrors::is_unused")]
+    mirrors: Mirrors,
     #[serde(default, skip_serializing_if = "Backups::is_unused")]
     backups: Backups,
     #[serde(default, skip_serializing_if = "MasterKeys::is_unused")]
@@ -106,7 +106,7 @@ impl StoredState {
             operations,
             exports,
             imports,
-            mirror,
+            mirrors,
             backups,
         } = state;
         Self {
@@ -130,7 +130,7 @@ impl StoredState {
             capacities: membership.capacities().clone(),
             assignment_version: *assignment_version,
             imports: imports.clone(),
-            mirror: mirror.clone(),
+            mirrors: mirrors.clone(),
             backups: backups.clone(),
             master_keys: master_keys.clone(),
             deleted_targets: exports.deleted_targets().clone(),
@@ -179,7 +179,7 @@ impl StoredState {
                 self.portal_nodes,
             ),
             imports: self.imports,
-            mirror: self.mirror,
+            mirrors: self.mirrors,
             backups: self.backups,
         }
     }

@@ -1,6 +1,6 @@
-//! Rules for remotes and replications. `docs/design/mirror.md` has the protocol.
+//! Rules for remotes and mirrors. `docs/design/mirror.md` has the protocol.
 //!
-//! A replication is changed in two steps, between which the machine aligns the import of its group with the new role.
+//! A mirror is changed in two steps, between which the machine aligns the import of its group with the new role.
 
 mod remote;
 
@@ -13,78 +13,67 @@ use crate::error::{ensure, truncate_failure};
 use crate::imports::Imports;
 use crate::intents::Intents;
 use crate::{
-    ApiErrorKind, Map, Name, NewReplication, PairingToken, RECOVERY_POINTS_MAX, REPLICATED_VOLUMES_MAX,
-    REPLICATIONS_MAX, Reason, RecoveryPoint, Remote, Replication, ReplicationChange, ReplicationProgress,
-    ReplicationRole, Snapshot,
+    ApiErrorKind, MIRRORED_VOLUMES_MAX, MIRRORS_MAX, Map, Mirror, MirrorChange, MirrorProgress, MirrorRole,
+    Name, NewMirror, PairingToken, RECOVERY_POINTS_MAX, Reason, RecoveryPoint, Remote, Snapshot,
 };
 
 const INTERVALS_MS: RangeInclusive<u64> = 1000..=7 * 24 * 3_600_000;
 
-const CHANGED: &str = "another request has changed its replication";
+const CHANGED: &str = "another request has changed its mirror";
 
-/// The remotes and replications of a cluster.
+/// The remotes and mirrors of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Mirror {
+pub struct Mirrors {
     remotes: Map<Name, Remote>,
     tokens: Map<Name, PairingToken>,
-    replications: Map<Name, Replication>,
+    groups: Map<Name, Mirror>,
     last_epoch: u64,
 }
 
-impl Mirror {
+impl Mirrors {
     /// Returns true if there is nothing to store.
     pub(crate) fn is_unused(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Returns all replications by the name of their group.
-    pub fn replications(&self) -> &Map<Name, Replication> {
-        &self.replications
+    /// Returns all mirrors by the name of their group.
+    pub fn all(&self) -> &Map<Name, Mirror> {
+        &self.groups
     }
 
-    /// Returns the replications with `remote`.
-    pub fn replications_with<'a>(
-        &'a self,
-        remote: &'a Name,
-    ) -> impl Iterator<Item = (&'a Name, &'a Replication)> {
-        self.replications().iter().filter(move |(_, replication)| replication.remote == *remote)
+    /// Returns the mirrors with `remote`.
+    pub fn with_remote<'a>(&'a self, remote: &'a Name) -> impl Iterator<Item = (&'a Name, &'a Mirror)> {
+        self.all().iter().filter(move |(_, mirror)| mirror.remote == *remote)
     }
 
-    /// Looks up the replication of `group`.
-    pub fn find_replication(&self, group: &Name) -> Result<&Replication, Reason> {
-        self.replications().get(group).ok_or_else(|| {
-            Reason::new(
-                ApiErrorKind::NotFound,
-                format!("group {group} is not replicated to or from a remote"),
-            )
-            .hint("run `ashlar replication list` to see the replicated groups")
+    /// Looks up the mirror of `group`.
+    pub fn find(&self, group: &Name) -> Result<&Mirror, Reason> {
+        self.all().get(group).ok_or_else(|| {
+            Reason::new(ApiErrorKind::NotFound, format!("group {group} is not mirrored to or from a remote"))
+                .hint("run `ashlar mirror list` to see the mirrored groups")
         })
     }
 
-    /// Names the replication that has `snapshot` as a recovery point.
+    /// Names the mirror that has `snapshot` as a recovery point.
     /// A paused primary releases them, because they prevent the deletion of its volumes.
     pub(crate) fn holder_of(&self, group: &Name, snapshot: &Snapshot) -> Option<String> {
-        let replication = self.replications().get(group)?;
-        let is_released = replication.is_paused && replication.role == ReplicationRole::Primary;
-        let is_point = replication.progress.points.iter().any(|point| point.snapshot == snapshot.id);
-        (is_point && !is_released).then(|| {
-            format!(
-                "the replication with remote {} (see `ashlar replication pause --help`)",
-                replication.remote
-            )
-        })
+        let mirror = self.all().get(group)?;
+        let is_released = mirror.is_paused && mirror.role == MirrorRole::Primary;
+        let is_point = mirror.progress.points.iter().any(|point| point.snapshot == snapshot.id);
+        (is_point && !is_released)
+            .then(|| format!("the mirror with remote {} (see `ashlar mirror pause --help`)", mirror.remote))
     }
 
     /// Checks that `group` may lose its name. Another group with that name would overwrite the replica.
     pub(crate) fn check_not_primary(&self, group: &Name) -> Result<(), Reason> {
-        let primary = self.replications().get(group).filter(|it| it.role == ReplicationRole::Primary);
-        let Some(Replication { remote, .. }) = primary else { return Ok(()) };
-        Err(Reason::new(ApiErrorKind::InUse, format!("group {group} is replicated to remote {remote}"))
-            .hint(format!("run `ashlar replication disable {group}` first")))
+        let primary = self.all().get(group).filter(|it| it.role == MirrorRole::Primary);
+        let Some(Mirror { remote, .. }) = primary else { return Ok(()) };
+        Err(Reason::new(ApiErrorKind::InUse, format!("group {group} is mirrored to remote {remote}"))
+            .hint(format!("run `ashlar mirror disable {group}` first")))
     }
 
-    /// Returns the replication of `group` after `change`, or `None` if that removes it. It takes effect by
+    /// Returns the mirror of `group` after `change`, or `None` if that removes it. It takes effect by
     /// [`Self::store`] or [`Self::remove`].
     pub(crate) fn changed(
         &self,
@@ -92,46 +81,44 @@ impl Mirror {
         catalog: &Catalog,
         imports: &Imports,
         group: &Name,
-        change: &ReplicationChange,
-    ) -> Result<Option<Replication>, Reason> {
+        change: &MirrorChange,
+    ) -> Result<Option<Mirror>, Reason> {
         let mut next = match change {
-            ReplicationChange::Create(new) => self.new_replication(intents, catalog, imports, group, new)?,
-            _ => self.find_replication(group)?.clone(),
+            MirrorChange::Create(new) => self.new_mirror(intents, catalog, imports, group, new)?,
+            _ => self.find(group)?.clone(),
         };
         let new_epoch = self.next_epoch();
         match change {
-            ReplicationChange::Create(_) => next.revision = new_epoch,
-            ReplicationChange::SetInterval(interval_ms) => next.interval_ms = *interval_ms,
-            ReplicationChange::SetPaused(is_paused) => {
-                (next.is_paused, next.revision) = (*is_paused, new_epoch)
-            }
-            ReplicationChange::SetPin(pin) => next.pin.clone_from(pin),
-            ReplicationChange::Sync => {
-                require(next.role == ReplicationRole::Primary, "this side is not the primary")?;
-                require(!next.is_paused, "its replication is paused")?;
+            MirrorChange::Create(_) => next.revision = new_epoch,
+            MirrorChange::SetInterval(interval_ms) => next.interval_ms = *interval_ms,
+            MirrorChange::SetPaused(is_paused) => (next.is_paused, next.revision) = (*is_paused, new_epoch),
+            MirrorChange::SetPin(pin) => next.pin.clone_from(pin),
+            MirrorChange::Sync => {
+                require(next.role == MirrorRole::Primary, "this side is not the primary")?;
+                require(!next.is_paused, "its mirror is paused")?;
                 (next.progress.is_due, next.progress.is_sync_pending, next.revision) =
                     (true, true, new_epoch);
             }
-            ReplicationChange::SetRole { revision, role, may_discard } => {
+            MirrorChange::SetRole { revision, role, may_discard } => {
                 require(*revision == next.revision, CHANGED)?;
                 Self::set_role(catalog, group, &mut next, *role)?;
                 (next.may_discard, next.revision) = (*may_discard, new_epoch);
             }
-            ReplicationChange::Claim { epoch } => {
-                require(*epoch == next.epoch && next.role != ReplicationRole::Suspended, CHANGED)?;
+            MirrorChange::Claim { epoch } => {
+                require(*epoch == next.epoch && next.role != MirrorRole::Suspended, CHANGED)?;
                 next.epoch = new_epoch;
             }
-            ReplicationChange::Record { epoch, role, progress } => {
-                require(*epoch == next.epoch && next.role != ReplicationRole::Suspended, CHANGED)?;
+            MirrorChange::Record { epoch, role, progress } => {
+                require(*epoch == next.epoch && next.role != MirrorRole::Suspended, CHANGED)?;
                 Self::check_progress(catalog, group, progress)?;
-                next.progress = ReplicationProgress::clone(progress);
+                next.progress = MirrorProgress::clone(progress);
                 next.progress.failure = progress.failure.as_deref().map(truncate_failure);
                 if *role != next.role {
                     Self::set_role(catalog, group, &mut next, *role)?;
                     next.revision = new_epoch;
                 }
             }
-            ReplicationChange::Remove { revision } => {
+            MirrorChange::Remove { revision } => {
                 require(*revision == next.revision, CHANGED)?;
                 check_consistent(&next)?;
                 return Ok(None);
@@ -148,12 +135,12 @@ impl Mirror {
     }
 
     /// Returns true if storing `next` starts an epoch.
-    pub(crate) fn starts_epoch(&self, next: &Replication) -> bool {
+    pub(crate) fn starts_epoch(&self, next: &Mirror) -> bool {
         next.epoch.max(next.revision) == self.next_epoch()
     }
 
-    /// Stores a [changed](Self::changed) replication. A new epoch drops the points whose snapshots were deleted.
-    pub(crate) fn store(&mut self, catalog: &Catalog, group: &Name, mut next: Replication) {
+    /// Stores a [changed](Self::changed) mirror. A new epoch drops the points whose snapshots were deleted.
+    pub(crate) fn store(&mut self, catalog: &Catalog, group: &Name, mut next: Mirror) {
         if self.starts_epoch(&next) {
             self.last_epoch = self.next_epoch();
             next.epoch = self.last_epoch;
@@ -162,66 +149,61 @@ impl Mirror {
             next.progress.points.retain(exists);
         }
         assert!(next.revision <= next.epoch && next.epoch <= self.last_epoch);
-        self.replications.insert(group.clone(), next);
+        self.groups.insert(group.clone(), next);
     }
 
-    /// Deletes the replication of `group`, which must exist.
+    /// Deletes the mirror of `group`, which must exist.
     pub(crate) fn remove(&mut self, group: &Name) {
-        self.replications.remove(group).expect("the replication exists");
+        self.groups.remove(group).expect("the mirror exists");
     }
 
-    fn new_replication(
+    fn new_mirror(
         &self,
         intents: &Intents,
         catalog: &Catalog,
         imports: &Imports,
         group: &Name,
-        new: &NewReplication,
-    ) -> Result<Replication, Reason> {
+        new: &NewMirror,
+    ) -> Result<Mirror, Reason> {
         self.find_remote(&new.remote)?;
         let is_taken = catalog.groups().contains_key(group) || intents.has_any(group);
-        if self.replications().contains_key(group) || (is_taken && !new.is_primary) {
+        if self.all().contains_key(group) || (is_taken && !new.is_primary) {
             return Err(Reason::new(ApiErrorKind::Exists, format!("the name {group} is in use")));
         }
         imports.check_not_importing(group)?;
-        require(self.replications_with(&new.remote).all(|(_, it)| it.id != new.id), "its id is in use")?;
-        if self.replications().len() >= REPLICATIONS_MAX {
-            let cause = format!("the limit of {REPLICATIONS_MAX} replicated groups has been reached");
+        require(self.with_remote(&new.remote).all(|(_, it)| it.id != new.id), "its id is in use")?;
+        if self.all().len() >= MIRRORS_MAX {
+            let cause = format!("the limit of {MIRRORS_MAX} mirrored groups has been reached");
             return Err(Reason::new(ApiErrorKind::Limit, cause));
         }
         if new.is_primary {
             catalog.find_group(group)?;
             let volumes: Vec<_> = catalog.visible_volumes_of(group).collect();
             let have_snapshots = volumes.iter().all(|it| it.backing.is_log() && catalog.is_listed(it));
-            require(have_snapshots, "only log-structured volumes can be replicated")?;
-            let cause = format!("a replicated group must have 1 to {REPLICATED_VOLUMES_MAX} volumes");
-            require((1..=REPLICATED_VOLUMES_MAX).contains(&volumes.len()), &cause)?;
+            require(have_snapshots, "only log-structured volumes can be mirrored")?;
+            let cause = format!("a mirrored group must have 1 to {MIRRORED_VOLUMES_MAX} volumes");
+            require((1..=MIRRORED_VOLUMES_MAX).contains(&volumes.len()), &cause)?;
         }
-        Ok(Replication {
+        Ok(Mirror {
             id: new.id,
             remote: new.remote.clone(),
             volume_mask: new.volume_mask,
             interval_ms: new.interval_ms,
-            role: if new.is_primary { ReplicationRole::Primary } else { ReplicationRole::Replica },
+            role: if new.is_primary { MirrorRole::Primary } else { MirrorRole::Replica },
             is_paused: false,
             may_discard: false,
             epoch: 0,
             revision: 0,
             pin: None,
-            progress: ReplicationProgress::default(),
+            progress: MirrorProgress::default(),
         })
     }
 
-    fn set_role(
-        catalog: &Catalog,
-        group: &Name,
-        next: &mut Replication,
-        role: ReplicationRole,
-    ) -> Result<(), Reason> {
+    fn set_role(catalog: &Catalog, group: &Name, next: &mut Mirror, role: MirrorRole) -> Result<(), Reason> {
         require(next.role.may_become(role), &format!("this side has the role {}", next.role.as_str()))?;
         const INCOMPLETE: &str = "the replica has not received a complete snapshot yet";
-        require(role != ReplicationRole::Promoting || next.progress.has_complete_point(), INCOMPLETE)?;
-        if role == ReplicationRole::Primary {
+        require(role != MirrorRole::Promoting || next.progress.has_complete_point(), INCOMPLETE)?;
+        if role == MirrorRole::Primary {
             require(catalog.visible_volumes_of(group).next().is_some(), INCOMPLETE)?;
             check_consistent(next)?;
         }
@@ -237,9 +219,9 @@ impl Mirror {
         Ok(())
     }
 
-    fn check_progress(catalog: &Catalog, group: &Name, progress: &ReplicationProgress) -> Result<(), Reason> {
+    fn check_progress(catalog: &Catalog, group: &Name, progress: &MirrorProgress) -> Result<(), Reason> {
         let volumes = progress.incoming.as_ref().map_or(0, |incoming| incoming.layout.volumes.len());
-        let is_bounded = progress.points.len() <= RECOVERY_POINTS_MAX && volumes <= REPLICATED_VOLUMES_MAX;
+        let is_bounded = progress.points.len() <= RECOVERY_POINTS_MAX && volumes <= MIRRORED_VOLUMES_MAX;
         require(is_bounded, "it has too many recovery points or volumes")?;
         let exist = progress.points.iter().all(|point| catalog.snapshot_of_point(group, point).is_some());
         require(exist, "one of its snapshots has been deleted")
@@ -249,31 +231,31 @@ impl Mirror {
     /// a primary, and consumed tokens.
     pub(crate) fn suspend_all(&mut self) {
         self.tokens = Map::default();
-        for group in self.replications().keys().cloned().collect::<Vec<_>>() {
+        for group in self.all().keys().cloned().collect::<Vec<_>>() {
             let epoch = self.last_epoch.saturating_add(1);
             self.last_epoch = epoch;
-            let replication = self.replications.get_mut(&group).expect("listed above");
-            (replication.epoch, replication.revision) = (epoch, epoch);
-            match replication.role {
-                ReplicationRole::Primary => replication.progress.is_due = true,
-                _ => replication.role = ReplicationRole::Suspended,
+            let mirror = self.groups.get_mut(&group).expect("listed above");
+            (mirror.epoch, mirror.revision) = (epoch, epoch);
+            match mirror.role {
+                MirrorRole::Primary => mirror.progress.is_due = true,
+                _ => mirror.role = MirrorRole::Suspended,
             }
         }
     }
 
-    /// Checks the epochs of the replications, and the remotes.
+    /// Checks the epochs of the mirrors, and the remotes.
     pub(crate) fn check(&self) -> Result<(), String> {
-        for (group, it) in self.replications() {
+        for (group, it) in self.all() {
             let is_valid = it.revision <= it.epoch && it.epoch <= self.last_epoch;
-            ensure(is_valid, || format!("the replication of group {group} has an invalid epoch"))?;
+            ensure(is_valid, || format!("the mirror of group {group} has an invalid epoch"))?;
         }
         self.check_remotes()
     }
 }
 
 /// Checks that hosts would not see a part of a transfer.
-fn check_consistent(replication: &Replication) -> Result<(), Reason> {
-    require(!(replication.role.is_receiver() && replication.progress.is_dirty), "a transfer is incomplete")
+fn check_consistent(mirror: &Mirror) -> Result<(), Reason> {
+    require(!(mirror.role.is_receiver() && mirror.progress.is_dirty), "a transfer is incomplete")
 }
 
 fn require(holds: bool, cause: &str) -> Result<(), Reason> {

@@ -1,13 +1,13 @@
 //! Rules for pairing with other clusters.
 
-use super::Mirror;
+use super::Mirrors;
 use crate::error::{ensure, not_found};
 use crate::membership::Membership;
 use crate::model::event::Outcome;
 use crate::secret::value::{Secrets, erase};
 use crate::{ApiErrorKind, Event, Name, REMOTES_MAX, Reason, Remote, RemoteChange, SecretHash, SecretKey};
 
-impl Mirror {
+impl Mirrors {
     /// Returns all remotes by name.
     pub fn remotes(&self) -> &crate::Map<Name, Remote> {
         &self.remotes
@@ -37,10 +37,10 @@ impl Mirror {
         tokens.find(|(_, token)| token.hash == hash && time_ms < token.expires_at_ms).map(|(name, _)| name)
     }
 
-    /// Checks that a cluster can be paired under `name`. It would get access to the replications of that name.
+    /// Checks that a cluster can be paired under `name`. It would get access to the mirrors of that name.
     pub fn check_pairing(&self, name: &Name, replace: bool) -> Result<(), Reason> {
         let exists = self.remotes().contains_key(name);
-        if !replace && (exists || self.replications_with(name).next().is_some()) {
+        if !replace && (exists || self.with_remote(name).next().is_some()) {
             return Err(Reason::new(
                 ApiErrorKind::Exists,
                 format!("the name {name} belongs to another pairing"),
@@ -91,12 +91,12 @@ impl Mirror {
                 if !self.tokens.contains_key(name) {
                     self.find_remote(name)?;
                 }
-                if let Some((group, _)) = self.replications_with(name).next().filter(|_| !force) {
+                if let Some((group, _)) = self.with_remote(name).next().filter(|_| !force) {
                     return Err(Reason::new(
                         ApiErrorKind::InUse,
-                        format!("group {group} is replicated with it"),
+                        format!("group {group} is mirrored with it"),
                     )
-                    .hint(format!("run `ashlar replication disable {group}`, or specify --force")));
+                    .hint(format!("run `ashlar mirror disable {group}`, or specify --force")));
                 }
                 self.remotes.remove(name);
                 self.tokens.remove(name);

@@ -364,7 +364,7 @@ pub enum Action {
     Backup(crate::BackupAction),
     /// Change an import, or an importing group.
     Import(ImportAction),
-    /// Change a remote, or the replication of a group.
+    /// Change a remote, or the mirror of a group.
     Mirror(crate::MirrorAction),
     /// Manage the master keys.
     MasterKey(crate::KeyAction),

@@ -334,7 +334,7 @@ pub enum Event {
     BackupsChanged,
     /// The master keys of the cluster or of a node have changed, or secrets were rewrapped.
     MasterKeysChanged,
-    /// A remote or a replication has changed.
+    /// A remote or a mirror has changed.
     MirrorChanged,
     /// A target was created.
     TargetCreated {

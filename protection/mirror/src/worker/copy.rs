@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 
 use ashlar_api::ExtentView;
 use ashlar_control::service::{Diff, TRANSFER_EXTENTS_MAX, TRANSFER_ZERO_BYTES_MAX};
-use ashlar_state::{IncomingPoint, Reason, ReplicatedVolume, TransferCursor, VolumeId};
+use ashlar_state::{IncomingPoint, MirroredVolume, Reason, TransferCursor, VolumeId};
 use futures_util::future::join_all;
 
 use super::Worker;
-use crate::mirror::PlantedBug;
+use crate::service::PlantedBug;
 use crate::wire::{Request, Response, invalid_response, is_valid_page};
 
 /// The number of concurrent requests of one transfer.
@@ -30,10 +30,10 @@ impl Worker<'_> {
     async fn copy_volume(
         &mut self,
         incoming: &IncomingPoint,
-        volume: &ReplicatedVolume,
+        volume: &MirroredVolume,
         cursor: &mut TransferCursor,
     ) -> Result<(), Reason> {
-        let mut recorded_ms = self.mirror.runtime.now_ms();
+        let mut recorded_ms = self.service.runtime.now_ms();
         let (mut extents, mut page_end) = (VecDeque::new(), cursor.offset_bytes);
         while cursor.offset_bytes < volume.size_bytes {
             let step = if extents.is_empty() {
@@ -45,12 +45,12 @@ impl Worker<'_> {
             } else {
                 self.copy_window(incoming, volume, &mut extents).await
             };
-            if step.is_ok() || self.mirror.has_bug(PlantedBug::ResumeSkipsData) {
+            if step.is_ok() || self.service.has_bug(PlantedBug::ResumeSkipsData) {
                 cursor.offset_bytes = extents.front().map_or(page_end, |next| next.offset_bytes);
             }
             let copied_bytes = *step.as_ref().unwrap_or(&0);
             cursor.received_bytes += copied_bytes;
-            let now_ms = self.mirror.runtime.now_ms();
+            let now_ms = self.service.runtime.now_ms();
             if step.is_err() || now_ms.abs_diff(recorded_ms) >= CURSOR_INTERVAL_MS {
                 recorded_ms = now_ms;
                 step.and(self.record_cursor(*cursor).await)?;
@@ -69,13 +69,13 @@ impl Worker<'_> {
     async fn changes(
         &self,
         incoming: &IncomingPoint,
-        volume: &ReplicatedVolume,
+        volume: &MirroredVolume,
         offset_bytes: u64,
     ) -> Result<Diff, Reason> {
         let (point, base) = (incoming.name.clone(), incoming.base.clone().filter(|_| volume.is_incremental));
         let request = Request::Changes { id: self.own.id, point, base, volume: volume.key, offset_bytes };
-        let _permit = self.mirror.windows.acquire().await;
-        match self.mirror.remotes.call(&self.own.remote, request).await? {
+        let _permit = self.service.windows.acquire().await;
+        match self.service.remotes.call(&self.own.remote, request).await? {
             Response::Changes(page) if is_valid_page(&page, offset_bytes, volume.size_bytes) => Ok(page),
             _ => Err(invalid_response()),
         }
@@ -85,11 +85,11 @@ impl Worker<'_> {
     async fn copy_window(
         &self,
         incoming: &IncomingPoint,
-        volume: &ReplicatedVolume,
+        volume: &MirroredVolume,
         extents: &mut VecDeque<ExtentView>,
     ) -> Result<u64, Reason> {
-        let _permit = self.mirror.windows.acquire().await;
-        let batches = (0..WINDOW_BATCHES).map(|_| take_batch(extents, self.mirror.batch_bytes));
+        let _permit = self.service.windows.acquire().await;
+        let batches = (0..WINDOW_BATCHES).map(|_| take_batch(extents, self.service.batch_bytes));
         let copies = batches.filter(|it| !it.is_empty()).map(|it| self.copy_batch(incoming, volume, it));
         join_all(copies).await.into_iter().sum()
     }
@@ -97,13 +97,13 @@ impl Worker<'_> {
     async fn copy_batch(
         &self,
         incoming: &IncomingPoint,
-        volume: &ReplicatedVolume,
+        volume: &MirroredVolume,
         extents: Vec<ExtentView>,
     ) -> Result<u64, Reason> {
         let length_bytes: u64 = extents.iter().map(|extent| extent.length_bytes).sum();
         let point = incoming.name.clone();
         let request = Request::Read { id: self.own.id, point, volume: volume.key, extents: extents.clone() };
-        match self.mirror.remotes.call(&self.own.remote, request).await? {
+        match self.service.remotes.call(&self.own.remote, request).await? {
             Response::Data(data) if data.len() as u64 == length_bytes => {
                 self.write(self.own.volume_id(volume.key), extents, data, Vec::new()).await?;
                 Ok(length_bytes)
@@ -131,7 +131,7 @@ impl Worker<'_> {
     ) -> Result<(), Reason> {
         // No import has session 0.
         let (group, session) = (self.group_id()?, self.session.unwrap_or(0));
-        self.mirror.control.write_import(group, session, volume, extents, data, zeros).await
+        self.service.control.write_import(group, session, volume, extents, data, zeros).await
     }
 }
 

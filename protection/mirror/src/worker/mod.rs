@@ -1,4 +1,4 @@
-//! The worker of one side of a replication.
+//! The worker of one side of a mirror.
 //!
 //! It has no state but the record in the control state, so it can be dropped at any point and continue on another
 //! node. After an error it claims a new epoch, which fences whatever it had left in flight.
@@ -10,11 +10,11 @@ mod source;
 use std::time::Duration;
 
 use ashlar_state::{
-    Action, ApiErrorKind, GroupId, Name, Reason, RecoveryPoint, Replication, ReplicationChange,
-    ReplicationProgress, ReplicationRole, Severity, SnapshotName,
+    Action, ApiErrorKind, GroupId, Mirror, MirrorChange, MirrorProgress, MirrorRole, Name, Reason,
+    RecoveryPoint, Severity, SnapshotName,
 };
 
-use crate::mirror::{Mirror, failed_step};
+use crate::service::{MirrorService, failed_step};
 use crate::wire::{Side, point_suffix};
 
 /// The interval at which an idle worker looks for work.
@@ -25,15 +25,15 @@ const BACKOFF_STEPS_MAX: u32 = 5;
 const TOLERATED_ERRORS: u32 = 3;
 
 /// Returns the newest recovery point that both sides have.
-pub(crate) fn common_point<'a>(own: &'a Replication, other: &Side) -> Option<&'a RecoveryPoint> {
+pub(crate) fn common_point<'a>(own: &'a Mirror, other: &Side) -> Option<&'a RecoveryPoint> {
     own.progress.points.iter().rfind(|point| other.points.contains(&point.name))
 }
 
 pub(crate) struct Worker<'a> {
-    mirror: &'a Mirror,
+    service: &'a MirrorService,
     group: &'a Name,
     /// The record after this worker's last change.
-    own: Replication,
+    own: Mirror,
     /// The import session of the claimed epoch, unless the group is a primary.
     session: Option<u64>,
     /// The number of errors since the last progress.
@@ -41,27 +41,27 @@ pub(crate) struct Worker<'a> {
 }
 
 impl<'a> Worker<'a> {
-    pub fn new(mirror: &'a Mirror, group: &'a Name) -> Result<Self, Reason> {
-        let own = mirror.control.state().mirror().find_replication(group)?.clone();
-        Ok(Self { mirror, group, own, session: None, errors: 0 })
+    pub fn new(service: &'a MirrorService, group: &'a Name) -> Result<Self, Reason> {
+        let own = service.control.state().mirrors().find(group)?.clone();
+        Ok(Self { service, group, own, session: None, errors: 0 })
     }
 
-    pub fn role(&self) -> ReplicationRole {
+    pub fn role(&self) -> MirrorRole {
         self.own.role
     }
 
-    /// Works on `group` for as long as its replication has `revision`.
-    pub async fn run(mirror: &'a Mirror, group: &'a Name, revision: u64) {
+    /// Works on `group` for as long as its mirror has `revision`.
+    pub async fn run(service: &'a MirrorService, group: &'a Name, revision: u64) {
         let mut errors = 0;
-        while let Some(mut worker) = Self::new(mirror, group).ok().filter(|it| it.own.revision == revision) {
+        while let Some(mut worker) = Self::new(service, group).ok().filter(|it| it.own.revision == revision) {
             worker.errors = errors;
             let Err(reason) = worker.work().await else { return };
-            tracing::debug!(%group, cause = reason.cause, "a step of the replication has failed");
+            tracing::debug!(%group, cause = reason.cause, "a step of the mirror has failed");
             errors = worker.errors.saturating_add(1);
             if errors > TOLERATED_ERRORS {
                 worker.report_failure(reason.cause).await;
             }
-            mirror.runtime.sleep(TICK * (1 << errors.min(BACKOFF_STEPS_MAX))).await;
+            service.runtime.sleep(TICK * (1 << errors.min(BACKOFF_STEPS_MAX))).await;
         }
     }
 
@@ -71,26 +71,23 @@ impl<'a> Worker<'a> {
         let role = self.own.role;
         loop {
             match role {
-                ReplicationRole::Primary => self.publish().await?,
-                ReplicationRole::Replica => self.follow().await?,
-                ReplicationRole::Promoting => self.promote().await?,
-                ReplicationRole::HandingOver | ReplicationRole::Demoting => self.step_down().await?,
-                ReplicationRole::Suspended => return Ok(()),
+                MirrorRole::Primary => self.publish().await?,
+                MirrorRole::Replica => self.follow().await?,
+                MirrorRole::Promoting => self.promote().await?,
+                MirrorRole::HandingOver | MirrorRole::Demoting => self.step_down().await?,
+                MirrorRole::Suspended => return Ok(()),
             }
             if self.own.role != role {
                 return Ok(());
             }
             self.delete_unused_snapshots().await?;
             self.report_progress().await?;
-            self.mirror.runtime.sleep(TICK).await;
+            self.service.runtime.sleep(TICK).await;
             // Commands can set the interval within an epoch, and a former owner can make a late claim.
-            let state = self.mirror.control.state();
-            let current = state.mirror().find_replication(self.group)?;
+            let state = self.service.control.state();
+            let current = state.mirrors().find(self.group)?;
             if current.epoch > self.own.epoch {
-                return Err(Reason::new(
-                    ApiErrorKind::Conflict,
-                    "another node has taken over the replication",
-                ));
+                return Err(Reason::new(ApiErrorKind::Conflict, "another node has taken over the mirror"));
             }
             self.own.interval_ms = current.interval_ms;
         }
@@ -98,40 +95,39 @@ impl<'a> Worker<'a> {
 
     /// Starts a new epoch, unless another one has started since the record was read.
     async fn claim(&mut self) -> Result<(), Reason> {
-        self.change(ReplicationChange::Claim { epoch: self.own.epoch }).await
+        self.change(MirrorChange::Claim { epoch: self.own.epoch }).await
     }
 
     /// Commits an update of the progress, if it changes anything.
-    async fn record(&mut self, update: impl FnOnce(&mut ReplicationProgress)) -> Result<(), Reason> {
+    async fn record(&mut self, update: impl FnOnce(&mut MirrorProgress)) -> Result<(), Reason> {
         let mut progress = Box::new(self.own.progress.clone());
         update(&mut progress);
         if *progress == self.own.progress {
             return Ok(());
         }
-        self.change(ReplicationChange::Record { epoch: self.own.epoch, role: self.own.role, progress }).await
+        self.change(MirrorChange::Record { epoch: self.own.epoch, role: self.own.role, progress }).await
     }
 
     /// Commits the next role, which ends this worker.
-    async fn assume(&mut self, role: ReplicationRole, progress: ReplicationProgress) -> Result<(), Reason> {
-        tracing::info!(group = %self.group, role = role.as_str(), "changing the replication role");
-        self.change(ReplicationChange::Record { epoch: self.own.epoch, role, progress: Box::new(progress) })
+    async fn assume(&mut self, role: MirrorRole, progress: MirrorProgress) -> Result<(), Reason> {
+        tracing::info!(group = %self.group, role = role.as_str(), "changing the mirror role");
+        self.change(MirrorChange::Record { epoch: self.own.epoch, role, progress: Box::new(progress) })
             .await?;
-        self.log(Severity::Info, "replication_role", &format!("this side has the role {}", role.as_str()))
-            .await;
+        self.log(Severity::Info, "mirror_role", &format!("this side has the role {}", role.as_str())).await;
         Ok(())
     }
 
     /// Commits a change that is conditional on the epoch. The resulting epoch is therefore this worker's.
-    async fn change(&mut self, change: ReplicationChange) -> Result<(), Reason> {
-        let state = self.mirror.change(self.group, change).await.map_err(failed_step)?;
-        self.own = state.mirror().find_replication(self.group)?.clone();
+    async fn change(&mut self, change: MirrorChange) -> Result<(), Reason> {
+        let state = self.service.change(self.group, change).await.map_err(failed_step)?;
+        self.own = state.mirrors().find(self.group)?.clone();
         self.session = state.import(self.group).map(|import| import.session);
         Ok(())
     }
 
     async fn report_failure(&mut self, cause: String) {
-        let state = self.mirror.control.state();
-        let Ok(current) = state.mirror().find_replication(self.group) else { return };
+        let state = self.service.control.state();
+        let Ok(current) = state.mirrors().find(self.group) else { return };
         if current.revision != self.own.revision || current.progress.failure.as_ref() == Some(&cause) {
             return;
         }
@@ -140,8 +136,8 @@ impl<'a> Worker<'a> {
         let is_recorded =
             self.claim().await.is_ok() && self.record(|it| it.failure = Some(cause.clone())).await.is_ok();
         if is_recorded && is_first {
-            tracing::warn!(group = %self.group, cause, "the replication is failing");
-            self.log(Severity::Error, "replication_failed", &cause).await;
+            tracing::warn!(group = %self.group, cause, "the mirror is failing");
+            self.log(Severity::Error, "mirror_failed", &cause).await;
         }
     }
 
@@ -151,17 +147,17 @@ impl<'a> Worker<'a> {
     }
 
     async fn log(&self, severity: Severity, kind: &'static str, text: &str) {
-        let message = format!("replication of group {} with remote {}: {text}", self.group, self.own.remote);
-        self.mirror.control.log_event(severity, kind, message).await;
+        let message = format!("mirror of group {} with remote {}: {text}", self.group, self.own.remote);
+        self.service.control.log_event(severity, kind, message).await;
     }
 
     /// Returns the other side if it is known. It may be seconds old, so it only tells whether there may be work.
     fn recent_side(&self) -> Option<Side> {
-        self.mirror.remotes.recent_side(&self.own).ok().flatten()
+        self.service.remotes.recent_side(&self.own).ok().flatten()
     }
 
     fn group_id(&self) -> Result<GroupId, Reason> {
-        Ok(self.mirror.control.state().find_group(self.group)?.id)
+        Ok(self.service.control.state().find_group(self.group)?.id)
     }
 
     fn snapshot_name(&self, name: &Name) -> SnapshotName {
@@ -174,24 +170,24 @@ impl<'a> Worker<'a> {
             Some(session) => action.in_import(session),
             None => action,
         };
-        self.mirror.control.submit(action).await.map(drop).map_err(failed_step)
+        self.service.control.submit(action).await.map(drop).map_err(failed_step)
     }
 
     /// Takes the snapshot `name` unless an earlier attempt has, and returns its number.
     async fn ensure_snapshot(&self, name: &Name) -> Result<u64, Reason> {
         let snapshot = self.snapshot_name(name);
-        if self.mirror.control.state().find_snapshot(&snapshot).is_err() {
+        if self.service.control.state().find_snapshot(&snapshot).is_err() {
             self.submit(Action::CreateSnapshot { snapshot: snapshot.clone(), id: None }).await?;
         }
-        Ok(self.mirror.control.state().find_snapshot(&snapshot)?.1.id)
+        Ok(self.service.control.state().find_snapshot(&snapshot)?.1.id)
     }
 
     /// Deletes the snapshots that were recovery points, or were about to become one.
     async fn delete_unused_snapshots(&self) -> Result<(), Reason> {
-        let state = self.mirror.control.state();
+        let state = self.service.control.state();
         let Some(group) = state.groups().get(self.group) else { return Ok(()) };
-        let current = state.mirror().find_replication(self.group)?;
-        let pinned = current.pin.as_ref().filter(|(_, until_ms)| self.mirror.runtime.now_ms() < *until_ms);
+        let current = state.mirrors().find(self.group)?;
+        let pinned = current.pin.as_ref().filter(|(_, until_ms)| self.service.runtime.now_ms() < *until_ms);
         for snapshot in group.snapshots.values().filter(|it| point_suffix(&it.name).is_some()) {
             let is_used = current.progress.points.iter().any(|point| point.name == snapshot.name)
                 || pinned.is_some_and(|(name, _)| *name == snapshot.name)

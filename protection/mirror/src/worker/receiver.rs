@@ -4,12 +4,12 @@
 //! that point unless the record marks them as dirty, which it does before the first change.
 
 use ashlar_state::{
-    Action, ApiErrorKind, IncomingPoint, Name, NewVolume, Reason, RecoveryPoint, ReplicationChange,
-    ReplicationRole, TransferCursor, Volume, VolumeId, VolumeName,
+    Action, ApiErrorKind, IncomingPoint, MirrorChange, MirrorRole, Name, NewVolume, Reason, RecoveryPoint,
+    TransferCursor, Volume, VolumeId, VolumeName,
 };
 
 use super::{Worker, common_point};
-use crate::mirror::{PlantedBug, failed_step};
+use crate::service::{PlantedBug, failed_step};
 use crate::wire::{Request, Response, Side, invalid_response, point_suffix};
 
 impl Worker<'_> {
@@ -19,16 +19,16 @@ impl Worker<'_> {
         if !self.recent_side().is_some_and(|other| self.has_work(&other)) {
             return Ok(());
         }
-        let other = self.mirror.remotes.current_side(&self.own).await?;
+        let other = self.service.remotes.current_side(&self.own).await?;
         let Some(other) = other.filter(|other| self.has_work(other)) else { return Ok(()) };
         if other.interval_ms != self.own.interval_ms {
-            let change = ReplicationChange::SetInterval(other.interval_ms);
-            self.mirror.change(self.group, change).await.map_err(failed_step)?;
+            let change = MirrorChange::SetInterval(other.interval_ms);
+            self.service.change(self.group, change).await.map_err(failed_step)?;
         }
         let Some(newest) = other.points.last() else { return Ok(()) };
         if self.has_point(newest) {
             return if other.is_final {
-                self.assume(ReplicationRole::Promoting, self.own.progress.clone()).await
+                self.assume(MirrorRole::Promoting, self.own.progress.clone()).await
             } else {
                 Ok(())
             };
@@ -60,10 +60,10 @@ impl Worker<'_> {
     async fn begin_transfer(&mut self, other: &Side, name: &Name) -> Result<IncomingPoint, Reason> {
         let base = common_point(&self.own, other).cloned();
         let base_name = base.as_ref().map(|base| base.name.clone());
-        let asked_ms = self.mirror.runtime.now_ms();
+        let asked_ms = self.service.runtime.now_ms();
         let request = Request::Layout { id: self.own.id, point: name.clone(), base: base_name.clone() };
         let Response::Layout { mut layout, age_ms } =
-            self.mirror.remotes.call(&self.own.remote, request).await?
+            self.service.remotes.call(&self.own.remote, request).await?
         else {
             return Err(invalid_response());
         };
@@ -76,7 +76,7 @@ impl Worker<'_> {
             self.restore_point().await?;
         }
         self.delete_unused_snapshots().await?;
-        let state = self.mirror.control.state();
+        let state = self.service.control.state();
         if state.find_snapshot(&self.snapshot_name(name)).is_ok() {
             return Err(Reason::new(
                 ApiErrorKind::InUse,
@@ -96,16 +96,16 @@ impl Worker<'_> {
 
     /// Checks that this side will encrypt the data that it receives.
     fn check_encryption(&self) -> Result<(), Reason> {
-        let state = self.mirror.control.state();
+        let state = self.service.control.state();
         if state.groups().get(self.group).is_some_and(|group| !group.is_encrypted()) {
-            let cause = "the primary is encrypted, but its replica is not; replicate it to a new group";
+            let cause = "the primary is encrypted, but its replica is not; mirror it to a new group";
             return Err(Reason::new(ApiErrorKind::Conflict, cause));
         }
-        crate::mirror::require_master_key(&state)
+        crate::service::require_master_key(&state)
     }
 
     fn volumes(&self) -> Vec<Volume> {
-        self.mirror.control.state().visible_volumes_of(self.group).cloned().collect()
+        self.service.control.state().visible_volumes_of(self.group).cloned().collect()
     }
 
     /// Returns a name that only the volume `id` can have.
@@ -119,7 +119,7 @@ impl Worker<'_> {
         for wanted in &layout.volumes {
             let (id, size_bytes) = (self.own.volume_id(wanted.key), wanted.size_bytes);
             let Some(volume) = existing.iter().find(|volume| volume.id == id) else {
-                let (state, name) = (self.mirror.control.state(), wanted.name_in(self.group));
+                let (state, name) = (self.service.control.state(), wanted.name_in(self.group));
                 let name = if state.volume(&name).is_some() { self.spare_name("incoming", id) } else { name };
                 let is_first = !state.groups().contains_key(self.group);
                 let new = NewVolume {
@@ -158,7 +158,7 @@ impl Worker<'_> {
         let names: Vec<_> =
             layout.volumes.iter().map(|it| (self.own.volume_id(it.key), it.name_in(self.group))).collect();
         let is_wanted = |id| names.iter().any(|(wanted, _)| *wanted == id);
-        let state = self.mirror.control.state();
+        let state = self.service.control.state();
         let group = state.find_group(self.group)?;
         let is_deletable = |id| group.snapshots_of(id).all(|it| point_suffix(&it.name).is_some());
         if self.volumes().iter().any(|it| !is_wanted(it.id) && is_deletable(it.id)) {
@@ -168,7 +168,7 @@ impl Worker<'_> {
         }
         self.delete_volumes_except(&is_wanted).await?;
         for (id, to) in names {
-            let state = self.mirror.control.state();
+            let state = self.service.control.state();
             let Some(volume) = state.volumes().get(&id).filter(|volume| volume.name != to) else { continue };
             if let Some(holder) = state.volume(&to) {
                 self.submit(Action::RenameVolume {
@@ -193,7 +193,7 @@ impl Worker<'_> {
     async fn delete_volumes_except(&self, is_wanted: &dyn Fn(VolumeId) -> bool) -> Result<(), Reason> {
         for Volume { id, name: volume, .. } in self.volumes().into_iter().filter(|it| !is_wanted(it.id)) {
             let to = self.spare_name("deleted", id);
-            if self.mirror.control.state().find_group(self.group)?.snapshots_of(id).next().is_none() {
+            if self.service.control.state().find_group(self.group)?.snapshots_of(id).next().is_none() {
                 self.submit(Action::DeleteVolume { volume }).await?;
             } else if volume != to {
                 self.submit(Action::RenameVolume { volume, to }).await?;
@@ -207,7 +207,7 @@ impl Worker<'_> {
         // Recorded first, because the cursor is no longer true once the restore has begun.
         self.record(|progress| progress.incoming = None).await?;
         if let Some(point) = self.own.progress.points.first().filter(|_| self.own.progress.is_dirty) {
-            self.mirror.control.prepare_restore(self.group_id()?, point.snapshot).await?;
+            self.service.control.prepare_restore(self.group_id()?, point.snapshot).await?;
             self.submit(Action::RestoreSnapshot { snapshot: self.snapshot_name(&point.name), force: false })
                 .await?;
         }
@@ -217,10 +217,10 @@ impl Worker<'_> {
     /// Makes the group equal to its last complete point. Without one, deletes its volumes.
     async fn roll_back(&mut self) -> Result<(), Reason> {
         self.finish_transfer().await?;
-        if self.own.progress.is_dirty && !self.mirror.has_bug(PlantedBug::PromoteWithoutRollback) {
+        if self.own.progress.is_dirty && !self.service.has_bug(PlantedBug::PromoteWithoutRollback) {
             self.restore_point().await?;
             self.delete_unused_snapshots().await?;
-            let state = self.mirror.control.state();
+            let state = self.service.control.state();
             let point = self
                 .own
                 .progress
@@ -235,7 +235,7 @@ impl Worker<'_> {
 
     pub(super) async fn promote(&mut self) -> Result<(), Reason> {
         self.roll_back().await?;
-        self.assume(ReplicationRole::Primary, self.own.progress.clone()).await
+        self.assume(MirrorRole::Primary, self.own.progress.clone()).await
     }
 
     /// Prepares a paused side for its removal, and returns its revision.

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use ashlar_control::service::DiffQuery;
 use ashlar_state::{
-    ApiErrorKind, Name, RECOVERY_POINTS_MAX, Reason, RecoveryPoint, ReplicationProgress, ReplicationRole,
-    Severity, State,
+    ApiErrorKind, MirrorProgress, MirrorRole, Name, RECOVERY_POINTS_MAX, Reason, RecoveryPoint, Severity,
+    State,
 };
 
 use super::{Worker, common_point};
-use crate::mirror::{Mirror, PlantedBug};
+use crate::service::{MirrorService, PlantedBug};
 use crate::wire::{Side, point_name, point_suffix};
 
 impl Worker<'_> {
@@ -25,15 +25,15 @@ impl Worker<'_> {
             })
             .await?;
         }
-        if other.role != ReplicationRole::Replica {
-            let (state, base) = (self.mirror.control.state(), common_point(&self.own, &other));
+        if other.role != MirrorRole::Replica {
+            let (state, base) = (self.service.control.state(), common_point(&self.own, &other));
             if !self.own.progress.has_diverged
-                && self.mirror.has_changed(&state, self.group, base, None).await?
+                && self.service.has_changed(&state, self.group, base, None).await?
             {
                 self.report_divergence(&other).await?;
             }
             // A comparison reads the maps, so it is not repeated at every tick.
-            self.mirror.runtime.sleep(super::TICK * 4).await;
+            self.service.runtime.sleep(super::TICK * 4).await;
             return Ok(());
         }
         self.record(|progress| progress.has_diverged = false).await?;
@@ -41,7 +41,7 @@ impl Worker<'_> {
         // A point that is still in transit delays the next, so that a slow link does not accumulate snapshots.
         let is_due = progress.points.last().is_none_or(|last| {
             other.points.contains(&last.name)
-                && last.time_ms.abs_diff(self.mirror.runtime.now_ms()) >= self.own.interval_ms
+                && last.time_ms.abs_diff(self.service.runtime.now_ms()) >= self.own.interval_ms
         });
         if is_due || progress.is_due {
             self.take_point().await?;
@@ -51,9 +51,9 @@ impl Worker<'_> {
 
     async fn take_point(&mut self) -> Result<(), Reason> {
         self.delete_unused_snapshots().await?;
-        let (name, time_ms) = (point_name(self.mirror.new_uuid()), self.mirror.runtime.now_ms());
+        let (name, time_ms) = (point_name(self.service.new_uuid()), self.service.runtime.now_ms());
         let snapshot = self.ensure_snapshot(&name).await?;
-        let is_final = self.own.role != ReplicationRole::Primary;
+        let is_final = self.own.role != MirrorRole::Primary;
         self.record(|progress| {
             // The oldest points are the likeliest to be the base, or to be in transit.
             progress.points.truncate(RECOVERY_POINTS_MAX - 1);
@@ -65,9 +65,9 @@ impl Worker<'_> {
 
     async fn report_divergence(&mut self, other: &Side) -> Result<(), Reason> {
         self.record(|progress| progress.has_diverged = true).await?;
-        if other.role == ReplicationRole::Primary {
+        if other.role == MirrorRole::Primary {
             let text = "this side has writes that the other side lacks, although that is a primary";
-            self.log(Severity::Error, "replication_diverged", text).await;
+            self.log(Severity::Error, "mirror_diverged", text).await;
         }
         Ok(())
     }
@@ -77,18 +77,18 @@ impl Worker<'_> {
         let has_final_point =
             self.own.progress.points.last().is_some_and(|it| other.points.contains(&it.name));
         match other.role {
-            ReplicationRole::Primary => true,
+            MirrorRole::Primary => true,
             // The other side may already be handing the role back.
-            ReplicationRole::HandingOver => has_final_point || self.own.role == ReplicationRole::Demoting,
+            MirrorRole::HandingOver => has_final_point || self.own.role == MirrorRole::Demoting,
             _ => false,
         }
     }
 
     /// Takes the final point, and becomes a replica once that loses nothing, or nothing that is not discarded.
     pub(super) async fn step_down(&mut self) -> Result<(), Reason> {
-        if !self.mirror.control.state().groups().contains_key(self.group) {
+        if !self.service.control.state().groups().contains_key(self.group) {
             // A suspended replica that had received nothing.
-            return self.assume(ReplicationRole::Replica, ReplicationProgress::default()).await;
+            return self.assume(MirrorRole::Replica, MirrorProgress::default()).await;
         }
         if !self.own.progress.is_final {
             self.take_point().await?;
@@ -96,13 +96,13 @@ impl Worker<'_> {
         if self.own.progress.has_diverged || !self.recent_side().is_some_and(|it| self.is_successor(&it)) {
             return Ok(());
         }
-        let other = self.mirror.remotes.current_side(&self.own).await?.filter(|it| self.is_successor(it));
+        let other = self.service.remotes.current_side(&self.own).await?.filter(|it| self.is_successor(it));
         let (Some(other), Some(last)) = (other, self.own.progress.points.last().cloned()) else {
             return Ok(());
         };
-        let (state, mut base) = (self.mirror.control.state(), common_point(&self.own, &other).cloned());
+        let (state, mut base) = (self.service.control.state(), common_point(&self.own, &other).cloned());
         let has_changed =
-            match self.mirror.has_changed(&state, self.group, base.as_ref(), Some(last.snapshot)).await {
+            match self.service.has_changed(&state, self.group, base.as_ref(), Some(last.snapshot)).await {
                 // A state that was rolled back may list a snapshot that the engine has deleted.
                 Err(reason) if self.own.may_discard && reason.kind != ApiErrorKind::Unavailable => {
                     base = None;
@@ -117,20 +117,20 @@ impl Worker<'_> {
             let name = format!("discarded-{}", point_suffix(&last.name).unwrap_or_default());
             self.ensure_snapshot(&Name::parse(&name).expect("it is a valid name")).await?;
             let text = format!("the discarded writes are retained in snapshot {}@{name}", self.group);
-            self.log(Severity::Warning, "replication_discarded", &text).await;
+            self.log(Severity::Warning, "mirror_discarded", &text).await;
         }
-        let progress = ReplicationProgress {
+        let progress = MirrorProgress {
             is_confirmed: base.is_some(),
             // Without a common point, this side has nothing that is known to be consistent until it has been copied.
             points: Vec::from_iter(base),
             is_dirty: has_changed,
             ..self.own.progress.clone()
         };
-        self.assume(ReplicationRole::Replica, progress).await
+        self.assume(MirrorRole::Replica, progress).await
     }
 }
 
-impl Mirror {
+impl MirrorService {
     /// Returns true if `group` may differ from `base`: in snapshot `to`, or else at present.
     pub(crate) async fn has_changed(
         &self,

@@ -300,8 +300,8 @@ impl Subject {
         self.cli(&format!("remote add db {token}!"), false);
         self.cli(&format!("remote add db {token}"), true);
         self.cli(&format!("remote add other {token}"), false);
-        self.cli("replication enable db --to db", true);
-        self.cli("replication sync db", true);
+        self.cli("mirror enable db --to db", true);
+        self.cli("mirror sync db", true);
     }
 
     /// Returns a second member, which has received the whole control state.
@@ -414,7 +414,7 @@ fn no_output_contains_a_secret() {
         );
         audit.secret(
             "the pair secret",
-            ring.reveal(&state.mirror().remotes()[&db].secret).unwrap().0.expose(),
+            ring.reveal(&state.mirrors().remotes()[&db].secret).unwrap().0.expose(),
         );
     }
     let leaks = audit.leaks();

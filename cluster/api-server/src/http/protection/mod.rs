@@ -1,4 +1,4 @@
-//! The routes of data protection: snapshot schedules, backup and asynchronous replication.
+//! The routes of data protection: snapshot schedules, backup and asynchronous mirroring.
 
 pub(super) mod backup;
 pub(super) mod events;

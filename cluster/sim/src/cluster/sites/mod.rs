@@ -1,4 +1,4 @@
-//! The sites scenario: asynchronous replication of a group between two clusters.
+//! The sites scenario: asynchronous mirroring of a group between two clusters.
 //!
 //! A run is a sequence of [`Episode`]s, during which each cluster has its own nemesis and the link between them is
 //! unreliable. Hosts read every copy of the group, and compare it with the timeline of their own writes. The checks
@@ -14,16 +14,16 @@ use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_api::ReplicationCommand::{Demote, Failover, Promote};
-use ashlar_api::{AddRemoteRequest, CreatePairingTokenRequest, EnableReplicationRequest, ReplicationState};
+use ashlar_api::MirrorCommand::{Demote, Failover, Promote};
+use ashlar_api::{AddRemoteRequest, CreatePairingTokenRequest, EnableMirrorRequest, MirrorState};
 use ashlar_control::service::LocalBoxFuture;
 use ashlar_env::timeout::within;
 use ashlar_env::{Clock, Rng};
-use ashlar_mirror::Mirror;
+use ashlar_mirror::MirrorService;
 pub use ashlar_mirror::PlantedBug;
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, DiskFaults, Failure, Prng, Profile, Rate, Report, SimEnv};
-use ashlar_state::ReplicationRole::{Primary, Replica};
+use ashlar_state::MirrorRole::{Primary, Replica};
 use ashlar_state::{ApiErrorKind, Group, State};
 use futures_lite::future::{or, zip};
 
@@ -107,7 +107,7 @@ pub fn run(seed: u64) -> Result<Report, Failure> {
 /// # Errors
 /// Returns the first checker failure, with the command that reproduces it.
 pub fn run_encrypted(seed: u64) -> Result<Report, Failure> {
-    run_plan("encrypted_replication", seed, Plan { encrypts: true, ..random_plan(seed) })
+    run_plan("encrypted_mirror", seed, Plan { encrypts: true, ..random_plan(seed) })
 }
 
 fn random_plan(seed: u64) -> Plan {
@@ -175,8 +175,9 @@ fn run_plan(test: &str, seed: u64, plan: Plan) -> Result<Report, Failure> {
             let (wan, bug) = (Rc::clone(&wan), plan.bug);
             machine.set_mirror_factory(Box::new(move |env, control| {
                 let uplink = Rc::new(Uplink { env, wan: Rc::clone(&wan) });
-                let mirror = Mirror::new(control, uplink.clone(), uplink).with_batch_bytes(batch_bytes);
-                bug.into_iter().fold(mirror, Mirror::with_planted_bug)
+                let mirror =
+                    MirrorService::new(control, uplink.clone(), uplink).with_batch_bytes(batch_bytes);
+                bug.into_iter().fold(mirror, MirrorService::with_planted_bug)
             }));
         }
         let second = first.split_off(plan.nodes[0]);
@@ -241,7 +242,7 @@ impl<'a> Scenario<'a> {
         self.primary.update(|index| 1 - index);
     }
 
-    /// Records the snapshots of the sources, and directs faults at the steps of the replication. Never returns.
+    /// Records the snapshots of the sources, and directs faults at the steps of the mirror. Never returns.
     async fn observe(&self) {
         let (mut records, mut owners) = ([None, None], [None, None]);
         loop {
@@ -352,11 +353,11 @@ impl<'a> Scenario<'a> {
 
     async fn enable(&self) {
         let (primary, replica) = self.roles();
-        let request = || EnableReplicationRequest {
+        let request = || EnableMirrorRequest {
             group: group().to_string(),
             remote: "other".into(),
             interval_ms: INTERVAL_MS,
-            ..EnableReplicationRequest::default()
+            ..EnableMirrorRequest::default()
         };
         while primary.ask(async move |mirror| mirror.enable(request()).await).await.is_none() {}
         replica.await_view(|view| view.snapshot.is_some()).await;
@@ -412,7 +413,7 @@ impl<'a> Scenario<'a> {
     async fn outage(&self) {
         self.write_until_the_link_breaks().await;
         self.check_replica().await;
-        self.roles().1.await_view(|view| view.state != ReplicationState::Ok).await;
+        self.roles().1.await_view(|view| view.state != MirrorState::Ok).await;
         self.roles().1.bed.sleep_below(Duration::from_secs(3)).await;
         self.wan.repair();
         self.check_sync().await;
@@ -438,12 +439,12 @@ impl<'a> Scenario<'a> {
     /// Promotes the replica, checks it, and writes to it. Returns its contents before that, and the number of writes.
     async fn promote(&self, force: bool) -> (Image, u64) {
         let (_, new) = self.roles();
-        let before = new.state().await.mirror().replications()[&group()].progress.clone();
+        let before = new.state().await.mirrors().all()[&group()].progress.clone();
         if before.incoming.is_some_and(|it| !it.is_complete()) {
             self.env.marks().hit("sites: promoted during a transfer");
         }
         new.switch(Promote { force }, Primary).await;
-        let point = new.state().await.mirror().replications()[&group()].progress.points[0].name.clone();
+        let point = new.state().await.mirrors().all()[&group()].progress.points[0].name.clone();
         let image = new.read(&group()).await;
         self.check_point("promotion", point.as_str(), &image);
         new.timeline.replace(Timeline::new(image.clone()));
@@ -461,7 +462,7 @@ impl<'a> Scenario<'a> {
     /// that no more than those are sent.
     async fn demote(&self, base: &Image, discard: bool, writes: Option<u64>) {
         let (primary, old) = self.roles();
-        let received_bytes = |state: &State| state.mirror().replications()[&group()].progress.received_bytes;
+        let received_bytes = |state: &State| state.mirrors().all()[&group()].progress.received_bytes;
         let before = old.state().await;
         old.switch(Demote { discard }, Replica).await;
         self.check_sync().await;
@@ -513,7 +514,7 @@ impl<'a> Scenario<'a> {
             }
         }
         for site in &self.sites {
-            site.await_view(|view| view.state == ReplicationState::SplitBrain).await;
+            site.await_view(|view| view.state == MirrorState::SplitBrain).await;
             self.check_current("split brain", site, &site.read(&group()).await);
         }
         self.env.marks().hit("sites: split brain");
@@ -538,11 +539,10 @@ impl<'a> Scenario<'a> {
         self.check_sync().await;
         self.check_current("register", primary, &primary.read(&group()).await);
         for site in &self.sites {
-            site.await_view(|view| view.state == ReplicationState::Ok).await;
+            site.await_view(|view| view.state == MirrorState::Ok).await;
             // Superseded snapshots must be deleted.
             let is_tidy = |group: Group| {
-                group.snapshots.values().filter(|it| it.name.as_str().starts_with("replication-")).count()
-                    <= 3
+                group.snapshots.values().filter(|it| it.name.as_str().starts_with("mirror-")).count() <= 3
             };
             site.bed.wait_until(|| site.bed.group(&group()).is_some_and(is_tidy)).await;
         }

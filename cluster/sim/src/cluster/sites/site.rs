@@ -7,14 +7,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_api::{ReplicationCommand, ReplicationView};
+use ashlar_api::{MirrorCommand, MirrorView};
 use ashlar_env::stripes::STRIPE_BYTES;
 use ashlar_env::{Clock, Rng};
-use ashlar_mirror::Mirror;
+use ashlar_mirror::MirrorService;
 use ashlar_sim::check::volume::VolumeChecker;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Iqn, Name, NewTarget, NewVolume, Nqn, Replication, ReplicationRole,
-    SnapshotName, SnapshotVolumeName, State, VolumeId, VolumeName, name_in_group,
+    Action, ApiError, ApiErrorKind, Iqn, Mirror, MirrorRole, Name, NewTarget, NewVolume, Nqn, SnapshotName,
+    SnapshotVolumeName, State, VolumeId, VolumeName, name_in_group,
 };
 use futures_lite::future::or;
 
@@ -29,7 +29,7 @@ use crate::nodes::tenant::HOST_TIMEOUT;
 pub const BLOCKS: u64 = 48;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns the name of the replicated group.
+/// Returns the name of the mirrored group.
 pub fn group() -> Name {
     Name::parse("vm").expect("a valid name")
 }
@@ -95,9 +95,9 @@ impl<'a> Site<'a> {
         self.operator.commands.increment();
     }
 
-    /// Returns the record of the replication on the running nodes. It may be outdated.
-    pub fn record(&self) -> Option<Replication> {
-        self.bed.state()?.mirror().replications().get(&group()).cloned()
+    /// Returns the record of the mirror on the running nodes. It may be outdated.
+    pub fn record(&self) -> Option<Mirror> {
+        self.bed.state()?.mirrors().all().get(&group()).cloned()
     }
 
     /// Describes the site for a failure message.
@@ -135,7 +135,7 @@ impl<'a> Site<'a> {
     /// Makes one request to the mirror of any node.
     pub async fn ask<T: 'static>(
         &self,
-        request: impl AsyncFnOnce(Mirror) -> Result<T, ApiError> + 'static,
+        request: impl AsyncFnOnce(MirrorService) -> Result<T, ApiError> + 'static,
     ) -> Option<T> {
         self.accept(self.operator.machine().call_mirror(request).await).await
     }
@@ -152,7 +152,7 @@ impl<'a> Site<'a> {
     }
 
     /// Sends `command` once. Returns `None` if the node is down or goes down.
-    pub async fn command(&self, command: ReplicationCommand) -> Option<Result<ReplicationView, ApiError>> {
+    pub async fn command(&self, command: MirrorCommand) -> Option<Result<MirrorView, ApiError>> {
         let machine = self.operator.machine();
         machine.log(format_args!("{command:?}"));
         self.attract_faults();
@@ -160,25 +160,25 @@ impl<'a> Site<'a> {
     }
 
     /// Repeats `command` until it is acknowledged, and waits until it has resulted in `role`.
-    pub async fn switch(&self, command: ReplicationCommand, role: ReplicationRole) {
+    pub async fn switch(&self, command: MirrorCommand, role: MirrorRole) {
         while self.role().await != role && self.accept(self.command(command).await).await.is_none() {}
         self.await_role(role).await;
     }
 
-    async fn role(&self) -> ReplicationRole {
-        self.state().await.mirror().replications()[&group()].role
+    async fn role(&self) -> MirrorRole {
+        self.state().await.mirrors().all()[&group()].role
     }
 
-    pub async fn await_role(&self, role: ReplicationRole) {
+    pub async fn await_role(&self, role: MirrorRole) {
         while self.role().await != role {
             self.bed.sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Waits until the status that an operator sees satisfies `condition`.
-    pub async fn await_view(&self, condition: fn(&ReplicationView) -> bool) -> ReplicationView {
+    pub async fn await_view(&self, condition: fn(&MirrorView) -> bool) -> MirrorView {
         loop {
-            let view = self.ask(async |mirror| mirror.replication(&group()).await).await;
+            let view = self.ask(async |mirror| mirror.mirror(&group()).await).await;
             if let Some(view) = view.filter(condition) {
                 return view;
             }
@@ -186,9 +186,9 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Does what `ashlar replication sync` does.
+    /// Does what `ashlar mirror sync` does.
     pub async fn sync(&self) {
-        while self.accept(self.command(ReplicationCommand::Sync).await).await.is_none() {}
+        while self.accept(self.command(MirrorCommand::Sync).await).await.is_none() {}
         self.await_view(|view| !view.sync_pending).await;
     }
 

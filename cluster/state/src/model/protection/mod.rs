@@ -1,10 +1,10 @@
-//! Schedules, backups, replications and imports, and the entries of the event log.
+//! Schedules, backups, mirrors and imports, and the entries of the event log.
 
 pub(crate) mod backup;
 pub(crate) mod event_log;
 pub(crate) mod import;
+pub(crate) mod mirror;
 pub(crate) mod remote;
-pub(crate) mod replication;
 pub(crate) mod retention;
 pub(crate) mod schedule;
 pub(crate) mod time;

@@ -100,7 +100,7 @@ pub enum RemoteChange {
     SetAddresses(Vec<String>),
     /// Revoke its secret and its token.
     Remove {
-        /// Proceed even if it has replications, which then stall.
+        /// Proceed even if it has mirrors, which then stall.
         force: bool,
     },
 }

@@ -112,7 +112,7 @@ fn first_master_key_wraps_existing_secrets() {
 
     assert_eq!((found(&state), state.master_keys().purges()), (0, 1));
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
-    assert_eq!(state.mirror().remote_with_secret(&pair), Some(&name("west")));
+    assert_eq!(state.mirrors().remote_with_secret(&pair), Some(&name("west")));
     let stored = &state.backups().repositories()[&name("r")].location;
     assert_eq!(stored.revealed(&ring(&[1])), Ok(location));
     assert_eq!(stored.revealed(&ring(&[2])).unwrap_err().kind, ApiErrorKind::Unavailable);

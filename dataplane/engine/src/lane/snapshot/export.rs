@@ -1,4 +1,4 @@
-//! Reading a snapshot in place, for backup and asynchronous replication.
+//! Reading a snapshot in place, for backup and asynchronous mirroring.
 //!
 //! Nothing pins the snapshot. Its entries stay valid for as long as it is not deleted, because the segment table
 //! translates the addresses of relocated blocks. A result therefore counts only if the snapshot still exists afterwards.

@@ -26,7 +26,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Enough for the concurrent requests of a node, which would otherwise repeat the handshake.
 const IDLE_CONNECTIONS_MAX: usize = 20;
 
-/// A request, which only the mirror interprets.
+/// A request, which only the service interprets.
 #[derive(serde::Deserialize)]
 pub struct LinkRequest(serde_json::Value);
 
@@ -37,13 +37,13 @@ pub fn secret_of(headers: &HeaderMap) -> Option<SecretKey> {
 }
 
 pub async fn serve(
-    Extension(mirror): Extension<MirrorHandle>,
+    Extension(service): Extension<MirrorHandle>,
     headers: HeaderMap,
     ApiJson(LinkRequest(request)): ApiJson<LinkRequest>,
 ) -> Result<Vec<u8>, HttpError> {
     let secret = secret_of(&headers).expect("the policy requires a secret");
-    Ok(mirror
-        .call(|mirror| async move { mirror.serve(&secret, request.to_string().as_bytes()).await })
+    Ok(service
+        .call(|service| async move { service.serve(&secret, request.to_string().as_bytes()).await })
         .await?)
 }
 

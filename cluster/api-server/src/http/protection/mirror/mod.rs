@@ -1,4 +1,4 @@
-//! Runs the node's [`Mirror`] on its own thread, so that bulk data does not delay the API.
+//! Runs the node's [`MirrorService`] on its own thread, so that bulk data does not delay the API.
 
 pub mod link;
 mod metrics;
@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, LocalBoxFuture};
-use ashlar_mirror::{Mirror, Overview, Runtime};
+use ashlar_mirror::{MirrorService, Overview, Runtime};
 use ashlar_state::{ApiError, ApiErrorKind};
 use tokio::sync::{mpsc, oneshot};
 
@@ -16,7 +16,7 @@ const QUEUE_MAX: usize = 64;
 /// How long the status and the metrics wait for the thread.
 const OVERVIEW_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Job = Box<dyn FnOnce(Mirror) -> LocalBoxFuture<'static, ()> + Send>;
+type Job = Box<dyn FnOnce(MirrorService) -> LocalBoxFuture<'static, ()> + Send>;
 
 struct SystemRuntime;
 
@@ -50,7 +50,8 @@ impl MirrorHandle {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_time().thread_name("link").build();
             let runtime = runtime.expect("a runtime without I/O needs no system resources");
-            let mirror = Mirror::new(control, Rc::new(SystemRuntime), Rc::new(link::HttpsLink::default()));
+            let mirror =
+                MirrorService::new(control, Rc::new(SystemRuntime), Rc::new(link::HttpsLink::default()));
             let serve = async {
                 while let Some(job) = queue.recv().await {
                     tokio::task::spawn_local(job(mirror.clone()));
@@ -63,7 +64,7 @@ impl MirrorHandle {
     }
 
     /// Runs `job` on the thread. Dropping the future cancels it, so the API's limits also bound the jobs.
-    async fn call<T, F>(&self, job: impl FnOnce(Mirror) -> F + Send + 'static) -> Result<T, ApiError>
+    async fn call<T, F>(&self, job: impl FnOnce(MirrorService) -> F + Send + 'static) -> Result<T, ApiError>
     where
         T: Send + 'static,
         F: Future<Output = T> + 'static,
@@ -81,14 +82,14 @@ impl MirrorHandle {
         // If the thread has ended, this drops `reply`.
         drop(self.jobs.send(job).await);
         answer.await.map_err(|_| {
-            ApiError::new(ApiErrorKind::Unavailable, "reach the replication service", "it has stopped")
+            ApiError::new(ApiErrorKind::Unavailable, "reach the mirror service", "it has stopped")
                 .impact("the requested change may have been applied")
         })
     }
 
     async fn overview(&self) -> Option<Overview> {
         let state = self.control.state();
-        if state.mirror().remotes().is_empty() && state.mirror().replications().is_empty() {
+        if state.mirrors().remotes().is_empty() && state.mirrors().all().is_empty() {
             return Some(Overview::default());
         }
         tokio::time::timeout(OVERVIEW_TIMEOUT, self.call(|mirror| async move { mirror.overview() }))
@@ -101,7 +102,7 @@ impl MirrorHandle {
     pub async fn warnings(&self) -> Vec<String> {
         match self.overview().await {
             Some(overview) => overview.warnings(),
-            None => vec!["the state of the replication with other clusters is unknown".to_owned()],
+            None => vec!["the state of the mirroring with other clusters is unknown".to_owned()],
         }
     }
 

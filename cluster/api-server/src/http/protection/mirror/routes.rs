@@ -1,11 +1,11 @@
-//! `/v1/pairing-tokens`, `/v1/remotes` and `/v1/replications`
+//! `/v1/pairing-tokens`, `/v1/remotes` and `/v1/mirrors`
 
 use std::net::SocketAddr;
 
 use ashlar_api::{
-    AddRemoteRequest, CreatePairingTokenRequest, EnableReplicationRequest, ErrorBody, PairingTokenView,
-    RemoteList, RemoteView, ReplicationCommand, ReplicationList, ReplicationView, TestFailoverRequest,
-    TestFailoverView, UpdateRemoteRequest,
+    AddRemoteRequest, CreatePairingTokenRequest, EnableMirrorRequest, ErrorBody, MirrorCommand, MirrorList,
+    MirrorView, PairingTokenView, RemoteList, RemoteView, TestFailoverRequest, TestFailoverView,
+    UpdateRemoteRequest,
 };
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{Name, REMOTE_ADDRESSES_MAX};
@@ -24,9 +24,9 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(create_pairing_token))
         .routes(routes!(list_remotes, add_remote))
         .routes(routes!(update_remote, remove_remote))
-        .routes(routes!(list_replications, enable_replication))
-        .routes(routes!(show_replication, disable_replication))
-        .routes(routes!(command_replication))
+        .routes(routes!(list_mirrors, enable_mirror))
+        .routes(routes!(show_mirror, disable_mirror))
+        .routes(routes!(command_mirror))
         .routes(routes!(test_failover))
         .route(link::PATH, axum::routing::post(link::serve))
 }
@@ -59,12 +59,12 @@ fn default_addresses(control: &ControlHandle, headers: &HeaderMap) -> Vec<String
 
 /// Create a one-time token with which another cluster can pair with this one
 #[utoipa::path(
-    post, path = "/v1/pairing-tokens", tag = "replication",
+    post, path = "/v1/pairing-tokens", tag = "mirror",
     request_body = CreatePairingTokenRequest,
     responses((status = 201, body = PairingTokenView), (status = 409, body = ErrorBody))
 )]
 async fn create_pairing_token(
-    Extension(mirror): Extension<MirrorHandle>,
+    Extension(service): Extension<MirrorHandle>,
     Caller(control): Caller,
     headers: HeaderMap,
     ApiJson(mut request): ApiJson<CreatePairingTokenRequest>,
@@ -73,28 +73,28 @@ async fn create_pairing_token(
         request.addresses = default_addresses(&control, &headers);
     }
     let job =
-        mirror.call(move |it| async move { it.with_control(control).create_pairing_token(request).await });
+        service.call(move |it| async move { it.with_control(control).create_pairing_token(request).await });
     Ok((StatusCode::CREATED, Json(job.await??)))
 }
 
-/// List paired clusters, with their health and replication lag
+/// List paired clusters, with their health and mirror lag
 #[utoipa::path(
-    get, path = "/v1/remotes", tag = "replication",
+    get, path = "/v1/remotes", tag = "mirror",
     responses((status = 200, body = RemoteList))
 )]
-async fn list_remotes(Extension(mirror): Extension<MirrorHandle>) -> Result<Json<RemoteList>, HttpError> {
-    let job = mirror.call(move |it| async move { it.remotes().await });
+async fn list_remotes(Extension(service): Extension<MirrorHandle>) -> Result<Json<RemoteList>, HttpError> {
+    let job = service.call(move |it| async move { it.remotes().await });
     Ok(Json(job.await?))
 }
 
 /// Pair with the cluster that has issued a token
 #[utoipa::path(
-    post, path = "/v1/remotes", tag = "replication",
+    post, path = "/v1/remotes", tag = "mirror",
     request_body = AddRemoteRequest,
     responses((status = 201, body = RemoteView), (status = 409, body = ErrorBody))
 )]
 async fn add_remote(
-    Extension(mirror): Extension<MirrorHandle>,
+    Extension(service): Extension<MirrorHandle>,
     Caller(control): Caller,
     headers: HeaderMap,
     ApiJson(mut request): ApiJson<AddRemoteRequest>,
@@ -102,25 +102,25 @@ async fn add_remote(
     if request.addresses.is_empty() {
         request.addresses = default_addresses(&control, &headers);
     }
-    let job = mirror.call(move |it| async move { it.with_control(control).add_remote(request).await });
+    let job = service.call(move |it| async move { it.with_control(control).add_remote(request).await });
     Ok((StatusCode::CREATED, Json(job.await??)))
 }
 
 /// Change the addresses of a paired cluster
 #[utoipa::path(
-    patch, path = "/v1/remotes/{name}", tag = "replication",
+    patch, path = "/v1/remotes/{name}", tag = "mirror",
     request_body = UpdateRemoteRequest,
     params(("name" = String, Path, description = "Name of the remote")),
     responses((status = 200, body = RemoteView), (status = 404, body = ErrorBody))
 )]
 async fn update_remote(
-    Extension(mirror): Extension<MirrorHandle>,
+    Extension(service): Extension<MirrorHandle>,
     Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<UpdateRemoteRequest>,
 ) -> Result<Json<RemoteView>, HttpError> {
     let name = parse(Name::parse(&name), "find a remote")?;
-    let job = mirror.call(move |it| async move {
+    let job = service.call(move |it| async move {
         it.with_control(control).set_addresses(&name, request.addresses).await
     });
     Ok(Json(job.await??))
@@ -128,118 +128,117 @@ async fn update_remote(
 
 /// Revoke the access of a paired cluster, or its unused token
 #[utoipa::path(
-    delete, path = "/v1/remotes/{name}", tag = "replication",
+    delete, path = "/v1/remotes/{name}", tag = "mirror",
     params(
         ("name" = String, Path, description = "Name of the remote"),
-        ("force" = Option<bool>, Query, description = "Proceed even if it has replications")
+        ("force" = Option<bool>, Query, description = "Proceed even if it has mirrors")
     ),
     responses((status = 204), (status = 409, body = ErrorBody))
 )]
 async fn remove_remote(
-    Extension(mirror): Extension<MirrorHandle>,
+    Extension(service): Extension<MirrorHandle>,
     Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiQuery(Removal { force }): ApiQuery<Removal>,
 ) -> Result<StatusCode, HttpError> {
     let name = parse(Name::parse(&name), "find a remote")?;
     let job =
-        mirror.call(move |it| async move { it.with_control(control).remove_remote(&name, force).await });
+        service.call(move |it| async move { it.with_control(control).remove_remote(&name, force).await });
     job.await??;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// List the groups that are replicated to or from other clusters
+/// List the groups that are mirrored to or from other clusters
 #[utoipa::path(
-    get, path = "/v1/replications", tag = "replication",
-    responses((status = 200, body = ReplicationList))
+    get, path = "/v1/mirrors", tag = "mirror",
+    responses((status = 200, body = MirrorList))
 )]
-async fn list_replications(
-    Extension(mirror): Extension<MirrorHandle>,
-) -> Result<Json<ReplicationList>, HttpError> {
-    let job = mirror.call(move |it| async move { it.replications().await });
+async fn list_mirrors(Extension(service): Extension<MirrorHandle>) -> Result<Json<MirrorList>, HttpError> {
+    let job = service.call(move |it| async move { it.mirrors().await });
     Ok(Json(job.await?))
 }
 
-/// Replicate a group to a paired cluster, or change the interval
+/// Mirror a group to a paired cluster, or change the interval
 #[utoipa::path(
-    post, path = "/v1/replications", tag = "replication",
-    request_body = EnableReplicationRequest,
-    responses((status = 200, body = ReplicationView), (status = 409, body = ErrorBody))
+    post, path = "/v1/mirrors", tag = "mirror",
+    request_body = EnableMirrorRequest,
+    responses((status = 200, body = MirrorView), (status = 409, body = ErrorBody))
 )]
-async fn enable_replication(
-    Extension(mirror): Extension<MirrorHandle>,
+async fn enable_mirror(
+    Extension(service): Extension<MirrorHandle>,
     Caller(control): Caller,
-    ApiJson(request): ApiJson<EnableReplicationRequest>,
-) -> Result<Json<ReplicationView>, HttpError> {
-    let job = mirror.call(move |it| async move { it.with_control(control).enable(request).await });
+    ApiJson(request): ApiJson<EnableMirrorRequest>,
+) -> Result<Json<MirrorView>, HttpError> {
+    let job = service.call(move |it| async move { it.with_control(control).enable(request).await });
     Ok(Json(job.await??))
 }
 
-/// Get the role, state and lag of a replicated group
+/// Get the role, state and lag of a mirrored group
 #[utoipa::path(
-    get, path = "/v1/replications/{group}", tag = "replication",
+    get, path = "/v1/mirrors/{group}", tag = "mirror",
     params(("group" = String, Path, description = "Name of the group")),
-    responses((status = 200, body = ReplicationView), (status = 404, body = ErrorBody))
+    responses((status = 200, body = MirrorView), (status = 404, body = ErrorBody))
 )]
-async fn show_replication(
-    Extension(mirror): Extension<MirrorHandle>,
+async fn show_mirror(
+    Extension(service): Extension<MirrorHandle>,
     ApiPath(group): ApiPath<String>,
-) -> Result<Json<ReplicationView>, HttpError> {
+) -> Result<Json<MirrorView>, HttpError> {
     let group = parse(Name::parse(&group), "find a group")?;
-    let job = mirror.call(move |it| async move { it.replication(&group).await });
+    let job = service.call(move |it| async move { it.mirror(&group).await });
     Ok(Json(job.await??))
 }
 
-/// End this cluster's side of a replication, and leave an ordinary group
+/// End this cluster's side of a mirror, and leave an ordinary group
 #[utoipa::path(
-    delete, path = "/v1/replications/{group}", tag = "replication",
+    delete, path = "/v1/mirrors/{group}", tag = "mirror",
     params(("group" = String, Path, description = "Name of the group")),
     responses((status = 204), (status = 409, body = ErrorBody))
 )]
-async fn disable_replication(
-    Extension(mirror): Extension<MirrorHandle>,
+async fn disable_mirror(
+    Extension(service): Extension<MirrorHandle>,
     Caller(control): Caller,
     ApiPath(group): ApiPath<String>,
 ) -> Result<StatusCode, HttpError> {
     let group = parse(Name::parse(&group), "find a group")?;
-    let job = mirror.call(move |it| async move { it.with_control(control).disable(&group).await });
+    let job = service.call(move |it| async move { it.with_control(control).disable(&group).await });
     job.await??;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Synchronize, pause, resume, fail over, promote or demote a replicated group
+/// Synchronize, pause, resume, fail over, promote or demote a mirrored group
 #[utoipa::path(
-    post, path = "/v1/replications/{group}/commands", tag = "replication",
-    request_body = ReplicationCommand,
+    post, path = "/v1/mirrors/{group}/commands", tag = "mirror",
+    request_body = MirrorCommand,
     params(("group" = String, Path, description = "Name of the group")),
-    responses((status = 200, body = ReplicationView), (status = 409, body = ErrorBody))
+    responses((status = 200, body = MirrorView), (status = 409, body = ErrorBody))
 )]
-async fn command_replication(
-    Extension(mirror): Extension<MirrorHandle>,
+async fn command_mirror(
+    Extension(service): Extension<MirrorHandle>,
     Caller(control): Caller,
     ApiPath(group): ApiPath<String>,
-    ApiJson(request): ApiJson<ReplicationCommand>,
-) -> Result<Json<ReplicationView>, HttpError> {
+    ApiJson(request): ApiJson<MirrorCommand>,
+) -> Result<Json<MirrorView>, HttpError> {
     let group = parse(Name::parse(&group), "find a group")?;
-    let job = mirror.call(move |it| async move { it.with_control(control).command(&group, request).await });
+    let job = service.call(move |it| async move { it.with_control(control).command(&group, request).await });
     Ok(Json(job.await??))
 }
 
 /// Clone the last complete snapshot of a replica into a new group
 #[utoipa::path(
-    post, path = "/v1/replications/{group}/test", tag = "replication",
+    post, path = "/v1/mirrors/{group}/test", tag = "mirror",
     request_body = TestFailoverRequest,
     params(("group" = String, Path, description = "Name of the group")),
     responses((status = 201, body = TestFailoverView), (status = 409, body = ErrorBody))
 )]
 async fn test_failover(
-    Extension(mirror): Extension<MirrorHandle>,
+    Extension(service): Extension<MirrorHandle>,
     Caller(control): Caller,
     ApiPath(group): ApiPath<String>,
     ApiJson(request): ApiJson<TestFailoverRequest>,
 ) -> Result<(StatusCode, Json<TestFailoverView>), HttpError> {
     let group = parse(Name::parse(&group), "find a group")?;
     let to = parse(Name::parse(&request.group), "test a failover")?;
-    let job = mirror.call(move |it| async move { it.with_control(control).test_failover(&group, &to).await });
+    let job =
+        service.call(move |it| async move { it.with_control(control).test_failover(&group, &to).await });
     Ok((StatusCode::CREATED, Json(job.await??)))
 }

@@ -1,52 +1,52 @@
-//! Asynchronous replication between two clusters of one node each.
+//! Asynchronous mirroring between two clusters of one node each.
 
 mod access;
 mod encryption;
 mod site;
 
 use ashlar_api::Health;
-use ashlar_api::ReplicationState::{self, BothPrimary, SplitBrain, Unreachable};
+use ashlar_api::MirrorState::{self, BothPrimary, SplitBrain, Unreachable};
 use ashlar_control::store::FILE_NAME;
-use ashlar_state::ReplicationRole;
+use ashlar_state::MirrorRole;
 
 use site::{Contents, MIB, Site};
 
 #[test]
 fn planned_failover_loses_nothing_and_sends_only_the_difference() {
-    let (a, b, mut contents) = Site::replicated_pair();
+    let (a, b, mut contents) = Site::mirrored_pair();
     assert_eq!(a.node().client.remotes().unwrap().remotes[0].health, Some(Health::Ok));
     assert_eq!(b.warnings(), "");
-    assert!(b.node().metrics().contains("ashlar_replication_lag_seconds{group=\"vm\",remote=\"a\"} "));
+    assert!(b.node().metrics().contains("ashlar_mirror_lag_seconds{group=\"vm\",remote=\"a\"} "));
     b.refuses("target attach t vm/data", "replica");
-    b.refuses("replication promote vm -y", "is running");
-    a.refuses("replication demote vm", "no primary");
-    a.refuses("group rename vm other", "is replicated");
+    b.refuses("mirror promote vm -y", "is running");
+    a.refuses("mirror demote vm", "no primary");
+    a.refuses("group rename vm other", "is mirrored");
     a.run("target attach t vm/data");
-    a.refuses("replication failover vm", "attached");
+    a.refuses("mirror failover vm", "attached");
     a.run("target detach t vm/data");
 
     for (from, to, tag) in [(&a, &b, 3), (&b, &a, 0)] {
         from.write(&mut contents, "data", MIB, 8192, tag);
-        from.run("replication failover vm");
-        assert_eq!((to.view().role, to.view().last_transfer_bytes), (ReplicationRole::Primary, 8192));
+        from.run("mirror failover vm");
+        assert_eq!((to.view().role, to.view().last_transfer_bytes), (MirrorRole::Primary, 8192));
         to.assert_has("vm", &contents);
         from.refuses("target attach t vm/data", "replica");
     }
 
     // The interval alone causes transfers, and their snapshots do not accumulate.
-    a.run("replication enable vm --to b --interval 1s");
+    a.run("mirror enable vm --to b --interval 1s");
     for tag in [5, 7] {
         let before = b.view().received_bytes;
         a.write(&mut contents, "log", 0, 4096, tag);
         b.node().wait_until("the write has arrived", || b.view().received_bytes > before);
     }
     a.node().wait_until("old snapshots are deleted", || a.snapshots("").len() + b.snapshots("").len() <= 3);
-    b.run("replication disable vm -y");
+    b.run("mirror disable vm -y");
     b.assert_has("vm", &contents);
     assert_eq!(b.snapshots(""), [""; 0]);
-    a.wait_for(ReplicationState::Failed);
-    a.refuses("remote remove b -y", "is replicated");
-    a.run("replication disable vm -y");
+    a.wait_for(MirrorState::Failed);
+    a.refuses("remote remove b -y", "is mirrored");
+    a.run("mirror disable vm -y");
     a.run("remote remove b -y");
     assert_eq!(a.warnings(), "");
 }
@@ -55,7 +55,7 @@ fn planned_failover_loses_nothing_and_sends_only_the_difference() {
 fn interrupt_transfer(a: &Site, b: &Site, contents: &mut Contents, tag: u8) {
     a.write(contents, "data", 0, 16 * MIB, tag);
     a.proxy.break_after(Some(11 * MIB));
-    a.run("replication sync vm --no-wait");
+    a.run("mirror sync vm --no-wait");
     b.node().wait_until("the transfer has stalled", || {
         let view = b.view();
         view.state == Unreachable && view.transfer_bytes >= Some(8 * MIB as u64)
@@ -64,10 +64,10 @@ fn interrupt_transfer(a: &Site, b: &Site, contents: &mut Contents, tag: u8) {
 
 #[test]
 fn interrupted_transfer_resumes_and_is_never_visible() {
-    let (mut a, mut b, mut contents) = Site::replicated_pair();
+    let (mut a, mut b, mut contents) = Site::mirrored_pair();
     let old = contents.clone();
     interrupt_transfer(&a, &b, &mut contents, 3);
-    assert!(b.warnings().contains("replication of group vm (lag"), "{}", b.warnings());
+    assert!(b.warnings().contains("mirror of group vm (lag"), "{}", b.warnings());
     b.crash();
     b.start(&[]);
     b.assert_replica_has(&old);
@@ -81,32 +81,32 @@ fn interrupted_transfer_resumes_and_is_never_visible() {
     a.run("volume resize vm/log --size 2MiB");
     interrupt_transfer(&a, &b, &mut lost, 5);
     a.crash();
-    b.run("replication promote vm -y");
+    b.run("mirror promote vm -y");
     assert_eq!(b.view().state, Unreachable);
     b.assert_has("vm", &contents);
 }
 
 #[test]
 fn split_brain_overwrites_neither_side_until_one_is_discarded() {
-    let (mut a, b, mut on_a) = Site::replicated_pair();
+    let (mut a, b, mut on_a) = Site::mirrored_pair();
     let mut on_b = on_a.clone();
     a.write(&mut on_a, "data", 0, 4096, 3);
     a.crash();
     assert_eq!(b.view().state, Unreachable);
-    b.run("replication promote vm -y");
+    b.run("mirror promote vm -y");
     a.start(&[]);
     a.wait_for(BothPrimary);
     b.write(&mut on_b, "data", 8 * MIB, 8192, 5);
     for (site, contents) in [(&a, &on_a), (&b, &on_b)] {
         site.wait_for(SplitBrain);
-        site.refuses("replication demote vm", "split brain");
-        site.refuses("replication failover vm", "no active replica");
+        site.refuses("mirror demote vm", "split brain");
+        site.refuses("mirror failover vm", "no active replica");
         assert!(site.warnings().contains("split brain"));
         site.assert_has("vm", contents);
     }
 
-    a.run("replication demote vm --discard -y");
-    b.run("replication failover vm");
+    a.run("mirror demote vm --discard -y");
+    b.run("mirror failover vm");
     assert_eq!(a.view().received_bytes, 8192);
     a.assert_has("vm", &on_b);
     for name in on_a.keys() {
@@ -115,19 +115,19 @@ fn split_brain_overwrites_neither_side_until_one_is_discarded() {
     a.assert_has("saved", &on_a);
 
     // A side that was not written needs no discard.
-    b.run("replication promote vm --force -y");
-    b.run("replication demote vm");
-    a.wait_for(ReplicationState::Ok);
+    b.run("mirror promote vm --force -y");
+    b.run("mirror demote vm");
+    a.wait_for(MirrorState::Ok);
     assert_eq!(b.snapshots("discarded-"), [""; 0]);
 
-    a.run("replication failover vm");
+    a.run("mirror failover vm");
     a.run(&format!("snapshot delete {} -y", a.snapshots("discarded-")[0]));
-    a.refuses(&format!("snapshot delete vm@{} -y", a.view().snapshot.unwrap()), "held by the replication");
+    a.refuses(&format!("snapshot delete vm@{} -y", a.view().snapshot.unwrap()), "held by the mirror");
 }
 
 #[test]
 fn replica_follows_the_layout_of_the_group() {
-    let (a, b, mut contents) = Site::replicated_pair();
+    let (a, b, mut contents) = Site::mirrored_pair();
     a.create(&mut contents, "new", 2 * MIB);
     a.write(&mut contents, "new", 512, MIB, 3);
     a.run("snapshot create vm@before");
@@ -137,7 +137,7 @@ fn replica_follows_the_layout_of_the_group() {
         let data = contents.get_mut(name).unwrap();
         *data = [&data[..], &vec![0; size]].concat()[..size].to_vec();
     }
-    a.run("replication sync vm");
+    a.run("mirror sync vm");
     b.assert_replica_has(&contents);
 
     a.run("snapshot restore vm@before -y");
@@ -147,36 +147,36 @@ fn replica_follows_the_layout_of_the_group() {
         let data = contents.remove(from).unwrap();
         contents.insert(to, data);
     }
-    a.run("replication sync vm");
+    a.run("mirror sync vm");
     b.assert_replica_has(&contents);
 
-    a.node().wait_until("the previous point is deleted", || a.snapshots("replication-").len() == 1);
-    a.refuses(&format!("snapshot delete {} -y", a.snapshots("replication-")[0]), "held by the replication");
-    a.run("replication pause vm");
+    a.node().wait_until("the previous point is deleted", || a.snapshots("mirror-").len() == 1);
+    a.refuses(&format!("snapshot delete {} -y", a.snapshots("mirror-")[0]), "held by the mirror");
+    a.run("mirror pause vm");
     for snapshot in a.snapshots("") {
         a.run(&format!("snapshot delete {snapshot} -y"));
     }
     a.run("volume delete vm/log -y");
     a.create(&mut contents, "log", MIB);
     a.write(&mut contents, "data", 0, MIB, 0);
-    a.run("replication resume vm");
-    a.run("replication failover vm");
+    a.run("mirror resume vm");
+    a.run("mirror failover vm");
     b.assert_has("vm", &contents);
     b.run("debug check");
 }
 
 #[test]
 fn restored_control_state_does_not_overwrite_a_promoted_group() {
-    let (a, mut b, mut on_a) = Site::replicated_pair();
+    let (a, mut b, mut on_a) = Site::mirrored_pair();
     let (mut on_b, file) = (on_a.clone(), b.dir.data().join(FILE_NAME));
     b.crash();
     let as_replica = std::fs::read(&file).unwrap();
     a.write(&mut on_a, "data", 0, 4096, 3);
     a.proxy.break_after(Some(0));
     b.start(&[]);
-    a.run("replication sync vm --no-wait");
+    a.run("mirror sync vm --no-wait");
     a.node().wait_until("a new point is offered", || a.snapshots("").len() == 2);
-    b.run("replication promote vm -y");
+    b.run("mirror promote vm -y");
     b.write(&mut on_b, "data", 0, 4096, 5);
     b.crash();
 
@@ -184,13 +184,13 @@ fn restored_control_state_does_not_overwrite_a_promoted_group() {
     a.proxy.break_after(None);
     for arguments in [&[][..], &["--drop-newer"]] {
         b.start(arguments);
-        b.node().wait_until("it is suspended", || b.view().role == ReplicationRole::Suspended);
-        b.refuses("replication resume vm", "suspended");
-        b.refuses("replication demote vm", "split brain");
-        b.refuses("replication disable vm -y", "part of a transfer");
+        b.node().wait_until("it is suspended", || b.view().role == MirrorRole::Suspended);
+        b.refuses("mirror resume vm", "suspended");
+        b.refuses("mirror demote vm", "split brain");
+        b.refuses("mirror disable vm -y", "part of a transfer");
         b.crash();
     }
     b.start(&[]);
-    b.run("replication promote vm --force -y");
+    b.run("mirror promote vm --force -y");
     b.assert_has("vm", &on_b);
 }

@@ -1,24 +1,24 @@
-//! `ashlar replication`: asynchronous replication of groups between clusters.
+//! `ashlar mirror`: asynchronous mirroring of groups between clusters.
 
 use std::time::{Duration, Instant};
 
 use ashlar_api::{
-    ApiErrorKind, EnableReplicationRequest, ReplicationCommand, ReplicationList, ReplicationState,
-    ReplicationView, TestFailoverRequest,
+    ApiErrorKind, EnableMirrorRequest, MirrorCommand, MirrorList, MirrorState, MirrorView,
+    TestFailoverRequest,
 };
-use ashlar_state::ReplicationRole;
+use ashlar_state::MirrorRole;
 use clap::{Args, Subcommand};
 
 use crate::cli::error::{CliError, Exit};
 use crate::cli::{Global, output};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a command waits while the replication cannot proceed. Covers the failover of a node.
+/// How long a command waits while the mirror cannot proceed. Covers the failover of a node.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Replicate a group to a paired cluster, or change the interval
+    /// Mirror a group to a paired cluster, or change the interval
     Enable {
         /// The group
         group: String,
@@ -32,19 +32,19 @@ pub(crate) enum Command {
         #[arg(long = "as", value_name = "GROUP")]
         remote_group: Option<String>,
     },
-    /// List the replicated groups, with their role, state and lag
+    /// List the mirrored groups, with their role, state and lag
     #[command(visible_alias = "ls")]
     List,
-    /// Show the replication of a group
+    /// Show the mirror of a group
     Show(Group),
-    /// On the primary: replicate the current contents now
+    /// On the primary: mirror the current contents now
     Sync(Awaited),
     /// Stop taking or receiving snapshots
     ///
-    /// A paused primary permits the deletion of its replication snapshots, which must precede the deletion of a
+    /// A paused primary permits the deletion of its mirror snapshots, which must precede the deletion of a
     /// volume. The next transfer is then a full copy.
     Pause(Group),
-    /// Continue a paused replication
+    /// Continue a paused mirror
     Resume(Group),
     /// On the primary: exchange the roles without losing a write; the volumes must be detached
     Failover(Awaited),
@@ -58,7 +58,7 @@ pub(crate) enum Command {
     },
     /// On a former primary: become the replica of the promoted side, and receive only the difference
     ///
-    /// The volumes must be detached. To fail back, run `ashlar replication failover` on the other side afterwards.
+    /// The volumes must be detached. To fail back, run `ashlar mirror failover` on the other side afterwards.
     Demote {
         #[command(flatten)]
         awaited: Awaited,
@@ -66,14 +66,14 @@ pub(crate) enum Command {
         #[arg(long)]
         discard: bool,
     },
-    /// On the replica: clone the last complete snapshot into a new group, while replication continues
+    /// On the replica: clone the last complete snapshot into a new group, while mirroring continues
     Test {
-        /// The replicated group
+        /// The mirrored group
         group: String,
         /// The name of the new group
         new_group: String,
     },
-    /// End this cluster's side of a replication, and leave an ordinary group
+    /// End this cluster's side of a mirror, and leave an ordinary group
     Disable(Group),
 }
 
@@ -97,32 +97,24 @@ pub(crate) fn run(command: Command, global: &Global) -> Result<(), CliError> {
     let view = match command {
         Command::Enable { group, to: remote, interval, remote_group } => {
             let interval_ms = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX);
-            client.enable_replication(&EnableReplicationRequest {
-                group,
-                remote,
-                remote_group,
-                interval_ms,
-            })?
+            client.enable_mirror(&EnableMirrorRequest { group, remote, remote_group, interval_ms })?
         }
-        Command::List => return output::show(global.output, &client.replications()?, list_table),
-        Command::Show(Group { group }) => client.replication(&group)?,
-        Command::Pause(Group { group }) => client.command_replication(&group, &ReplicationCommand::Pause)?,
-        Command::Resume(Group { group }) => {
-            client.command_replication(&group, &ReplicationCommand::Resume)?
-        }
-        Command::Sync(awaited) => awaited.run(ReplicationCommand::Sync, global)?,
-        Command::Failover(awaited) => awaited.run(ReplicationCommand::Failover, global)?,
+        Command::List => return output::show(global.output, &client.mirrors()?, list_table),
+        Command::Show(Group { group }) => client.mirror(&group)?,
+        Command::Pause(Group { group }) => client.command_mirror(&group, &MirrorCommand::Pause)?,
+        Command::Resume(Group { group }) => client.command_mirror(&group, &MirrorCommand::Resume)?,
+        Command::Sync(awaited) => awaited.run(MirrorCommand::Sync, global)?,
+        Command::Failover(awaited) => awaited.run(MirrorCommand::Failover, global)?,
         Command::Promote { awaited, force } => {
-            let effect =
-                format!("Group {} will lack the writes that have not been replicated.", awaited.group);
+            let effect = format!("Group {} will lack the writes that have not been mirrored.", awaited.group);
             output::confirm(global.yes, &effect)?;
-            awaited.run(ReplicationCommand::Promote { force }, global)?
+            awaited.run(MirrorCommand::Promote { force }, global)?
         }
         Command::Demote { awaited, discard } => {
             let effect =
                 format!("Group {} will be overwritten; a snapshot will retain its data.", awaited.group);
             output::confirm(global.yes || !discard, &effect)?;
-            awaited.run(ReplicationCommand::Demote { discard }, global)?
+            awaited.run(MirrorCommand::Demote { discard }, global)?
         }
         Command::Test { group, new_group } => {
             let view = client.test_failover(&group, &TestFailoverRequest { group: new_group })?;
@@ -131,9 +123,9 @@ pub(crate) fn run(command: Command, global: &Global) -> Result<(), CliError> {
             });
         }
         Command::Disable(Group { group }) => {
-            output::confirm(global.yes, &format!("Replicating group {group} again will need a full copy."))?;
-            client.disable_replication(&group)?;
-            let text = format!("disabled the replication of group {group} in this cluster");
+            output::confirm(global.yes, &format!("Mirroring group {group} again will need a full copy."))?;
+            client.disable_mirror(&group)?;
+            let text = format!("disabled the mirror of group {group} in this cluster");
             return output::show(global.output, &serde_json::json!({ "disabled": group }), |_| text.clone());
         }
     };
@@ -142,19 +134,19 @@ pub(crate) fn run(command: Command, global: &Global) -> Result<(), CliError> {
 
 impl Awaited {
     /// Sends `command`, and waits until it is complete or cannot proceed.
-    fn run(&self, command: ReplicationCommand, global: &Global) -> Result<ReplicationView, CliError> {
-        use ReplicationRole::{Demoting, HandingOver, Primary, Promoting, Replica};
-        use ReplicationState::{Failed, Initializing, Lagging, Switching};
+    fn run(&self, command: MirrorCommand, global: &Global) -> Result<MirrorView, CliError> {
+        use MirrorRole::{Demoting, HandingOver, Primary, Promoting, Replica};
+        use MirrorState::{Failed, Initializing, Lagging, Switching};
         let (client, group) = (global.client(), &self.group);
-        let (mut view, mut active_at) = (client.command_replication(group, &command)?, Instant::now());
+        let (mut view, mut active_at) = (client.command_mirror(group, &command)?, Instant::now());
         loop {
-            let is_flowing = matches!(view.state, ReplicationState::Ok | Initializing | Lagging | Switching);
+            let is_flowing = matches!(view.state, MirrorState::Ok | Initializing | Lagging | Switching);
             let (is_complete, is_active) = match command {
-                ReplicationCommand::Sync => {
+                MirrorCommand::Sync => {
                     (view.role == Primary && !view.sync_pending, view.sync_pending && is_flowing)
                 }
                 // A promotion does not need the remote.
-                ReplicationCommand::Promote { .. } => {
+                MirrorCommand::Promote { .. } => {
                     (view.role == Primary, view.role == Promoting && view.state != Failed)
                 }
                 _ => (view.role == Replica, matches!(view.role, HandingOver | Demoting) && is_flowing),
@@ -166,7 +158,7 @@ impl Awaited {
                 active_at = Instant::now();
             } else if active_at.elapsed() > STALL_TIMEOUT {
                 let cause = view.detail.unwrap_or_else(|| "another command has changed the role".to_owned());
-                let help = format!("it continues when it can; see `ashlar replication show {group}`");
+                let help = format!("it continues when it can; see `ashlar mirror show {group}`");
                 return Err(CliError::new(
                     Exit::Failed,
                     format!("the command has not completed: {cause}"),
@@ -174,7 +166,7 @@ impl Awaited {
                 ));
             }
             std::thread::sleep(POLL_INTERVAL);
-            match client.replication(group) {
+            match client.mirror(group) {
                 Ok(current) => view = current,
                 Err(error) if error.detail.kind == ApiErrorKind::Unavailable => {
                     (view.state, view.detail) = (Failed, Some(error.detail.cause));
@@ -185,16 +177,16 @@ impl Awaited {
     }
 }
 
-fn lag(view: &ReplicationView) -> String {
+fn lag(view: &MirrorView) -> String {
     output::or_dash(view.lag_ms.map(output::age).unwrap_or_default())
 }
 
-fn interval(view: &ReplicationView) -> String {
+fn interval(view: &MirrorView) -> String {
     ashlar_config::duration::display(Duration::from_millis(view.interval_ms))
 }
 
-fn list_table(list: &ReplicationList) -> String {
-    let rows = list.replications.iter().map(|it| {
+fn list_table(list: &MirrorList) -> String {
+    let rows = list.mirrors.iter().map(|it| {
         [
             it.group.clone(),
             it.role.as_str().into(),
@@ -207,15 +199,12 @@ fn list_table(list: &ReplicationList) -> String {
     output::table(["GROUP", "ROLE", "REMOTE", "STATE", "INTERVAL", "LAG"], &[4, 5], rows.collect())
 }
 
-fn details(view: &ReplicationView) -> String {
+fn details(view: &MirrorView) -> String {
     let detail = view.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
     output::fields(vec![
         ("Group", view.group.clone()),
         ("Role", view.role.as_str().to_owned()),
-        (
-            "Remote",
-            format!("{} ({})", view.remote, view.remote_role.map_or("unknown", ReplicationRole::as_str)),
-        ),
+        ("Remote", format!("{} ({})", view.remote, view.remote_role.map_or("unknown", MirrorRole::as_str))),
         ("State", format!("{}{detail}", view.state.as_str())),
         ("Interval", interval(view)),
         ("Lag", lag(view)),

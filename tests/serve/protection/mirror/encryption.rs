@@ -1,6 +1,6 @@
 //! Copies of an encrypted group: replicas, backups, clones and imports.
 
-use ashlar_api::ReplicationState;
+use ashlar_api::MirrorState;
 use ashlar_attach::{Cluster, ErrorKind, VolumeOptions};
 
 use super::site::{Contents, MIB, Site};
@@ -37,18 +37,18 @@ impl Site {
 fn replica_is_encrypted_under_its_own_key_or_refused() {
     let (mut a, mut b) = Site::pair();
     let mut contents = a.fill_encrypted();
-    a.refuses("replication enable vm --to b --interval 1h", "has no master key");
-    assert!([&a, &b].iter().all(|site| site.node().client.replication("vm").is_err()));
+    a.refuses("mirror enable vm --to b --interval 1h", "has no master key");
+    assert!([&a, &b].iter().all(|site| site.node().client.mirror("vm").is_err()));
 
     b.add_master_key("other");
-    a.run("replication enable vm --to b --interval 1h");
-    b.wait_for(ReplicationState::Ok);
-    b.run("replication test vm drill");
+    a.run("mirror enable vm --to b --interval 1h");
+    b.wait_for(MirrorState::Ok);
+    b.run("mirror test vm drill");
     assert!(b.is_encrypted("drill"));
     for (from, to, name) in [(&a, &b, "second"), (&b, &a, "third")] {
         from.create(&mut contents, name, MIB);
         from.write(&mut contents, name, 0, 8192, 3);
-        from.run("replication failover vm");
+        from.run("mirror failover vm");
         to.assert_has("vm", &contents);
         assert!(to.is_encrypted("vm"));
     }

@@ -1,4 +1,4 @@
-//! Paired clusters, and the asynchronous replication of groups between them.
+//! Paired clusters, and the asynchronous mirroring of groups between them.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -25,7 +25,7 @@ pub struct CreatePairingTokenRequest {
     /// API addresses of this cluster, as `HOST:PORT`. By default, its nodes with the port of this request.
     #[serde(default)]
     pub addresses: Vec<String>,
-    /// Whether the other cluster takes the place of the remote with that name, including its replications.
+    /// Whether the other cluster takes the place of the remote with that name, including its mirrors.
     #[serde(default)]
     pub replace: bool,
 }
@@ -50,7 +50,7 @@ pub struct AddRemoteRequest {
     /// API addresses of this cluster, as `HOST:PORT`. By default, its nodes with the port of this request.
     #[serde(default)]
     pub addresses: Vec<String>,
-    /// Whether the other cluster takes the place of the remote with that name, including its replications.
+    /// Whether the other cluster takes the place of the remote with that name, including its mirrors.
     #[serde(default)]
     pub replace: bool,
 }
@@ -76,8 +76,8 @@ pub struct RemoteView {
     pub error: Option<String>,
     /// The health that it reports; absent if unknown.
     pub health: Option<Health>,
-    /// The number of groups that are replicated from or to it.
-    pub replications: usize,
+    /// The number of groups that are mirrored from or to it.
+    pub mirrors: usize,
     /// The highest known lag of those groups.
     pub lag_ms: Option<u64>,
 }
@@ -89,10 +89,10 @@ pub struct RemoteList {
     pub remotes: Vec<RemoteView>,
 }
 
-/// Request to replicate a group, or to change the interval of its replication.
+/// Request to mirror a group, or to change the interval of its mirror.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct EnableReplicationRequest {
+pub struct EnableMirrorRequest {
     /// The group.
     pub group: String,
     /// The remote that receives it.
@@ -104,11 +104,11 @@ pub struct EnableReplicationRequest {
     pub interval_ms: u64,
 }
 
-/// A command for one side of a replication. It completes in the background.
+/// A command for one side of a mirror. It completes in the background.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
-pub enum ReplicationCommand {
-    /// On the primary: replicate the current contents now. Complete when `sync_pending` is false.
+pub enum MirrorCommand {
+    /// On the primary: mirror the current contents now. Complete when `sync_pending` is false.
     Sync,
     /// Stop taking or receiving snapshots.
     Pause,
@@ -147,10 +147,10 @@ pub struct TestFailoverView {
     pub volumes: Vec<String>,
 }
 
-/// The condition of a replication.
+/// The condition of a mirror.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum ReplicationState {
+pub enum MirrorState {
     /// The remote answers, and the lag is within its limit.
     Ok,
     /// The replica has no complete snapshot yet.
@@ -167,11 +167,11 @@ pub enum ReplicationState {
     BothPrimary,
     /// Both sides were written. Neither is overwritten.
     SplitBrain,
-    /// An error prevents replication.
+    /// An error prevents mirroring.
     Failed,
 }
 
-impl ReplicationState {
+impl MirrorState {
     /// Returns the name used in JSON and in tables.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -188,19 +188,19 @@ impl ReplicationState {
     }
 }
 
-/// This cluster's side of the replication of a group.
+/// This cluster's side of the mirror of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ReplicationView {
+pub struct MirrorView {
     /// The group.
     pub group: String,
     /// The other cluster.
     pub remote: String,
     /// The role of this side.
-    pub role: ashlar_state::ReplicationRole,
+    pub role: ashlar_state::MirrorRole,
     /// The role of the other side; absent if unknown.
-    pub remote_role: Option<ashlar_state::ReplicationRole>,
+    pub remote_role: Option<ashlar_state::MirrorRole>,
     /// The condition.
-    pub state: ReplicationState,
+    pub state: MirrorState,
     /// An explanation of the condition, unless it is `ok`.
     pub detail: Option<String>,
     /// The time between snapshots.
@@ -221,9 +221,9 @@ pub struct ReplicationView {
     pub received_bytes: u64,
 }
 
-/// All replications.
+/// All mirrors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ReplicationList {
-    /// The replications, ordered by group.
-    pub replications: Vec<ReplicationView>,
+pub struct MirrorList {
+    /// The mirrors, ordered by group.
+    pub mirrors: Vec<MirrorView>,
 }

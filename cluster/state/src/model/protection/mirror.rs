@@ -1,4 +1,4 @@
-//! This cluster's side of the asynchronous replication of a group. `docs/design/mirror.md` has the protocol.
+//! This cluster's side of the asynchronous mirroring of a group. `docs/design/mirror.md` has the protocol.
 //!
 //! Operators set the role, and one *worker* at a time does the work and records its progress. Every change by an
 //! operator and every claim by a worker starts a new *epoch*, which fences earlier workers. In all roles but the
@@ -9,19 +9,19 @@ use uuid::Uuid;
 
 use crate::{Compression, Name, RemoteChange, VolumeId, VolumeName};
 
-/// Maximum number of replicated groups in a cluster.
-pub const REPLICATIONS_MAX: usize = 1024;
+/// Maximum number of mirrored groups in a cluster.
+pub const MIRRORS_MAX: usize = 1024;
 
-/// Maximum number of volumes in a replicated group.
-pub const REPLICATED_VOLUMES_MAX: usize = 256;
+/// Maximum number of volumes in a mirrored group.
+pub const MIRRORED_VOLUMES_MAX: usize = 256;
 
 /// Maximum number of recovery points of one side.
 pub const RECOVERY_POINTS_MAX: usize = 8;
 
-/// The role of one side of a replication. Only a primary is open to hosts.
+/// The role of one side of a mirror. Only a primary is open to hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum ReplicationRole {
+pub enum MirrorRole {
     /// Takes snapshots for the other side.
     Primary,
     /// Receives snapshots. It has no data of its own, and is the only role that is overwritten.
@@ -36,7 +36,7 @@ pub enum ReplicationRole {
     Suspended,
 }
 
-impl ReplicationRole {
+impl MirrorRole {
     /// Returns the name used in JSON and in tables.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -55,7 +55,7 @@ impl ReplicationRole {
     }
 
     pub(crate) fn may_become(self, next: Self) -> bool {
-        use ReplicationRole::{Demoting, HandingOver, Primary, Promoting, Replica, Suspended};
+        use MirrorRole::{Demoting, HandingOver, Primary, Promoting, Replica, Suspended};
         matches!(
             (self, next),
             (Primary, HandingOver | Demoting)
@@ -67,7 +67,7 @@ impl ReplicationRole {
     }
 }
 
-/// A snapshot that replication uses. Points with the same name have the same contents on both sides.
+/// A snapshot that a mirror uses. Points with the same name have the same contents on both sides.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RecoveryPoint {
@@ -82,8 +82,8 @@ pub struct RecoveryPoint {
 /// A volume in a recovery point.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ReplicatedVolume {
-    /// Identifies it on both sides; see [`Replication::volume_id`].
+pub struct MirroredVolume {
+    /// Identifies it on both sides; see [`Mirror::volume_id`].
     pub key: Uuid,
     /// Its name within the group, or `None` if it has the name of the group.
     pub name: Option<Name>,
@@ -97,7 +97,7 @@ pub struct ReplicatedVolume {
     pub is_incremental: bool,
 }
 
-impl ReplicatedVolume {
+impl MirroredVolume {
     /// Returns its full name in `group`.
     pub fn name_in(&self, group: &Name) -> VolumeName {
         let text = self.name.as_ref().map_or_else(|| group.to_string(), |name| format!("{group}/{name}"));
@@ -109,8 +109,8 @@ impl ReplicatedVolume {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PointLayout {
-    /// At most [`REPLICATED_VOLUMES_MAX`] volumes.
-    pub volumes: Vec<ReplicatedVolume>,
+    /// At most [`MIRRORED_VOLUMES_MAX`] volumes.
+    pub volumes: Vec<MirroredVolume>,
     /// The compression for a new group.
     pub compression: Compression,
     /// The lane count for a new group.
@@ -155,10 +155,10 @@ impl IncomingPoint {
     }
 }
 
-/// The part of a replication that its worker records.
+/// The part of a mirror that its worker records.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ReplicationProgress {
+pub struct MirrorProgress {
     /// The recovery points, oldest first. A replica has at most one.
     pub points: Vec<RecoveryPoint>,
     /// Whether the first point is known to have reached the other side, or has come from it.
@@ -183,17 +183,17 @@ pub struct ReplicationProgress {
     pub received_bytes: u64,
 }
 
-impl ReplicationProgress {
+impl MirrorProgress {
     /// Returns true if a receiver can be promoted.
     pub fn has_complete_point(&self) -> bool {
         !self.points.is_empty() || self.incoming.as_ref().is_some_and(IncomingPoint::is_complete)
     }
 }
 
-/// One side of the replication of a group.
+/// One side of the mirror of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Replication {
+pub struct Mirror {
     /// Identifies it on both sides.
     pub id: Uuid,
     /// The only remote that may access it. That remote may have been removed.
@@ -203,43 +203,43 @@ pub struct Replication {
     /// The time between recovery points.
     pub interval_ms: u64,
     /// The role of this side.
-    pub role: ReplicationRole,
+    pub role: MirrorRole,
     /// Whether it has no worker.
     pub is_paused: bool,
     /// Whether the current demotion may discard writes.
     pub may_discard: bool,
-    /// The current epoch. No other replication has had it.
+    /// The current epoch. No other mirror has had it.
     pub epoch: u64,
     /// The last epoch that a claim did not start. The worker restarts when it changes.
     pub revision: u64,
     /// A snapshot that is being cloned, and the time until which the worker retains it.
     pub pin: Option<(Name, u64)>,
     /// The worker's records.
-    pub progress: ReplicationProgress,
+    pub progress: MirrorProgress,
 }
 
-impl Replication {
+impl Mirror {
     /// Returns the local id of the volume with `key`.
     pub fn volume_id(&self, key: Uuid) -> VolumeId {
         const VERSION_AND_VARIANT: u128 = 0xf000_c000 << 48;
         VolumeId(Uuid::from_u128(key.as_u128() ^ (self.volume_mask.as_u128() & !VERSION_AND_VARIANT)))
     }
 
-    /// Reverses [`Replication::volume_id`].
+    /// Reverses [`Mirror::volume_id`].
     pub fn volume_key(&self, id: VolumeId) -> Uuid {
         self.volume_id(id.0).0
     }
 }
 
-/// A replication to create.
+/// A mirror to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct NewReplication {
-    /// See [`Replication::id`].
+pub struct NewMirror {
+    /// See [`Mirror::id`].
     pub id: Uuid,
     /// The other cluster.
     pub remote: Name,
-    /// See [`Replication::volume_mask`].
+    /// See [`Mirror::volume_mask`].
     pub volume_mask: Uuid,
     /// The time between recovery points.
     pub interval_ms: u64,
@@ -247,17 +247,17 @@ pub struct NewReplication {
     pub is_primary: bool,
 }
 
-/// A change of a replication.
+/// A change of a mirror.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum ReplicationChange {
+pub enum MirrorChange {
     /// Create it.
-    Create(NewReplication),
-    /// Set [`Replication::interval_ms`].
+    Create(NewMirror),
+    /// Set [`Mirror::interval_ms`].
     SetInterval(u64),
-    /// Set [`Replication::is_paused`].
+    /// Set [`Mirror::is_paused`].
     SetPaused(bool),
-    /// Set [`Replication::pin`].
+    /// Set [`Mirror::pin`].
     SetPin(Option<(Name, u64)>),
     /// Request a recovery point.
     Sync,
@@ -266,8 +266,8 @@ pub enum ReplicationChange {
         /// The revision on which the decision was based.
         revision: u64,
         /// The new role.
-        role: ReplicationRole,
-        /// See [`Replication::may_discard`].
+        role: MirrorRole,
+        /// See [`Mirror::may_discard`].
         may_discard: bool,
     },
     /// Become its worker, in a new epoch.
@@ -280,9 +280,9 @@ pub enum ReplicationChange {
         /// The worker's epoch.
         epoch: u64,
         /// The current role, or the next.
-        role: ReplicationRole,
+        role: MirrorRole,
         /// The progress.
-        progress: Box<ReplicationProgress>,
+        progress: Box<MirrorProgress>,
     },
     /// Delete it, and leave an ordinary group.
     Remove {
@@ -291,7 +291,7 @@ pub enum ReplicationChange {
     },
 }
 
-/// A change of a remote or of a replication.
+/// A change of a remote or of a mirror.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum MirrorAction {
@@ -302,18 +302,18 @@ pub enum MirrorAction {
         /// The change.
         change: RemoteChange,
     },
-    /// Change a replication.
-    Replication {
+    /// Change a mirror.
+    Group {
         /// Its group.
         group: Name,
         /// The change.
-        change: ReplicationChange,
+        change: MirrorChange,
     },
 }
 
 impl MirrorAction {
     pub(crate) fn describe(&self) -> String {
-        use ReplicationChange as Change;
+        use MirrorChange as Change;
         match self {
             Self::Remote { name, change } => match change {
                 RemoteChange::CreateToken(_) => format!("create a pairing token for remote {name}"),
@@ -321,23 +321,23 @@ impl MirrorAction {
                 RemoteChange::SetAddresses(_) => format!("change the addresses of remote {name}"),
                 RemoteChange::Remove { .. } => format!("remove remote {name}"),
             },
-            Self::Replication { group, change } => {
+            Self::Group { group, change } => {
                 let verb = match change {
                     Change::Create(new) => {
-                        return format!("replicate group {group} with remote {}", new.remote);
+                        return format!("mirror group {group} with remote {}", new.remote);
                     }
-                    Change::SetInterval(_) => "change the replication interval of",
-                    Change::SetPaused(true) => "pause the replication of",
-                    Change::SetPaused(false) => "resume the replication of",
+                    Change::SetInterval(_) => "change the mirror interval of",
+                    Change::SetPaused(true) => "pause the mirror of",
+                    Change::SetPaused(false) => "resume the mirror of",
                     Change::SetPin(Some(_)) => "begin a test failover of",
                     Change::SetPin(None) => "complete a test failover of",
                     Change::Sync => "synchronize",
-                    Change::SetRole { may_discard: true, .. } => "discard the unreplicated writes of",
-                    Change::SetRole { role: ReplicationRole::HandingOver, .. } => "fail over",
-                    Change::SetRole { role: ReplicationRole::Demoting, .. } => "demote",
+                    Change::SetRole { may_discard: true, .. } => "discard the unmirrored writes of",
+                    Change::SetRole { role: MirrorRole::HandingOver, .. } => "fail over",
+                    Change::SetRole { role: MirrorRole::Demoting, .. } => "demote",
                     Change::SetRole { .. } => "promote",
-                    Change::Claim { .. } | Change::Record { .. } => "record the replication progress of",
-                    Change::Remove { .. } => "disable the replication of",
+                    Change::Claim { .. } | Change::Record { .. } => "record the mirror progress of",
+                    Change::Remove { .. } => "disable the mirror of",
                 };
                 format!("{verb} group {group}")
             }
@@ -347,11 +347,10 @@ impl MirrorAction {
     pub(crate) fn label(&self) -> &'static str {
         match self {
             Self::Remote { .. } => "remote",
-            Self::Replication {
-                change: ReplicationChange::Claim { .. } | ReplicationChange::Record { .. },
-                ..
-            } => "replication_step",
-            Self::Replication { .. } => "replication",
+            Self::Group { change: MirrorChange::Claim { .. } | MirrorChange::Record { .. }, .. } => {
+                "mirror_step"
+            }
+            Self::Group { .. } => "mirror",
         }
     }
 }

@@ -26,14 +26,14 @@ fn assert_answer(site: &Site, secret: &[u8; 32], request: &Value, expected: &str
 }
 
 #[test]
-fn remote_reaches_only_its_own_replications() {
-    let (mut a, b, _) = Site::replicated_pair();
+fn remote_reaches_only_its_own_mirrors() {
+    let (mut a, b, _) = Site::mirrored_pair();
     for site in [&a, &b] {
         site.run("volume create private --size 1MiB");
     }
     a.run("snapshot create vm@private");
-    a.refuses("replication enable private --to b", "is in use");
-    a.refuses("replication show private", "not replicated");
+    a.refuses("mirror enable private --to b", "is in use");
+    a.refuses("mirror show private", "not mirrored");
     a.refuses("remote token b", "--replace");
     a.refuses("remote add c nonsense", "malformed");
     a.refuses(&format!("remote add c {}", a.run("remote token c")), "itself");
@@ -43,10 +43,8 @@ fn remote_reaches_only_its_own_replications() {
     a.crash();
     let state = read_state(&a.dir.data().join(FILE_NAME)).unwrap();
     a.start(&[]);
-    let (own, of_b) = (
-        state.mirror().replications().values().next().unwrap(),
-        state.mirror().remotes().values().next().unwrap(),
-    );
+    let (own, of_b) =
+        (state.mirrors().all().values().next().unwrap(), state.mirrors().remotes().values().next().unwrap());
     let (point, of_b) = (own.progress.points[0].name.as_str(), of_b.secret.plain().unwrap().0.expose());
     let read = |point: &str, volume: &str, length_bytes: u64| {
         let volume = own.volume_key(state.volume(&VolumeName::parse(volume).unwrap()).unwrap().id);
@@ -78,11 +76,11 @@ fn remote_reaches_only_its_own_replications() {
     let visible = [a.node().log(), a.run("remote list --output json"), a.run("events")].concat();
     assert!([of_b, &of_c, &token].iter().all(|secret| !visible.contains(&hex::encode(secret))));
 
-    // A revoked pair continues its replications once it is paired again.
+    // A revoked pair continues its mirrors once it is paired again.
     a.run("remote remove b --force -y");
     assert_answer(&a, of_b, &valid, "HTTP/1.1 401");
     a.refuses("remote token b", "--replace");
     b.run(&format!("remote add a {} --replace", a.run("remote token b --replace")));
-    a.run("replication sync vm");
+    a.run("mirror sync vm");
     assert_eq!(b.view().last_transfer_bytes, 0);
 }

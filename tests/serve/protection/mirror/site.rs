@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-use ashlar_api::{ReplicationState, ReplicationView};
+use ashlar_api::{MirrorState, MirrorView};
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 
@@ -102,17 +102,17 @@ impl Site {
         (a, b)
     }
 
-    /// Starts the paired sites `a` and `b`, and replicates the two volumes of `vm` from `a`. Only commands cause
+    /// Starts the paired sites `a` and `b`, and mirrors the two volumes of `vm` from `a`. Only commands cause
     /// further transfers.
-    pub fn replicated_pair() -> (Self, Self, Contents) {
+    pub fn mirrored_pair() -> (Self, Self, Contents) {
         let (a, b) = Self::pair();
         let mut contents = Contents::new();
         a.create(&mut contents, "data", 16 * MIB);
         a.create(&mut contents, "log", MIB + SECTOR_BYTES);
         a.write(&mut contents, "data", 0, 4 * MIB, 1);
         a.write(&mut contents, "log", MIB, SECTOR_BYTES, 2);
-        a.run("replication enable vm --to b --interval 1h");
-        b.wait_for(ReplicationState::Ok);
+        a.run("mirror enable vm --to b --interval 1h");
+        b.wait_for(MirrorState::Ok);
         (a, b, contents)
     }
 
@@ -143,11 +143,11 @@ impl Site {
         assert!(code != 0 && text.contains(cause), "{line}: {code}: {text}");
     }
 
-    pub fn view(&self) -> ReplicationView {
-        self.node().client.replication("vm").unwrap()
+    pub fn view(&self) -> MirrorView {
+        self.node().client.mirror("vm").unwrap()
     }
 
-    pub fn wait_for(&self, state: ReplicationState) {
+    pub fn wait_for(&self, state: MirrorState) {
         self.node().wait_until(&format!("the state is {}", state.as_str()), || self.view().state == state);
     }
 
@@ -215,7 +215,7 @@ impl Site {
     /// Asserts by a test failover that the replica has `contents`.
     #[track_caller]
     pub fn assert_replica_has(&self, contents: &Contents) {
-        self.run("replication test vm drill");
+        self.run("mirror test vm drill");
         self.assert_has("drill", contents);
         for name in contents.keys() {
             self.run(&format!("volume delete drill/{name} -y"));

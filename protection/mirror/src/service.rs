@@ -1,10 +1,10 @@
-//! The state that the parts of a mirror share.
+//! The state that the parts of the service share.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_control::service::{ControlHandle, TRANSFER_BYTES_MAX};
-use ashlar_state::{Action, ApiError, ApiErrorKind, MirrorAction, Name, Reason, ReplicationChange, State};
+use ashlar_state::{Action, ApiError, ApiErrorKind, MirrorAction, MirrorChange, Name, Reason, State};
 use uuid::Uuid;
 
 use crate::environment::{Link, Runtime};
@@ -23,9 +23,9 @@ pub enum PlantedBug {
     IgnoreSplitBrain,
 }
 
-/// One node's part in the replication with other clusters. Clones share their state.
+/// One node's part in the mirroring with other clusters. Clones share their state.
 #[derive(Clone)]
-pub struct Mirror {
+pub struct MirrorService {
     pub(crate) control: ControlHandle,
     pub(crate) runtime: Rc<dyn Runtime>,
     pub(crate) remotes: Rc<Remotes>,
@@ -34,8 +34,8 @@ pub struct Mirror {
     pub(crate) bug: Option<PlantedBug>,
 }
 
-impl Mirror {
-    /// Creates the mirror of the node that `control` belongs to. It is idle until [`Mirror::run`].
+impl MirrorService {
+    /// Creates the service of the node that `control` belongs to. It is idle until [`MirrorService::run`].
     pub fn new(control: ControlHandle, runtime: Rc<dyn Runtime>, link: Rc<dyn Link>) -> Self {
         let remotes = Rc::new(Remotes::new(control.clone(), runtime.clone(), link));
         Self {
@@ -72,12 +72,8 @@ impl Mirror {
         cfg!(feature = "testing") && self.bug == Some(bug)
     }
 
-    pub(crate) async fn change(
-        &self,
-        group: &Name,
-        change: ReplicationChange,
-    ) -> Result<Arc<State>, ApiError> {
-        let action = Action::Mirror(MirrorAction::Replication { group: group.clone(), change });
+    pub(crate) async fn change(&self, group: &Name, change: MirrorChange) -> Result<Arc<State>, ApiError> {
+        let action = Action::Mirror(MirrorAction::Group { group: group.clone(), change });
         Ok(self.control.submit(action).await?.state)
     }
 
