@@ -110,7 +110,7 @@ const TABLE: &[Row] = &[
         &["ashlar-sim"],
         false,
     ),
-    row("ashlar-mirror", &["ashlar-api", "ashlar-control", "ashlar-state"], &[], true),
+    row("ashlar-mirror", &["ashlar-api", "ashlar-control", "ashlar-env", "ashlar-state"], &[], true),
     row(
         "ashlar-api-server",
         &[

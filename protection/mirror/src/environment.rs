@@ -39,16 +39,3 @@ pub trait Link {
         timeout: Duration,
     ) -> LocalBoxFuture<'_, Result<Vec<u8>, String>>;
 }
-
-/// Returns the output of `future`, or `None` if it takes longer than `limit`.
-pub(crate) async fn timeout<T>(
-    runtime: &dyn Runtime,
-    limit: Duration,
-    future: impl Future<Output = T>,
-) -> Option<T> {
-    let expiry = async {
-        runtime.sleep(limit).await;
-        None
-    };
-    futures_lite::future::or(async { Some(future.await) }, expiry).await
-}

@@ -6,10 +6,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
+use ashlar_env::timeout::with_deadline;
 use ashlar_state::{ApiErrorKind, Mirror, Name, Reason, Remote};
 use uuid::Uuid;
 
-use crate::environment::{Endpoint, Link, Runtime, timeout};
+use crate::environment::{Endpoint, Link, Runtime};
 use crate::wire::{self, Request, Response, Side};
 
 /// How long one node may take to report its status.
@@ -67,7 +68,7 @@ impl Remotes {
                 self.link.call(to, bytes.clone(), limit),
                 self.abandoned(name, index),
             );
-            let cause = match timeout(&*self.runtime, limit, call).await {
+            let cause = match with_deadline(self.runtime.sleep(limit), call).await {
                 None => format!("no answer within {} s", limit.as_secs()),
                 Some(Err(cause)) => wire::printable(&cause),
                 Some(Ok(response)) => match wire::decode_response(&response) {
@@ -114,7 +115,7 @@ impl Remotes {
 
     /// Probes `name` for an operator's request, which can wait for only one unresponsive address.
     pub async fn refresh(&self, name: &Name) {
-        if timeout(&*self.runtime, STATUS_TIMEOUT * 3 / 2, self.probe(name)).await.is_none() {
+        if with_deadline(self.runtime.sleep(STATUS_TIMEOUT * 3 / 2), self.probe(name)).await.is_none() {
             self.set_status(name, Err(unanswered(name)));
         }
     }

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_api::Phase;
+use ashlar_env::timeout::with_deadline;
 use ashlar_state::{MirrorRole, Name, State};
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 
-use crate::environment::timeout;
 use crate::service::MirrorService;
 use crate::worker::{TICK, Worker};
 
@@ -49,7 +49,7 @@ impl MirrorService {
                 while running.next().await.is_some() {}
                 std::future::pending::<()>().await;
             };
-            timeout(&*self.runtime, TICK, work).await;
+            with_deadline(self.runtime.sleep(TICK), work).await;
         }
     }
 

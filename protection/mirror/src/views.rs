@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use ashlar_api::{MirrorList, MirrorState, MirrorView, RemoteList, RemoteView};
+use ashlar_env::timeout::with_deadline;
 use ashlar_state::MirrorRole::{Demoting, HandingOver, Primary, Replica, Suspended};
 use ashlar_state::{ApiError, Mirror, Name, Reason};
 use futures_util::future::join_all;
 
-use crate::environment::timeout;
 use crate::service::MirrorService;
 use crate::wire::{Request, Response, Side};
 
@@ -89,7 +89,8 @@ impl MirrorService {
         let mut view = self.remote_view(name);
         if view.reachable
             && let Some(Ok(Response::Health(health))) =
-                timeout(&*self.runtime, HEALTH_TIMEOUT, self.remotes.call(name, Request::Health)).await
+                with_deadline(self.runtime.sleep(HEALTH_TIMEOUT), self.remotes.call(name, Request::Health))
+                    .await
         {
             view.health = Some(health);
         }
