@@ -103,6 +103,8 @@ pub enum Bug {
     NoWaitAfterVoterChange,
     /// A candidate ignores the votes that arrive after its election timeout.
     LateVotesAreLost,
+    /// A former sole member does not wait until its unlimited lease is out of use.
+    UnlimitedLeaseIgnored,
 }
 
 /// The enabled bug. Always none without the `testing` feature.

@@ -3,6 +3,7 @@
 //! `docs/design/consensus.md` shows why no lease is valid when the end of its incarnation commits.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_env::Instant;
@@ -22,14 +23,20 @@ const REPORT_VALIDITY: Duration = Duration::from_millis(200);
 
 /// The right of an incarnation to serve until a deadline. A copy remains correct on any thread.
 ///
+/// The only member of a cluster has an *unlimited* lease, whose deadline is [`Instant::FAR_FUTURE`]. While a clone
+/// of that value exists, the node neither adds a voter nor ends its incarnation. Retain one for as long as the
+/// deadline is in use anywhere, and drop it once a later lease has replaced it.
+///
 /// Stop using all copies before loading another [`Node`](crate::Node) from the same store: in a cluster of one
 /// member, the new node ends the incarnation without waiting.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// The incarnation. Its end does not commit while the lease is valid.
     pub incarnation: Incarnation,
     /// The deadline, on the clock that the node is driven with.
     pub expires: Instant,
+    /// Counts the clones of an unlimited lease.
+    pin: Option<Arc<()>>,
 }
 
 impl Lease {
@@ -54,17 +61,31 @@ struct Grants {
 pub struct Holder {
     lease: Option<Lease>,
     grants: BTreeMap<NodeId, Grants>,
+    /// Shared with every unlimited lease.
+    pin: Arc<()>,
 }
 
 impl Holder {
     /// Returns the lease of the active incarnation, which may have expired or may not have been granted yet.
     pub fn lease(&self) -> Option<Lease> {
-        self.lease
+        self.lease.clone()
+    }
+
+    /// Returns an unlimited lease of the active incarnation. It does not affect the deadline of [`Self::lease`].
+    pub fn unlimited_lease(&self) -> Option<Lease> {
+        let incarnation = self.lease.as_ref()?.incarnation;
+        Some(Lease { incarnation, expires: Instant::FAR_FUTURE, pin: Some(Arc::clone(&self.pin)) })
+    }
+
+    /// Returns true while any thread has an unlimited lease.
+    pub fn is_pinned(&mut self) -> bool {
+        // Unlike a comparison of the count, this synchronizes with the thread that dropped the last one.
+        Arc::get_mut(&mut self.pin).is_none()
     }
 
     /// Records a voter's answer to the request that was sent at `sent`.
     pub fn granted(&mut self, voter: NodeId, number: u64, sent: Instant, commit: u64) {
-        if self.lease.is_some_and(|lease| lease.incarnation.number == number) {
+        if self.lease.as_ref().is_some_and(|lease| lease.incarnation.number == number) {
             let waiting = &mut self.grants.entry(voter).or_default().waiting;
             if waiting.len() == WAITING_MAX {
                 waiting.pop_front();
@@ -75,8 +96,8 @@ impl Holder {
 
     /// Updates the lease from the grants and the state at index `applied`.
     pub fn refresh(&mut self, active: Option<Incarnation>, members: &Membership, applied: u64) {
-        if active != self.lease.map(|lease| lease.incarnation) {
-            self.lease = active.map(|incarnation| Lease { incarnation, expires: Instant(0) });
+        if active != self.lease.as_ref().map(|lease| lease.incarnation) {
+            self.lease = active.map(|incarnation| Lease { incarnation, expires: Instant(0), pin: None });
             self.grants.clear();
         }
         let Some(lease) = &mut self.lease else { return };

@@ -158,9 +158,7 @@ impl<E: Env, M: Machine> Driver<E, M> {
 
     pub fn lease(&self) -> Option<Lease> {
         self.check_running().ok()?;
-        let mut node = self.node.borrow_mut();
-        node.renew_lease(self.env.now_uncached());
-        node.lease()
+        self.with_node(Node::lease)
     }
 
     pub fn set_cut_off(&self, is_cut_off: bool) {
@@ -172,8 +170,7 @@ impl<E: Env, M: Machine> Driver<E, M> {
     }
 
     pub async fn lease_changed(&self, known: Option<Lease>) {
-        let current = || self.check_running().ok().and_then(|()| self.with_node(Node::lease));
-        self.activity.wait_until(|| current() != known).await;
+        self.activity.wait_until(|| self.lease() != known).await;
     }
 
     pub async fn changed(&self) -> Changed {

@@ -187,8 +187,8 @@ impl<E: Env, M: Machine> Member<E, M> {
         self.driver.with_node(|node| node.members().clone())
     }
 
-    /// Returns the latest lease of this process, which may have expired. A cluster of one renews it only by
-    /// this call.
+    /// Returns the latest lease of this process, which may have expired. That of a cluster of one is unlimited, and
+    /// the cluster gets no second voter while the returned value exists; see [`Lease`].
     #[must_use]
     pub fn lease(&self) -> Option<Lease> {
         self.driver.lease()

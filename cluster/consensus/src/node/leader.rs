@@ -69,6 +69,8 @@ pub struct Leader {
     store_stall: Stall,
     commit_stall: Stall,
     cut_off_ticks: u32,
+    /// True once the entries of [`Node::replace_incarnation`] are in the log.
+    has_replaced_incarnation: bool,
 }
 
 impl Leader {
@@ -241,11 +243,32 @@ impl<M: StateMachine> Node<M> {
         }
     }
 
+    /// Gives the only member an incarnation for this process, in the same write as its election. It need not wait
+    /// for the lease of its earlier process: that process has released the store, and no other node could take over.
+    fn replace_incarnation(&mut self) {
+        let (node, boot, members) = (self.id(), self.identity.boot, self.replica.members());
+        let is_due = self.is_sole_member()
+            && self.leader.as_ref().is_some_and(|leader| !leader.has_replaced_incarnation);
+        let Some(member) = members.get(node).filter(|member| is_due && member.boot < boot) else { return };
+        let (incarnation, voters_version) =
+            (Incarnation { node, number: member.incarnation }, members.voters_version());
+        if member.lease != LeaseState::Ended {
+            self.append(&Operation::Revoke(incarnation));
+            self.append(&Operation::End { incarnation, voters_version });
+        }
+        let incarnation = Incarnation { node, number: incarnation.number + 1 };
+        self.append(&Operation::Begin { incarnation, boot });
+        if let Some(leader) = &mut self.leader {
+            (leader.has_replaced_incarnation, leader.decided) = (true, self.raw.raft.raft_log.last_index());
+        }
+    }
+
     pub(super) fn tick_leader(&mut self) {
         self.tick_transfers();
         self.tick_stalls();
+        self.replace_incarnation();
         let ready = self.ready_members();
-        let (id, own) = (self.id(), self.active_incarnation().filter(|_| !self.has_resigned));
+        let (id, own) = (self.id(), self.active_incarnation().filter(|_| !self.is_resigning()));
         let Some(leader) = self.leader.as_mut().filter(|leader| leader.decided <= self.replica.index())
         else {
             return;
@@ -255,22 +278,19 @@ impl<M: StateMachine> Node<M> {
         // A leader has a majority, and will regain its own lease unless it has resigned.
         operations.retain(|operation| own.is_none_or(|own| *operation != Operation::Revoke(own)));
         operations.extend(members.droppable().map(Operation::Drop));
-        // A cluster of one need not wait for the lease of its earlier process: that process has released the
-        // store, and no other node could take over.
-        if let Some(member) = members.get(id).filter(|_| members.iter().len() == 1)
-            && member.lease != LeaseState::Ended
-            && member.boot < self.identity.boot
-        {
-            let incarnation = Incarnation { node: id, number: member.incarnation };
-            let voters_version = members.voters_version();
-            operations = vec![Operation::Revoke(incarnation), Operation::End { incarnation, voters_version }];
-        }
         match policy::next_step(members, &ready, id) {
             Some(Step::Promote(node)) => operations.push(Operation::Promote(node)),
             Some(Step::Demote(node)) => operations.push(Operation::Demote(node)),
             // Raft drops proposals during a transfer, so other decisions go first.
             Some(Step::Transfer(node)) if operations.is_empty() => self.raw.transfer_leader(node.get()),
             Some(Step::Transfer(_)) | None => {}
+        }
+        // No other node can end this one's incarnation for as long as it is the only voter.
+        if self.holder.is_pinned() && !self.planted.is(Bug::UnlimitedLeaseIgnored) {
+            operations.retain(|operation| match operation {
+                Operation::End { incarnation, .. } => incarnation.node != id,
+                other => !other.changes_voters(),
+            });
         }
         operations.iter().for_each(|operation| self.append(operation));
         if let Some(leader) = self.leader.as_mut().filter(|_| !operations.is_empty()) {

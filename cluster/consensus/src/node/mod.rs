@@ -254,8 +254,7 @@ impl<M: StateMachine> Node<M> {
         self.members().iter().len() == 1 && self.is_sole_voter()
     }
 
-    /// Returns true if ticks would do nothing but renew the lease, until the next input. Only a cluster of one
-    /// is ever idle. A caller that omits the ticks uses [`Self::renew_lease`].
+    /// Returns true if ticks would do nothing until the next input. Only a cluster of one is ever idle.
     pub fn is_idle(&self) -> bool {
         self.is_sole_member()
             && self.leader.is_some()
@@ -266,15 +265,6 @@ impl<M: StateMachine> Node<M> {
             && !self.journal.is_slow()
     }
 
-    /// Renews the lease at once if this node is the only member, which needs neither a frame nor a write.
-    pub fn renew_lease(&mut self, now: Instant) {
-        if self.undecodable.is_none() && self.is_sole_member() && self.holder.lease().is_some() {
-            self.set_time(now);
-            self.request_lease();
-            self.advance();
-        }
-    }
-
     /// Sets whether full-size packets reach no majority of the voters. Heartbeats may still pass, so this node could
     /// remain a leader from which the others get no entries. It gives up the leadership, and campaigns late.
     pub fn set_cut_off(&mut self, is_cut_off: bool) {
@@ -282,14 +272,21 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Sets whether this node lets its lease lapse and asks for no new incarnation. It keeps its role in Raft.
+    /// The only member of a cluster has no successor, and ignores this.
     pub fn set_resigned(&mut self, has_resigned: bool) {
         self.has_resigned = has_resigned;
     }
 
+    fn is_resigning(&self) -> bool {
+        self.has_resigned && !self.is_sole_member()
+    }
+
     /// Returns the latest lease of this process, which may have expired. An expired lease may be renewed
-    /// under the same incarnation, in which case no other node has taken over.
+    /// under the same incarnation, in which case no other node has taken over. The lease of a cluster's only
+    /// member is unlimited, and needs neither ticks nor writes.
     pub fn lease(&self) -> Option<Lease> {
-        self.holder.lease().filter(|lease| lease.expires > Instant(0) && self.undecodable.is_none())
+        let lease = if self.is_sole_member() { self.holder.unlimited_lease() } else { self.holder.lease() };
+        lease.filter(|lease| lease.expires > Instant(0) && self.undecodable.is_none())
     }
 
     /// Returns the progress of this node.
@@ -473,11 +470,11 @@ impl<M: StateMachine> Node<M> {
 
     /// Renews the lease, or asks for a new incarnation once the previous one has ended.
     fn request_lease(&mut self) {
-        if self.has_resigned {
+        if self.is_resigning() {
             return;
         }
         let now = self.timer.now;
-        if let Some(Lease { incarnation, expires }) = self.holder.lease() {
+        if let Some(Lease { incarnation, expires, .. }) = self.holder.lease() {
             let request = Message::LeaseRequest {
                 number: incarnation.number,
                 sent: now,
@@ -628,6 +625,7 @@ impl<M: StateMachine> Node<M> {
         let entries = log.slice(self.replica.index() + 1, log.committed + 1, UNCOMMITTED_BYTES_MAX, context);
         let entries = entries.expect("only applied entries are compacted");
         self.compaction.count_applied(entries.iter().map(entry::size_bytes).sum());
+        let was_sole_member = self.is_sole_member();
         let applied = self.replica.apply(&entries, self.planted);
         self.undecodable = applied.undecodable;
         for &(node, voter) in &applied.roles {
@@ -652,6 +650,10 @@ impl<M: StateMachine> Node<M> {
             self.observe_members();
         }
         self.refresh_lease();
+        // The node is still the only voter, so a valid limited lease follows the unlimited one without a gap.
+        if was_sole_member && !self.is_sole_member() && self.holder.lease().is_some() {
+            self.request_lease();
+        }
     }
 
     fn observe_members(&mut self) {

@@ -78,6 +78,8 @@ pub struct Checker {
     leaders: BTreeMap<u64, (NodeId, u64)>,
     /// For each incarnation, the true time until which its process may serve.
     leases: BTreeMap<Incarnation, u64>,
+    /// For each node, the incarnation of which some thread has an unlimited lease.
+    unlimited: BTreeMap<NodeId, Incarnation>,
     /// Nodes that have joined and await their first start.
     pub joined: Vec<NodeId>,
 }
@@ -126,7 +128,17 @@ impl Checker {
         if has_ended { self.check_lease(now, incarnation) } else { Ok(()) }
     }
 
+    /// Records the incarnation that a node may serve without a time limit, until the next call.
+    pub fn set_unlimited(&mut self, now: u64, node: NodeId, incarnation: Option<Incarnation>) -> Verdict {
+        self.unlimited.remove(&node);
+        self.unlimited.extend(incarnation.map(|incarnation| (node, incarnation)));
+        incarnation.map_or(Ok(()), |incarnation| self.lease(now, incarnation, 0))
+    }
+
     fn check_lease(&self, now: u64, incarnation: Incarnation) -> Verdict {
+        ensure(self.unlimited.get(&incarnation.node) != Some(&incarnation), || {
+            format!("lease: {incarnation:?} has ended, and may serve without a limit")
+        })?;
         let until = self.leases.get(&incarnation).copied().unwrap_or(0);
         ensure(until <= now, || {
             format!("lease: {incarnation:?} has ended, and may serve for {} ns", until - now)
@@ -135,6 +147,7 @@ impl Checker {
 
     pub fn crashed(&mut self, node: NodeId) {
         self.leases.retain(|incarnation, _| incarnation.node != node);
+        self.unlimited.remove(&node);
     }
 
     /// Checks that one process leads a term.

@@ -5,6 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ashlar_consensus::{Bug, COMMAND_BYTES_MAX, Config, LeaseState, NodeId, Profile, Request};
+use ashlar_env::Instant;
 use ashlar_sim::Rate;
 
 use crate::checker::{Verdict, ensure};
@@ -56,7 +57,10 @@ fn inject(world: &mut World, fault: u64) -> Verdict {
             let links = world.ids().into_iter().flat_map(|a| world.ids().into_iter().map(move |b| (a, b)));
             world.cut = links.collect::<Vec<_>>().into_iter().filter(|_| world.rng.below(4) == 0).collect();
         }
-        9 if world.ids().len() < HOSTS_MAX => world.request(via, Request::Join(profile))?,
+        9 if world.ids().len() < HOSTS_MAX => {
+            world.stall_lease_copy(via, duration);
+            world.request(via, Request::Join(profile))?;
+        }
         10 => world.request(via, Request::Remove(node))?,
         11 => world.slow_disk(node, duration * 2 / 3),
         12 => world.ids().into_iter().for_each(|node| world.slow_disk(node, duration / 3)),
@@ -137,6 +141,34 @@ fn eviction(seed: u64, planted: Option<Bug>) -> Verdict<World> {
     world.run(1000 * MS)?;
     world.converge(5000 * MS)?;
     ensure(world.node(leader).unwrap().members().is_removed(victim), || "liveness: not removed".to_owned())?;
+    Ok(world)
+}
+
+/// Adds two nodes to a cluster of one, while a thread of that node keeps using the unlimited lease. The node is then
+/// cut off, paused or removed, which ends its incarnation as early as the protocol allows.
+fn growth(seed: u64, planted: Option<Bug>) -> Verdict<World> {
+    let mut world = World::new(seed, config(planted), 1, 0)?;
+    let first = world.serving(id(1));
+    let [stale, calm] = [6000, 2000].map(|limit| world.rng.below(limit * MS));
+    world.stall_lease_copy(id(1), stale);
+    for rack in ["rack-1", "rack-2"] {
+        world.request(id(1), Request::Join(Profile { domain: rack.to_owned(), eligible: true }))?;
+    }
+    for _ in 0..50 + calm / MS {
+        world.run(MS)?;
+        ensure(world.serving(id(1)) == first, || "liveness: a join interrupted the lease".to_owned())?;
+    }
+    let expires = world.node(id(1)).unwrap().lease().unwrap().expires;
+    ensure(expires < Instant::FAR_FUTURE, || "lease: unlimited in a cluster of three".to_owned())?;
+    match seed % 3 {
+        0 => world.isolate(id(1), true, true),
+        1 => world.pause(id(1), 4000 * MS),
+        _ => world.request(id(1), Request::Remove(id(1)))?,
+    }
+    world.run_with_load(6000 * MS, 100 * MS)?;
+    world.cut.clear();
+    world.run(4000 * MS)?;
+    world.converge(5000 * MS)?;
     Ok(world)
 }
 
@@ -260,9 +292,35 @@ fn a_cluster_of_one_serves_promptly_after_a_restart_or_a_pause() -> Verdict {
     assert_eq!(world.serving(id(1)), Some(first));
     world.crash(id(1));
     world.start(id(1))?;
-    world.converge(300 * MS)?;
-    assert!(world.node(id(1)).unwrap().machine().has_ended(first));
+    // The time of two writes, and less than a tick.
+    world.run(21 * MS)?;
+    assert!(world.serving(id(1)).is_some() && world.node(id(1)).unwrap().machine().has_ended(first));
+    world.converge(0)
+}
+
+#[test]
+fn the_only_member_serves_while_it_is_paused_or_its_disk_hangs() -> Verdict {
+    // The second cluster has had a limited lease before.
+    for learners in [0, 1] {
+        let mut world = World::new(1, Config::default(), 1, learners)?;
+        let first = world.serving(id(1));
+        world.request(id(1), Request::Remove(id(2)))?;
+        world.run(3000 * MS)?;
+        world.stall_disk(id(1), 100_000 * MS);
+        world.write(id(1), 8)?;
+        world.pause(id(1), 50_000 * MS);
+        for _ in 0..110 {
+            world.run(1000 * MS)?;
+            assert_eq!(world.serving(id(1)), first);
+        }
+        world.converge(0)?;
+    }
     Ok(())
+}
+
+#[test]
+fn an_unlimited_lease_is_out_of_use_before_its_incarnation_ends() {
+    for_seeds(30, |seed| growth(seed, None).map(drop));
 }
 
 #[test]
@@ -335,7 +393,7 @@ fn one_seed_gives_one_trace() {
 #[test]
 fn planted_bugs_are_found() {
     type Scenario = fn(u64, Option<Bug>) -> Verdict<World>;
-    let cases: [(Bug, Scenario, &[&str]); 8] = [
+    let cases: [(Bug, Scenario, &[&str]); 9] = [
         (Bug::SendBeforePersist, chaos, &["agreement", "protocol", "election"]),
         (Bug::NoDeduplication, chaos, &["exactly once"]),
         (Bug::SnapshotForgetsSessions, chaos, &["exactly once", "agreement"]),
@@ -344,6 +402,7 @@ fn planted_bugs_are_found() {
         (Bug::NoExpiryWait, eviction, &["lease"]),
         (Bug::NoWaitAfterRestart, eviction, &["lease"]),
         (Bug::NoWaitAfterVoterChange, eviction, &["lease"]),
+        (Bug::UnlimitedLeaseIgnored, growth, &["lease"]),
     ];
     for (bug, scenario, properties) in cases {
         let found = (0..300).find_map(|seed| Some((seed, scenario(seed, Some(bug)).err()?)));

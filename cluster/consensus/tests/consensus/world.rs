@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use ashlar_consensus::storage::{Change, Key, MemoryStorage, Storage, StorageError, StorageErrorKind};
 use ashlar_consensus::{
-    ClusterId, Config, Event, FRAME_BYTES_MAX, Incarnation, Job, LeaseState, Node, NodeId, Outcome, Profile,
-    ProposalId, ReadId, ReceiveError, Request, Stored, Write, bootstrap, prepare_join,
+    ClusterId, Config, Event, FRAME_BYTES_MAX, Incarnation, Job, Lease, LeaseState, Node, NodeId, Outcome,
+    Profile, ProposalId, ReadId, ReceiveError, Request, Stored, Write, bootstrap, prepare_join,
 };
 use ashlar_env::{Instant, Rng};
 use ashlar_sim::rng::digest;
@@ -96,6 +96,9 @@ struct Process {
     write: Option<Write>,
     job: Option<Job<History>>,
     paused_until: u64,
+    /// The copy of the lease that another thread uses, and the time until which that thread misses updates.
+    lease_copy: Option<Lease>,
+    copy_stale_until: u64,
     checked: usize,
     proposals: BTreeMap<ProposalId, Pending>,
     reads: BTreeMap<ReadId, Pending>,
@@ -272,6 +275,8 @@ impl World {
             write: None,
             job: None,
             paused_until: 0,
+            lease_copy: None,
+            copy_stale_until: 0,
             checked: 0,
             proposals,
             reads,
@@ -297,6 +302,12 @@ impl World {
     pub fn pause(&mut self, node: NodeId, duration: u64) {
         let until = self.now + duration;
         self.awake(node).into_iter().for_each(|process| process.paused_until = until);
+    }
+
+    /// Makes a thread of the node keep its copy of the lease for `duration`.
+    pub fn stall_lease_copy(&mut self, node: NodeId, duration: u64) {
+        let until = self.now + duration;
+        self.awake(node).into_iter().for_each(|process| process.copy_stale_until = until);
     }
 
     pub fn stall_disk(&mut self, node: NodeId, duration: u64) {
@@ -532,9 +543,21 @@ impl World {
             process.node.machine(),
             std::mem::replace(&mut process.checked, length),
         )?;
-        if let Some(lease) = process.node.lease() {
+        let (lease, is_unlimited) =
+            (process.node.lease(), |lease: &&Lease| lease.expires == Instant::FAR_FUTURE);
+        if let Some(lease) = lease.as_ref().filter(|lease| !is_unlimited(lease)) {
             self.checker.lease(self.now, lease.incarnation, process.clock.true_time(lease.expires))?;
         }
+        let unlimited = |lease: &Option<Lease>| lease.as_ref().filter(is_unlimited).map(|it| it.incarnation);
+        let current = unlimited(&lease);
+        if self.now >= process.copy_stale_until {
+            process.lease_copy = lease;
+        }
+        self.checker.set_unlimited(
+            self.now,
+            process.node.id(),
+            unlimited(&process.lease_copy).or(current),
+        )?;
         for event in events {
             match event {
                 Event::Proposal(id, outcome) => {

@@ -44,7 +44,7 @@ pub use healer::HealingReport;
 pub use healing_views::{add_loss_to_plan, explanation_view, healing_warnings, plan_view, rebuild_view};
 pub use health::{IoSymptom, single_points_of_failure, sole_relays};
 pub use metrics::ControlMetrics;
-pub use ownership::{Fitness, NodeLease, OwnershipChanges, OwnershipFeed};
+pub use ownership::{Fitness, LeaseFollower, NodeLease, OwnershipChanges, OwnershipFeed};
 pub use peer::decode_peer_message;
 pub use plane::ControlPlane;
 pub use protection::transfer::{

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard};
-use std::time::Duration;
 
 use futures_lite::FutureExt;
 
@@ -15,21 +14,43 @@ use super::peer::Request;
 use super::replica::Replica;
 use crate::machine::Transition;
 use ashlar_env::{Env, Instant};
+use ashlar_member::Lease;
 use ashlar_state::{ApiErrorKind, Event, GroupId, NodeId, Reason};
 
 /// Maximum number of groups that are listed individually.
 const GROUPS_MAX: usize = 4096;
-
-/// Interval at which a cluster of one renews its lease while it has shared groups.
-const RENEWAL_INTERVAL: Duration = Duration::from_millis(150);
 
 /// The right of this process to serve shared groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeLease {
     /// The number of the incarnation.
     pub incarnation: u64,
-    /// The time until which no other node can take over, on the node's clock. It may have passed.
+    /// The time until which no other node can take over, on the node's clock. It may have passed. For the
+    /// only member of a cluster, it is [`Instant::FAR_FUTURE`].
     pub expires: Instant,
+}
+
+/// Delivers the changes of the node's lease to one consumer.
+///
+/// The consumer may use an unlimited lease until it has received a later one and calls [`LeaseFollower::next`]
+/// again, or until it drops the follower. The node remains the only voter for that long.
+#[derive(Debug)]
+pub struct LeaseFollower<'a> {
+    feed: &'a OwnershipFeed,
+    current: Option<Lease>,
+    /// Retained while the consumer replaces its copies.
+    previous: Option<Lease>,
+}
+
+impl LeaseFollower<'_> {
+    /// Waits until the lease changes, and returns it. `None` means that this process has no incarnation.
+    pub async fn next(&mut self) -> Option<NodeLease> {
+        drop(self.previous.take());
+        let next =
+            self.feed.wait_for(|latest| (latest.lease != self.current).then(|| latest.lease.clone())).await;
+        self.previous = std::mem::replace(&mut self.current, next);
+        self.current.as_ref().map(|it| NodeLease { incarnation: it.incarnation.number, expires: it.expires })
+    }
 }
 
 /// The data plane's assessment of its own ability to serve.
@@ -106,16 +127,15 @@ pub struct OwnershipFeed {
 
 #[derive(Debug, Default)]
 struct Latest {
-    lease: Option<NodeLease>,
+    lease: Option<Lease>,
     changes: OwnershipChanges,
     fitness: Fitness,
 }
 
 impl OwnershipFeed {
-    /// Waits until the lease differs from `known`, and returns it. `None` means that this process has no
-    /// incarnation.
-    pub async fn next_lease(&self, known: Option<NodeLease>) -> Option<NodeLease> {
-        self.wait_for(|latest| (latest.lease != known).then_some(latest.lease)).await
+    /// Returns a follower of the lease, which starts without one.
+    pub fn follow_lease(&self) -> LeaseFollower<'_> {
+        LeaseFollower { feed: self, current: None, previous: None }
     }
 
     /// Waits for changes, and takes them. The published state reflects them. Dropping the future loses none.
@@ -169,16 +189,9 @@ pub(super) async fn publish_lease<E: Env>(replica: &Replica<E>) -> Infallible {
         member.set_resigned(has_resigned);
         let lease = member.lease();
         let feed = handle.ownership();
-        feed.latest().lease =
-            lease.map(|it| NodeLease { incarnation: it.incarnation.number, expires: it.expires });
+        feed.latest().lease.clone_from(&lease);
         feed.changed.notify(usize::MAX);
-        // A cluster of one has no timer, and renews its lease only when that is read.
-        let renewal = async {
-            let needs_renewal = || handle.is_alone() && handle.state().owned_shared_groups().next().is_some();
-            handle.wait_for(|| needs_renewal().then_some(())).await;
-            replica.sleep(RENEWAL_INTERVAL).await;
-        };
         let resignation = handle.wait_for(|| (handle.fitness().has_resigned != has_resigned).then_some(()));
-        member.lease_changed(lease).or(renewal).or(resignation).await;
+        member.lease_changed(lease).or(resignation).await;
     }
 }

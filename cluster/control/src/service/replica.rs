@@ -142,9 +142,12 @@ impl<E: Env> Replica<E> {
     pub async fn await_incarnation(&self) {
         let has_begun = || {
             let number = self.member.lease().map(|lease| lease.incarnation.number);
-            self.handle.is_alone() || (number.is_some() && number == self.state().incarnation_of(self.id()))
+            let cannot_begin = self.handle.is_alone() && self.member.status().storage_error.is_some();
+            cannot_begin || (number.is_some() && number == self.state().incarnation_of(self.id()))
         };
-        self.poll_until(FAILOVER_TIMEOUT, has_begun).await;
+        // The only member has its lease as soon as the state has changed, and need not wait for the next poll.
+        let changed = self.handle.wait_for(|| has_begun().then_some(()));
+        futures_lite::future::or(changed, self.poll_until(FAILOVER_TIMEOUT, &has_begun)).await;
     }
 
     async fn poll_until(&self, timeout: Duration, mut condition: impl FnMut() -> bool) {

@@ -1,6 +1,6 @@
 //! A cluster of one, and failures of the store.
 
-use ashlar_env::Clock;
+use ashlar_env::{Clock, Instant};
 use ashlar_member::testing::Fault;
 use ashlar_member::{Error, Halt, Start, StartError, StorageErrorKind};
 use ashlar_sim::{Crash, Profile};
@@ -52,6 +52,24 @@ fn an_idle_cluster_of_one_does_nothing_and_keeps_its_lease() {
         report.steps
     };
     assert_eq!(steps(1000), steps(60_000));
+}
+
+#[test]
+fn the_lease_of_a_cluster_of_one_outlasts_failed_and_hung_writes() {
+    run(async |world| {
+        let [host] = world.cluster().await;
+        host.append(1).await.unwrap();
+        let lease = host.member().lease();
+        assert_eq!(lease.as_ref().unwrap().expires, Instant::FAR_FUTURE);
+        host.member().set_resigned(true);
+        for (fault, latency_ms) in [(FULL, 0), (None, 3_600_000), (None, 0)] {
+            host.disk.set_fault(fault);
+            host.disk.set_latency(ms(latency_ms));
+            assert_eq!(host.append(2).await.is_ok(), (fault, latency_ms) == (None, 0));
+            world.sleep(ms(10_000)).await;
+            assert_eq!(host.member().lease(), lease);
+        }
+    });
 }
 
 #[test]

@@ -52,11 +52,15 @@ impl<P: Platform> Exports<P> {
     async fn connected(&self) -> Instant {
         let (env, control) = (self.platform.env(), &self.control);
         let valid = async {
-            let mut known = None;
+            let mut leases = control.ownership().follow_lease();
             loop {
-                known = control.ownership().next_lease(known).await;
-                if let Some(lease) = known.filter(|lease| lease.expires > env.now()) {
-                    return lease.expires;
+                match leases.next().await {
+                    // An unlimited lease becomes limited when a node joins.
+                    Some(lease) if lease.expires == Instant::FAR_FUTURE => {
+                        return env.now().plus(ISOLATION_DELAY);
+                    }
+                    Some(lease) if lease.expires > env.now() => return lease.expires,
+                    _ => {}
                 }
             }
         };

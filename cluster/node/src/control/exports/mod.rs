@@ -218,9 +218,9 @@ impl<P: Platform> Exports<P> {
     /// Copies the node's lease to [`Self::access_lease`], but that of a new incarnation only once the targets have
     /// the state that created it. Revocations do not wait for a node that is between two incarnations.
     pub async fn publish_access_lease(self: Rc<Self>) {
-        let (mut known, mut applied) = (None, None);
+        let (mut leases, mut applied) = (self.control.ownership().follow_lease(), None);
         loop {
-            known = self.control.ownership().next_lease(known).await;
+            let known = leases.next().await;
             if known.map(|lease| lease.incarnation) != applied {
                 self.access_lease.publish(Instant(0));
                 let state = self.control.state();

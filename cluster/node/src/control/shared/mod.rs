@@ -161,9 +161,10 @@ impl<P: Platform> SharedGroups<P> {
 
     /// Copies each renewal to the data reactors. Each incarnation has its own publisher.
     async fn follow_lease(self: Rc<Self>) {
-        let (mut known, mut publisher) = (None, None::<(u64, LeasePublisher)>);
+        let mut leases = self.host.control.ownership().follow_lease();
+        let mut publisher = None::<(u64, LeasePublisher)>;
         loop {
-            known = self.host.control.ownership().next_lease(known).await;
+            let known = leases.next().await;
             let incarnation = known.map(|lease| lease.incarnation);
             if incarnation != publisher.as_ref().map(|(number, _)| *number) {
                 publisher = incarnation.map(|number| (number, LeasePublisher::default()));
