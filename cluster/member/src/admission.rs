@@ -196,7 +196,11 @@ impl<E: Env, M: Machine> Gate<E, M> {
             return Ok((node, ca));
         }
         let request = Request::Admit(admission.application.profile.clone(), admission.encode().into());
-        let node = match self.driver.propose(request).await {
+        let proposed = async {
+            self.driver.check_reserve().await?;
+            self.driver.propose(request).await
+        };
+        let node = match proposed.await {
             Ok(Reply::Member(result)) => result.map_err(|error| Refusal::Rejected(error.to_string())),
             // Another attempt, of this joiner or of another, may have used the token in the meantime.
             Ok(Reply::Declined(reason)) => check()?.ok_or(Refusal::Rejected(reason)),

@@ -37,6 +37,8 @@ pub struct Status {
     pub applied_index: u64,
     /// The failure of the latest write, if it failed. The node takes no part in Raft until a write succeeds.
     pub storage_error: Option<StorageError>,
+    /// Present while the store lacks a part of its reserve for a full disk. Writes continue.
+    pub reserve_error: Option<StorageError>,
     /// Present if the store is slow, or hangs.
     pub store_delay: Option<StoreDelay>,
 }
@@ -59,6 +61,8 @@ struct Writes {
     finished: u64,
     /// The failure of the latest write.
     error: Option<StorageError>,
+    /// The failure of the latest attempt to replenish the reserve.
+    reserve_error: Option<StorageError>,
     is_retry_requested: bool,
 }
 
@@ -152,6 +156,7 @@ impl<E: Env, M: Machine> Driver<E, M> {
             commit_index,
             applied_index,
             storage_error: self.writes.borrow().error.clone(),
+            reserve_error: self.writes.borrow().reserve_error.clone(),
             store_delay: self.with_node(|node| node.store_delay(self.env.now())),
         }
     }
@@ -206,21 +211,30 @@ impl<E: Env, M: Machine> Driver<E, M> {
     }
 
     /// Repeats a failed write, if there is one, and returns the result.
-    pub async fn check_storage(&self) -> Result<(), Error> {
-        if self.is_write_failing() {
+    async fn check_storage(&self) -> Result<(), Error> {
+        self.retry(|writes| writes.error.clone()).await
+    }
+
+    /// Tries to replenish the store's reserve, if it is incomplete, and returns the result.
+    pub async fn check_reserve(&self) -> Result<(), Error> {
+        self.retry(|writes| writes.reserve_error.clone()).await
+    }
+
+    /// Requests another attempt if there is a `failure`, and returns the failure that remains.
+    async fn retry(&self, failure: fn(&Writes) -> Option<StorageError>) -> Result<(), Error> {
+        let failure = || failure(&self.writes.borrow());
+        if failure().is_some() {
             // An attempt in flight may have begun before the cause was resolved.
             let attempt = self.writes.borrow().started + 1;
             self.writes.borrow_mut().is_retry_requested = true;
             self.activity.notify();
             let has_ended = || {
-                self.halt.get().is_some()
-                    || !self.is_write_failing()
-                    || self.writes.borrow().finished >= attempt
+                self.halt.get().is_some() || failure().is_none() || self.writes.borrow().finished >= attempt
             };
             or(self.activity.wait_until(has_ended), self.sleep(self.request_timeout)).await;
         }
         self.check_running()?;
-        self.storage_error(true).map_or(Ok(()), Err)
+        failure().map_or(Ok(()), |error| Err(Error::Storage { error, is_outcome_known: true }))
     }
 
     /// Passes a frame to the node. While writes fail, it is dropped, so that no changes accumulate.
@@ -350,24 +364,42 @@ impl<E: Env, M: Machine> Driver<E, M> {
         }
     }
 
+    /// Performs the node's writes, and replenishes the reserve after each. An incomplete reserve is retried like a
+    /// failed write, but does not delay other writes.
     async fn run_writes(&self) {
         loop {
-            let write = self.wait_for(|| self.node.borrow_mut().poll_write()).await;
+            let write = self.wait_for(|| self.node.borrow_mut().poll_write().map(Some));
+            let reserve_only = async {
+                if self.writes.borrow().reserve_error.is_none() {
+                    std::future::pending::<()>().await;
+                }
+                self.retry_due().await;
+                None
+            };
+            let write = or(write, reserve_only).await;
             self.writes.borrow_mut().begin();
-            let persist = move |mut storage: &mut dyn crate::Storage| write.persist(&mut storage);
-            let Some(result) = executor::run(&*self.executor, persist).await else {
+            let persist = move |mut storage: &mut dyn crate::Storage| {
+                (write.map(|write| write.persist(&mut storage)), storage.replenish().err())
+            };
+            let Some((result, reserve_error)) = executor::run(&*self.executor, persist).await else {
                 return self.halt(Halt::StorageLost);
             };
-            self.writes.borrow_mut().finish(result.as_ref().err().map(|failed| failed.error.clone()));
+            let error = result.as_ref().and_then(|result| Some(result.as_ref().err()?.error.clone()));
+            self.writes.borrow_mut().finish(error, reserve_error);
             match result {
-                Ok(proof) => self.input(|node, now| node.persisted(now, proof)),
-                Err(failed) => {
+                None => self.activity.notify(),
+                Some(Ok(proof)) => self.input(|node, now| node.persisted(now, proof)),
+                Some(Err(failed)) => {
                     self.input(|node, _| node.write_failed(failed));
-                    let requested = self.activity.wait_until(|| self.writes.borrow().is_retry_requested);
-                    or(requested, self.sleep(WRITE_RETRY)).await;
+                    self.retry_due().await;
                 }
             }
         }
+    }
+
+    async fn retry_due(&self) {
+        let requested = self.activity.wait_until(|| self.writes.borrow().is_retry_requested);
+        or(requested, self.sleep(WRITE_RETRY)).await;
     }
 }
 
@@ -376,12 +408,19 @@ impl Writes {
         (self.started, self.is_retry_requested) = (self.started + 1, false);
     }
 
-    fn finish(&mut self, error: Option<StorageError>) {
+    fn finish(&mut self, error: Option<StorageError>, reserve_error: Option<StorageError>) {
+        match (&self.reserve_error, &reserve_error) {
+            (None, Some(error)) => {
+                tracing::warn!(%error, "cannot replenish the control state's reserve; retrying")
+            }
+            (Some(_), None) => tracing::info!("the control state's reserve is complete again"),
+            _ => {}
+        }
         match (&self.error, &error) {
             (None, Some(error)) => tracing::error!(%error, "cannot write the control state; retrying"),
             (Some(_), None) => tracing::info!("the control state is writable again"),
             _ => {}
         }
-        (self.finished, self.error) = (self.started, error);
+        (self.finished, self.error, self.reserve_error) = (self.started, error, reserve_error);
     }
 }

@@ -156,12 +156,13 @@ impl<E: Env, M: Machine> Member<E, M> {
         }
     }
 
-    /// Returns at once unless the latest write has failed, and repeats that write otherwise.
+    /// Returns at once if the store's reserve for a full disk is complete, and tries to replenish it otherwise. Call
+    /// it before a proposal that must not use the reserve.
     ///
     /// # Errors
-    /// [`Error::Storage`] if it fails again, [`Error::Halted`].
-    pub async fn check_storage(&self) -> Result<(), Error> {
-        self.driver.check_storage().await
+    /// [`Error::Storage`] if the reserve remains incomplete, [`Error::Halted`].
+    pub async fn check_reserve(&self) -> Result<(), Error> {
+        self.driver.check_reserve().await
     }
 
     /// Reads the state machine. `read` must not call the member.

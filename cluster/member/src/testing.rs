@@ -47,6 +47,7 @@ struct Disk {
     computation_time: Duration,
     computations: u64,
     fault: Option<Fault>,
+    is_reserve_short: bool,
     syncs: u64,
     syncs_late: bool,
     /// With `syncs_late`, the records including the latest write.
@@ -104,6 +105,11 @@ impl MemoryDisk {
         self.0.borrow_mut().fault = fault;
     }
 
+    /// Sets whether the disk is too full to replenish the reserve. Syncs still succeed.
+    pub fn set_reserve_short(&self, is_short: bool) {
+        self.0.borrow_mut().is_reserve_short = is_short;
+    }
+
     /// Plants a bug: each sync succeeds at once, but takes effect only with the process's next write.
     pub fn plant_late_sync(&self) {
         self.0.borrow_mut().syncs_late = true;
@@ -141,16 +147,24 @@ impl Storage for Disk {
             self.records.sync()?;
         }
         self.records.crash();
-        let message = match kind {
-            StorageErrorKind::NoSpace => "there is no space left for the control state in memory",
-            _ => "cannot write to the control state in memory",
-        };
-        Err(StorageError { kind, message: message.to_owned() })
+        Err(error(kind))
+    }
+
+    fn replenish(&mut self) -> Result<(), StorageError> {
+        if self.is_reserve_short { Err(error(StorageErrorKind::NoSpace)) } else { Ok(()) }
     }
 
     fn scan(&self, visit: &mut dyn FnMut(Key, &[u8])) -> Result<(), StorageError> {
         self.records.scan(visit)
     }
+}
+
+fn error(kind: StorageErrorKind) -> StorageError {
+    let message = match kind {
+        StorageErrorKind::NoSpace => "there is no space left for the control state in memory",
+        _ => "cannot write to the control state in memory",
+    };
+    StorageError { kind, message: message.to_owned() }
 }
 
 struct Queue<T> {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use ashlar_api::{CheckRequest, CreateHostRequest, CreateVolumeRequest, DeviceState, Health, OperationState};
+use ashlar_api::{CheckRequest, CreateVolumeRequest, DeviceState, Health, OperationState};
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 use ashlar_state::Backing;
@@ -215,26 +215,10 @@ fn io_continues_when_a_device_fails_under_load() {
     node.stop();
 }
 
-/// Changes the control state until its database file has no free space left either.
-fn change_until_error(node: &Node) {
-    // The state must grow. Otherwise its file can reuse the blocks that it has, and changes never fail for good.
-    let hosts = node.client.status().unwrap().counts.hosts;
-    repeat_until_error(|accepted| {
-        let name = format!("{:0128}", hosts + accepted);
-        let iqn = Some(format!("iqn.2020-01.test:{name}"));
-        node.client.create_host(&CreateHostRequest { name, iqn, ..CreateHostRequest::default() }).is_ok()
-    });
-    repeat_until_error(|accepted| node.client.set_any_host(TARGET, accepted % 2 == 0).is_ok());
-}
-
-/// Calls `change` with the number of accepted changes, until it returns false 8 times in a row.
-fn repeat_until_error(change: impl Fn(u64) -> bool) {
-    let (mut accepted, mut rejections) = (0, 0);
-    while rejections < 8 {
-        (accepted, rejections) =
-            if change(accepted) { (accepted + 1, 0) } else { (accepted, rejections + 1) };
-        assert!(accepted < 5000, "the control state does not run out of space");
-    }
+/// Makes all writes of the control state on `control` fail, or succeed again. A full disk would not suffice, because
+/// the file has a reserve.
+fn set_unwritable(control: &ScratchFs, is_unwritable: bool) {
+    set_failing(&control.0.join("control.redb"), is_unwritable);
 }
 
 /// The control state must record that a log drops a device before the log continues. If the control state
@@ -246,13 +230,12 @@ fn writes_resume_when_the_control_state_is_writable() {
     let dir = tempfile::tempdir().unwrap();
     let Some(scratch) = ScratchFs::ext4(dir.path().join("small"), 1200) else { return };
     let fixture = fixture(45, &scratch.0.join("disk1"));
-    let control = ScratchFs::mount(fixture.dir.data(), "16m").expect("the first mount succeeded");
+    let control = ScratchFs::ext4(fixture.dir.data(), 64).expect("the first mount succeeded");
     let node = create(&fixture);
     // A group's first write changes the control state, too.
     let block = vec![0; node.client.volume("db").unwrap().block_size_bytes as usize];
     assert_eq!(node.connect(TARGET).write(1, 0, &block), Status::SUCCESS);
-    let filler = control.fill();
-    change_until_error(&node);
+    set_unwritable(&control, true);
     set_failing(&scratch.0.join("disk1"), true);
     let write = |host: &mut Host, piece: u64, byte: u8| {
         let write = io::write(1, piece * u64::from(SECTORS), SECTORS, false);
@@ -282,7 +265,7 @@ fn writes_resume_when_the_control_state_is_writable() {
     assert!(is_there(&mut host, other, held[other as usize]), "{}", node.log());
     assert!(!node.log().contains("cannot open group"), "{}", node.log());
 
-    fs::remove_file(filler).unwrap();
+    set_unwritable(&control, false);
     node.wait_until("writes resume", || write(&mut node.connect(TARGET), failed, 255) == Status::SUCCESS);
     held[failed as usize] = 255;
     assert!(!says_so());
@@ -300,7 +283,7 @@ fn writes_resume_when_the_control_state_is_writable() {
 fn groups_that_fail_to_open_at_startup_are_retried() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = fixture(46, &dir.path().join("disk1"));
-    let Some(control) = ScratchFs::mount(fixture.dir.data(), "16m") else { return };
+    let Some(control) = ScratchFs::ext4(fixture.dir.data(), 64) else { return };
     let node = create(&fixture);
     let names = ["db", "b", "c", "d", "e", "f"];
     for name in &names[1..] {
@@ -312,14 +295,13 @@ fn groups_that_fail_to_open_at_startup_are_retried() {
     let block = [46; BLOCK_BYTES];
     let block_bytes = node.client.volume("db").unwrap().block_size_bytes as usize;
     assert_eq!(node.connect(TARGET).write(1, 0, &block[..block_bytes]), Status::SUCCESS);
-    let filler = control.fill();
-    change_until_error(&node);
+    set_unwritable(&control, true);
     node.stop();
 
     let node = fixture.start();
     let is_served = |name: &&str| node.client.volume(name).unwrap().fault.is_none();
     assert!(!names.iter().any(&is_served), "{}", node.log());
-    fs::remove_file(filler).unwrap();
+    set_unwritable(&control, false);
     node.wait_until("all volumes are online", || names.iter().all(&is_served));
     assert_eq!(node.connect(TARGET).read(1, 0, block_bytes as u32), block[..block_bytes]);
     node.stop();
@@ -330,7 +312,7 @@ fn groups_that_fail_to_open_at_startup_are_retried() {
 fn operation_completes_once_its_result_can_be_persisted() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = fixture(47, &dir.path().join("disk1"));
-    let Some(control) = ScratchFs::mount(fixture.dir.data(), "16m") else { return };
+    let Some(control) = ScratchFs::ext4(fixture.dir.data(), 64) else { return };
     let node = create(&fixture);
     let size_bytes = 256 << 20;
     let log = volume("large", Backing::Log { thick: false }, Some(size_bytes));
@@ -345,27 +327,26 @@ fn operation_completes_once_its_result_can_be_persisted() {
     drop(host);
     let state = |id: u64| node.client.operation(id).unwrap().state;
     // The rate-limited check takes a while. Retry if it finishes before the control state becomes unwritable.
-    let (filler, check) = std::iter::repeat_with(|| {
-        // Starting an operation is itself a change, so it must precede the filling.
+    let check = std::iter::repeat_with(|| {
+        // Starting an operation is itself a change, so it must precede the fault.
         let check = node.client.start_check(&CheckRequest::default()).unwrap().id;
-        let filler = control.fill();
-        change_until_error(&node);
+        set_unwritable(&control, true);
         if state(check) == OperationState::Running {
-            return Some((filler, check));
+            return Some(check);
         }
-        fs::remove_file(filler).unwrap();
+        set_unwritable(&control, false);
         None
     })
     .take(20)
     .flatten()
     .next()
-    .expect("the control state fills up before the check finishes");
+    .expect("the control state fails before the check finishes");
     node.client.stop_operation(check).unwrap();
     node.wait_until("its completion fails to persist", || {
         node.log().contains("cannot record the end of an operation")
     });
     assert_eq!(state(check), OperationState::Running);
-    fs::remove_file(filler).unwrap();
+    set_unwritable(&control, false);
     node.wait_until("the operation finishes", || state(check) != OperationState::Running);
     node.stop();
 }

@@ -64,6 +64,14 @@ pub trait Storage {
     /// were stored. The storage remains usable, and recovers when the cause is resolved.
     fn sync(&mut self) -> Result<(), StorageError>;
 
+    /// Restores the preallocated space with which syncs succeed on a full disk. It is cheap if none is missing.
+    ///
+    /// # Errors
+    /// If the reserve is incomplete. Syncs continue to use the rest of it.
+    fn replenish(&mut self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Calls `visit` for each durable record, in key order.
     ///
     /// # Errors
@@ -78,6 +86,10 @@ impl<S: Storage + ?Sized> Storage for &mut S {
 
     fn sync(&mut self) -> Result<(), StorageError> {
         (**self).sync()
+    }
+
+    fn replenish(&mut self) -> Result<(), StorageError> {
+        (**self).replenish()
     }
 
     fn scan(&self, visit: &mut dyn FnMut(Key, &[u8])) -> Result<(), StorageError> {

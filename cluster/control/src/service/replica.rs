@@ -10,7 +10,7 @@ use crate::machine::{ControlMachine, Transition, member_id, node_id};
 use crate::store;
 use ashlar_env::Env;
 use ashlar_env::timeout::with_deadline;
-use ashlar_member::{Error, Member, Rejection, StoreDelay};
+use ashlar_member::{Error, Member, Rejection, StorageErrorKind, StoreDelay};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Change, Event, GroupId, Name, NodeId, Placement, Proposal, Reason, State,
 };
@@ -197,10 +197,17 @@ impl<E: Env> Replica<E> {
         matches!(self.member.status().store_delay, Some(StoreDelay::Hung(_)))
     }
 
-    /// Returns a warning if the disk of this node's data directory is slow, or hangs.
+    /// Returns a warning if the disk of this node's data directory is slow, hangs, or is full.
     pub fn store_warning(&self) -> Option<String> {
-        let delay = self.member.status().store_delay?;
+        let status = self.member.status();
         let disk = format!("the disk with the control state of node {}", self.state().node_name(self.id()));
+        let Some(delay) = status.store_delay else {
+            status.reserve_error.filter(|error| error.kind == StorageErrorKind::NoSpace)?;
+            return Some(format!(
+                "{disk} is full, so the node refuses commands. I/O continues on reserved space; free some space \
+                 before that runs out"
+            ));
+        };
         Some(match delay {
             StoreDelay::Slow(time) => format!(
                 "{disk} is slow: a write takes {} ms. Commands and failovers may take longer. Take other load off \
@@ -290,6 +297,11 @@ impl<E: Env> Replica<E> {
             .membership()
             .check_version_of(&change)
             .map_err(|reason| ProposeError::Rejected(reason.into_error(request)))?;
+        // An operator's command must leave the store's reserve to the changes that I/O and repairs depend on.
+        if actor.is_some() {
+            let reserve = self.member.check_reserve().await;
+            reserve.map_err(|error| ProposeError::NotCommitted(explain(&error, request)))?;
+        }
         let proposal = Proposal { time_ms: self.env.wall_ms(), actor, change };
         let output = self.member.propose(proposal.encode().into()).await;
         self.refresh();

@@ -101,6 +101,26 @@ fn a_full_disk_rejects_commands_and_the_node_keeps_serving() {
 }
 
 #[test]
+fn an_incomplete_reserve_is_reported_and_retried_while_writes_continue() {
+    run(async |world| {
+        let [host] = world.cluster().await;
+        let check = || world.within(ms(20), host.ask(async |member| member.check_reserve().await));
+        for is_requested in [true, false] {
+            host.disk.set_reserve_short(true);
+            host.restart().await;
+            world.within(ms(20), host.append(1)).await.unwrap();
+            assert!(has_lease(&host));
+            assert_eq!(failure(check().await), (StorageErrorKind::NoSpace, true));
+            host.disk.set_reserve_short(false);
+            if is_requested {
+                assert_eq!(check().await, Ok(()));
+            }
+            world.eventually("a complete reserve", || host.member().status().reserve_error.is_none()).await;
+        }
+    });
+}
+
+#[test]
 fn a_failed_write_that_was_stored_is_unknown_until_it_is_overwritten() {
     run(async |world| {
         let [host] = world.cluster().await;

@@ -16,6 +16,7 @@
 
 mod catch_panic;
 mod lock;
+mod reserve;
 #[cfg(test)]
 mod tests;
 
@@ -24,10 +25,11 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use redb::backends::{FileBackend, InMemoryBackend};
+use redb::backends::InMemoryBackend;
 use redb::{Builder, Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
 
 use self::lock::Lock;
+use self::reserve::GrowingFile;
 use super::{Change, Key, Storage, StorageError, StorageErrorKind};
 
 const RECORDS: TableDefinition<'_, Key, &[u8]> = TableDefinition::new("raft");
@@ -100,7 +102,7 @@ impl RedbStorage {
 
     fn open_database(&self, path: &Path, create: bool) -> Result<Database, redb::Error> {
         let file = OpenOptions::new().read(true).write(true).create_new(create).mode(MODE).open(path)?;
-        let backend = FileBackend::new(file)?;
+        let backend = GrowingFile::new(file)?;
         #[cfg(test)]
         let backend = tests::FaultyBackend { inner: backend, faults: self.faults.clone() };
         Ok(Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(backend)?)
@@ -127,6 +129,8 @@ impl RedbStorage {
             transaction.open_table(META)?.insert("format", LAYOUT.to_string().as_bytes())?;
             commit(transaction, changes)?;
             seal(&database)?;
+            // A purge must not exchange a file that has its reserve for one without.
+            replenish(&draft)?;
             fs::rename(&draft, &path)?;
             Ok(database)
         });
@@ -174,6 +178,13 @@ impl Storage for RedbStorage {
         Ok(())
     }
 
+    fn replenish(&mut self) -> Result<(), StorageError> {
+        if matches!(self.state, State::Empty) {
+            return Ok(());
+        }
+        replenish(&self.path).map_err(|error| io_error(&self.path, "reserve space for", &error))
+    }
+
     fn scan(&self, visit: &mut dyn FnMut(Key, &[u8])) -> Result<(), StorageError> {
         let copy;
         let database = match &self.state {
@@ -192,6 +203,10 @@ impl Storage for RedbStorage {
             Ok(())
         })
     }
+}
+
+fn replenish(path: &Path) -> io::Result<()> {
+    reserve::replenish(&OpenOptions::new().write(true).open(path)?)
 }
 
 fn commit(transaction: redb::WriteTransaction, changes: &[Change]) -> Result<(), redb::Error> {

@@ -1,5 +1,7 @@
 //! Tests of the file under crashes, full disks and corruption.
 
+use std::os::unix::fs::MetadataExt;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::SeqCst;
@@ -31,7 +33,7 @@ impl Faults {
 
 #[derive(Debug)]
 pub struct FaultyBackend {
-    pub inner: FileBackend,
+    pub inner: GrowingFile,
     pub faults: Faults,
 }
 
@@ -153,6 +155,71 @@ fn a_purge_erases_deleted_records_and_outlasts_a_full_disk() {
         assert_eq!(read_bytes(&fs::read(&path).unwrap()), Ok(vec![0, 1, 2]));
     }
     assert!(postponed > 0);
+}
+
+#[test]
+fn the_reserve_grows_with_the_file_and_outlasts_deletions_and_restarts() {
+    let (_directory, path) = directory();
+    let reserve_mib = || {
+        let metadata = fs::metadata(&path).unwrap();
+        (metadata.blocks() * 512).saturating_sub(metadata.len()) >> 20
+    };
+    let mut storage = RedbStorage::open(&path).unwrap();
+    put(&mut storage, 0).unwrap();
+    assert_eq!(reserve_mib(), 8);
+    storage.write(&[Change::Put((1, 0, 0), vec![7; 3 << 20].into())]).unwrap();
+    storage.sync().and_then(|()| storage.replenish()).unwrap();
+    let grown = reserve_mib();
+    assert!(grown > 9, "{grown}");
+    storage.write(&[Change::Delete((1, 0, 0), (1, 0, 0))]).unwrap();
+    for number in 1..5 {
+        put(&mut storage, number).unwrap();
+        drop(storage);
+        assert_eq!(reserve_mib(), grown);
+        storage = RedbStorage::open(&path).unwrap();
+    }
+    assert_eq!(numbers(&storage), Ok(Vec::from_iter(0..5)));
+}
+
+/// A mounted file system, which is unmounted when this value is dropped.
+struct Mount<'a>(&'a Path);
+
+impl Drop for Mount<'_> {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("-l").arg(self.0).status();
+    }
+}
+
+#[test]
+fn the_reserve_serves_syncs_and_compactions_on_a_full_file_system() {
+    let (directory, path) = directory();
+    let mount =
+        Command::new("mount").args(["-t", "tmpfs", "-o", "size=16m", "test"]).arg(directory.path()).output();
+    if !mount.is_ok_and(|output| output.status.success()) {
+        assert!(
+            std::env::var_os("ASHLAR_GATE").is_none(),
+            "mounting a tmpfs needs root, and so does the gate"
+        );
+        return eprintln!("not tested: mounting a tmpfs needs root");
+    }
+    let (_mount, filler) = (Mount(directory.path()), directory.path().join("filler"));
+    put(&mut RedbStorage::open(&path).unwrap(), 0).unwrap();
+    for round in 1..20 {
+        // Another process takes whatever space is released.
+        let mut file = OpenOptions::new().create(true).append(true).open(&filler).unwrap();
+        io::copy(&mut io::repeat(1), &mut file).unwrap_err();
+        let mut storage = RedbStorage::open(&path).unwrap();
+        storage.write(&[Change::Put((2, round, 0), vec![7; 900_000].into())]).unwrap();
+        storage.sync().unwrap();
+        storage.write(&[Change::Delete((2, 0, 0), (2, round - 1, 0)), Change::Purge]).unwrap();
+        put(&mut storage, round).unwrap();
+        assert_eq!(storage.replenish().unwrap_err().kind, StorageErrorKind::NoSpace);
+    }
+    fs::remove_file(filler).unwrap();
+    let mut storage = RedbStorage::open(&path).unwrap();
+    storage.write(&[Change::Delete((2, 0, 0), (2, u64::MAX, 0))]).unwrap();
+    storage.sync().unwrap();
+    assert_eq!(numbers(&storage), Ok(Vec::from_iter(0..20)));
 }
 
 #[test]

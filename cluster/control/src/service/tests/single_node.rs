@@ -238,6 +238,21 @@ fn full_disk_refuses_changes_and_preserves_the_state() {
 }
 
 #[test]
+fn only_operators_are_refused_while_the_reserve_is_incomplete() {
+    simulate(async |bench| {
+        let operator = bench.control.acting_as(name("alice"));
+        bench.node.disk.set_reserve_short(true);
+        let done = bench.create("a").await.unwrap();
+        let error = operator.submit(Action::CreateVolume(new_volume("b"))).await.unwrap_err();
+        assert_eq!((error.kind, &*error.request), (ApiErrorKind::NoSpace, "create volume b"));
+        let volume: VolumeId = *done.state.volumes().keys().next().unwrap();
+        bench.control.submit(Action::SetReservation { volume, generation: 1, blob: vec![9] }).await.unwrap();
+        bench.node.disk.set_reserve_short(false);
+        operator.submit(Action::CreateVolume(new_volume("b"))).await.unwrap();
+    });
+}
+
+#[test]
 fn no_op_is_not_persisted() {
     simulate(async |bench| {
         bench.create("a").await.unwrap();
