@@ -24,6 +24,7 @@ const DETERMINISTIC: &[&str] = &[
     "dataplane/tls/src/",
     "protection/mirror/src/",
     "dataplane/volume/src/",
+    "target-common/sim/src/",
     "target-common/src/",
     "target-iscsi/src/",
     "target-nvmeof/src/",

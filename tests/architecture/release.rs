@@ -7,7 +7,7 @@ use crate::Violation;
 /// The packages of the release build.
 pub const PACKAGES: [&str; 2] = ["ashlar", "ashlar-perf"];
 
-const SIMULATORS: [&str; 2] = ["ashlar-sim", "ashlar-cluster-sim"];
+const SIMULATORS: [&str; 3] = ["ashlar-sim", "ashlar-target-sim", "ashlar-cluster-sim"];
 
 /// Checks the crates and features that Cargo resolves for a build of `packages` without their tests.
 pub fn check(packages: &[&str]) -> Vec<Violation> {

@@ -6,7 +6,7 @@ use crate::cluster::FAILOVER_MAX;
 
 #[test]
 fn groups_with_waiting_hosts_resume_first() {
-    let groups = crate::from_environment("ASHLAR_GROUPS", 60);
+    let groups = ashlar_target_sim::seeds::setting("ASHLAR_GROUPS").unwrap_or(60);
     crate::run_seeds(1, &[], |seed| {
         let (report, time) = owner_loss("many_groups", seed, groups)?;
         println!("seed {seed}, {groups} groups: the slowest command took {time:?}");

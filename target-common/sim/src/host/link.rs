@@ -15,8 +15,11 @@ pub enum Request {
     ReadBlocks(u64, u32),
     /// Writes whole blocks.
     Write(u64, Vec<u8>),
+    /// Registers the host's key.
     Register,
+    /// Acquires the reservation.
     Reserve,
+    /// Releases the reservation.
     Release,
     /// Preempts a key, and aborts the commands of its host.
     Preempt(u64),
@@ -29,16 +32,23 @@ pub enum Request {
 /// The outcome of a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
+    /// Success without data.
     Done,
+    /// The blocks that were read.
     Data(Vec<u8>),
+    /// Reservation keys.
     Keys(Vec<u64>),
+    /// A reservation forbids the command.
     Conflict,
     /// The target did not execute the command, because of a unit attention or a lack of resources.
     Retry,
     /// Another host has aborted the command.
     Aborted,
+    /// The host should try another path.
     PathError,
+    /// The namespace or logical unit does not exist.
     UnknownVolume,
+    /// Any other status.
     Error(String),
     /// The connection has closed, or the host's timeout has expired.
     Lost,

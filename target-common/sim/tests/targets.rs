@@ -1,7 +1,8 @@
 //! The targets scenario.
 
-use ashlar_cluster_sim::targets::{MARKS, run};
 use ashlar_sim::Planted;
+use ashlar_target_sim::scenario::{MARKS, run};
+use ashlar_target_sim::seeds;
 
 /// Default number of seeds.
 const SEEDS: u64 = 8;
@@ -10,7 +11,7 @@ const DETECTION_SEEDS: u64 = 150;
 
 #[test]
 fn hosts_of_both_protocols_see_a_linearizable_volume() {
-    crate::run_seeds(SEEDS, MARKS, |seed| run(seed, Planted::default()));
+    seeds::run(SEEDS, MARKS, &|seed| run(seed, Planted::default()));
 }
 
 /// A bug in the disk or network below the targets is detected, whichever protocol hits it.

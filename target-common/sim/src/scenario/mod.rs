@@ -5,7 +5,6 @@
 //! network, audits all blocks and checks for leaks. A seed has hosts of one or both protocols. Unlike a
 //! log-structured volume, this one may have a volatile cache, so flush and FUA are checked too.
 
-mod node;
 mod plan;
 
 use std::cell::Cell;
@@ -19,9 +18,8 @@ use ashlar_sim::check::volume::VolumeChecker;
 use ashlar_sim::conformance::sleep;
 use ashlar_sim::{Control, Crash, Failure, NodeId, Planted, Prng, Profile, Rate, Report, Sim, SimEnv};
 
-use crate::agenda::row_of;
 use crate::host::{Export, Host, ISCSI_PORT, Path, Protocol, Volume};
-use node::{Reactor, SUBSYSTEM, Service, TARGET};
+use crate::node::{Reactor, SUBSYSTEM, Service, TARGET};
 pub use plan::MARKS;
 use plan::Plan;
 
@@ -42,14 +40,13 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     let mut profile = Profile::swarm(seed);
     // Each connection holds buffers for its lifetime, so a pool that is too small makes no progress.
     profile.pool = Profile::fault_free().pool;
-    let crashes = row_of(&OPENINGS, seed);
+    let crashes = OPENINGS.get(seed as usize).copied().unwrap_or_default();
     if !crashes.is_empty() {
         (plan.nvme_hosts, plan.iscsi_hosts, plan.commands, plan.volatile_cache) = (2, 2, 150, true);
         (profile.net.reset, profile.net.stall) = (Rate(500), Rate(500));
     }
-    let sim = Sim::with_bugs(seed, profile, planted).reproduce_by(
-        "ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test -p ashlar-cluster-sim targets::hosts",
-    );
+    let sim = Sim::with_bugs(seed, profile, planted)
+        .reproduce_by("ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test -p ashlar-target-sim hosts_of");
     let service = Service {
         node: sim.node("node", plan.reactors),
         disk: sim.disk("disk", plan.disk()),

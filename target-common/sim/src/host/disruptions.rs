@@ -24,6 +24,7 @@ pub struct Disruptions {
 pub struct Disruption(Rc<Disruptions>, SimEnv);
 
 impl Disruptions {
+    /// Records the start of a fault.
     pub fn begin(self: &Rc<Self>, env: &SimEnv) -> Disruption {
         self.active.update(|count| count + 1);
         Disruption(Rc::clone(self), env.clone())

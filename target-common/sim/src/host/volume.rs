@@ -20,7 +20,9 @@ const EXPORT_SKEW: Duration = Duration::from_millis(100);
 /// One network address of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Path {
+    /// The node.
     pub node: NodeId,
+    /// The network: 0 or 1.
     pub network: u8,
 }
 
@@ -34,10 +36,13 @@ impl Path {
 /// The names and addresses under which a volume is exported.
 #[derive(Clone, Debug)]
 pub struct Export {
+    /// The name of the NVMe subsystem.
     pub nqn: String,
+    /// The name of the iSCSI target.
     pub iqn: String,
     /// The namespace ID, which is also the LUN; below 256.
     pub nsid: u32,
+    /// The addresses at which hosts reach the volume.
     pub paths: Vec<Path>,
 }
 
@@ -61,13 +66,17 @@ pub struct Tolerance {
 
 /// The model of a volume that all its hosts share.
 pub struct Volume {
+    /// Where hosts find the volume.
     pub export: Export,
+    /// The size of a block.
     pub block_bytes: u32,
     /// Whether the target must report a volatile write cache.
     pub volatile_cache: bool,
     /// Counts the commands that hosts issue.
     pub commands: Counter,
+    /// The deviations that hosts accept.
     pub tolerance: Cell<Tolerance>,
+    /// The faults that explain path errors.
     pub disruptions: Rc<Disruptions>,
     pub(super) updates: RefCell<Updates>,
     checker: RefCell<VolumeChecker>,
@@ -82,6 +91,7 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// Creates the model of a volume of which hosts access `extents`.
     pub fn new(
         export: Export,
         block_bytes: u32,
@@ -106,10 +116,12 @@ impl Volume {
         }
     }
 
+    /// Returns the checker of the volume's contents.
     pub fn checker(&self) -> RefMut<'_, VolumeChecker> {
         self.checker.borrow_mut()
     }
 
+    /// Returns the ranges of blocks that hosts access.
     pub fn extents(&self) -> Ref<'_, Vec<Range<u64>>> {
         self.extents.borrow()
     }
@@ -158,6 +170,7 @@ impl Volume {
         self.is_retired.set(true);
     }
 
+    /// Returns true after [`Self::retire`].
     pub fn is_retired(&self) -> bool {
         self.is_retired.get()
     }

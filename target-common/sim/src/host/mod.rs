@@ -39,9 +39,12 @@ const COMMAND_BLOCKS_MAX: u64 = 16;
 /// Number of retries of one command. Under some fault profiles a large transfer never completes.
 const RETRIES_MAX: u8 = 2;
 
+/// The protocol that a host speaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
+    /// NVMe/TCP.
     Nvme,
+    /// iSCSI.
     Iscsi,
 }
 
@@ -172,6 +175,7 @@ impl Host {
         Self::new(self.env.clone(), self.protocol, self.number, Rc::clone(&self.volume)).with(multipath)
     }
 
+    /// Returns the number that determines the host's names.
     pub fn number(&self) -> u32 {
         self.number
     }

@@ -6,6 +6,7 @@ use std::task::Poll;
 
 use ashlar_env::sync::WaitList;
 
+/// Counts events.
 #[derive(Default)]
 pub struct Counter {
     count: Cell<u64>,
@@ -13,6 +14,7 @@ pub struct Counter {
 }
 
 impl Counter {
+    /// Counts one event, and wakes the waiting tasks.
     pub fn increment(&self) {
         self.count.set(self.count.get() + 1);
         self.waiters.take().notify();
