@@ -6,6 +6,5 @@ mod bytes;
 mod hostile;
 #[path = "common/raw.rs"]
 mod raw;
-mod simulation;
 #[path = "common/tunnel.rs"]
 mod tunnel;

@@ -4,6 +4,7 @@
 //! WRITE racing with fused commands, and every PDU is checked against its specification. The simulation of whole
 //! nodes uses the same hosts. `docs/design/simulation.md` describes the design.
 
+pub mod bugs;
 pub mod counter;
 pub mod host;
 pub mod node;

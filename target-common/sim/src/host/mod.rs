@@ -4,18 +4,19 @@
 //! A [`Host`] issues random commands to one [`Volume`] and records them in its checker. When a connection
 //! fails, the host connects over another path and retries the commands that were not completed. A retried
 //! write carries new data, because the first attempt may take effect at any time until it is fenced.
+//!
+//! The hosts of the targets scenario are thorough (`thorough.rs`). The others draw none of their random numbers.
 
-#[allow(dead_code, reason = "shared with tests that use more of it")]
-#[path = "../../../../target-iscsi/tests/common/bytes.rs"]
-mod bytes;
 mod disruptions;
 mod iscsi;
 mod link;
 mod nvme;
+mod socket;
+pub(crate) mod thorough;
 mod volume;
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -32,9 +33,10 @@ pub use disruptions::{Disruption, Disruptions};
 pub use iscsi::PORT as ISCSI_PORT;
 pub use link::{Answer, Link, Request};
 pub use nvme::PORT as NVME_PORT;
+use thorough::Target;
 pub use volume::{Export, Path, Tolerance, Volume};
 
-/// The largest command, in blocks.
+/// The largest usual command, in blocks.
 const COMMAND_BLOCKS_MAX: u64 = 16;
 /// Number of retries of one command. Under some fault profiles a large transfer never completes.
 const RETRIES_MAX: u8 = 2;
@@ -80,6 +82,8 @@ struct ReadTicket {
     ticket: check::volume::ReadTicket,
     lba: u64,
     began: Tick,
+    /// Whether it is the first half of a compare-and-write.
+    is_swap: bool,
 }
 
 /// An update in flight.
@@ -95,9 +99,16 @@ pub struct Host {
     /// Determines the host's names, and identifies its writes in the checker.
     number: u32,
     volume: Rc<Volume>,
+    export: Export,
     multipath: Multipath,
-    /// Number of new commands still to issue.
-    left: Cell<u64>,
+    /// Set if the host is thorough.
+    target: Option<Rc<Target>>,
+    /// The same host for each other namespace of `target`.
+    siblings: Vec<Host>,
+    /// Number of new commands still to issue, together with the siblings.
+    left: Rc<Cell<u64>>,
+    /// The NVMe command IDs that were outstanding on closed connections.
+    lost_cids: Rc<RefCell<BTreeSet<u16>>>,
     retries: RefCell<VecDeque<Command>>,
     /// The path of the latest connection, and the true time at which the host began to open it.
     current: Cell<Option<(Path, Instant)>>,
@@ -153,9 +164,13 @@ impl Host {
             env,
             protocol,
             number,
+            export: volume.export.clone(),
             volume,
             multipath: Multipath::default(),
-            left: Cell::new(0),
+            target: None,
+            siblings: Vec::new(),
+            left: Rc::default(),
+            lost_cids: Rc::default(),
             retries: RefCell::default(),
             current: Cell::new(None),
             has_path_failed: Cell::new(false),
@@ -309,11 +324,7 @@ impl Host {
         }
         self.left.set(self.left.get().checked_sub(1)?);
         self.volume.commands.increment();
-        let extents = self.volume.extents();
-        let extent = &extents[self.random_below(extents.len() as u64) as usize];
-        let len = extent.end - extent.start;
-        let blocks = 1 + self.random_below(len.min(COMMAND_BLOCKS_MAX));
-        let lba = extent.start + self.random_below(len - blocks + 1);
+        let (lba, blocks) = self.random_range();
         let kind = match self.random_below(16) {
             0..5 => Kind::Read,
             5..10 => Kind::Write,
@@ -323,6 +334,19 @@ impl Host {
             _ => Kind::Compare,
         };
         Some(Command { kind, lba, blocks, retries: 0 })
+    }
+
+    /// Returns the first block and the length of a range in one of the volume's extents.
+    fn random_range(&self) -> (u64, u64) {
+        let blocks_max = match &self.target {
+            Some(target) if self.random_below(4) == 0 => target.transfer_bytes_max / self.bytes_of(1) as u64,
+            _ => COMMAND_BLOCKS_MAX,
+        };
+        let extents = self.volume.extents();
+        let extent = &extents[self.random_below(extents.len() as u64) as usize];
+        let len = extent.end - extent.start;
+        let blocks = 1 + self.random_below(len.min(blocks_max));
+        (extent.start + self.random_below(len - blocks + 1), blocks)
     }
 
     /// Records that `command` was not completed on the current connection, which the caller must give up.
@@ -376,7 +400,7 @@ impl Host {
     }
 
     fn fail(&self, check: &str, message: impl std::fmt::Display) {
-        let Export { nqn, nsid, .. } = &self.volume.export;
+        let Export { nqn, nsid, .. } = &self.export;
         let path = self.current.get().map(|(path, _)| path.node.ip(path.network));
         self.env.fail(check, format!("host {} at {path:?}, {nqn}, namespace {nsid}: {message}", self.number));
     }
@@ -396,11 +420,11 @@ impl Host {
 
     fn begin_read(&self, lba: u64, blocks: u64) -> ReadTicket {
         let began = self.volume.updates.borrow_mut().tick();
-        ReadTicket { ticket: self.volume.checker().begin_read(lba, blocks), lba, began }
+        ReadTicket { ticket: self.volume.checker().begin_read(lba, blocks), lba, began, is_swap: false }
     }
 
     /// Records the end of a read or compare, with the data that the blocks are now known to have held.
-    fn end_read(&self, ReadTicket { ticket, lba, began }: ReadTicket, data: Option<&[u8]>) {
+    fn end_read(&self, ReadTicket { ticket, lba, began, is_swap }: ReadTicket, data: Option<&[u8]>) {
         let Some(data) = data.filter(|_| !self.volume.tolerance.get().stale_reads) else {
             return self.volume.checker().drop_read(ticket);
         };
@@ -411,8 +435,13 @@ impl Host {
             Err(error) => return self.fail("register", error),
         };
         let updates = self.volume.updates.borrow();
-        if let Some((lba, value)) = (lba..).zip(values).find(|it| updates.is_superseded(it.0, it.1, began)) {
-            self.fail("late write", format!("lba={lba}: read {value:?}, which its host had replaced"));
+        for (lba, value) in (lba..).zip(values) {
+            if updates.is_superseded(lba, value, began) {
+                self.fail("late write", format!("lba={lba}: read {value:?}, which its host had replaced"));
+            }
+            if is_swap && self.namespace().is_some_and(|it| !it.record_swap(lba, value, began)) {
+                self.fail("compare-and-write", format!("lba={lba}: {value:?} was replaced twice"));
+            }
         }
     }
 
@@ -429,14 +458,15 @@ impl Host {
         write
     }
 
-    /// Begins both halves of a compare-and-write of one block, and fills `data` with its payload.
+    /// Begins both halves of a compare-and-write, and fills `data` with its payload.
     fn begin_compare_and_write(
         &self,
         lba: u64,
         data: &mut [u8],
         is_durable: bool,
     ) -> (ReadTicket, WriteTicket) {
-        (self.begin_read(lba, 1), self.begin_stamped(lba, data, is_durable))
+        let read = ReadTicket { is_swap: true, ..self.begin_read(lba, self.blocks_in(data)) };
+        (read, self.begin_stamped(lba, data, is_durable))
     }
 
     fn begin_stamped(&self, lba: u64, data: &mut [u8], is_durable: bool) -> WriteTicket {
@@ -452,6 +482,14 @@ impl Host {
         let update = Update { host: self.number, blocks: lba..lba + blocks, value: Value::ZERO };
         let began = self.volume.updates.borrow_mut().begin(update);
         self.resendable(WriteTicket { ticket, began })
+    }
+
+    /// Begins a copy of the blocks `from`, which all hold `value`.
+    fn begin_copy(&self, from: Range<u64>, value: Value, to: u64, is_durable: bool) -> WriteTicket {
+        let sources: Vec<_> = from.map(|lba| (lba, value)).collect();
+        let ticket = self.volume.checker().begin_copy(&sources, to, is_durable);
+        let update = Update { host: self.number, blocks: to..to + sources.len() as u64, value };
+        WriteTicket { ticket, began: self.volume.updates.borrow_mut().begin(update) }
     }
 
     /// Records the end of an update. Without a reply, the host must close the session before its next await.

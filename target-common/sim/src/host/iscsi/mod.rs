@@ -1,6 +1,9 @@
 //! The iSCSI host model. It logs in like a real initiator, keeps several commands in flight, reconnects under
 //! the same name after a failure, and records every command in the checker.
 
+#[allow(dead_code, reason = "shared with tests that use more of it")]
+#[path = "../../../../../target-iscsi/tests/common/bytes.rs"]
+mod bytes;
 mod request;
 mod session;
 
@@ -15,8 +18,8 @@ use ashlar_sim::check::volume::WriteEnd;
 use ashlar_sim::conformance::{join_all, sleep};
 use ashlar_sim::{NodeId, SimEnv};
 
-use super::bytes::Digests;
 use super::{Answer, Host, Initiator, Kind, Path, Request, WriteTicket, iqn_of};
+use bytes::Digests;
 use session::{Options, Reply, Session};
 
 /// The TCP port of iSCSI targets.
@@ -106,7 +109,8 @@ impl<'a> IscsiInitiator<'a> {
             burst: length(self.random_below(6)),
             first_burst: 512,
             r2ts: 1,
-            lun: self.host.volume.export.nsid,
+            lun: self.host.export.nsid,
+            read_pause_max: self.host.read_pause_max(),
         };
         let (first_burst, r2ts) =
             (options.burst.min(length(self.random_below(5))), 1 + options.segment / 1000 % 4);
@@ -117,7 +121,7 @@ impl<'a> IscsiInitiator<'a> {
             address,
             &name,
             [0, 2, 3, 0, self.host.multipath.channel, 1],
-            &self.host.volume.export.iqn,
+            &self.host.export.iqn,
             options,
         );
         let session = within(self.env, self.timeout(), open).await.flatten()?;
@@ -241,6 +245,7 @@ impl<'a> IscsiInitiator<'a> {
         let error = format!("{what}: {reply:?}");
         match (reply.key(), reply.sense.get(14)) {
             _ if reply.is_path_error() => self.host.check_path_error(error),
+            (Some(3), _) => _ = self.host.check_media_error(error),
             (Some(5), Some(0x25)) => self.host.check_unknown_volume(error),
             (Some(5), Some(0x21)) => self.host.check_out_of_range(error),
             _ => self.host.check_error(error),

@@ -2,25 +2,27 @@
 //! target's session code, and strictly validates everything it receives.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::io::{IoSlice, IoSliceMut};
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Poll, Waker};
+use std::time::Duration;
 
-use ashlar_env::{Net, Rng, Spawn, Stream};
+use ashlar_env::{Net, Rng, Spawn};
 use ashlar_iscsi::wire::bhs::FINAL;
 use ashlar_iscsi::wire::request::{DataOut, Login, NopOut, ScsiCommand, TaskManagement};
 use ashlar_iscsi::wire::response::{
     DataIn, LoginResponse, NopIn, OVERFLOW, R2t, ScsiResponse, TaskManagementResponse, UNDERFLOW,
 };
 use ashlar_iscsi::wire::{NO_TAG, opcode};
-use ashlar_sim::{SimEnv, SimStream};
+use ashlar_sim::SimEnv;
+use ashlar_sim::conformance::sleep;
 use zerocopy::FromZeros;
 use zerocopy::big_endian::{U16, U32, U64};
 
-use crate::host::bytes::{self, Digests, Received};
+use super::bytes::{self, Digests, Received};
+use crate::host::socket::Socket;
 
 /// The parameters of a session. The initiator proposes most of them at login.
 #[derive(Clone, Debug)]
@@ -35,6 +37,7 @@ pub struct Options {
     pub r2ts: u32,
     /// The logical unit that all commands of the session address; below 256.
     pub lun: u32,
+    pub read_pause_max: Duration,
 }
 
 /// A session. Dropping it closes the connection.
@@ -44,10 +47,8 @@ pub struct Session {
 
 struct Inner {
     env: SimEnv,
-    stream: SimStream,
+    socket: Socket,
     options: Options,
-    tx: RefCell<VecDeque<u8>>,
-    rx: RefCell<Vec<u8>>,
     active_digests: Cell<Digests>,
     commands: RefCell<BTreeMap<u32, Command>>,
     login: RefCell<Option<Received>>,
@@ -56,9 +57,6 @@ struct Inner {
     cmd_sn: Cell<u32>,
     max_cmd_sn: Cell<u32>,
     stat_sn: Cell<Option<u32>>,
-    dead: Cell<bool>,
-    closing: Cell<bool>,
-    pump: RefCell<Option<Waker>>,
 }
 
 #[derive(Default)]
@@ -124,10 +122,8 @@ impl Session {
         let cmd_sn = if env.random_below(4) == 0 { u32::MAX - 5 } else { env.random_u64() as u32 };
         let inner = Rc::new(Inner {
             env: env.clone(),
-            stream,
+            socket: Socket::new(env, stream, options.read_pause_max),
             options,
-            tx: RefCell::default(),
-            rx: RefCell::default(),
             active_digests: Cell::default(),
             commands: RefCell::default(),
             login: RefCell::default(),
@@ -136,12 +132,8 @@ impl Session {
             cmd_sn: Cell::new(cmd_sn),
             max_cmd_sn: Cell::new(cmd_sn),
             stat_sn: Cell::default(),
-            dead: Cell::new(false),
-            closing: Cell::new(false),
-            pump: RefCell::default(),
         });
-        let pump = Rc::clone(&inner);
-        env.spawn(async move { poll_fn(|cx| pump.poll_io(cx)).await });
+        env.spawn(Rc::clone(&inner).run());
         Some(Self { inner })
     }
 
@@ -164,8 +156,8 @@ impl Session {
         let mut header = Login::new_zeroed();
         (header.opcode, header.flags, header.isid) = (0x43, 0x87, isid);
         (header.cid, header.cmd_sn) = (U16::new(1), U32::new(inner.cmd_sn.get()));
-        inner.send(&bytes::pdu(Digests::default(), &header, &bytes::text(&keys)));
-        inner.wake_pump();
+        inner.socket.send(&bytes::pdu(Digests::default(), &header, &bytes::text(&keys)));
+        inner.socket.wake();
         poll_fn(|cx| {
             if let Some(received) = inner.login.borrow_mut().take() {
                 let response: LoginResponse = received.header();
@@ -181,13 +173,13 @@ impl Session {
                 });
             }
             *inner.login_waker.borrow_mut() = Some(cx.waker().clone());
-            if inner.dead.get() { Poll::Ready(None) } else { Poll::Pending }
+            if inner.socket.is_dead() { Poll::Ready(None) } else { Poll::Pending }
         })
         .await
     }
 
     pub fn is_dead(&self) -> bool {
-        self.inner.dead.get()
+        self.inner.socket.is_dead()
     }
 
     /// Sends a command with the data `out`, and waits for its response and up to `into` bytes of data.
@@ -196,10 +188,10 @@ impl Session {
         let inner = &self.inner;
         // The command window is rarely full, so polling is good enough.
         while inner.max_cmd_sn.get().wrapping_sub(inner.cmd_sn.get()) as i32 <= 0 {
-            if inner.dead.get() {
+            if inner.socket.is_dead() {
                 return None;
             }
-            ashlar_sim::conformance::sleep(&inner.env, std::time::Duration::from_micros(200)).await;
+            sleep(&inner.env, Duration::from_micros(200)).await;
         }
         let tag = inner.new_tag();
         let mut header = ScsiCommand::new_zeroed();
@@ -213,7 +205,7 @@ impl Session {
         inner.begin(&mut header, &out);
         let command = Command { out, into, ..Command::default() };
         inner.commands.borrow_mut().insert(tag, command);
-        inner.wake_pump();
+        inner.socket.wake();
         inner.reply(tag).await
     }
 
@@ -226,16 +218,15 @@ impl Session {
         (header.lun, header.itt) = (inner.lun(), U32::new(tag));
         (header.referenced_tag, header.cmd_sn) = (U32::new(NO_TAG), U32::new(inner.cmd_sn.get()));
         inner.commands.borrow_mut().insert(tag, Command::default());
-        inner.send(&bytes::pdu(inner.active_digests.get(), &header, &[]));
-        inner.wake_pump();
+        inner.socket.send(&bytes::pdu(inner.active_digests.get(), &header, &[]));
+        inner.socket.wake();
         inner.reply(tag).await.map(|reply| reply.status)
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.inner.closing.set(true);
-        self.inner.wake_pump();
+        self.inner.socket.close();
     }
 }
 
@@ -259,19 +250,9 @@ impl Inner {
                 return Poll::Ready(Some(reply));
             }
             command.waker = Some(cx.waker().clone());
-            if self.dead.get() { Poll::Ready(None) } else { Poll::Pending }
+            if self.socket.is_dead() { Poll::Ready(None) } else { Poll::Pending }
         })
         .await
-    }
-
-    fn wake_pump(&self) {
-        if let Some(waker) = self.pump.borrow_mut().take() {
-            waker.wake();
-        }
-    }
-
-    fn send(&self, bytes: &[u8]) {
-        self.tx.borrow_mut().extend(bytes);
     }
 
     /// Sends the command with its immediate and unsolicited data.
@@ -289,7 +270,7 @@ impl Inner {
             header.flags &= !FINAL;
         }
         let tag = header.itt.get();
-        self.send(&bytes::pdu(self.active_digests.get(), header, &out[..immediate]));
+        self.socket.send(&bytes::pdu(self.active_digests.get(), header, &out[..immediate]));
         if unsolicited {
             self.data_out(tag, NO_TAG, immediate, &out[immediate..limit]);
         }
@@ -304,19 +285,14 @@ impl Inner {
             (header.opcode, header.flags) = (opcode::DATA_OUT, if later.is_empty() { FINAL } else { 0 });
             (header.itt, header.ttt) = (U32::new(tag), U32::new(ttt));
             (header.data_sn, header.offset) = (U32::new(number), U32::new(offset as u32));
-            self.send(&bytes::pdu(self.active_digests.get(), &header, now));
+            self.socket.send(&bytes::pdu(self.active_digests.get(), &header, now));
             (number, offset, data) = (number + 1, offset + n, later);
         }
     }
 
-    /// Sends and receives until the stream would block. Returns `Ready` when the connection has closed.
-    fn poll_io(&self, cx: &mut Context<'_>) -> Poll<()> {
-        *self.pump.borrow_mut() = Some(cx.waker().clone());
-        let stopped = self.closing.get() || !self.flush(cx) || !self.receive(cx) || !self.flush(cx);
-        if !stopped {
-            return Poll::Pending;
-        }
-        self.dead.set(true);
+    /// Drives the connection, and wakes all waiters when it has closed.
+    async fn run(self: Rc<Self>) {
+        self.socket.run(&|rx| self.take_pdus(rx)).await;
         for command in self.commands.borrow_mut().values_mut() {
             if let Some(waker) = command.waker.take() {
                 waker.wake();
@@ -325,39 +301,10 @@ impl Inner {
         if let Some(waker) = self.login_waker.take() {
             waker.wake();
         }
-        Poll::Ready(())
     }
 
-    fn flush(&self, cx: &mut Context<'_>) -> bool {
-        let mut tx = self.tx.borrow_mut();
-        while !tx.is_empty() {
-            let (front, back) = tx.as_slices();
-            match self.stream.poll_send(cx, &[IoSlice::new(front), IoSlice::new(back)]) {
-                Poll::Ready(Ok(count)) => drop(tx.drain(..count)),
-                Poll::Ready(Err(_)) => return false,
-                Poll::Pending => return true,
-            }
-        }
-        true
-    }
-
-    fn receive(&self, cx: &mut Context<'_>) -> bool {
-        let mut bytes = [0; 8192];
-        loop {
-            match self.stream.poll_recv(cx, &mut [IoSliceMut::new(&mut bytes)]) {
-                Poll::Ready(Ok(0) | Err(_)) => return false,
-                Poll::Ready(Ok(count)) => self.rx.borrow_mut().extend_from_slice(&bytes[..count]),
-                Poll::Pending => return true,
-            }
-            if let Err(reason) = self.take_pdus() {
-                self.env.fail("wire", reason);
-                return false;
-            }
-        }
-    }
-
-    fn take_pdus(&self) -> Result<(), String> {
-        while let Some(received) = bytes::take(self.active_digests.get(), &mut self.rx.borrow_mut())? {
+    fn take_pdus(&self, rx: &mut Vec<u8>) -> Result<(), String> {
+        while let Some(received) = bytes::take(self.active_digests.get(), rx)? {
             self.pdu(&received).map_err(|reason| format!("{reason}: {:?}", received.bhs))?;
         }
         Ok(())
@@ -412,7 +359,7 @@ impl Inner {
                 let mut header = NopOut::new_zeroed();
                 (header.opcode, header.flags) = (opcode::NOP_OUT | opcode::IMMEDIATE, FINAL);
                 (header.itt, header.ttt, header.lun) = (U32::new(NO_TAG), ping.ttt, ping.lun);
-                self.send(&bytes::pdu(self.active_digests.get(), &header, &[]));
+                self.socket.send(&bytes::pdu(self.active_digests.get(), &header, &[]));
                 Ok(())
             }
             opcode::ASYNC => Ok(()),

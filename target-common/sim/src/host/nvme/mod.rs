@@ -1,27 +1,32 @@
 //! The NVMe/TCP host model. It initialises controllers like a real host, keeps several commands in flight on
 //! several queues, reconnects after a failure, and records every command in the checker.
 
+#[allow(dead_code, reason = "shared with tests that use more of it")]
+#[path = "../../../../../target-nvmeof/tests/common/bytes.rs"]
+mod bytes;
 mod queue;
 mod request;
+mod thorough;
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_env::Rng;
 use ashlar_env::timeout::within;
-use ashlar_nvmeof::wire::fabrics::{CATTR_DISABLE_SQ_FLOW_CONTROL, CONTROLLER_ANY, ConnectData, property};
-use ashlar_nvmeof::wire::sqe::{admin, fabrics, io};
+use ashlar_nvmeof::wire::fabrics::{CATTR_DISABLE_SQ_FLOW_CONTROL, CONTROLLER_ANY, property};
+use ashlar_nvmeof::wire::sqe::{admin, io};
 use ashlar_nvmeof::wire::{Sqe, Status};
 use ashlar_sim::SimEnv;
 use ashlar_sim::check::volume::WriteEnd;
 use ashlar_sim::conformance::{join_all, sleep};
-use zerocopy::little_endian::{U16, U32};
-use zerocopy::{FromZeros, IntoBytes};
+use zerocopy::little_endian::U32;
 
 use super::{Answer, Host, Initiator, Kind, Path, ReadTicket, Request, WriteTicket, nqn_of};
+use bytes::{Digests, Identity};
 use queue::{Options, Queue, Reply};
 
 /// The TCP port of NVMe/TCP targets.
@@ -29,6 +34,7 @@ pub const PORT: u16 = 4420;
 /// How long a host waits for one reply, by default.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const ENABLE: u32 = 4 << 20 | 6 << 16 | 1;
+const ADMIN_ENTRIES: u16 = 32;
 const FUA: u32 = 1 << 30;
 /// The status code type of path errors.
 const PATH_RELATED: u8 = 3;
@@ -38,6 +44,8 @@ pub(super) struct NvmeInitiator<'a> {
     host: &'a Host,
     env: &'a SimEnv,
     may_use_keep_alive: bool,
+    /// The writes of the current association that have no reply.
+    unknown: RefCell<Vec<WriteTicket>>,
 }
 
 /// A controller with its queues.
@@ -50,8 +58,6 @@ pub(super) struct Association {
     stopped: Cell<bool>,
     /// The host has begun to reset the controller.
     resetting: Cell<bool>,
-    /// Writes without a reply.
-    unknown: RefCell<Vec<WriteTicket>>,
 }
 
 fn command(opcode: u8, nsid: u32) -> Sqe {
@@ -94,7 +100,7 @@ impl Initiator for NvmeInitiator<'_> {
 
 impl<'a> NvmeInitiator<'a> {
     pub fn new(host: &'a Host) -> Self {
-        Self { host, env: &host.env, may_use_keep_alive: true }
+        Self { host, env: &host.env, may_use_keep_alive: true, unknown: RefCell::default() }
     }
 
     pub fn without_keep_alive(host: &'a Host) -> Self {
@@ -102,7 +108,7 @@ impl<'a> NvmeInitiator<'a> {
     }
 
     fn io_command(&self, opcode: u8) -> Sqe {
-        command(opcode, self.host.volume.export.nsid)
+        command(opcode, self.host.export.nsid)
     }
 
     fn ranged(&self, opcode: u8, lba: u64, blocks: u64, flags: u32) -> Sqe {
@@ -137,9 +143,14 @@ impl<'a> NvmeInitiator<'a> {
         out: Vec<u8>,
         into: usize,
     ) -> Option<Reply> {
+        let is_io_connect = !out.is_empty() && sqe.cdw10.get() != 0;
         let reply = self.reply(queue.call(sqe, out, into)).await?;
         if !reply.status().is_success() {
             self.env.marks().hit("host: controller setup rejected");
+            // The target may have ended the controller for which an I/O queue connects.
+            if self.host.target.is_some() && !is_io_connect {
+                self.host.fail("status", format!("{:?} for {sqe:?}", reply.status()));
+            }
             return None;
         }
         Some(reply)
@@ -148,35 +159,50 @@ impl<'a> NvmeInitiator<'a> {
     /// Creates and enables a controller. Returns `None` if the network fails or the target has just dropped
     /// the controller.
     async fn associate(&self, path: SocketAddr) -> Option<Association> {
-        let options = Options {
-            header_digest: self.random_below(2) == 0,
-            data_digest: self.random_below(2) == 0,
-            hpda: self.random_below(4) as u8,
-            max_r2t: self.random_below(4) as u32,
+        let is_rough = self.host.is_rough();
+        let digests = Digests { header: self.random_below(2) == 0, data: self.random_below(2) == 0 };
+        let (hpda, max_r2t) =
+            (self.random_below(if is_rough { 32 } else { 4 }) as u8, self.random_below(4) as u8);
+        let short_kato = if is_rough { 1000 * (1 + self.random_below(6) as u32) } else { 5000 };
+        let kato =
+            [0, short_kato, 120_000][self.random_below(3) as usize] * u32::from(self.may_use_keep_alive);
+        let mut options = Options {
+            digests,
+            hpda,
+            max_r2t,
+            entries: ADMIN_ENTRIES,
+            has_flow_control: self.random_below(2) != 0,
+            is_rough,
+            read_pause_max: self.host.read_pause_max(),
+            lost_cids: Rc::clone(&self.host.lost_cids),
         };
-        let kato = [0, 5_000, 120_000][self.random_below(3) as usize] * u32::from(self.may_use_keep_alive);
-        let cattr = if self.random_below(2) == 0 { CATTR_DISABLE_SQ_FLOW_CONTROL } else { 0 };
-        let open = within(self.env, self.timeout(), Queue::open(self.env, path, options));
-        let admin = open.await.flatten()?;
+        let admin = within(self.env, self.timeout(), Queue::open(self.env, path, options.clone())).await??;
         if kato == 0 {
             self.env.marks().hit("host: keep-alive disabled");
         }
-        let connected = self.connect_queue(&admin, CONTROLLER_ANY, 0, cattr, kato).await?;
-        let cntlid = connected.cqe.dw0.get() as u16;
+        let cntlid = self.connect_queue(&admin, CONTROLLER_ANY, 0, kato).await?.cqe.dw0.get() as u16;
+        if is_rough {
+            let capabilities = bytes::property_get(0, property::CAPABILITIES, true);
+            self.call_expecting_success(&admin, capabilities, Vec::new(), 0).await?;
+            // More entries than the workers can fill with fused pairs.
+            options.entries = 17 + self.random_below(112) as u16;
+        }
         self.set_property(&admin, property::CONFIGURATION, ENABLE).await?;
-        self.wait_ready(&admin, 1).await?;
+        self.await_status(&admin, 1, 1).await?;
         admin.request_events();
         let write_through = self.random_below(4) == 0;
         if !write_through {
-            let mut identify = command(admin::IDENTIFY, 0);
-            identify.cdw10 = U32::new(1);
-            let reply = self.call_expecting_success(&admin, identify, Vec::new(), 4096).await?;
-            let cache = reply.data.get(525).is_some_and(|vwc| vwc & 1 != 0);
-            if cache != self.host.volume.volatile_cache && !self.host.may_lack_volume() {
+            let controller = self.identify(&admin, 1, 0).await?;
+            let cache = controller[525] & 1 != 0;
+            let expected = self.namespaces().any(|host| host.volume.volatile_cache);
+            if cache != expected && !self.host.may_lack_volume() {
                 self.host.fail("identify", format!("unexpected VWC: {cache}"));
             }
+            if let Some(target) = &self.host.target {
+                self.check_identity(&admin, target, cntlid, &controller).await?;
+            }
         }
-        let queues = 1 + self.random_below(3) as u16;
+        let queues = 1 + self.random_below(3 + u64::from(is_rough)) as u16;
         let mut set_queue_count = command(admin::SET_FEATURES, 0);
         set_queue_count.cdw10 = U32::new(7);
         set_queue_count.cdw11 = U32::new(u32::from(queues - 1) * 0x1_0001);
@@ -184,8 +210,8 @@ impl<'a> NvmeInitiator<'a> {
         let mut io = Vec::new();
         for qid in 1..=queues {
             let queue =
-                within(self.env, self.timeout(), Queue::open(self.env, path, options)).await.flatten()?;
-            self.connect_queue(&queue, cntlid, qid, cattr, 0).await?;
+                within(self.env, self.timeout(), Queue::open(self.env, path, options.clone())).await??;
+            self.connect_queue(&queue, cntlid, qid, 0).await?;
             io.push(queue);
         }
         self.env.marks().hit(if kato == 0 {
@@ -200,50 +226,49 @@ impl<'a> NvmeInitiator<'a> {
             write_through,
             stopped: Cell::new(false),
             resetting: Cell::new(false),
-            unknown: RefCell::default(),
         })
     }
 
-    async fn connect_queue(
-        &self,
-        queue: &Queue,
-        cntlid: u16,
-        qid: u16,
-        cattr: u8,
-        kato: u32,
-    ) -> Option<Reply> {
-        let mut data = ConnectData::new_zeroed();
-        data.host_id = (u128::from(self.host.number) + 1).to_le_bytes();
-        data.controller_id = U16::new(cntlid);
-        let subsystem = &self.host.volume.export.nqn;
-        data.subsystem_nqn[..subsystem.len()].copy_from_slice(subsystem.as_bytes());
-        let name = nqn_of(self.host.number);
-        data.host_nqn[..name.len()].copy_from_slice(name.as_bytes());
-        let mut sqe = command(admin::FABRICS, u32::from(fabrics::CONNECT));
-        sqe.cdw10 = U32::new(u32::from(qid) << 16);
-        sqe.cdw11 = U32::new(31 | u32::from(cattr) << 16);
-        sqe.cdw12 = U32::new(kato);
-        self.call_expecting_success(queue, sqe, data.as_bytes().to_vec(), 0).await
+    /// Returns the host for each namespace that it uses.
+    fn namespaces(&self) -> impl Iterator<Item = &'a Host> {
+        std::iter::once(self.host).chain(&self.host.siblings)
+    }
+
+    async fn connect_queue(&self, queue: &Queue, cntlid: u16, qid: u16, kato: u32) -> Option<Reply> {
+        let identity = Identity {
+            host_id: (u128::from(self.host.number) + 1).to_le_bytes(),
+            host_nqn: nqn_of(self.host.number),
+            subsystem: self.host.export.nqn.clone(),
+        };
+        let mut sqe = bytes::connect(0, qid, queue.options().entries - 1, kato);
+        if !queue.options().has_flow_control {
+            sqe.cdw11 = U32::new(sqe.cdw11.get() | u32::from(CATTR_DISABLE_SQ_FLOW_CONTROL) << 16);
+        }
+        self.call_expecting_success(queue, sqe, bytes::connect_data(&identity, cntlid), 0).await
+    }
+
+    async fn identify(&self, queue: &Queue, cns: u32, nsid: u32) -> Option<Vec<u8>> {
+        let mut sqe = command(admin::IDENTIFY, nsid);
+        sqe.cdw10 = U32::new(cns);
+        Some(self.call_expecting_success(queue, sqe, Vec::new(), 4096).await?.data)
     }
 
     async fn set_property(&self, queue: &Queue, offset: u32, value: u32) -> Option<Reply> {
-        let mut sqe = command(admin::FABRICS, u32::from(fabrics::PROPERTY_SET));
-        sqe.cdw11 = U32::new(offset);
-        sqe.cdw12 = U32::new(value);
-        self.call_expecting_success(queue, sqe, Vec::new(), 0).await
+        self.call_expecting_success(queue, bytes::property_set(0, offset, value), Vec::new(), 0).await
     }
 
-    /// Waits until CSTS.RDY is `wanted`.
-    async fn wait_ready(&self, queue: &Queue, wanted: u32) -> Option<()> {
-        let mut sqe = command(admin::FABRICS, u32::from(fabrics::PROPERTY_GET));
-        sqe.cdw11 = U32::new(property::STATUS);
-        loop {
-            let reply = self.call_expecting_success(queue, sqe, Vec::new(), 0).await?;
-            if reply.cqe.dw0.get() & 1 == wanted {
+    /// Waits until the bits `mask` of CSTS are `wanted`. A thorough host fails the run after 100 s of pauses.
+    async fn await_status(&self, queue: &Queue, mask: u32, wanted: u32) -> Option<()> {
+        let (polls, pause_ms) = if self.host.target.is_some() { (5000, 20) } else { (u64::MAX, 1) };
+        for _ in 0..polls {
+            let sqe = bytes::property_get(0, property::STATUS, false);
+            if self.call_expecting_success(queue, sqe, Vec::new(), 0).await?.cqe.dw0.get() & mask == wanted {
                 return Some(());
             }
-            sleep(self.env, Duration::from_millis(1)).await;
+            sleep(self.env, Duration::from_millis(pause_ms)).await;
         }
+        self.host.fail("liveness", format!("CSTS did not become {wanted:#x} under {mask:#x}"));
+        None
     }
 
     /// Issues commands until the association fails, is reset or has used up its quota.
@@ -251,11 +276,14 @@ impl<'a> NvmeInitiator<'a> {
         let association = &association;
         let quota = Cell::new(1 + self.random_below(60));
         let busy = Cell::new(1 + self.random_below(8));
-        let workers = (0..busy.get()).map(|_| async {
-            self.issue(association, &quota).await;
+        self.host.siblings.iter().for_each(|sibling| sibling.current.set(self.host.current.get()));
+        let initiators: Vec<_> = self.namespaces().map(Self::new).collect();
+        let workers = initiators.iter().cycle().take(busy.get() as usize).map(|initiator| async {
+            initiator.issue(association, &quota).await;
             busy.set(busy.get() - 1);
         });
         let resets = self.random_below(4) == 0;
+        let drops = self.host.is_rough() && self.random_below(3) == 0;
         let keep_alive = async {
             let mut reset_confirmed = false;
             // Grows, so that a stalled association does not spend the run's steps on keep-alives.
@@ -263,6 +291,12 @@ impl<'a> NvmeInitiator<'a> {
             while busy.get() > 0 && !reset_confirmed {
                 if resets && self.random_below(8) == 0 {
                     reset_confirmed = self.reset(association).await;
+                    association.stopped.set(true);
+                    break;
+                }
+                if drops && self.random_below(8) == 0 {
+                    self.env.marks().hit("host: dropped its connections");
+                    association.io.iter().chain([&association.admin]).for_each(Queue::close);
                     association.stopped.set(true);
                     break;
                 }
@@ -302,13 +336,15 @@ impl<'a> NvmeInitiator<'a> {
         .await;
         // Once the target has confirmed a reset, no command of the old controller may take effect.
         let end = if reset_confirmed == Some(true) { WriteEnd::Fenced } else { WriteEnd::Unknown };
-        for ticket in association.unknown.take() {
-            self.env.marks().hit(if end == WriteEnd::Fenced {
-                "host: fenced write"
-            } else {
-                "host: unknown write"
-            });
-            self.host.end_write(ticket, end);
+        let mark = if end == WriteEnd::Fenced { "host: fenced write" } else { "host: unknown write" };
+        for initiator in &initiators {
+            for ticket in initiator.unknown.take() {
+                self.env.marks().hit(mark);
+                initiator.host.end_write(ticket, end);
+            }
+        }
+        if self.host.target.is_some() {
+            self.leave(association).await;
         }
     }
 
@@ -317,7 +353,7 @@ impl<'a> NvmeInitiator<'a> {
         association.resetting.set(true);
         let reset = async {
             self.set_property(&association.admin, property::CONFIGURATION, 0).await?;
-            self.wait_ready(&association.admin, 0).await
+            self.await_status(&association.admin, 1, 0).await
         };
         let confirmed = reset.await.is_some();
         if confirmed {
@@ -335,6 +371,9 @@ impl<'a> NvmeInitiator<'a> {
             quota.set(quota.get() - 1);
             let (lba, blocks) = (command.lba, command.blocks);
             let completed = match command.kind {
+                _ if self.host.target.is_some() && self.random_below(3) == 0 => {
+                    self.issue_rare(association, lba, blocks).await.is_some()
+                }
                 Kind::Read => {
                     let data = self.host.check_read(lba, blocks, self.fetch(association, lba, blocks)).await;
                     last_read = data.map(|data| (lba, data[..self.host.bytes_of(1)].to_vec()));
@@ -342,13 +381,13 @@ impl<'a> NvmeInitiator<'a> {
                 }
                 Kind::Write => self.write(association, lba, blocks).await,
                 Kind::WriteZeroes => self.write_zeroes(association, lba, blocks).await,
-                Kind::Deallocate => self.deallocate(association, lba, blocks).await,
+                Kind::Deallocate => self.deallocate(association, &[(lba, blocks)]).await,
                 Kind::Flush => self.flush(association).await,
                 Kind::Compare => match last_read.take() {
                     Some((lba, data)) if self.random_below(3) == 0 => {
-                        self.compare(association, lba, data).await
+                        self.compare(association, lba, data).await.is_some()
                     }
-                    Some((lba, data)) => self.compare_and_write(association, lba, data).await,
+                    Some((lba, data)) => self.compare_and_write(association, lba, data).await.is_some(),
                     None => {
                         sleep(self.env, Duration::from_micros(self.random_below(3000))).await;
                         true
@@ -372,8 +411,8 @@ impl<'a> NvmeInitiator<'a> {
         queue
     }
 
-    /// Checks the status of a failed command. Returns true if a controller reset aborted the command, and
-    /// false for an error of the volume.
+    /// Checks the status of a failed command. Returns true if the command can no longer take effect: a
+    /// controller reset has aborted it, or the disk of a pass-through volume has failed it.
     fn check_failure(&self, what: &str, status: Status, association: &Association) -> bool {
         let aborted = [
             Status::COMMAND_SEQUENCE_ERROR,
@@ -388,11 +427,20 @@ impl<'a> NvmeInitiator<'a> {
             // The reset ends the session, so an update that is waiting for its confirmation is not executed.
             Status::ANA_INACCESSIBLE if association.resetting.get() && self.host.volume.is_routed() => {}
             _ if status.sct() == PATH_RELATED => self.host.check_path_error(error),
+            Status::UNRECOVERED_READ => return self.host.check_media_error(error),
             Status::INVALID_NAMESPACE => self.host.check_unknown_volume(error),
             Status::LBA_OUT_OF_RANGE => self.host.check_out_of_range(error),
             _ => self.host.check_error(error),
         }
         is_aborted
+    }
+
+    /// Like [`Self::check_failure`], for a command that writes.
+    fn check_write_failure(&self, what: &str, status: Status, association: &Association) -> bool {
+        match status {
+            Status::WRITE_FAULT => self.host.check_media_error(format!("{what}: {status:?}")),
+            _ => self.check_failure(what, status, association),
+        }
     }
 
     /// Records the outcome of a modifying command. Returns true if it succeeded.
@@ -404,12 +452,12 @@ impl<'a> NvmeInitiator<'a> {
         reply: Option<&Reply>,
     ) -> bool {
         let Some(status) = reply.map(Reply::status) else {
-            association.unknown.borrow_mut().push(ticket);
+            self.unknown.borrow_mut().push(ticket);
             return false;
         };
         let end = if status.is_success() {
             WriteEnd::Done
-        } else if self.check_failure(what, status, association) {
+        } else if self.check_write_failure(what, status, association) {
             WriteEnd::Fenced
         } else {
             // Recovery may still find a failed write on a disk.
@@ -439,15 +487,20 @@ impl<'a> NvmeInitiator<'a> {
         self.finish_write("write zeroes", association, ticket, reply.as_ref())
     }
 
-    async fn deallocate(&self, association: &Association, lba: u64, blocks: u64) -> bool {
-        let ticket = self.host.begin_zeroes(lba, blocks, false);
+    /// Deallocates `ranges`, each of which is a first block and a length.
+    async fn deallocate(&self, association: &Association, ranges: &[(u64, u64)]) -> bool {
+        let (mut tickets, mut list) = (Vec::new(), Vec::new());
+        for &(lba, blocks) in ranges {
+            tickets.push(self.host.begin_zeroes(lba, blocks, false));
+            list.extend([(blocks << 32).to_le_bytes(), lba.to_le_bytes()].concat());
+        }
         let mut sqe = self.io_command(io::DATASET_MANAGEMENT);
-        sqe.cdw11 = U32::new(4);
-        let mut range = vec![0; 16];
-        range[4..8].copy_from_slice(&(blocks as u32).to_le_bytes());
-        range[8..16].copy_from_slice(&lba.to_le_bytes());
-        let reply = self.reply(self.queue(association).call(sqe, range, 0)).await;
-        self.finish_write("deallocate", association, ticket, reply.as_ref())
+        (sqe.cdw10, sqe.cdw11) = (U32::new(ranges.len() as u32 - 1), U32::new(4));
+        let reply = self.reply(self.queue(association).call(sqe, list, 0)).await;
+        for ticket in tickets {
+            self.finish_write("deallocate", association, ticket, reply.as_ref());
+        }
+        reply.is_some_and(|reply| reply.status().is_success())
     }
 
     async fn flush(&self, association: &Association) -> bool {
@@ -457,55 +510,74 @@ impl<'a> NvmeInitiator<'a> {
         if status.is_success() {
             self.host.volume.checker().end_flush(ticket);
         } else {
-            self.check_failure("flush", status, association);
+            self.check_write_failure("flush", status, association);
         }
         status.is_success()
     }
 
-    async fn compare(&self, association: &Association, lba: u64, data: Vec<u8>) -> bool {
-        let ticket = self.host.begin_read(lba, 1);
-        let sqe = self.ranged(io::COMPARE, lba, 1, 0);
+    /// Returns true if the blocks at `lba` hold `data`, and `None` if the command was not completed.
+    async fn compare(&self, association: &Association, lba: u64, data: Vec<u8>) -> Option<bool> {
+        let blocks = self.host.blocks_in(&data);
+        let ticket = self.host.begin_read(lba, blocks);
+        let sqe = self.ranged(io::COMPARE, lba, blocks, 0);
         let reply = self.reply(self.queue(association).call(sqe, data.clone(), 0)).await;
-        self.finish_compare("compare", association, ticket, &data, reply.as_ref())
+        let check_failure = |status| self.check_failure("compare", status, association);
+        self.finish_compare(ticket, &data, reply.as_ref().map(Reply::status), check_failure)
     }
 
     fn finish_compare(
         &self,
-        what: &str,
-        association: &Association,
         ticket: ReadTicket,
         data: &[u8],
-        reply: Option<&Reply>,
-    ) -> bool {
-        let status = reply.map(Reply::status);
-        self.host.end_read(ticket, status.is_some_and(|status| status.is_success()).then_some(data));
-        match status {
-            Some(status) if status.is_success() => self.env.marks().hit("host: compared equal"),
-            Some(Status::COMPARE_FAILURE) => self.env.marks().hit("host: miscompare"),
-            Some(status) => {
-                self.check_failure(what, status, association);
-                return false;
+        status: Option<Status>,
+        check_failure: impl FnOnce(Status) -> bool,
+    ) -> Option<bool> {
+        let is_equal = status.is_some_and(|status| status.is_success());
+        self.host.end_read(ticket, is_equal.then_some(data));
+        match status? {
+            _ if is_equal => self.env.marks().hit("host: compared equal"),
+            Status::COMPARE_FAILURE => self.env.marks().hit("host: miscompare"),
+            status => {
+                check_failure(status);
+                return None;
             }
-            None => return false,
         }
-        true
+        Some(is_equal)
     }
 
-    async fn compare_and_write(&self, association: &Association, lba: u64, expected: Vec<u8>) -> bool {
-        let mut data = vec![0; self.host.bytes_of(1)];
-        let (read, write) = self.host.begin_compare_and_write(lba, &mut data, association.write_through);
-        let (mut first, mut second) =
-            (self.ranged(io::COMPARE, lba, 1, 0), self.ranged(io::WRITE, lba, 1, 0));
-        first.flags = 1;
-        second.flags = 2;
+    /// Returns true if the blocks at `lba` held `expected`, and `None` if the pair was not completed.
+    async fn compare_and_write(
+        &self,
+        association: &Association,
+        lba: u64,
+        expected: Vec<u8>,
+    ) -> Option<bool> {
+        let (mut data, blocks) = (vec![0; expected.len()], self.host.blocks_in(&expected));
+        let is_thorough = self.host.target.is_some();
+        let fua = is_thorough && self.random_below(3) == 0;
+        let (read, write) =
+            self.host.begin_compare_and_write(lba, &mut data, fua || association.write_through);
+        let mut first = self.ranged(io::COMPARE, lba, blocks, 0);
+        let mut second = self.ranged(io::WRITE, lba, blocks, if fua { FUA } else { 0 });
+        (first.flags, second.flags) = (1, 2);
         let pair = self.queue(association).call_pair([(first, expected.clone()), (second, data)]);
         let replies = within(self.env, self.timeout(), pair).await.unwrap_or([None, None]);
-        let [compared, written] = &replies;
-        let completed = self.finish_compare("fused compare", association, read, &expected, compared.as_ref());
-        if written.as_ref().is_some_and(|reply| reply.status() == Status::ABORTED_FAILED_FUSED) {
-            self.host.end_write(write, WriteEnd::Rejected);
-            return completed;
+        let [compared, written] = replies.each_ref().map(|reply| reply.as_ref().map(Reply::status));
+        if let (Some(compared), Some(written)) = (compared, written) {
+            // Failed Fused Command would deny that a failed write may have taken effect.
+            let has_written = compared.is_success() || compared == Status::WRITE_FAULT;
+            let wanted = if has_written { compared } else { Status::ABORTED_FAILED_FUSED };
+            if is_thorough && !association.resetting.get() && written != wanted {
+                self.host.fail("status", format!("a fused pair ended with {compared:?} and {written:?}"));
+            }
         }
-        self.finish_write("fused write", association, write, written.as_ref()) && completed
+        let check_failure = |status| self.check_write_failure("fused compare", status, association);
+        let is_equal = self.finish_compare(read, &expected, compared, check_failure);
+        if written == Some(Status::ABORTED_FAILED_FUSED) {
+            self.host.end_write(write, WriteEnd::Rejected);
+            return is_equal;
+        }
+        let is_written = self.finish_write("fused write", association, write, replies[1].as_ref());
+        is_equal.filter(|_| is_written)
     }
 }

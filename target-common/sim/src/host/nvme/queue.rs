@@ -2,33 +2,46 @@
 //! the target's transport, and strictly validates everything it receives.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
-use std::io::{IoSlice, IoSliceMut};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use ashlar_codec::crc32c;
-use ashlar_env::{Net, Rng, Spawn, Stream};
-use ashlar_nvmeof::wire::pdu::{CapsuleResp, DataPdu, Header, IcReq, IcResp, R2t, flags, kind};
-use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, SGL_TRANSPORT, admin};
+use ashlar_env::{Net, Rng, Spawn};
+use ashlar_nvmeof::wire::pdu::{CapsuleResp, DataPdu, Header, IcResp, R2t, flags, kind};
+use ashlar_nvmeof::wire::sqe::{Fuse, SGL_IN_CAPSULE, SGL_TRANSPORT, admin, fabrics};
 use ashlar_nvmeof::wire::{Cqe, Sqe, Status};
+use ashlar_sim::SimEnv;
 use ashlar_sim::conformance::{receive, send_all};
-use ashlar_sim::{SimEnv, SimStream};
+use zerocopy::FromBytes;
 use zerocopy::little_endian::{U16, U32};
-use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
+use super::bytes::{self, Digests};
+use crate::host::socket::Socket;
+
+/// A rough host draws its command IDs from below this value, so that it reuses them quickly.
+pub const CID_LIMIT: u64 = 48;
+/// The size of the largest PDU that the target may send.
+const PDU_BYTES_MAX: usize = (1 << 20) + 256;
 /// Maximum in-capsule data size in bytes, as the target reports in Identify.
 const IN_CAPSULE_BYTES: usize = 8192;
 
-/// The parameters that the host requests in ICReq.
-#[derive(Clone, Copy, Debug)]
+/// The parameters that the host requests in ICReq and Connect, and its behaviour.
+#[derive(Clone, Debug)]
 pub struct Options {
-    pub header_digest: bool,
-    pub data_digest: bool,
+    pub digests: Digests,
     pub hpda: u8,
-    pub max_r2t: u32,
+    pub max_r2t: u8,
+    pub entries: u16,
+    pub has_flow_control: bool,
+    pub is_rough: bool,
+    pub read_pause_max: Duration,
+    /// The command IDs that were outstanding on the host's closed connections.
+    pub lost_cids: Rc<RefCell<BTreeSet<u16>>>,
 }
 
 /// The host's end of a queue. Dropping it closes the connection.
@@ -38,27 +51,26 @@ pub struct Queue {
 
 struct Inner {
     env: SimEnv,
-    stream: SimStream,
+    socket: Socket,
     options: Options,
     max_h2c: usize,
-    tx: RefCell<VecDeque<u8>>,
-    rx: RefCell<Vec<u8>>,
     commands: RefCell<BTreeMap<u16, Command>>,
     next_cid: Cell<u16>,
     /// The command ID of the Asynchronous Event Request.
     event_cid: Cell<Option<u16>>,
-    /// The connection has closed.
-    dead: Cell<bool>,
-    closing: Cell<bool>,
-    pump: RefCell<Option<Waker>>,
 }
 
 #[derive(Default)]
 struct Command {
     out: Vec<u8>,
+    /// Number of bytes of `out` that were in the capsule or have been requested.
+    requested: usize,
     into: Vec<u8>,
     received: usize,
-    last_seen: bool,
+    /// A Connect may be rejected before the parameters of its queue apply.
+    is_connect: bool,
+    /// The ranges of the outgoing stream in which a broken connection leaves the command incomplete, for coverage.
+    exposed: Vec<(Range<usize>, &'static str)>,
     cqe: Option<Cqe>,
     waker: Option<Waker>,
 }
@@ -75,51 +87,47 @@ impl Reply {
     }
 }
 
-fn event_request(cid: u16) -> Sqe {
-    let mut sqe = Sqe::zeroed();
-    (sqe.opcode, sqe.flags, sqe.cid) = (admin::ASYNC_EVENT, 0x40, U16::new(cid));
-    sqe.sgl.identifier = SGL_TRANSPORT;
-    sqe
-}
-
 impl Queue {
     /// Connects and exchanges ICReq and ICResp. Returns `None` if the connection fails.
     pub async fn open(env: &SimEnv, address: SocketAddr, options: Options) -> Option<Self> {
         let stream = env.connect(address).await.ok()?;
-        let mut request = IcReq::new_zeroed();
-        request.header = Header { kind: kind::IC_REQ, flags: 0, hlen: 128, pdo: 0, plen: U32::new(128) };
-        request.hpda = options.hpda;
-        request.dgst = u8::from(options.header_digest) | u8::from(options.data_digest) << 1;
-        request.max_r2t = U32::new(options.max_r2t);
-        send_all(&stream, request.as_bytes()).await.ok()?;
+        let mut request = bytes::ic_req(options.digests);
+        (request[10], request[12]) = (options.hpda, options.max_r2t);
+        send_all(&stream, &request).await.ok()?;
         let mut bytes = [0; 128];
         (receive(&stream, &mut bytes).await.ok()? == 128).then_some(())?;
         let response = IcResp::read_from_bytes(&bytes).expect("128 bytes are an ICResp");
-        if response.header.kind != kind::IC_RESP || response.dgst != request.dgst || response.cpda != 0 {
+        let is_valid = (response.header.kind, response.header.plen.get()) == (kind::IC_RESP, 128)
+            && (response.pfv.get(), response.cpda, response.dgst) == (0, 0, options.digests.field())
+            && response.max_h2c_data.get() >= 4096;
+        if !is_valid {
             env.fail("wire", format!("ICResp {response:?}"));
             return None;
         }
         let inner = Rc::new(Inner {
             env: env.clone(),
-            stream,
+            socket: Socket::new(env, stream, options.read_pause_max),
             options,
             max_h2c: response.max_h2c_data.get() as usize,
-            tx: RefCell::default(),
-            rx: RefCell::default(),
             commands: RefCell::default(),
             next_cid: Cell::new(env.random_u64() as u16),
             event_cid: Cell::new(None),
-            dead: Cell::new(false),
-            closing: Cell::new(false),
-            pump: RefCell::default(),
         });
-        let pump = Rc::clone(&inner);
-        env.spawn(async move { poll_fn(|cx| pump.poll_io(cx)).await });
+        env.spawn(Rc::clone(&inner).run());
         Some(Self { inner })
     }
 
     pub fn is_dead(&self) -> bool {
-        self.inner.dead.get()
+        self.inner.socket.is_dead()
+    }
+
+    pub fn options(&self) -> &Options {
+        &self.inner.options
+    }
+
+    /// Closes the connection, with all commands that are in flight.
+    pub fn close(&self) {
+        self.inner.socket.close();
     }
 
     /// Sends a command with the data `out`, and waits for its completion and up to `into` bytes of data.
@@ -137,30 +145,29 @@ impl Queue {
 
     /// Keeps one Asynchronous Event Request outstanding from now on.
     pub fn request_events(&self) {
-        self.inner.event_cid.set(Some(self.submit(event_request(0), Vec::new(), 0)));
+        self.inner.event_cid.set(Some(self.submit(bytes::sqe(admin::ASYNC_EVENT, 0, 0), Vec::new(), 0)));
     }
 
     fn submit(&self, mut sqe: Sqe, out: Vec<u8>, into: usize) -> u16 {
         let inner = &self.inner;
-        let cid = loop {
-            let cid = inner.next_cid.get();
-            inner.next_cid.set(cid.wrapping_add(1));
-            if !inner.commands.borrow().contains_key(&cid) {
-                break cid;
-            }
-        };
+        let cid = inner.new_cid();
         sqe.cid = U16::new(cid);
         sqe.flags |= 0x40;
-        let fabrics = sqe.opcode == 0x7F;
+        let is_fabrics = sqe.opcode == admin::FABRICS;
         let fits = !out.is_empty() && out.len() <= IN_CAPSULE_BYTES;
-        let in_capsule = fits && (fabrics || inner.env.random_below(2) == 0);
-        let bytes = out.len().max(into) as u32;
-        sqe.sgl.length = U32::new(bytes);
+        let in_capsule = fits && (is_fabrics || inner.env.random_below(2) == 0);
+        sqe.sgl.length = U32::new(out.len().max(into) as u32);
         sqe.sgl.identifier = if in_capsule { SGL_IN_CAPSULE } else { SGL_TRANSPORT };
-        inner.send_pdu(kind::CAPSULE_CMD, 0, sqe.as_bytes(), if in_capsule { &out } else { &[] });
-        let command = Command { out, into: vec![0; into], ..Command::default() };
+        let requested = if in_capsule { out.len() } else { 0 };
+        let capsule = bytes::capsule(inner.options.digests, &sqe, &out[..requested]);
+        let end = inner.socket.send(&capsule);
+        let is_connect = is_fabrics && sqe.fabrics_type() == fabrics::CONNECT;
+        let mut command = Command { out, requested, into: vec![0; into], is_connect, ..Command::default() };
+        if sqe.fuse() == Fuse::Second {
+            command.exposed.push((end - capsule.len()..end, "host: connection lost within a fused pair"));
+        }
         inner.commands.borrow_mut().insert(cid, command);
-        inner.wake_pump();
+        inner.socket.wake();
         cid
     }
 
@@ -174,7 +181,7 @@ impl Queue {
                 commands.remove(&cid);
                 return Poll::Ready(Some(Reply { cqe, data }));
             }
-            if self.inner.dead.get() {
+            if self.is_dead() {
                 return Poll::Ready(None);
             }
             command.waker = Some(cx.waker().clone());
@@ -186,92 +193,44 @@ impl Queue {
 
 impl Drop for Queue {
     fn drop(&mut self) {
-        self.inner.closing.set(true);
-        self.inner.wake_pump();
+        self.close();
     }
 }
 
 impl Inner {
-    fn wake_pump(&self) {
-        if let Some(waker) = self.pump.borrow_mut().take() {
-            waker.wake();
+    fn new_cid(&self) -> u16 {
+        loop {
+            let next = self.next_cid.replace(self.next_cid.get().wrapping_add(1));
+            let cid = if self.options.is_rough { self.env.random_below(CID_LIMIT) as u16 } else { next };
+            if !self.commands.borrow().contains_key(&cid) {
+                if self.options.lost_cids.borrow_mut().remove(&cid) {
+                    self.env.marks().hit("host: reused the CID of a lost command");
+                }
+                return cid;
+            }
         }
     }
 
-    /// Queues a PDU that consists of the common header, `header` and `data`.
-    fn send_pdu(&self, kind: u8, more_flags: u8, header: &[u8], data: &[u8]) {
-        let hlen = 8 + header.len();
-        let digest = if self.options.header_digest { 4 } else { 0 };
-        let pdo = if data.is_empty() { 0 } else { hlen + digest };
-        let data_digest = !data.is_empty() && self.options.data_digest;
-        let plen = hlen + digest + data.len() + if data_digest { 4 } else { 0 };
-        let mut flags = more_flags;
-        flags |= if self.options.header_digest { flags::HDGST } else { 0 };
-        flags |= if data_digest { flags::DDGST } else { 0 };
-        let common = Header { kind, flags, hlen: hlen as u8, pdo: pdo as u8, plen: U32::new(plen as u32) };
-        let mut bytes = [common.as_bytes(), header].concat();
-        if self.options.header_digest {
-            bytes.extend_from_slice(&crc32c(&bytes).to_le_bytes());
-        }
-        let mut tx = self.tx.borrow_mut();
-        tx.extend(bytes);
-        tx.extend(data);
-        if data_digest {
-            tx.extend(crc32c(data).to_le_bytes());
-        }
-    }
-
-    /// Sends and receives until the stream would block. Returns `Ready` when the connection has closed.
-    fn poll_io(&self, cx: &mut Context<'_>) -> Poll<()> {
-        *self.pump.borrow_mut() = Some(cx.waker().clone());
-        let stopped = self.closing.get() || !self.send(cx) || !self.receive(cx) || !self.send(cx);
-        if !stopped {
-            return Poll::Pending;
-        }
-        self.dead.set(true);
-        for command in self.commands.borrow_mut().values_mut() {
+    /// Drives the connection, and wakes all waiters when it has closed.
+    async fn run(self: Rc<Self>) {
+        self.socket.run(&|rx| self.parse(rx)).await;
+        let sent = self.socket.sent_bytes();
+        for (cid, command) in self.commands.borrow_mut().iter_mut() {
+            if let Some((_, mark)) = command.exposed.iter().find(|(range, _)| range.contains(&sent)) {
+                self.env.marks().hit(mark);
+            }
             if let Some(waker) = command.waker.take() {
+                self.options.lost_cids.borrow_mut().insert(*cid);
                 waker.wake();
             }
         }
-        Poll::Ready(())
     }
 
-    fn send(&self, cx: &mut Context<'_>) -> bool {
-        let mut tx = self.tx.borrow_mut();
-        while !tx.is_empty() {
-            let (front, back) = tx.as_slices();
-            match self.stream.poll_send(cx, &[IoSlice::new(front), IoSlice::new(back)]) {
-                Poll::Ready(Ok(count)) => drop(tx.drain(..count)),
-                Poll::Ready(Err(_)) => return false,
-                Poll::Pending => return true,
-            }
-        }
-        true
-    }
-
-    fn receive(&self, cx: &mut Context<'_>) -> bool {
-        let mut bytes = [0; 8192];
-        loop {
-            match self.stream.poll_recv(cx, &mut [IoSliceMut::new(&mut bytes)]) {
-                Poll::Ready(Ok(0) | Err(_)) => return false,
-                Poll::Ready(Ok(count)) => self.rx.borrow_mut().extend_from_slice(&bytes[..count]),
-                Poll::Pending => return true,
-            }
-            let result = self.parse();
-            if let Err(reason) = result {
-                self.env.fail("wire", reason);
-                return false;
-            }
-        }
-    }
-
-    fn parse(&self) -> Result<(), String> {
-        let mut rx = self.rx.borrow_mut();
+    fn parse(&self, rx: &mut Vec<u8>) -> Result<(), String> {
         let mut at = 0;
         while let Ok((header, _)) = Header::read_from_prefix(&rx[at..]) {
             let plen = header.plen.get() as usize;
-            if !(24..=2 << 20).contains(&plen) {
+            if !(24..=PDU_BYTES_MAX).contains(&plen) {
                 return Err(format!("a PDU of {plen} bytes: {header:?}"));
             }
             if rx.len() - at < plen {
@@ -288,8 +247,8 @@ impl Inner {
         if header.kind == kind::C2H_TERM {
             return Err(format!("the target terminated the connection: {pdu:?}"));
         }
-        let digest = if self.options.header_digest { 4 } else { 0 };
-        if header.hlen != 24 || (header.flags & flags::HDGST != 0) != self.options.header_digest {
+        let digest = self.options.digests.header_bytes();
+        if header.hlen != 24 || (header.flags & flags::HDGST != 0) != self.options.digests.header {
             return Err(format!("header {header:?}"));
         }
         if digest > 0 && pdu.get(24..28) != Some(&crc32c(&pdu[..24]).to_le_bytes()[..]) {
@@ -298,6 +257,7 @@ impl Inner {
         match header.kind {
             kind::CAPSULE_RESP if pdu.len() == 24 + digest => {
                 let response = CapsuleResp::read_from_bytes(&pdu[..24]).expect("24 bytes");
+                self.check_head(&response.cqe)?;
                 self.complete(response.cqe)
             }
             kind::R2T if pdu.len() == 24 + digest => {
@@ -306,6 +266,16 @@ impl Inner {
             kind::C2H_DATA => self.data(DataPdu::read_from_bytes(&pdu[..24]).expect("24 bytes"), pdu, digest),
             _ => Err(format!("PDU {header:?}")),
         }
+    }
+
+    /// Checks the submission queue head that a response capsule reports.
+    fn check_head(&self, cqe: &Cqe) -> Result<(), String> {
+        let head = cqe.sq_head.get();
+        let is_valid =
+            if self.options.has_flow_control { head < self.options.entries } else { head == 0xFFFF };
+        let is_connect = self.commands.borrow().get(&cqe.cid.get()).is_some_and(|it| it.is_connect);
+        let is_rejection = is_connect && !Status::from_field(cqe.status.get()).is_success();
+        if is_valid || is_rejection { Ok(()) } else { Err(format!("the queue head of {cqe:?}")) }
     }
 
     fn complete(&self, cqe: Cqe) -> Result<(), String> {
@@ -318,10 +288,14 @@ impl Inner {
         }
         let success = Status::from_field(cqe.status.get()).is_success();
         if success && self.event_cid.get() == Some(cid) {
-            self.send_pdu(kind::CAPSULE_CMD, 0, event_request(cid).as_bytes(), &[]);
+            self.socket.send(&bytes::capsule(
+                self.options.digests,
+                &bytes::sqe(admin::ASYNC_EVENT, cid, 0),
+                &[],
+            ));
             return Ok(());
         }
-        if success && !command.into.is_empty() && !command.last_seen {
+        if success && command.received < command.into.len() {
             return Err(format!("success before the last C2HData PDU: {cqe:?}"));
         }
         command.cqe = Some(cqe);
@@ -332,25 +306,26 @@ impl Inner {
     }
 
     fn r2t(&self, r2t: R2t) -> Result<(), String> {
-        let data = {
-            let commands = self.commands.borrow();
-            let wanted = r2t.offset.get() as usize..(r2t.offset.get() + r2t.length.get()) as usize;
-            let command = commands.get(&r2t.cccid.get()).filter(|command| command.cqe.is_none());
-            let data = command.and_then(|command| command.out.get(wanted));
-            data.ok_or_else(|| format!("{r2t:?}"))?.to_vec()
-        };
-        let mut offset = 0;
-        while offset < data.len() {
-            let limit = (data.len() - offset).min(self.max_h2c);
-            let take = if self.env.random_below(4) == 0 { limit.min(1024) } else { limit };
-            let last = if offset + take == data.len() { flags::LAST } else { 0 };
-            let mut header = [0; 16];
-            header[0..2].copy_from_slice(r2t.cccid.as_bytes());
-            header[2..4].copy_from_slice(r2t.ttag.as_bytes());
-            header[4..8].copy_from_slice(&(r2t.offset.get() + offset as u32).to_le_bytes());
-            header[8..12].copy_from_slice(&(take as u32).to_le_bytes());
-            self.send_pdu(kind::H2C_DATA, last, &header, &data[offset..offset + take]);
-            offset += take;
+        let (cid, start) = (r2t.cccid.get(), r2t.offset.get() as usize);
+        let end = start + r2t.length.get() as usize;
+        let mut commands = self.commands.borrow_mut();
+        let command = commands
+            .get_mut(&cid)
+            .filter(|it| it.cqe.is_none() && start == it.requested && start < end && end <= it.out.len())
+            .ok_or_else(|| format!("{r2t:?}"))?;
+        while command.requested < end {
+            let at = command.requested;
+            let limit = (end - at).min(self.max_h2c);
+            let len = match self.env.random_below(4) {
+                0 if self.options.is_rough => (self.env.random_below(limit as u64) as usize / 4 * 4).max(4),
+                0 => 1024,
+                _ => limit,
+            };
+            command.requested += len.min(limit);
+            let (piece, is_last) = (&command.out[at..command.requested], command.requested == end);
+            let pdu = bytes::h2c_data(self.options.digests, cid, r2t.ttag.get(), at as u32, piece, is_last);
+            let sent = self.socket.send(&pdu);
+            command.exposed.push((sent - pdu.len()..sent, "host: connection lost within the data of an R2T"));
         }
         Ok(())
     }
@@ -358,36 +333,41 @@ impl Inner {
     fn data(&self, data: DataPdu, pdu: &[u8], digest: usize) -> Result<(), String> {
         let wrong = || format!("C2HData {data:?}");
         let (pdo, length) = (usize::from(data.header.pdo), data.length.get() as usize);
-        let data_digest = if self.options.data_digest { 4 } else { 0 };
+        let data_digest = self.options.digests.data_bytes();
         let unit = 4 * (usize::from(self.options.hpda) + 1);
-        let well_formed = pdo >= 24 + digest
+        let well_formed = length > 0
+            && pdo >= 24 + digest
             && pdo.is_multiple_of(unit)
             && pdu.len() == pdo + length + data_digest
-            && (data.header.flags & flags::DDGST != 0) == self.options.data_digest;
+            && (data.header.flags & flags::DDGST != 0) == self.options.digests.data;
         if !well_formed {
             return Err(wrong());
         }
         let bytes = &pdu[pdo..pdo + length];
-        if self.options.data_digest && pdu[pdo + length..] != crc32c(bytes).to_le_bytes() {
+        if data_digest > 0 && pdu[pdo + length..] != crc32c(bytes).to_le_bytes() {
             return Err(format!("data digest of {data:?}"));
         }
         let cid = data.cccid.get();
         let success = data.header.flags & flags::SUCCESS != 0;
         {
             let mut commands = self.commands.borrow_mut();
-            let command = commands.get_mut(&cid).filter(|c| c.cqe.is_none() && !c.last_seen);
-            let command = command.ok_or_else(wrong)?;
+            let command = commands.get_mut(&cid).filter(|it| it.cqe.is_none()).ok_or_else(wrong)?;
             let offset = data.offset.get() as usize;
             if offset != command.received {
                 return Err(wrong());
             }
             command.into.get_mut(offset..offset + length).ok_or_else(wrong)?.copy_from_slice(bytes);
             command.received += length;
-            command.last_seen = data.header.flags & flags::LAST != 0;
-            if success && !command.last_seen {
+            let is_last = data.header.flags & flags::LAST != 0;
+            let may_succeed = is_last && !self.options.has_flow_control;
+            if is_last != (command.received == command.into.len()) || success && !may_succeed {
                 return Err(wrong());
             }
         }
-        if success { self.complete(Cqe::new(cid, Status::SUCCESS, 0, 0)) } else { Ok(()) }
+        if !success {
+            return Ok(());
+        }
+        self.env.marks().hit("host: completion by the C2HData SUCCESS flag");
+        self.complete(Cqe::new(cid, Status::SUCCESS, 0, 0))
     }
 }

@@ -69,14 +69,13 @@ impl NvmeInitiator<'_> {
 
     /// Returns true if the namespace's ANA group is optimized on this controller.
     pub(super) async fn is_ana_optimized(&self, association: &Association) -> Option<bool> {
-        let identify = self.io_command(admin::IDENTIFY);
-        let namespace = self.call_expecting_success(&association.admin, identify, Vec::new(), 4096).await?;
+        let namespace = self.identify(&association.admin, 0, self.host.export.nsid).await?;
         let mut get_log = command(admin::GET_LOG_PAGE, 0);
         // Log page 0Ch, with Return Groups Only.
         get_log.cdw10 = U32::new(0x0C | 1 << 8 | (ANA_LOG_BYTES as u32 / 4 - 1) << 16);
         let log = self.call_expecting_success(&association.admin, get_log, Vec::new(), ANA_LOG_BYTES).await?;
         let count = u16::from_le_bytes([log.data[8], log.data[9]]).into();
         let mut groups = log.data[16..].chunks_exact(32).take(count);
-        Some(groups.any(|group| u32_at(group, 0) == u32_at(&namespace.data, 92) && group[16] & 15 == 1))
+        Some(groups.any(|group| u32_at(group, 0) == u32_at(&namespace, 92) && group[16] & 15 == 1))
     }
 }

@@ -8,14 +8,12 @@ use std::rc::Rc;
 
 use ashlar_env::disk::Durability;
 use ashlar_env::units::BlockRange;
-use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
+use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Buf, Volume, VolumeError};
 
 /// A bug to plant into a volume.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    #[default]
-    None,
     /// A FUA write is acknowledged while it is still in the volatile cache.
     EarlyFua,
     /// A flush is acknowledged without being executed.
@@ -39,11 +37,11 @@ pub enum Bug {
 /// An intermittent bug triggers once per this many affected operations.
 const PERIOD: u64 = 8;
 
-/// A volume with a planted bug.
+/// A volume that may have a planted bug.
 #[derive(Clone)]
 pub struct BuggyVolume<V> {
     inner: V,
-    bug: Bug,
+    bug: Option<Bug>,
     memory: Rc<BugState>,
 }
 
@@ -68,16 +66,17 @@ fn copy(data: &Buf) -> Buf {
 }
 
 impl<V: Volume> BuggyVolume<V> {
-    pub fn new(inner: V, bug: Bug) -> Self {
+    pub(crate) fn new(inner: V, bug: Option<Bug>) -> Self {
         Self { inner, bug, memory: Rc::default() }
     }
 
     async fn execute_with_bug(
         self,
+        bug: Bug,
         issuer: Issuer,
         mut operation: Operation,
     ) -> Result<Outcome, VolumeError> {
-        let Self { inner, bug, memory } = self;
+        let Self { inner, memory, .. } = self;
         match (bug, &mut operation) {
             (
                 Bug::EarlyFua,
@@ -88,9 +87,9 @@ impl<V: Volume> BuggyVolume<V> {
             (Bug::SwappedBlocks, Operation::Write { range, data, .. })
                 if range.blocks().is_multiple_of(2) && memory.triggers() =>
             {
-                let mut record_swap = data.to_vec();
-                record_swap.rotate_left(data.len() / 2);
-                *data = Buf::from_heap(record_swap.into());
+                let mut swapped = data.to_vec();
+                swapped.rotate_left(data.len() / 2);
+                *data = Buf::from_heap(swapped.into());
             }
             (
                 Bug::NonAtomicCompareAndWrite,
@@ -145,11 +144,18 @@ impl<V: Volume> Volume for BuggyVolume<V> {
         issuer: Issuer,
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        let ended: Pin<Box<dyn Future<Output = _>>> = if self.bug == Bug::None {
-            Box::pin(self.inner.execute(issuer, operation))
-        } else {
-            Box::pin(self.clone().execute_with_bug(issuer, operation))
+        let ended: Pin<Box<dyn Future<Output = _>>> = match self.bug {
+            None => Box::pin(self.inner.execute(issuer, operation)),
+            Some(bug) => Box::pin(self.clone().execute_with_bug(bug, issuer, operation)),
         };
         ended
+    }
+
+    fn abort_queued(&self, issuer: Issuer) {
+        self.inner.abort_queued(issuer);
+    }
+
+    fn set_write_policy(&self, issuer: Issuer, policy: WritePolicy) {
+        self.inner.set_write_policy(issuer, policy);
     }
 }
