@@ -74,7 +74,7 @@ const TABLE: &[Row] = &[
     row(
         "ashlar-iscsi",
         &["ashlar-env", "ashlar-codec", "ashlar-target-common"],
-        &["ashlar-sim", "ashlar-volume"],
+        &["ashlar-sim", "ashlar-target-sim", "ashlar-volume"],
         true,
     ),
     row(

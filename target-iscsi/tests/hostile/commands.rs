@@ -3,11 +3,11 @@
 use ashlar_iscsi::wire::request::ScsiCommand;
 
 use super::fixture::VOLUME_BLOCKS;
-use super::requests::{self, Ctx, blocks};
 use super::rows::Expect::{self, Good, K};
 use super::rows::Given::{self, Full};
 use super::rows::{self, Row};
 use crate::bytes;
+use crate::requests::{self, Ctx, blocks};
 
 const BAD_LENGTH: Expect = K(5, 0x1A, 0);
 const BAD_OPCODE: Expect = K(5, 0x20, 0);

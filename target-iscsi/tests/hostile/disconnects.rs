@@ -7,11 +7,11 @@ use ashlar_iscsi::wire::NO_TAG;
 use ashlar_iscsi::wire::bhs::FINAL;
 
 use super::fixture::{Fixture, TARGET};
-use super::raw::{RESPONSE_TIMEOUT, Raw};
-use super::requests::{self, Ctx};
 use super::rows::{Given, R2T_BYTES, names, prepare};
 use super::scenarios::Outcome;
 use crate::bytes::{self, Digests};
+use crate::raw::{RESPONSE_TIMEOUT, Raw};
+use crate::requests::{self, Ctx};
 
 /// How the host disconnects.
 #[derive(Clone, Copy, Debug)]

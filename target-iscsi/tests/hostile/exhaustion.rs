@@ -11,10 +11,10 @@ use ashlar_iscsi::wire::request::ScsiCommand;
 use ashlar_iscsi::wire::response::R2t;
 
 use super::fixture::{ATTACKER, Fixture, limits};
-use super::raw::{RESPONSE_TIMEOUT, Raw, describe};
-use super::requests::{self, Ctx, blocks};
 use super::scenarios::Outcome;
 use crate::bytes::{self, Digests};
+use crate::raw::{RESPONSE_TIMEOUT, Raw, describe};
+use crate::requests::{self, Ctx, blocks};
 
 /// The number of sessions that the host opens; half of them land on each reactor.
 const SESSIONS: u8 = 8;

@@ -24,8 +24,8 @@ use ashlar_sim::{
 };
 use ashlar_volume::{BlockVolume, NoStore, Reservations, Settings, scratch_pool};
 
-use super::raw::Raw;
 use crate::bytes::Digests;
+use crate::raw::Raw;
 
 /// The target that any host may use, with a unit for each volume.
 pub const TARGET: &str = "iqn.2026-11.io.ashlar:hostile";
@@ -228,6 +228,32 @@ fn targets(volumes: &[TestVolume], attached: Option<usize>, listen: SocketAddr) 
     Targets {
         targets: targets.map(|(name, access)| (name.to_owned(), target(name, access))).into(),
         portals: vec![Portal { tag: 1, listen, advertise: None }],
+    }
+}
+
+impl Raw {
+    /// Logs `host` in to [`TARGET`], with `isid` as the last ISID byte, and clears all unit attentions.
+    pub async fn log_in(
+        env: &SimEnv,
+        address: SocketAddr,
+        (host, isid): (&str, u8),
+        digests: Digests,
+        keys: &str,
+    ) -> Result<Self, String> {
+        let mut raw = Self::open(env, address).await?;
+        raw.ctx.isid[5] = isid;
+        let keys = format!("InitiatorName={host} TargetName={TARGET} {keys}");
+        raw.log_in_with(digests, &keys).await?;
+        for unit in UNITS {
+            let mut rounds = 0;
+            while raw.command(unit, 0, &[0; 6], &[], 0).await?.status != 0 {
+                rounds += 1;
+                if rounds > 4 {
+                    return Err(format!("unit {unit} does not become ready"));
+                }
+            }
+        }
+        Ok(raw)
     }
 }
 

@@ -10,11 +10,11 @@ use ashlar_sim::conformance::join_all;
 
 use super::disconnects::End;
 use super::fixture::{ATTACHED_UNIT, ATTACKER, Fixture, RESET_UNIT, TARGET};
-use super::raw::{Incoming, RESPONSE_TIMEOUT, Raw, describe};
-use super::requests::{self, Ctx};
 use super::rows::{Given, names, prepare, rounds};
 use super::scenarios::Outcome;
 use crate::bytes::{self, Digests};
+use crate::raw::{Incoming, RESPONSE_TIMEOUT, Raw, describe};
+use crate::requests::{self, Ctx};
 
 /// The number of concurrent logins for one session; below the per-address limit on unauthenticated
 /// connections.

@@ -5,11 +5,11 @@ use ashlar_iscsi::wire::request::Login;
 use ashlar_iscsi::wire::{opcode, text};
 
 use super::fixture::{GUARDED, SECRET, TARGET};
-use super::requests::{self, Ctx};
 use super::rows::Expect::{Closed, L};
 use super::rows::Given::{self, Challenged, Login as Begun, Tcp};
 use super::rows::{Row, names, row};
 use crate::bytes::{self, Digests};
+use crate::requests::{self, Ctx};
 
 const ERROR: u16 = 0x0200;
 const AUTH_FAILED: u16 = 0x0201;

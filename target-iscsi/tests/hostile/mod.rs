@@ -19,8 +19,6 @@ mod fixture;
 mod lifecycle;
 mod logins;
 mod pdus;
-mod raw;
-mod requests;
 mod rows;
 mod scenarios;
 

@@ -5,11 +5,11 @@ use ashlar_iscsi::wire::request::{ScsiCommand, function};
 use ashlar_iscsi::wire::{NO_TAG, opcode};
 
 use super::fixture::{RESET_UNIT, limits};
-use super::requests::{self, Ctx};
 use super::rows::Expect::{self, Closed, Good, Ignored, K, M, O, Out, R, Rc};
 use super::rows::Given::{self, Discovery, Full, R2t};
 use super::rows::{R2T_BYTES, Row, row};
 use crate::bytes;
+use crate::requests::{self, Ctx};
 
 const SESSIONS: &[Given] = &[Discovery, Full, R2t];
 /// The number of bytes that the first R2T requests.

@@ -8,9 +8,9 @@ use ashlar_iscsi::wire::{BHS_BYTES, NO_TAG, opcode, text};
 use zerocopy::IntoBytes;
 
 use super::fixture::{ATTACKER, Fixture, GUARDED, TARGET, limits};
-use super::raw::{Incoming, RESPONSE_TIMEOUT, Raw, describe, sense};
-use super::requests::{self, Ctx};
 use crate::bytes::{self, Digests, Received};
+use crate::raw::{Incoming, RESPONSE_TIMEOUT, Raw, describe, sense};
+use crate::requests::{self, Ctx};
 
 /// The state of the connection before a row's bytes are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

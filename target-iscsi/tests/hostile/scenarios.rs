@@ -12,10 +12,10 @@ use ashlar_volume::reservation::REGISTRANTS_MAX;
 
 use super::disconnects::End;
 use super::fixture::{ATTACKER, Fixture, GUARDED, RESET_UNIT, SECRET, TARGET, limits};
-use super::raw::{Done, Incoming, RESPONSE_TIMEOUT, Raw, describe};
-use super::requests::{self, Ctx, blocks};
 use super::rows::{Given, R2T_BYTES, challenge, names, prepare, rounds};
 use crate::bytes::{self, Digests};
+use crate::raw::{Done, Incoming, RESPONSE_TIMEOUT, Raw, describe};
+use crate::requests::{self, Ctx, blocks};
 
 pub type Outcome = Result<(), String>;
 

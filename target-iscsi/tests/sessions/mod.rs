@@ -1,9 +1,8 @@
 //! Interactions between sessions, with the whole server on two simulated reactors. Tests of hostile inputs
 //! carry their row number in their name.
 
-mod node;
+mod host;
 mod order;
-mod raw;
 mod tokens;
 
 use std::cell::Cell;
@@ -15,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_env::units::BlockSize;
-use ashlar_env::{Clock, Env, Stream};
+use ashlar_env::{Clock, Stream};
 use ashlar_iscsi::limits::Limits;
 use ashlar_iscsi::login::chap::Algorithm;
 use ashlar_iscsi::view::{Access, Credentials, Host, Secret, Targets};
@@ -24,28 +23,40 @@ use ashlar_iscsi::wire::request::{ScsiCommand, function};
 use ashlar_iscsi::wire::response::Async;
 use ashlar_iscsi::wire::text;
 use ashlar_sim::conformance::sleep;
-use ashlar_sim::{Control, DiskFaults, DiskGeometry, NodeId, Profile, Sim, SimEnv};
+use ashlar_sim::{Control, DiskFaults, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
+use ashlar_target_sim::host::ISCSI_PORT;
+use ashlar_target_sim::node::{DiskVolume, Instance, Service, TARGETS, volume_id};
 use ashlar_volume::qos::{self, Limiter, RateLimit, RateLimits};
 
-use node::{Instance, PORT, Service, TARGET, VOLUME};
-use raw::Raw;
+use crate::bytes::{self, Digests};
+use crate::raw::Raw;
+use host::Initiator;
+
+const TARGET: &str = TARGETS[0];
 
 /// The environment of a test.
 struct Fixture {
     env: SimEnv,
     control: Control,
+    disk: DiskId,
     service: Service,
     instance: Instance,
     address: SocketAddr,
 }
 
 impl Fixture {
-    async fn log_in(&self, name: &str, isid: u8) -> Raw {
-        Raw::log_in(&self.env, self.address, name, isid).await
+    /// Logs in as `name`, with `isid` as the last ISID byte, and clears the unit attentions.
+    async fn log_in(&self, name: &str, isid: u8) -> Initiator {
+        let mut host = self.connect().await;
+        host.raw.ctx.isid[5] = isid;
+        let keys = format!("InitiatorName={name} TargetName={TARGET} InitialR2T=Yes");
+        assert_eq!(host.login(0x87, 0, &keys).await.0, 0);
+        while host.test_unit_ready().await != (0, 0) {}
+        host
     }
 
-    async fn connect(&self) -> Raw {
-        Raw::connect(&self.env, self.address).await
+    async fn connect(&self) -> Initiator {
+        Initiator { raw: Raw::open(&self.env, self.address).await.expect("the target listens") }
     }
 
     async fn pause(&self, seconds: u64) {
@@ -53,47 +64,46 @@ impl Fixture {
     }
 
     fn sessions(&self) -> usize {
-        self.instance.servers[0].sessions().len()
+        self.instance.reactors[0].iscsi.sessions().len()
     }
 
     fn connections(&self) -> usize {
-        self.instance.servers.iter().map(|server| server.connections()).sum()
+        self.instance.connections()
     }
 
     fn buffers_held(&self) -> usize {
-        let all: usize = Profile::fault_free().pool.limits.iter().sum();
-        (0..2).map(|n| all - self.control.env(self.service.node, n).buffers().free_count()).sum()
+        self.instance.buffers_held()
     }
 
     /// Sets the mean latency of disk operations.
     fn slow_down(&self, latency_mean: Duration) {
         let faults = DiskFaults { latency_mean, ..Profile::fault_free().disk };
-        self.control.set_disk_faults(self.service.disk, Some(faults));
+        self.control.set_disk_faults(self.disk, Some(faults));
     }
 
     /// Applies I/O rate limits to the volume on all reactors.
     fn limit(&self, rates: RateLimits) {
         let account = Limiter::updated(rates, None, self.env.now());
-        let limits = qos::Limits { volumes: [(VOLUME, account)].into(), ..qos::Limits::default() };
+        let limits = qos::Limits { volumes: [(volume_id(0), account)].into(), ..qos::Limits::default() };
         let limits = Arc::new(limits);
-        self.instance.throttles.iter().for_each(|throttle| throttle.set(Arc::clone(&limits)));
+        self.instance.reactors.iter().for_each(|reactor| reactor.throttle.set(Arc::clone(&limits)));
     }
 
     /// Removes the target's logical unit.
     async fn detach(&self) {
-        let mut targets = self.service.targets(&self.instance);
+        let mut targets = self.service.iscsi_targets(&self.instance);
         targets.targets.get_mut(TARGET).expect("the target").units.clear();
-        self.instance.set_targets(&Arc::new(targets));
+        self.instance.set_iscsi_targets(targets);
         self.pause(1).await;
     }
 
     fn set_access(&self, access: Option<Access>) {
-        let mut targets: Targets = self.service.targets(&self.instance);
+        let mut targets: Targets = self.service.iscsi_targets(&self.instance);
         match access {
             Some(access) => targets.targets.get_mut(TARGET).expect("the target").access = access,
             None => targets.targets.clear(),
         }
-        self.instance.set_targets(&Arc::new(targets));
+        self.instance.set_iscsi_targets(targets);
     }
 }
 
@@ -102,15 +112,16 @@ fn run<F: Future<Output = ()> + 'static>(access: Access, test: impl FnOnce(Fixtu
     let disk = sim.disk("disk", DiskGeometry::of_bytes(1 << 20));
     let node: NodeId = sim.node("node", 2);
     let limits = Limits { unauthenticated_per_address_max: 40, sessions_max: 8, ..Limits::default() };
-    let service = Service { node, disk, block: BlockSize::B512, home: 1, limits, access };
+    let volumes = vec![DiskVolume { disk, block: BlockSize::B512, home: 1 }];
+    let service = Service { node, volumes, targets: vec![[(1, 0)].into()], limits, access, bug: None };
     let host = sim.node("host", 1);
     let instance = service.start(&sim, 0);
     let control = sim.control();
     let ended = Rc::new(Cell::new(false));
     let seen = Rc::clone(&ended);
     sim.goal_on(host, 0, move |env| async move {
-        let address = SocketAddr::new(node.ip(0), PORT);
-        test(Fixture { env, control, service, instance, address }).await;
+        let address = SocketAddr::new(node.ip(0), ISCSI_PORT);
+        test(Fixture { env, control, disk, service, instance, address }).await;
         seen.set(true);
     });
     sim.run().expect("a test without faults");
@@ -123,15 +134,15 @@ fn with_chap() -> Access {
 }
 
 /// Logs `iqn.a` in with CHAP using `secret`, and returns the login status.
-async fn authenticate(raw: &mut Raw, tsih: u16, secret: &[u8]) -> u16 {
+async fn authenticate(raw: &mut Initiator, tsih: u16, secret: &[u8]) -> u16 {
     let keys = format!("InitiatorName=iqn.a TargetName={TARGET} AuthMethod=CHAP");
-    assert_eq!(raw.login(0, tsih, &keys).await.expect("a response").0, 0);
-    let (_, answer) = raw.login(0, tsih, "CHAP_A=7").await.expect("a challenge");
+    assert_eq!(raw.login(0, tsih, &keys).await.0, 0);
+    let (_, answer) = raw.login(0, tsih, "CHAP_A=7").await;
     let value = |key: &str| answer.split(' ').find_map(|pair| pair.strip_prefix(key)).expect("its key");
     let challenge = text::binary(value("CHAP_C="), 32).expect("a challenge");
     let id = value("CHAP_I=").parse().expect("a number");
     let response = text::to_hex(&Algorithm::Sha256.respond(id, secret, &challenge));
-    raw.login(0x83, tsih, &format!("CHAP_N=a CHAP_R={response}")).await.expect("a response").0
+    raw.login(0x83, tsih, &format!("CHAP_N=a CHAP_R={response}")).await.0
 }
 
 #[test]
@@ -149,11 +160,11 @@ fn i07_a_victims_session_without_its_secret() {
         );
         let mut attacker = fixture.connect().await;
         let keys = format!("InitiatorName=iqn.a TargetName={TARGET}");
-        assert_eq!(attacker.login(0x87, 0, &keys).await.expect("a response").0, 0x0201);
+        assert_eq!(attacker.login(0x87, 0, &keys).await.0, 0x0201);
         assert_eq!(victim.test_unit_ready().await, (0, 0));
         assert_eq!(fixture.sessions(), 1);
         // 3 requests per CHAP attempt, 1 without CHAP, and 3 TEST UNIT READY; each has one response.
-        let counts = fixture.instance.servers.iter().map(|server| server.stats().snapshot());
+        let counts = fixture.instance.reactors.iter().map(|reactor| reactor.iscsi.stats().snapshot());
         let counts = counts
             .map(|counts| [counts.logins, counts.refused_logins, counts.received_pdus, counts.sent_pdus]);
         let totals = counts.reduce(|a, b| std::array::from_fn(|at| a[at] + b[at]));
@@ -192,13 +203,16 @@ fn a_hung_connection_is_reinstated() {
         assert_eq!(authenticate(&mut attacker, 1, b"secret-of-host-b").await, 0x0201);
         old.data(&r2t, &[7; 256], false).await;
         let mut new = fixture.connect().await;
-        new.cmd_sn = old.cmd_sn;
+        new.raw.ctx.cmd_sn = old.raw.ctx.cmd_sn;
         assert_eq!(authenticate(&mut new, 1, b"secret-of-host-a").await, 0);
         old.take(opcode::ASYNC).await;
         assert!(old.receive().await.is_none());
         while new.test_unit_ready().await != (0, 0) {}
         assert_eq!(new.read().await, [0; 512], "the old connection's write was aborted");
-        assert_eq!(fixture.instance.servers[0].sessions().iter().map(|of| of.tsih).collect::<Vec<_>>(), [1]);
+        assert_eq!(
+            fixture.instance.reactors[0].iscsi.sessions().iter().map(|of| of.tsih).collect::<Vec<_>>(),
+            [1]
+        );
     });
 }
 
@@ -210,7 +224,7 @@ fn i26_half_open_logins_and_connection_limits() {
         for n in 0..1000 {
             let mut raw = fixture.connect().await;
             if n % 2 == 0 {
-                raw.send(&[0x43_u8; 20], &[]).await;
+                raw.send(&bytes::pdu(Digests::default(), &[0x43_u8; 20], &[])).await;
             }
             open.push(raw);
             if n % 100 == 0 {
@@ -226,8 +240,8 @@ fn i26_half_open_logins_and_connection_limits() {
         let keys = format!("InitiatorName=iqn.a TargetName={TARGET}");
         for (tsih, expected) in [(1, 0x0206), (77, 0x020A)] {
             let mut more = fixture.connect().await;
-            (more.isid[5], more.cid) = (1, 2);
-            assert_eq!(more.login(0x87, tsih, &keys).await.expect("a response").0, expected);
+            more.raw.ctx.cid = 2;
+            assert_eq!(more.login(0x87, tsih, &keys).await.0, expected);
         }
         assert_eq!(witness.test_unit_ready().await, (0, 0));
         let mut all = Vec::new();
@@ -236,7 +250,7 @@ fn i26_half_open_logins_and_connection_limits() {
         }
         let mut more = fixture.connect().await;
         let keys = format!("InitiatorName=iqn.c TargetName={TARGET}");
-        assert_eq!(more.login(0x87, 0, &keys).await.expect("a response").0, 0x0302);
+        assert_eq!(more.login(0x87, 0, &keys).await.0, 0x0302);
     });
 }
 
@@ -266,17 +280,17 @@ fn i17d_a_reset_aborts_commands_of_other_sessions() {
 fn a_reset_aborts_commands_sent_through_another_target() {
     for which in [function::LOGICAL_UNIT_RESET, function::CLEAR_TASK_SET, function::TARGET_WARM_RESET] {
         run(Access::any_host(), move |fixture| async move {
-            let mut targets = fixture.service.targets(&fixture.instance);
+            let mut targets = fixture.service.iscsi_targets(&fixture.instance);
             let mut second = targets.targets[TARGET].clone();
             let unit = second.units.remove(&1).expect("the unit");
             (second.name, second.units) = ("iqn.second".into(), [(5, unit)].into());
             targets.targets.insert("iqn.second".into(), second);
-            fixture.instance.set_targets(&Arc::new(targets));
+            fixture.instance.set_iscsi_targets(targets);
             let mut one = fixture.log_in("iqn.a", 1).await;
             let mut other = fixture.connect().await;
-            other.lun = 5 << 48;
+            other.raw.ctx.unit = 5;
             let keys = "InitiatorName=iqn.b TargetName=iqn.second InitialR2T=Yes";
-            assert_eq!(other.login(0x87, 0, keys).await.expect("a response").0, 0);
+            assert_eq!(other.login(0x87, 0, keys).await.0, 0);
             while other.test_unit_ready().await != (0, 0) {}
             let r2t = other.begin_write(5).await;
             assert_eq!(one.manage(which).await, 0);
@@ -384,7 +398,7 @@ fn a_throttled_write_does_not_start_while_its_initiator_is_unresponsive() {
             }
             one.data(&r2t, &[value; 512], true).await;
             fixture.pause(1).await;
-            let written = || fixture.control.image(fixture.service.disk).read(0, 512) == [value; 512];
+            let written = || fixture.control.image(fixture.disk).read(0, 512) == [value; 512];
             partition(silent);
             for _ in 0..15 {
                 fixture.pause(1).await;
@@ -439,7 +453,7 @@ fn sessions_end_when_access_is_revoked() {
         assert_eq!(other.test_unit_ready().await, (0, 0));
         let mut again = fixture.connect().await;
         let keys = format!("InitiatorName=iqn.a TargetName={TARGET}");
-        assert_eq!(again.login(0x87, 0, &keys).await.expect("a response").0, 0x0202);
+        assert_eq!(again.login(0x87, 0, &keys).await.0, 0x0202);
         fixture.set_access(None);
         other.take(opcode::ASYNC).await;
         assert!(other.receive().await.is_none());
@@ -452,7 +466,7 @@ fn sessions_end_when_access_is_revoked() {
 fn a_draining_node_requests_logout() {
     run(Access::any_host(), |fixture| async move {
         let mut one = fixture.log_in("iqn.a", 1).await;
-        fixture.instance.servers.iter().for_each(|server| server.drain());
+        fixture.instance.reactors.iter().for_each(|reactor| reactor.iscsi.drain());
         let message: Async = one.take(opcode::ASYNC).await.header();
         assert_eq!((message.event, message.parameter3.get()), (1, 2));
         assert_eq!(one.test_unit_ready().await, (0, 0), "the session is served until logout");
@@ -468,10 +482,10 @@ fn i18c_connections_that_break_during_data_out() {
     run(Access::any_host(), |fixture| async move {
         let mut witness = fixture.log_in("iqn.w", 1).await;
         for n in 0..50 {
-            let mut raw = fixture.log_in("iqn.a", 1).await;
-            let r2t = raw.begin_write(5).await;
-            raw.data(&r2t, &vec![9; n * 10], false).await;
-            raw.stream.shutdown();
+            let mut host = fixture.log_in("iqn.a", 1).await;
+            let r2t = host.begin_write(5).await;
+            host.data(&r2t, &vec![9; n * 10], false).await;
+            host.raw.stream.shutdown();
         }
         fixture.pause(31).await;
         assert_eq!((fixture.connections(), fixture.sessions(), fixture.buffers_held()), (1, 1, 0));
@@ -488,7 +502,7 @@ fn reserve_is_released_when_the_session_ends() {
         assert_eq!(one.status().await.0, 0);
         other.command(3, ScsiCommand::READ, &[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0], 512).await;
         assert_eq!(other.status().await.0, 0x18);
-        one.stream.shutdown();
+        one.raw.stream.shutdown();
         fixture.pause(6).await;
         assert_eq!(other.read().await.len(), 512);
     });
@@ -504,7 +518,7 @@ fn reserve_is_released_when_the_unit_is_unmapped() {
             assert_eq!(one.status().await.0, 0);
             fixture.detach().await;
             if ends {
-                one.stream.shutdown();
+                one.raw.stream.shutdown();
                 fixture.pause(6).await;
             }
             fixture.set_access(Some(Access::any_host()));

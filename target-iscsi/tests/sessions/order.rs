@@ -5,14 +5,14 @@ use ashlar_iscsi::wire::opcode;
 use ashlar_iscsi::wire::request::{ScsiCommand, function};
 use ashlar_iscsi::wire::response::R2t;
 
-use super::raw::Raw;
+use super::host::Initiator;
 use super::run;
 
 const SIMPLE: u8 = 1;
 const ORDERED: u8 = 2;
 const READ_FIRST: [u8; 10] = [0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0];
 
-async fn begin_write(raw: &mut Raw, tag: u32, attribute: u8, blocks: u16) -> R2t {
+async fn begin_write(raw: &mut Initiator, tag: u32, attribute: u8, blocks: u16) -> R2t {
     let [high, low] = blocks.to_be_bytes();
     let write = [0x2A, 0, 0, 0, 0, 0, 0, high, low, 0];
     raw.command_with(tag, ScsiCommand::WRITE | attribute, &write, u32::from(blocks) * 512).await;
@@ -97,7 +97,7 @@ fn dormant_commands_receive_their_data_once_they_are_enabled() {
 fn a_write_does_not_wait_behind_reads_that_exceed_the_budget() {
     run(Access::any_host(), |fixture| async move {
         let mut raw = fixture.log_in("iqn.a", 1).await;
-        fixture.control.set_disk_hung(fixture.service.disk, true);
+        fixture.control.set_disk_hung(fixture.disk, true);
         for tag in 10..16 {
             raw.command(tag, ScsiCommand::READ, &[0x28, 0, 0, 0, 0, 0, 0, 8, 0, 0], 1 << 20).await;
         }

@@ -11,11 +11,11 @@ use ashlar_iscsi::wire::response::R2t;
 use ashlar_sim::conformance::sleep;
 use ashlar_volume::qos::{RateLimit, RateLimits};
 
-use super::raw::Raw;
+use super::host::Initiator;
 use super::run;
 
 /// Sends a token command with list identifier 1. Returns its status, and its ASC and ASCQ.
-async fn send(raw: &mut Raw, action: u8, list: &[u8]) -> (u8, u16) {
+async fn send(raw: &mut Initiator, action: u8, list: &[u8]) -> (u8, u16) {
     let mut cdb = [0; 16];
     (cdb[0], cdb[1], cdb[9], cdb[12], cdb[13]) = (0x83, action, 1, (list.len() >> 8) as u8, list.len() as u8);
     raw.command(20, ScsiCommand::WRITE, &cdb, list.len() as u32).await;
@@ -32,7 +32,7 @@ fn range(first: u8, blocks: u8) -> [u8; 16] {
 }
 
 /// Creates a token for a range.
-async fn populate(raw: &mut Raw, range: [u8; 16]) -> Vec<u8> {
+async fn populate(raw: &mut Initiator, range: [u8; 16]) -> Vec<u8> {
     let list = [&[0, 30, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 16][..], &range].concat();
     assert_eq!(send(raw, 0x10, &list).await, (0, 0));
     let information = [0x84, 7, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0];
@@ -44,7 +44,7 @@ async fn populate(raw: &mut Raw, range: [u8; 16]) -> Vec<u8> {
 
 /// Sends WRITE USING TOKEN, which waits for the copy unless `flags` has IMMED. Returns the status, and the
 /// ASC and ASCQ.
-async fn write(raw: &mut Raw, flags: u8, token: &[u8], range: [u8; 16]) -> (u8, u16) {
+async fn write(raw: &mut Initiator, flags: u8, token: &[u8], range: [u8; 16]) -> (u8, u16) {
     let mut list = vec![0; 16];
     list[2] = flags;
     list.extend(token);

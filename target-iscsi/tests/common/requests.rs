@@ -1,4 +1,4 @@
-//! Encoders for valid requests, which the cases then modify.
+//! Encoders for valid requests, which tests send or corrupt.
 
 use ashlar_iscsi::wire::bhs::FINAL;
 use ashlar_iscsi::wire::request::{DataOut, Login, Logout, NopOut, ScsiCommand, TaskManagement, Text};
@@ -6,13 +6,18 @@ use ashlar_iscsi::wire::response::{OVERFLOW, UNDERFLOW};
 use ashlar_iscsi::wire::{Bhs, NO_TAG, opcode};
 use zerocopy::FromZeros;
 
-use crate::bytes::{self, Digests};
+use super::bytes::{self, Digests};
 
 /// The session state from which requests are built.
 #[derive(Clone, Debug)]
 pub struct Ctx {
     pub digests: Digests,
     pub isid: [u8; 6],
+    /// The session that a login continues; 0 for a new one.
+    pub tsih: u16,
+    pub cid: u16,
+    /// The LUN of commands.
+    pub unit: u16,
     /// The task tag that the case's request must carry.
     pub tag: u32,
     /// The task tag of the write to which Data-Out belongs.
@@ -29,7 +34,7 @@ impl Default for Ctx {
     fn default() -> Self {
         let isid = [0x40, 0, 0, 0, 0, 1];
         let (digests, challenge) = (Digests::default(), (0, Vec::new()));
-        Self { digests, isid, tag: 7, write: 70, ttt: NO_TAG, cmd_sn: 1, challenge }
+        Self { digests, isid, tsih: 0, cid: 1, unit: 1, tag: 7, write: 70, ttt: NO_TAG, cmd_sn: 1, challenge }
     }
 }
 
@@ -37,7 +42,8 @@ impl Default for Ctx {
 pub fn login_header(c: &Ctx, flags: u8) -> Login {
     let mut header = Login::new_zeroed();
     (header.opcode, header.flags, header.isid) = (opcode::LOGIN | opcode::IMMEDIATE, flags, c.isid);
-    (header.itt, header.cid, header.cmd_sn) = (c.tag.into(), 1.into(), c.cmd_sn.into());
+    (header.itt, header.cid, header.cmd_sn) = (c.tag.into(), c.cid.into(), c.cmd_sn.into());
+    header.tsih = c.tsih.into();
     header
 }
 
@@ -46,12 +52,13 @@ pub fn login(c: &Ctx, flags: u8, text: &[u8]) -> Vec<u8> {
     bytes::pdu(Digests::default(), &login_header(c, flags), text)
 }
 
-/// Builds the header of a SCSI Command for LUN 1.
+/// Builds the header of a SCSI Command.
 pub fn command(c: &Ctx, flags: u8, cdb: &[u8], expected: u32) -> ScsiCommand {
     const SIMPLE: u8 = 1;
     let mut header = ScsiCommand::new_zeroed();
     (header.opcode, header.flags) = (opcode::SCSI_COMMAND, FINAL | SIMPLE | flags);
-    (header.lun, header.itt, header.cmd_sn) = ((1 << 48).into(), c.tag.into(), c.cmd_sn.into());
+    (header.lun, header.itt, header.cmd_sn) =
+        ((u64::from(c.unit) << 48).into(), c.tag.into(), c.cmd_sn.into());
     header.expected_bytes = expected.into();
     header.cdb[..cdb.len()].copy_from_slice(cdb);
     header

@@ -15,9 +15,8 @@ use ashlar_iscsi::wire::{NO_TAG, opcode};
 use ashlar_sim::conformance::send_all;
 use ashlar_sim::{SimEnv, SimStream};
 
-use super::fixture::{TARGET, UNITS};
+use super::bytes::{self, Digests, Received};
 use super::requests::{self, Ctx};
-use crate::bytes::{self, Digests, Received};
 
 /// The target's maximum response latency, which no other host's behaviour may cause it to exceed.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -83,30 +82,6 @@ impl Raw {
         let stream = env.connect(address).await.map_err(|error| error.to_string())?;
         let (env, ctx) = (env.clone(), Ctx::default());
         Ok(Self { env, stream, unread: Vec::new(), bytewise: false, ctx, tsih: 0 })
-    }
-
-    /// Logs `host` in to [`TARGET`], with `isid` as the last ISID byte, and clears all unit attentions.
-    pub async fn log_in(
-        env: &SimEnv,
-        address: SocketAddr,
-        (host, isid): (&str, u8),
-        digests: Digests,
-        keys: &str,
-    ) -> Result<Self, String> {
-        let mut raw = Self::open(env, address).await?;
-        raw.ctx.isid[5] = isid;
-        let keys = format!("InitiatorName={host} TargetName={TARGET} {keys}");
-        raw.log_in_with(digests, &keys).await?;
-        for unit in UNITS {
-            let mut rounds = 0;
-            while raw.command(unit, 0, &[0; 6], &[], 0).await?.status != 0 {
-                rounds += 1;
-                if rounds > 4 {
-                    return Err(format!("unit {unit} does not become ready"));
-                }
-            }
-        }
-        Ok(raw)
     }
 
     /// Logs in with a single request.
