@@ -104,6 +104,18 @@ impl Devices {
             .hint("add nodes, add devices with `ashlar device add PATH`, or choose a code with fewer shards"))
     }
 
+    /// Checks that `node` has an active device for each of `replicas` replicas.
+    pub(crate) fn check_replica_count(&self, replicas: u8, node: NodeId) -> Result<(), Reason> {
+        let devices = self.active(node).count();
+        if devices >= replicas.into() {
+            return Ok(());
+        }
+        let cause =
+            format!("each replica needs its own active device: {replicas} requested, {devices} available");
+        Err(Reason::new(ApiErrorKind::Conflict, cause)
+            .hint("add devices with `ashlar device add PATH`, or request fewer replicas"))
+    }
+
     /// Checks that `node` can get the device `new`, and returns its size in bytes.
     pub(crate) fn check_new(
         &self,

@@ -27,7 +27,7 @@ const EPOCH_CLOCK_MAX: u64 = 1 << 30;
 pub(crate) struct Lanes {
     /// Log recovery metadata that the engine needs regardless of which device is missing.
     lanes: Map<GroupId, BTreeMap<u16, LaneRecord>>,
-    /// The epochs and segment numbers that were issued to the writers of shared lanes.
+    /// The epochs and segment numbers that were issued to the writers of the lanes.
     lane_writers: Map<GroupId, BTreeMap<u16, LaneWriter>>,
 }
 
@@ -45,7 +45,7 @@ impl Lanes {
         &self.lanes
     }
 
-    /// Returns the values that were issued to the writers of all shared lanes.
+    /// Returns the values that were issued to the writers of all lanes.
     pub(crate) fn writers(&self) -> &Map<GroupId, BTreeMap<u16, LaneWriter>> {
         &self.lane_writers
     }
@@ -84,8 +84,7 @@ impl Lanes {
     /// depend on `time_ms`, so that they exceed those of an earlier restore of the same backup.
     pub(crate) fn skip_writers(&mut self, catalog: &Catalog, time_ms: u64) {
         let clock = (time_ms / EPOCH_CLOCK_PERIOD_MS).min(EPOCH_CLOCK_MAX);
-        let shared = catalog.groups().values().filter(|group| group.is_shared());
-        for lane in shared.flat_map(Group::lanes).collect::<Vec<_>>() {
+        for lane in catalog.groups().values().filter(|group| group.has_lanes()).flat_map(Group::lanes) {
             self.update_writer(lane, 0, |writer| {
                 writer.epoch = writer.epoch.max(clock).saturating_add(REBUILD_EPOCH_GAP);
                 writer.segments_end = writer.segments_end.saturating_add(REBUILD_SEGMENT_GAP);
@@ -103,8 +102,10 @@ impl Lanes {
     ) -> Outcome {
         let before = self.lanes.get(&group).and_then(|lanes| lanes.get(&lane)).cloned();
         let mut record = before.clone().unwrap_or_default();
-        let shared =
-            catalog.group_of_lane(group).filter(|(_, it)| it.is_shared()).map(|(_, it)| it.policy.replicas);
+        let Some((_, of)) = catalog.group_of_lane(group).filter(|(_, it)| it.has_lanes()) else {
+            return Err(Reason::new(ApiErrorKind::Conflict, "the lane belongs to no group"));
+        };
+        let replicas = of.policy.replicas;
         let writer = self.writer(group, lane);
         let newest = record.epoch.max(writer.epoch);
         let fenced = |epoch: u64| {
@@ -114,9 +115,6 @@ impl Lanes {
         let exhausted =
             |what: &str| Reason::new(ApiErrorKind::Limit, format!("the lane has used up its {what}"));
         match update {
-            LaneUpdate::IssueEpoch { .. } | LaneUpdate::ReserveSegments { .. } if shared.is_none() => {
-                return Err(Reason::new(ApiErrorKind::Conflict, "the lane belongs to no shared group"));
-            }
             LaneUpdate::IssueEpoch { above } => {
                 let epoch = newest.max(*above).checked_add(1).ok_or_else(|| exhausted("epochs"))?;
                 self.update_writer(group, lane, |writer| writer.epoch = epoch);
@@ -132,14 +130,6 @@ impl Lanes {
             LaneUpdate::Written => {
                 let was_unwritten = catalog.mark_written(group);
                 return Ok(if was_unwritten { vec![Event::LaneUpdated { group, lane }] } else { Vec::new() });
-            }
-            LaneUpdate::Deleted => {
-                let Some(lanes) = self.lanes.get_mut(&group) else { return Ok(Vec::new()) };
-                let known = lanes.remove(&lane).is_some();
-                if lanes.is_empty() {
-                    self.lanes.remove(&group);
-                }
-                return Ok(if known { vec![Event::LaneUpdated { group, lane }] } else { Vec::new() });
             }
             LaneUpdate::Seal { seal, .. } if seal.epoch < newest => return fenced(seal.epoch),
             LaneUpdate::Checkpoint { epoch, .. } if *epoch < newest => return fenced(*epoch),
@@ -165,7 +155,7 @@ impl Lanes {
         }
         // A log that has a provisional end has continued on no replica.
         let is_provisional = |seal: &LaneSeal| seal.next_replicas == 0;
-        if let (LaneUpdate::Seal { seal, .. }, Some(replicas)) = (update, shared)
+        if let LaneUpdate::Seal { seal, .. } = update
             && !is_provisional(seal)
             && !record.seals.get(&seal.next).is_some_and(is_provisional)
         {
@@ -184,11 +174,12 @@ impl Lanes {
         }
     }
 
-    /// Checks that only the lanes of shared groups have writers.
+    /// Checks that every lane with a record or a writer exists.
     pub(crate) fn check(&self, catalog: &Catalog) -> Result<(), String> {
-        let is_shared = |lane| catalog.group_of_lane(lane).is_some_and(|(_, group)| group.is_shared());
-        ensure(self.lane_writers.keys().copied().all(is_shared), || {
-            "an epoch was issued for a lane of no shared group".into()
+        let exists =
+            |lane: &GroupId| catalog.group_of_lane(*lane).is_some_and(|(_, group)| group.has_lanes());
+        ensure(self.lanes.keys().chain(self.lane_writers.keys()).all(exists), || {
+            "a lane belongs to no group".into()
         })
     }
 }
@@ -196,7 +187,7 @@ impl Lanes {
 #[cfg(test)]
 mod tests {
 
-    use crate::testing::{command, log_volume, name, new_device, run};
+    use crate::testing::{command, log_volume, name, new_device, run, volume_name};
     use crate::*;
 
     fn seal(epoch: u64) -> LaneSeal {
@@ -204,7 +195,7 @@ mod tests {
     }
 
     fn update(state: &mut State, update: LaneUpdate) -> Result<usize, ApiErrorKind> {
-        let action = Action::UpdateLane { group: GroupId(7), lane: 0, update };
+        let action = Action::UpdateLane { group: state.groups()[&name("db")].id, lane: 0, update };
         state.apply(&command(action)).map(|events| events.len()).map_err(|error| error.kind)
     }
 
@@ -228,6 +219,8 @@ mod tests {
     #[test]
     fn seals_are_retained_until_a_checkpoint_and_round_trip() {
         let mut state = State::default();
+        run(&mut state, [Action::AddDevice(new_device("/d")), Action::CreateVolume(log_volume("db"))]);
+        let group = state.groups()[&name("db")].id;
         assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(1));
         assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(0));
         assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 6, seal: seal(4) }), Ok(1));
@@ -239,11 +232,12 @@ mod tests {
         assert_eq!(update(&mut state, checkpoint), Ok(1));
         let again = State::decode(&state.encode()).unwrap();
         assert_eq!(again, state);
-        let record = &again.lanes()[&GroupId(7)][&0];
+        let record = &again.lanes()[&group][&0];
         assert_eq!((record.checkpoint, record.epoch, record.seals.len()), (9, 4, 1));
         assert_eq!(record.seals[&6], seal(4));
-        assert_eq!(update(&mut state, LaneUpdate::Deleted), Ok(1));
+        run(&mut state, [Action::DeleteVolume { volume: volume_name("db") }]);
         assert!(state.lanes().is_empty());
-        assert_eq!(update(&mut state, LaneUpdate::Deleted), Ok(0));
+        let late = command(Action::UpdateLane { group, lane: 0, update: checkpoint });
+        assert_eq!(state.apply(&late).unwrap_err().kind, ApiErrorKind::Conflict);
     }
 }

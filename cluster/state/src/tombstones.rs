@@ -6,8 +6,7 @@ use crate::map::{MultiMap, count};
 use crate::membership::Membership;
 use crate::model::event::Outcome;
 use crate::{
-    ApiErrorKind, CLEARED_TOMBSTONES_MAX, Event, Group, GroupId, LANES_MAX, Map, NodeId, Reason, Tombstone,
-    VolumeId,
+    ApiErrorKind, CLEARED_TOMBSTONES_MAX, Event, Group, GroupId, Map, NodeId, Reason, Tombstone, VolumeId,
 };
 
 /// The tombstones that the nodes have yet to clear.
@@ -87,11 +86,6 @@ impl Tombstones {
     pub(crate) fn node_with_tombstone(&self, first: u64, last: u64) -> Option<NodeId> {
         let keys = (GroupId(first), NodeId(0))..=(GroupId(last), NodeId(u64::MAX));
         self.index.reserved_groups.range(keys).next().map(|((_, node), _)| *node)
-    }
-
-    /// Returns the node that has yet to delete the lane with the engine's id `lane`.
-    pub(crate) fn node_with_deleted_lane(&self, lane: GroupId) -> Option<NodeId> {
-        self.node_with_tombstone(lane.0.saturating_sub(u64::from(LANES_MAX) - 1), lane.0)
     }
 
     /// Adds a tombstone for `node`.

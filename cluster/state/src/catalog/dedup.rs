@@ -77,7 +77,7 @@ impl Catalog {
             let strength = |group: &&Group| {
                 (
                     matches!(group.failure_domain, FailureDomain::Label(_)),
-                    group.is_shared(),
+                    group.spans_nodes(),
                     redundancy(&group.policy),
                 )
             };
@@ -85,7 +85,7 @@ impl Catalog {
             match (self.block_store(domain), members().max_by_key(strength)) {
                 (None, Some(model)) => {
                     let new = self.new_block_store(domain, new_id(), model, compression);
-                    Some((Action::CreateVolume(new), (!model.is_shared()).then_some(model.owner)))
+                    Some((Action::CreateVolume(new), (!model.spans_nodes()).then_some(model.owner)))
                 }
                 (Some((name, _)), None) if self.lists_all_groups(generations) => {
                     Some((Action::DeleteVolume { volume: self.block_store_volume(name)?.name.clone() }, None))
@@ -231,7 +231,7 @@ fn strengthen<'a>(
     let (_, replicas) = needed;
     // Two labels cannot both be honoured, and the present one stays.
     let has_label = matches!(store.failure_domain, FailureDomain::Label(_));
-    let widens = model.is_shared() && !has_label && store.failure_domain != model.failure_domain;
+    let widens = model.spans_nodes() && !has_label && store.failure_domain != model.failure_domain;
     let grows = needed > redundancy(&store.policy);
     // The default minimum of a new replica count avoids single copies. Otherwise only a higher minimum does.
     let is_default = grows || store.policy.avoids_single_copy;

@@ -69,34 +69,20 @@ impl Catalog {
         self.index.volume_names.get(&ungrouped).into_iter().chain(inside).map(|id| &self.volumes[id])
     }
 
-    /// Checks that a shared group has its first volume.
+    /// Checks that a group has its first log-structured volume.
     pub(crate) fn check_created(&self, name: &Name) -> Result<(), Reason> {
         if self.has_log_volume(name) {
             return Ok(());
+        }
+        if self.groups.get(name).is_some_and(|group| !group.has_lanes()) {
+            return Err(Reason::new(ApiErrorKind::Conflict, format!("group {name} has no log-structured volume"))
+                .hint("a storage policy applies only to log-structured volumes; create one with `ashlar volume create NAME --size SIZE`"));
         }
         Err(Reason::new(ApiErrorKind::Unavailable, format!("group {name} is still being created"))
             .hint("retry"))
     }
 
-    /// Creates the group of the new volume `first` on `node` unless it exists. With `lazy`, its lanes start unwritten.
-    pub(super) fn join_group(
-        &mut self,
-        tombstones: &Tombstones,
-        node: NodeId,
-        name: Name,
-        first: &NewVolume,
-        policy: Policy,
-        lazy: bool,
-    ) {
-        if self.groups.contains_key(&name) {
-            return;
-        }
-        let unwritten_lanes = (0..policy.lanes).filter(|_| lazy).collect();
-        let group = Group { unwritten_lanes, ..self.new_group(tombstones, node, first, policy) };
-        self.insert_group(name, group);
-    }
-
-    /// Returns a group on `node` for the new volume `first`.
+    /// Returns a group on `node`, without replicas, for the new volume `first`.
     pub(crate) fn new_group(
         &self,
         tombstones: &Tombstones,
@@ -179,13 +165,6 @@ impl Catalog {
             let lanes = &mut self.groups.get_mut(&name).expect("found above").unwritten_lanes;
             u8::try_from(number).is_ok_and(|number| lanes.remove(&number))
         })
-    }
-
-    /// Forgets which lanes of a group without log-structured volumes were unwritten. The engine drops the lanes, and
-    /// creates them with the next such volume.
-    pub(crate) fn reset_lanes(&mut self, name: &Name) {
-        assert!(!self.has_log_volume(name), "the lanes of group {name} are in use");
-        self.groups.get_mut(name).expect("the group exists").unwritten_lanes.clear();
     }
 
     /// Marks all groups that have lanes as unconfirmed.

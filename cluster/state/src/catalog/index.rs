@@ -64,13 +64,13 @@ pub(super) struct Index {
     pub group_numbers: Numbers,
     pub groups: MultiMap<NodeId, Name>,
     pub log_groups: MultiMap<NodeId, Name>,
-    /// Shared groups by each of their [`Group::nodes`].
+    /// The groups by each of their [`Group::nodes`].
     pub stored_groups: MultiMap<NodeId, Name>,
     /// The provisioned size of the replicas on each node, in bytes.
     pub stored_bytes: Map<NodeId, u128>,
     /// The size of the active devices of each node, in bytes. A copy of [`Devices::capacities`].
     pub device_bytes: Map<NodeId, u128>,
-    /// The nodes with an active device, by [`Index::provisioned_share`] and by their number of shared groups.
+    /// The nodes with an active device, by [`Index::provisioned_share`] and by their number of stored groups.
     pub ranked_nodes: Set<(u128, usize, NodeId)>,
     pub loads: Map<NodeId, Load>,
     /// The size of the thick volumes of each group, in bytes.
@@ -143,8 +143,7 @@ impl Index {
                     Some(code) => (&group.shard_nodes, size_bytes / u128::from(code.data())),
                     None => (&group.replica_nodes, size_bytes),
                 };
-                for index in 0..usize::from(group.policy.width()) {
-                    let node = nodes.get(index).copied().unwrap_or(node);
+                for &node in nodes {
                     self.rerank(node, |it| {
                         it.stored_bytes.update(node, |total| count(total, bytes, present))
                     });
@@ -199,11 +198,6 @@ impl Index {
 
     fn load(&mut self, group: &Group, present: bool) {
         let (replica_bytes, shard_bytes) = (self.replica_bytes(group), u128::from(group.usage.shard_bytes));
-        if !group.is_shared() {
-            let bytes = u128::from(replica_bytes) * u128::from(group.policy.replicas)
-                + shard_bytes * u128::from(group.policy.width());
-            self.loads.update(group.owner, |load| count(&mut load.bytes, bytes, present));
-        }
         for node in &group.shard_nodes {
             self.loads.update(*node, |load| count(&mut load.bytes, shard_bytes, present));
         }
@@ -211,12 +205,12 @@ impl Index {
             self.loads
                 .update(member.node, |load| count(&mut load.draining_bytes, member.bytes.into(), present));
         }
-        for node in group.nodes() {
-            let bytes = u128::from(group.share_bytes(replica_bytes, node));
-            match group.writable_index(node) {
+        for (node, index) in group.replica_places() {
+            let bytes = u128::from(group.part_bytes(replica_bytes, node, index));
+            match group.draining_nodes(index).any(|other| other == node) {
                 _ if bytes == 0 => {}
-                Some(_) => self.loads.update(node, |load| count(&mut load.bytes, bytes, present)),
-                None => self.loads.update(node, |load| count(&mut load.draining_bytes, bytes, present)),
+                false => self.loads.update(node, |load| count(&mut load.bytes, bytes, present)),
+                true => self.loads.update(node, |load| count(&mut load.draining_bytes, bytes, present)),
             }
         }
     }

@@ -47,7 +47,7 @@ impl Catalog {
         let members: BTreeSet<_> = self.volumes.values().map(|volume| volume.group()).collect();
         let mut numbers = BTreeSet::new();
         for (name, group) in &self.groups {
-            let is_being_created = group.is_shared() && intents.has_any(name);
+            let is_being_created = group.has_lanes() && intents.has_any(name);
             ensure(members.contains(name) || is_being_created, || format!("group {name} has no volume"))?;
             ensure(group.ana_group_id > 0, || format!("group {name} has ANA group id 0"))?;
             ensure(numbers.insert(group.ana_group_id), || {
@@ -125,25 +125,31 @@ impl Catalog {
 
     /// Checks the invariants of the placement of a group.
     fn check_placement(&self, membership: &Membership, name: &Name, group: &Group) -> Result<(), String> {
-        let nodes = &group.replica_nodes;
-        let is_valid = match group.is_shared() {
-            false => group.nodes().next().is_none() && membership.is_storage_node(group.owner),
-            true => {
-                nodes.len() == usize::from(group.policy.replicas)
-                    && group.replica_holders().collect::<BTreeSet<_>>().len()
-                        == nodes.len() + group.members.len()
-                    && group.has_valid_shard_nodes()
-                    && group.members.len() <= MEMBERS_MAX
-                    && group.members.iter().all(|member| member.index < group.policy.replicas)
-                    && nodes.contains(&group.owner)
-                    && group.nodes().all(|node| {
-                        membership.nodes().contains_key(&node) && membership.is_storage_node(node)
-                    })
-            }
+        let (nodes, places) = (&group.replica_nodes, group.replica_places());
+        let has_valid_replicas = || {
+            let writable = || (0..nodes.len()).flat_map(|index| group.writable_nodes(index));
+            let is_placed = match group.spans_nodes() {
+                true => writable().collect::<BTreeSet<_>>().len() == writable().count(),
+                false => writable().all(|node| node == group.owner),
+            };
+            nodes.len() == usize::from(group.policy.replicas)
+                && nodes.contains(&group.owner)
+                && is_placed
+                && group.members.len() <= MEMBERS_MAX
+                && group.members.iter().all(|member| member.index < group.policy.replicas)
+                && places.clone().collect::<BTreeSet<_>>().len() == places.clone().count()
         };
-        ensure(is_valid, || format!("group {name} has an invalid owner or invalid replica nodes"))?;
-        ensure(!group.is_shared() || self.volumes_of(name).all(|volume| volume.backing.is_log()), || {
-            format!("the shared group {name} has a volume that is not log-structured")
+        let is_valid = match group.has_lanes() {
+            true => has_valid_replicas() && group.has_valid_shard_nodes(),
+            false => group.nodes().next().is_none(),
+        };
+        let has_storage_nodes =
+            group.nodes().chain([group.owner]).all(|node| membership.is_storage_node(node));
+        ensure(is_valid && has_storage_nodes, || {
+            format!("group {name} has an invalid owner or invalid replica nodes")
+        })?;
+        ensure(self.volumes_of(name).all(|volume| volume.backing.is_log() == group.has_lanes()), || {
+            format!("group {name} mixes log-structured volumes with others")
         })
     }
 }

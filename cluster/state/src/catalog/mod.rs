@@ -165,7 +165,7 @@ impl Catalog {
     }
 
     /// Returns the epoch of the group that `action` is about. Without such a group, returns the epoch with
-    /// which a group starts, because the engine reports on lanes before their creation is committed.
+    /// which a group starts.
     pub(crate) fn epoch_of(&self, devices: &Devices, action: &Action) -> u64 {
         self.group_of(devices, action).map_or(FIRST_EPOCH, |group| group.epoch)
     }

@@ -75,7 +75,7 @@ impl Catalog {
             return Err(thick_conflict());
         }
         new.erasure_code
-            .filter(|_| existing.is_none())
+            .filter(|_| self.needs_devices(name))
             .map_or(Ok(()), |it| devices.check_enough_for(membership, it, node))
     }
 
@@ -88,9 +88,11 @@ impl Catalog {
             return Err(Reason::new(ApiErrorKind::Invalid, "only log-structured volumes can be replicated")
                 .hint("omit --replicas, --min-replicas and --failure-domain"));
         }
-        if !new.backing.is_log() && group.is_some_and(Group::is_shared) {
-            let cause =
-                format!("group {name} is replicated across nodes, which needs log-structured volumes");
+        if let Some(group) = group.filter(|group| group.has_lanes() != new.backing.is_log()) {
+            let cause = match group.has_lanes() {
+                true => format!("group {name} is for log-structured volumes"),
+                false => format!("group {name} is for pass-through, memory and null volumes"),
+            };
             return Err(Reason::new(ApiErrorKind::Conflict, cause).hint("choose another group"));
         }
         let policy = group.map_or_else(Policy::default, |group| group.policy);
@@ -109,27 +111,18 @@ impl Catalog {
         if group.is_some() && replicas != policy.replicas {
             return differs("a replica count of", &policy.replicas, "replicas");
         }
-        if new.min_replicas.is_some_and(|wanted| wanted != policy.min_replicas) {
-            return match group {
-                Some(_) => differs("a minimum replica count of", &policy.min_replicas, "min-replicas"),
-                None => Err(Reason::new(
-                    ApiErrorKind::Invalid,
-                    "with the failure domain device, the minimum replica count is 1",
-                )
-                .hint("omit --min-replicas")),
-            };
+        if group.is_some() && new.min_replicas.is_some_and(|wanted| wanted != policy.min_replicas) {
+            return differs("a minimum replica count of", &policy.min_replicas, "min-replicas");
         }
-        let devices = devices.active(node).count();
-        if group.is_none() && new.replicas.is_some() && devices < usize::from(replicas) {
-            return Err(Reason::new(
-                ApiErrorKind::Conflict,
-                format!(
-                    "each replica needs its own active device: {replicas} requested, {devices} available"
-                ),
-            )
-            .hint("add devices with `ashlar device add PATH`, or request fewer replicas"));
+        match new.replicas.filter(|_| self.needs_devices(&name)) {
+            Some(replicas) => devices.check_replica_count(replicas, node),
+            None => Ok(()),
         }
-        Ok(())
+    }
+
+    /// Returns true if the group `name` gets its first volume, and has all replicas on the devices of one node.
+    fn needs_devices(&self, name: &Name) -> bool {
+        !self.has_log_volume(name) && !self.groups.get(name).is_some_and(Group::spans_nodes)
     }
 
     /// Checks that a new volume's group has, or can be created with, the requested lane count, and that the
@@ -189,7 +182,7 @@ impl Catalog {
             return Err(conflict(format!("group {name} already exists, and is not encrypted"))
                 .hint("choose another group; encryption cannot be added later"));
         }
-        if group.is_none() && !master_keys.can_create(node, new) {
+        if !self.has_log_volume(&name) && !master_keys.can_create(node, new) {
             return Err(membership.lacks_master_key(node));
         }
         if let Some(base) = new.parent.and_then(|base| self.volumes.get(&base))

@@ -9,22 +9,19 @@ use crate::model::event::Outcome;
 use crate::{ApiErrorKind, Event, Group, GroupId, GroupUsage, Member, Name, Node, NodeId, Reason};
 
 impl Catalog {
-    /// Returns the shared groups that have a replica or shards on `node`, ordered by name.
+    /// Returns the groups that have a replica or shards on `node`, ordered by name.
     pub fn stored_groups_of(&self, node: NodeId) -> impl Iterator<Item = (&Name, &Group)> {
         self.index.stored_groups.get(&node).map(|name| (name, &self.groups[name]))
     }
 
-    /// Returns the number of shared groups that have a replica or shards on `node`.
+    /// Returns the number of groups that have a replica or shards on `node`.
     pub fn stored_group_count(&self, node: NodeId) -> usize {
         self.index.stored_groups.count(&node)
     }
 
     /// Returns true if the chunks of `lane` belong on the devices of `node`.
     pub fn stores_lane(&self, node: NodeId, lane: GroupId) -> bool {
-        self.group_of_lane(lane).is_some_and(|(name, group)| match group.is_shared() {
-            true => group.is_stored_on(node),
-            false => group.owner == node && self.has_log_volume(name),
-        })
+        self.group_of_lane(lane).is_some_and(|(_, group)| group.is_stored_on(node))
     }
 
     /// Returns the number of volumes that have data on the devices of `node`.
@@ -62,9 +59,6 @@ impl Catalog {
     /// Returns the group `name` if its members may change now.
     pub(crate) fn changeable_group(&self, membership: &Membership, name: &Name) -> Result<&Group, Reason> {
         let group = self.find_group(name)?;
-        if !group.is_shared() {
-            return Err(conflict(format!("all its data is on node {}", membership.node_name(group.owner))));
-        }
         self.check_created(name)?;
         if group.is_unconfirmed {
             return Err(unavailable("its data has not been compared with the recovered control state yet"));
@@ -117,10 +111,7 @@ impl Catalog {
         if *field(&mut group) == node {
             return Ok(Vec::new());
         }
-        if !group.is_shared() {
-            return Err(conflict(format!("all its data is on node {}", membership.node_name(group.owner)))
-                .hint(format!("replicate it first: ashlar group set {name} --replicas 3")));
-        }
+        group.check_spans_nodes(name, membership.node_name(group.owner))?;
         if let Some(node) = node {
             membership.check_member(node)?;
             let record = &membership.nodes()[&node];
@@ -142,7 +133,7 @@ impl Catalog {
     /// record that excluded that replica may be in the lost part of the log. No group may have a live owner.
     pub(crate) fn require_second_replica(&mut self) {
         self.groups = self.groups.map_values(|mut group| {
-            if group.replica_nodes.len() > 1 {
+            if group.can_fail_over() {
                 group.policy.min_replicas = group.policy.min_replicas.max(2);
             }
             group

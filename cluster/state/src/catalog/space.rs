@@ -15,7 +15,7 @@ impl Catalog {
         self.index.replica_bytes(group)
     }
 
-    /// Returns the estimated size of the data of the shared `group` on `node`, in bytes.
+    /// Returns the estimated size of the data of one replica of `group` on `node`, in bytes.
     pub fn share_bytes(&self, group: &Group, node: NodeId) -> u64 {
         group.share_bytes(self.replica_bytes(group), node)
     }
@@ -31,7 +31,7 @@ impl Catalog {
     }
 
     /// Returns the nodes with an active device in ascending order of their [`Self::provisioned_share`] and their number
-    /// of shared groups, each after these two values.
+    /// of stored groups, each after these two values.
     pub(crate) fn ranked_nodes(&self) -> impl Iterator<Item = &(u128, usize, NodeId)> {
         self.index.ranked_nodes.iter()
     }
@@ -47,7 +47,8 @@ impl Catalog {
         let is_current = |(_, it): &(_, &Group)| it.owner == node && it.epoch == report.epoch;
         let (name, group) = self.group_by_id(report.group).filter(is_current)?;
         let mut usage = report.usage.clone();
-        let is_extension = |node| group.member(node).is_some_and(|it| it.role == MemberRole::Extension);
+        let is_extension =
+            |node| group.members.iter().any(|it| it.node == node && it.role == MemberRole::Extension);
         usage.extension_bytes.retain(|node, _| is_extension(*node));
         // An extension that is being rebuilt is about to get the data that was assigned to it.
         for (node, assigned) in group.usage.extension_bytes.iter().filter(|_| report.usage.rebuild_bytes > 0)

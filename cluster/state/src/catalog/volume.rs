@@ -8,14 +8,12 @@ use crate::master_keys::MasterKeys;
 use crate::membership::Membership;
 use crate::model::event::Outcome;
 use crate::model::qos::check_limits;
-use crate::model::storage::erasure::requested_replicas;
 use crate::model::storage::group::check_stripes;
 use crate::model::storage::volume::{BLOCK_SIZES_BYTES, check_backing, check_geometry};
 use crate::tombstones::Tombstones;
 use crate::{
-    ApiErrorKind, Backing, Event, FailureDomain, Group, NewVolume, NodeId, Policy, QosChange,
-    RESERVATION_BYTES_MAX, Reason, Reservation, Target, VOLUMES_MAX, Volume, VolumeId, VolumeName,
-    name_in_group, no_device,
+    ApiErrorKind, Backing, Event, Group, NewVolume, NodeId, QosChange, RESERVATION_BYTES_MAX, Reason,
+    Reservation, Target, VOLUMES_MAX, Volume, VolumeId, VolumeName, name_in_group, no_device,
 };
 
 impl Catalog {
@@ -90,7 +88,7 @@ impl Catalog {
         new: &NewVolume,
     ) -> Result<(), Reason> {
         check_backing(&new.backing)?;
-        if !self.groups.get(&new.name.group()).is_some_and(Group::is_shared) {
+        if !self.groups.get(&new.name.group()).is_some_and(Group::spans_nodes) {
             self.check_backing_available(devices, node, &new.backing)?;
         }
         let Some(size_bytes) = new.size_bytes else {
@@ -120,26 +118,10 @@ impl Catalog {
         }
     }
 
-    /// Adds a volume that [`Self::check_volume`] has accepted, and its group unless that exists.
-    pub(crate) fn add_volume(
-        &mut self,
-        tombstones: &Tombstones,
-        node: NodeId,
-        new: &NewVolume,
-        time_ms: u64,
-    ) -> Outcome {
+    /// Adds a volume that [`Self::check_volume`] has accepted. Its group must exist.
+    pub(crate) fn add_volume(&mut self, new: &NewVolume, time_ms: u64) -> Event {
         let size_bytes = new.size_bytes.expect("the volume was checked");
         let block_size_bytes = new.block_size_bytes.unwrap_or(BLOCK_SIZES_BYTES[0]);
-        let policy = Policy {
-            compression: new.compression.unwrap_or_default(),
-            replicas: requested_replicas(new.replicas, new.erasure_code, &FailureDomain::Device)?
-                .unwrap_or(Policy::default().replicas),
-            erasure_code: new.erasure_code,
-            lanes: new.lanes.unwrap_or(Policy::default().lanes),
-            ..Policy::default()
-        };
-        let lazy = new.lazy && new.backing == Backing::Log { thick: false } && new.parent.is_none();
-        self.join_group(tombstones, node, new.name.group(), new, policy, lazy);
         self.assume_dedup_role(new);
         self.insert_volume(Volume {
             id: new.id,
@@ -159,7 +141,7 @@ impl Catalog {
             identity: new.identity.clone(),
             displaced: false,
         });
-        Ok(vec![Event::VolumeCreated { volume: new.id }])
+        Event::VolumeCreated { volume: new.id }
     }
 
     /// Changes the size of a volume. Shrinking discards data, so it needs `allow_shrink`.

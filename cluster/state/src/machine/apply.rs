@@ -113,7 +113,7 @@ impl State {
         let action = self.with_defaults(action.clone());
         self.exports.admit(&action)?;
         let mut events = self.dispatch(&action, time_ms)?;
-        // The tombstones of a shared group also stand for its last volume.
+        // The tombstones of a deleted group also stand for its last volume.
         let is_covered = events.iter().any(|event| matches!(event, Event::GroupsReassigned { .. }));
         let is_needed = !is_covered && !self.membership.is_removed(self.local_node());
         let tombstones: Vec<_> =
@@ -323,10 +323,7 @@ impl State {
         let Some(group) = events.iter().find_map(|event| self.catalog.group_with_new_data(event)) else {
             return;
         };
-        // Any node can end an import. The other changes are made by the node that stores the group.
-        let has_import_ended = events.iter().any(|event| matches!(event, Event::ImportEnded { .. }));
-        let owner = if has_import_ended { group.owner } else { local };
-        for node in if group.is_shared() { group.nodes().collect() } else { vec![owner] } {
+        for node in group.nodes() {
             self.generations.advance(self.applied, node);
         }
     }

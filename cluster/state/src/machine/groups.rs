@@ -13,10 +13,10 @@ use crate::{
 };
 
 impl State {
-    /// Creates a shared group without volumes, so that its nodes are committed before they store anything. The
-    /// caller must queue the intent that creates the volume `first`.
-    pub(super) fn create_shared_group(&mut self, name: Name, first: &NewVolume, plan: Plan) -> Event {
-        let Plan { failure_domain, policy, replica_nodes, shard_nodes } = plan;
+    /// Creates the group of the log-structured volume `first`, without volumes, so that its nodes are committed before
+    /// they store anything. The caller must add the volume, or queue the intent that does.
+    pub(super) fn create_group(&mut self, first: &NewVolume, plan: Plan) -> Event {
+        let Plan { failure_domain, policy, replica_nodes, shard_nodes, is_lazy } = plan;
         let group = Group {
             // Reports about a group that does not exist have the first epoch.
             epoch: FIRST_EPOCH + 1,
@@ -24,18 +24,25 @@ impl State {
             failure_domain,
             replica_nodes,
             shard_nodes,
+            unwritten_lanes: (0..policy.lanes).filter(|_| is_lazy).collect(),
             ..self.catalog.new_group(&self.tombstones, self.local_node(), first, policy)
         };
         group.nodes().for_each(|node| self.generations.advance(self.applied, node));
         let groups = vec![group.id];
-        self.catalog.insert_group(name, group);
+        self.catalog.insert_group(first.name.group(), group);
         self.groups_reassigned(groups)
     }
 
-    /// Deletes a shared group that has no volumes, and orders its nodes to delete their replicas. The caller
-    /// must end its intents.
-    pub(super) fn delete_shared_group(&mut self, name: &Name) -> Vec<Event> {
-        let group = self.destroy_group(name);
+    /// Deletes a group that has no volumes, which destroys its data key, and orders its nodes to delete their replicas.
+    /// The caller must end its intents.
+    pub(super) fn delete_group(&mut self, name: &Name) -> Vec<Event> {
+        let group = self.catalog.remove_group(name);
+        if !group.has_lanes() {
+            return Vec::new();
+        }
+        if group.is_encrypted() {
+            self.master_keys.request_purge();
+        }
         self.tombstones.take(group.owner, group.id, []);
         self.lanes.forget(&group);
         let tombstone = Tombstone::of_replicas(&group);
@@ -48,18 +55,9 @@ impl State {
         events
     }
 
-    /// Removes the record of a group for good, which destroys its data key.
-    pub(super) fn destroy_group(&mut self, name: &Name) -> Group {
-        let group = self.catalog.remove_group(name);
-        if group.is_encrypted() {
-            self.master_keys.request_purge();
-        }
-        group
-    }
-
     /// Renames a group with its volumes.
     pub(super) fn rename_group(&mut self, from: &Name, to: &Name) -> Outcome {
-        let is_shared = self.catalog.find_group(from)?.is_shared();
+        let has_lanes = self.catalog.find_group(from)?.has_lanes();
         if from == to {
             return Ok(Vec::new());
         }
@@ -69,7 +67,7 @@ impl State {
             return Err(Reason::new(ApiErrorKind::Exists, format!("group {to} already exists"))
                 .hint("choose another name"));
         }
-        if is_shared {
+        if has_lanes {
             self.catalog.check_created(from)?;
         }
         let ids: Vec<_> = self.catalog.volumes_of(from).map(|volume| volume.id).collect();
@@ -78,8 +76,8 @@ impl State {
             from: self.catalog.volumes()[id].name.clone(),
         };
         let mut events: Vec<_> = ids.iter().map(renamed).collect();
-        if is_shared {
-            // They could otherwise create an unreplicated group of the former name.
+        if has_lanes {
+            // They could otherwise create a group of the former name with another placement.
             events.extend(self.fail_waiting_intents(from, "its group was renamed"));
         }
         self.catalog.rename_group(from, to);
@@ -114,8 +112,7 @@ impl State {
             }
             Some(PolicyChange::NewEpoch(after)) => *after,
         };
-        // A group that was not shared lists no replica nodes, but its owner has replica 0.
-        let added = self.catalog.groups()[name].replica_nodes.len().max(1)..after.replica_nodes.len();
+        let added = self.catalog.groups()[name].replica_nodes.len()..after.replica_nodes.len();
         let mut events = self.commit_members(name, after.clone(), is_intent)?;
         added.for_each(|index| self.lanes.mark_stale(&after, index));
         events.push(changed);
@@ -163,7 +160,7 @@ impl State {
     /// Drops the draining members of a replica. It is an intent, so the owner has verified that they are not needed.
     pub(super) fn release_draining(&mut self, name: &Name, index: u8) -> Outcome {
         let mut after = self.catalog.changeable_group(&self.membership, name)?.clone();
-        if after.remove_members(|it| it.index == index && it.role == MemberRole::Draining).is_empty() {
+        if !after.remove_members(|it| it.index == index && it.role == MemberRole::Draining) {
             return Ok(Vec::new());
         }
         after.usage.incomplete &= !(1 << index);
@@ -218,22 +215,24 @@ impl State {
             }
             true => self.fail_waiting_intents(name, CAUSE),
         };
-        for node in before.replica_holders().filter(|node| after.replica_index(*node).is_none()) {
+        let loses_replicas =
+            |node: &NodeId| before.replica_indexes(*node) & !after.replica_indexes(*node) != 0;
+        for node in before.replica_holders().filter(loses_replicas) {
             events.extend(self.tombstones.add_unless_removed(
                 &self.membership,
                 node,
                 Tombstone::of_replicas(&after),
             ));
         }
-        for node in before.shard_holders().filter(|node| after.shard_index(*node).is_none()) {
+        let loses_shards = |node: &NodeId| before.shard_indexes(*node) & !after.shard_indexes(*node) != 0;
+        for node in before.shard_holders().filter(loses_shards) {
             events.extend(self.tombstones.add_unless_removed(
                 &self.membership,
                 node,
                 Tombstone::of_shards(&after),
             ));
         }
-        let is_new = |node: &NodeId| !before.is_stored_on(*node) && *node != before.owner;
-        for node in after.nodes().filter(is_new) {
+        for node in after.nodes().filter(|node| !before.is_stored_on(*node)) {
             self.generations.advance(self.applied, node);
         }
         let group = self.start_epoch(name, |group| *group = after, &mut events);

@@ -100,7 +100,7 @@ impl State {
         (action.needs_data_plane() && !action.is_report()) || (may_invalidate && is_busy())
     }
 
-    /// Validates `action` and queues it for the local node. Creates its group if that is new and shared.
+    /// Validates `action` and queues it for the local node. Creates the group of a first log-structured volume.
     pub(super) fn queue_intent(
         &mut self,
         origin: NodeId,
@@ -113,7 +113,7 @@ impl State {
         {
             // The intent is validated against its group. On a copy, a refusal leaves no group behind.
             let mut after = self.clone();
-            let created = after.create_shared_group(new.name.group(), new, plan);
+            let created = after.create_group(new, plan);
             let mut events = after.push_intent(origin, action, placement, time_ms)?;
             events.push(created);
             *self = after;
@@ -274,13 +274,13 @@ impl State {
     fn end_intent(&mut self, id: u64, mut events: Vec<Event>, error: Option<ApiError>) -> Vec<Event> {
         let intent = self.intents.dequeue(id);
         events.push(Event::IntentEnded { intent: id, origin: intent.origin, node: intent.node, error });
-        // A shared group does not outlive the failure of the intent that it was created for.
+        // A group does not outlive the failure of the intent that it was created for.
         if let Some(name) = &intent.group
-            && self.catalog.groups().get(name).is_some_and(Group::is_shared)
+            && self.catalog.groups().get(name).is_some_and(Group::has_lanes)
             && !self.catalog.has_log_volume(name)
             && self.intents.of_group(name).next().is_none_or(|next| next.id > id)
         {
-            events.extend(self.delete_shared_group(name));
+            events.extend(self.delete_group(name));
             events.extend(self.fail_group_intents(name, None, "the creation of its group has failed"));
         }
         events
@@ -291,7 +291,7 @@ impl State {
     pub fn discard_pending_work(&mut self) {
         let is_empty = |name: &&Name| self.catalog.volumes_of(name).next().is_none();
         for name in self.catalog.groups().keys().filter(is_empty).cloned().collect::<Vec<_>>() {
-            self.delete_shared_group(&name);
+            self.delete_group(&name);
         }
         self.complete_pending_work();
     }
@@ -313,34 +313,31 @@ impl State {
             Action::AddDevice(new) => Tombstone::Device { device: new.id },
             Action::CloneVolume(new) => Tombstone::Volume { group: group?, volume: new.id },
             Action::CreateSnapshot { .. } => Tombstone::UnlistedSnapshots { group: group? },
-            Action::CreateVolume(new) if new.backing.is_log() => Tombstone::Volume {
-                group: group.unwrap_or_else(|| self.catalog.free_group_id(&self.tombstones, new.id)),
-                volume: new.id,
-            },
+            Action::CreateVolume(new) if new.backing.is_log() => {
+                Tombstone::Volume { group: group?, volume: new.id }
+            }
             Action::ResizeVolume { volume, size_bytes, .. } => Tombstone::Growth {
                 volume: self.catalog.volume(volume).filter(|it| it.size_bytes < *size_bytes)?.id,
             },
             _ => return None,
         };
-        (!self.names_live_data(&tombstone, self.local_node())).then_some(tombstone)
+        (!self.names_live_data(&tombstone)).then_some(tombstone)
     }
 
-    /// Returns true if `tombstone` would make `node` delete data that the state lists.
-    fn names_live_data(&self, tombstone: &Tombstone, node: NodeId) -> bool {
+    /// Returns true if `tombstone` would make its node delete data that the state lists.
+    fn names_live_data(&self, tombstone: &Tombstone) -> bool {
         match tombstone {
-            Tombstone::Replicas { group, .. } => {
-                self.catalog.group_by_id(*group).is_some_and(|(_, group)| group.replica_index(node).is_some())
-            }
-            Tombstone::Shards { group, .. } => {
-                self.catalog.group_by_id(*group).is_some_and(|(_, group)| group.shard_index(node).is_some())
-            }
             Tombstone::Snapshot { group, snapshot } => self
                 .catalog
                 .group_by_id(*group)
                 .is_some_and(|(_, group)| group.snapshots.contains_key(snapshot)),
             Tombstone::Volume { volume, .. } => self.catalog.volumes().contains_key(volume),
             Tombstone::Device { device } => self.devices.all().contains_key(device),
-            Tombstone::UnlistedSnapshots { .. } | Tombstone::Growth { .. } => false,
+            // These delete only what the state does not list.
+            Tombstone::Replicas { .. }
+            | Tombstone::Shards { .. }
+            | Tombstone::UnlistedSnapshots { .. }
+            | Tombstone::Growth { .. } => false,
         }
     }
 
@@ -348,7 +345,7 @@ impl State {
         for &node in self.tombstones.all().keys() {
             ensure(self.membership.is_member(node), || format!("the unknown node {node} has tombstones"))?;
             for tombstone in self.tombstones.of(node) {
-                ensure(!self.names_live_data(tombstone, node), || {
+                ensure(!self.names_live_data(tombstone), || {
                     format!("node {node} has a tombstone for an existing object: {tombstone:?}")
                 })?;
             }

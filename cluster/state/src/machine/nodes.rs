@@ -172,7 +172,7 @@ impl State {
         self.change_incarnation(node, Some(number), names)
     }
 
-    /// Records that the incarnation of `node` has ended, and gives its shared groups to other replica nodes.
+    /// Records that the incarnation of `node` has ended, and gives its groups to other replica nodes.
     pub fn end_incarnation(&mut self, node: NodeId) -> Vec<Event> {
         let owned = self.catalog.stored_groups_of(node).filter(|(_, group)| group.owner == node);
         let names = owned.map(|(name, _)| name.clone()).collect();
@@ -272,7 +272,8 @@ impl State {
             for node in after.nodes().filter(|node| !group.is_stored_on(*node)) {
                 self.generations.advance(self.applied, node);
             }
-            if let Some(index) = group.replica_index(lost).filter(|_| after.replica_index(lost).is_none()) {
+            let vacated = group.replica_indexes(lost) & !after.replica_indexes(lost);
+            for index in (0..group.replica_nodes.len()).filter(|index| vacated >> index & 1 == 1) {
                 self.lanes.mark_stale(&group, index);
             }
             groups.push(self.start_epoch(&name, |group| *group = after, events));

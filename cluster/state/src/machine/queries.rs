@@ -74,14 +74,9 @@ impl State {
         self.catalog.groups_of(self.local_node())
     }
 
-    /// Returns the shared groups that have a replica or shards on the local node, ordered by name.
+    /// Returns the groups that have a replica or shards on the local node, ordered by name.
     pub fn stored_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
         self.catalog.stored_groups_of(self.local_node())
-    }
-
-    /// Returns the shared groups that the local node owns, ordered by name.
-    pub fn owned_shared_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
-        self.stored_groups().filter(|(_, group)| group.owner == self.local_node())
     }
 
     /// Returns the volumes of the local node, ordered by group.
@@ -319,12 +314,12 @@ impl State {
         self.catalog.volumes_of(group)
     }
 
-    /// Returns the shared groups that have a replica or shards on `node`, ordered by name.
+    /// Returns the groups that have a replica or shards on `node`, ordered by name.
     pub fn stored_groups_of(&self, node: NodeId) -> impl Iterator<Item = (&Name, &Group)> {
         self.catalog.stored_groups_of(node)
     }
 
-    /// Returns the number of shared groups that have a replica or shards on `node`.
+    /// Returns the number of groups that have a replica or shards on `node`.
     pub fn stored_group_count(&self, node: NodeId) -> usize {
         self.catalog.stored_group_count(node)
     }

@@ -3,11 +3,13 @@
 use uuid::Uuid;
 
 use super::State;
+use crate::Policy;
 use crate::devices::Devices;
 use crate::model::event::Outcome;
 use crate::model::storage::dedup::redundancy;
 use crate::model::storage::location::Location;
 use crate::model::storage::volume::check_backing;
+use crate::placer::new_group::Plan;
 use crate::{
     Action, ApiErrorKind, Backing, DedupRole, DeviceState, DiskIdentity, Event, Name, NewDevice, NewVolume,
     NodeId, OperationKind, Reason, SnapshotName, VolumeId, VolumeName,
@@ -163,7 +165,20 @@ impl State {
             self.local_node(),
             new,
         )?;
-        self.catalog.add_volume(&self.tombstones, self.local_node(), new, time_ms)
+        let (name, node, mut events) = (new.name.group(), self.local_node(), Vec::new());
+        match self.catalog.groups().contains_key(&name) {
+            true => {}
+            // Only a command that is applied at once gets here. An intent creates the group when it is queued.
+            false if new.backing.is_log() => {
+                events.push(self.create_group(new, Plan::on_devices(new, node)?))
+            }
+            false => {
+                let group = self.catalog.new_group(&self.tombstones, node, new, Policy::default());
+                self.catalog.insert_group(name, group);
+            }
+        }
+        events.insert(0, self.catalog.add_volume(new, time_ms));
+        Ok(events)
     }
 
     /// Renames a volume. The only volume of a group may take the group with it.
@@ -200,15 +215,9 @@ impl State {
         let group = name.group();
         let group_id = self.catalog.groups()[&group].id;
         let mut events = vec![Event::VolumeDeleted { volume: Box::new(volume), group_id }];
-        if self.catalog.groups()[&group].is_shared() {
-            if !self.catalog.has_log_volume(&group) {
-                events.extend(self.delete_shared_group(&group));
-                events.extend(self.fail_waiting_intents(&group, "its group was deleted"));
-            }
-        } else if self.catalog.volumes_of(&group).next().is_none() {
-            self.destroy_group(&group);
-        } else if !self.catalog.has_log_volume(&group) {
-            self.catalog.reset_lanes(&group);
+        if self.catalog.volumes_of(&group).next().is_none() {
+            events.extend(self.delete_group(&group));
+            events.extend(self.fail_waiting_intents(&group, "its group was deleted"));
         }
         events.extend(self.hide_group_if_deleted(&group));
         Ok(events)
@@ -241,12 +250,19 @@ impl State {
             | Action::ResizeVolume { .. }
             | Action::Schedule { .. } => true,
             Action::DeleteVolume { .. } => members.next().is_some(),
-            Action::SetGroupPolicy { group, replicas, erasure_code, .. } => {
+            Action::SetGroupPolicy { group, replicas, erasure_code, failure_domain, .. } => {
                 let store = &self.catalog.groups()[group];
-                let after =
-                    redundancy(&self.placer().requested_layout(store, *replicas, *erasure_code, None)?.0);
-                after < redundancy(&store.policy)
-                    && members.any(|(_, member)| redundancy(&member.policy) > after)
+                let (policy, domain) = self.placer().requested_layout(
+                    store,
+                    *replicas,
+                    *erasure_code,
+                    failure_domain.as_ref(),
+                )?;
+                let (after, is_confined) = (redundancy(&policy), store.spans_nodes() && domain.is_device());
+                members.any(|(_, member)| {
+                    after < redundancy(&store.policy).min(redundancy(&member.policy))
+                        || (is_confined && (member.spans_nodes() || member.owner != store.owner))
+                })
             }
             _ => false,
         };

@@ -9,7 +9,7 @@ impl Membership {
         &self.incarnations
     }
 
-    /// Returns the number of the live incarnation of `node`. The epoch of each shared group that the node owns
+    /// Returns the number of the live incarnation of `node`. The epoch of each group that the node owns
     /// belongs to that incarnation, and no other may serve the group.
     pub fn incarnation_of(&self, node: NodeId) -> Option<u64> {
         self.incarnations.get(&node).copied()
@@ -20,9 +20,9 @@ impl Membership {
         self.incarnations.set(node, number.unwrap_or(0), number.is_some());
     }
 
-    /// Returns false for a shared group that waits for one of its replica nodes to return.
+    /// Returns false for a group that waits for one of its replica nodes to return.
     pub fn has_live_owner(&self, group: &Group) -> bool {
-        !group.is_shared() || self.incarnations.contains_key(&group.owner)
+        !group.has_lanes() || self.incarnations.contains_key(&group.owner)
     }
 
     /// Returns the bit mask of the replica indexes whose writable nodes all have a live incarnation.

@@ -149,18 +149,6 @@ impl Membership {
         self.nodes.values().filter(|node| !node.removed && node.profile.roles.contains(&NodeRole::Gateway))
     }
 
-    /// Refuses shared groups on a single node, whose I/O path has no lease check.
-    pub(crate) fn check_may_share(&self) -> Result<(), Reason> {
-        if self.nodes.len() > 1 {
-            return Ok(());
-        }
-        Err(Reason::new(
-            ApiErrorKind::Conflict,
-            "the cluster has one node, so the failure domain must be device",
-        )
-        .hint("omit --failure-domain, or add nodes with `ashlar cluster join-token`"))
-    }
-
     /// Returns the error for an owner that lacks the master key.
     pub(crate) fn lacks_master_key(&self, node: NodeId) -> Reason {
         let cause =

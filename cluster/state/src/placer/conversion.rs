@@ -100,17 +100,11 @@ impl Placer<'_> {
     /// Returns the space that `group` may have on `node`, in bytes.
     fn room_on(&self, group: &Group, node: NodeId) -> u64 {
         let (replica_bytes, shard_bytes) = (self.catalog.replica_bytes(group), group.usage.shard_bytes);
-        let own_bytes = if group.is_shared() {
-            let replica = group.writable_index(node).map_or(0, |_| group.share_bytes(replica_bytes, node));
-            replica.saturating_add(if group.shard_nodes.contains(&node) { shard_bytes } else { 0 })
-        } else if node == group.owner {
-            saturate(
-                u128::from(replica_bytes) * u128::from(group.policy.replicas)
-                    + u128::from(shard_bytes) * u128::from(group.policy.width()),
-            )
-        } else {
-            0
-        };
+        let homes = group.shard_nodes.iter().filter(|home| **home == node).count();
+        let own_bytes = saturate(
+            u128::from(group.share_bytes(replica_bytes, node)) * group.writable_count(node) as u128
+                + u128::from(shard_bytes) * homes as u128,
+        );
         room_bytes(self.node_load(node), own_bytes)
     }
 }

@@ -1,4 +1,4 @@
-//! Changes of the owner and of the members of a shared group.
+//! Changes of the owner and of the members of a group.
 
 use super::Placer;
 use crate::error::{conflict, unavailable};
@@ -13,11 +13,7 @@ impl Placer<'_> {
     /// Checks that the owner of the group `name` can hand it over to the other node `to`.
     pub(crate) fn check_move(&self, name: &Name, to: NodeId) -> Result<(), Reason> {
         let (group, node) = (&self.catalog.groups()[name], self.membership.node_name(to));
-        if !group.is_shared() {
-            let cause = format!("all its data is on node {}", self.membership.node_name(group.owner));
-            return Err(Reason::new(ApiErrorKind::Conflict, cause)
-                .hint(format!("replicate it first: ashlar group set {name} --replicas 3")));
-        }
+        group.check_spans_nodes(name, self.membership.node_name(group.owner))?;
         if !group.replica_nodes.contains(&to) {
             let nodes: Vec<_> =
                 group.replica_nodes.iter().map(|node| self.membership.node_name(*node)).collect();
@@ -37,13 +33,20 @@ impl Placer<'_> {
     /// Checks that `node` can take new chunks of the replica `index`.
     fn check_newcomer(&self, group: &Group, index: usize, node: NodeId) -> Result<(), Reason> {
         self.membership.check_member(node)?;
-        if group.replica_index(node).is_some_and(|own| own != index) {
+        self.check_may_leave(group)?;
+        if group.replica_indexes(node) & !(1 << index) != 0 {
             return Err(conflict(format!(
                 "node {} stores another replica of it",
                 self.membership.node_name(node)
             )));
         }
         self.check_destination(node, Tombstone::of_replicas(group))
+    }
+
+    /// Checks that the failure domain of `group` lets a replica or a shard go to another node.
+    pub(super) fn check_may_leave(&self, group: &Group) -> Result<(), Reason> {
+        let (name, _) = self.catalog.group_by_id(group.id).expect("the group exists");
+        group.check_spans_nodes(name, self.membership.node_name(group.owner))
     }
 
     /// Checks that the member `node` can take the data that `tombstone` would delete.
@@ -65,7 +68,7 @@ impl Placer<'_> {
         Ok(())
     }
 
-    fn check_members(&self, group: &Group) -> Result<(), Reason> {
+    pub(super) fn check_members(&self, group: &Group) -> Result<(), Reason> {
         let extensions = group.members.iter().filter(|member| member.role == MemberRole::Extension);
         if group.members.len() > MEMBERS_MAX || extensions.count() > EXTENSIONS_MAX {
             let cause = format!(
@@ -100,7 +103,7 @@ impl Placer<'_> {
         }
         self.check_newcomer(group, index, to)?;
         let (bytes, mut after) = (self.catalog.share_bytes(group, from), group.clone());
-        let returned_bytes = group.member(to).map_or(0, |member| member.bytes);
+        let returned_bytes = group.member(to, index).map_or(0, |member| member.bytes);
         after.substitute(index, from, to, bytes);
         after.members.push(Member {
             node: from,
@@ -154,7 +157,7 @@ impl Placer<'_> {
         Ok(after)
     }
 
-    /// Returns true if too few replicas of a shared group are up, not counting those that are moving. It then gets no
+    /// Returns true if too few replicas of a group are up, not counting those that are moving. It then gets no
     /// replica without a draining member, because an empty one must not be the reason that it opens.
     pub(super) fn lacks_minimum(&self, group: &Group) -> bool {
         let counts = self.membership.live_replicas(group) & !group.draining_indexes();
@@ -169,10 +172,10 @@ impl Placer<'_> {
             return None;
         }
         let mut after = group.clone();
-        if !after.remove_members(|member| member.node == lost).is_empty() {
-            return Some(after);
-        }
-        let index = group.replica_index(lost)?;
+        let was_member = after.remove_members(|member| member.node == lost);
+        let Some(index) = group.replica_nodes.iter().position(|node| *node == lost) else {
+            return was_member.then_some(after);
+        };
         let node = group.extensions(index).find(|node| is_up(*node)).or_else(|| {
             let mut nodes: Vec<_> =
                 group.replica_nodes.iter().copied().filter(|node| *node != lost).collect();

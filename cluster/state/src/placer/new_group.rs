@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Placer;
+use crate::Backing;
 use crate::model::security::data_key::KEY_HOLDERS_MIN;
 use crate::model::storage::erasure::requested_replicas;
 use crate::model::storage::group::{avoids_single_copy, check_replica_counts, default_min_replicas};
@@ -11,24 +12,56 @@ use crate::{
     Tombstone,
 };
 
-/// Replica count of a new shared group, if there are enough failure domains.
+/// Replica count of a new group that spans nodes, if there are enough failure domains.
 const REPLICAS_DEFAULT: u8 = 3;
 
 /// The order of the candidates for a new replica: the replicas in the node's domain, whether it is down, whether it is
 /// avoided, its provisioned share, its number of groups, and its id.
 type Rank = (usize, bool, bool, u128, usize, NodeId);
 
-/// The placement of a new shared group.
+/// The placement of a new group with lanes.
 pub(crate) struct Plan {
     pub failure_domain: FailureDomain,
     pub policy: Policy,
     /// The first is the owner.
     pub replica_nodes: Vec<NodeId>,
     pub shard_nodes: Vec<NodeId>,
+    /// True if its lanes take no space until they are written.
+    pub is_lazy: bool,
+}
+
+impl Plan {
+    /// Returns the placement of the group of `new` on the devices of `node`. The rules for the volume count these.
+    pub fn on_devices(new: &NewVolume, node: NodeId) -> Result<Self, Reason> {
+        let failure_domain = FailureDomain::Device;
+        let replicas = requested_replicas(new.replicas, new.erasure_code, &failure_domain)?.unwrap_or(1);
+        let policy = policy_of(new, &failure_domain, replicas)?;
+        Ok(Self {
+            failure_domain,
+            policy,
+            replica_nodes: vec![node; replicas.into()],
+            shard_nodes: vec![node; new.erasure_code.map_or(0, |code| code.shards().into())],
+            is_lazy: new.lazy && new.backing == Backing::Log { thick: false } && new.parent.is_none(),
+        })
+    }
+}
+
+/// Returns the policy of the group that `new` creates with `replicas` in `domain`.
+fn policy_of(new: &NewVolume, domain: &FailureDomain, replicas: u8) -> Result<Policy, Reason> {
+    let min_replicas = new.min_replicas.unwrap_or(default_min_replicas(domain, replicas));
+    check_replica_counts(replicas, min_replicas)?;
+    Ok(Policy {
+        compression: new.compression.unwrap_or_default(),
+        replicas,
+        min_replicas,
+        avoids_single_copy: new.min_replicas.is_none() && avoids_single_copy(domain, replicas),
+        lanes: new.lanes.unwrap_or(1),
+        erasure_code: new.erasure_code,
+    })
 }
 
 impl Placer<'_> {
-    /// Returns the placement of the group that `new` creates, or `None` if that group is not shared. `owner`
+    /// Returns the placement of the group that `new` creates, or `None` if it creates no lanes. `owner`
     /// is the node that must own it, if any.
     pub(crate) fn plan_group(
         &self,
@@ -49,9 +82,9 @@ impl Placer<'_> {
             None => FailureDomain::Device,
         };
         if failure_domain.is_device() {
-            return Ok(None);
+            let node = owner.map_or_else(|| self.place(new, proposer, placement), Ok)?;
+            return Plan::on_devices(new, node).map(Some);
         }
-        self.membership.check_may_share()?;
         let erasure_code = new.erasure_code;
         erasure_code.map_or(Ok(()), |code| self.check_domain_count(code, &failure_domain))?;
         let replicas =
@@ -62,8 +95,7 @@ impl Placer<'_> {
                 domains.filter(|domain| seen.insert(*domain)).take(REPLICAS_DEFAULT.into()).count().max(1)
                     as u8
             });
-        let min_replicas = new.min_replicas.unwrap_or(default_min_replicas(&failure_domain, replicas));
-        check_replica_counts(replicas, min_replicas)?;
+        let policy @ Policy { min_replicas, .. } = policy_of(new, &failure_domain, replicas)?;
 
         let is_up = |node: NodeId| {
             self.membership.incarnation_of(node).is_some()
@@ -113,9 +145,6 @@ impl Placer<'_> {
         if !self.master_keys.can_create(replica_nodes[0], new) {
             return Err(self.membership.lacks_master_key(replica_nodes[0]));
         }
-        let (compression, lanes) = (new.compression.unwrap_or_default(), new.lanes.unwrap_or(1));
-        let avoids_single_copy = new.min_replicas.is_none() && avoids_single_copy(&failure_domain, replicas);
-        let policy = Policy { compression, replicas, min_replicas, avoids_single_copy, lanes, erasure_code };
         let mut group = Group {
             failure_domain,
             replica_nodes,
@@ -123,7 +152,7 @@ impl Placer<'_> {
         };
         self.assign_shard_nodes(&mut group, is_up)?;
         let Group { failure_domain, replica_nodes, shard_nodes, .. } = group;
-        Ok(Some(Plan { failure_domain, policy, replica_nodes, shard_nodes }))
+        Ok(Some(Plan { failure_domain, policy, replica_nodes, shard_nodes, is_lazy: false }))
     }
 
     fn cannot_own(&self, node: NodeId, is_up: bool, domain: &FailureDomain) -> Reason {
@@ -206,7 +235,7 @@ impl Placer<'_> {
             if let Action::CreateVolume(new) = &intent.action
                 && let Some(group) = self.catalog.groups().get(&new.name.group())
             {
-                for node in group.nodes().filter(|node| group.member(*node).is_none()) {
+                for node in group.nodes().filter(|node| group.members.iter().all(|it| it.node != *node)) {
                     *bytes.entry(node).or_default() += u128::from(new.size_bytes.unwrap_or(0));
                 }
             }

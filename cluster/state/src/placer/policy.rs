@@ -1,9 +1,11 @@
 //! Changes of a group's policy, and the replica nodes that follow from them.
 
 use super::Placer;
+use crate::error::unavailable;
 use crate::model::storage::erasure::{requested_replicas, thick_conflict};
 use crate::model::storage::group::{avoids_single_copy, check_replica_counts, default_min_replicas};
 use crate::{ApiErrorKind, Compression, ErasureCode, FailureDomain, Group, Name, Policy, Reason};
+use crate::{Member, MoveCause, NodeId, Tombstone};
 
 /// How a group gets another policy.
 pub(crate) enum PolicyChange {
@@ -28,47 +30,40 @@ impl Placer<'_> {
         let before = group.policy;
         let (Policy { replicas, erasure_code, .. }, domain) =
             self.requested_layout(group, replicas, erasure_code, domain)?;
-        let avoids_single_copy = min_replicas.is_none()
-            && match replicas == before.replicas {
-                true => before.avoids_single_copy,
-                false => avoids_single_copy(&domain, replicas),
-            };
-        let min_replicas = min_replicas.unwrap_or(match replicas == before.replicas {
-            true => before.min_replicas,
-            false => default_min_replicas(&domain, replicas),
-        });
+        // The minimum follows the count and the kind of failure domain, unless it is requested.
+        let is_same = replicas == before.replicas && domain.is_device() == group.failure_domain.is_device();
+        let (default_min, avoids_single_copy) = match is_same {
+            true => (before.min_replicas, before.avoids_single_copy),
+            false => (default_min_replicas(&domain, replicas), avoids_single_copy(&domain, replicas)),
+        };
+        let avoids_single_copy = avoids_single_copy && min_replicas.is_none();
+        let min_replicas = min_replicas.unwrap_or(default_min);
         let compression = compression.unwrap_or(before.compression);
         let policy =
             Policy { compression, replicas, min_replicas, avoids_single_copy, erasure_code, ..before };
         if policy == before && domain == group.failure_domain {
             return Ok(None);
         }
-        if group.is_shared() {
-            self.catalog.check_created(name)?;
-        } else if !self.catalog.has_log_volume(name) {
-            return Err(no_log_volume(name));
-        }
-
+        self.catalog.check_created(name)?;
         self.check_conversion(group, &policy, &domain)?;
-        // The shards of a group that is not shared need no assignment.
-        let erasure_code = if group.is_shared() { before.erasure_code } else { erasure_code };
-        if policy == (Policy { compression, erasure_code, ..before }) && domain == group.failure_domain {
+        if policy == (Policy { compression, ..before }) && domain == group.failure_domain {
             return Ok(Some(PolicyChange::InPlace(policy)));
         }
         check_replica_counts(replicas, min_replicas)?;
         let mut after = Group { failure_domain: domain, policy, ..group.clone() };
         after.remove_members(|member| member.index >= replicas);
-        self.assign_replica_nodes(name, &mut after)?;
+        self.assign_replica_nodes(group, &mut after)?;
+        if !after.replica_nodes.contains(&after.owner) {
+            after.owner = self
+                .successor(&after)
+                .ok_or_else(|| unavailable("the nodes of the remaining replicas are down"))?;
+        }
+        self.check_devices(group, &after)?;
         self.assign_shard_nodes(&mut after, |node| self.membership.incarnation_of(node).is_some())?;
         after.check_shard_domains(|node| &self.membership.nodes()[&node]).map_err(|rule| {
             let cause = format!("its shards would not be in distinct failure domains: {rule}");
             Reason::new(ApiErrorKind::Conflict, cause).hint("set labels with `ashlar node set`")
         })?;
-        if !after.replica_nodes.contains(&after.owner) {
-            after.owner = self.successor(&after).ok_or_else(|| {
-                Reason::new(ApiErrorKind::Unavailable, "the nodes of the remaining replicas are down")
-            })?;
-        }
         self.master_keys.check_new_owner(self.membership, group, &after)?;
         Ok(Some(PolicyChange::NewEpoch(Box::new(after))))
     }
@@ -83,7 +78,7 @@ impl Placer<'_> {
     ) -> Result<(Policy, FailureDomain), Reason> {
         let (before, own) = (group.policy, &group.failure_domain);
         let requested = requested_replicas(replicas, code, own)?;
-        let spreads = !group.is_shared()
+        let spreads = !group.spans_nodes()
             && requested.is_some_and(|replicas| replicas > before.replicas)
             && self.devices.storage_nodes(self.membership).nth(1).is_some();
         let domain = domain.unwrap_or(if spreads { &FailureDomain::Node } else { own }).clone();
@@ -103,81 +98,107 @@ impl Placer<'_> {
             )
             .hint("convert it with --replicas 2, and wait until `ashlar group show` lists no shards")),
             Some(_) if self.catalog.has_thick_volume(group) => Err(thick_conflict()),
-            Some(code) if group.policy.erasure_code != Some(code) => match domain.is_device() {
-                true => self.devices.check_enough_for(self.membership, code, group.owner),
-                false => self.check_domain_count(code, domain),
-            },
+            Some(code) if group.policy.erasure_code != Some(code) && !domain.is_device() => {
+                self.check_domain_count(code, domain)
+            }
             _ => Ok(()),
         }
     }
 
-    /// Sets the primaries of `after`, which is the group `name` with another replica count or failure domain. A
-    /// chunk is named after its replica index, so the nodes that remain keep their indexes.
-    fn assign_replica_nodes(&self, name: &Name, after: &mut Group) -> Result<(), Reason> {
-        let (group, replicas, domain) =
-            (&self.catalog.groups()[name], after.policy.replicas, &after.failure_domain);
-        let refuse = |cause: String, hint: &str| Err(Reason::new(ApiErrorKind::Conflict, cause).hint(hint));
-        let copy = "create a new group with that policy, and copy the volumes through a host";
-        if group.is_shared() && domain.is_device() {
-            return refuse("a group that is replicated across nodes cannot return to one node".into(), copy);
+    /// Checks that the owner has a device for each replica and shard that it gets, if it stores all of `after`.
+    fn check_devices(&self, group: &Group, after: &Group) -> Result<(), Reason> {
+        if after.spans_nodes() || (!group.spans_nodes() && after.policy.width() <= group.policy.width()) {
+            return Ok(());
         }
-        if domain.is_device() {
-            let cause = "the replication of a group whose failure domain is device cannot be changed";
-            let hint = match after.policy.erasure_code.or(group.policy.erasure_code) {
-                Some(_) => "a group with N replicas converts to and from codes with N-1 parity shards",
-                None => "add nodes to replicate a group with 1 replica across them, or create a new group",
-            };
-            return refuse(cause.into(), hint);
+        match after.policy.erasure_code {
+            Some(code) => self.devices.check_enough_for(self.membership, code, after.owner),
+            None => self.devices.check_replica_count(after.policy.replicas, after.owner),
         }
-        let mut nodes = group.replica_nodes.clone();
-        if !group.is_shared() {
-            self.membership.check_may_share()?;
-            if group.policy.replicas > 1 {
-                let cause = format!(
-                    "its {} replicas are on one node, and cannot be separated",
-                    group.policy.replicas
-                );
-                return refuse(cause, copy);
-            }
-            if let Some(other) = self.catalog.volumes_of(name).find(|volume| !volume.backing.is_log()) {
-                let cause =
-                    format!("volume {} is not log-structured, so it cannot be replicated", other.name);
-                return refuse(cause, "put pass-through, memory and null volumes in a separate group");
-            }
-            if self.membership.incarnation_of(group.owner).is_none() {
-                let cause = format!("node {} has no lease", self.membership.node_name(group.owner));
-                return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry when the node is up"));
-            }
-            nodes.push(group.owner);
-        }
-        if group.is_shared() && replicas > group.policy.replicas && self.lacks_minimum(group) {
+    }
+
+    /// Sets the primaries of `after`, which is `group` with another replica count or failure domain. A chunk is named
+    /// after its replica index, so the nodes that remain keep their indexes.
+    fn assign_replica_nodes(&self, group: &Group, after: &mut Group) -> Result<(), Reason> {
+        let (before, replicas) = (group.policy.replicas, after.policy.replicas);
+        if replicas > before && self.lacks_minimum(group) {
             let cause = format!("fewer than {} of its replica nodes are up", group.policy.min_replicas);
-            return Err(Reason::new(ApiErrorKind::Unavailable, cause)
+            return Err(unavailable(cause)
                 .hint("restore a node, or first lower the minimum with `ashlar group set --min-replicas`"));
         }
-        nodes.truncate(replicas.into());
-        if replicas < group.policy.replicas
-            && let Some(down) = nodes.iter().find(|node| self.membership.incarnation_of(**node).is_none())
-        {
+        after.replica_nodes.truncate(replicas.into());
+        let is_up = |node| self.membership.incarnation_of(node).is_some();
+        if let Some(down) = after.replica_nodes.iter().find(|node| replicas < before && !is_up(**node)) {
             let cause =
                 format!("node {} would keep its replica, but is down", self.membership.node_name(*down));
-            return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry when the group is healthy"));
+            return Err(unavailable(cause).hint("retry when the group is healthy"));
         }
-        after.replica_nodes.clone_from(&nodes);
-        if let Err(rule) = after.check_domains(|node| &self.membership.nodes()[&node]) {
-            let cause = format!("its replicas would not be in distinct failure domains: {rule}");
-            return refuse(cause, "set labels with `ashlar node set`");
+        let kept = after.replica_nodes.len();
+        let staying = self.staying_indexes(after);
+        if staying.len() < kept && group.is_moving() {
+            return Err(unavailable("its replicas would have to move, and an earlier move has not ended")
+                .hint("retry when `ashlar group show` lists no draining node"));
         }
-        self.add_replica_nodes(&mut nodes, replicas, domain, Some(group), |node| {
-            self.membership.incarnation_of(node).is_some()
-        })?;
-        after.replica_nodes = nodes;
-        Ok(())
+        let mut nodes: Vec<_> = staying.iter().map(|index| after.replica_nodes[*index]).collect();
+        if after.spans_nodes() {
+            // The nodes that are about to drain are no candidates either.
+            let mut leaving = after.clone();
+            for index in (0..kept).filter(|index| !staying.contains(index)) {
+                leaving.remove_members(|member| usize::from(member.index) == index);
+                let draining = |node| Member::draining(node, index, MoveCause::Convert, 0);
+                leaving.members.extend(after.writable_nodes(index).map(draining));
+            }
+            self.add_replica_nodes(&mut nodes, replicas, &after.failure_domain, Some(&leaving), is_up)?;
+        } else {
+            let node = self.sole_node(after);
+            if staying.len() < replicas.into()
+                && self.tombstones.contains(&node, &Tombstone::of_replicas(group))
+            {
+                let cause =
+                    format!("node {} is still deleting its former replica", self.membership.node_name(node));
+                return Err(unavailable(cause).hint("retry later"));
+            }
+            nodes.resize(replicas.into(), node);
+        }
+        let others = (0..replicas.into()).filter(|index| !staying.contains(index));
+        for (index, &node) in others.zip(&nodes[staying.len()..]) {
+            match index < kept {
+                true if is_up(node) => after.relocate(index, node, self.catalog.replica_bytes(group)),
+                true => return Err(unavailable(format!("node {} is down", self.membership.node_name(node)))),
+                false => after.replica_nodes.push(node),
+            }
+        }
+        self.check_members(after)
     }
-}
 
-/// Builds the error for an operation that requires a group with a log-structured volume.
-fn no_log_volume(group: &Name) -> Reason {
-    Reason::new(ApiErrorKind::Conflict, format!("group {group} has no log-structured volume"))
-        .hint("a storage policy applies only to log-structured volumes; create one with `ashlar volume create NAME --size SIZE`")
+    /// Returns the node that stores all of `group` under the failure domain `device`.
+    fn sole_node(&self, group: &Group) -> NodeId {
+        if group.replica_nodes.contains(&group.owner) { group.owner } else { group.replica_nodes[0] }
+    }
+
+    /// Returns the replica indexes whose nodes suit the failure domain of `group`. That of the owner has precedence.
+    fn staying_indexes(&self, group: &Group) -> Vec<usize> {
+        let mut indexes: Vec<_> = (0..group.replica_nodes.len()).collect();
+        if !group.spans_nodes() {
+            let node = self.sole_node(group);
+            indexes.retain(|index| group.writable_nodes(*index).all(|other| other == node));
+            return indexes;
+        }
+        indexes.sort_by_key(|index| group.replica_nodes[*index] != group.owner);
+        // The rules are those for a group that has only the indexes accepted so far.
+        let mut accepted = Group { replica_nodes: Vec::new(), members: Vec::new(), ..group.clone() };
+        indexes.retain(|index| {
+            let (mut with, position) = (accepted.clone(), accepted.replica_nodes.len());
+            let is_taken = group.writable_nodes(*index).any(|node| with.replica_index(node).is_some());
+            with.replica_nodes.push(group.replica_nodes[*index]);
+            with.members.extend(
+                group.extensions(*index).map(|node| Member::extension(node, position, MoveCause::Full)),
+            );
+            let fits = !is_taken && with.check_domains(|node| &self.membership.nodes()[&node]).is_ok();
+            if fits {
+                accepted = with;
+            }
+            fits
+        });
+        indexes
+    }
 }

@@ -3,9 +3,7 @@
 use std::cmp::Reverse;
 
 use super::Placer;
-use crate::{
-    Action, ApiErrorKind, Backing, DeviceState, LaneUpdate, NewVolume, Node, NodeId, Placement, Reason,
-};
+use crate::{Action, ApiErrorKind, Backing, DeviceState, NewVolume, Node, NodeId, Placement, Reason};
 
 /// The volumes that a node owns or is about to create.
 struct Assigned {
@@ -28,15 +26,13 @@ impl Placer<'_> {
             | Action::LoseDevice { device }
             | Action::RemoveDevice { device, .. }
             | Action::ReopenDevice { device, .. } => self.devices.all().get(device).map(|device| device.node),
-            Action::UpdateLane { group, .. } => self.tombstones.node_with_deleted_lane(*group),
             _ => None,
         }
     }
 
     /// Checks that `node` is responsible for `action` and acts under the current `epoch`.
     pub(crate) fn check_authority(&self, node: NodeId, action: &Action, epoch: u64) -> Result<(), Reason> {
-        let is_lane_write =
-            matches!(action, Action::UpdateLane { update, .. } if *update != LaneUpdate::Deleted);
+        let is_lane_write = matches!(action, Action::UpdateLane { .. });
         let cause = match (self.node_of(action), self.catalog.epoch_of(self.devices, action)) {
             (Some(owner), _) if owner != node => {
                 format!(
@@ -117,10 +113,15 @@ impl Placer<'_> {
             && !self.is_avoided(id)
     }
 
-    /// Chooses the owner of a new group that is not shared, among the reachable storage nodes: one with enough
+    /// Chooses the owner of a new group that stays on one node, among the reachable storage nodes: one with enough
     /// devices, then one that is not avoided, then the proposer, then the lowest provisioned share of its capacity,
     /// then the fewest volumes, then the lowest id.
-    fn place(&self, new: &NewVolume, proposer: NodeId, placement: &Placement) -> Result<NodeId, Reason> {
+    pub(super) fn place(
+        &self,
+        new: &NewVolume,
+        proposer: NodeId,
+        placement: &Placement,
+    ) -> Result<NodeId, Reason> {
         let rank = |&node: &NodeId| {
             let Assigned { volumes, log_bytes } = self.load_of(node);
             if !new.backing.is_log() {
@@ -164,7 +165,7 @@ impl Placer<'_> {
     }
 }
 
-/// Returns the number of devices that the group of `new` needs if it is not shared.
+/// Returns the number of devices that the group of `new` needs with the failure domain `device`.
 fn devices_needed(new: &NewVolume) -> usize {
     new.erasure_code.map(|code| code.shards()).or(new.replicas).unwrap_or(1).into()
 }

@@ -10,8 +10,8 @@ use crate::{
 };
 
 impl Placer<'_> {
-    /// Gives the shared `group` one home for each shard of its code. Existing homes keep their indexes, and those
-    /// beyond the code drain until the stripes have been converted.
+    /// Gives `group` one home for each shard of its code. Existing homes keep their indexes if the failure domain
+    /// allows that. The others drain, those beyond the code until the stripes have been converted.
     pub(super) fn assign_shard_nodes(
         &self,
         group: &mut Group,
@@ -23,13 +23,26 @@ impl Placer<'_> {
         }
         group.shard_nodes.truncate(count);
         let Some(code) = group.policy.erasure_code else { return Ok(()) };
-        while group.shard_nodes.len() < count {
-            let Some(node) = self.best_shard_node(group, group.shard_nodes.len(), &is_up) else {
+        let mut taken = BTreeSet::new();
+        for index in 0..count {
+            let may_stay = |home: &NodeId| {
+                let record = &self.membership.nodes()[home];
+                record.removed || group.failure_domain.of(record).is_some_and(|own| taken.insert(own))
+            };
+            let home = match group.spans_nodes() {
+                true => group.shard_nodes.get(index).copied().filter(may_stay),
+                false => Some(group.owner),
+            };
+            let Some(home) = home.or_else(|| self.best_shard_node(group, index, &is_up)) else {
                 self.check_domain_count(code, &group.failure_domain)?;
                 return Err(unavailable("a suitable node still has shards of its former erasure code"));
             };
-            group.draining_shards.retain(|member| member.node != node);
-            group.shard_nodes.push(node);
+            let tombstone = Tombstone::of_shards(group);
+            if group.shard_nodes.get(index) != Some(&home) && self.tombstones.contains(&home, &tombstone) {
+                let name = self.membership.node_name(home);
+                return Err(unavailable(format!("node {name} is still deleting its former shards")));
+            }
+            group.set_shard_home(index, home, MoveCause::Convert);
         }
         if group.draining_shards.len() > MEMBERS_MAX {
             return Err(unavailable("too many of its shards are still being moved"));
@@ -47,7 +60,7 @@ impl Placer<'_> {
         let taken: BTreeSet<_> = group.shard_nodes.iter().filter_map(domain_of).collect();
         let is_free = |node: &NodeId| {
             domain_of(node).is_some_and(|domain| !taken.contains(domain))
-                && group.shard_index(*node).is_none_or(|own| own == index)
+                && group.shard_indexes(*node) & !(1 << index) == 0
                 && !self.tombstones.contains(node, &Tombstone::of_shards(group))
         };
         let rank = |&node: &NodeId| {
@@ -96,7 +109,8 @@ impl Placer<'_> {
             )));
         };
         self.membership.check_member(to)?;
-        if group.shard_index(to).is_some_and(|own| own != index) {
+        self.check_may_leave(group)?;
+        if group.shard_indexes(to) & !(1 << index) != 0 {
             return Err(conflict(format!(
                 "node {} stores another shard of it",
                 self.membership.node_name(to)
@@ -104,9 +118,7 @@ impl Placer<'_> {
         }
         self.check_destination(to, Tombstone::of_shards(group))?;
         let mut after = group.clone();
-        after.draining_shards.retain(|member| member.node != to);
-        after.drain_shard(from, index, cause);
-        after.shard_nodes[index] = to;
+        after.set_shard_home(index, to, cause);
         after.usage.rebuild_bytes = after.usage.rebuild_bytes.saturating_add(group.usage.shard_bytes);
         after.usage.incomplete_shards |= u32::from(!self.is_working(from)) << index;
         if after.draining_shards.len() > MEMBERS_MAX + usize::from(SHARDS_MAX) - after.shard_nodes.len() {
@@ -122,16 +134,16 @@ impl Placer<'_> {
     /// Returns `group` without the shards on the abandoned node `lost`, unless it has none, or no live node can take
     /// its place.
     pub(crate) fn without_abandoned_shards(&self, group: &Group, lost: NodeId) -> Option<Group> {
-        let (index, mut after) = (group.shard_index(lost)?, group.clone());
-        if group.draining_shard(lost).is_none() {
+        let mut after = group.shard_index(lost).map(|_| group.clone())?;
+        if let Some(index) = group.shard_nodes.iter().position(|node| *node == lost) {
             let is_up = |node| self.membership.incarnation_of(node).is_some();
-            after.shard_nodes[index] =
-                self.best_shard_node(group, index, is_up).filter(|node| is_up(*node))?;
+            let home = self
+                .best_shard_node(group, index, is_up)
+                .filter(|node| is_up(*node) && group.spans_nodes())?;
+            after.set_shard_home(index, home, MoveCause::Heal);
             after.usage.incomplete_shards |= 1 << index;
         }
-        after
-            .draining_shards
-            .retain(|member| member.node != lost && !after.shard_nodes.contains(&member.node));
+        after.draining_shards.retain(|member| member.node != lost);
         Some(after)
     }
 }

@@ -105,7 +105,9 @@ impl Pass<'_> {
             .nodes_where(|_, view| view.is_eligible && fewest.is_some_and(|low| is_uneven(view.owned, low)));
         sources.sort_by_key(|node| Reverse(self.node(*node).owned));
         for &node in self.window(&sources) {
-            for (name, group) in state.groups_of(node).filter(|(_, it)| it.preferred_owner().is_none()) {
+            for (name, group) in
+                state.groups_of(node).filter(|(_, it)| it.can_fail_over() && it.preferred_owner().is_none())
+            {
                 let source = self.node(node);
                 if source.intents >= self.settings.moves_per_node {
                     break;

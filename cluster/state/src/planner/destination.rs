@@ -45,11 +45,11 @@ pub(super) struct Request<'a> {
 impl Request<'_> {
     /// Returns the part of the data that `node` still has as a draining member, in bytes.
     pub fn kept_bytes(&self, node: NodeId) -> u64 {
-        let member = match self.part {
-            Part::Replica => self.group.member(node),
-            Part::Shard => self.group.draining_shard(node),
+        let members = match self.part {
+            Part::Replica => &self.group.members,
+            Part::Shard => &self.group.draining_shards,
         };
-        member.map_or(0, |member| member.bytes)
+        members.iter().find(|member| member.node == node).map_or(0, |member| member.bytes)
     }
 }
 

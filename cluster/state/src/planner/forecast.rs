@@ -111,7 +111,7 @@ impl State {
             }
         }
         if let Scenario::Drain(node) | Scenario::Lose(node) = *scenario {
-            let local = state.catalog.groups_of(node).filter(|(_, group)| !group.is_shared());
+            let local = state.catalog.groups_of(node).filter(|(_, group)| !group.spans_nodes());
             risks.extend(local.map(|(name, _)| risk(name, 0, "all its data is on this node")));
         }
         let start = state.clone();
@@ -266,7 +266,7 @@ impl State {
     /// # Errors
     /// If it could not. The error names a group and the reason.
     pub fn check_drain(&self, node: NodeId) -> Result<(), Reason> {
-        self.check_no_local_group(node)?;
+        self.check_no_confined_group(node)?;
         let settings = PlannerSettings { heal: false, balance: false, ..PlannerSettings::default() };
         let forecast = self.forecast_with(&Scenario::Drain(node), &settings)?;
         let Some(Risk { group, reason, .. }) = forecast.at_risk.first() else { return Ok(()) };
@@ -284,7 +284,7 @@ impl State {
     /// # Errors
     /// If one would not. The error names it.
     pub fn check_maintenance(&self, node: NodeId) -> Result<(), Reason> {
-        self.check_no_local_group(node)?;
+        self.check_no_confined_group(node)?;
         let mut after = self.clone();
         for (name, group) in self.catalog.stored_groups_of(node) {
             let is_absent = |other: &NodeId| {
@@ -314,7 +314,7 @@ impl State {
     /// # Errors
     /// If it has. The error says how to move the data.
     pub fn check_removal(&self, node: NodeId) -> Result<(), Reason> {
-        self.check_no_local_group(node)?;
+        self.check_no_confined_group(node)?;
         match self.catalog.stored_group_count(node) {
             0 => Ok(()),
             groups => {
@@ -324,18 +324,18 @@ impl State {
         }
     }
 
-    fn check_no_local_group(&self, node: NodeId) -> Result<(), Reason> {
+    fn check_no_confined_group(&self, node: NodeId) -> Result<(), Reason> {
         self.membership.check_member(node)?;
-        let Some((name, group)) = self.catalog.groups_of(node).find(|(_, group)| !group.is_shared()) else {
+        let Some((name, group)) = self.catalog.groups_of(node).find(|(_, group)| !group.spans_nodes()) else {
             return Ok(());
         };
-        let hint =
-            match self.catalog.volumes_of(name).all(|it| it.backing.is_log()) && group.policy.replicas == 1 {
-                true => format!("replicate it first: ashlar group set {name} --replicas 3"),
-                false => "copy its volumes to a replicated group through a host, and delete them".to_owned(),
-            };
-        let cause = format!("all data of group {name} is on node {}", self.membership.node_name(node));
-        Err(Reason::new(ApiErrorKind::InUse, cause).hint(hint))
+        let owner = self.membership.node_name(node);
+        let cause = format!("all data of group {name} is on node {owner}");
+        group.check_spans_nodes(name, &owner).map_err(|reason| Reason {
+            kind: ApiErrorKind::InUse,
+            cause,
+            ..reason
+        })
     }
 
     /// Returns the node with the most data, and the bytes of it for which the others would have no space after its
@@ -352,8 +352,10 @@ impl State {
         let mut needs: Vec<(&FailureDomain, u8, u64)> = Vec::new();
         // The data that each node cannot take, because it already stores the group.
         let mut barred: BTreeMap<NodeId, u64> = BTreeMap::new();
-        for (_, group) in
-            self.catalog.stored_groups_of(lost).filter(|(_, it)| it.writable_index(lost).is_some())
+        for (_, group) in self
+            .catalog
+            .stored_groups_of(lost)
+            .filter(|(_, it)| it.spans_nodes() && it.writable_index(lost).is_some())
         {
             let (kind, bytes) =
                 ((&group.failure_domain, group.policy.replicas), self.catalog.share_bytes(group, lost));

@@ -169,7 +169,7 @@ impl<'a> Pass<'a> {
         let state = self.state;
         for (_, group) in state.catalog().moving_groups() {
             for index in 0..group.replica_nodes.len() {
-                let causes = group.draining_nodes(index).filter_map(|node| group.member(node));
+                let causes = group.draining_nodes(index).filter_map(|node| group.member(node, index));
                 // A move to a node that is down makes no progress, and must not hold up others.
                 if let Some(cause) = causes.map(|member| member.cause).min()
                     && self.is_present(group, index)
@@ -233,6 +233,11 @@ impl<'a> Pass<'a> {
         self.nodes.get(&node).copied().unwrap_or_default()
     }
 
+    /// Returns the groups on `node` whose failure domain lets replicas and shards move to other nodes.
+    pub fn movable_groups(&self, node: NodeId) -> impl Iterator<Item = (&'a Name, &'a Group)> + use<'a> {
+        self.state.stored_groups_of(node).filter(|(_, group)| group.spans_nodes())
+    }
+
     /// Returns the nodes that match, ordered by id.
     pub fn nodes_where(&self, matches: impl Fn(NodeId, &NodeView) -> bool) -> Vec<NodeId> {
         self.nodes.iter().filter(|(node, view)| matches(**node, view)).map(|(node, _)| *node).collect()
@@ -264,7 +269,7 @@ impl<'a> Pass<'a> {
         self.proposed.moves.len() < MOVES_MAX
             && !self.chosen.contains(name)
             && !self.seen.postponed.contains(name)
-            && self.state.catalog.changeable_group(&self.state.membership, name).is_ok()
+            && self.state.catalog.changeable_group(&self.state.membership, name).is_ok_and(Group::spans_nodes)
     }
 
     /// Returns true if the group `name` may change without failing a request or repeating a queued move.

@@ -21,8 +21,7 @@ impl<'a> Pass<'a> {
         let mut endangered = Vec::new();
         for node in self.nodes_where(|_, view| !view.is_working && view.stored > 0) {
             let Some(is_overdue) = self.is_lost(node) else { continue };
-            for (name, group) in
-                state.stored_groups_of(node).filter(|(_, it)| it.writable_index(node).is_some())
+            for (name, group) in self.movable_groups(node).filter(|(_, it)| it.writable_index(node).is_some())
             {
                 let complete = state.placer().complete_replicas(group);
                 if is_overdue || complete <= 1 {
@@ -113,7 +112,7 @@ impl<'a> Pass<'a> {
         let state = self.state;
         for (name, group) in state.catalog().moving_groups() {
             for (index, &from) in group.replica_nodes.iter().enumerate() {
-                let mut draining = group.draining_nodes(index).filter_map(|node| group.member(node));
+                let mut draining = group.draining_nodes(index).filter_map(|node| group.member(node, index));
                 // A second draining member means that the replica has moved twice, so the first may have little.
                 let (Some(former), None) = (draining.next(), draining.next()) else { continue };
                 let request = self.request(group, from, MoveCause::Return, FULL_PERCENT);
@@ -201,7 +200,7 @@ impl<'a> Pass<'a> {
     /// Returns the groups of which `node` takes new chunks, with their size on it in bytes, the smallest first.
     pub fn replicas_on(&self, node: NodeId) -> Vec<(u64, &'a Name, &'a Group)> {
         let state = self.state;
-        let writable = state.stored_groups_of(node).filter(|(_, group)| group.writable_index(node).is_some());
+        let writable = self.movable_groups(node).filter(|(_, group)| group.writable_index(node).is_some());
         let mut replicas: Vec<_> =
             writable.map(|(name, it)| (state.catalog().share_bytes(it, node), name, it)).collect();
         replicas.sort_by_key(|(bytes, ..)| *bytes);

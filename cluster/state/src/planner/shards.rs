@@ -8,7 +8,7 @@ use crate::{FULL_PERCENT, Group, MoveCause, Name, NodeId};
 impl<'a> Pass<'a> {
     /// Returns the groups of whose shards `node` is a home, with their size on it in bytes, the smallest first.
     pub fn shards_on(&self, node: NodeId) -> Vec<(u64, &'a Name, &'a Group)> {
-        let homes = self.state.stored_groups_of(node).filter(|(_, group)| group.shard_nodes.contains(&node));
+        let homes = self.movable_groups(node).filter(|(_, group)| group.shard_nodes.contains(&node));
         let mut shards: Vec<_> = homes.map(|(name, group)| (group.usage.shard_bytes, name, group)).collect();
         shards.sort_by_key(|(bytes, ..)| *bytes);
         shards

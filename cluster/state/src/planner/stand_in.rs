@@ -9,7 +9,7 @@ use crate::{FULL_PERCENT, MoveCause, Name, State};
 /// Implements [`State::stand_in`].
 pub(super) fn choose(state: &State, name: &Name, lacking: u8) -> Option<Move> {
     let (name, group) = state.catalog.groups().get_key_value(name)?;
-    state.catalog.changeable_group(&state.membership, name).ok()?;
+    state.catalog.changeable_group(&state.membership, name).ok().filter(|it| it.spans_nodes())?;
     let (working, stale) = (state.placer().working_replicas(group), state.lanes.stale_replicas(group));
     // If several nodes that are up do not respond, the fault is more likely the owner's.
     if (lacking & working).count_ones() > 1 || working & !lacking == 0 {

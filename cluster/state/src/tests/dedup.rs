@@ -77,8 +77,8 @@ fn domains_have_separate_stores_and_that_of_a_local_group_is_on_its_node() {
     perform(&mut state, N2, Action::CreateVolume(NewVolume { dedup, ..volume_in_domain("b", "device") }));
     assert_eq!(maintain(&mut state), 2);
     let (store_name, other) = state.block_store_of(&name("b")).unwrap();
-    assert_eq!((store_name, other.owner, other.is_shared()), (&name("dedup.other"), N2, false));
-    assert!(store(&state).is_shared());
+    assert_eq!((store_name, other.owner, other.spans_nodes()), (&name("dedup.other"), N2, false));
+    assert!(store(&state).spans_nodes());
 }
 
 #[test]

@@ -115,7 +115,7 @@ fn reports_are_refused_from_other_nodes_and_old_epochs() {
     state.catalog.update_group(&name("v2"), |group| group.epoch += 1);
     for action in &of_group {
         let error = propose(&mut state, N2, Change::submit(&old, action.clone(), Placement::default()));
-        assert!(error.unwrap_err().cause.contains("epoch 1"));
+        assert!(error.unwrap_err().cause.contains("epoch 2"));
     }
     for action in of_group.into_iter().chain([failed]) {
         assert!(submit(&mut state, N1, action.clone()).unwrap_err().cause.contains("belongs to node n2"));
@@ -124,9 +124,8 @@ fn reports_are_refused_from_other_nodes_and_old_epochs() {
     assert_eq!(state.volumes()[&volume].reservation.as_ref().unwrap().generation, 1);
 
     perform(&mut state, N1, delete("v2"));
-    let forget = Action::UpdateLane { group, lane: 0, update: LaneUpdate::Deleted };
-    assert_eq!(submit(&mut state, N1, forget.clone()).unwrap_err().kind, ApiErrorKind::Conflict);
-    perform(&mut state, N2, forget);
+    let late = submit(&mut state, N2, Action::UpdateLane { group, lane: 0, update });
+    assert_eq!(late.unwrap_err().kind, ApiErrorKind::Conflict);
     assert!(state.lanes().is_empty());
 }
 

@@ -109,7 +109,6 @@ fn lane_notes() -> impl Strategy<Value = LaneUpdate> {
             .prop_map(move |(epoch, segment)| LaneUpdate::Seal { segment, seal: seal(epoch) }),
         2 => (1u64..5, 1u64..9, 1u32..9)
             .prop_map(|(epoch, checkpoint, start_segment)| LaneUpdate::Checkpoint { epoch, checkpoint, start_segment }),
-        1 => Just(LaneUpdate::Deleted),
     ]
 }
 

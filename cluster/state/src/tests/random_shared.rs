@@ -61,7 +61,7 @@ impl Bench {
         let is_named = |id| {
             events.iter().any(|it| matches!(it, Event::GroupsReassigned { groups } if groups.contains(&id)))
         };
-        for group in state.groups().values().filter(|group| group.is_shared()) {
+        for group in state.groups().values().filter(|group| group.spans_nodes()) {
             let ownership = (
                 group.owner,
                 state.incarnation_of(group.owner),
@@ -85,7 +85,7 @@ impl Bench {
         }
         for intent in state.intents().values() {
             assert!(
-                state.group_of(&intent.action).is_none_or(|it| !it.is_shared() || it.owner == intent.node)
+                state.group_of(&intent.action).is_none_or(|it| !it.spans_nodes() || it.owner == intent.node)
             );
         }
         for (node, tombstone) in

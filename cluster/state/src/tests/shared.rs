@@ -65,7 +65,7 @@ fn defaults_follow_the_number_of_storage_nodes() {
         propose(&mut state, NodeId(nodes), change).unwrap();
         finish_all(&mut state);
         let db = group(&state, "db");
-        assert_eq!((db.is_shared(), db.policy.replicas, db.policy.min_replicas), expected);
+        assert_eq!((db.spans_nodes(), db.policy.replicas, db.policy.min_replicas), expected);
         assert_eq!(db.owner, NodeId(nodes));
     }
 }

@@ -31,21 +31,21 @@ pub enum Tombstone {
         /// The group.
         group: GroupId,
     },
-    /// Delete a log-structured volume, and the group's lanes with its last one.
+    /// Delete a log-structured volume.
     Volume {
-        /// The group, which may have been deleted with the volume.
+        /// The group.
         group: GroupId,
         /// The volume.
         volume: VolumeId,
     },
-    /// Delete the node's replicas of a shared group and, unless it still stores shards, its fences.
+    /// Delete the chunks of the replica indexes that the node no longer has, and the fences if it has no part left.
     Replicas {
         /// The group, which may have been deleted.
         group: GroupId,
         /// Its lane count.
         lanes: u8,
     },
-    /// Delete the node's shards of a shared group.
+    /// Delete the shards with the indexes that the node no longer has.
     Shards {
         /// The group, which may have been deleted.
         group: GroupId,

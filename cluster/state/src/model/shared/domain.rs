@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::names::object::parsed_text;
+use crate::{ApiErrorKind, Reason};
 use crate::{Group, Name, NameError, Node, NodeId, REPLICAS_MAX};
 
 /// The unit of failure that no two replicas of a group have in common.
@@ -54,9 +55,24 @@ impl FailureDomain {
 }
 
 impl Group {
+    /// Checks that the failure domain lets replicas of the group `name` be on other nodes than its `owner`.
+    pub(crate) fn check_spans_nodes(&self, name: &Name, owner: impl fmt::Display) -> Result<(), Reason> {
+        if self.spans_nodes() {
+            return Ok(());
+        }
+        let hint = match self.has_lanes() {
+            true => format!("replicate it first: ashlar group set {name} --replicas 3 --failure-domain node"),
+            false => "copy its volumes to a log-structured group through a host, and delete them".to_owned(),
+        };
+        Err(Reason::new(ApiErrorKind::Conflict, format!("all its data is on node {owner}")).hint(hint))
+    }
+
     /// Checks that the writable nodes of different replicas, apart from removed ones, are in distinct failure
     /// domains; or that no site has more than 2 replicas, and no replica more than one site.
     pub(crate) fn check_domains<'a>(&self, record: impl Fn(NodeId) -> &'a Node) -> Result<(), String> {
+        if !self.spans_nodes() {
+            return Ok(());
+        }
         let domain = &self.failure_domain;
         let limit = domain.replicas_per_domain(self.policy.replicas);
         let mut seen: BTreeMap<&str, Vec<(usize, &Name)>> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! The further members of a shared group. `docs/design/placement.md` has the safety arguments.
+//! The further members of a group. `docs/design/placement.md` has the safety arguments.
 
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +33,7 @@ pub enum MoveCause {
     Locality,
     /// Utilisation or ownership is uneven.
     Balance,
-    /// The group's new erasure code, if any, does not have the shard index.
+    /// The group's new erasure code does not have the shard index, or its new failure domain excludes the node.
     Convert,
 }
 
@@ -77,25 +77,53 @@ pub struct Member {
 }
 
 impl Group {
-    /// Returns all nodes that store chunks of a shared group: those with a replica, then those with only shards.
+    /// Returns each node that stores chunks of the group once: those with a replica, then those with only shards.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.replica_holders().chain(self.shard_holders().filter(|node| self.replica_index(*node).is_none()))
+    }
+
+    /// Returns each node that stores replicas once: the primaries, then the further members.
+    pub fn replica_holders(&self) -> impl Iterator<Item = NodeId> {
+        distinct(self.replica_places().map(|(node, _)| node))
+    }
+
+    /// Returns the first of the [`Self::replica_indexes`] of `node`. That is one of which it takes new chunks, if it has
+    /// such an index.
+    pub fn replica_index(&self, node: NodeId) -> Option<usize> {
+        self.replica_places().find(|(other, _)| *other == node).map(|(_, index)| index)
+    }
+
+    /// Returns the bit mask of the replica indexes that `node` stores, as a primary or as a further member. It has
+    /// several if the failure domain is `device`, and until they have left it after a change of the failure domain.
+    pub fn replica_indexes(&self, node: NodeId) -> u8 {
+        self.replica_places()
+            .filter(|(other, _)| *other == node)
+            .fold(0, |mask, (_, index)| mask | 1 << index)
+    }
+
+    /// Returns the number of replica indexes of which `node` takes new chunks. Each needs its own device.
+    pub fn writable_count(&self, node: NodeId) -> usize {
+        let takes = |index: &usize| self.writable_nodes(*index).any(|other| other == node);
+        (0..self.replica_nodes.len()).filter(takes).count()
+    }
+
+    /// Returns true until the data has left the places that the group's new failure domain does not allow. One failure
+    /// may cost several replicas or shards meanwhile.
+    pub fn is_spreading(&self) -> bool {
+        let has_home = |it: &&Member| usize::from(it.index) < self.shard_nodes.len();
+        let mut draining = self.members.iter().chain(self.draining_shards.iter().filter(has_home));
+        self.spans_nodes() && draining.any(|it| it.cause == MoveCause::Convert)
+    }
+
+    /// Returns every pair of a node and a replica index that it stores, those of the primaries first.
+    pub(crate) fn replica_places(&self) -> impl Iterator<Item = (NodeId, usize)> + Clone {
+        let members = self.members.iter().map(|member| (member.node, member.index.into()));
+        self.replica_nodes.iter().copied().zip(0..).chain(members)
     }
 
     /// Returns true if `node` is one of the [`Group::nodes`].
     pub fn is_stored_on(&self, node: NodeId) -> bool {
         self.replica_index(node).or(self.shard_index(node)).is_some()
-    }
-
-    /// Returns the nodes that store replicas: the primaries, then the further members.
-    pub fn replica_holders(&self) -> impl Iterator<Item = NodeId> {
-        self.replica_nodes.iter().copied().chain(self.members.iter().map(|member| member.node))
-    }
-
-    /// Returns the replica index that `node` stores, as a primary or as a further member.
-    pub fn replica_index(&self, node: NodeId) -> Option<usize> {
-        let primary = self.replica_nodes.iter().position(|other| *other == node);
-        primary.or_else(|| self.member(node).map(|member| member.index.into()))
     }
 
     /// Returns the nodes that take new chunks of the replica `index`: its primary, then its extensions.
@@ -119,17 +147,18 @@ impl Group {
         self.pinned.or(self.follows)
     }
 
-    pub(crate) fn member(&self, node: NodeId) -> Option<&Member> {
-        self.members.iter().find(|member| member.node == node)
+    /// Returns the record of `node` as a further member of the replica `index`.
+    pub(crate) fn member(&self, node: NodeId, index: usize) -> Option<&Member> {
+        self.members.iter().find(|member| member.node == node && usize::from(member.index) == index)
+    }
+
+    /// Returns the first replica index of which `node` takes new chunks.
+    pub(crate) fn writable_index(&self, node: NodeId) -> Option<usize> {
+        (0..self.replica_nodes.len()).find(|index| self.writable_nodes(*index).any(|other| other == node))
     }
 
     pub(crate) fn extensions(&self, index: usize) -> impl Iterator<Item = NodeId> {
         self.members_with(index, MemberRole::Extension)
-    }
-
-    /// Returns the replica index of which `node` takes new chunks.
-    pub(crate) fn writable_index(&self, node: NodeId) -> Option<usize> {
-        self.replica_index(node).filter(|index| self.writable_nodes(*index).any(|other| other == node))
     }
 
     fn members_with(&self, index: usize, role: MemberRole) -> impl Iterator<Item = NodeId> {
@@ -143,19 +172,22 @@ impl Group {
         from == self.owner || !cause.is_urgent()
     }
 
-    /// Removes the further members that match, and returns their nodes.
-    pub(crate) fn remove_members(&mut self, matches: impl Fn(&Member) -> bool) -> Vec<NodeId> {
-        let removed: Vec<_> = self.members.iter().filter(|it| matches(it)).map(|it| it.node).collect();
-        self.members.retain(|member| !removed.contains(&member.node));
-        self.usage.extension_bytes.retain(|node, _| !removed.contains(node));
-        removed
+    /// Removes the further members that match. Returns false if there are none.
+    pub(crate) fn remove_members(&mut self, matches: impl Fn(&Member) -> bool) -> bool {
+        let count = self.members.len();
+        self.members.retain(|member| !matches(member));
+        let is_extension = |node: &NodeId| {
+            self.members.iter().any(|it| it.node == *node && it.role == MemberRole::Extension)
+        };
+        self.usage.extension_bytes.retain(|node, _| is_extension(node));
+        self.members.len() < count
     }
 
-    /// Gives the place of the writable member `from` of `index`, with its `bytes`, to `to`. `from` leaves the group.
+    /// Gives the place of the writable member `from` of `index`, with its `bytes`, to `to`. `from` leaves the index.
     pub(crate) fn substitute(&mut self, index: usize, from: NodeId, to: NodeId, bytes: u64) {
-        let cause = self.member(from).map_or(MoveCause::Full, |member| member.cause);
+        let cause = self.member(from, index).map_or(MoveCause::Full, |member| member.cause);
         let own_bytes = self.usage.extension_bytes.get(&to).copied().unwrap_or(0);
-        self.remove_members(|member| member.node == from || member.node == to);
+        self.remove_members(|it| usize::from(it.index) == index && (it.node == from || it.node == to));
         if self.replica_nodes[index] == from {
             self.replica_nodes[index] = to;
         } else if self.replica_nodes[index] != to {
@@ -163,10 +195,39 @@ impl Group {
             self.usage.extension_bytes.insert(to, own_bytes.saturating_add(bytes));
         }
     }
+
+    /// Makes `to` the only node that takes new chunks of the replica `index`, which has `replica_bytes`. The others drain.
+    pub(crate) fn relocate(&mut self, index: usize, to: NodeId, replica_bytes: u64) {
+        let leaving = self.writable_nodes(index).filter(|node| *node != to);
+        let draining = |node| {
+            Member::draining(node, index, MoveCause::Convert, self.part_bytes(replica_bytes, node, index))
+        };
+        let leaving: Vec<_> = leaving.map(draining).collect();
+        self.remove_members(|it| {
+            usize::from(it.index) == index && (it.node == to || it.role == MemberRole::Extension)
+        });
+        self.replica_nodes[index] = to;
+        self.usage.rebuild_bytes =
+            leaving.iter().fold(self.usage.rebuild_bytes, |sum, it| sum.saturating_add(it.bytes));
+        self.members.extend(leaving);
+    }
 }
 
 impl Member {
+    pub(crate) fn draining(node: NodeId, index: usize, cause: MoveCause, bytes: u64) -> Self {
+        Self { role: MemberRole::Draining, bytes, ..Self::extension(node, index, cause) }
+    }
+
     pub(crate) fn extension(node: NodeId, index: usize, cause: MoveCause) -> Self {
         Self { node, index: index as u8, role: MemberRole::Extension, cause, bytes: 0, unresponsive_in: None }
     }
+}
+
+/// Skips repeated items without allocating. A group has few nodes.
+pub(crate) fn distinct<T: PartialEq>(items: impl Iterator<Item = T> + Clone) -> impl Iterator<Item = T> {
+    let all = items.clone();
+    items
+        .enumerate()
+        .filter(move |(at, item)| !all.clone().take(*at).any(|it| it == *item))
+        .map(|(_, item)| item)
 }

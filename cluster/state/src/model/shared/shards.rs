@@ -1,22 +1,28 @@
-//! The nodes that store the shards of a shared group.
+//! The nodes that store the shards of a group.
 //!
-//! They are independent of the replica nodes, and a node may be both. No node stores two shard indexes.
+//! They are independent of the replica nodes, and a node may be both. A node stores several shard indexes only if
+//! the failure domain is `device`, or was until recently.
 //! `docs/design/erasure-coding.md` has the safety arguments.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use super::members::distinct;
 use crate::{ErasureCode, Group, MEMBERS_MAX, Member, MemberRole, MoveCause, Node, NodeId, SHARDS_MAX};
 
 impl Group {
-    /// Returns the nodes that store shards: the homes by index, then the draining ones.
+    /// Returns each node that stores shards once: the homes by index, then the draining ones.
     pub fn shard_holders(&self) -> impl Iterator<Item = NodeId> {
-        self.shard_nodes.iter().copied().chain(self.draining_shards.iter().map(|member| member.node))
+        distinct(self.shard_places().map(|(node, _)| node))
     }
 
-    /// Returns the index of the shards on `node`, which may be draining.
+    /// Returns the first of the [`Self::shard_indexes`] of `node`. That is one whose home it is, if it has such an index.
     pub fn shard_index(&self, node: NodeId) -> Option<usize> {
-        let home = self.shard_nodes.iter().position(|other| *other == node);
-        home.or_else(|| self.draining_shard(node).map(|member| member.index.into()))
+        self.shard_places().find(|(other, _)| *other == node).map(|(_, index)| index)
+    }
+
+    /// Returns the bit mask of the shard indexes that `node` stores, as their home or while it drains.
+    pub fn shard_indexes(&self, node: NodeId) -> u32 {
+        self.shard_places().filter(|(other, _)| *other == node).fold(0, |mask, (_, index)| mask | 1 << index)
     }
 
     /// Returns the draining nodes of shard `index`.
@@ -34,25 +40,45 @@ impl Group {
         self.draining_indexes() != 0 || !self.draining_shards.is_empty()
     }
 
-    pub(crate) fn draining_shard(&self, node: NodeId) -> Option<&Member> {
-        self.draining_shards.iter().find(|member| member.node == node)
+    /// Returns every pair of a node and a shard index that it stores, those of the homes first.
+    fn shard_places(&self) -> impl Iterator<Item = (NodeId, usize)> + Clone {
+        let draining = self.draining_shards.iter().map(|member| (member.node, member.index.into()));
+        self.shard_nodes.iter().copied().zip(0..).chain(draining)
+    }
+
+    /// Makes `to` the home of shard `index`, which may be the first one without a home. A former home drains.
+    pub(crate) fn set_shard_home(&mut self, index: usize, to: NodeId, cause: MoveCause) {
+        self.draining_shards.retain(|it| it.node != to || usize::from(it.index) != index);
+        match self.shard_nodes.get_mut(index).map(|home| std::mem::replace(home, to)) {
+            Some(from) if from != to => self.drain_shard(from, index, cause),
+            Some(_) => {}
+            None => self.shard_nodes.push(to),
+        }
     }
 
     /// Records that `node`, which was the home of shard `index`, is draining.
     pub(crate) fn drain_shard(&mut self, node: NodeId, index: usize, cause: MoveCause) {
-        let (role, bytes) = (MemberRole::Draining, self.usage.shard_bytes);
-        self.draining_shards.push(Member {
-            node,
-            index: index as u8,
-            role,
-            cause,
-            bytes,
-            unresponsive_in: None,
-        });
+        self.draining_shards.push(Member::draining(node, index, cause, self.usage.shard_bytes));
+    }
+
+    /// Returns true if the shard nodes suit the policy.
+    pub(crate) fn has_valid_shard_nodes(&self) -> bool {
+        let is_placed = match self.spans_nodes() {
+            true => distinct(self.shard_nodes.iter()).count() == self.shard_nodes.len(),
+            false => self.shard_nodes.iter().all(|node| *node == self.owner),
+        };
+        self.shard_nodes.len() == usize::from(self.policy.erasure_code.map_or(0, ErasureCode::shards))
+            && is_placed
+            && self.draining_shards.len() <= MEMBERS_MAX + usize::from(SHARDS_MAX)
+            && self.draining_shards.iter().all(|it| it.index < SHARDS_MAX && it.role == MemberRole::Draining)
+            && distinct(self.shard_places()).count() == self.shard_places().count()
     }
 
     /// Checks that the homes of the shards, apart from removed nodes, are in distinct failure domains.
     pub(crate) fn check_shard_domains<'a>(&self, record: impl Fn(NodeId) -> &'a Node) -> Result<(), String> {
+        if !self.spans_nodes() {
+            return Ok(());
+        }
         let (domain, mut seen) = (&self.failure_domain, BTreeMap::new());
         for node in self.shard_nodes.iter().map(|node| record(*node)).filter(|node| !node.removed) {
             let own = domain.of(node).ok_or_else(|| format!("node {} has no label {domain}", node.name))?;
@@ -61,14 +87,5 @@ impl Group {
             }
         }
         Ok(())
-    }
-
-    /// Returns true if the shard nodes suit the policy.
-    pub(crate) fn has_valid_shard_nodes(&self) -> bool {
-        let homes = self.policy.erasure_code.filter(|_| self.is_shared()).map_or(0, ErasureCode::shards);
-        self.shard_nodes.len() == usize::from(homes)
-            && self.shard_holders().collect::<BTreeSet<_>>().len() == self.shard_holders().count()
-            && self.draining_shards.len() <= MEMBERS_MAX + usize::from(SHARDS_MAX)
-            && self.draining_shards.iter().all(|it| it.index < SHARDS_MAX && it.role == MemberRole::Draining)
     }
 }

@@ -116,14 +116,18 @@ impl Group {
         }
     }
 
-    /// Returns the part of a replica of `replica_bytes` that is on `node`.
-    pub(crate) fn share_bytes(&self, replica_bytes: u64, node: NodeId) -> u64 {
+    /// Returns the part of the replica `index`, which has `replica_bytes`, that is on its member `node`.
+    pub(crate) fn part_bytes(&self, replica_bytes: u64, node: NodeId, index: usize) -> u64 {
         let on = |node: NodeId| self.usage.extension_bytes.get(&node).copied().unwrap_or(0);
-        match (self.member(node), self.replica_index(node)) {
-            (Some(member), _) if member.role == MemberRole::Draining => member.bytes,
-            (Some(_), _) => on(node),
-            (None, Some(index)) => self.extensions(index).map(on).fold(replica_bytes, u64::saturating_sub),
-            (None, None) => 0,
+        match self.member(node, index) {
+            Some(member) if member.role == MemberRole::Draining => member.bytes,
+            Some(_) => on(node),
+            None => self.extensions(index).map(on).fold(replica_bytes, u64::saturating_sub),
         }
+    }
+
+    /// Returns the part of a replica of `replica_bytes` that is on `node`, for its first replica index.
+    pub(crate) fn share_bytes(&self, replica_bytes: u64, node: NodeId) -> u64 {
+        self.replica_index(node).map_or(0, |index| self.part_bytes(replica_bytes, node, index))
     }
 }

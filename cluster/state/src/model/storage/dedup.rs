@@ -39,8 +39,8 @@ impl Group {
     /// Returns true if the group survives the failures that `other` survives.
     pub fn is_as_redundant_as(&self, other: &Group) -> bool {
         let covers_domain = match &other.failure_domain {
-            FailureDomain::Device => self.is_shared() || self.owner == other.owner,
-            FailureDomain::Node => self.is_shared(),
+            FailureDomain::Device => self.spans_nodes() || self.owner == other.owner,
+            FailureDomain::Node => self.spans_nodes(),
             label @ FailureDomain::Label(_) => self.failure_domain == *label,
         };
         covers_domain

@@ -80,7 +80,7 @@ pub struct Policy {
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub min_replicas: u8,
     /// True if writes need a second replica whenever a node can take one, although `min_replicas` is 1. That is the
-    /// default of a shared group with 2 replicas.
+    /// default of a group with replicas on 2 nodes.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub avoids_single_copy: bool,
     /// Number of reactors that log-structured volumes are striped over, 1 to [`LANES_MAX`]. Fixed when the
@@ -163,7 +163,7 @@ pub(crate) fn check_replica_counts(replicas: u8, min_replicas: u8) -> Result<(),
     Err(Reason::new(ApiErrorKind::Invalid, cause))
 }
 
-/// A volume group. It is created with its first volume and deleted with its last. A shared group already
+/// A volume group. It is created with its first volume and deleted with its last. A group with lanes already
 /// exists while the creation of its first volume is an intent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -180,13 +180,14 @@ pub struct Group {
     /// The unit of failure that no two replicas have in common.
     #[serde(default, skip_serializing_if = "FailureDomain::is_device")]
     pub failure_domain: FailureDomain,
-    /// The primary of each replica index, including the owner. Empty unless the group is shared.
+    /// The primary of each replica index, including the owner. With the failure domain `device`, they are all
+    /// the owner. Empty unless the group [has lanes](Self::has_lanes).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replica_nodes: Vec<NodeId>,
     /// The further nodes that store its chunks; at most [`MEMBERS_MAX`](crate::MEMBERS_MAX).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<Member>,
-    /// The home of each shard index. Empty unless the group is shared and erasure-coded.
+    /// The home of each shard index. Empty unless the group is erasure-coded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shard_nodes: Vec<NodeId>,
     /// The former homes, whose shards have yet to be moved or converted.
@@ -226,10 +227,20 @@ pub struct Group {
 }
 
 impl Group {
-    /// Returns true if the group's replicas are assigned to nodes, any of which can become its owner.
-    /// Otherwise they are on the devices of its owner, which never changes.
-    pub fn is_shared(&self) -> bool {
+    /// Returns true if the group has log-structured volumes, or is being created with one. Any other group has
+    /// pass-through, memory or null volumes, which have no replicas and stay on their node.
+    pub fn has_lanes(&self) -> bool {
+        !self.replica_nodes.is_empty()
+    }
+
+    /// Returns true if the replicas are placed on different nodes, rather than on the devices of the owner.
+    pub fn spans_nodes(&self) -> bool {
         !self.failure_domain.is_device()
+    }
+
+    /// Returns true if a node other than the owner has a replica with which it could serve the group.
+    pub fn can_fail_over(&self) -> bool {
+        self.replica_nodes.iter().any(|node| *node != self.owner)
     }
 
     /// Returns the engine's ids for the group's lanes. The engine treats each lane as a separate

@@ -1,5 +1,5 @@
 //! Log recovery metadata that the storage engine needs regardless of which device is missing: the stale
-//! replicas, and the oldest valid checkpoint. Groups with one replica do not need it.
+//! replicas, and the oldest valid checkpoint.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ pub const LANE_SEALS_MAX: usize = 4096;
 /// The number of segment numbers that one [`LaneUpdate::ReserveSegments`] reserves.
 pub const RESERVED_SEGMENTS: u32 = 1024;
 
-/// The values that were issued to the writers of a shared lane. They outlive the lane's [`LaneRecord`].
+/// The values that were issued to the writers of a lane.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LaneWriter {
@@ -73,7 +73,7 @@ pub enum LaneUpdate {
         /// The segment at which recovery from it begins.
         start_segment: u32,
     },
-    /// Issue an epoch to a new writer of a shared lane, and refuse older writers from now on. The result is
+    /// Issue an epoch to a new writer of the lane, and refuse older writers from now on. The result is
     /// [`LaneWriter::epoch`].
     IssueEpoch {
         /// An epoch that the new one must exceed.
@@ -88,6 +88,4 @@ pub enum LaneUpdate {
     },
     /// The lane is on the devices and about to be written for the first time.
     Written,
-    /// The lane was permanently deleted.
-    Deleted,
 }
