@@ -18,7 +18,7 @@ use ashlar_state::{Action, ApiError, Device, Event, GroupId, Name, NodeId, State
 /// A boxed future that stays on its reactor.
 pub type LocalBoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
-/// The fault of a shared group without a live owner.
+/// The fault of a group without a live owner.
 const NO_OWNER: &str = "none of its replica nodes has a lease";
 
 /// A reactor that has not answered a liveness probe yet.

@@ -37,7 +37,7 @@ fn remedy(state: &State, live: &Live, group: &Group) -> String {
         )
     } else if live.storage.rebuilds.contains_key(&group.id) {
         "Keep all nodes and devices running until the rebuild has finished".to_owned()
-    } else if group.is_shared() {
+    } else if group.spans_nodes() {
         "The rebuild needs all nodes of its shards to be reachable and to have free space".to_owned()
     } else {
         "Reconnect the missing device, or add another: `ashlar device add PATH`".to_owned()

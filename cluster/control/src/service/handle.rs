@@ -412,7 +412,7 @@ impl ControlHandle {
     /// owner, or else another that the failure domains permit; the data follows in the background.
     pub async fn move_group(&self, group: &Name, to: NodeId) -> Result<Applied, ApiError> {
         let (state, action) = (self.state(), Action::MoveGroup { group: group.clone(), to });
-        let Some(current) = state.groups().get(group).filter(|it| it.is_shared()) else {
+        let Some(current) = state.groups().get(group).filter(|it| it.spans_nodes()) else {
             return self.submit(action).await;
         };
         if let Some(pinned) = current.pinned.filter(|pinned| *pinned != to) {

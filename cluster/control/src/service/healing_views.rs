@@ -230,7 +230,7 @@ pub fn explanation_view(
         fault.or(live.volume_fault(state, volume)).map(|fault| format!("it is unavailable: {fault}")),
     );
     reasons.extend(warnings_of_group(state, live, &name, group));
-    if group.is_shared() {
+    if group.spans_nodes() {
         reasons.extend(group.nodes().filter_map(|node| node_reason(state, live, group, node)));
         reasons.push(format!(
             "{} of {} replicas are complete and reachable; writes need {}",
@@ -298,7 +298,7 @@ fn replica_views(
 fn placement_reasons(state: &State, name: &Name, group: &Group) -> Vec<String> {
     let (owner, replicas, domain) =
         (state.node_name(group.owner), group.policy.replicas, &group.failure_domain);
-    if !group.is_shared() {
+    if !group.spans_nodes() {
         let storage = match state.has_log_volume(name) {
             true => "its failure domain is device",
             false => "its volumes are not log-structured",
@@ -323,7 +323,7 @@ fn placement_reasons(state: &State, name: &Name, group: &Group) -> Vec<String> {
     vec![policy, format!("{preference} node {}, {outcome}", state.node_name(node))]
 }
 
-/// Explains where the shards of a shared group are, and which of them move.
+/// Explains where the shards of a group are, and which of them move.
 fn shard_reasons(state: &State, group: &Group, intact: usize) -> Vec<String> {
     let placement = group.policy.erasure_code.map(|code| {
         let nodes: Vec<_> = group.shard_nodes.iter().map(|node| state.node_name(*node)).collect();

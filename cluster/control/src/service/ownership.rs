@@ -20,7 +20,7 @@ use ashlar_state::{ApiErrorKind, Event, GroupId, NodeId, Reason};
 /// Maximum number of groups that are listed individually.
 const GROUPS_MAX: usize = 4096;
 
-/// The right of this process to serve shared groups.
+/// The right of this process to serve groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeLease {
     /// The number of the incarnation.

@@ -53,7 +53,7 @@ pub(super) enum Request {
     Live(Scope),
     /// Returns for how long the node has seen others not working.
     Outages,
-    /// Waits until the node serves a shared group under this epoch or a later one.
+    /// Waits until the node serves a group under this epoch or a later one.
     AwaitGroup {
         group: GroupId,
         epoch: u64,

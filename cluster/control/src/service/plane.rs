@@ -229,7 +229,7 @@ impl<E: Env> ControlPlane<E> {
 
 /// Checks that `node` has no data. The error is [`ApiErrorKind::InUse`] if a drain would change that.
 fn check_is_empty(state: &State, node: NodeId) -> Result<(), Reason> {
-    if let Some((name, _)) = state.groups_of(node).find(|(_, group)| !group.is_shared()) {
+    if let Some((name, _)) = state.groups_of(node).find(|(_, group)| !group.spans_nodes()) {
         return Err(Reason::new(
             ApiErrorKind::Conflict,
             format!("no other node has the data of group {name}"),

@@ -311,7 +311,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
         Ok(Prepared { action, expected: Some(preview.after) })
     }
 
-    /// Waits until the shared group whose data `intent` changes is open, as it may not be after a failover.
+    /// Waits until the group whose data `intent` changes is open, as it may not be after a failover.
     async fn await_group(&self, intent: &Intent) -> Result<(), Reason> {
         // These must remain possible for a group that this node cannot open.
         let is_remedy = matches!(
@@ -323,9 +323,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
         );
         let has_lanes = intent.group.as_ref().is_some_and(|name| self.state.has_log_volume(name));
         let needs_lanes = has_lanes && intent.action.needs_data_plane() && !is_remedy;
-        let Some(group) =
-            self.state.group_of(&intent.action).filter(|group| needs_lanes && group.is_shared())
-        else {
+        let Some(group) = self.state.group_of(&intent.action).filter(|_| needs_lanes) else {
             return Ok(());
         };
         // Polled first: the group may open under a later epoch, in which the intent must not be performed.

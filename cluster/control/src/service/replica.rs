@@ -159,7 +159,7 @@ impl<E: Env> Replica<E> {
         self.timeout(timeout, holds).await;
     }
 
-    /// Waits until this node serves a shared group under `epoch` or a later one.
+    /// Waits until this node serves a group under `epoch` or a later one.
     pub async fn await_group(&self, storage: &dyn Storage, group: GroupId, epoch: u64) -> Result<(), Reason> {
         self.timeout(OPEN_TIMEOUT, storage.await_group(group, epoch)).await.unwrap_or_else(|| {
             let (node, seconds) = (self.state().node_name(self.id()), OPEN_TIMEOUT.as_secs());

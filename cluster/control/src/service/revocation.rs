@@ -1,7 +1,7 @@
 //! Confirms that a revocation of access has taken effect on every gateway.
 //!
-//! A gateway without an incarnation reaches neither shared groups nor other nodes, and applies the log before it
-//! gets the next one. It needs no lease for the groups that only it stores, so it must confirm a change of those.
+//! A gateway without an incarnation reaches neither log-structured volumes nor other nodes, and applies the log before it
+//! gets the next one. It needs no lease for its pass-through, memory and null volumes, so it must confirm a change of those.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +18,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An action that may take access away from a host.
 pub(super) struct Revocation {
-    /// The owners of the affected volumes that cannot fail over.
+    /// The owners of the affected volumes that are served without a lease.
     bound_nodes: BTreeSet<NodeId>,
 }
 
@@ -47,7 +47,7 @@ impl Revocation {
             _ => return None,
         };
         let groups = volumes.iter().map(|id| &state.groups()[&state.volumes()[id].group()]);
-        Some(Self { bound_nodes: groups.filter(|it| !it.is_shared()).map(|it| it.owner).collect() })
+        Some(Self { bound_nodes: groups.filter(|it| !it.has_lanes()).map(|it| it.owner).collect() })
     }
 
     /// Waits until no other gateway can admit a host by an earlier state than this node's.
@@ -94,7 +94,7 @@ fn unconfirmed(state: &State, nodes: &[NodeId], request: &str) -> ApiError {
 /// Returns a warning if `node`, which does not answer, may be serving hosts by an outdated state.
 pub(super) fn stale_access_warning(state: &State, node: NodeId) -> Option<String> {
     let gateway = state.gateways().find(|gateway| gateway.node_id == node)?;
-    let mut bound = state.groups_of(node).filter(|(_, group)| !group.is_shared());
+    let mut bound = state.groups_of(node).filter(|(_, group)| !group.has_lanes());
     bound.next().map(|_| {
         format!(
             "node {} may not have the latest access rules: if it is running, it still serves its own volumes to \

@@ -32,8 +32,8 @@ use super::protection::transfer::{Transfers, check_not_rolled_back};
 use super::{CheckedGroup, LocalBoxFuture};
 use ashlar_api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceView};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, DataKey, DiskIdentity, Event, GroupId, NewClone, NewDevice, NewVolume,
-    OperationKind, Origin, Policy, Reason, Secret, State, StateGeneration, Tombstone, Volume, VolumeId,
+    Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, NewClone, NewDevice, NewVolume,
+    OperationKind, Origin, Policy, Reason, State, StateGeneration, Tombstone, Volume, VolumeId,
 };
 
 /// A log-structured volume to be created.
@@ -41,19 +41,12 @@ use ashlar_state::{
 pub struct LogVolume {
     /// UUID.
     pub volume: VolumeId,
-    /// The group, which is created with its first volume.
+    /// The group, which the control state lists already.
     pub group: GroupId,
-    /// Whether the group has no other log-structured volume and no snapshot. Otherwise a group that is
-    /// offline must not be recreated.
+    /// Whether the group has no other volume, so that its lanes must be created.
     pub is_first: bool,
-    /// Whether the group is created with the volume. Otherwise the engine may already know the group.
-    pub is_new: bool,
     /// Whether the group is created with the volume and takes no space until it is written.
     pub is_lazy: bool,
-    /// Whether the group is shared. It is then in the control state already, even if it is new.
-    pub is_shared: bool,
-    /// The group's data key, if it is encrypted.
-    pub data_key: Option<Secret<DataKey>>,
     /// The group's epoch.
     pub epoch: u64,
     /// The storage policy, if the group is created.
@@ -309,16 +302,16 @@ pub trait Storage {
     /// Durably creates a volume that reads as zeros.
     fn create_volume(&self, new: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>>;
 
-    /// Deletes a volume, and its group if it was the last one. Idempotent.
+    /// Deletes a volume of a group that remains. Idempotent.
     fn delete_volume(&self, group: GroupId, volume: VolumeId) -> LocalBoxFuture<'_, ()>;
 
-    /// Deletes this node's chunks and fences of a shared group with `lanes` lanes. Idempotent.
+    /// Deletes the chunks and fences of a group with `lanes` lanes that no longer belong on this node. Idempotent.
     fn delete_replicas(&self, group: GroupId, lanes: u8) -> LocalBoxFuture<'_, ()> {
         let _ = (group, lanes);
         Box::pin(async {})
     }
 
-    /// Waits until this node serves a shared group under `epoch` or a later one. May be called at any time, and
+    /// Waits until this node serves a group under `epoch` or a later one. May be called at any time, and
     /// may be cancelled.
     fn await_group(&self, group: GroupId, epoch: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
         let _ = (group, epoch);
@@ -421,15 +414,12 @@ fn log_volume(after: &State, id: VolumeId) -> Option<LogVolume> {
     let volume: &Volume = &after.volumes()[&id];
     let ashlar_state::Backing::Log { thick } = volume.backing else { return None };
     let group = &after.groups()[&volume.group()];
-    let is_other = |other: &Volume| other.id != id && other.backing.is_log();
+    let is_first = after.volumes_of(&volume.group()).nth(1).is_none();
     Some(LogVolume {
         volume: id,
         group: group.id,
-        is_first: group.snapshots.is_empty() && !after.volumes_of(&volume.group()).any(is_other),
-        is_new: after.volumes_of(&volume.group()).nth(1).is_none() && group.snapshots.is_empty(),
-        is_lazy: !group.unwritten_lanes.is_empty() && after.volumes_of(&volume.group()).nth(1).is_none(),
-        is_shared: group.is_shared(),
-        data_key: group.data_key.clone(),
+        is_first,
+        is_lazy: is_first && !group.unwritten_lanes.is_empty(),
         epoch: group.epoch,
         policy: group.policy,
         size_bytes: volume.size_bytes,
@@ -459,8 +449,8 @@ pub(super) async fn undo(storage: &dyn Storage, state: &State, expected: &State,
         Action::CreateVolume(NewVolume { id, .. }) | Action::CloneVolume(NewClone { id, .. }) => {
             let volume = &expected.volumes()[id];
             let group = &expected.groups()[&volume.group()];
-            // The tombstones of a shared group also stand for its first volume.
-            let is_covered = group.is_shared() && expected.volumes_of(&volume.group()).nth(1).is_none();
+            // The tombstones of a group also stand for its first volume.
+            let is_covered = expected.volumes_of(&volume.group()).nth(1).is_none();
             if volume.backing.is_log() && !is_covered && !state.volumes().contains_key(id) {
                 storage.delete_volume(group.id, *id).await;
             }
@@ -490,7 +480,7 @@ pub(super) async fn delete(storage: &dyn Storage, tombstone: &Tombstone) {
 }
 
 /// Records the generation of `state` on the devices if it differs from that of `before`. Without
-/// `was_prepared`, it has advanced because of another node's work on a shared group.
+/// `was_prepared`, it has advanced because of another node's work on a group.
 pub(super) async fn follow_generation(
     storage: &dyn Storage,
     before: &State,
@@ -554,6 +544,6 @@ pub(super) async fn resync(storage: &dyn Storage, before: &State, state: &State)
             }
         });
     }
-    follow_generation(storage, before, state, state.stored_groups().next().is_none()).await;
+    follow_generation(storage, before, state, false).await;
     apply_events(storage, state, &events).await;
 }

@@ -115,8 +115,8 @@ impl<'a, E: Env> Submitter<'a, E> {
         self.replica.handle().wait_for(is_next).await;
         let state = self.replica.state();
         // No group has epoch 0. The current epoch would let a deposed writer act for its successor on this node.
-        let is_shared = state.group_of(&action).is_some_and(Group::is_shared);
-        let epoch = epoch.unwrap_or_else(|| if is_shared { 0 } else { state.epoch_of(&action) });
+        let has_lanes = state.group_of(&action).is_some_and(Group::has_lanes);
+        let epoch = epoch.unwrap_or_else(|| if has_lanes { 0 } else { state.epoch_of(&action) });
         let change = Change::Submit { action, epoch, placement: Placement::default() };
         // With other voters, an earlier save that timed out may still be committed until this one is.
         let is_no_op = self.replica.is_sole_voter()
@@ -209,7 +209,7 @@ impl<'a, E: Env> Submitter<'a, E> {
     ) -> Result<Option<Transition>, ApiError> {
         let performed = action.without_session();
         if performed.needs_data_plane() {
-            if let Some(group) = state.group_of(performed).filter(|group| group.is_shared()) {
+            if let Some(group) = state.group_of(performed).filter(|group| group.has_lanes()) {
                 self.replica.await_failover(group.id).await;
             } else if let Some(responsible) = state.node_of(performed).or(node) {
                 self.replica.await_reachable(responsible).await;

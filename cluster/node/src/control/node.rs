@@ -25,7 +25,7 @@ use super::storage::NodeStorage;
 use super::volumes::Volumes;
 use super::{disks, report};
 use crate::counters::Counters;
-use crate::data::{Common, PeerSetup, Reactor, Reactors, open_data_port};
+use crate::data::{Common, PeerSetup, Reactor, Reactors, has_peers, open_data_port, report_power_loss};
 use crate::platform::Platform;
 use crate::settings::Settings;
 
@@ -158,8 +158,8 @@ impl<P: Platform> Node<P> {
     }
 
     /// Opens the node's disks, recovers its groups, starts serving hosts, and sets the phase to ready. A device
-    /// or volume that cannot be opened becomes a fault, and the others are served. Shared groups open in the
-    /// background, because they depend on other nodes.
+    /// or volume that cannot be opened becomes a fault, and the others are served. Groups that depend on other nodes
+    /// open in the background.
     ///
     /// The control task must be running, because recovery may have to persist metadata. The caller must have
     /// awaited [`ControlHandle::wait_until_current`], because recovery deletes data that the control state does
@@ -176,13 +176,13 @@ impl<P: Platform> Node<P> {
             }
         }
         self.storage.start(&state, self.settings.drop_newer).await;
+        if !has_peers(&state) {
+            report_power_loss(&self.control, &state).await;
+        }
         self.shared.start(self.settings.config.placement, self.routes.clone());
-        self.storage.recover(&state).await;
-        let mut resident: Vec<_> =
-            state.local_volumes().filter(|volume| is_resident(&state, volume)).collect();
-        // Opening a clone may complete its resize, which reads the base.
-        resident.sort_by_key(|volume| !volume.is_base());
-        for volume in resident {
+        self.shared.await_first_attempts().await;
+        self.storage.resume_operations(&state);
+        for volume in state.local_volumes().filter(|volume| is_resident(&state, volume)) {
             match rejected.get(&volume.id.0).filter(|_| volume.failure.is_none()) {
                 Some(cause) => {
                     tracing::error!(volume = %volume.name, "cannot open volume: {cause}");
@@ -217,7 +217,7 @@ impl<P: Platform> Node<P> {
         self.monitor.reload(&config.devices);
     }
 
-    /// Moves the shared groups to other nodes, for at most 10 s. Then closes all host connections once their
+    /// Moves the groups to other nodes, for at most 10 s. Then closes all host connections once their
     /// commands have completed, waiting at most 8 s, makes all volumes durable and closes the engine. The
     /// control task must still be running.
     pub async fn stop(&self) {
@@ -306,20 +306,6 @@ impl<P: Platform> Node<P> {
                         self.open_volume(state, volume).await;
                     }
                 }
-                Event::DeviceReopened { .. } => {
-                    let resident = state.log_volumes().filter(|volume| is_resident(state, volume));
-                    for volume in resident.filter(|volume| self.volumes.info(volume.id).is_none()) {
-                        self.open_volume(state, volume).await;
-                    }
-                }
-                // The engine has restored the snapshot's sizes, but hosts do not see them yet.
-                Event::SnapshotRestored { volumes, .. } => {
-                    for volume in volumes.iter().filter_map(|id| local_volume(state, *id)) {
-                        if let Err(cause) = self.volumes.resize(volume.id, volume.size_bytes).await {
-                            tracing::error!(volume = %volume.name, "cannot resize a restored volume: {cause}");
-                        }
-                    }
-                }
                 Event::VolumeResized { volume, size_bytes, .. } if local_volume(state, *volume).is_some() => {
                     if let Err(cause) = self.volumes.resize(*volume, *size_bytes).await {
                         tracing::error!(%volume, "cannot apply the new volume size: {cause}");
@@ -362,7 +348,9 @@ impl<P: Platform> Node<P> {
         self.exports.update_limits(state).await;
         self.exports.update_targets().await;
         for id in self.volumes.open_ids().into_iter().chain(self.volumes.faults().into_keys()) {
-            if local_volume(state, id).is_none() && !self.shared.has_volume(id) {
+            // The task of a group closes its volumes, unless it has ended with the group.
+            let is_log = self.control.state().volumes().get(&id).is_some_and(|it| it.backing.is_log());
+            if local_volume(state, id).is_none() && !is_log {
                 self.volumes.close(id).await;
             }
         }
@@ -400,7 +388,7 @@ impl<P: Platform> Node<P> {
             live.faults.entry(id).or_insert_with(|| "its paths are not accessible yet".to_owned());
         }
         for group in live.storage.unavailable.keys() {
-            let Some((name, _)) = state.group_by_id(*group).filter(|(_, it)| it.is_shared()) else {
+            let Some((name, _)) = state.group_by_id(*group) else {
                 continue;
             };
             for volume in state.volumes_of(name).filter(|volume| self.volumes.info(volume.id).is_none()) {
@@ -469,7 +457,7 @@ impl<P: Platform> DataPlane for Node<P> {
         tracing::warn!(action = action.describe(), "change was prepared but not committed; rolling back");
         Box::pin(async move {
             self.volumes.discard_prepared();
-            self.shared.resume(state, action).await;
+            self.shared.resume(state, action);
             if let Action::ResizeVolume { volume, .. } = action
                 && let Some(volume) = state.volume(volume)
             {
@@ -503,12 +491,12 @@ async fn follow_owners<P: Platform>(shared: Rc<SharedGroups<P>>, exports: Rc<Exp
     }
 }
 
-/// Returns true if `volume` never leaves this node. [`SharedGroups`] opens and closes all others.
+/// Returns true if `volume` is a pass-through, memory or null volume of this node. [`SharedGroups`] opens and closes all others.
 fn is_resident(state: &State, volume: &Volume) -> bool {
-    state.is_local(volume) && !state.groups()[&volume.group()].is_shared()
+    state.is_local(volume) && !volume.backing.is_log()
 }
 
-/// Returns a volume if it never leaves this node.
+/// Returns a volume if it [`is_resident`].
 fn local_volume(state: &State, id: VolumeId) -> Option<&Volume> {
     state.volumes().get(&id).filter(|volume| is_resident(state, volume))
 }

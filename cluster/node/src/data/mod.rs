@@ -47,7 +47,7 @@ use crate::data::engine::{Engine, EngineSetup};
 pub(crate) use crate::data::peers::{PeerSetup, Peers, open_data_port};
 use crate::data::port_groups::PortGroupChanges;
 use crate::data::rejection_log::RejectionLog;
-pub(crate) use crate::data::reservations::UnsavedReservations;
+pub(crate) use crate::data::reservations::report_power_loss;
 pub(crate) use crate::data::routing::{has_peers, routed_info};
 use crate::data::volume_table::{ExportedVolume, TableSetup};
 pub(crate) use crate::data::volume_table::{Part, VolumeSpec, VolumeTable};

@@ -1,35 +1,34 @@
 //! Persistence of SCSI and NVMe reservations in the control state.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
 use ashlar_env::Env;
-use ashlar_env::join::join;
 use ashlar_env::units;
+use ashlar_state::State;
 use ashlar_state::{ApiError, ApiErrorKind, Reservation, VolumeId};
 use ashlar_volume::reservation::record::ReservationRecord;
 use ashlar_volume::{ReservationStore, Reservations, SharedReservations, StoreError};
 
-use super::{Reactors, VolumeSpec};
-use crate::platform::Platform;
+use super::VolumeSpec;
 
 /// The delay before a save with an unknown outcome is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns the reservations with which a volume is opened. Those of a shared group survive even if hosts have
+/// Returns the reservations with which a volume is opened. Those of a group with lanes survive even if hosts have
 /// not asked for persistence, because hosts must not notice a failover.
 ///
 /// # Errors
 /// The cause, if the saved state cannot be decoded.
-pub(super) fn restore(saved: Option<&Reservation>, is_shared: bool) -> Result<Reservations, String> {
+pub(super) fn restore(saved: Option<&Reservation>, has_lanes: bool) -> Result<Reservations, String> {
     let Some(saved) = saved else { return Ok(Reservations::default()) };
     let record: ReservationRecord = serde_json::from_slice(&saved.blob).map_err(|error| error.to_string())?;
     let state = Reservations::try_from(record).map_err(|error| error.to_string())?;
-    Ok(if is_shared { state } else { state.after_power_loss() })
+    Ok(if has_lanes { state } else { state.after_power_loss() })
 }
 
 fn encode(state: &Reservations) -> Vec<u8> {
@@ -69,12 +68,6 @@ impl<E: Env> ReservationStores<E> {
     pub fn close(&self, id: units::VolumeId) {
         self.open.borrow_mut().remove(&id);
     }
-
-    fn of(&self, volumes: &[units::VolumeId]) -> Vec<(units::VolumeId, SharedReservations)> {
-        let open = self.open.borrow();
-        let states = open.iter().map(|(part, state)| (state.volume(*part), SharedReservations::clone(state)));
-        states.filter(|(volume, _)| volumes.contains(volume)).collect()
-    }
 }
 
 /// Saves the reservations of one open volume in the control state.
@@ -82,7 +75,7 @@ impl<E: Env> ReservationStores<E> {
 pub(crate) struct ControlReservationStore<E> {
     env: E,
     control: ControlHandle,
-    /// The epoch under which a shared group was opened.
+    /// The epoch under which a group with lanes was opened.
     epoch: Option<u64>,
     /// Dead once the volume has been closed.
     opening: Weak<SharedReservations>,
@@ -139,29 +132,17 @@ impl<E: Env> ReservationStore for ControlReservationStore<E> {
     }
 }
 
-/// The reservations of the volumes of a group that is about to become shared. Until now, they were saved only if
-/// hosts had asked for persistence.
-pub(crate) struct UnsavedReservations(BTreeMap<units::VolumeId, SharedReservations>);
-
-impl UnsavedReservations {
-    /// Follows the reservations of open `volumes`.
-    pub async fn of<P: Platform>(reactors: &Reactors<P>, volumes: &BTreeSet<VolumeId>) -> Self {
-        let volumes: Vec<_> = volumes.iter().map(|id| units::VolumeId(id.0)).collect();
-        let states = reactors.run_on_all(move |reactor| reactor.volumes().reservations().of(&volumes)).await;
-        Self(states.into_iter().flatten().collect())
-    }
-
-    /// Saves the reservations. The volumes must have been closed, so that this is their final state.
-    pub async fn save(self, control: &ControlHandle) -> Result<(), ApiError> {
-        let state = control.state();
-        let states = self.0.iter().map(|(id, shared)| (VolumeId(id.0), shared.current()));
-        let changed = states.filter(|(id, current)| {
-            let saved = state.volumes().get(id).and_then(|volume| volume.reservation.as_ref());
-            restore(saved, true).as_ref() != Ok(current)
-        });
-        join(changed.map(|(id, current)| control.save_reservation(id, encode(&current))))
-            .await
-            .into_iter()
-            .collect()
+/// Drops the reservations of log-structured volumes for which hosts have not asked for persistence. The start of a
+/// cluster's only node is a power cycle to them. Must precede the opening of the volumes.
+pub(crate) async fn report_power_loss(control: &ControlHandle, state: &State) {
+    for volume in state.log_volumes() {
+        let restored = [true, false].map(|survives| restore(volume.reservation.as_ref(), survives));
+        let [Ok(before), Ok(after)] = restored else { continue };
+        let epoch = control.state().groups().get(&volume.group()).map_or(0, |group| group.epoch);
+        if before != after
+            && let Err(error) = control.save_reservation_in_epoch(volume.id, encode(&after), epoch).await
+        {
+            tracing::warn!(volume = %volume.name, "cannot drop the reservations that a restart ends: {}", error.cause);
+        }
     }
 }

@@ -47,8 +47,7 @@ pub(super) type Routed<P> = Forwarded<Env<P>, Published<P>>;
 /// Returns the geometry that hosts see if every gateway has a path to `volume`, whether or not it is open. That
 /// is the case for the log-structured volumes of a cluster of several nodes, and for those of shared groups.
 pub(crate) fn routed_info(state: &State, volume: &state::Volume) -> Option<VolumeInfo> {
-    let info = log_info(state, volume)?;
-    (has_peers(state) || state.groups().get(&volume.group())?.is_shared()).then_some(info)
+    log_info(state, volume)
 }
 
 /// Returns true if the cluster has several members.
@@ -381,7 +380,7 @@ impl<P: Platform> Routing<P> {
         };
         path.handle.set_info(info);
         let (epoch, is_owner) = (group.epoch, group.owner == state.local_node());
-        path.handle.set_isolated(self.is_isolated.get() && (group.is_shared() || !is_owner));
+        path.handle.set_isolated(self.is_isolated.get());
         let serving = self.serving.borrow();
         let local =
             serving.get(&id).filter(|it| is_owner && it.epoch == epoch).and_then(|it| it.handle.as_ref());

@@ -71,7 +71,7 @@ pub(crate) struct VolumeSpec {
     pub read_only: bool,
     /// Shared by all parts of a striped volume.
     pub reservations: SharedReservations,
-    /// The epoch of its group, if that is shared.
+    /// The epoch of its group, if that has lanes.
     pub shared_epoch: Option<u64>,
     /// The base from which it may inherit blocks.
     pub parent: Option<VolumeId>,
@@ -93,9 +93,9 @@ impl VolumeSpec {
             read_only: volume.read_only,
             reservations: SharedReservations::of_parts(
                 id,
-                restore(volume.reservation.as_ref(), group.is_shared())?,
+                restore(volume.reservation.as_ref(), group.has_lanes())?,
             ),
-            shared_epoch: group.is_shared().then_some(group.epoch),
+            shared_epoch: group.has_lanes().then_some(group.epoch),
             parent: volume.parent.map(|base| VolumeId(base.0)),
             is_base: volume.is_base(),
         })
@@ -216,10 +216,6 @@ impl<P: Platform> VolumeTable<P> {
     /// Returns the receiver of the mesh, which the reactor must run.
     pub(super) fn exchange(&self) -> VolumeExchange<P> {
         self.exchange.clone()
-    }
-
-    pub(super) fn reservations(&self) -> &ReservationStores<P::Env> {
-        &self.reservations
     }
 
     #[cfg(feature = "testing")]

@@ -108,7 +108,7 @@ pub fn conversion(test: &str, seed: u64) -> Measured {
         let plan = GroupPlan { replicas: 1, min_replicas: 1, ..SMALL_GROUP };
         let mut tenant = Tenant::new(operator, Rc::clone(&bed.clients), "local", plan, Tolerance::default());
         let volume = bed.in_time("creating a local group", tenant.set_up()).await;
-        let is_shared = || bed.group(tenant.name()).is_some_and(|group| group.is_shared());
+        let is_shared = || bed.group(tenant.name()).is_some_and(|group| group.spans_nodes());
         script.ensure("command", !is_shared(), "the group is shared").await;
         let probes = Probes::new(bed, &tenant, &volume, &others).await;
         let convert = async {

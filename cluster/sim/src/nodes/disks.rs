@@ -12,7 +12,7 @@ use ashlar_control::service::{Live, Scope};
 use ashlar_env::Rng;
 use ashlar_env::timeout::within;
 use ashlar_sim::conformance::sleep;
-use ashlar_sim::{Control, Crash, DiskFaults, DiskId, Rate, SimEnv};
+use ashlar_sim::{Control, DiskFaults, DiskId, Rate, SimEnv};
 use ashlar_state::{Action, ApiErrorKind, DeviceState, DiskIdentity, Event, NewDevice, State};
 use uuid::Uuid;
 
@@ -266,21 +266,6 @@ impl DiskAdmin {
         self.problem = format!("the drain of {device} does not finish");
         let mut failures = Vec::new();
         while let Err(cause) = self.drain(device).await {
-            // Until the node restarts, a lane cannot seal an open segment whose only replica is on a failed device.
-            // A replicated lane gets there if the node has lost its other disks at the same time, and goes offline.
-            let has_failed =
-                self.machine.state().is_some_and(|state| state.devices()[&device].failure.is_some());
-            let is_offline =
-                async || self.status().await.is_some_and(|it| !it.1.storage.unavailable.is_empty());
-            if cause.is_some()
-                && has_failed
-                && (self.machine.plan.redundancy == 0 || is_offline().await)
-                && self.machine.is_ready()
-            {
-                self.env.marks().hit("disks: restarted to finish a drain");
-                self.machine.crash(Crash::Process);
-                self.machine.start();
-            }
             failures.extend(cause);
             if failures.len() > DRAIN_FAILURES_MAX {
                 self.env.fail("command", format!("drain device {device}: {failures:?}"));
@@ -343,7 +328,9 @@ impl DiskAdmin {
             // The check covers the other nodes too, whose disks may be faulty.
             let Some(state) = self.machine.state() else { continue };
             let is_local = |id| {
-                state.group_by_id(id).is_some_and(|(_, it)| it.owner == state.local_node() || it.is_shared())
+                state
+                    .group_by_id(id)
+                    .is_some_and(|(_, it)| it.owner == state.local_node() || it.spans_nodes())
             };
             if let Some(group) = groups.iter().find(|it| is_local(it.group) && !it.corruptions.is_empty()) {
                 self.env.fail("integrity", format!("{group:?}"));

@@ -91,7 +91,7 @@ pub struct Machine {
     /// Set when the current process has shut down or crashed.
     exited: RefCell<Signal>,
     /// The volumes on this machine, each with its group and its replica count.
-    volumes: RefCell<Vec<(Rc<Volume>, Name, u8)>>,
+    volumes: RefCell<Vec<(Rc<Volume>, u8)>>,
     faulty_disks: Cell<u8>,
     /// Incremented whenever `faulty_disks` changes.
     fault_generation: Cell<u64>,
@@ -363,22 +363,16 @@ impl Machine {
     }
 
     /// Tells the model of a volume about this machine's future crashes and disk faults.
-    pub fn register(&self, volume: Rc<Volume>, group: Name, replicas: u8) {
-        if self.may_fail(&group, replicas) {
+    pub fn register(&self, volume: Rc<Volume>, replicas: u8) {
+        if self.may_fail(replicas) {
             volume.impair();
         }
-        self.volumes.borrow_mut().push((volume, group, replicas));
+        self.volumes.borrow_mut().push((volume, replicas));
     }
 
-    /// Returns true if the disks that are now faulty may make commands on `group` fail.
-    fn may_fail(&self, group: &Name, replicas: u8) -> bool {
-        let faulty = self.faulty_disks.get() + self.bays.stale_handles();
-        // After a crash during a lane's first write, the lane stays offline if a device fails during recovery.
-        let is_unwritten = || {
-            self.state()
-                .is_none_or(|state| state.groups().get(group).is_none_or(|it| !it.unwritten_lanes.is_empty()))
-        };
-        replicas <= faulty || (faulty > 0 && is_unwritten())
+    /// Returns true if the disks that are now faulty may make commands on a group with `replicas` fail.
+    fn may_fail(&self, replicas: u8) -> bool {
+        replicas <= self.faulty_disks.get() + self.bays.stale_handles()
     }
 
     /// Records how many disks are faulty, or not yet repaired. Volumes with more replicas must stay available.
@@ -386,8 +380,8 @@ impl Machine {
         self.log(format_args!("{count} faulty disks"));
         self.faulty_disks.set(count);
         self.fault_generation.set(self.fault_generation.get() + 1);
-        for (volume, group, replicas) in self.volumes.borrow().iter() {
-            if self.may_fail(group, *replicas) {
+        for (volume, replicas) in self.volumes.borrow().iter() {
+            if self.may_fail(*replicas) {
                 volume.impair();
             } else {
                 volume.end_impairment(self.control.time());

@@ -425,8 +425,9 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
 
     /// Removes a lane from the set, and returns it unless it was never written. The caller closes it.
     async fn remove(&self, key: LaneKey) -> Option<PoolLane<E, D>> {
-        if self.unwritten_when_idle(key).await.is_some() {
+        if let Some(unwritten) = self.unwritten_when_idle(key).await {
             self.inner.unwritten.borrow_mut().remove(&key);
+            unwritten.attempt_ended.notify();
         }
         self.inner.pending_codes.borrow_mut().remove(&key);
         self.inner.lanes.borrow_mut().remove(&key)

@@ -54,7 +54,8 @@ pub(super) struct Unwritten {
     may_have_leftovers: Cell<bool>,
     /// The number of completed attempts to materialize, and the result of the last one.
     attempts: RefCell<(u64, Result<(), LaneError>)>,
-    attempt_ended: WaitList,
+    /// Also notified when the lane is closed.
+    pub attempt_ended: WaitList,
 }
 
 impl Unwritten {
@@ -167,6 +168,15 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
 
     pub(super) fn unwritten(&self, key: LaneKey) -> Option<Rc<Unwritten>> {
         self.inner.unwritten.borrow().get(&key).cloned()
+    }
+
+    /// Returns an open lane, after waiting for its first write if it has had none. Returns `None` once it is closed.
+    pub async fn written(&self, key: LaneKey) -> Option<PoolLane<E, D>> {
+        if let Some(unwritten) = self.unwritten(key) {
+            let has_ended = || self.unwritten(key).is_none_or(|current| !Rc::ptr_eq(&current, &unwritten));
+            unwritten.attempt_ended.wait_until(|| self.lane(key).is_some() || has_ended()).await;
+        }
+        self.lane(key)
     }
 
     /// Waits until the lane is not being materialized. If it is still unwritten, returns its state, which

@@ -41,7 +41,7 @@ pub(super) fn dependents_warning(state: &State, live: &Live) -> Option<String> {
 fn weakness(group: &Group, other: &Group) -> Option<String> {
     let covers_domain = match &group.failure_domain {
         FailureDomain::Device => true,
-        FailureDomain::Node => other.is_shared(),
+        FailureDomain::Node => other.spans_nodes(),
         label @ FailureDomain::Label(_) => other.failure_domain == *label,
     };
     let (survived, domain) =

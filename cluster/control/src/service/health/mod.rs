@@ -56,7 +56,7 @@ fn usable_devices(state: &State, live: &Live, node: NodeId) -> usize {
     state.devices_of(node).filter(|device| device.is_open() && !is_faulty(live, device)).count()
 }
 
-/// Returns true if the replicas of shared groups on `node` can be written.
+/// Returns true if the replicas on `node` can be written.
 fn has_usable_replicas(state: &State, live: &Live, node: NodeId) -> bool {
     state.incarnation_of(node).is_some() && usable_devices(state, live, node) > 0
 }
@@ -64,9 +64,9 @@ fn has_usable_replicas(state: &State, live: &Live, node: NodeId) -> bool {
 /// Returns the health of a group as far as its nodes and devices tell. A group that is idle or was never
 /// written does not notice that it has too few of them.
 fn placement_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
-    let (is_available, is_full) = if group.is_shared() {
+    let (is_available, is_full) = if group.spans_nodes() {
         let redundancy = Redundancy::of(state, live, group);
-        (redundancy.outage().is_none(), redundancy.is_full())
+        (redundancy.outage().is_none(), redundancy.is_full() && !group.is_spreading())
     } else if state.has_log_volume(name) {
         let usable = usable_devices(state, live, group.owner);
         (usable >= group.policy.min_replicas.into(), usable >= group.policy.width().into())
@@ -91,7 +91,7 @@ pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Grou
 
 /// Explains why the nodes, devices and keys of a group do not suffice, if that is so.
 pub(super) fn explain_outage(state: &State, live: &Live, name: &Name, group: &Group) -> Option<String> {
-    let outage = group.is_shared().then(|| Redundancy::of(state, live, group).explain_outage(name));
+    let outage = group.spans_nodes().then(|| Redundancy::of(state, live, group).explain_outage(name));
     outage.flatten().or_else(|| {
         let owner = state.node_name(group.owner);
         (!state.can_open(group.owner, group))
@@ -121,10 +121,21 @@ fn own_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health 
     }
 }
 
-/// Returns the nodes that have replicas of shared groups, but cannot write them.
+/// Returns the groups that have replicas on `node` and on other nodes. The warnings about devices stand for the rest.
+fn spanning_groups(state: &State, node: NodeId) -> impl Iterator<Item = (&Name, &Group)> {
+    state.stored_groups_of(node).filter(|(_, group)| group.spans_nodes())
+}
+
+/// Returns the groups whose data has yet to reach the nodes of their new failure domain.
+fn spreading_groups(state: &State) -> impl Iterator<Item = &Name> {
+    state.catalog().moving_groups().filter(|(_, group)| group.is_spreading()).map(|(name, _)| name)
+}
+
+/// Returns the nodes that have replicas of [`spanning_groups`], but cannot write them.
 fn failed_replica_nodes<'a>(state: &'a State, live: &'a Live) -> impl Iterator<Item = NodeId> + 'a {
-    let has_failed =
-        |node: &NodeId| state.stored_group_count(*node) > 0 && !has_usable_replicas(state, live, *node);
+    let has_failed = |node: &NodeId| {
+        !has_usable_replicas(state, live, *node) && spanning_groups(state, *node).next().is_some()
+    };
     state.nodes().keys().copied().filter(has_failed)
 }
 
@@ -137,10 +148,9 @@ fn has_locked_group(state: &State) -> bool {
     state.nodes().keys().filter(lacks_key).any(|node| state.groups_of(*node).any(is_locked))
 }
 
-/// Returns the shared groups on `node` that lack an owner, or the replicas or shards that they need.
+/// Returns the groups on `node` that lack an owner, or the replicas or shards that they need.
 fn blocked_groups<'a>(state: &'a State, live: &'a Live, node: NodeId) -> impl Iterator<Item = &'a Name> {
-    let groups = state.stored_groups_of(node);
-    groups
+    spanning_groups(state, node)
         .filter(|(name, group)| placement_health(state, live, name, group) == Health::Unavailable)
         .map(|it| it.0)
 }
@@ -153,7 +163,7 @@ pub(super) fn node_health(state: &State, live: &Live) -> Health {
     let lacks_devices = |node: &NodeId| {
         usable_devices(state, live, *node) == 0
             && state.usage_of(*node).log_volumes > 0
-            && state.groups_of(*node).any(|(name, group)| !group.is_shared() && state.has_log_volume(name))
+            && state.groups_of(*node).any(|(name, group)| !group.spans_nodes() && state.has_log_volume(name))
     };
     let observed = suspects(state, live).map(|volume| io_health(state, live, volume)).max();
     if observed == Some(Health::Unavailable)
@@ -176,6 +186,7 @@ pub(super) fn node_health(state: &State, live: &Live) -> Health {
         || live.unknown.keys().any(|node| !live.is_replaced(*node))
         || devices().any(|device| is_faulty(live, device))
         || failed_replica_nodes(state, live).next().is_some()
+        || spreading_groups(state).next().is_some()
     {
         Health::Degraded
     } else {
@@ -191,6 +202,13 @@ pub(super) fn group_warnings(state: &State, live: &Live) -> Vec<String> {
         warnings.push("the storage engine did not report its state: the health of groups is unknown".into());
     }
     warnings.extend(failed_replica_nodes(state, live).map(|node| replica_node_warning(state, live, node)));
+    if spreading_groups(state).next().is_some() {
+        warnings.push(format!(
+            "the data of {} is still being copied into the new failure domain. One failure can cost several replicas \
+             until that has ended",
+            listing("group", spreading_groups(state))
+        ));
+    }
 
     let only_degraded = storage.degraded.keys().filter(|group| !storage.unavailable.contains_key(group));
     let mut groups: Vec<_> = storage
@@ -202,7 +220,7 @@ pub(super) fn group_warnings(state: &State, live: &Live) -> Vec<String> {
     // The warning about a failed replica node stands for the groups that it degrades.
     groups.retain(|(name, group)| {
         storage.unavailable.contains_key(&group.id)
-            || !group.is_shared()
+            || !group.spans_nodes()
             || placement_health(state, live, name, group) == Health::Ok
     });
     groups.sort_by_key(|(name, group)| (!storage.unavailable.contains_key(&group.id), *name));
@@ -216,7 +234,7 @@ pub(super) fn group_warnings(state: &State, live: &Live) -> Vec<String> {
                     format!("{bytes} bytes of its data have fewer than {} replicas", group.policy.replicas)
                 }
             };
-            warnings.push(match (group.is_shared(), bytes) {
+            warnings.push(match (group.spans_nodes(), bytes) {
                 (true, 1..) if storage.rebuilds.contains_key(&group.id) => {
                     format!("group {name} is degraded: {missing}. They are being rebuilt")
                 }
@@ -243,7 +261,7 @@ pub(super) fn group_warnings(state: &State, live: &Live) -> Vec<String> {
 
 fn replica_node_warning(state: &State, live: &Live, node: NodeId) -> String {
     let record = &state.nodes()[&node];
-    let (name, groups) = (&record.name, state.stored_group_count(node));
+    let (name, groups) = (&record.name, spanning_groups(state, node).count());
     let blocked = match blocked_groups(state, live, node).count() {
         0 => String::new(),
         blocked => format!(", unavailable: {blocked}"),
@@ -275,7 +293,7 @@ fn replica_node_warning(state: &State, live: &Live, node: NodeId) -> String {
     let has_one_copy = |(_, group): &(&Name, &Group)| {
         group.policy.min_replicas == 1 && state.working_replicas(group).count_ones() == 1
     };
-    let single = match state.stored_groups_of(node).filter(has_one_copy).count() {
+    let single = match spanning_groups(state, node).filter(has_one_copy).count() {
         0 => String::new(),
         single => format!(", writing a single copy: {single}"),
     };

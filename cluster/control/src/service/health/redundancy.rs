@@ -1,10 +1,10 @@
-//! The replicas and shards of a shared group that can be used now, and what their absence means.
+//! The replicas and shards of a group that can be used now, and what their absence means.
 
 use super::{has_usable_replicas, listing};
 use crate::service::Live;
 use ashlar_state::{Group, Name, NodeId, State};
 
-/// Why a shared group cannot serve all reads and writes, as far as its nodes and devices tell.
+/// Why a group cannot serve all reads and writes, as far as its nodes and devices tell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::service) enum Outage {
     /// Every replica that can be used lacks data.
@@ -15,7 +15,7 @@ pub(in crate::service) enum Outage {
     NoOwner,
 }
 
-/// The state of the replicas and shards of a shared group. The masks have one bit per index.
+/// The state of the replicas and shards of a group. The masks have one bit per index.
 pub(in crate::service) struct Redundancy<'a> {
     state: &'a State,
     live: &'a Live,

@@ -58,7 +58,7 @@ impl Exposure {
 type Exposures = BTreeMap<NodeId, Exposure>;
 
 fn own_exposures(state: &State, live: &Live, name: &Name, group: &Group) -> Exposures {
-    if !group.is_shared() {
+    if !group.spans_nodes() {
         let exposure = match group.policy.replicas {
             _ if !state.has_log_volume(name) => Exposure::NotLogStructured,
             1 => Exposure::OneReplica,
@@ -67,10 +67,14 @@ fn own_exposures(state: &State, live: &Live, name: &Name, group: &Group) -> Expo
         return [(group.owner, exposure)].into();
     }
     let (redundancy, mut found) = (Redundancy::of(state, live, group), Vec::new());
-    if let [index] = redundancy.current_replicas().collect::<Vec<_>>()[..] {
+    let current: Vec<_> = redundancy.current_replicas().collect();
+    if let Some(first) = current.first() {
         let is_single = group.policy.replicas == 1;
         let exposure = if is_single { Exposure::OneReplica } else { Exposure::LastCurrentReplica };
-        found.extend(redundancy.replica_nodes(index).map(|node| (node, exposure)));
+        // After a change of the failure domain, one node may still have a part of each replica.
+        let has_all =
+            |node: &NodeId| current.iter().all(|it| redundancy.replica_nodes(*it).any(|it| it == *node));
+        found.extend(redundancy.replica_nodes(*first).filter(has_all).map(|node| (node, exposure)));
     }
     if redundancy.needed_shards() == Some(redundancy.current_shards().count()) {
         let nodes = redundancy.current_shards().flat_map(|index| redundancy.shard_nodes(index));
@@ -184,7 +188,7 @@ pub(in crate::service) fn consequences_of_loss(
         let (group, reason) = (&state.groups()[name], exposures.get(&node)?.risk().to_owned());
         let redundancy = Redundancy::of(state, live, group);
         let survives = |index: &usize| redundancy.replica_nodes(*index).all(|it| it != node);
-        let replicas_left = match group.is_shared() {
+        let replicas_left = match group.spans_nodes() {
             true => redundancy.current_replicas().filter(survives).count() as u8,
             false if group.owner == node => 0,
             false => group.policy.replicas,

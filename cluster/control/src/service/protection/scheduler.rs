@@ -100,14 +100,11 @@ async fn take_snapshot<E: Env>(
     group: &Group,
 ) -> Result<(), String> {
     // An intent for a group that cannot write would delay all other intents of this node.
-    if group.is_shared() {
-        let live = group.replica_nodes.iter().filter(|node| state.incarnation_of(**node).is_some());
-        if live.count() < usize::from(group.policy.min_replicas) {
-            return Err("too few of its replica nodes are up".to_owned());
-        }
-        let opened = replica.timeout(OPEN_TIMEOUT, storage.await_group(group.id, group.epoch)).await;
-        opened.ok_or("its owner has not opened it")?.map_err(|reason| reason.cause)?;
+    if state.membership().live_replicas(group).count_ones() < group.policy.min_replicas.into() {
+        return Err("too few of its replica nodes are up".to_owned());
     }
+    let opened = replica.timeout(OPEN_TIMEOUT, storage.await_group(group.id, group.epoch)).await;
+    opened.ok_or("its owner has not opened it")?.map_err(|reason| reason.cause)?;
     let snapshot =
         SnapshotName { group: name.clone(), snapshot: Schedule::snapshot_name(replica.env().wall_ms()) };
     match replica.handle().submit(Action::CreateSnapshot { snapshot, id: None }).await {

@@ -200,7 +200,7 @@ pub(in crate::service) async fn execute<E: Env>(
     let engine = storage.transfers().ok_or_else(|| unavailable("has no storage engine".to_owned()))?;
     let work = async {
         let (_, found) = owned_group(&state, group)?;
-        if found.is_shared() {
+        if found.has_lanes() {
             replica.await_group(storage, group, found.epoch).await?;
         }
         match transfer {

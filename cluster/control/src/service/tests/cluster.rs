@@ -124,7 +124,7 @@ fn revocation_succeeds_only_if_no_gateway_can_still_admit_the_host() {
         let isolated = node_id(&cluster, 2);
         cluster.isolate(2, true);
         deny("shared").await.unwrap();
-        assert_eq!(control.state().incarnation_of(isolated), None, "it can no longer reach a shared group");
+        assert_eq!(control.state().incarnation_of(isolated), None, "it can no longer reach a group");
         // The second changes nothing.
         let close = || control.submit(Action::SetAnyHost { target: name("local"), any_host: false });
         for error in [deny("local").await.unwrap_err(), close().await.unwrap_err()] {

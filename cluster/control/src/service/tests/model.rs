@@ -21,7 +21,7 @@ use ashlar_state::{
     Action, ApiError, ApiErrorKind, Event, GroupId, Name, NewDevice, Policy, Reason, State, VolumeId,
 };
 
-/// The contents of a node's devices, which survive crashes. The data of shared groups is not modelled.
+/// The contents of a node's devices, which survive crashes. The data of groups that span nodes is not modelled.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Objects {
     pub volumes: BTreeSet<(GroupId, VolumeId)>,
@@ -32,8 +32,8 @@ impl Objects {
     /// Returns the objects that `state` lists for its local node.
     pub fn of(state: &State) -> Self {
         let volumes = state.log_volumes().map(|volume| (&state.groups()[&volume.group()], volume.id));
-        let volumes = volumes.filter(|(group, _)| !group.is_shared()).map(|(group, id)| (group.id, id));
-        let groups = state.local_groups().map(|(_, group)| group).filter(|group| !group.is_shared());
+        let volumes = volumes.filter(|(group, _)| !group.spans_nodes()).map(|(group, id)| (group.id, id));
+        let groups = state.local_groups().map(|(_, group)| group).filter(|group| !group.spans_nodes());
         let snapshots = groups.flat_map(|group| group.snapshots.keys().map(|id| (group.id, *id)));
         Self { volumes: volumes.collect(), snapshots: snapshots.collect() }
     }
@@ -43,6 +43,8 @@ impl Objects {
 pub struct Model {
     env: SimEnv,
     objects: Rc<RefCell<Objects>>,
+    /// Whether the group of the intent that is being performed spans nodes.
+    spans_nodes: Cell<bool>,
     pub open: RefCell<BTreeSet<VolumeId>>,
     pub hosts: RefCell<BTreeSet<Name>>,
     /// While true, the engine's operations do not return after they have taken effect.
@@ -51,7 +53,7 @@ pub struct Model {
     pub is_full: Cell<bool>,
     pub restores: Cell<u32>,
     pub resyncs: Cell<u32>,
-    /// The shared groups whose replicas were deleted.
+    /// The groups whose replicas were deleted.
     pub deleted_replicas: RefCell<Vec<GroupId>>,
     /// The size of a warning in each report, in bytes.
     pub warning_bytes: Cell<usize>,
@@ -80,9 +82,10 @@ impl Model {
 impl DataPlane for Model {
     fn prepare<'a>(
         &'a self,
-        _: &'a Arc<State>,
-        _: &'a mut Action,
+        state: &'a Arc<State>,
+        action: &'a mut Action,
     ) -> LocalBoxFuture<'a, Result<(), ApiError>> {
+        self.spans_nodes.set(state.group_of(action).is_some_and(ashlar_state::Group::spans_nodes));
         Box::pin(async { Ok(()) })
     }
     fn abandoned<'a>(&'a self, _: &'a Arc<State>, _: &'a Action) -> LocalBoxFuture<'a, ()> {
@@ -144,7 +147,7 @@ impl Storage for Model {
     fn create_volume(&self, new: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.io(move |objects| {
             assert!(
-                new.is_shared || objects.volumes.insert((new.group, new.volume)),
+                self.spans_nodes.get() || objects.volumes.insert((new.group, new.volume)),
                 "an intent is performed at most once"
             );
             Ok(())
@@ -155,7 +158,11 @@ impl Storage for Model {
         self.io(move |objects| _ = objects.volumes.remove(&(group, volume)))
     }
     fn delete_replicas(&self, group: GroupId, _: u8) -> LocalBoxFuture<'_, ()> {
-        self.io(move |_| self.deleted_replicas.borrow_mut().push(group))
+        self.io(move |objects| {
+            objects.volumes.retain(|(own, _)| *own != group);
+            objects.snapshots.retain(|(own, _)| *own != group);
+            self.deleted_replicas.borrow_mut().push(group);
+        })
     }
     fn await_group(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.io(|_| Ok(()))
@@ -330,6 +337,7 @@ impl Cluster {
                 is_full: Cell::new(false),
                 restores,
                 resyncs,
+                spans_nodes: Cell::default(),
                 deleted_replicas: RefCell::default(),
                 warning_bytes,
             });

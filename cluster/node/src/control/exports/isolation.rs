@@ -23,7 +23,7 @@ const STARTUP_DELAY: Duration = Duration::from_secs(5);
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) const WARNING: &str =
-    "the node has no lease; its paths to shared groups and to other nodes' volumes are inaccessible";
+    "the node has no lease; its paths to log-structured volumes and to other nodes' volumes are inaccessible";
 
 impl<P: Platform> Exports<P> {
     /// Follows the node's lease for as long as the node runs.

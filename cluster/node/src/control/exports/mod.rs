@@ -236,12 +236,12 @@ impl<P: Platform> Exports<P> {
     }
 
     fn offline_groups(&self, state: &State) -> BTreeSet<GroupId> {
-        let mut offline = self.storage.offline_groups();
+        let mut offline = self.storage.shared().offline();
         offline.extend(self.volumes.offline_groups(state));
         if self.is_isolated.get() {
             let groups = state.groups().values();
             offline
-                .extend(groups.filter(|it| it.is_shared() || it.owner != state.local_node()).map(|it| it.id));
+                .extend(groups.filter(|it| it.has_lanes() || it.owner != state.local_node()).map(|it| it.id));
         }
         offline
     }

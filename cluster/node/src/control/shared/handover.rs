@@ -16,7 +16,6 @@ use futures_lite::future::or;
 use super::SharedGroups;
 use super::task::Task;
 use crate::control::storage::CloseMode;
-use crate::data::UnsavedReservations;
 use crate::platform::Platform;
 
 /// Timeout for each of the two steps of closing a group. Other intents wait meanwhile.
@@ -45,35 +44,34 @@ impl<P: Platform> SharedGroups<P> {
         let Some((name, group)) = group_of(state, action) else { return Ok(()) };
         let preview = state.next_intent(state.local_node()).and_then(|intent| state.preview(intent).ok());
         let after = preview.as_ref().and_then(|preview| preview.after.groups().get(name));
-        let Some(after) = after.filter(|after| after.epoch != group.epoch && after.is_shared()) else {
+        let Some(after) = after.filter(|after| after.epoch != group.epoch) else {
             return Ok(());
         };
         let lanes = self.host.storage.shared();
-        let released = match (group.is_shared(), action) {
-            (false, _) => self.release_resident(state, name).await,
-            (true, Action::ReleaseDraining { index, .. }) => {
+        let released = match action {
+            Action::ReleaseDraining { index, .. } => {
                 self.release_members(group, lanes.verify_release(group.id, *index)).await
             }
-            (true, Action::ReleaseShards { indexes, .. }) => {
+            Action::ReleaseShards { indexes, .. } => {
                 self.release_members(group, lanes.verify_shard_release(group.id, *indexes)).await
             }
-            (true, Action::ReplaceMember { cause: MoveCause::Heal | MoveCause::Full, .. }) => {
+            Action::ReplaceMember { cause: MoveCause::Heal | MoveCause::Full, .. } => {
                 let is_unresponsive =
                     after.members.iter().any(|it| it.node == group.owner && it.unresponsive_in.is_some());
                 self.release_impaired(group, is_unresponsive).await
             }
-            (true, _) if after.policy.replicas < group.policy.replicas => {
-                self.release_shared(group, CloseMode::CompleteOn(after.policy.replicas)).await
+            _ if after.policy.replicas < group.policy.replicas => {
+                self.release_group(group, CloseMode::CompleteOn(after.policy.replicas)).await
             }
-            (true, _) => self.release_shared(group, CloseMode::Checkpoint).await,
+            _ => self.release_group(group, CloseMode::Checkpoint).await,
         };
         if released.is_err() {
-            self.resume(state, action).await;
+            self.resume(state, action);
         }
         released
     }
 
-    async fn release_shared(&self, group: &Group, mode: CloseMode) -> Result<(), Reason> {
+    async fn release_group(&self, group: &Group, mode: CloseMode) -> Result<(), Reason> {
         let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
         if task.is_stalled() && mode == CloseMode::Checkpoint {
             return self.close_and_hold(&task, group.epoch, CloseMode::Abandon).await;
@@ -130,31 +128,10 @@ impl<P: Platform> SharedGroups<P> {
         })
     }
 
-    /// Closes a group that is about to become shared.
-    async fn release_resident(&self, state: &State, name: &Name) -> Result<(), Reason> {
-        let (id, lanes) = (state.groups()[name].id, self.host.storage.shared());
-        lanes.materialize(id).await?;
-        lanes.prepare_close(id, CloseMode::Checkpoint).await?;
-        let volumes = state.volumes_of(name).map(|volume| volume.id).collect();
-        let reservations = UnsavedReservations::of(&self.host.reactors, &volumes).await;
-        self.host.close(id, &volumes, CloseMode::Checkpoint).await?;
-        reservations.save(&self.host.control).await.map_err(|error| Reason::new(error.kind, error.cause))
-    }
-
     /// Undoes [`Self::release`], after `action` has lost its last chance of being committed.
-    pub async fn resume(&self, state: &State, action: &Action) {
-        let Some((name, group)) = group_of(state, action) else { return };
-        if let Some(task) = self.wake(group.id) {
-            return task.resume();
-        }
-        if group.is_shared() {
-            return;
-        }
-        self.host.storage.reopen_groups(state).await;
-        for volume in state.volumes_of(name).filter(|volume| self.host.volumes.info(volume.id).is_none()) {
-            if let Err(cause) = self.host.volumes.open(state, volume).await {
-                tracing::error!(volume = %volume.name, "cannot open volume: {cause}");
-            }
+    pub fn resume(&self, state: &State, action: &Action) {
+        if let Some(task) = group_of(state, action).and_then(|(_, group)| self.wake(group.id)) {
+            task.resume();
         }
     }
 
@@ -163,7 +140,7 @@ impl<P: Platform> SharedGroups<P> {
     pub async fn evacuate(&self) {
         let (env, control) = (&self.host.env, &self.host.control);
         let state = control.state();
-        let groups: Vec<_> = state.owned_shared_groups().collect();
+        let groups: Vec<_> = state.log_groups().filter(|(_, group)| group.can_fail_over()).collect();
         if groups.is_empty() {
             return;
         }

@@ -102,7 +102,7 @@ impl<P: Platform> SharedGroups<P> {
             let state = control.state();
             let mut traffic = self.take_traffic(&state).await;
             let mut former = std::mem::take(&mut trackers);
-            for (name, group) in state.owned_shared_groups() {
+            for (name, group) in state.log_groups().filter(|(_, group)| group.spans_nodes()) {
                 let tracker = trackers.entry(group.id).or_insert_with(|| {
                     let arrived = || has_moved(&previous, &state, group).then(Tracker::contested);
                     former.remove(&group.id).or_else(arrived).unwrap_or_default()
@@ -126,7 +126,7 @@ impl<P: Platform> SharedGroups<P> {
     /// Returns the reads and writes of each group since the last call.
     async fn take_traffic(&self, state: &State) -> BTreeMap<GroupId, Traffic> {
         let mut groups = BTreeMap::<GroupId, Traffic>::new();
-        if state.owned_shared_groups().next().is_none() {
+        if state.log_groups().next().is_none() {
             return groups;
         }
         for (volume, gateway, count) in self.host.reactors.take_traffic().await {

@@ -1,4 +1,4 @@
-//! The reconciler of shared groups: the groups that any of their replica nodes can serve.
+//! The lifecycle of the groups with lanes, on a single node as in a cluster.
 //!
 //! It is level-triggered. Each group that the control state gives this node has a task, which opens the group
 //! under its current epoch and this process's incarnation, and closes it once either has changed. Changes only
@@ -29,10 +29,9 @@ use std::time::Duration;
 use ashlar_config::Placement;
 use ashlar_control::service::{ControlHandle, OwnershipChanges};
 use ashlar_env::join::join;
-use ashlar_env::sync::WaitList;
 use ashlar_env::timeout::within;
 use ashlar_env::{Instant, Spawn};
-use ashlar_state::{Event, GroupId, Name, State, VolumeId};
+use ashlar_state::{Event, GroupId, Name, State};
 use ashlar_volume::LeasePublisher;
 
 use super::shared::task::{Host, Task};
@@ -45,17 +44,18 @@ use crate::settings::Planted;
 /// How long a committed change waits for its groups, so that its submitter can use them at once.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a startup waits for the lease, once the node's incarnation has had its time to begin.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// How long a shutdown waits for the final checkpoints, which need a quorum.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Serves the shared groups that the control state gives this node. Lives on the control reactor.
+/// Serves the groups that the control state gives this node. Lives on the control reactor.
 pub(crate) struct SharedGroups<P: Platform> {
     host: Rc<Host<P>>,
     tasks: Rc<RefCell<BTreeMap<GroupId, Rc<Task>>>>,
     /// False until the pool is open.
     is_started: Cell<bool>,
-    have_paths_changed: Cell<bool>,
-    paths_changed: WaitList,
     /// Set when stalled groups cannot be handed over, until the next decision on a resignation.
     are_handovers_blocked: Cell<bool>,
     /// True if the latest poll has found a group that is stuck, or that is not open yet.
@@ -73,18 +73,8 @@ impl<P: Platform> SharedGroups<P> {
         planted: Planted,
     ) -> Rc<Self> {
         let host = Rc::new(Host::new(env, control, reactors, storage, volumes));
-        let (tasks, is_started, have_paths_changed, paths_changed, are_handovers_blocked, has_stalled_io) =
-            Default::default();
-        Rc::new(Self {
-            host,
-            tasks,
-            is_started,
-            have_paths_changed,
-            paths_changed,
-            are_handovers_blocked,
-            has_stalled_io,
-            planted,
-        })
+        let (tasks, is_started, are_handovers_blocked, has_stalled_io) = Default::default();
+        Rc::new(Self { host, tasks, is_started, are_handovers_blocked, has_stalled_io, planted })
     }
 
     /// Starts to follow the lease and the control state. The devices must be open.
@@ -101,21 +91,29 @@ impl<P: Platform> SharedGroups<P> {
         }
     }
 
+    /// Waits for the first attempt to open each group that no other node could serve.
+    pub async fn await_first_attempts(&self) {
+        let state = self.host.control.state();
+        let groups: Vec<_> =
+            state.log_groups().filter(|(_, it)| !it.can_fail_over()).map(|(_, it)| it.id).collect();
+        if !groups.is_empty() {
+            // Without a lease, the attempts end at once.
+            within(&self.host.env, LEASE_TIMEOUT, self.host.has_lease()).await;
+            let tasks: Vec<_> = groups.into_iter().filter_map(|id| self.wake(id)).collect();
+            join(tasks.iter().map(|task| task.pass())).await;
+        }
+    }
+
     /// Closes all groups for good, with a checkpoint if that takes at most 3 s.
     pub async fn stop(&self) {
         self.host.stop();
         self.wake_and_wait(self.all_groups(), STOP_TIMEOUT).await;
     }
 
-    /// Waits until a group with an attached volume may have another owner than at the previous return.
+    /// Waits until a group with an attached volume may have another owner than at the previous return, or has
+    /// gone offline or come back.
     pub async fn paths_changed(&self) {
-        self.paths_changed.wait_until(|| self.have_paths_changed.take()).await;
-    }
-
-    /// Returns true if `volume` belongs to a shared group, according to the latest state.
-    pub fn has_volume(&self, volume: VolumeId) -> bool {
-        let state = self.host.control.state();
-        state.volumes().get(&volume).is_some_and(|volume| state.groups()[&volume.group()].is_shared())
+        self.host.paths_changed().await;
     }
 
     /// Applies committed `events`, which led to `state`. Waits at most 5 s for the groups that they concern.
@@ -201,26 +199,21 @@ impl<P: Platform> SharedGroups<P> {
                 self.host.storage.retry_rebuild();
             }
             if affects_paths {
-                self.have_paths_changed.set(true);
-                self.paths_changed.notify();
+                self.host.change_paths();
             }
         }
     }
 
     /// Has the groups with draining members look for those that have returned, which count as redundancy again.
     fn refresh_draining(&self, state: &State) {
-        let moving = state.owned_shared_groups().filter(|(_, group)| group.is_moving());
+        let moving = state.log_groups().filter(|(_, group)| group.is_moving());
         moving.filter_map(|(_, group)| self.wake(group.id)).for_each(|task| task.notify_replicas_changed());
     }
 
     /// Returns the groups that have a task or need one.
     fn all_groups(&self) -> BTreeSet<GroupId> {
         let state = self.host.control.state();
-        state
-            .owned_shared_groups()
-            .map(|(_, group)| group.id)
-            .chain(self.tasks.borrow().keys().copied())
-            .collect()
+        state.log_groups().map(|(_, group)| group.id).chain(self.tasks.borrow().keys().copied()).collect()
     }
 
     fn wake_all(&self) {

@@ -193,9 +193,9 @@ impl<P: Platform> SharedGroups<P> {
         let (fit, state): (BTreeSet<_>, _) = (fit.map(|(node, _)| *node).collect(), control.state());
         let has_stand_in =
             |(name, group): (&Name, &Group)| state.stand_in(name, !present(group, &fit)).is_some();
-        state.owned_shared_groups().any(|(_, group)| suffice(&state, group, &fit))
+        state.log_groups().any(|(_, group)| suffice(&state, group, &fit))
             || !is_needed(&state, &fit)
-            || state.owned_shared_groups().any(has_stand_in)
+            || state.log_groups().any(has_stand_in)
     }
 }
 

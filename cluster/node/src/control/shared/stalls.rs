@@ -164,10 +164,12 @@ impl<P: Platform> SharedGroups<P> {
         let (mut pending, mut blocked_polls) = (BTreeMap::<GroupId, Handover>::new(), 0_u32);
         loop {
             control
-                .wait_for_state(|state| (state.stored_group_count(state.local_node()) > 0).then_some(()))
+                .wait_for_state(|state| {
+                    (has_peers(state) && state.stored_group_count(state.local_node()) > 0).then_some(())
+                })
                 .await;
             env.sleep_until(env.now().plus(POLL_INTERVAL)).await;
-            let has_choice = !self.tasks.borrow().is_empty() && has_peers(&control.state());
+            let has_choice = !self.tasks.borrow().is_empty();
             let progress = if has_choice { self.host.reactors.take_progress().await } else { Vec::new() };
             let (state, now) = (control.state(), env.now());
             history.retain(|id, it| it.are_recent(now, checkpoint_of(&state, *id)));

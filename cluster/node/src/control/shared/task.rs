@@ -1,4 +1,4 @@
-//! The task that makes this node serve one shared group exactly while the control state says so.
+//! The task that makes this node serve one group exactly while the control state says so.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -42,6 +42,8 @@ pub(super) struct Host<P: Platform> {
     is_stopping: Cell<bool>,
     admission: Rc<Admission<P>>,
     last_opened: Cell<Instant>,
+    have_paths_changed: Cell<bool>,
+    changed: WaitList,
 }
 
 /// One period in which this process may serve a group.
@@ -59,14 +61,57 @@ impl<P: Platform> Host<P> {
         storage: Rc<NodeStorage<P>>,
         volumes: Rc<Volumes<P>>,
     ) -> Self {
-        let (lease, is_stopping) = Default::default();
+        let (lease, is_stopping, have_paths_changed, changed) = Default::default();
         let admission = Admission::new(env.clone(), control.clone(), reactors.clone());
         let last_opened = Cell::new(env.now());
-        Self { env, control, reactors, storage, volumes, lease, is_stopping, admission, last_opened }
+        Self {
+            env,
+            control,
+            reactors,
+            storage,
+            volumes,
+            lease,
+            is_stopping,
+            admission,
+            last_opened,
+            have_paths_changed,
+            changed,
+        }
     }
 
     pub fn set_lease(&self, lease: Option<(u64, Lease)>) {
         self.lease.replace(lease);
+        self.changed.notify();
+    }
+
+    /// Waits until this process has an incarnation.
+    pub async fn has_lease(&self) {
+        self.changed.wait_until(|| self.lease.borrow().is_some()).await;
+    }
+
+    /// Requests an update of the path states.
+    pub fn change_paths(&self) {
+        self.have_paths_changed.set(true);
+        self.changed.notify();
+    }
+
+    /// Waits for a call of [`Self::change_paths`] since the previous return.
+    pub async fn paths_changed(&self) {
+        self.changed.wait_until(|| self.have_paths_changed.take()).await;
+    }
+
+    /// Records the epoch under which a group is served, or why it is not. Returns the previous record.
+    fn set_status(&self, id: GroupId, status: Option<Result<u64, String>>) -> Option<Result<u64, String>> {
+        let is_offline = matches!(status, Some(Err(_)));
+        let previous = self.storage.shared().set_status(id, status);
+        let state = self.control.state();
+        if is_offline != matches!(previous, Some(Err(_)))
+            && state.group_by_id(id).is_some_and(|(_, group)| !group.can_fail_over())
+            && super::is_attached(&state, id)
+        {
+            self.change_paths();
+        }
+        previous
     }
 
     pub fn has_valid_lease(&self) -> bool {
@@ -90,13 +135,13 @@ impl<P: Platform> Host<P> {
         self.is_stopping.set(true);
     }
 
-    /// Returns true if the group is shared, has lanes, and belongs to this node.
+    /// Returns true if the group has a log-structured volume, and belongs to this node.
     pub fn owns(&self, id: GroupId) -> bool {
         let state = self.control.state();
         !self.is_stopping.get()
-            && state.group_by_id(id).is_some_and(|(name, group)| {
-                group.is_shared() && group.owner == state.local_node() && state.has_log_volume(name)
-            })
+            && state
+                .group_by_id(id)
+                .is_some_and(|(name, group)| group.owner == state.local_node() && state.has_log_volume(name))
     }
 
     /// Returns this process's right to serve a group. An earlier process of this node may still have it.
@@ -159,7 +204,7 @@ impl<P: Platform> Host<P> {
 
     /// Reports why a group cannot be opened, and logs the cause if it is new.
     fn record_outage(&self, id: GroupId, cause: String) {
-        if self.storage.shared().set_status(id, Some(Err(cause.clone()))) != Some(Err(cause.clone())) {
+        if self.set_status(id, Some(Err(cause.clone()))) != Some(Err(cause.clone())) {
             tracing::warn!(group = %describe(self, id), "cannot open group, will retry: {cause}");
         }
     }
@@ -334,7 +379,7 @@ impl Task {
             let is_flapping = open.is_flapping(host.env.now())
                 && self.wanted(host).is_some_and(|it| it.0 == open.ownership);
             tracing::info!(group = %describe(host, id), epoch, ?mode, failure, "closing group");
-            lanes.set_status(id, failure.map(Err));
+            host.set_status(id, failure.map(Err));
             let closed = host.close(id, &open.volumes, mode).await;
             self.open_epoch.set(None);
             // A close for a shutdown, or for a hold that has timed out, proves nothing about the current hold.
@@ -375,7 +420,7 @@ impl Task {
         lanes.serve_calls(id, Some(&open.lease));
         let has_all_volumes = open.update_volumes(host, id).await;
         open.is_clean = open.is_clean || lanes.clean_up(id).await;
-        lanes.set_status(id, Some(Ok(open.ownership.epoch)));
+        host.set_status(id, Some(Ok(open.ownership.epoch)));
         if self.have_replicas_changed.take() {
             let storage = Rc::clone(&host.storage);
             host.env.spawn(async move { storage.shared().refresh_replicas(id).await });

@@ -14,7 +14,7 @@ use ashlar_state::{
 use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
-use super::groups::Groups;
+use super::inventory::PoolInventory;
 use super::placement::DevicePlacement;
 use super::shared::SharedLanes;
 use crate::control::disks::{Disks, POLL_INTERVAL, Wait};
@@ -65,11 +65,11 @@ impl MissingDevices {
     }
 }
 
-/// Moves devices into and out of the pool, and takes the groups on them offline and back online.
+/// Moves devices into and out of the pool, and closes the groups that cannot do without one.
 pub(super) struct Devices<P: Platform> {
     dispatcher: Rc<Dispatcher<P>>,
     disks: Rc<Disks<P>>,
-    groups: Rc<Groups<P>>,
+    inventory: Rc<PoolInventory<P>>,
     shared: Rc<SharedLanes<P>>,
     control: ControlHandle,
     missing: MissingDevices,
@@ -82,13 +82,13 @@ impl<P: Platform> Devices<P> {
     pub fn new(
         dispatcher: Rc<Dispatcher<P>>,
         disks: Rc<Disks<P>>,
-        groups: Rc<Groups<P>>,
+        inventory: Rc<PoolInventory<P>>,
         shared: Rc<SharedLanes<P>>,
         control: ControlHandle,
         missing: MissingDevices,
     ) -> Self {
         let placement = RefCell::new(DevicePlacement::new(dispatcher.reactors().count()));
-        Self { dispatcher, disks, groups, shared, control, missing, placement, hung: RefCell::default() }
+        Self { dispatcher, disks, inventory, shared, control, missing, placement, hung: RefCell::default() }
     }
 
     /// Abandons the devices that complete no I/O for `timeout`, until the data reactors stop. It waits for no intent,
@@ -127,7 +127,7 @@ impl<P: Platform> Devices<P> {
         let Some(lanes) = lanes.await? else { return Ok(true) };
         let state = self.control.state();
         let mut groups = lanes.iter().filter_map(|key| state.group_of_lane(GroupId(key.0)));
-        Ok(groups.any(|(_, group)| !group.is_shared() || group.policy.replicas == 1))
+        Ok(groups.any(|(_, group)| !group.can_fail_over()))
     }
 
     /// Returns true if a device cannot be opened yet, because writes from before its hang may still take effect.
@@ -165,11 +165,14 @@ impl<P: Platform> Devices<P> {
     /// Lets failed devices take writes if there are otherwise fewer devices than replicas. The cause, such as
     /// a full file system, may be gone; if not, the next write fails the device again.
     pub async fn enable_failed_if_needed(&self, state: &State) {
-        let replicas = ownership::groups(state).map(|(_, group)| group.policy.replicas).max().unwrap_or(0);
-        let replicas = replicas.max(state.stored_groups().next().is_some().into());
+        let replicas = state
+            .stored_groups()
+            .map(|(_, it)| it.writable_count(state.local_node()).max(1))
+            .max()
+            .unwrap_or(0);
         let failed = ownership::devices(state).filter(|device| device.state == DeviceState::Failed);
         let failed: Vec<_> = failed.map(|device| device.id).collect();
-        let enabled = self.dispatcher.on_pool(async move |pool| pool.enable_failed(&failed, replicas.into()));
+        let enabled = self.dispatcher.on_pool(async move |pool| pool.enable_failed(&failed, replicas));
         for device in enabled.await.unwrap_or_default() {
             tracing::warn!(%device, "failed device is back in use because too few other devices remain");
         }
@@ -209,7 +212,7 @@ impl<P: Platform> Devices<P> {
         self.missing.remove(id);
         self.placement.borrow_mut().remove(id);
         self.disks.unregister(id);
-        self.groups.update_inventory().await;
+        self.inventory.update(&self.control.state()).await;
     }
 
     /// Continues without a hot-removed device. Replicated groups stay online if their other replicas suffice.
@@ -218,22 +221,22 @@ impl<P: Platform> Devices<P> {
             true => HUNG,
             false => "the disk was hot-removed; its data becomes available again when it returns",
         };
-        self.groups.invalidate_inventory();
+        self.inventory.invalidate();
         self.shared.wait_for_recoveries().await;
         for group in self.groups_on(state, id).await? {
-            if group.policy.replicas == 1 {
-                self.groups.take_offline(group.id).await;
+            if group.policy.replicas == 1 && group.owner == state.local_node() {
+                self.dispatcher.abandon(group.id).await;
             }
         }
         self.detach(id).await?;
         self.disks.unregister(id);
-        let _ = self.groups.close_unreachable().await;
+        let _ = self.close_unreachable().await;
         tracing::error!(device = %id, "device is offline: {cause}");
         self.missing.insert(id, cause.to_owned());
         Ok(())
     }
 
-    /// Brings a missing or previously failed device back into use, then reopens the groups that are offline.
+    /// Brings a missing or previously failed device back into use.
     pub async fn reopen(&self, state: &State, id: Uuid) -> Result<(), Reason> {
         let device = &state.devices()[&id];
         if self.missing.contains(id) {
@@ -244,17 +247,22 @@ impl<P: Platform> Devices<P> {
                 .hint("add it again after the drain; `ashlar operation list` shows the progress"));
         } else if device.state != DeviceState::Failed && !self.enable_writes(id).await? {
             // Only closing and reopening a store clears its failure.
-            if self.groups_on(state, id).await?.iter().any(|group| group.policy.replicas > 1) {
-                let cause = "replicated groups continued without it, and still read their older replicas \
-                     from it";
-                return Err(Reason::new(ApiErrorKind::Conflict, cause).hint(
-                    "restart the node to bring it back online, or drain it with `ashlar device remove`",
-                ));
-            }
             self.lose(state, id).await?;
             self.rejoin(device).await?;
         }
-        self.groups.reopen(state).await
+        self.inventory.update(state).await;
+        Ok(())
+    }
+
+    /// Closes the groups that have data only on devices outside the pool. Hosts of a closed group wait, whereas an open
+    /// one would fail their reads.
+    async fn close_unreachable(&self) -> Result<(), Stopped> {
+        let lanes = self.dispatcher.on_all(async |engine| engine.lanes().with_unreachable_data().await);
+        for key in lanes.await?.concat() {
+            let group = self.dispatcher.placement().lane(key).group;
+            self.dispatcher.abandon(group).await;
+        }
+        Ok(())
     }
 
     /// Opens a missing device and adds it to the pool.
@@ -266,19 +274,14 @@ impl<P: Platform> Devices<P> {
         let disk = self.disks.open_device(&device.path, Wait::ForClose).await?;
         self.disks.register(id, &disk);
         let (handle, driver) = (disk.clone(), self.driver_of(id, &disk));
-        let unreachable = self.groups.close_unreachable().await?;
-        let open = self.groups.open_lanes().await?;
-        if unreachable.iter().any(|lane| open.contains(lane)) {
-            // The device's chunks of that lane would be deleted as obsolete.
-            let cause = "a group that uses the device could not be closed";
-            return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("try again"));
-        }
+        let open = self.dispatcher.on_all(async |engine| engine.lanes().open_lanes()).await?;
+        let open: BTreeSet<_> = open.into_iter().flatten().collect();
         let reopened =
             self.dispatcher.on_pool(async move |pool| pool.reopen(disk, driver, id, has_failed, &open).await);
         if let Err(cause) = reopened.await? {
             self.missing.insert(id, cause.clone());
             return Err(Reason::new(ApiErrorKind::Conflict, cause)
-                .hint("restart the node to search for the device again"));
+                .hint("check that this is the right disk, and see `ashlar status`"));
         }
         self.share_read_handle(id, handle).await;
         self.missing.remove(id);
@@ -315,7 +318,7 @@ impl<P: Platform> Devices<P> {
     /// Returns the groups that have chunks on a device.
     pub async fn groups_on<'a>(&self, state: &'a State, id: Uuid) -> Result<Vec<&'a Group>, Stopped> {
         let lanes = self.dispatcher.on_pool(async move |pool| pool.chunks().lanes_on(id)).await?;
-        let groups = ownership::groups(state).map(|(_, group)| group);
+        let groups = state.stored_groups().map(|(_, group)| group);
         Ok(groups.filter(|group| lane_keys(group).any(|key| lanes.contains(&key))).collect())
     }
 

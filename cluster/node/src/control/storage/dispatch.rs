@@ -162,6 +162,11 @@ impl<P: Platform> Dispatcher<P> {
         Ok(self.on_all(async |engine| engine.lanes().replication()).await?.into_iter().flatten().collect())
     }
 
+    /// Closes the lanes of an open group without a checkpoint. Its task then opens it again.
+    pub async fn abandon(&self, group: GroupId) {
+        let _ = self.on_group(group, async |engine, lane| engine.lanes().take_offline(lane.key).await).await;
+    }
+
     /// Has every lane reclaim as much space as it can.
     pub fn reclaim_space(&self) -> Reply<Vec<()>> {
         self.on_all(async |engine| engine.lanes().reclaim_space(None).await)

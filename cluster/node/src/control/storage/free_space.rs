@@ -16,7 +16,6 @@ use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
 use crate::data::Stopped;
-use crate::ownership;
 use crate::platform::Platform;
 
 /// Maximum lifetime of a cached count of reclaimable bytes.
@@ -34,10 +33,10 @@ const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(15);
 pub(super) struct ReplicaCounts(BTreeSet<u8>);
 
 impl ReplicaCounts {
-    /// Returns the replica counts of the node's groups, and 1.
+    /// Returns the numbers of replicas that the node's groups have on it, and 1.
     pub fn of(state: &State) -> Self {
         let mut counts = BTreeSet::from([1]);
-        counts.extend(ownership::log_groups(state).map(|(_, group)| group.policy.replicas));
+        counts.extend(state.log_groups().map(|(_, group)| group.writable_count(state.local_node()) as u8));
         Self(counts)
     }
 

@@ -9,7 +9,6 @@ use ashlar_state::{ApiErrorKind, NewVolume, Reason, State};
 use super::devices::MissingDevices;
 use super::dispatch::Dispatcher;
 use crate::data::engine::FENCES_MIN;
-use crate::ownership;
 use crate::platform::Platform;
 
 /// Admission control for new lanes.
@@ -59,7 +58,7 @@ impl<P: Platform> LaneLimit<P> {
 }
 
 fn lane_count(state: &State) -> usize {
-    let groups = ownership::log_groups(state).chain(state.stored_groups());
+    let groups = state.stored_groups();
     groups.filter(|(name, _)| state.has_log_volume(name)).map(|(_, it)| usize::from(it.policy.lanes)).sum()
 }
 
@@ -89,7 +88,7 @@ mod tests {
             ("a/1", "log", Some(16), Some(16)),
             ("a/2", "log", None, None),
             ("b/1", "null", None, None),
-            ("b/2", "log", None, Some(17)),
+            ("d", "log", None, Some(17)),
             ("c", "log", Some(3), Some(20)),
         ];
         for (id, (name, backing, lanes, total)) in (1..).zip(volumes) {

@@ -10,16 +10,16 @@
 //! | `ownership` | the devices and groups that this node is responsible for |
 //! | `placement`, `dispatch` | the reactor of each lane, and calls to it |
 //! | `devices` | adding, opening, losing and reopening devices |
-//! | `groups` | recovery, and groups that are offline |
-//! | `shared` | the lanes of shared groups, on their owner |
-//! | `replicas` | deleting the replicas of shared groups that this node no longer stores |
+//! | `inventory` | whether the pool lists every chunk |
+//! | `shared` | opening and closing the lanes of a group, on its owner |
+//! | `replicas` | deleting the replicas that this node no longer stores |
 //! | `rollback` | detection of a control state that was restored from a backup |
 //! | `volumes`, `lane_limit` | creating, opening, growing and deleting volumes |
 //! | `snapshots`, `multi_lane`, `diff` | snapshots, restores and changed-block queries |
 //! | `transfer` | reads of snapshots and writes of imports |
 //! | `clones` | flattening clones, and deleting unused bases |
 //! | `operations` | drains, rebuilds, checks and optimizations |
-//! | `monitor` | polling for device failures and groups to reopen |
+//! | `monitor` | polling for device failures |
 //! | `healing` | polling for replicas to rebuild, members to release and usage to report |
 //! | `report`, `warnings`, `free_space`, `counters` | status and metrics |
 
@@ -30,8 +30,8 @@ mod diff;
 mod dispatch;
 mod error;
 mod free_space;
-mod groups;
 mod healing;
+mod inventory;
 mod lane_limit;
 mod monitor;
 mod multi_lane;
@@ -68,8 +68,8 @@ use super::storage::clones::CloneMonitor;
 use super::storage::devices::{Devices, MissingDevices};
 use super::storage::dispatch::Dispatcher;
 use super::storage::free_space::FreeSpace;
-use super::storage::groups::Groups;
 use super::storage::healing::ReplicaMonitor;
+use super::storage::inventory::PoolInventory;
 use super::storage::lane_limit::LaneLimit;
 use super::storage::monitor::DeviceMonitor;
 use super::storage::operations::{Checker, Drainer, Optimizer, Rebuilder};
@@ -80,7 +80,7 @@ use super::storage::transfer::LaneTransfers;
 use super::storage::volumes::LogVolumes;
 pub(crate) use crate::control::storage::shared::{CloseMode, SharedLanes};
 use crate::counters::EngineCounters;
-use crate::data::engine::{DataKeys, EngineSetup, SharedInventory};
+use crate::data::engine::{EngineSetup, SharedInventory};
 use crate::data::{Part, Reactors, VolumeSpec};
 use crate::ownership;
 use crate::platform::Platform;
@@ -97,7 +97,7 @@ pub(crate) struct NodeStorage<P: Platform> {
     devices: Rc<Devices<P>>,
     device_timeout: Duration,
     rollback: Rc<RollbackDetector<P>>,
-    groups: Rc<Groups<P>>,
+    inventory: Rc<PoolInventory<P>>,
     shared: Rc<SharedLanes<P>>,
     replicas: Rc<StoredReplicas<P>>,
     volumes: LogVolumes<P>,
@@ -124,7 +124,6 @@ impl<P: Platform> NodeStorage<P> {
         let env = platform.env().clone();
         let dispatcher = Rc::new(Dispatcher::new(reactors));
         let (missing, inventory) = (MissingDevices::default(), SharedInventory::default());
-        let keys = DataKeys::new(control.clone());
         let engine_setup = EngineSetup::new(
             dispatcher.reactors().clone(),
             dispatcher.device_reactor(),
@@ -132,24 +131,20 @@ impl<P: Platform> NodeStorage<P> {
             settings,
             control.clone(),
             inventory.clone(),
-            keys.clone(),
         );
         let rollback = Rc::new(RollbackDetector::new(env.clone(), dispatcher.clone(), control.clone()));
-        let groups = Groups::new(
+        let inventory =
+            Rc::new(PoolInventory::new(dispatcher.clone(), rollback.clone(), control.clone(), inventory));
+        let shared = Rc::new(SharedLanes::new(
             dispatcher.clone(),
             rollback.clone(),
             control.clone(),
-            missing.clone(),
             inventory.clone(),
-            settings.planted,
-        );
-        let groups = Rc::new(groups);
-        let shared =
-            Rc::new(SharedLanes::new(dispatcher.clone(), groups.clone(), control.clone(), inventory));
+        ));
         let devices = Devices::new(
             dispatcher.clone(),
             disks.clone(),
-            groups.clone(),
+            inventory.clone(),
             shared.clone(),
             control.clone(),
             missing.clone(),
@@ -158,10 +153,16 @@ impl<P: Platform> NodeStorage<P> {
         let free_space = FreeSpace::new(env.clone(), dispatcher.clone(), control.clone(), warn_below_percent);
         let bandwidth = settings.config.repair.bandwidth.map_or(0, ashlar_config::Bytes::get);
         Rc::new(Self {
-            replicas: Rc::new(StoredReplicas::new(dispatcher.clone(), rollback.clone(), control.clone())),
-            volumes: LogVolumes::new(dispatcher.clone(), groups.clone(), missing.clone(), keys),
+            replicas: Rc::new(StoredReplicas::new(
+                dispatcher.clone(),
+                rollback.clone(),
+                inventory.clone(),
+                control.clone(),
+                settings.planted,
+            )),
+            volumes: LogVolumes::new(dispatcher.clone()),
             lane_limit: LaneLimit::new(dispatcher.clone(), missing.clone()),
-            snapshots: Snapshots::new(env.clone(), dispatcher.clone(), groups.clone(), control.clone()),
+            snapshots: Snapshots::new(env.clone(), dispatcher.clone(), control.clone()),
             transfers: LaneTransfers::new(dispatcher.clone(), control.clone()),
             drainer: Rc::new(Drainer::new(env.clone(), dispatcher.clone(), control.clone())),
             rebuilder: Rc::new(Rebuilder::new(env.clone(), dispatcher.clone(), control.clone(), bandwidth)),
@@ -178,7 +179,7 @@ impl<P: Platform> NodeStorage<P> {
             devices: Rc::new(devices),
             device_timeout: settings.config.repair.device_timeout,
             rollback,
-            groups,
+            inventory,
             shared,
         })
     }
@@ -198,12 +199,12 @@ impl<P: Platform> NodeStorage<P> {
         self.dispatcher.device_reactor()
     }
 
-    /// Returns the lanes of shared groups.
+    /// Returns the lanes of the node's groups.
     pub fn shared(&self) -> &SharedLanes<P> {
         &self.shared
     }
 
-    /// Starts the monitors and opens the devices of `state`. Shared groups can then use the pool.
+    /// Starts the monitors and opens the devices of `state`. Groups can then use the pool.
     ///
     /// A device that cannot be opened is reported as a fault, and the others are used. If `state` is older than
     /// the data on the devices, the newer data is deleted only with `drop_newer`.
@@ -238,16 +239,16 @@ impl<P: Platform> NodeStorage<P> {
             self.rollback.accept_rollback().await;
         }
         self.devices.enable_failed_if_needed(state).await;
-        self.groups.publish_inventory(state).await;
+        self.inventory.update(state).await;
+        // The recovery of a group may need the space.
+        self.replicas.sweep(&BTreeSet::new()).await;
         env.spawn(self.replicas.clone().run_sweeps(env.clone()));
         env.spawn(self.free_space.clone().watch_cluster());
         env.spawn(Optimizer::new(env.clone(), dispatcher.clone(), self.control.clone()).run());
     }
 
-    /// Recovers the groups of `state` that never leave this node, and resumes its operations. A group that
-    /// cannot be opened is reported as a fault.
-    pub async fn recover(&self, state: &State) {
-        self.groups.recover(state).await;
+    /// Resumes the operations of `state` that this node performs.
+    pub fn resume_operations(&self, state: &State) {
         for operation in state.local_operations() {
             match operation.kind {
                 OperationKind::DrainDevice { device, .. } => self.drainer.start(device, operation.id),
@@ -256,11 +257,6 @@ impl<P: Platform> NodeStorage<P> {
                 OperationKind::OptimizeGroup { .. } => {}
             }
         }
-    }
-
-    /// Reopens the groups that never leave this node and are closed.
-    pub async fn reopen_groups(&self, state: &State) {
-        self.groups.recover(state).await;
     }
 
     /// Lets a delayed rebuild start, because a node or a device has returned.
@@ -273,7 +269,7 @@ impl<P: Platform> NodeStorage<P> {
         self.rebuilder.reset_delays(|key| ownership::lane_keys(group).any(|lane| lane == key));
     }
 
-    /// Counts the lanes of a shared `group` that this node may store since its latest reassignment.
+    /// Counts the lanes of `group` that this node may store since its latest reassignment.
     pub fn count_replicas(&self, group: &Group) {
         self.lane_limit.add_replicas(group.policy.lanes.into());
     }
@@ -313,11 +309,6 @@ impl<P: Platform> NodeStorage<P> {
     pub async fn drain_failure(&self, state: &State, operation: u64) -> Option<String> {
         let device = state.operations().get(&operation)?.kind.drained_device()?;
         self.drainer.confirm_empty(device).await.err()
-    }
-
-    /// Returns the groups that are closed until their devices return.
-    pub fn offline_groups(&self) -> BTreeSet<GroupId> {
-        self.groups.offline()
     }
 
     /// Returns the devices that could not be opened or were hot-removed.
@@ -383,7 +374,6 @@ impl<P: Platform> NodeStorage<P> {
             }
         };
         let mut live = report::collect(&self.dispatcher, only.as_ref()).await;
-        live.unavailable.extend(self.groups.outages(only.as_ref()));
         live.unavailable.extend(self.shared.outages(only.as_ref()));
         self.rebuilder.report(&mut live);
         live.faults.extend(self.missing_devices.causes());
@@ -448,10 +438,12 @@ impl<P: Platform> Storage for NodeStorage<P> {
     fn check_drain<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
         Box::pin(async move {
             let groups = self.devices.groups_on(state, device).await?;
-            let local = groups.iter().filter(|group| !group.is_shared()).map(|group| group.policy.width());
-            // A shared group has one replica on this node.
-            let replicas = local.chain(state.stored_groups().next().map(|_| 1)).max().unwrap_or(0);
-            self.drainer.admit(device, replicas.into()).await
+            let node = state.local_node();
+            let width = |it: &Group| {
+                it.writable_count(node).max(it.shard_nodes.iter().filter(|it| **it == node).count())
+            };
+            let any = state.stored_groups().next().map(|_| 1);
+            self.drainer.admit(device, groups.into_iter().map(width).chain(any).max().unwrap_or(0)).await
         })
     }
 
@@ -476,8 +468,11 @@ impl<P: Platform> Storage for NodeStorage<P> {
     }
 
     fn create_volume(&self, new: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        if !(new.is_shared && new.is_first) {
+        if !new.is_first {
             return Box::pin(self.volumes.create(new));
+        }
+        if new.is_lazy {
+            return Box::pin(async move { self.volumes.check_lazy(&new).await });
         }
         // The lanes are closed again, so that the group is opened like any other once the volume is committed.
         Box::pin(async move {
@@ -502,7 +497,7 @@ impl<P: Platform> Storage for NodeStorage<P> {
     }
 
     fn set_policy(&self, group: GroupId, policy: Policy) -> LocalBoxFuture<'_, ()> {
-        Box::pin(self.groups.set_policy(group, policy))
+        Box::pin(self.shared.set_policy(group, policy))
     }
 
     fn create_snapshot(&self, group: GroupId) -> LocalBoxFuture<'_, Result<u64, Reason>> {

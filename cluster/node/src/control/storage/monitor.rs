@@ -1,32 +1,26 @@
-//! The device monitor: records failures, removals and growth of devices in the control state, and triggers
-//! the reopening of groups.
+//! The device monitor: records failures, removals and growth of devices in the control state.
 //!
-//! On an idle node it wakes the device reactor once per poll, and the other reactors only if a group is
-//! replicated or space is scarce.
+//! On an idle node it wakes the device reactor once per poll, and the other reactors only if space is scarce.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_api::Phase;
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::LaneKey;
 use ashlar_engine::store::pool::Capacity;
 use ashlar_env::Clock;
 use ashlar_iscsi::scsi::space::Space;
-use ashlar_state::{Action, DeviceState, KeyId, State};
+use ashlar_state::{Action, DeviceState, State};
 use uuid::Uuid;
 
 use super::dispatch::{Dispatcher, call};
-use super::error::is_commit_failure;
 use super::free_space::{FreeSpace, ReplicaCounts};
 use super::operations::Rebuilder;
-use crate::control::disks::{Backoff, POLL_INTERVAL};
+use crate::control::disks::POLL_INTERVAL;
 use crate::data::engine::DevicePool;
 use crate::data::{Reactor, Stopped};
 use crate::ownership;
-use crate::ownership::lane_keys;
 use crate::platform::Platform;
 
 /// The number of polls after which a node of a cluster reads from each of its devices.
@@ -84,17 +78,6 @@ struct Observation {
     pool: PoolStatus,
 }
 
-/// The conditions whose change may allow an unavailable group to reopen.
-#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct ReopenConditions {
-    writable_devices: usize,
-    /// Abandoning a missing device releases the groups that waited for it.
-    missing_devices: BTreeSet<Uuid>,
-    space_generation: u64,
-    /// The generation of the node's master keys, and the keys that encrypted groups may need.
-    master_keys: (u64, Vec<KeyId>),
-}
-
 /// Polls the pool on behalf of the control plane.
 pub(super) struct DeviceMonitor<P: Platform> {
     env: P::Env,
@@ -104,11 +87,6 @@ pub(super) struct DeviceMonitor<P: Platform> {
     rebuilder: Rc<Rebuilder<P>>,
     /// The free space that the targets last received.
     published_space: Option<Space>,
-    /// The conditions under which groups were last reopened, as far as possible.
-    reopened_under: ReopenConditions,
-    reopen_backoff: Backoff<ReopenConditions>,
-    /// Lanes that failed because the control state was unwritable, until they are open again.
-    commit_failures: BTreeSet<LaneKey>,
     /// The number of writable devices and the space generation at the last poll.
     rebuilt_under: (usize, u64),
 }
@@ -121,18 +99,7 @@ impl<P: Platform> DeviceMonitor<P> {
         free_space: Rc<FreeSpace<P>>,
         rebuilder: Rc<Rebuilder<P>>,
     ) -> Self {
-        Self {
-            env,
-            dispatcher,
-            control,
-            free_space,
-            rebuilder,
-            published_space: None,
-            reopened_under: ReopenConditions::default(),
-            reopen_backoff: Backoff::default(),
-            commit_failures: BTreeSet::new(),
-            rebuilt_under: (0, 0),
-        }
+        Self { env, dispatcher, control, free_space, rebuilder, published_space: None, rebuilt_under: (0, 0) }
     }
 
     /// Polls until the data reactors stop.
@@ -168,7 +135,7 @@ impl<P: Platform> DeviceMonitor<P> {
         if std::mem::replace(&mut self.rebuilt_under, space) != space {
             self.rebuilder.reset_delays(|_| true);
         }
-        self.reopen_groups(&seen).await
+        Ok(())
     }
 
     /// Reads the control state and the pool, and starts the probes whose results the next poll sees.
@@ -214,81 +181,6 @@ impl<P: Platform> DeviceMonitor<P> {
                 _ => {}
             }
         }
-    }
-
-    /// Has the control plane reopen the groups that are closed or reject writes, if that may succeed now.
-    async fn reopen_groups(&mut self, seen: &Observation) -> Result<(), Stopped> {
-        let missing = ownership::devices(&seen.state)
-            .filter(|device| device.is_open() && !seen.pool.devices.contains_key(&device.id));
-        let conditions = ReopenConditions {
-            writable_devices: seen.pool.writable_devices,
-            missing_devices: missing.map(|device| device.id).collect(),
-            space_generation: seen.pool.space_generation,
-            master_keys: (self.control.keys().generation(), seen.state.master_keys().used()),
-        };
-        self.update_commit_failures(&seen.state).await?;
-        if conditions == self.reopened_under && self.commit_failures.is_empty() {
-            self.reopen_backoff = Backoff::default();
-            return Ok(());
-        }
-        if self.control.phase() != Phase::Ready
-            || !self.reopen_backoff.is_due(conditions.clone(), self.env.now())
-        {
-            return Ok(());
-        }
-        // Reopening a device that is in use has no effect other than reopening the groups.
-        let state = self.control.state();
-        let writable = ownership::devices(&state)
-            .find(|device| device.state == DeviceState::Active && seen.pool.accepts_chunks(device.id));
-        if let Some(device) = writable.map(|device| device.id)
-            && self.has_group_to_reopen(&state).await?
-            && let Err(error) =
-                self.control.submit(Action::ReopenDevice { device, clear_failure: false }).await
-        {
-            tracing::warn!("cannot bring groups back online, will retry: {}", error.cause);
-            return Ok(());
-        }
-        self.reopened_under = conditions;
-        Ok(())
-    }
-
-    async fn update_commit_failures(&mut self, state: &State) -> Result<(), Stopped> {
-        let replicated = ownership::log_groups(state).filter(|(_, group)| group.policy.replicas > 1);
-        let replicated: BTreeSet<_> = replicated.flat_map(|(_, group)| lane_keys(group)).collect();
-        self.commit_failures.retain(|key| replicated.contains(key));
-        if replicated.is_empty() {
-            return Ok(());
-        }
-        let lanes = self.dispatcher.on_all(async |engine| {
-            let failure = |key| Some((key, engine.lanes().lane(key)?.failure()));
-            engine.lanes().open_lanes().into_iter().filter_map(failure).collect::<Vec<_>>()
-        });
-        for (key, failure) in lanes.await?.into_iter().flatten() {
-            if failure.as_ref().is_some_and(is_commit_failure) {
-                self.commit_failures.insert(key);
-            } else {
-                self.commit_failures.remove(&key);
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns true if a group has a lane that is closed or has failed, other than with its device.
-    async fn has_group_to_reopen(&self, state: &State) -> Result<bool, Stopped> {
-        let healthy = self.dispatcher.on_all(async |engine| {
-            let mut open = engine.lanes().open_lanes();
-            open.retain(|key| engine.lanes().lane(*key).is_none_or(|lane| lane.failure().is_none()));
-            open
-        });
-        let healthy: BTreeSet<_> = healthy.await?.into_iter().flatten().collect();
-        // Reopening does not help a lane on a failed device, unless the control state caused its failure.
-        let on_failed = self.dispatcher.on_pool(async |pool| pool.lanes_on_failed_devices()).await?;
-        let is_left_as_is = |key: &LaneKey| {
-            healthy.contains(key) || (on_failed.contains(key) && !self.commit_failures.contains(key))
-        };
-        Ok(ownership::log_groups(state)
-            .flat_map(|(_, group)| lane_keys(group))
-            .any(|key| !is_left_as_is(&key)))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Deletion of the replicas and shards of shared groups that this node no longer stores.
+//! Deletion of the replicas and shards that this node no longer stores.
 //!
 //! A tombstone orders the deletion. It misses the chunks on a missing device, and those that the owner creates
 //! before it has closed the group, so a sweep follows. A deposed owner that was paused can create chunks at any later
@@ -19,8 +19,10 @@ use ashlar_state::{GroupId, State};
 use futures_lite::future::or;
 
 use super::dispatch::Dispatcher;
+use super::inventory::PoolInventory;
 use super::rollback::RollbackDetector;
 use crate::platform::Platform;
+use crate::settings::Planted;
 
 /// The delay of a sweep, in which the owner closes a deleted group. It also limits the rate of sweeps.
 const SWEEP_DELAY: Duration = Duration::from_secs(10);
@@ -31,26 +33,26 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of consecutive attempts to delete a part of a lane.
 const PART_ATTEMPTS: usize = 4;
 
-/// Returns a predicate for the chunks of a shared lane that do not belong on this node, if others do.
-///
-/// These are the chunks that the owner does not list. It sees all shards of a shard node, but only one replica index
-/// of a replica node, which may have had another index before.
+/// Returns a predicate for the chunks of a lane that do not belong on this node, if others do. The owner does not
+/// list the indexes that the node has had before.
 fn lost_part(state: &State, key: LaneKey) -> Option<impl Fn(ChunkId) -> bool + Send + use<>> {
     let (_, group) = state.group_of_lane(GroupId(key.0))?;
-    let replica = group.replica_index(state.local_node());
-    let has_shards = group.shard_index(state.local_node()).is_some();
+    let replicas = u32::from(group.replica_indexes(state.local_node()));
+    let shards = group.shard_indexes(state.local_node());
     let is_lost = move |id: ChunkId| {
-        (id.lane == lane_of(key) && replica != Some(usize::from(id.position())))
-            || (id.lane == lane_of(key).shards() && !has_shards)
+        let lacks = |mask: u32| mask.checked_shr(id.position().into()).is_none_or(|rest| rest & 1 == 0);
+        (id.lane == lane_of(key) && lacks(replicas)) || (id.lane == lane_of(key).shards() && lacks(shards))
     };
-    (replica.is_some() || has_shards).then_some(is_lost)
+    (replicas | shards != 0).then_some(is_lost)
 }
 
-/// Deletes this node's chunks of shared groups.
+/// Deletes the chunks that no longer belong on this node.
 pub(super) struct StoredReplicas<P: Platform> {
     dispatcher: Rc<Dispatcher<P>>,
     rollback: Rc<RollbackDetector<P>>,
+    inventory: Rc<PoolInventory<P>>,
     control: ControlHandle,
+    planted: Planted,
     /// The lanes whose tombstones arrived since the last sweep was scheduled.
     deleted: RefCell<BTreeSet<LaneKey>>,
     is_sweep_requested: Cell<bool>,
@@ -61,10 +63,21 @@ impl<P: Platform> StoredReplicas<P> {
     pub fn new(
         dispatcher: Rc<Dispatcher<P>>,
         rollback: Rc<RollbackDetector<P>>,
+        inventory: Rc<PoolInventory<P>>,
         control: ControlHandle,
+        planted: Planted,
     ) -> Self {
         let (deleted, requested) = Default::default();
-        Self { dispatcher, rollback, control, deleted, is_sweep_requested: Cell::new(true), requested }
+        Self {
+            dispatcher,
+            rollback,
+            inventory,
+            control,
+            planted,
+            deleted,
+            is_sweep_requested: Cell::new(true),
+            requested,
+        }
     }
 
     /// Deletes the `lanes` lanes of a group, as ordered by a tombstone.
@@ -89,9 +102,13 @@ impl<P: Platform> StoredReplicas<P> {
     /// Sweeps after startup, after each request, and periodically. Never returns.
     pub async fn run_sweeps(self: Rc<Self>, clock: impl Clock) {
         loop {
-            self.control.wait_for_state(|state| (state.nodes().len() > 1).then_some(())).await;
             let requested = self.requested.wait_until(|| self.is_sweep_requested.take());
-            or(requested, clock.sleep_until(clock.now().plus(SWEEP_INTERVAL))).await;
+            // Only an owner on another node can create chunks unnoticed.
+            let is_due = async {
+                self.control.wait_for_state(|state| (state.nodes().len() > 1).then_some(())).await;
+                clock.sleep_until(clock.now().plus(SWEEP_INTERVAL)).await;
+            };
+            or(requested, is_due).await;
             let deleted = self.deleted.take();
             clock.sleep_until(clock.now().plus(SWEEP_DELAY)).await;
             if !self.sweep(&deleted).await {
@@ -101,27 +118,24 @@ impl<P: Platform> StoredReplicas<P> {
         }
     }
 
-    /// Deletes the stored lanes that do not belong on this node, if they are among `deleted` or are known to be
-    /// shared. Any other may be that of a local group that is being created. Returns false after a failure.
-    async fn sweep(&self, deleted: &BTreeSet<LaneKey>) -> bool {
+    /// Deletes the stored lanes that do not belong on this node. Those of unknown groups must be among `deleted` while a
+    /// device is missing, because only that device may show that the state is rolled back. Returns false after a failure.
+    pub async fn sweep(&self, deleted: &BTreeSet<LaneKey>) -> bool {
         let listing = self.dispatcher.on_pool(async |pool| {
-            let stored = pool.chunks().lane_keys();
-            let shared: BTreeSet<_> =
-                stored.iter().copied().filter(|key| pool.chunks().is_shared(*key)).collect();
-            let chunks = shared.iter().flat_map(|key| pool.chunks().list(Some(*key)));
             // One chunk stands for all those with its replica or shard index.
             let mut parts = BTreeMap::<LaneKey, BTreeMap<_, ChunkId>>::new();
-            for id in chunks.map(|stat| stat.id) {
+            for id in pool.chunks().list(None).into_iter().map(|stat| stat.id) {
                 parts.entry(id.lane.key).or_default().insert((id.lane, id.position()), id);
             }
-            (stored, shared, parts)
+            parts
         });
-        let Ok((mut stored, shared, parts)) = listing.await else { return true };
+        let Ok(parts) = listing.await else { return true };
+        let mut stored: BTreeSet<_> = parts.keys().copied().collect();
         let is_garbage = |state: &State, key: &LaneKey| match state.group_of_lane(GroupId(key.0)) {
-            Some((_, group)) => group.is_shared() && !state.stores_lane(GroupId(key.0)),
+            Some(_) => !state.stores_lane(GroupId(key.0)),
             // A request that is repeated with the same volume UUID creates a group with the same id.
             None => {
-                (deleted.contains(key) || shared.contains(key))
+                (deleted.contains(key) || self.inventory.has_all_devices())
                     && state.next_intent(state.local_node()).is_none()
             }
         };
@@ -132,11 +146,14 @@ impl<P: Platform> StoredReplicas<P> {
                 .is_some_and(|(is_lost, ids)| ids.values().copied().any(is_lost))
         };
         stored.retain(|key| deleted.contains(key) || is_garbage(&state, key) || has_lost_part(key));
-        if stored.is_empty() || self.rollback.is_rolled_back() || state.is_pool_unconfirmed() {
+        let is_careful = !self.planted.delete_on_lagging_state();
+        if stored.is_empty()
+            || (is_careful && (self.rollback.is_rolled_back() || state.is_pool_unconfirmed()))
+        {
             return true;
         }
         // The owner's state may be ahead of this node's.
-        if self.control.read_barrier().await.is_err() {
+        if is_careful && self.control.read_barrier().await.is_err() {
             return false;
         }
         let mut is_complete = true;

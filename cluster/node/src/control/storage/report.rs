@@ -108,7 +108,7 @@ impl LaneStatus {
         let lane = lane.as_ref();
         let scrub = lane.filter(|_| engine.is_scrub_enabled()).map(|lane| lane.scrub_progress());
         let replication = lane.map(|lane| lane.replication_status());
-        let too_few = replication.filter(|it| engine.lanes().is_shared(key) && it.writable < it.min_replicas);
+        let too_few = replication.filter(|it| it.writable < it.min_replicas);
         let too_few = too_few.map(|it| {
             format!("writes wait: they need {} replicas, and {} are available", it.min_replicas, it.writable)
         });

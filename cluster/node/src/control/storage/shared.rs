@@ -1,4 +1,4 @@
-//! The lanes of shared groups: opening and closing them on their owner.
+//! The lanes of groups: opening and closing them on their owner.
 //!
 //! `crate::control::shared` decides when. It never opens and closes one group concurrently.
 
@@ -10,20 +10,24 @@ use std::time::Duration;
 use ashlar_control::service::{ControlHandle, LocalBoxFuture};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
-use ashlar_engine::lane_set::{ShardNode, SharedLane, SharedMember};
+use ashlar_engine::lane_set::{ShardNode, SharedLane, SharedMember, UnwrittenLane};
 use ashlar_engine::stripe::ShardRole;
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
+use ashlar_env::units;
 use ashlar_state::{
     Action, ApiErrorKind, Group, GroupId, Intent, Member, MemberRole, Name, Reason, State, Volume, VolumeId,
 };
+use ashlar_state::{Backing, Policy};
 use futures_lite::future::or;
 
 use super::dispatch::Dispatcher;
-use super::error::{first_error, reason};
-use super::groups::Groups;
-use crate::data::engine::{ControlCoordinator, Engine, Lane, SharedInventory};
-use crate::ownership;
+use super::error::first_error;
+use super::inventory::PoolInventory;
+use super::multi_lane;
+use super::placement::GroupLane;
+use super::rollback::RollbackDetector;
+use crate::data::engine::{ControlCoordinator, Engine, Lane, code_of, compression_of};
 use crate::platform::Platform;
 
 /// How long a request for fewer replicas waits for the verification of the remaining ones.
@@ -48,12 +52,12 @@ pub(crate) enum CloseMode {
     CompleteOn(u8),
 }
 
-/// Opens and closes the lanes of shared groups, and tracks which groups are served.
+/// Opens and closes the lanes of groups, and tracks which groups are served.
 pub(crate) struct SharedLanes<P: Platform> {
     dispatcher: Rc<Dispatcher<P>>,
-    groups: Rc<Groups<P>>,
+    rollback: Rc<RollbackDetector<P>>,
     control: ControlHandle,
-    inventory: SharedInventory,
+    inventory: Rc<PoolInventory<P>>,
     status: RefCell<BTreeMap<GroupId, Status>>,
     /// The numbers of the recoveries in progress.
     recoveries: RefCell<BTreeSet<u64>>,
@@ -64,12 +68,12 @@ pub(crate) struct SharedLanes<P: Platform> {
 impl<P: Platform> SharedLanes<P> {
     pub(super) fn new(
         dispatcher: Rc<Dispatcher<P>>,
-        groups: Rc<Groups<P>>,
+        rollback: Rc<RollbackDetector<P>>,
         control: ControlHandle,
-        inventory: SharedInventory,
+        inventory: Rc<PoolInventory<P>>,
     ) -> Self {
         let (status, recoveries, recovery_count, changed) = Default::default();
-        Self { dispatcher, groups, control, inventory, status, recoveries, recovery_count, changed }
+        Self { dispatcher, rollback, control, inventory, status, recoveries, recovery_count, changed }
     }
 
     /// Gives the closed lanes of a group their stores, and a coordinator that commits under `epoch`.
@@ -91,9 +95,9 @@ impl<P: Platform> SharedLanes<P> {
         let shards: Vec<_> =
             homes.chain(draining).map(|(node, role)| ShardNode { node: node.0, role }).collect();
         let min_replicas = group.policy.usual_min_replicas().into();
-        let (control, inventory) = (self.control.clone(), self.inventory.clone());
+        let (control, inventory) = (self.control.clone(), self.inventory.published());
         let declared = self.dispatcher.on_group(id, async move |engine, lane| {
-            let coordinator = ControlCoordinator::shared(engine.env().clone(), control, inventory, epoch);
+            let coordinator = ControlCoordinator::new(engine.env().clone(), control, inventory, epoch);
             engine.lanes().share(
                 lane.key,
                 SharedLane { nodes, members, shards, min_replicas, coordinator: Rc::new(coordinator) },
@@ -120,18 +124,52 @@ impl<P: Platform> SharedLanes<P> {
     }
 
     async fn recover(&self, id: GroupId, epoch: u64) -> Result<(), String> {
+        self.inventory.check_may_open()?;
         let policy = self.declare(id, epoch).await.map_err(|reason| reason.cause)?.policy;
+        let control = self.control.clone();
         let opened = self.dispatcher.on_group(id, async move |engine, lane| {
-            engine.lanes().open_replicated(lane.key, policy.replicas.into()).await.map(|it| it.replayed)
+            let unwritten = unwritten_lane(&control.state(), &lane);
+            match unwritten {
+                Some(spec) => engine.lanes().open_unwritten(lane.key, spec).await.map(|()| 0),
+                None => engine
+                    .lanes()
+                    .open_replicated(lane.key, policy.replicas.into())
+                    .await
+                    .map(|it| it.replayed),
+            }
         });
         let replayed: Result<Vec<_>, _> = opened.await?.into_iter().collect();
+        if replayed == Err(LaneError::Full) {
+            self.dispatcher.reclaim_space().await?;
+        }
         let replayed = replayed.map_err(|error| error.to_string())?;
         tracing::debug!(group = ?LaneKey(id.0), epoch, ?replayed, "recovered group");
-        if policy.lanes > 1 {
-            self.groups.try_finish_restore(id).await?;
+        // A snapshot writes all lanes, so a group with an unwritten one has none to restore.
+        if policy.lanes > 1
+            && self.on_lanes(id, async |_| ()).await.is_ok_and(|it| it.len() == usize::from(policy.lanes))
+        {
+            multi_lane::finish_restore(&self.dispatcher, id).await?.map_err(|error| error.to_string())?;
         }
-        self.groups.audit(id).await;
+        self.rollback.audit_group(id).await;
         Ok(())
+    }
+
+    /// Applies `policy` to future writes of an open group, and starts the conversion of its existing data.
+    pub async fn set_policy(&self, id: GroupId, policy: Policy) {
+        let compression = compression_of(policy.compression);
+        let results = self.dispatcher.on_group(id, async move |engine, lane| {
+            engine.lanes().compress_unwritten(lane.key, compression).await;
+            engine.lanes().set_erasure_code(lane.key, code_of(policy));
+            match engine.lanes().lane(lane.key) {
+                Some(lane) if lane.report().compression != compression => {
+                    lane.set_compression(compression).await
+                }
+                _ => Ok(()),
+            }
+        });
+        if let Some(error) = first_error(results.await) {
+            tracing::error!(group = ?LaneKey(id.0), "cannot set the group policy, will retry when it is reopened: {error}");
+        }
     }
 
     /// Lets the lanes of a group answer the calls of other lanes under `lease`, or makes them stop that.
@@ -153,13 +191,13 @@ impl<P: Platform> SharedLanes<P> {
         self.dispatcher.publish_lane_counts().await;
         let state = self.control.state();
         let Some((_, group)) = state.group_by_id(id) else { return true };
-        self.groups.set_policy(id, group.policy).await;
-        if self.groups.is_rolled_back() {
+        self.set_policy(id, group.policy).await;
+        if self.rollback.is_rolled_back() {
             return true;
         }
         let control = self.control.clone();
         let results = self.dispatcher.on_group(id, async move |engine, lane| {
-            let Some(lane) = engine.lanes().lane(lane.key) else { return false };
+            let Some(lane) = engine.lanes().lane(lane.key) else { return engine.lanes().is_open(lane.key) };
             let deleted = delete_orphans::<P>(&lane, &control, id).await;
             deleted.unwrap_or_else(|error| {
                 tracing::warn!(group = ?LaneKey(id.0), "cannot delete orphaned volumes and snapshots: {error}");
@@ -169,11 +207,11 @@ impl<P: Platform> SharedLanes<P> {
         results.await.is_ok_and(|results| !results.contains(&false))
     }
 
-    /// Returns true if `volume` of the shared `group` may have been restored to another size: the restore is
+    /// Returns true if `volume` of `group` may have been restored to another size: the restore is
     /// pending, or was committed after the caller read `volume`.
     pub(super) fn is_size_outdated(&self, volume: &Volume, group: &Group) -> bool {
         let state = self.control.state();
-        let Some((name, _)) = state.group_by_id(group.id).filter(|_| group.is_shared()) else { return false };
+        let Some((name, _)) = state.group_by_id(group.id) else { return false };
         current_intent(&state, name).is_some_and(|it| matches!(it.action, Action::RestoreSnapshot { .. }))
             || state.volumes().get(&volume.id).is_none_or(|it| it.size_bytes != volume.size_bytes)
     }
@@ -184,7 +222,7 @@ impl<P: Platform> SharedLanes<P> {
         let lanes = self.dispatcher.placement().lanes(id);
         let watch = |key: LaneKey| -> LocalBoxFuture<'static, _> {
             let stopped = self.dispatcher.on_lane(key, async move |engine| {
-                let Some(lane) = engine.lanes().lane(key) else { return LaneError::Closed };
+                let Some(lane) = engine.lanes().written(key).await else { return LaneError::Closed };
                 lane.stopped().await;
                 lane.failure().unwrap_or(LaneError::Closed)
             });
@@ -245,17 +283,7 @@ impl<P: Platform> SharedLanes<P> {
     /// Returns false while the control state may be older than the data on this node's devices. No data is moved or
     /// released then.
     pub fn is_state_trusted(&self) -> bool {
-        !self.groups.is_rolled_back() && !self.control.state().is_pool_unconfirmed()
-    }
-
-    /// Writes the lanes of a group that were never written. Shared groups have no such lanes.
-    pub async fn materialize(&self, id: GroupId) -> Result<(), Reason> {
-        let results =
-            self.dispatcher.on_group(id, async |engine, lane| match engine.lanes().is_open(lane.key) {
-                true => engine.lanes().materialize(lane.key).await,
-                false => Err(LaneError::Closed),
-            });
-        first_error(results.await).map_or(Ok(()), |error| Err(reason(error)))
+        !self.rollback.is_rolled_back() && !self.control.state().is_pool_unconfirmed()
     }
 
     /// Closes the lanes of a group, even if it fails.
@@ -304,13 +332,26 @@ impl<P: Platform> SharedLanes<P> {
         }
     }
 
-    /// Returns the cause for each shared group that this node owns but does not serve, among `only` or all.
+    /// Returns the cause for each group that this node owns but does not serve, among `only` or all.
     pub(super) fn outages(&self, only: Option<&BTreeSet<GroupId>>) -> BTreeMap<GroupId, String> {
         let state = self.control.state();
         let outage = |(_, group): (&Name, &Group)| Some((group.id, self.outage(group.id, group.epoch)?));
-        let Some(only) = only else { return ownership::shared_groups(&state).filter_map(outage).collect() };
+        let Some(only) = only else { return state.log_groups().filter_map(outage).collect() };
         let groups = only.iter().filter_map(|id| state.group_by_id(*id));
-        groups.filter(|(_, it)| it.is_shared() && it.owner == state.local_node()).filter_map(outage).collect()
+        groups.filter(|(_, it)| it.has_lanes() && it.owner == state.local_node()).filter_map(outage).collect()
+    }
+
+    /// Returns the groups that this node has failed to open, and that no other node could serve.
+    pub fn offline(&self) -> BTreeSet<GroupId> {
+        let state = self.control.state();
+        let is_alone = |id: &GroupId| state.group_by_id(*id).is_some_and(|(_, group)| !group.can_fail_over());
+        self.status
+            .borrow()
+            .iter()
+            .filter(|(_, status)| status.is_err())
+            .map(|(id, _)| *id)
+            .filter(is_alone)
+            .collect()
     }
 
     /// Waits up to 5 s until a group is served under `epoch` or a later one.
@@ -328,17 +369,41 @@ impl<P: Platform> SharedLanes<P> {
         })
     }
 
-    /// Runs `task` on the lanes of a group. The result is `None` for a lane that is closed.
+    /// Runs `task` on the lanes of a group. The result is `None` for a lane that is closed. There is none for a lane
+    /// that was never written, which any set of stores holds completely.
     async fn on_lanes<T: Send + 'static>(
         &self,
         id: GroupId,
         task: impl AsyncFnOnce(&Lane<P>) -> T + Clone + Send + 'static,
     ) -> Result<Vec<Option<T>>, Reason> {
-        let results = self
-            .dispatcher
-            .on_group(id, async move |engine, lane| Some(task(&engine.lanes().lane(lane.key)?).await));
-        Ok(results.await?)
+        let results =
+            self.dispatcher.on_group(id, async move |engine, lane| match engine.lanes().lane(lane.key) {
+                Some(lane) => Some(Some(task(&lane).await)),
+                None => (!engine.lanes().is_open(lane.key)).then_some(None),
+            });
+        Ok(results.await?.into_iter().flatten().collect())
     }
+}
+
+/// Returns the contents of `lane` if the control state records it as never written.
+fn unwritten_lane(state: &State, lane: &GroupLane) -> Option<UnwrittenLane> {
+    let (name, group) = state.group_by_id(lane.group)?;
+    group.unwritten_lanes.get(&(lane.index as u8))?;
+    // The lane keeps a new volume only in memory, so one that is about to be committed must survive a reopening.
+    let pending = current_intent(state, name).and_then(|intent| match &intent.action {
+        Action::CreateVolume(new)
+            if new.backing == (Backing::Log { thick: false }) && new.parent.is_none() =>
+        {
+            Some((new.id, new.size_bytes?))
+        }
+        _ => None,
+    });
+    let volumes = state.volumes_of(name).map(|volume| (volume.id, volume.size_bytes)).chain(pending);
+    Some(UnwrittenLane {
+        replicas: group.policy.replicas.into(),
+        compression: compression_of(group.policy.compression),
+        volumes: volumes.map(|(id, bytes)| (units::VolumeId(id.0), lane.part_bytes(bytes))).collect(),
+    })
 }
 
 /// Returns the first error among the lanes' `results`. A closed lane is an error too.
@@ -360,7 +425,7 @@ async fn close_lane<P: Platform>(engine: &Engine<P>, key: LaneKey, mode: CloseMo
         (CloseMode::CompleteOn(replicas), Some(lane)) => {
             lane.close_complete_on(replicas.into()).await.is_ok()
         }
-        (CloseMode::CompleteOn(_), None) => false,
+        (CloseMode::CompleteOn(_), None) => lanes.is_open(key),
     };
     lanes.take_offline(key).await;
     is_complete

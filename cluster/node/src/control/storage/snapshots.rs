@@ -14,7 +14,6 @@ use ashlar_state::{ApiErrorKind, GroupId, Reason};
 
 use super::dispatch::Dispatcher;
 use super::error::{first_error, reason};
-use super::groups::Groups;
 use super::multi_lane;
 use crate::data::Writer;
 use crate::data::engine::{Engine, Lane, snapshot_number};
@@ -27,18 +26,12 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct Snapshots<P: Platform> {
     env: P::Env,
     dispatcher: Rc<Dispatcher<P>>,
-    groups: Rc<Groups<P>>,
     control: ControlHandle,
 }
 
 impl<P: Platform> Snapshots<P> {
-    pub fn new(
-        env: P::Env,
-        dispatcher: Rc<Dispatcher<P>>,
-        groups: Rc<Groups<P>>,
-        control: ControlHandle,
-    ) -> Self {
-        Self { env, dispatcher, groups, control }
+    pub fn new(env: P::Env, dispatcher: Rc<Dispatcher<P>>, control: ControlHandle) -> Self {
+        Self { env, dispatcher, control }
     }
 
     /// Takes a snapshot of all lanes, and returns its id. Lanes that were never written are materialized.
@@ -131,25 +124,12 @@ impl<P: Platform> Snapshots<P> {
         self.on_lanes(group, async move |lane| lane.restore(number).await).await
     }
 
-    /// Restores a striped group. If that is interrupted, reopens the group and tries once more.
+    /// Restores a striped group. If that is interrupted, the group is reopened, which completes it.
     async fn restore_striped(&self, group: GroupId, number: SnapshotNumber) -> Result<(), Reason> {
-        let error = match multi_lane::restore(&self.dispatcher, group, number).await? {
-            Err(error @ RestoreError::Incomplete(_)) => error,
-            result => return result.map_err(restore_reason),
-        };
-        tracing::error!(group = ?LaneKey(group.0), "{error}");
-        self.groups.take_offline(group).await;
-        if self.groups.is_shared(group) {
-            return Err(restore_reason(error));
-        }
-        self.groups.reopen(&self.control.state()).await?;
-        if self.groups.is_offline(group) {
-            return Err(restore_reason(error));
-        }
-        // Recovery completes the restore only if its intent had been logged.
         let result = multi_lane::restore(&self.dispatcher, group, number).await?;
-        if matches!(result, Err(RestoreError::Incomplete(_))) {
-            self.groups.take_offline(group).await;
+        if let Err(error @ RestoreError::Incomplete(_)) = &result {
+            tracing::error!(group = ?LaneKey(group.0), "{error}");
+            self.dispatcher.abandon(group).await;
         }
         result.map_err(restore_reason)
     }

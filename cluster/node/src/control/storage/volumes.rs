@@ -3,71 +3,50 @@
 //! Each lane of a group holds one part of every volume. An operation that fails in one lane is undone in the
 //! others.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_control::service::{LogClone, LogVolume};
 use ashlar_engine::chunks::StoreError;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
-use ashlar_engine::lane_set::UnwrittenLane;
 use ashlar_env::units::VolumeId;
 use ashlar_state::{ApiErrorKind, GroupId, Reason};
 
-use super::devices::MissingDevices;
 use super::dispatch::Dispatcher;
 use super::error::{first_error, growth_reason, reason};
-use super::groups::Groups;
 use super::placement::GroupLane;
-use crate::data::engine::{DataKeys, Engine, code_of, compression_of, snapshot_number};
+use crate::data::engine::{Engine, code_of, compression_of, snapshot_number};
 use crate::data::{Part, VolumeSpec};
 use crate::platform::Platform;
 
 /// The operations on log-structured volumes.
 pub(super) struct LogVolumes<P: Platform> {
     dispatcher: Rc<Dispatcher<P>>,
-    groups: Rc<Groups<P>>,
-    missing_devices: MissingDevices,
-    keys: DataKeys,
 }
 
 impl<P: Platform> LogVolumes<P> {
-    pub fn new(
-        dispatcher: Rc<Dispatcher<P>>,
-        groups: Rc<Groups<P>>,
-        missing_devices: MissingDevices,
-        keys: DataKeys,
-    ) -> Self {
-        Self { dispatcher, groups, missing_devices, keys }
+    pub fn new(dispatcher: Rc<Dispatcher<P>>) -> Self {
+        Self { dispatcher }
+    }
+
+    /// Checks that the group of `new`, whose lanes are created by their first writes, has enough devices.
+    pub async fn check_lazy(&self, new: &LogVolume) -> Result<(), Reason> {
+        let devices = self.dispatcher.on_pool(async |pool| pool.chunks().writable_devices()).await?;
+        if devices < new.policy.width().into() { Err(reason(StoreError::NoDevice.into())) } else { Ok(()) }
     }
 
     /// Creates a volume, and the lanes of its group with the first one.
     pub async fn create(&self, new: LogVolume) -> Result<(), Reason> {
-        if new.is_first && !new.is_new && !self.missing_devices.is_empty() {
-            let cause = "a missing device may hold older data of this group, which would be mistaken for \
-                 newer data when the device returns";
-            return Err(Reason::new(ApiErrorKind::Unavailable, cause)
-                .hint("reconnect the missing device (see `ashlar status`), or choose another group"));
-        }
-        let _creation = new.is_first.then(|| self.keys.begin_creation(&new)).transpose()?;
-        self.dispatcher.set_lane_count(new.group, new.policy.lanes);
-        let mut created = self.create_parts(new.clone()).await;
+        let created = self.create_parts(new.clone()).await;
         if new.thick && created.as_ref().is_err_and(|reason| reason.kind == ApiErrorKind::NoSpace) {
             // The engine has reclaimed space only from the lanes on the same reactor.
             self.dispatcher.reclaim_space().await?;
-            created = self.create_parts(new.clone()).await;
+            return self.create_parts(new).await;
         }
-        self.groups.update_placement(new.group).await;
         created
     }
 
     async fn create_parts(&self, new: LogVolume) -> Result<(), Reason> {
-        if new.is_lazy {
-            let devices = self.dispatcher.on_pool(async |pool| pool.chunks().writable_devices()).await?;
-            if devices < new.policy.width().into() {
-                return Err(reason(StoreError::NoDevice.into()));
-            }
-        }
         let (group, volume) = (new.group, VolumeId(new.volume.0));
         let results =
             self.dispatcher.on_group(group, async move |engine, lane| create_part(engine, lane, &new).await);
@@ -108,25 +87,24 @@ impl<P: Platform> LogVolumes<P> {
             if let Some(error) = first_error(deleted.await) {
                 tracing::error!(
                     group = ?LaneKey(group.0),
-                    "cannot delete a partially created volume, will retry at the next startup: {error}"
+                    "cannot delete a partially created volume, will retry when the group is reopened: {error}"
                 );
             }
         }
         result
     }
 
-    /// Deletes a volume, and the lanes of its group with the last one.
+    /// Deletes a volume.
     pub async fn delete(&self, group: GroupId, volume: VolumeId) {
         let deleted = self
             .dispatcher
             .on_group(group, async move |engine, lane| engine.lanes().delete_volume(lane.key, volume).await)
             .await;
-        self.groups.update_placement(group).await;
         if let Some(error) = first_error(deleted) {
             tracing::error!(
                 group = ?LaneKey(group.0),
                 ?volume,
-                "cannot delete volume, will retry at the next startup: {error}"
+                "cannot delete volume, will retry when the group is reopened: {error}"
             );
         }
     }
@@ -178,7 +156,7 @@ impl<P: Platform> LogVolumes<P> {
         if let Some(error) = first_error(undone.await) {
             tracing::error!(
                 group = ?LaneKey(group.0),
-                "cannot roll back the resize of a lane, will retry at the next startup: {error}"
+                "cannot roll back the resize of a lane, will retry when the group is reopened: {error}"
             );
         }
         Err(reason)
@@ -192,20 +170,13 @@ async fn create_part<P: Platform>(
 ) -> Result<(), Reason> {
     let (lanes, id, size_bytes) = (engine.lanes(), VolumeId(new.volume.0), lane.part_bytes(new.size_bytes));
     let (replicas, compression) = (new.policy.replicas.into(), compression_of(new.policy.compression));
-    if new.is_lazy {
-        let volumes = BTreeMap::from([(id, size_bytes)]);
-        lanes.declare_unwritten(lane.key, UnwrittenLane { replicas, compression, volumes });
-        lanes.set_erasure_code(lane.key, code_of(new.policy));
-        return Ok(());
-    }
     if !new.is_first && !lanes.is_open(lane.key) {
-        let hint = match new.data_key {
-            Some(_) => "`ashlar status` shows whether a device or the master key is missing",
-            None => "reconnect the missing device; see `ashlar status` for details",
-        };
-        return Err(
-            Reason::new(ApiErrorKind::Unavailable, "its group is offline; no data was changed").hint(hint)
-        );
+        return Err(Reason::new(ApiErrorKind::Unavailable, "its group is offline; no data was changed")
+            .hint("see `ashlar status`, then retry"));
+    }
+    // A lane that was opened during this intent, and is still unwritten, has the volume already.
+    if lanes.unwritten_disk(lane.key, id, new.block_size_bytes).is_some() {
+        return Ok(());
     }
     let created = if new.thick {
         lanes.create_thick_volume(lane.key, replicas, id, size_bytes, compression).await

@@ -15,7 +15,6 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 use ashlar_env::{Clock, ReactorId};
 use ashlar_state::{self as state, Action, ApiErrorKind, Backing, GroupId, NewVolume, Reason, State, Volume};
-use ashlar_volume::Lease;
 use ashlar_volume::striped::info_of;
 
 use super::disks::{Backoff, Disks, POLL_INTERVAL};
@@ -142,10 +141,6 @@ impl<P: Platform> Volumes<P> {
         match self.open_parts(state, volume).await {
             Ok(parts) => {
                 self.publish(OpenVolume::new(id, parts)).await;
-                let group = &state.groups()[&volume.group()];
-                if matches!(volume.backing, Backing::Log { .. }) && !group.is_shared() {
-                    self.reactors.serve(&[id], group.epoch, Lease::unlimited()).await;
-                }
                 self.faults.borrow_mut().remove(&id);
                 if volume.backing == Backing::Memory {
                     self.in_memory.borrow_mut().insert(id);

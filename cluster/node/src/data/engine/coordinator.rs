@@ -16,13 +16,8 @@ use ashlar_env::Env;
 use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, LaneRecord, LaneSeal, LaneUpdate, State};
 use futures_lite::future::or;
 
-use super::DataKeys;
-
-/// Interval between attempts to write the control state, whose disk may be full for a while.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Interval between attempts for a shared lane. An attempt already waits for a leader.
-const SHARED_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between attempts to commit. An attempt already waits for a leader.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time after which a commit fails. Host writes to the lane wait until then.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,7 +38,7 @@ impl SharedInventory {
         *self.0.lock().expect("no panic while held") = Some(inventory);
     }
 
-    fn get(&self) -> Inventory {
+    pub fn get(&self) -> Inventory {
         self.known().unwrap_or(Inventory::Partial)
     }
 
@@ -60,37 +55,35 @@ pub(crate) struct ControlCoordinator<E> {
     env: E,
     control: ControlHandle,
     inventory: SharedInventory,
-    keys: DataKeys,
-    /// The epoch under which a shared group was opened. The control state refuses commits under any other.
-    group_epoch: Option<u64>,
+    /// The epoch under which the group was opened. The control state refuses commits under any other.
+    group_epoch: u64,
 }
 
 impl<E: Env> ControlCoordinator<E> {
-    /// Creates the coordinator of the lanes that never leave this node. It issues no epochs.
-    pub fn new(env: E, control: ControlHandle, inventory: SharedInventory, keys: DataKeys) -> Self {
-        Self { env, control, inventory, keys, group_epoch: None }
+    /// Creates the coordinator for one opening of a group under `group_epoch`.
+    pub fn new(env: E, control: ControlHandle, inventory: SharedInventory, group_epoch: u64) -> Self {
+        Self { env, control, inventory, group_epoch }
     }
 
-    /// Creates the coordinator for one opening of a shared group under `group_epoch`.
-    pub fn shared(env: E, control: ControlHandle, inventory: SharedInventory, group_epoch: u64) -> Self {
-        // A shared group is committed, with its key, before its lanes are created.
-        let keys = DataKeys::new(control.clone());
-        Self { env, control, inventory, keys, group_epoch: Some(group_epoch) }
+    fn commit(&self, lane: LaneId, update: LaneUpdate) -> Commit {
+        self.retry(lane, async move |control, group_epoch| {
+            let action = Action::UpdateLane { group: GroupId(lane.key.0), lane: lane.index, update };
+            control.submit_in_epoch(action, group_epoch).await.map(drop)
+        })
     }
 
     fn read_record<T>(&self, lane: LaneId, read: impl FnOnce(&LaneRecord) -> T) -> Option<T> {
         self.control.state().lanes().get(&GroupId(lane.key.0))?.get(&lane.index).map(read)
     }
 
-    /// Repeats `attempt` for a shared lane while it fails for a transient reason, such as an election, and the
-    /// group still has `group_epoch`.
+    /// Repeats `attempt` while it fails for a transient reason, such as an election, and the
+    /// group still has the epoch that `attempt` receives.
     fn retry<T: 'static>(
         &self,
         lane: LaneId,
-        group_epoch: u64,
-        attempt: impl AsyncFn(&ControlHandle) -> Result<T, ApiError> + 'static,
+        attempt: impl AsyncFn(&ControlHandle, u64) -> Result<T, ApiError> + 'static,
     ) -> Commit<T> {
-        let (env, control) = (self.env.clone(), self.control.clone());
+        let (env, control, group_epoch) = (self.env.clone(), self.control.clone(), self.group_epoch);
         let deadline = env.now().plus(COMMIT_TIMEOUT);
         let is_superseded = move |state: &State| {
             state.group_of_lane(GroupId(lane.key.0)).is_none_or(|(_, group)| group.epoch != group_epoch)
@@ -103,49 +96,17 @@ impl<E: Env> ControlCoordinator<E> {
             };
             let attempts = async {
                 loop {
-                    let error = match attempt(&control).await {
+                    let error = match attempt(&control, group_epoch).await {
                         Ok(output) => return Ok(output),
                         Err(error) => error,
                     };
                     if !is_transient(&error) || control.phase() == Phase::Draining || env.now() >= deadline {
                         return Err(CommitError(error.cause));
                     }
-                    env.sleep_until(env.now().plus(SHARED_RETRY_INTERVAL)).await;
+                    env.sleep_until(env.now().plus(RETRY_INTERVAL)).await;
                 }
             };
             or(superseded, attempts).await
-        })
-    }
-
-    fn commit(&self, lane: LaneId, update: LaneUpdate) -> Commit {
-        if let Some(epoch) = self.group_epoch {
-            return self.retry(lane, epoch, async move |control| {
-                let action = Action::UpdateLane { group: GroupId(lane.key.0), lane: lane.index, update };
-                control.submit_in_epoch(action, epoch).await.map(drop)
-            });
-        }
-        let (env, control) = (self.env.clone(), self.control.clone());
-        let deadline = env.now().plus(COMMIT_TIMEOUT);
-        let action = Action::UpdateLane { group: GroupId(lane.key.0), lane: lane.index, update };
-        Box::pin(async move {
-            loop {
-                let Err(error) = control.submit(action.clone()).await else { return Ok(()) };
-                let should_retry = match control.phase() {
-                    Phase::Ready => true,
-                    // Waiting for a full disk would delay all volumes; the device monitor opens the lane after
-                    // startup. A quorum usually returns sooner, and hosts then find their volumes.
-                    Phase::Starting => {
-                        error.kind == ApiErrorKind::Unavailable && control.state().nodes().len() > 1
-                    }
-                    // The final checkpoint only shortens the next recovery.
-                    Phase::Draining => !matches!(update, LaneUpdate::Checkpoint { .. }),
-                };
-                if !is_transient(&error) || !should_retry || env.now() >= deadline {
-                    return Err(CommitError(error.cause));
-                }
-                tracing::warn!("cannot write the control state; host writes are paused: {}", error.cause);
-                env.sleep_until(env.now().plus(RETRY_INTERVAL)).await;
-            }
         })
     }
 }
@@ -153,8 +114,7 @@ impl<E: Env> ControlCoordinator<E> {
 impl<E: Env> Coordinator for ControlCoordinator<E> {
     // A proposal completes once this node has applied it, so the reads below then see all earlier commits.
     fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Option<Epoch>> {
-        let Some(group_epoch) = self.group_epoch else { return Box::pin(async { Ok(None) }) };
-        self.retry(lane, group_epoch, async move |control| {
+        self.retry(lane, async move |control, group_epoch| {
             let issued =
                 control.issue_lane_epoch(GroupId(lane.key.0), lane.index, above.0, group_epoch).await?;
             Ok(Some(Epoch(issued)))
@@ -162,10 +122,7 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
     }
 
     fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
-        let Some(group_epoch) = self.group_epoch else {
-            return Box::pin(async { Err(CommitError("the lane is not shared".to_owned())) });
-        };
-        self.retry(lane, group_epoch, async move |control| {
+        self.retry(lane, async move |control, group_epoch| {
             control.reserve_segments(GroupId(lane.key.0), lane.index, epoch.0, first.0, group_epoch).await
         })
     }
@@ -238,7 +195,7 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         let answer = |remedy| -> LocalBoxFuture<'static, Remedy> { Box::pin(std::future::ready(remedy)) };
         let (state, control, epoch) = (self.control.state(), self.control.clone(), self.group_epoch);
         let Some((name, group)) =
-            state.group_of_lane(GroupId(lane.key.0)).filter(|(_, it)| Some(it.epoch) == epoch)
+            state.group_of_lane(GroupId(lane.key.0)).filter(|(_, it)| it.epoch == epoch)
         else {
             return answer(Remedy::Replaced);
         };
@@ -258,8 +215,7 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         let (id, to) = (group.id, step.to.map(|node| state.node_name(node)));
         tracing::warn!(group = %name, to, "continuing on a stand-in: {}", step.reason);
         Box::pin(async move {
-            let has_ended =
-                |state: &State| state.group_by_id(id).is_none_or(|(_, it)| Some(it.epoch) != epoch);
+            let has_ended = |state: &State| state.group_by_id(id).is_none_or(|(_, it)| it.epoch != epoch);
             // The submission also waits for all nodes to act on the change. The control plane logs a failure.
             let ended = control.wait_for_state(|state| has_ended(state).then_some(()));
             or(ended, async { drop(control.submit(step.action).await) }).await;
@@ -275,24 +231,18 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
     }
 
     fn data_key(&self, lane: LaneId) -> Result<Option<XtsKey>, String> {
-        self.keys.of_lane(lane.key)
+        let state = self.control.state();
+        let (_, group) =
+            state.group_of_lane(GroupId(lane.key.0)).ok_or("the control state does not list the group")?;
+        let Some(key) = &group.data_key else { return Ok(None) };
+        let key = self.control.keys().reveal(key).map_err(|reason| {
+            format!("it is encrypted, and {} (see `ashlar master-key status`)", reason.cause)
+        })?;
+        Ok(Some(XtsKey::derive(key.expose())))
     }
 
     fn inventory(&self) -> Inventory {
         self.inventory.get()
-    }
-
-    fn forget(&self, lane: LaneId) {
-        // The records of a shared lane are deleted with its group.
-        if self.group_epoch.is_some() || self.read_record(lane, |_| ()).is_none() {
-            return;
-        }
-        let commit = self.commit(lane, LaneUpdate::Deleted);
-        self.env.spawn(async move {
-            if let Err(error) = commit.await {
-                tracing::warn!(group = ?lane.key, "cannot delete a lane's recovery metadata: {error}");
-            }
-        });
     }
 }
 

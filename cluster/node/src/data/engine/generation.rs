@@ -51,13 +51,9 @@ pub(crate) fn has_newer_history<E: Env, D: Disk>(
     store: &ChunkStore<E, D>,
     open_lanes: &BTreeSet<LaneKey>,
 ) -> bool {
-    let (stores, in_pool) = (pool.stores(), pool.lane_keys());
+    let stores = pool.stores();
     let is_ahead = |key: LaneKey| stores.iter().all(|other| other.fence_of(key) < store.fence_of(key));
     let on_store: BTreeSet<_> = store.list(None).iter().map(|stat| stat.id.lane.key).collect();
-    // An open lane without chunks in the pool is one that the control state records as never written.
-    on_store
-        .intersection(open_lanes)
-        // The rejoin deletes no chunk of a shared lane, and the store may be the only one that has any.
-        .filter(|key| !pool.is_shared(**key))
-        .any(|key| is_ahead(CURRENT_KEY) || is_ahead(*key) || !in_pool.contains(key))
+    // A pool without devices has seen nothing, although the lanes of its node stay open on their other replicas.
+    !stores.is_empty() && on_store.intersection(open_lanes).any(|key| is_ahead(CURRENT_KEY) || is_ahead(*key))
 }

@@ -252,10 +252,7 @@ impl<P: Platform> LaneCalls<P> {
 /// Executes a request for a lane of the calling reactor.
 async fn serve<P: Platform>(engine: &Engine<P>, key: LaneKey, request: Buf) -> Result<Buf, CallError> {
     let calls = &*engine.lane_calls().0;
-    let lease = match engine.lanes().is_shared(key) {
-        true => get(&calls.directory.0.leases, key),
-        false => Some(Lease::unlimited()),
-    };
+    let lease = get(&calls.directory.0.leases, key);
     let requests = &calls.requests[service_index(&request)];
     let lease = lease.filter(|_| requests.get() < REQUESTS_MAX).ok_or(CallError::Unavailable)?;
     requests.update(|count| count + 1);

@@ -5,7 +5,6 @@ pub(crate) mod coordinator;
 mod drivers;
 mod exclusive_space;
 pub(crate) mod generation;
-mod keys;
 mod lane_calls;
 mod peers;
 pub(crate) mod pool;
@@ -41,7 +40,6 @@ use super::{Peers, Reactors};
 use crate::counters::StorageCounters;
 pub(crate) use crate::data::engine::coordinator::{ControlCoordinator, SharedInventory};
 pub use crate::data::engine::drivers::check_offline;
-pub(crate) use crate::data::engine::keys::DataKeys;
 pub(crate) use crate::data::engine::lane_calls::LaneDirectory;
 pub(crate) use crate::data::engine::lane_calls::lane_call_services;
 pub(crate) use crate::data::engine::pool::{DevicePool, FENCES_MIN};
@@ -67,7 +65,6 @@ pub(crate) struct EngineSetup<P: Platform> {
     control: ControlHandle,
     inventory: SharedInventory,
     directory: LaneDirectory,
-    keys: DataKeys,
     reactors: Reactors<P>,
 }
 
@@ -78,7 +75,6 @@ impl<P: Platform> Clone for EngineSetup<P> {
             control,
             inventory,
             directory: self.directory.clone(),
-            keys: self.keys.clone(),
             reactors: self.reactors.clone(),
             ..*self
         }
@@ -93,7 +89,6 @@ impl<P: Platform> EngineSetup<P> {
         settings: &Settings,
         control: ControlHandle,
         inventory: SharedInventory,
-        keys: DataKeys,
     ) -> Self {
         let mut config = settings.lanes;
         config.scrub_bytes_per_second = settings.config.scrub.rate.get();
@@ -109,7 +104,6 @@ impl<P: Platform> EngineSetup<P> {
             control,
             inventory,
             directory,
-            keys,
             reactors,
         }
     }
@@ -152,7 +146,6 @@ impl<P: Platform> Engine<P> {
             control,
             inventory,
             directory,
-            keys,
             reactors,
         } = setup;
         let counters = Arc::<StorageCounters>::default();
@@ -188,7 +181,6 @@ impl<P: Platform> Engine<P> {
         lanes.set_peer_pools(clients.clone());
         let lane_calls = LaneCalls::start(env, mesh.local_id(), reactors, control.clone(), directory, peers);
         lanes.set_domains(Rc::new(lane_calls.clone()));
-        lanes.set_coordinator(Rc::new(ControlCoordinator::new(env.clone(), control, inventory, keys)));
         let progress = ProgressTable::default();
         Rc::new(Self {
             env: env.clone(),

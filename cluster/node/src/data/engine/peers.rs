@@ -105,7 +105,5 @@ pub(super) fn new_server<E: Env, D: Disk>(
 /// Returns the last epoch that was issued for lane `key`, or `None` if only this node may change the lane. An
 /// unknown lane is admitted, because the state may lag behind its creation.
 fn epoch_min(state: &State, key: LaneKey) -> Option<Epoch> {
-    let group = state.group_of_lane(GroupId(key.0));
-    let is_private = group.is_some_and(|(_, group)| !group.is_shared() && group.owner == state.local_node());
-    (!is_private && !is_generation_key(key)).then(|| Epoch(state.lane_writer(GroupId(key.0), 0).epoch))
+    (!is_generation_key(key)).then(|| Epoch(state.lane_writer(GroupId(key.0), 0).epoch))
 }

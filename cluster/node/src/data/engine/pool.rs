@@ -120,12 +120,6 @@ impl<P: Platform> DevicePool<P> {
         self.lanes.stored_lanes()
     }
 
-    /// Returns the lanes that have chunks on a failed device.
-    pub fn lanes_on_failed_devices(&self) -> BTreeSet<LaneKey> {
-        let failed = self.stores().into_iter().filter(|store| store.failure().is_some());
-        failed.flat_map(|store| self.chunks().lanes_on(store.device())).collect()
-    }
-
     /// Returns the bytes of live data that the devices which accept chunks can hold.
     pub fn usable_bytes(&self) -> u64 {
         let infos = self.stores().into_iter().map(|store| store.info());
@@ -222,7 +216,7 @@ impl<P: Platform> DevicePool<P> {
         self.add(store, id, has_failed).await
     }
 
-    /// Adds the previously missing device `id` to the pool, and deletes its obsolete chunks. `open_lanes` are
+    /// Adds the previously missing device `id` to the pool, where the owners sort out its chunks. `open_lanes` are
     /// the lanes that are open on any reactor.
     pub async fn reopen(
         &self,
@@ -237,14 +231,12 @@ impl<P: Platform> DevicePool<P> {
         let store = ChunkStore::open_with(self.env.clone(), disk, options).await;
         let store = store.map_err(|error| error.to_string())?;
         // `add` rejects any other device, which must remain unmodified.
-        if store.device() == id {
-            if has_newer_history(self.chunks(), &store, open_lanes) {
-                return Err("it holds newer data than the open groups, probably because the control state \
-                     was restored from a backup"
-                    .into());
-            }
-            let deleted = self.chunks().delete_obsolete(&store, open_lanes).await;
-            deleted.map_err(|error| format!("its obsolete segments cannot be deleted: {error}"))?;
+        if store.device() == id && has_newer_history(self.chunks(), &store, open_lanes) {
+            return Err(
+                "it holds newer data than the open groups, probably because the control state was restored \
+                 from a backup. Stop the node, and restore the latest control state"
+                    .into(),
+            );
         }
         self.add(store, id, has_failed).await
     }

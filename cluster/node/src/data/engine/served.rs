@@ -75,17 +75,6 @@ impl<P: Platform> ServedDisks<P> {
         self.disks.borrow().get(&id)?.disk.upgrade().map(NodeDisk::Log)
     }
 
-    /// Points every disk at the current opening of its lane.
-    pub fn rebind(&self) {
-        self.disks.borrow_mut().retain(|_, entry| {
-            let Some(disk) = entry.disk.upgrade() else { return false };
-            if let Some(current) = self.current_disk(entry) {
-                *disk.borrow_mut() = current;
-            }
-            true
-        });
-    }
-
     /// Returns the disk of `entry` in the current opening of its lane, which also receives the parent.
     fn current_disk(&self, entry: &Entry<P>) -> Option<LogDisk<P>> {
         let Entry { lane, volume, block_bytes, .. } = *entry;

@@ -427,7 +427,7 @@ impl Tenant {
         model.tolerance.set(self.tolerance);
         // The other replicas of a shared group may be on nodes that are down.
         let replicas = if self.operator.is_shared() { 1 } else { self.plan.replicas };
-        machines.iter().for_each(|machine| machine.register(Rc::clone(&model), name.group(), replicas));
+        machines.iter().for_each(|machine| machine.register(Rc::clone(&model), replicas));
         model
     }
 

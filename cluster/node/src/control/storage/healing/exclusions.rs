@@ -8,7 +8,6 @@ use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::Instant;
 use ashlar_state::{GroupId, NodeId, State};
 
-use crate::ownership;
 use crate::ownership::lane_keys;
 
 /// The shortest time between two reports on one group. A change within it is logged afterwards, if it lasts.
@@ -31,7 +30,7 @@ impl ExclusionLog {
     pub fn update(&mut self, state: &State, lanes: &BTreeMap<LaneKey, ReplicationStatus>, now: Instant) {
         self.reports
             .retain(|id, _| state.group_by_id(*id).is_some_and(|(_, it)| it.owner == state.local_node()));
-        for (name, group) in ownership::shared_groups(state) {
+        for (name, group) in state.log_groups() {
             let last = self.reports.get(&group.id);
             if last.is_some_and(|last| now.since(last.at) < REPORT_INTERVAL)
                 || !lane_keys(group).all(|key| lanes.contains_key(&key))

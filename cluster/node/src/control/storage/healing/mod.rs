@@ -33,7 +33,6 @@ use super::operations::Rebuilder;
 use super::shared::SharedLanes;
 use crate::control::disks::POLL_INTERVAL;
 use crate::data::Stopped;
-use crate::ownership;
 use crate::ownership::lane_keys;
 use crate::platform::Platform;
 
@@ -41,7 +40,7 @@ use crate::platform::Platform;
 struct Survey {
     state: Arc<State>,
     lanes: BTreeMap<LaneKey, ReplicationStatus>,
-    /// The shared groups that were served under their epoch in `state` while `lanes` was read.
+    /// The groups that were served under their epoch in `state` while `lanes` was read.
     served: Vec<Name>,
 }
 
@@ -50,9 +49,12 @@ impl Survey {
         self.served.iter().map(|name| (name, &self.state.groups()[name]))
     }
 
-    /// Returns the status of each lane of `group`, unless one is not open.
+    /// Returns the status of each lane of `group` that has been written, unless one is not open.
     fn lanes_of(&self, group: &Group) -> Option<Vec<&ReplicationStatus>> {
-        lane_keys(group).map(|key| self.lanes.get(&key)).collect()
+        let has_data = |(index, key): &(u8, LaneKey)| {
+            self.lanes.contains_key(key) || !group.unwritten_lanes.contains(index)
+        };
+        (0..).zip(lane_keys(group)).filter(has_data).map(|(_, key)| self.lanes.get(&key)).collect()
     }
 }
 
@@ -134,12 +136,11 @@ impl<P: Platform> ReplicaMonitor<P> {
     async fn survey(&self) -> Result<Survey, Stopped> {
         let state = self.control.state();
         let is_served = |group: &Group| self.shared.served_epoch(group.id) == Some(group.epoch);
-        let served = ownership::shared_groups(&state).filter(|(_, group)| is_served(group));
+        let served = state.log_groups().filter(|(_, group)| is_served(group));
         let mut served: Vec<_> = served.map(|(name, _)| name.clone()).collect();
         // The reactors of a single node without replicas stay asleep.
         let is_needed = state.nodes().len() > 1
-            || !served.is_empty()
-            || ownership::log_groups(&state).any(|(_, group)| group.policy.replicas > 1);
+            || state.log_groups().any(|(_, group)| group.policy.replicas > 1 || group.is_moving());
         let lanes = if is_needed { self.dispatcher.replication().await? } else { BTreeMap::new() };
         served.retain(|name| is_served(&state.groups()[name]));
         Ok(Survey { state, lanes, served })

@@ -50,7 +50,7 @@ impl UsageReporter {
         let capacity_bytes = Some(capacity_bytes).filter(|bytes| is_steady && committed != Some(*bytes));
         // The planner acts on these at once.
         let (mut urgent, mut others) = (Vec::new(), Vec::new());
-        for (_, group) in survey.served_groups().chain(ownership::log_groups(state)) {
+        for (_, group) in survey.served_groups() {
             let Some(usage) = measure(dispatcher, survey, group).await? else { continue };
             if usage.differs_from(&group.usage) {
                 let list = if usage.lacks_other_data_than(&group.usage) { &mut urgent } else { &mut others };
@@ -78,16 +78,6 @@ async fn measure<P: Platform>(
     survey: &Survey,
     group: &Group,
 ) -> Result<Option<GroupUsage>, Stopped> {
-    if !group.is_shared() {
-        // A lane that was never written has no status.
-        let written = (0..).zip(lane_keys(group)).filter(|(index, _)| !group.unwritten_lanes.contains(index));
-        let lanes: Option<Vec<_>> = written.map(|(_, key)| survey.lanes.get(&key)).collect();
-        return Ok(lanes.map(|lanes| GroupUsage {
-            bytes: lanes.iter().map(|lane| lane.compacted_bytes).sum(),
-            shard_bytes: lanes.iter().map(|lane| lane.shard_bytes).sum(),
-            ..GroupUsage::default()
-        }));
-    }
     let Some(lanes) = survey.lanes_of(group) else { return Ok(None) };
     let sum = |field: fn(&ReplicationStatus) -> u64| lanes.iter().map(|lane| field(lane)).sum();
     let mut usage = GroupUsage {

@@ -13,7 +13,6 @@ use super::{finish, is_shutting_down};
 use crate::control::storage::dispatch::Dispatcher;
 use crate::control::storage::placement::GroupLane;
 use crate::data::Stopped;
-use crate::ownership;
 use crate::ownership::lane_keys;
 use crate::platform::Platform;
 
@@ -108,7 +107,7 @@ impl<P: Platform> Checker<P> {
 
     fn targets(&self, only: Option<GroupId>) -> Targets {
         let state = self.control.state();
-        let groups = ownership::log_groups(&state).chain(ownership::shared_groups(&state));
+        let groups = state.log_groups();
         let groups = groups.filter(|(_, group)| only.is_none_or(|only| only == group.id));
         groups.map(|(name, group)| (name.clone(), lane_keys(group).collect())).collect()
     }

@@ -6,9 +6,11 @@ use std::time::Duration;
 use ashlar_config::Bytes;
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::chunks::{ChunkStat, Chunks};
+use ashlar_engine::ids::LaneKey;
 use ashlar_engine::store::pool::{Pool, PoolError};
 use ashlar_engine::store::reserve_slots;
 use ashlar_env::{Clock, Disk, Env, Spawn};
+use ashlar_state::GroupId;
 use ashlar_state::{ApiErrorKind, Reason};
 use uuid::Uuid;
 
@@ -86,13 +88,14 @@ impl<P: Platform> Drainer<P> {
     pub async fn admit(&self, device: Uuid, replicas: usize) -> Result<(), Reason> {
         let usage = self.dispatcher.on_all(async |engine| {
             let stored = engine.lanes().reports().into_iter().filter(|(_, lane)| lane.physical_bytes > 0);
-            let usage = stored.map(|(key, lane)| LaneUsage {
-                live_bytes: lane.live_bytes,
-                replicas: if engine.lanes().is_shared(key) { 1 } else { lane.replicas },
-            });
-            usage.collect::<Vec<_>>()
+            stored.map(|(key, lane)| (key, lane.live_bytes)).collect::<Vec<_>>()
         });
-        let usage = usage.await?.concat();
+        let (lanes, state) = (usage.await?.concat(), self.control.state());
+        let usage_of = |(key, live_bytes): (LaneKey, u64)| {
+            let (_, group) = state.group_of_lane(GroupId(key.0))?;
+            Some(LaneUsage { live_bytes, replicas: group.writable_count(state.local_node()) as u8 })
+        };
+        let usage: Vec<_> = lanes.into_iter().filter_map(usage_of).collect();
         self.dispatcher
             .on_pool(async move |pool| check_capacity(pool.chunks(), device, replicas, &usage))
             .await?
@@ -165,7 +168,7 @@ impl<P: Platform> Drainer<P> {
                 Pass::OpenSegments => {
                     let rolled = self.dispatcher.on_all(async |engine| roll_segments(engine).await).await?;
                     rolled.into_iter().collect::<Result<(), _>>().map_err(DrainError::Failed)?;
-                    if self.control.state().stored_groups().next().is_some() {
+                    if self.control.state().nodes().len() > 1 {
                         self.env.sleep_until(self.env.now().plus(REMOTE_ROLL_TIME)).await;
                     }
                 }
