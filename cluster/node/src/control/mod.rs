@@ -6,14 +6,14 @@
 //! | `disks` | finding, identifying and opening disks |
 //! | `storage` | the life cycle of devices and groups, snapshots, and long-running operations |
 //! | `volumes` | opening, resizing and closing volumes of all kinds |
-//! | `shared` | the groups that can fail over: the lease, takeovers and moves |
+//! | `groups` | the lifecycle of groups: the lease, takeovers and moves |
 //! | `exports` | listen addresses, and the configuration of targets and QoS limits |
 
 mod disks;
 pub(crate) mod exports;
+mod groups;
 mod links;
 pub(crate) mod node;
 mod report;
-mod shared;
 mod storage;
 mod volumes;

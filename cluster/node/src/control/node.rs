@@ -20,7 +20,7 @@ use ashlar_state::{
 use super::disks::Disks;
 use super::disks::monitor::Monitor;
 use super::exports::{Addresses, CannotListen, Exports};
-use super::shared::{SharedGroups, is_attached};
+use super::groups::{Groups, is_attached};
 use super::storage::NodeStorage;
 use super::volumes::Volumes;
 use super::{disks, report};
@@ -46,7 +46,7 @@ pub struct Node<P: Platform> {
     storage: Rc<NodeStorage<P>>,
     volumes: Rc<Volumes<P>>,
     exports: Rc<Exports<P>>,
-    shared: Rc<SharedGroups<P>>,
+    groups: Rc<Groups<P>>,
     monitor: Rc<Monitor<P>>,
     routes: ashlar_peer::Routes,
     counters: Counters,
@@ -78,7 +78,7 @@ impl<P: Platform> Node<P> {
             storage.clone(),
             volumes.clone(),
         );
-        let shared = SharedGroups::new(
+        let groups = Groups::new(
             platform.env().clone(),
             control.clone(),
             reactors.clone(),
@@ -126,7 +126,7 @@ impl<P: Platform> Node<P> {
             storage,
             volumes,
             exports,
-            shared,
+            groups,
             monitor,
             routes,
             counters,
@@ -179,8 +179,8 @@ impl<P: Platform> Node<P> {
         if !has_peers(&state) {
             report_power_loss(&self.control, &state).await;
         }
-        self.shared.start(self.settings.config.placement, self.routes.clone());
-        self.shared.await_first_attempts().await;
+        self.groups.start(self.settings.config.placement, self.routes.clone());
+        self.groups.await_first_attempts().await;
         self.storage.resume_operations(&state);
         for volume in state.local_volumes().filter(|volume| is_resident(&state, volume)) {
             match rejected.get(&volume.id.0).filter(|_| volume.failure.is_none()) {
@@ -202,7 +202,7 @@ impl<P: Platform> Node<P> {
 
         let (env, monitor, control) = (self.platform.env(), self.monitor.clone(), self.control.clone());
         env.spawn(async move { monitor.run().await });
-        env.spawn(follow_owners(self.shared.clone(), self.exports.clone()));
+        env.spawn(follow_owners(self.groups.clone(), self.exports.clone()));
         env.spawn(self.volumes.clone().watch_images(control.clone()));
         env.spawn(self.exports.clone().watch_access());
         env.spawn(self.exports.clone().watch_isolation());
@@ -221,7 +221,7 @@ impl<P: Platform> Node<P> {
     /// commands have completed, waiting at most 8 s, makes all volumes durable and closes the engine. The
     /// control task must still be running.
     pub async fn stop(&self) {
-        self.shared.evacuate().await;
+        self.groups.evacuate().await;
         self.control.set_phase(Phase::Draining);
         let env = self.platform.env();
         let deadline = env.now().plus(DRAIN_TIMEOUT);
@@ -233,7 +233,7 @@ impl<P: Platform> Node<P> {
         }
         let flush = |id| self.reactors.call(id, |reactor| async move { reactor.volumes().flush().await });
         join(self.reactors.ids().map(flush)).await;
-        self.shared.stop().await;
+        self.groups.stop().await;
         self.storage.stop().await;
     }
 
@@ -288,7 +288,7 @@ impl<P: Platform> Node<P> {
             Action::ReopenVolume { volume } => {
                 self.volumes.reopen_image(state, &state.volumes()[volume]).await?
             }
-            _ if action.reassigned_group().is_some() => self.shared.release(state, action).await?,
+            _ if action.reassigned_group().is_some() => self.groups.release(state, action).await?,
             Action::FinishOperation { operation, failure: failure @ None } => {
                 *failure = self.storage.drain_failure(state, *operation).await;
             }
@@ -314,7 +314,7 @@ impl<P: Platform> Node<P> {
                 _ => {}
             }
         }
-        self.shared.apply(state, events).await;
+        self.groups.apply(state, events).await;
         if events.iter().any(|event| affects_limits(state, event)) {
             self.exports.update_limits(state).await;
         }
@@ -330,7 +330,7 @@ impl<P: Platform> Node<P> {
 
     /// Implements [`DataPlane::resync`].
     async fn reconcile_all(&self, state: &State) {
-        self.shared.resync().await;
+        self.groups.resync().await;
         for volume in state.local_volumes().filter(|volume| is_resident(state, volume)) {
             let Some(info) = self.volumes.info(volume.id) else {
                 // A volume with a fault is reopened when its disks return.
@@ -457,7 +457,7 @@ impl<P: Platform> DataPlane for Node<P> {
         tracing::warn!(action = action.describe(), "change was prepared but not committed; rolling back");
         Box::pin(async move {
             self.volumes.discard_prepared();
-            self.shared.resume(state, action);
+            self.groups.resume(state, action);
             if let Action::ResizeVolume { volume, .. } = action
                 && let Some(volume) = state.volume(volume)
             {
@@ -484,14 +484,14 @@ impl<P: Platform> DataPlane for Node<P> {
 }
 
 /// Updates the path states whenever an attached volume gets another owner, without waiting for an intent.
-async fn follow_owners<P: Platform>(shared: Rc<SharedGroups<P>>, exports: Rc<Exports<P>>) {
+async fn follow_owners<P: Platform>(groups: Rc<Groups<P>>, exports: Rc<Exports<P>>) {
     loop {
-        shared.paths_changed().await;
+        groups.paths_changed().await;
         exports.update_targets().await;
     }
 }
 
-/// Returns true if `volume` is a pass-through, memory or null volume of this node. [`SharedGroups`] opens and closes all others.
+/// Returns true if `volume` is a pass-through, memory or null volume of this node. [`Groups`] opens and closes all others.
 fn is_resident(state: &State, volume: &Volume) -> bool {
     state.is_local(volume) && !volume.backing.is_log()
 }

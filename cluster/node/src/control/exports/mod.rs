@@ -236,7 +236,7 @@ impl<P: Platform> Exports<P> {
     }
 
     fn offline_groups(&self, state: &State) -> BTreeSet<GroupId> {
-        let mut offline = self.storage.shared().offline();
+        let mut offline = self.storage.lanes().offline();
         offline.extend(self.volumes.offline_groups(state));
         if self.is_isolated.get() {
             let groups = state.groups().values();

@@ -14,7 +14,7 @@ use ashlar_engine::lane::LaneError;
 use ashlar_env::{Clock, Instant, Spawn, units};
 use ashlar_state::{Action, Flatten, Group, State, Tombstone, Volume, VolumeId};
 
-use super::SharedLanes;
+use super::GroupLanes;
 use super::dispatch::Dispatcher;
 use crate::platform::Platform;
 use crate::settings::Planted;
@@ -44,7 +44,7 @@ pub(super) struct CloneMonitor<P: Platform> {
     env: P::Env,
     dispatcher: Rc<Dispatcher<P>>,
     control: ControlHandle,
-    shared: Rc<SharedLanes<P>>,
+    lanes: Rc<GroupLanes<P>>,
     planted: Planted,
     attempts: RefCell<BTreeMap<VolumeId, Attempt>>,
     is_deleting: Cell<bool>,
@@ -55,11 +55,11 @@ impl<P: Platform> CloneMonitor<P> {
         env: P::Env,
         dispatcher: Rc<Dispatcher<P>>,
         control: ControlHandle,
-        shared: Rc<SharedLanes<P>>,
+        lanes: Rc<GroupLanes<P>>,
         planted: Planted,
     ) -> Rc<Self> {
         let (attempts, is_deleting) = Default::default();
-        Rc::new(Self { env, dispatcher, control, shared, planted, attempts, is_deleting })
+        Rc::new(Self { env, dispatcher, control, lanes, planted, attempts, is_deleting })
     }
 
     /// Runs for as long as the node does.
@@ -67,7 +67,7 @@ impl<P: Platform> CloneMonitor<P> {
         loop {
             self.control.wait_for_state(|state| state.has_clone_work().then_some(())).await;
             let state = self.control.state();
-            if self.control.phase() == Phase::Ready && self.shared.is_state_trusted() {
+            if self.control.phase() == Phase::Ready && self.lanes.is_state_trusted() {
                 self.start_flattening(&state);
                 if state.unused_bases().next().is_some() && !self.is_deleting.replace(true) {
                     self.env.spawn(Rc::clone(&self).delete_bases());

@@ -15,8 +15,8 @@ use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
 use super::inventory::PoolInventory;
+use super::lanes::GroupLanes;
 use super::placement::DevicePlacement;
-use super::shared::SharedLanes;
 use crate::control::disks::{Disks, POLL_INTERVAL, Wait};
 use crate::data::Stopped;
 use crate::data::hangs::LOCAL_DATA_FACTOR;
@@ -70,7 +70,7 @@ pub(super) struct Devices<P: Platform> {
     dispatcher: Rc<Dispatcher<P>>,
     disks: Rc<Disks<P>>,
     inventory: Rc<PoolInventory<P>>,
-    shared: Rc<SharedLanes<P>>,
+    lanes: Rc<GroupLanes<P>>,
     control: ControlHandle,
     missing: MissingDevices,
     placement: RefCell<DevicePlacement>,
@@ -83,12 +83,12 @@ impl<P: Platform> Devices<P> {
         dispatcher: Rc<Dispatcher<P>>,
         disks: Rc<Disks<P>>,
         inventory: Rc<PoolInventory<P>>,
-        shared: Rc<SharedLanes<P>>,
+        lanes: Rc<GroupLanes<P>>,
         control: ControlHandle,
         missing: MissingDevices,
     ) -> Self {
         let placement = RefCell::new(DevicePlacement::new(dispatcher.reactors().count()));
-        Self { dispatcher, disks, inventory, shared, control, missing, placement, hung: RefCell::default() }
+        Self { dispatcher, disks, inventory, lanes, control, missing, placement, hung: RefCell::default() }
     }
 
     /// Abandons the devices that complete no I/O for `timeout`, until the data reactors stop. It waits for no intent,
@@ -222,7 +222,7 @@ impl<P: Platform> Devices<P> {
             false => "the disk was hot-removed; its data becomes available again when it returns",
         };
         self.inventory.invalidate();
-        self.shared.wait_for_recoveries().await;
+        self.lanes.wait_for_recoveries().await;
         for group in self.groups_on(state, id).await? {
             if group.policy.replicas == 1 && group.owner == state.local_node() {
                 self.dispatcher.abandon(group.id).await;

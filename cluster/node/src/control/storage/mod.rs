@@ -11,7 +11,7 @@
 //! | `placement`, `dispatch` | the reactor of each lane, and calls to it |
 //! | `devices` | adding, opening, losing and reopening devices |
 //! | `inventory` | whether the pool lists every chunk |
-//! | `shared` | opening and closing the lanes of a group, on its owner |
+//! | `lanes` | opening and closing the lanes of a group, on its owner |
 //! | `replicas` | deleting the replicas that this node no longer stores |
 //! | `rollback` | detection of a control state that was restored from a backup |
 //! | `volumes`, `lane_limit` | creating, opening, growing and deleting volumes |
@@ -33,6 +33,7 @@ mod free_space;
 mod healing;
 mod inventory;
 mod lane_limit;
+mod lanes;
 mod monitor;
 mod multi_lane;
 mod operations;
@@ -40,7 +41,6 @@ mod placement;
 mod replicas;
 mod report;
 mod rollback;
-mod shared;
 mod snapshots;
 mod transfer;
 mod volumes;
@@ -78,7 +78,7 @@ use super::storage::rollback::RollbackDetector;
 use super::storage::snapshots::Snapshots;
 use super::storage::transfer::LaneTransfers;
 use super::storage::volumes::LogVolumes;
-pub(crate) use crate::control::storage::shared::{CloseMode, SharedLanes};
+pub(crate) use crate::control::storage::lanes::{CloseMode, GroupLanes};
 use crate::counters::EngineCounters;
 use crate::data::engine::{EngineSetup, SharedInventory};
 use crate::data::{Part, Reactors, VolumeSpec};
@@ -98,7 +98,7 @@ pub(crate) struct NodeStorage<P: Platform> {
     device_timeout: Duration,
     rollback: Rc<RollbackDetector<P>>,
     inventory: Rc<PoolInventory<P>>,
-    shared: Rc<SharedLanes<P>>,
+    lanes: Rc<GroupLanes<P>>,
     replicas: Rc<StoredReplicas<P>>,
     volumes: LogVolumes<P>,
     lane_limit: LaneLimit<P>,
@@ -135,7 +135,7 @@ impl<P: Platform> NodeStorage<P> {
         let rollback = Rc::new(RollbackDetector::new(env.clone(), dispatcher.clone(), control.clone()));
         let inventory =
             Rc::new(PoolInventory::new(dispatcher.clone(), rollback.clone(), control.clone(), inventory));
-        let shared = Rc::new(SharedLanes::new(
+        let lanes = Rc::new(GroupLanes::new(
             dispatcher.clone(),
             rollback.clone(),
             control.clone(),
@@ -145,7 +145,7 @@ impl<P: Platform> NodeStorage<P> {
             dispatcher.clone(),
             disks.clone(),
             inventory.clone(),
-            shared.clone(),
+            lanes.clone(),
             control.clone(),
             missing.clone(),
         );
@@ -180,7 +180,7 @@ impl<P: Platform> NodeStorage<P> {
             device_timeout: settings.config.repair.device_timeout,
             rollback,
             inventory,
-            shared,
+            lanes,
         })
     }
 
@@ -200,8 +200,8 @@ impl<P: Platform> NodeStorage<P> {
     }
 
     /// Returns the lanes of the node's groups.
-    pub fn shared(&self) -> &SharedLanes<P> {
-        &self.shared
+    pub fn lanes(&self) -> &GroupLanes<P> {
+        &self.lanes
     }
 
     /// Starts the monitors and opens the devices of `state`. Groups can then use the pool.
@@ -220,16 +220,16 @@ impl<P: Platform> NodeStorage<P> {
         env.spawn(monitor.run());
         let (devices, clock, timeout) = (self.devices.clone(), env.clone(), self.device_timeout);
         env.spawn(async move { _ = devices.watch_hangs(&clock, timeout).await });
-        let (shared, rebuilder) = (self.shared.clone(), self.rebuilder.clone());
+        let (lanes, rebuilder) = (self.lanes.clone(), self.rebuilder.clone());
         env.spawn(
-            ReplicaMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), shared, rebuilder)
+            ReplicaMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), lanes, rebuilder)
                 .run(),
         );
         let clones = CloneMonitor::new(
             env.clone(),
             dispatcher.clone(),
             self.control.clone(),
-            self.shared.clone(),
+            self.lanes.clone(),
             self.planted,
         );
         env.spawn(clones.run());
@@ -286,7 +286,7 @@ impl<P: Platform> NodeStorage<P> {
     /// The cause, for the operator.
     pub async fn open_volume(&self, state: &State, volume: &Volume) -> Result<Vec<Part>, String> {
         let group = &state.groups()[&volume.group()];
-        let may_resize = !self.rollback.is_rolled_back() && !self.shared.is_size_outdated(volume, group);
+        let may_resize = !self.rollback.is_rolled_back() && !self.lanes.is_size_outdated(volume, group);
         self.volumes.open(group.id, VolumeSpec::of(state, volume)?, may_resize).await
     }
 
@@ -374,7 +374,7 @@ impl<P: Platform> NodeStorage<P> {
             }
         };
         let mut live = report::collect(&self.dispatcher, only.as_ref()).await;
-        live.unavailable.extend(self.shared.outages(only.as_ref()));
+        live.unavailable.extend(self.lanes.outages(only.as_ref()));
         self.rebuilder.report(&mut live);
         live.faults.extend(self.missing_devices.causes());
         live.backends = self.disks.backends();
@@ -476,16 +476,16 @@ impl<P: Platform> Storage for NodeStorage<P> {
         }
         // The lanes are closed again, so that the group is opened like any other once the volume is committed.
         Box::pin(async move {
-            self.shared.declare(new.group, new.epoch).await?;
+            self.lanes.declare(new.group, new.epoch).await?;
             let created = self.volumes.create(new.clone()).await;
-            let _ = self.shared.close(new.group, CloseMode::Abandon).await;
-            self.shared.forget(new.group).await;
+            let _ = self.lanes.close(new.group, CloseMode::Abandon).await;
+            self.lanes.forget(new.group).await;
             created
         })
     }
 
     fn await_group(&self, group: GroupId, epoch: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        Box::pin(self.shared.wait_until_served(&self.env, group, epoch))
+        Box::pin(self.lanes.wait_until_served(&self.env, group, epoch))
     }
 
     fn delete_replicas(&self, group: GroupId, lanes: u8) -> LocalBoxFuture<'_, ()> {
@@ -497,7 +497,7 @@ impl<P: Platform> Storage for NodeStorage<P> {
     }
 
     fn set_policy(&self, group: GroupId, policy: Policy) -> LocalBoxFuture<'_, ()> {
-        Box::pin(self.shared.set_policy(group, policy))
+        Box::pin(self.lanes.set_policy(group, policy))
     }
 
     fn create_snapshot(&self, group: GroupId) -> LocalBoxFuture<'_, Result<u64, Reason>> {

@@ -1,4 +1,4 @@
-//! Logs when the owner of a shared group excludes or readmits a replica.
+//! Logs when the owner of a group excludes or readmits a replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +19,7 @@ struct Report {
     at: Instant,
 }
 
-/// The last report on each shared group that this node owns.
+/// The last report on each group that this node owns.
 #[derive(Default)]
 pub(super) struct ExclusionLog {
     reports: BTreeMap<GroupId, Report>,

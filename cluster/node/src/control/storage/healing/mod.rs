@@ -29,8 +29,8 @@ use super::dispatch::Dispatcher;
 use super::healing::exclusions::ExclusionLog;
 use super::healing::release::Releases;
 use super::healing::usage::UsageReporter;
+use super::lanes::GroupLanes;
 use super::operations::Rebuilder;
-use super::shared::SharedLanes;
 use crate::control::disks::POLL_INTERVAL;
 use crate::data::Stopped;
 use crate::ownership::lane_keys;
@@ -84,7 +84,7 @@ pub(super) struct ReplicaMonitor<P: Platform> {
     env: P::Env,
     dispatcher: Rc<Dispatcher<P>>,
     control: ControlHandle,
-    shared: Rc<SharedLanes<P>>,
+    lanes: Rc<GroupLanes<P>>,
     rebuilder: Rc<Rebuilder<P>>,
     rebuild_request: Singleton,
     exclusions: ExclusionLog,
@@ -97,11 +97,11 @@ impl<P: Platform> ReplicaMonitor<P> {
         env: P::Env,
         dispatcher: Rc<Dispatcher<P>>,
         control: ControlHandle,
-        shared: Rc<SharedLanes<P>>,
+        lanes: Rc<GroupLanes<P>>,
         rebuilder: Rc<Rebuilder<P>>,
     ) -> Self {
         let (rebuild_request, exclusions, releases, usage) = Default::default();
-        Self { env, dispatcher, control, shared, rebuilder, rebuild_request, exclusions, releases, usage }
+        Self { env, dispatcher, control, lanes, rebuilder, rebuild_request, exclusions, releases, usage }
     }
 
     /// Polls until the data reactors stop.
@@ -126,7 +126,7 @@ impl<P: Platform> ReplicaMonitor<P> {
                 }
             });
         }
-        if self.control.phase() == Phase::Ready && self.shared.is_state_trusted() {
+        if self.control.phase() == Phase::Ready && self.lanes.is_state_trusted() {
             self.releases.propose(env, &self.control, &survey);
             self.usage.report(env, &self.control, &self.dispatcher, &survey).await?;
         }
@@ -135,7 +135,7 @@ impl<P: Platform> ReplicaMonitor<P> {
 
     async fn survey(&self) -> Result<Survey, Stopped> {
         let state = self.control.state();
-        let is_served = |group: &Group| self.shared.served_epoch(group.id) == Some(group.epoch);
+        let is_served = |group: &Group| self.lanes.served_epoch(group.id) == Some(group.epoch);
         let served = state.log_groups().filter(|(_, group)| is_served(group));
         let mut served: Vec<_> = served.map(|(name, _)| name.clone()).collect();
         // The reactors of a single node without replicas stay asleep.

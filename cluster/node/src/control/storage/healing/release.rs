@@ -1,6 +1,6 @@
 //! Proposes the release of draining members whose data has been rebuilt.
 //!
-//! The status only suggests that an index is complete. The intent verifies it (`shared/handover.rs`).
+//! The status only suggests that an index is complete. The intent verifies it (`control/groups/handover.rs`).
 
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::ids::ReplicaSet;

@@ -34,7 +34,7 @@ use ashlar_env::{Instant, Spawn};
 use ashlar_state::{Event, GroupId, Name, State};
 use ashlar_volume::LeasePublisher;
 
-use super::shared::task::{Host, Task};
+use super::groups::task::{Host, Task};
 use super::storage::NodeStorage;
 use super::volumes::Volumes;
 use crate::data::Reactors;
@@ -51,7 +51,7 @@ const LEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Serves the groups that the control state gives this node. Lives on the control reactor.
-pub(crate) struct SharedGroups<P: Platform> {
+pub(crate) struct Groups<P: Platform> {
     host: Rc<Host<P>>,
     tasks: Rc<RefCell<BTreeMap<GroupId, Rc<Task>>>>,
     /// False until the pool is open.
@@ -63,7 +63,7 @@ pub(crate) struct SharedGroups<P: Platform> {
     planted: Planted,
 }
 
-impl<P: Platform> SharedGroups<P> {
+impl<P: Platform> Groups<P> {
     pub fn new(
         env: P::Env,
         control: ControlHandle,

@@ -13,7 +13,7 @@ use ashlar_env::{Clock, Instant, Spawn, units};
 use ashlar_state::{Action, Group, GroupId, Name, NodeId, State, VolumeId};
 use ashlar_volume::{Flow, Progress};
 
-use super::SharedGroups;
+use super::Groups;
 use crate::control::disks::POLL_INTERVAL;
 use crate::data::has_peers;
 use crate::platform::Platform;
@@ -156,7 +156,7 @@ struct Handover {
     has_ended: Rc<Cell<bool>>,
 }
 
-impl<P: Platform> SharedGroups<P> {
+impl<P: Platform> Groups<P> {
     /// Hands over stalled groups. Never returns.
     pub(super) async fn watch_stalls(self: Rc<Self>) {
         let (env, control) = (&self.host.env, &self.host.control);

@@ -1,6 +1,6 @@
 //! The lanes of groups: opening and closing them on their owner.
 //!
-//! `crate::control::shared` decides when. It never opens and closes one group concurrently.
+//! `crate::control::groups` decides when. It never opens and closes one group concurrently.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +53,7 @@ pub(crate) enum CloseMode {
 }
 
 /// Opens and closes the lanes of groups, and tracks which groups are served.
-pub(crate) struct SharedLanes<P: Platform> {
+pub(crate) struct GroupLanes<P: Platform> {
     dispatcher: Rc<Dispatcher<P>>,
     rollback: Rc<RollbackDetector<P>>,
     control: ControlHandle,
@@ -65,7 +65,7 @@ pub(crate) struct SharedLanes<P: Platform> {
     changed: WaitList,
 }
 
-impl<P: Platform> SharedLanes<P> {
+impl<P: Platform> GroupLanes<P> {
     pub(super) fn new(
         dispatcher: Rc<Dispatcher<P>>,
         rollback: Rc<RollbackDetector<P>>,

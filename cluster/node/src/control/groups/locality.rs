@@ -10,7 +10,7 @@ use std::time::Duration;
 use ashlar_env::Clock;
 use ashlar_state::{Action, Group, GroupId, NodeId, State, VolumeId};
 
-use super::SharedGroups;
+use super::Groups;
 use crate::platform::Platform;
 
 /// The number of consecutive windows that one node must dominate. Idle windows do not count.
@@ -89,7 +89,7 @@ impl Tracker {
     }
 }
 
-impl<P: Platform> SharedGroups<P> {
+impl<P: Platform> Groups<P> {
     /// Records the node that each owned group should follow. Never returns.
     pub(super) async fn follow_hosts(self: Rc<Self>, follow_after: Duration) {
         let (env, control) = (&self.host.env, &self.host.control);
@@ -144,7 +144,7 @@ impl<P: Platform> SharedGroups<P> {
 /// Returns true if `group` came to its owner by a planned move since `previous`, and not by its creation or by a
 /// failover. The move may be an operator's, which must not be undone at once.
 fn has_moved(previous: &State, state: &State, group: &Group) -> bool {
-    // A shared group is created with epoch 2.
+    // A group with lanes is created with epoch 2.
     let Some((_, before)) = previous.group_by_id(group.id) else { return group.epoch > 2 };
     let incarnation = previous.incarnation_of(before.owner);
     before.owner != group.owner && incarnation.is_some() && incarnation == state.incarnation_of(before.owner)

@@ -14,7 +14,7 @@ use ashlar_env::timeout::within;
 use ashlar_peer::Routes;
 use ashlar_state::{Group, Name, NodeId, State};
 
-use super::SharedGroups;
+use super::Groups;
 use crate::data::has_peers;
 use crate::platform::Platform;
 
@@ -117,7 +117,7 @@ impl Standing {
     }
 }
 
-impl<P: Platform> SharedGroups<P> {
+impl<P: Platform> Groups<P> {
     /// Publishes the node's fitness, and resigns if necessary. Never returns.
     pub(super) async fn watch_fitness(self: Rc<Self>, routes: Routes) {
         let (env, control, reactors) = (&self.host.env, &self.host.control, &self.host.reactors);

@@ -103,7 +103,7 @@ impl<P: Platform> Host<P> {
     /// Records the epoch under which a group is served, or why it is not. Returns the previous record.
     fn set_status(&self, id: GroupId, status: Option<Result<u64, String>>) -> Option<Result<u64, String>> {
         let is_offline = matches!(status, Some(Err(_)));
-        let previous = self.storage.shared().set_status(id, status);
+        let previous = self.storage.lanes().set_status(id, status);
         let state = self.control.state();
         if is_offline != matches!(previous, Some(Err(_)))
             && state.group_by_id(id).is_some_and(|(_, group)| !group.can_fail_over())
@@ -122,7 +122,7 @@ impl<P: Platform> Host<P> {
     pub fn may_reassign(&self) -> bool {
         self.control.phase() == Phase::Ready
             && self.has_valid_lease()
-            && self.storage.shared().is_state_trusted()
+            && self.storage.lanes().is_state_trusted()
     }
 
     /// Returns when this node last opened a group.
@@ -167,8 +167,8 @@ impl<P: Platform> Host<P> {
         if mode != CloseMode::Abandon {
             drain().await;
         }
-        self.storage.shared().serve_calls(id, None);
-        let closed = self.storage.shared().close(id, mode).await;
+        self.storage.lanes().serve_calls(id, None);
+        let closed = self.storage.lanes().close(id, mode).await;
         if mode == CloseMode::Abandon {
             // If the group is reopened under the same epoch, it must load the reservations that these save.
             drain().await;
@@ -214,7 +214,7 @@ impl<P: Platform> Host<P> {
             if self.is_stopping.get() {
                 return Err("the node is shutting down".to_owned());
             }
-            self.storage.shared().open(id, epoch).await
+            self.storage.lanes().open(id, epoch).await
         };
         self.admission.run(id, recovery).await
     }
@@ -346,7 +346,7 @@ impl Task {
             let is_settled = self.reconcile(host, &mut opening).await;
             let is_over = || opening.is_none() && !host.owns(self.id);
             if is_over() {
-                host.storage.shared().forget(self.id).await;
+                host.storage.lanes().forget(self.id).await;
             }
             if is_over() {
                 self.served.set(u64::MAX);
@@ -371,7 +371,7 @@ impl Task {
 
     /// Makes one pass. Returns false if another is needed even without a change.
     async fn reconcile<P: Platform>(self: &Rc<Self>, host: &Host<P>, opening: &mut Option<Opening>) -> bool {
-        let (id, lanes) = (self.id, host.storage.shared());
+        let (id, lanes) = (self.id, host.storage.lanes());
         if let Some(mode) = opening.as_ref().and_then(|open| self.close_mode(host, open))
             && let Some(open) = opening.take()
         {
@@ -423,7 +423,7 @@ impl Task {
         host.set_status(id, Some(Ok(open.ownership.epoch)));
         if self.have_replicas_changed.take() {
             let storage = Rc::clone(&host.storage);
-            host.env.spawn(async move { storage.shared().refresh_replicas(id).await });
+            host.env.spawn(async move { storage.lanes().refresh_replicas(id).await });
         }
         has_all_volumes && open.is_clean
     }
@@ -468,7 +468,7 @@ impl Task {
     /// Returns a cell that receives the first failure of the lanes that are open now.
     fn watch_lanes<P: Platform>(self: &Rc<Self>, host: &Host<P>) -> Rc<RefCell<Option<String>>> {
         let first = Rc::<RefCell<Option<String>>>::default();
-        for failure in host.storage.shared().failures(self.id) {
+        for failure in host.storage.lanes().failures(self.id) {
             let (task, first) = (Rc::clone(self), Rc::downgrade(&first));
             host.env.spawn(async move {
                 if let Some((cause, first)) = failure.await.zip(first.upgrade())

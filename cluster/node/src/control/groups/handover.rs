@@ -13,7 +13,7 @@ use ashlar_env::timeout::within;
 use ashlar_state::{Action, ApiErrorKind, Group, MoveCause, Name, NodeId, Reason, State};
 use futures_lite::future::or;
 
-use super::SharedGroups;
+use super::Groups;
 use super::task::Task;
 use crate::control::storage::CloseMode;
 use crate::platform::Platform;
@@ -35,7 +35,7 @@ const EVACUATION_DEPTH: usize = 8;
 /// Interval at which an evacuation checks that the node still has a quorum.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl<P: Platform> SharedGroups<P> {
+impl<P: Platform> Groups<P> {
     /// Closes the group of `action`, this node's next intent, if the action gives the group another epoch.
     ///
     /// # Errors
@@ -47,7 +47,7 @@ impl<P: Platform> SharedGroups<P> {
         let Some(after) = after.filter(|after| after.epoch != group.epoch) else {
             return Ok(());
         };
-        let lanes = self.host.storage.shared();
+        let lanes = self.host.storage.lanes();
         let released = match action {
             Action::ReleaseDraining { index, .. } => {
                 self.release_members(group, lanes.verify_release(group.id, *index)).await
@@ -77,7 +77,7 @@ impl<P: Platform> SharedGroups<P> {
             return self.close_and_hold(&task, group.epoch, CloseMode::Abandon).await;
         }
         if task.is_open() {
-            let prepared = self.host.storage.shared().prepare_close(group.id, mode);
+            let prepared = self.host.storage.lanes().prepare_close(group.id, mode);
             let prepared = within(&self.host.env, RELEASE_TIMEOUT, prepared).await;
             prepared.ok_or_else(|| unavailable("the group did not complete a checkpoint in time"))??;
         }
@@ -89,7 +89,7 @@ impl<P: Platform> SharedGroups<P> {
     async fn release_impaired(&self, group: &Group, is_unresponsive: bool) -> Result<(), Reason> {
         let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
         if task.is_open() && !is_unresponsive {
-            let prepared = self.host.storage.shared().prepare_close(group.id, CloseMode::Checkpoint);
+            let prepared = self.host.storage.lanes().prepare_close(group.id, CloseMode::Checkpoint);
             within(&self.host.env, IMPAIRED_CHECKPOINT_TIMEOUT, prepared).await;
         }
         self.close_and_hold(&task, group.epoch, CloseMode::Abandon).await
