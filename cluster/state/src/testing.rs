@@ -179,6 +179,7 @@ pub fn cluster_of(count: u64) -> State {
 pub fn cluster_with_volumes() -> State {
     let mut state = cluster_of(3);
     for node in [N1, N2] {
+        state.begin_incarnation(node, 1);
         perform(&mut state, node, Action::AddDevice(device_on(node, "/d")));
         perform(&mut state, node, Action::CreateVolume(log_volume(&format!("v{node}"))));
     }

@@ -21,6 +21,7 @@ pub mod dedup;
 pub mod directed;
 pub mod encryption;
 pub mod healing;
+pub mod layouts;
 pub mod lifecycle;
 pub mod many_groups;
 pub mod members;

@@ -1,8 +1,8 @@
-//! The life cycle of a shared group.
+//! The life cycle of a group.
 
 use std::time::Duration;
 
-use ashlar_cluster_sim::cluster::lifecycle;
+use ashlar_cluster_sim::cluster::{layouts, lifecycle};
 
 use crate::cluster::{FAILOVER_MAX, assert_within};
 
@@ -47,4 +47,19 @@ fn lifecycle_check_takes_no_outage_for_corruption() {
 #[test]
 fn lifecycle_stalled_owner_hands_over() {
     assert_within(Duration::from_secs(15), |seed| lifecycle::stalled_owner("lifecycle_stalled", seed));
+}
+
+#[test]
+fn lifecycle_failure_domain_changes_online() {
+    assert_within(PAUSE_MAX, |seed| layouts::changes("lifecycle_failure_domain", seed));
+}
+
+#[test]
+fn lifecycle_interrupted_change_of_the_failure_domain_loses_nothing() {
+    assert_within(Duration::MAX, |seed| layouts::interrupted_changes("lifecycle_interrupted_change", seed));
+}
+
+#[test]
+fn lifecycle_health_waits_for_the_new_failure_domain() {
+    assert_within(Duration::MAX, |seed| layouts::health_while_spreading("lifecycle_health_waits", seed));
 }

@@ -9,6 +9,7 @@ mod healing;
 mod hosts;
 mod imports;
 mod intents;
+mod layouts;
 mod ports;
 mod qos;
 mod random;

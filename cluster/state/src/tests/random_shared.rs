@@ -20,12 +20,17 @@ struct Bench {
     rng: TestRng,
     last_number: u64,
     prepared: BTreeMap<NodeId, Change>,
-    /// The nodes that may have chunks of each group.
-    chunks: BTreeSet<(NodeId, GroupId)>,
+    /// The indexes of which each node may have chunks: see [`indexes`].
+    chunks: BTreeMap<(NodeId, GroupId), u64>,
     /// The only owner, incarnation and replica nodes that each epoch of a group may have.
     ownerships: BTreeMap<(GroupId, u64), Ownership>,
     /// The situations that were reached.
     seen: BTreeSet<&'static str>,
+}
+
+/// Returns the shard indexes that belong on `node` in the upper bits, and the replica indexes in the lowest 8.
+fn indexes(group: &Group, node: NodeId) -> u64 {
+    u64::from(group.shard_indexes(node)) << 8 | u64::from(group.replica_indexes(node))
 }
 
 impl Bench {
@@ -61,7 +66,7 @@ impl Bench {
         let is_named = |id| {
             events.iter().any(|it| matches!(it, Event::GroupsReassigned { groups } if groups.contains(&id)))
         };
-        for group in state.groups().values().filter(|group| group.spans_nodes()) {
+        for group in state.groups().values().filter(|group| group.has_lanes()) {
             let ownership = (
                 group.owner,
                 state.incarnation_of(group.owner),
@@ -81,11 +86,19 @@ impl Bench {
                 let Some(index) = group.writable_index(node.node_id) else { continue };
                 assert_eq!(*domains.entry(group.failure_domain.of(node).unwrap()).or_insert(index), index);
             }
-            self.chunks.extend(group.nodes().map(|node| (node, group.id)));
+            for node in group.nodes() {
+                let former = self.chunks.entry((node, group.id)).or_default();
+                *former |= indexes(group, node);
+            }
+            if let Some((_, earlier)) =
+                before.group_by_id(group.id).filter(|(_, it)| it.spans_nodes() != group.spans_nodes())
+            {
+                self.seen.insert(if earlier.spans_nodes() { "gathered" } else { "spread" });
+            }
         }
         for intent in state.intents().values() {
             assert!(
-                state.group_of(&intent.action).is_none_or(|it| !it.spans_nodes() || it.owner == intent.node)
+                state.group_of(&intent.action).is_none_or(|it| !it.has_lanes() || it.owner == intent.node)
             );
         }
         for (node, tombstone) in
@@ -104,14 +117,11 @@ impl Bench {
             self.propose(node, finish);
         } else if !tombstones.is_empty() {
             for tombstone in &tombstones {
-                if let Tombstone::Replicas { group, .. } = tombstone {
-                    let stored = self.state.group_by_id(*group).map(|(_, group)| group);
-                    assert!(stored.is_none_or(|it| it.replica_index(node).is_none()));
-                }
-                if let Tombstone::Replicas { group, .. } | Tombstone::Shards { group, .. } = tombstone
-                    && !self.state.seen_from(node).stores_lane(*group)
-                {
-                    self.chunks.remove(&(node, *group));
+                if let Tombstone::Replicas { group, .. } | Tombstone::Shards { group, .. } = tombstone {
+                    match self.state.group_by_id(*group).map_or(0, |(_, group)| indexes(group, node)) {
+                        0 => self.chunks.remove(&(node, *group)),
+                        kept => self.chunks.insert((node, *group), kept),
+                    };
                 }
             }
             self.propose(node, Change::ClearTombstones { tombstones });
@@ -153,7 +163,7 @@ impl Bench {
                 replicas: count,
                 erasure_code,
                 min_replicas: Some(self.pick(6) as u8).filter(|count| *count < 3),
-                failure_domain: domain.filter(|_| self.pick(3) == 0),
+                failure_domain: domain.filter(|_| self.pick(3) > 0),
             },
             14 => {
                 let labels = [(name("rack"), Some(self.pick(4).to_string()))].into();
@@ -240,22 +250,21 @@ fn each_epoch_has_one_owner_and_nodes_end_up_with_exactly_their_replicas() {
     for seed in 0..12 {
         let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]);
         let (prepared, chunks, ownerships) = Default::default();
-        let mut bench = Bench {
-            state: storage_cluster_of(NODES),
-            rng,
-            last_number: 0,
-            prepared,
-            chunks,
-            ownerships,
-            seen,
-        };
+        let mut state = storage_cluster_of(NODES);
+        for (node, path) in (1..=NODES).map(NodeId).flat_map(|node| [(node, "/e"), (node, "/f")]) {
+            perform(&mut state, node, Action::AddDevice(device_on(node, path)));
+        }
+        let mut bench = Bench { state, rng, last_number: 0, prepared, chunks, ownerships, seen };
         (0..800).for_each(|_| bench.step());
         while (1..=NODES).any(|node| bench.work(NodeId(node))) {}
         for node in bench.state.nodes().values().filter(|node| !node.removed).map(|node| node.node_id) {
-            let stored: BTreeSet<_> =
-                bench.state.stored_groups_of(node).map(|(_, it)| (node, it.id)).collect();
+            let stored: BTreeMap<_, _> = bench
+                .state
+                .stored_groups_of(node)
+                .map(|(_, it)| ((node, it.id), indexes(it, node)))
+                .collect();
             assert!(
-                bench.chunks.iter().filter(|(own, _)| *own == node).eq(&stored),
+                bench.chunks.iter().filter(|((own, _), _)| *own == node).eq(&stored),
                 "seed {seed}, node {node}"
             );
         }
@@ -271,6 +280,8 @@ fn each_epoch_has_one_owner_and_nodes_end_up_with_exactly_their_replicas() {
         "extend_replica",
         "release_draining",
         "interrupted intent",
+        "gathered",
+        "spread",
     ] {
         assert!(seen.contains(situation), "{situation}");
     }

@@ -231,7 +231,7 @@ fn former_single_node_group_is_replicated_and_lowered_again() {
     let generation = state.seen_from(N3).generation().current;
     perform(&mut state, N1, set(Some(3), None, None));
     let db = group(&state, "db").clone();
-    assert_eq!((&db.replica_nodes[..], db.policy.min_replicas, db.epoch), (&[N2, N1, N3][..], 2, 2));
+    assert_eq!((&db.replica_nodes[..], db.policy.min_replicas, db.epoch), (&[N2, N1, N3][..], 2, 3));
     assert!(state.seen_from(N3).generation().current > generation);
 
     perform(&mut state, N1, Action::MoveGroup { group: name("db"), to: N3 });
@@ -247,24 +247,14 @@ fn former_single_node_group_is_replicated_and_lowered_again() {
 #[test]
 fn unsafe_changes_are_refused() {
     let mut state = cluster_with_db(3);
-    assert!(refusal(&mut state, set(None, None, Some("device"))).contains("cannot return to one node"));
-    assert!(refusal(&mut state, set(None, None, Some("rack"))).contains("has no label rack"));
+    assert!(refusal(&mut state, set(None, None, Some("device"))).contains("3 requested, 1 available"));
+    assert!(refusal(&mut state, set(None, None, Some("rack"))).contains("value of the label rack"));
     assert!(refusal(&mut state, set(Some(2), Some(3), None)).contains("must be 1 to 2"));
     assert!(refusal(&mut state, Action::CreateVolume(new_volume("db/ram"))).contains("log-structured"));
     state.end_incarnation(N2);
     assert!(refusal(&mut state, set(Some(2), None, None)).contains("n2 would keep its replica"));
     submit(&mut state, N1, set(None, Some(1), None)).unwrap();
     assert_eq!(group(&state, "db").policy.min_replicas, 1, "it takes no intent");
-
-    let mut state = storage_cluster_of(3);
-    perform(&mut state, N1, Action::AddDevice(device_on(N1, "/e")));
-    perform(
-        &mut state,
-        N1,
-        Action::CreateVolume(NewVolume { replicas: Some(2), ..volume_in_domain("db", "device") }),
-    );
-    assert!(refusal(&mut state, set(Some(3), None, None)).contains("cannot be separated"));
-    assert!(refusal(&mut storage_cluster_of(1), create("db")).contains("one node"));
 }
 
 #[test]

@@ -1,0 +1,141 @@
+//! Changes of a group's failure domain, replica count and erasure code.
+
+use crate::testing::*;
+use crate::*;
+
+const N4: NodeId = NodeId(4);
+
+/// Returns a cluster of 4 in which node 1 has 3 devices, and stores all of the group `db` in the given `form`.
+fn cluster(form: &str) -> State {
+    let mut state = storage_cluster_of(4);
+    for path in ["/e", "/f"] {
+        perform(&mut state, N1, Action::AddDevice(device_on(N1, path)));
+    }
+    let (replicas, erasure_code) = (form.parse().ok(), form.parse().ok());
+    perform(&mut state, N1, Action::CreateVolume(NewVolume { replicas, erasure_code, ..log_volume("db") }));
+    state
+}
+
+fn set(domain: &str, form: &str) -> Action {
+    Action::SetGroupPolicy {
+        group: name("db"),
+        compression: None,
+        replicas: form.parse().ok(),
+        erasure_code: form.parse().ok(),
+        min_replicas: None,
+        failure_domain: domain.parse().ok(),
+    }
+}
+
+fn db(state: &State) -> &Group {
+    &state.groups()[&name("db")]
+}
+
+fn draining(members: &[Member]) -> Vec<(NodeId, u8)> {
+    members.iter().filter(|it| it.role == MemberRole::Draining).map(|it| (it.node, it.index)).collect()
+}
+
+fn refusal(state: &mut State, action: Action) -> String {
+    submit(state, N1, action).unwrap_err().cause
+}
+
+#[test]
+fn mirrored_group_spreads_and_its_node_deletes_only_the_index_that_left() {
+    let mut state = cluster("2");
+    assert_eq!((&db(&state).replica_nodes[..], db(&state).can_fail_over()), (&[N1, N1][..], false));
+    perform(&mut state, N1, set("node", "3"));
+    let group = db(&state);
+    assert_eq!((&group.replica_nodes[..], draining(&group.members)), (&[N1, N2, N3][..], vec![(N1, 1)]));
+    assert!(group.is_spreading() && group.policy.min_replicas == 2 && group.replica_indexes(N1) == 0b11);
+
+    perform(&mut state, N1, Action::ReleaseDraining { group: name("db"), index: 1 });
+    assert!(!db(&state).is_spreading() && db(&state).replica_indexes(N1) == 0b1);
+    assert!(state.tombstones_of(N1).eq([&Tombstone::of_replicas(db(&state))]));
+}
+
+#[test]
+fn replacing_a_node_keeps_the_other_index_that_it_drains() {
+    let mut state = cluster("2");
+    perform(&mut state, N1, set("node", ""));
+    let replace = |to| Action::ReplaceMember { group: name("db"), from: N1, to, cause: MoveCause::Drain };
+    perform(&mut state, N1, replace(N4));
+    assert_eq!(draining(&db(&state).members), [(N1, 1), (N1, 0)]);
+    perform(&mut state, N1, Action::ReleaseDraining { group: name("db"), index: 0 });
+    assert_eq!(draining(&db(&state).members), [(N1, 1)]);
+}
+
+#[test]
+fn group_gathers_on_its_owner_and_then_stays_there() {
+    let mut state = cluster("1");
+    perform(&mut state, N1, set("node", "3"));
+    perform(&mut state, N1, set("device", ""));
+    let group = db(&state);
+    assert_eq!((&group.replica_nodes[..], draining(&group.members)), (&[N1; 3][..], vec![(N2, 1), (N3, 2)]));
+    assert_eq!(group.policy.min_replicas, 1);
+    assert!(refusal(&mut state, set("node", "")).contains("an earlier move has not ended"));
+    let replace = Action::ReplaceMember { group: name("db"), from: N1, to: N4, cause: MoveCause::Balance };
+    assert!(refusal(&mut state, replace).contains("all its data is on node n1"));
+
+    assert!(state.complete_rebuilds() && db(&state).nodes().eq([N1]));
+    state.end_incarnation(N1);
+    let seen = Observations { down_ms: [(N1, u64::MAX)].into(), ..Observations::default() };
+    assert_eq!(state.plan(&seen, &PlannerSettings::default()), []);
+}
+
+#[test]
+fn replica_count_on_one_node_follows_its_devices() {
+    let mut state = cluster("1");
+    assert!(refusal(&mut state, set("device", "4")).contains("4 requested, 3 available"));
+    perform(&mut state, N1, set("device", "3"));
+    assert_eq!((&db(&state).replica_nodes[..], state.stale_replicas(db(&state))), (&[N1; 3][..], 0b110));
+    perform(&mut state, N1, set("device", "2"));
+    assert!(refusal(&mut state, set("device", "3")).contains("still deleting"));
+}
+
+#[test]
+fn shards_follow_the_failure_domain() {
+    let mut state = cluster("2+1");
+    assert_eq!(db(&state).shard_nodes, [N1; 3]);
+    perform(&mut state, N1, set("node", ""));
+    let group = db(&state);
+    assert_eq!(
+        (&group.shard_nodes[..], draining(&group.draining_shards)),
+        (&[N1, N2, N3][..], vec![(N1, 1), (N1, 2)])
+    );
+    assert!(state.complete_rebuilds() && !db(&state).is_moving());
+
+    perform(&mut state, N1, set("device", ""));
+    let group = db(&state);
+    assert_eq!(
+        (&group.shard_nodes[..], draining(&group.draining_shards)),
+        (&[N1; 3][..], vec![(N2, 1), (N3, 2)])
+    );
+    assert_eq!(group.replica_nodes, [N1; 2]);
+}
+
+#[test]
+fn replicas_leave_the_nodes_that_a_label_excludes() {
+    let mut state = cluster("1");
+    perform(&mut state, N1, set("node", "3"));
+    for (node, rack) in [(N1, "a"), (N2, "a"), (N3, "b"), (N4, "c")] {
+        let labels = [(name("rack"), Some(rack.to_owned()))].into();
+        perform(
+            &mut state,
+            N1,
+            Action::UpdateNode { node, change: NodeChange { labels, ..NodeChange::default() } },
+        );
+    }
+    perform(&mut state, N1, set("rack", ""));
+    let group = db(&state);
+    assert_eq!((&group.replica_nodes[..], draining(&group.members)), (&[N1, N4, N3][..], vec![(N2, 1)]));
+}
+
+#[test]
+fn log_structured_volumes_share_no_group_with_others() {
+    let mut state = cluster("1");
+    assert!(
+        refusal(&mut state, Action::CreateVolume(new_volume("db/ram"))).contains("is for log-structured")
+    );
+    perform(&mut state, N1, Action::CreateVolume(new_volume("ram")));
+    assert!(refusal(&mut state, Action::CreateVolume(log_volume("ram/db"))).contains("is for pass-through"));
+}
