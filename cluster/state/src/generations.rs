@@ -100,10 +100,10 @@ mod tests {
             assert_eq!(State::decode(&state.encode()).unwrap(), state);
         };
         step(Action::AddDevice(new_device("/dev/x")), 1, 1);
-        step(Action::CreateVolume(log_volume("db")), 2, 1);
-        step(Action::CreateSnapshot { snapshot: snapshot_name("db@a"), id: Some(1) }, 3, 1);
-        step(Action::CreateVolume(new_volume("memory")), 3, 1);
-        step(Action::DeleteSnapshot { snapshot: snapshot_name("db@a") }, 3, 1);
+        step(Action::CreateVolume(log_volume("db")), 3, 1);
+        step(Action::CreateSnapshot { snapshot: snapshot_name("db@a"), id: Some(1) }, 4, 1);
+        step(Action::CreateVolume(new_volume("memory")), 4, 1);
+        step(Action::DeleteSnapshot { snapshot: snapshot_name("db@a") }, 4, 1);
         step(Action::AddDevice(new_device("/dev/y")), 6, 6);
         step(Action::AcceptRollback { generation: StateGeneration { current: 3, at_last_device: 1 } }, 6, 6);
         step(Action::AcceptRollback { generation: StateGeneration { current: 9, at_last_device: 6 } }, 9, 6);

@@ -62,7 +62,11 @@ impl State {
             }
             Action::CreateSnapshot { snapshot, id } => {
                 *id = self.catalog.groups().get(&snapshot.group).and_then(|group| {
-                    let last = group.snapshots.last_key_value().map_or(0, |(last, _)| *last);
+                    // Clones outlive their snapshots.
+                    let origins =
+                        self.catalog.volumes_of(&snapshot.group).filter_map(|it| Some(it.origin?.snapshot));
+                    let last =
+                        origins.fold(group.snapshots.last_key_value().map_or(0, |(last, _)| *last), u64::max);
                     (last.saturating_add(1)..=u64::MAX)
                         .find(|id| !self.tombstones.is_deleted_snapshot(group, *id))
                 });

@@ -113,8 +113,8 @@ impl Placer<'_> {
             && !self.is_avoided(id)
     }
 
-    /// Chooses the owner of a new group that stays on one node, among the reachable storage nodes: one with enough
-    /// devices, then one that is not avoided, then the proposer, then the lowest provisioned share of its capacity,
+    /// Chooses the owner of a new group that stays on one node, among the reachable storage nodes: one with a lease and
+    /// enough devices, then one that is not avoided, then the proposer, then the lowest provisioned share of its capacity,
     /// then the fewest volumes, then the lowest id.
     pub(super) fn place(
         &self,
@@ -144,7 +144,10 @@ impl Placer<'_> {
         let candidates = placement.reachable.iter().copied().chain([proposer]);
         candidates
             .filter(|node| self.membership.is_storage_node(*node) && !self.membership.is_removed(*node))
-            .min_by_key(|node| (!self.master_keys.can_create(*node, new), rank(node)))
+            .min_by_key(|node| {
+                let lacks_lease = new.backing.is_log() && self.membership.incarnation_of(*node).is_none();
+                (lacks_lease, !self.master_keys.can_create(*node, new), rank(node))
+            })
             .ok_or_else(|| {
                 Reason::new(ApiErrorKind::Unavailable, "no node with the storage role is reachable")
                     .hint("run `ashlar node list` to see the state of the nodes")

@@ -202,6 +202,7 @@ fn cluster_sample() -> State {
     perform(&mut state, N2, Action::CreateToken(token));
     perform(&mut state, N2, Action::SetPortals { listen: vec!["10.0.0.2:3260".parse().unwrap()] });
     perform(&mut state, N1, Action::CheckGroups { group: None });
+    perform(&mut state, N1, Action::CreateVolume(log_volume("v1/other")));
     perform(&mut state, N1, Action::DeleteVolume { volume: volume_name("v1") });
     submit(&mut state, N1, Action::CreateSnapshot { snapshot: snapshot_name("v2@a"), id: None }).unwrap();
     state
@@ -246,11 +247,11 @@ fn decode_rejects_inconsistent_clusters() {
         (r#""name":"n2""#, r#""name":"n1""#, "duplicate name"),
         (r#""node_id":2"#, r#""node_id":4"#, "stored under the id 2"),
         (r#""owner":2"#, r#""owner":9"#, "invalid owner"),
-        (r#""epoch":1"#, r#""epoch":0"#, "epoch 0"),
+        (r#""epoch":2"#, r#""epoch":0"#, "epoch 0"),
         (r#""node":1,"path""#, r#""node":9,"path""#, "not on a storage node"),
         (r#""pending":[1,2]"#, r#""pending":[3]"#, "wrong nodes"),
         (r#""node":2,"group""#, r#""node":9,"group""#, "unknown node"),
-        (r#""last_intent":5"#, r#""last_intent":4"#, "invalid number"),
+        (r#""last_intent":6"#, r#""last_intent":5"#, "invalid number"),
         (&deleted, &live, "tombstone for an existing object"),
     ] {
         let changed = text.replacen(from, to, 1);
@@ -271,6 +272,7 @@ fn stored_proposals_replay() {
         let proposal = Proposal::decode(text.as_bytes()).unwrap();
         assert_eq!(String::from_utf8(proposal.encode()).unwrap(), text);
         assert_ne!(state.apply_proposal(NodeId(proposer.parse().unwrap()), &proposal).unwrap().events, []);
+        state.begin_incarnation(N2, 1);
     }
     assert_eq!((state.intents().len(), state.tombstones_of(N2).count()), (0, 1));
 }

@@ -114,8 +114,6 @@ fn lane_count_is_fixed_at_creation_and_volumes_span_all_lanes() {
     assert_eq!(expect_error(&mut state, shrunk).kind, ApiErrorKind::Invalid);
     let memory = NewVolume { lanes: Some(2), ..new_volume("ram") };
     assert_eq!(expect_error(&mut state, Action::CreateVolume(memory)).kind, ApiErrorKind::Invalid);
-    // The minimum size applies only to log-structured volumes.
-    run(&mut state, [Action::CreateVolume(new_volume("vm/ram"))]);
 }
 
 #[test]

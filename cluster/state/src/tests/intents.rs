@@ -29,6 +29,7 @@ fn failure(effects: &Effects) -> Option<ApiErrorKind> {
 fn new_group_goes_to_the_least_provisioned_node_with_enough_devices() {
     let mut state = cluster_of(3);
     for (node, path) in [(N1, "/a"), (N2, "/a"), (N2, "/b")] {
+        state.begin_incarnation(node, 1);
         perform(&mut state, node, Action::AddDevice(device_on(node, path)));
     }
     // The requests are concurrent, and node 2 has twice the capacity.
@@ -138,7 +139,7 @@ fn only_the_responsible_node_finishes_its_intents_and_in_order() {
     }
     assert_eq!(state.catalog().total_usage().snapshots, 0);
     let result = Ok(Action::CreateSnapshot { snapshot: snapshot_name("v2@a"), id: Some(7) });
-    let finish = |intent| Change::Finish { intent, epoch: 1, result: result.clone() };
+    let finish = |intent| Change::Finish { intent, epoch: 2, result: result.clone() };
     assert_eq!(propose(&mut state, N1, finish(first)).unwrap_err().kind, ApiErrorKind::Conflict);
     assert_eq!(propose(&mut state, N2, finish(first + 1)).unwrap_err().kind, ApiErrorKind::Conflict);
     assert_eq!(
@@ -243,13 +244,16 @@ fn ids_under_a_tombstone_are_not_reused() {
     assert!(submit(&mut state.clone(), N1, create_snapshot("v2@b")).is_ok());
 
     // A deletion does not need the owner.
+    perform(&mut state, N1, Action::CreateVolume(log_volume("v2/other")));
     let change = Change::submit(&state, delete("v2"), Placement::default());
     assert_eq!(propose(&mut state, N1, change).unwrap().nodes, [N2].into());
     let all = vec![Tombstone::Snapshot { group, snapshot: 1 }, Tombstone::Volume { group, volume }];
     assert_eq!(tombstones(&State::decode(&state.encode()).unwrap(), N2), all);
     let create = Action::CreateVolume(log_volume("v2"));
     assert!(submit(&mut state, N1, create.clone()).unwrap_err().cause.contains("pending deletion"));
-    assert_ne!(state.catalog.free_group_id(&state.tombstones, volume), group);
+    let mut deleted = state.clone();
+    perform(&mut deleted, N1, delete("v2/other"));
+    assert_ne!(deleted.catalog.free_group_id(&deleted.tombstones, volume), group);
 
     let (clear, applied) = (Change::ClearTombstones { tombstones: all }, state.applied());
     assert_eq!((propose(&mut state, N1, clear.clone()).unwrap().events, state.applied()), (vec![], applied));

@@ -479,6 +479,8 @@ pub(super) fn steer(state: &State, action: &mut Action, pick: usize) -> Option<(
             *target = found.name.clone();
             *group = state.volumes()[nth(pick / 5, found.namespaces.values())?].group();
         }
+        Action::UpdateLane { group, .. } => *group = nth(pick, state.log_groups())?.1.id,
+        Action::JoinDedupDomain { group, .. } => *group = nth(pick, state.log_volumes())?.group(),
         Action::SetReservation { volume, .. } => *volume = state.catalog().volume_names()[&a_volume()?],
         Action::LoseVolume { volume, .. } | Action::ReopenVolume { volume } => {
             let is_image = |volume: &&Volume| matches!(volume.backing, Backing::Image { .. });

@@ -106,6 +106,10 @@ impl Bench {
                     Tombstone::UnlistedSnapshots { group } => {
                         engine.snapshots.retain(|it| it.0 != group || listed.snapshots.contains(it));
                     }
+                    Tombstone::Replicas { group, .. } if self.state.group_by_id(group).is_none() => {
+                        engine.volumes.retain(|it| it.0 != group);
+                        engine.snapshots.retain(|it| it.0 != group);
+                    }
                     Tombstone::Growth { .. }
                     | Tombstone::Device { .. }
                     | Tombstone::Replicas { .. }
@@ -184,6 +188,7 @@ fn engines_end_up_with_exactly_the_listed_data() {
     let (mut runner, mut seen) = (TestRunner::deterministic(), BTreeMap::new());
     let mut state = cluster_of(3);
     for node in NODES {
+        state.begin_incarnation(node, 1);
         perform(&mut state, node, Action::AddDevice(device_on(node, "/d")));
     }
     let steps = prop::collection::vec((actions(), 0..10_000_usize), 150);

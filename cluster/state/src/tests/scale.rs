@@ -81,6 +81,7 @@ fn costs(mut state: State) -> Vec<(&'static str, u64)> {
 #[test]
 fn cost_of_commands_is_independent_of_the_number_of_objects() {
     let mut state = cluster_of(1);
+    state.begin_incarnation(N1, 1);
     let listen = vec!["0.0.0.0:3260".parse().unwrap()];
     run(&mut state, [Action::AddDevice(new_device("/d")), Action::SetPortals { listen }]);
     populate(&mut state, 0..100);
@@ -99,6 +100,7 @@ fn cost_of_a_failover_depends_only_on_the_groups_of_the_node() {
     let cost = |others: usize| {
         let mut state = storage_cluster_of(3);
         perform(&mut state, N2, Action::CreateVolume(volume_in_domain("db", "node")));
+        state.set_local_node(N3);
         populate(&mut state, 0..others);
         let allocations = allocation_counter::measure(|| {
             let mut state = state.clone();

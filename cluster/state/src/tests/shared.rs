@@ -134,11 +134,15 @@ fn failover_spreads_the_groups_in_one_event() {
     perform(&mut state, N1, Action::CreateVolume(volume_in_domain("local", "device")));
     let events = state.end_incarnation(N1);
     assert!(
-        matches!(&events[..], [_, Event::GroupsReassigned { groups }] if groups.len() == 6),
+        matches!(&events[..], [_, Event::GroupsReassigned { groups }] if groups.len() == 7),
         "{events:?}"
     );
     assert_eq!([N1, N2, N3].map(|node| state.usage_of(node).volumes), [1, 3, 3]);
-    assert_eq!(state.begin_incarnation(N1, 2), [Event::IncarnationChanged { node: N1 }]);
+    let groups = vec![group(&state, "local").id];
+    assert_eq!(
+        state.begin_incarnation(N1, 2),
+        [Event::IncarnationChanged { node: N1 }, Event::GroupsReassigned { groups }]
+    );
 }
 
 #[test]

@@ -74,8 +74,7 @@ fn snapshot_contains_all_volumes_of_the_group() {
 #[test]
 fn create_rejects_duplicate_or_invalid_snapshots() {
     let mut state = volumes();
-    run(&mut state, [create_snapshot("vm@a", 5), Action::CreateVolume(new_volume("mixed/ram"))]);
-    run(&mut state, [Action::CreateVolume(log_volume("mixed/log"))]);
+    run(&mut state, [create_snapshot("vm@a", 5), Action::CreateVolume(new_volume("scratch/ram"))]);
     use ApiErrorKind::*;
     assert_fails(
         &mut state,
@@ -87,9 +86,9 @@ fn create_rejects_duplicate_or_invalid_snapshots() {
     assert_fails(&mut state, create_snapshot("vn@a", 6), NotFound, "no group vn", "did you mean vm?");
     assert_fails(
         &mut state,
-        create_snapshot("mixed@a", 6),
+        create_snapshot("scratch@a", 6),
         Conflict,
-        "volume mixed/ram is not log-structured",
+        "volume scratch/ram is not log-structured",
         "",
     );
     for number in [Some(5), Some(4), None] {

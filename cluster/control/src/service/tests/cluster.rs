@@ -110,7 +110,8 @@ fn revocation_succeeds_only_if_no_gateway_can_still_admit_the_host() {
     use ashlar_state::testing::{name, new_target};
     simulate(11, async |cluster| {
         let control = cluster.process(0).control;
-        create(&cluster, 0, 2, "local").await.unwrap();
+        let memory = Action::CreateVolume(ashlar_state::testing::new_volume("local"));
+        control.submit_on(memory, Some(node_id(&cluster, 2))).await.unwrap();
         control.submit(Action::CreateVolume(log_volume("shared"))).await.unwrap();
         control.submit(Action::CreateHost(new_host("h"))).await.unwrap();
         for text in ["local", "shared"] {
@@ -155,7 +156,8 @@ fn intent_of_a_node_that_becomes_unreachable_is_cancelled_and_undone() {
             wait_until(&cluster.env, "the snapshot exists", || !objects.borrow().snapshots.is_empty()).await;
             // Neither a save nor another node's intent waits for the hung one.
             let volume = control.state().volume(&volume_name("db")).unwrap().id;
-            cluster.process(2).control.save_reservation(volume, vec![1]).await.unwrap();
+            let epoch = control.state().groups()[&name("db")].epoch;
+            cluster.process(2).control.save_reservation_in_epoch(volume, vec![1], epoch).await.unwrap();
             create(&cluster, 0, 1, "other").await.unwrap();
             cluster.isolate(2, true);
             model.hangs.set(false);

@@ -165,7 +165,7 @@ impl Storage for Model {
         })
     }
     fn await_group(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        self.io(|_| Ok(()))
+        Box::pin(async { Ok(()) })
     }
     fn set_policy(&self, _: GroupId, _: Policy) -> LocalBoxFuture<'_, ()> {
         self.io(|_| ())

@@ -132,6 +132,9 @@ impl Storage for Recorder {
     fn delete_volume(&self, _: GroupId, _: VolumeId) -> LocalBoxFuture<'_, ()> {
         self.done("delete_volume", ())
     }
+    fn delete_replicas(&self, _: GroupId, _: u8) -> LocalBoxFuture<'_, ()> {
+        self.done("delete_replicas", ())
+    }
     fn set_policy(&self, _: GroupId, _: Policy) -> LocalBoxFuture<'_, ()> {
         self.done("set_policy", ())
     }
@@ -355,7 +358,7 @@ fn report_of_a_hung_data_plane_times_out() {
 fn engine_actions() -> Vec<(Action, &'static str, Option<&'static str>)> {
     let clone = NewClone {
         id: VolumeId(id_of("db/clone")),
-        from: "db@a".parse().unwrap(),
+        from: "db@a/db".parse().unwrap(),
         name: volume_name("db/clone"),
         is_base: false,
     };
@@ -376,6 +379,11 @@ fn engine_actions() -> Vec<(Action, &'static str, Option<&'static str>)> {
 fn engine_work_precedes_the_commit_and_is_undone_if_it_fails() {
     simulate(async |bench| {
         for (action, done, undo) in engine_actions() {
+            // The failure of a first volume deletes its group instead.
+            if done == "create_volume" {
+                bench.control.submit(Action::CreateVolume(log_volume("db/first"))).await.unwrap();
+                bench.node.take();
+            }
             let before = bench.control.state();
             bench.node.fills_disk.set(Some(done));
             let error = bench.control.submit(action.clone()).await.unwrap_err();
@@ -451,7 +459,7 @@ fn engine_deletes_only_after_the_commit() {
             (policy, &["changed", "set_policy"][..]),
             (Action::DeleteVolume { volume: volume_name("db/clone") }, &["changed", "delete_volume"]),
             (Action::DeleteSnapshot { snapshot: snapshot_name("db@a") }, &["changed", "delete_snapshot"]),
-            (Action::DeleteVolume { volume: volume_name("db") }, &["changed", "delete_volume"]),
+            (Action::DeleteVolume { volume: volume_name("db") }, &["changed", "delete_replicas"]),
             (
                 Action::DrainDevice { device: id_of("/d1") },
                 &["prepare", "check_drain", "changed", "drain_device"],
@@ -488,14 +496,14 @@ fn tombstones_survive_a_restart_unless_the_state_was_rolled_back() {
         simulate(async move |bench| {
             bench.control.submit(Action::AddDevice(new_device("/d1"))).await.unwrap();
             bench.control.submit(Action::CreateVolume(log_volume("db"))).await.unwrap();
-            bench.node.fills_disk.set(Some("delete_volume"));
+            bench.node.fills_disk.set(Some("delete_replicas"));
             bench.control.submit(Action::DeleteVolume { volume: volume_name("db") }).await.unwrap();
             let bench = bench.restart(Recorder { is_rolled_back, ..Recorder::default() }).await;
             bench.free_space().await;
             let is_cleared =
                 || bench.control.state().tombstones_of(ashlar_state::NodeId::FIRST).next().is_none();
             wait_until(&bench.env, "the tombstone is cleared", is_cleared).await;
-            assert_eq!(bench.node.take(), Vec::from_iter((!is_rolled_back).then_some("delete_volume")));
+            assert_eq!(bench.node.take(), Vec::from_iter((!is_rolled_back).then_some("delete_replicas")));
         });
     }
 }

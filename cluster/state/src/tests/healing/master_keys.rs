@@ -127,6 +127,9 @@ fn rotation_neither_reverts_a_change_nor_retires_a_key_in_use() {
     protect(&mut state, &[N1]);
     perform(&mut state, N1, wrapped(Action::CreateHost(chap_host("h", CHAP)), 1));
     submit(&mut state, N1, encrypted(log_volume("db"))).unwrap();
+    let data_key =
+        |state: &State, key| ring(&[key]).reveal(state.groups()[&name("db")].data_key.as_ref().unwrap());
+    let before = data_key(&state, 1).unwrap();
     rotate(&mut state, 2, false).unwrap();
     let other = || Action::CreateHost(chap_host("other", CHAP));
     for action in [other(), wrapped(other(), 1), wrapped(set_mutual(CHAP), 2)] {
@@ -142,9 +145,6 @@ fn rotation_neither_reverts_a_change_nor_retires_a_key_in_use() {
     perform(&mut state, N1, wrapped(Action::CreateHost(chap_host("h", "the-next-secret")), 2));
     assert!(perform(&mut state, N1, late.clone()).is_empty());
 
-    let data_key =
-        |state: &State, key| ring(&[key]).reveal(state.groups()[&name("db")].data_key.as_ref().unwrap());
-    let before = data_key(&state, 1).unwrap();
     assert!(finish(&mut state));
     assert_eq!((data_key(&state, 2), state.master_keys().used()), (Ok(before), vec![key_id(2)]));
 
@@ -192,7 +192,7 @@ fn encrypted_groups_share_blocks_only_with_each_other_and_keys_outlast_clones() 
         perform(&mut state, N1, action);
     }
     assert_refused(&mut state, encrypted(log_volume("plain/b")), "is not encrypted");
-    assert_refused(&mut state, Action::CreateVolume(new_volume("db/ram")), "only log-structured");
+    assert_refused(&mut state, Action::CreateVolume(new_volume("db/ram")), "for log-structured");
     assert_refused(&mut state, Action::CreateVolume(clone("plain/b")), "its source is encrypted");
     assert_refused(&mut state, Action::CreateVolume(member("b")), "vms is encrypted");
     assert_refused(
