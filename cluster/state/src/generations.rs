@@ -4,7 +4,7 @@
 //! Each node has its own generation. With a common one, changes on other nodes would advance a restored state
 //! past the value that an offline node has recorded.
 //!
-//! A node records a generation only when it applies the entry, but stores chunks of shared groups regardless. After
+//! A node records a generation only when it applies the entry, but stores chunks of groups regardless. After
 //! the loss of a quorum, the state is therefore *unconfirmed* until it has been compared with the stored data.
 
 use crate::{Map, NodeId, StateGeneration};

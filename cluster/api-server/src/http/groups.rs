@@ -37,7 +37,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 async fn list(State(control): State<ControlHandle>) -> Json<GroupList> {
     let state = control.state();
     let live = report(&control, &state, Scope::All).await;
-    // A shared group has no volume while it is being created.
+    // A group has no volume while it is being created.
     let groups = state.groups().iter().filter(|(name, _)| state.volumes_of(name).next().is_some());
     let groups = groups.map(|(name, group)| group_view(&state, &live, name, group));
     Json(GroupList { groups: groups.collect() })

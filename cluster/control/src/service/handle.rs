@@ -461,7 +461,7 @@ impl ControlHandle {
     /// # Errors
     ///
     /// Refuses this node itself. Without `force`, also refuses a node that has data or is not drained; with it,
-    /// other nodes take its place in shared groups, and its other groups stay listed as unavailable.
+    /// other nodes take its place in groups that span nodes, and its other groups stay listed as unavailable.
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), ApiError> {
         let request = format!("remove node {}", self.state().node_name(node));
         let removed = self.query(|reply| Query::RemoveNode { node, force, reply }).await;

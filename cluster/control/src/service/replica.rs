@@ -138,7 +138,7 @@ impl<E: Env> Replica<E> {
     }
 
     /// Waits until the state has the incarnation of this process, or until that is overdue. Before that, the
-    /// end of the previous incarnation would fail the intents of this node's shared groups.
+    /// end of the previous incarnation would fail the intents of this node's groups.
     pub async fn await_incarnation(&self) {
         let has_begun = || {
             let number = self.member.lease().map(|lease| lease.incarnation.number);

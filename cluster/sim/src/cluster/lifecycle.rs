@@ -1,4 +1,4 @@
-//! Scripted runs for the life cycle of a shared group: shutdowns, changes of its replicas, and its deletion.
+//! Scripted runs for the life cycle of a group: shutdowns, changes of its replicas, and its deletion.
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -133,7 +133,7 @@ impl Testbed {
         status.members.iter().filter(|(_, it)| it.is_voter).map(|(node, _)| self.machine_of(*node)).collect()
     }
 
-    /// Returns a tenant of a shared group, whose commands go through any node.
+    /// Returns a tenant of a group, whose commands go through any node.
     pub fn tenant(&self, name: &str, plan: GroupPlan, tolerance: Tolerance) -> Tenant {
         let operator = Operator::new(self.env.clone(), Site::Cluster(self.machines.clone()));
         Tenant::new(operator, Rc::clone(&self.clients), name, plan, tolerance)

@@ -135,13 +135,13 @@ impl State {
         self.membership.gateways()
     }
 
-    /// Returns the number of the live incarnation of `node`. The epoch of each shared group that the node owns
+    /// Returns the number of the live incarnation of `node`. The epoch of each group that the node owns
     /// belongs to that incarnation, and no other may serve the group.
     pub fn incarnation_of(&self, node: NodeId) -> Option<u64> {
         self.membership.incarnation_of(node)
     }
 
-    /// Returns false for a shared group that waits for one of its replica nodes to return.
+    /// Returns false for a group that waits for one of its replica nodes to return.
     pub fn has_live_owner(&self, group: &Group) -> bool {
         self.membership.has_live_owner(group)
     }

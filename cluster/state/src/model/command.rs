@@ -44,7 +44,7 @@ pub struct NewVolume {
     /// Compression of its group; by default the group's, or none. For log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,
-    /// Replica count of the group; by default that of the existing group. A new shared group gets one per failure
+    /// Replica count of the group; by default that of the existing group. A new group gets one per failure
     /// domain, up to 3, and any other 1. Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u8>,
@@ -581,7 +581,7 @@ pub enum Action {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         failure_domain: Option<FailureDomain>,
     },
-    /// Make another replica node the owner of a shared group.
+    /// Make another replica node the owner of a group.
     MoveGroup {
         /// The group.
         group: Name,

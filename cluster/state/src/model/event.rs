@@ -151,7 +151,7 @@ pub enum Event {
         /// The node.
         node: NodeId,
     },
-    /// Groups have a new epoch, and possibly another owner or other replica nodes; or a shared group was
+    /// Groups have a new epoch, and possibly another owner or other replica nodes; or a group was
     /// created or deleted.
     GroupsReassigned {
         /// The groups.

@@ -208,7 +208,7 @@ fn cluster_sample() -> State {
     state
 }
 
-/// Returns a cluster with a shared group and an abandoned node.
+/// Returns a cluster with a group and an abandoned node.
 fn shared_sample() -> State {
     let mut state = storage_cluster_of(3).limited_to(CLUSTER_VERSION);
     for text in ["db", "old"] {

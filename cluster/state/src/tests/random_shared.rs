@@ -1,4 +1,4 @@
-//! Random commands, failures and removals in a cluster with shared groups.
+//! Random commands, failures and removals in a cluster with groups.
 //!
 //! A node prepares an intent in one step and reports it in a later one, so changes of owner come in between.
 

@@ -1,4 +1,4 @@
-//! Placement, failover and changes of the replication of shared groups.
+//! Placement, failover and changes of the replication of groups.
 
 use crate::testing::*;
 use crate::*;

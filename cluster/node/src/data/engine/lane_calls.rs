@@ -69,7 +69,7 @@ pub(crate) struct LaneDirectory(Arc<Directory>);
 #[derive(Default)]
 struct Directory {
     reactors: RwLock<BTreeMap<LaneKey, ReactorId>>,
-    /// The lease under which each lane of a shared group is open.
+    /// The lease under which each lane of a group is open.
     leases: RwLock<BTreeMap<LaneKey, Lease>>,
     is_rolled_back: AtomicBool,
 }

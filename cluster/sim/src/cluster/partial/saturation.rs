@@ -294,7 +294,7 @@ impl<'a> Tenancy<'a> {
         Host::new(env.clone(), protocol, self.last_host.get(), Rc::clone(&data.model))
     }
 
-    /// Returns the request for the only volume of a new shared group.
+    /// Returns the request for the only volume of a new group.
     fn new_volume(&self, prefix: &str) -> NewVolume {
         let name = VolumeName::parse(&format!("{prefix}{}/v", self.volumes.len())).expect("a valid name");
         NewVolume {
