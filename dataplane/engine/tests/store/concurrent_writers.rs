@@ -13,10 +13,10 @@ use ashlar_engine::ids::{ChunkId, Epoch};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
 
-use super::faulty_disk::{Counters, FaultyDisk};
 use super::model::{Model, id};
 use super::recorder::{Handle, Recorder, Store};
 use super::{SLOT_BYTES, geometry, options};
+use crate::harness::faulty_disk::TestDisk;
 
 const WRITERS: u64 = 3;
 const STEPS: usize = 40;
@@ -129,15 +129,8 @@ struct Bench {
 }
 
 impl Bench {
-    fn faulty(&self, env: &SimEnv) -> FaultyDisk {
-        FaultyDisk {
-            disk: env.open_disk(self.disk),
-            control: self.control.clone(),
-            node: self.node,
-            count: Rc::<Counters>::default(),
-            injected: None,
-            is_dead: Rc::default(),
-        }
+    fn faulty(&self, env: &SimEnv) -> TestDisk {
+        TestDisk::open(&self.control, env, self.disk)
     }
 
     /// Opens the store, compares it with the model and, if `starts_writers`, starts the writers. Returns a

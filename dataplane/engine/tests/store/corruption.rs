@@ -13,9 +13,9 @@ use ashlar_env::{DiskError, Env};
 use ashlar_sim::{DiskGeometry, DiskId, Profile, Sim, SimDisk, SimEnv};
 use uuid::Uuid;
 
-use super::faulty_disk::{Counters, FaultyDisk};
 use super::model::id;
 use super::{SLOTS, fault_free, geometry, options};
+use crate::harness::faulty_disk::TestDisk;
 
 type Store = ChunkStore<SimEnv, SimDisk>;
 
@@ -167,9 +167,8 @@ fn formatting_a_hung_disk_times_out() {
     let (node, disk) = (sim.node("node", 1), sim.disk("disk", geometry()));
     let control = sim.control();
     sim.goal_on(node, 0, move |env| async move {
-        let (count, is_dead) = (Rc::<Counters>::default(), Rc::default());
-        let disk = env.open_disk(disk);
-        let faulty = FaultyDisk { disk, control, node, count: Rc::clone(&count), injected: None, is_dead };
+        let faulty = TestDisk::open(&control, &env, disk);
+        let count = Rc::clone(&faulty.fault_schedule);
         count.hangs.set(true);
         let formatted = ChunkStore::format(env.clone(), faulty, options()).await;
         assert_eq!(formatted.err(), Some(FormatError::Unresponsive));

@@ -10,10 +10,10 @@ use ashlar_engine::store::ChunkStore;
 use ashlar_env::Clock;
 use ashlar_sim::{Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
 
-use super::faulty_disk::{Counters, FaultyDisk, InjectedFault};
 use super::model::{Model, id};
 use super::recorder::{Recorder, Store};
 use super::{geometry, options};
+use crate::harness::faulty_disk::{FaultSchedule, InjectedFault, TestDisk};
 
 impl Recorder {
     /// Exercises each operation, with slot reuse and concurrent appends. `base` is the first segment number.
@@ -52,7 +52,7 @@ struct Run {
     sim: Sim,
     node: NodeId,
     disk: DiskId,
-    count: Rc<Counters>,
+    count: Rc<FaultSchedule>,
     model: Rc<RefCell<Model>>,
 }
 
@@ -74,9 +74,9 @@ impl Run {
         self.sim.run().unwrap_or_else(|failure| panic!("{failure}"));
     }
 
-    fn faulty(&self, env: &SimEnv, injected: Option<(u64, InjectedFault)>) -> FaultyDisk {
-        let (control, node, count) = (self.sim.control(), self.node, Rc::clone(&self.count));
-        FaultyDisk { disk: env.open_disk(self.disk), control, node, count, injected, is_dead: Rc::default() }
+    fn faulty(&self, env: &SimEnv, injected: Option<(u64, InjectedFault)>) -> TestDisk {
+        self.count.arm(injected);
+        TestDisk::open(&self.sim, env, self.disk).scheduled(&self.count)
     }
 
     /// Starts the script on the node. The returned cell receives its result.

@@ -13,9 +13,9 @@ use ashlar_env::disk::Durability;
 use ashlar_env::{Clock, Disk, Env};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimDisk, SimEnv};
 
-use super::faulty_disk::{Counters, FaultyDisk, InjectedFault};
 use super::model::id;
 use super::{SLOT_BYTES, SLOTS, fault_free, geometry, options};
+use crate::harness::faulty_disk::{FaultSchedule, InjectedFault, TestDisk};
 
 type Store = ChunkStore<SimEnv, SimDisk>;
 
@@ -58,21 +58,14 @@ async fn check(env: &SimEnv, store: &Store) -> u32 {
 /// issued before the crash, and the number of slots found after it.
 fn grow_and_crash(geometry: DiskGeometry, at: u64, how: Crash) -> (u64, u32) {
     let sim = Sim::new(at, Profile::fault_free());
-    let (node, disk, count) = (sim.node("node", 1), sim.disk("disk", geometry), Rc::<Counters>::default());
+    let (node, disk, count) =
+        (sim.node("node", 1), sim.disk("disk", geometry), Rc::<FaultSchedule>::default());
     let go = || drop(sim.run().unwrap_or_else(|failure| panic!("{how:?} at operation {at}: {failure}")));
     sim.goal_on(node, 0, |env| prepare(env.clone(), env.open_disk(disk)));
     go();
-    let (control, injected) = (sim.control(), Some((at, InjectedFault::Crash(how))));
-    let disk_count = Rc::clone(&count);
+    count.arm(Some((at, InjectedFault::Crash(how))));
+    let faulty = TestDisk::open(&sim, &sim.env(node, 0), disk).scheduled(&count);
     sim.spawn_on(node, 0, |env| async move {
-        let faulty = FaultyDisk {
-            disk: env.open_disk(disk),
-            control,
-            node,
-            count: disk_count,
-            injected,
-            is_dead: Rc::default(),
-        };
         ChunkStore::open(env, faulty).await.unwrap().refresh(0).await.unwrap();
     });
     sim.goal_on(sim.node("time", 1), 0, |env| async move {

@@ -3,8 +3,6 @@
 mod concurrent_writers;
 mod corruption;
 mod crash;
-mod delaying_disk;
-mod faulty_disk;
 mod full_file_system;
 mod grow;
 mod model;

@@ -11,17 +11,25 @@ use ashlar_engine::store::{ChunkStore, FormatOptions, Pool};
 use ashlar_env::buf::Buf;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{Clock, Env, Spawn};
-use ashlar_sim::{DiskId, Profile, Sim, SimEnv};
+use ashlar_sim::{Profile, Sim, SimEnv};
 use uuid::Uuid;
 
-use super::delaying_disk::DelayingDisk;
 use super::model::id;
-use super::{SLOTS, fault_free, geometry, options};
+use super::{SLOTS, geometry, options};
+use crate::harness::faulty_disk::TestDisk;
 
-type Store = ChunkStore<SimEnv, DelayingDisk>;
+type Store = ChunkStore<SimEnv, TestDisk>;
 
 async fn sleep(env: &SimEnv, ms: u64) {
     env.sleep_until(env.now().plus(Duration::from_millis(ms))).await;
+}
+
+/// Runs `test` in a simulation without random faults.
+fn on_disk<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv, TestDisk) -> F) {
+    let sim = Sim::new(1, Profile::fault_free());
+    let (node, disk) = (sim.node("node", 1), sim.disk("disk", geometry()));
+    sim.goal_on(node, 0, |env| test(env.clone(), TestDisk::open(&sim, &env, disk)));
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 /// Spawns `task`. The returned cell receives its output.
@@ -38,14 +46,13 @@ fn spawn_task<T: Copy + 'static>(
 /// Runs `test` on a store with an open chunk whose append is delayed. It runs twice: once with a separate
 /// task awaiting the append, and once with the future kept but not polled.
 fn while_an_append_is_in_flight<F: Future<Output = ()> + 'static>(
-    test: impl Fn(SimEnv, Store, DelayingDisk) -> F + Copy + 'static,
+    test: impl Fn(SimEnv, Store, TestDisk) -> F + Copy + 'static,
 ) {
     for polled in [true, false] {
-        fault_free(move |env, disk| async move {
-            let delaying = DelayingDisk::new(&env, env.open_disk(disk));
-            let store = Store::format(env.clone(), delaying.clone(), options()).await.unwrap();
+        on_disk(move |env, disk| async move {
+            let store = Store::format(env.clone(), disk.clone(), options()).await.unwrap();
             let chunk = store.create(id(1, 1), Epoch(1)).await.unwrap();
-            delaying.controls.hold.set(true);
+            disk.disk_state.holds_data.set(true);
             let append = chunk.append(Epoch(1), 0, &[Buf::zeroes(512)]);
             let (mut kept, mut ended) = (None, None);
             if polled {
@@ -53,7 +60,7 @@ fn while_an_append_is_in_flight<F: Future<Output = ()> + 'static>(
             } else {
                 kept = Some(append);
             }
-            test(env.clone(), store, delaying).await;
+            test(env.clone(), store, disk).await;
             sleep(&env, 10).await;
             let done = match (kept, ended) {
                 (Some(append), _) => append.await.is_ok(),
@@ -66,7 +73,7 @@ fn while_an_append_is_in_flight<F: Future<Output = ()> + 'static>(
 
 #[test]
 fn a_fence_waits_for_older_appends() {
-    while_an_append_is_in_flight(|env, store, delaying| async move {
+    while_an_append_is_in_flight(|env, store, disk| async move {
         let fence = spawn_task(&env, store.fence(LaneKey(1), Epoch(2)).map_ok());
         sleep(&env, 100).await;
         assert_eq!(
@@ -74,7 +81,7 @@ fn a_fence_waits_for_older_appends() {
             (Epoch(2), None),
             "the fence is in effect but not acknowledged"
         );
-        delaying.controls.hold.set(false);
+        disk.disk_state.holds_data.set(false);
         sleep(&env, 100).await;
         assert_eq!(fence.get(), Some(true));
     });
@@ -82,25 +89,25 @@ fn a_fence_waits_for_older_appends() {
 
 #[test]
 fn a_fence_does_not_wait_for_appends_it_does_not_reject() {
-    while_an_append_is_in_flight(|env, store, delaying| async move {
+    while_an_append_is_in_flight(|env, store, disk| async move {
         let fence = spawn_task(&env, store.fence(LaneKey(1), Epoch(1)).map_ok());
         let other = spawn_task(&env, store.fence(LaneKey(2), Epoch(9)).map_ok());
         sleep(&env, 100).await;
         assert_eq!((fence.get(), other.get()), (Some(true), Some(true)));
-        delaying.controls.hold.set(false);
+        disk.disk_state.holds_data.set(false);
     });
 }
 
 #[test]
 fn a_seal_waits_for_the_appends_before_it() {
-    while_an_append_is_in_flight(|env, store, delaying| async move {
+    while_an_append_is_in_flight(|env, store, disk| async move {
         let chunk = store.open(id(1, 1)).unwrap();
-        let before = delaying.controls.writes.borrow().len();
+        let before = disk.disk_state.writes.borrow().len();
         let seal = spawn_task(&env, chunk.seal(Epoch(1), Seal { length: 512, next: None }).map_ok());
         sleep(&env, 100).await;
         assert_eq!(seal.get(), None);
-        assert!(delaying.controls.writes.borrow().len() <= before + 1, "no header, at most the append");
-        delaying.controls.hold.set(false);
+        assert!(disk.disk_state.writes.borrow().len() <= before + 1, "no header, at most the append");
+        disk.disk_state.holds_data.set(false);
         sleep(&env, 100).await;
         assert_eq!(seal.get(), Some(true));
     });
@@ -108,11 +115,11 @@ fn a_seal_waits_for_the_appends_before_it() {
 
 #[test]
 fn a_deletion_waits_for_appends() {
-    while_an_append_is_in_flight(|env, store, delaying| async move {
+    while_an_append_is_in_flight(|env, store, disk| async move {
         let delete = spawn_task(&env, store.delete(id(1, 1), Epoch(1)).map_ok());
         sleep(&env, 100).await;
         assert_eq!((delete.get(), store.info().free), (None, store.info().slots - 1));
-        delaying.controls.hold.set(false);
+        disk.disk_state.holds_data.set(false);
         sleep(&env, 100).await;
         assert_eq!((delete.get(), store.info().free), (Some(true), store.info().slots));
     });
@@ -120,10 +127,8 @@ fn a_deletion_waits_for_appends() {
 
 #[test]
 fn a_deletion_waits_for_reads() {
-    fault_free(|env, disk| async move {
-        let store = Store::format(env.clone(), DelayingDisk::new(&env, env.open_disk(disk)), options())
-            .await
-            .unwrap();
+    on_disk(|env, disk| async move {
+        let store = Store::format(env.clone(), disk, options()).await.unwrap();
         let chunk = store.create(id(1, 1), Epoch(1)).await.unwrap();
         for keep in [true, false] {
             let reading = chunk.read(0, env.buffers().alloc(512).await);
@@ -152,8 +157,7 @@ impl<F: Future<Output = Result<(), StoreError>> + 'static> MapOk for F {
     }
 }
 
-async fn corrupt(env: &SimEnv, disk: DiskId, page: u64) {
-    let disk = env.open_disk(disk);
+async fn corrupt(env: &SimEnv, disk: &TestDisk, page: u64) {
     let mut bytes = disk.read(page, env.buffers().alloc(4096).await).await.unwrap();
     bytes[100] ^= 4;
     disk.write(page, bytes.freeze(), Durability::Fua).await.unwrap();
@@ -163,18 +167,17 @@ async fn corrupt(env: &SimEnv, disk: DiskId, page: u64) {
 fn the_only_good_copy_is_never_written_first() {
     let plan = Geometry::plan(geometry().size_bytes, options().slot_bytes, 512, 1).unwrap();
     for side in [0, 4096] {
-        fault_free(move |env, disk| async move {
-            let delaying = || DelayingDisk::new(&env, env.open_disk(disk));
-            drop(Store::format(env.clone(), delaying(), options()).await.unwrap());
+        on_disk(move |env, disk| async move {
+            drop(Store::format(env.clone(), disk.clone(), options()).await.unwrap());
             let (header, fence) = (plan.slot_start(0), plan.fence_page_start(0));
-            corrupt(&env, disk, header + side).await;
-            corrupt(&env, disk, fence + side).await;
-            let delaying = delaying();
-            let store = Store::open(env.clone(), delaying.clone()).await.unwrap();
+            corrupt(&env, &disk, header + side).await;
+            corrupt(&env, &disk, fence + side).await;
+            disk.disk_state.writes.take();
+            let store = Store::open(env.clone(), disk.clone()).await.unwrap();
             store.create(id(1, 1), Epoch(1)).await.unwrap();
             store.fence(LaneKey(1), Epoch(1)).await.unwrap();
             let wanted = [header + side, header + 4096 - side, fence + side, fence + 4096 - side];
-            assert_eq!(*delaying.controls.writes.borrow(), wanted);
+            assert_eq!(*disk.disk_state.writes.borrow(), wanted);
         });
     }
 }
@@ -182,14 +185,13 @@ fn the_only_good_copy_is_never_written_first() {
 #[test]
 fn header_sequence_numbers_increase_across_reopens() {
     let plan = Geometry::plan(geometry().size_bytes, options().slot_bytes, 512, 1).unwrap();
-    fault_free(move |env, disk| async move {
-        let delaying = || DelayingDisk::new(&env, env.open_disk(disk));
-        drop(Store::format(env.clone(), delaying(), options()).await.unwrap());
+    on_disk(move |env, disk| async move {
+        drop(Store::format(env.clone(), disk.clone(), options()).await.unwrap());
         let mut last = 0;
         for slot in 0..plan.slots {
-            let store = Store::open(env.clone(), delaying()).await.unwrap();
+            let store = Store::open(env.clone(), disk.clone()).await.unwrap();
             store.create(id(1, slot), Epoch(1)).await.unwrap();
-            let page = delaying().read(plan.slot_start(slot), env.buffers().alloc(4096).await).await.unwrap();
+            let page = disk.read(plan.slot_start(slot), env.buffers().alloc(4096).await).await.unwrap();
             let header = SlotHeader::decode(page[..HEADER_BYTES].try_into().unwrap()).unwrap();
             assert!(header.sequence > last);
             last = header.sequence;
@@ -202,21 +204,22 @@ fn drain_rejects_a_copy_that_fails_read_back() {
     let sim = Sim::new(1, Profile::fault_free());
     let node = sim.node("node", 1);
     let disks = [sim.disk("good", geometry()), sim.disk("rotten", geometry())];
+    let control = sim.control();
     sim.goal_on(node, 0, |env| async move {
         let pool = Pool::new(&env, Uuid::nil());
-        let mut delaying_disks = Vec::new();
+        let mut test_disks = Vec::new();
         for (number, disk) in disks.into_iter().enumerate() {
-            let delaying = DelayingDisk::new(&env, env.open_disk(disk));
+            let disk = TestDisk::open(&control, &env, disk);
             let options = FormatOptions { device: Uuid::from_u128(10 + number as u128), ..options() };
-            let store = ChunkStore::format(env.clone(), delaying.clone(), options).await.unwrap();
+            let store = ChunkStore::format(env.clone(), disk.clone(), options).await.unwrap();
             pool.add(store).await.unwrap();
-            delaying_disks.push(delaying);
+            test_disks.push(disk);
         }
         let chunk = pool.create(id(1, 1), Epoch(1)).await.unwrap();
         assert_eq!(chunk.device(), Uuid::from_u128(10), "the first of two equal ones");
         chunk.append(Epoch(1), 0, &[Buf::zeroes(1024)]).await.unwrap();
         chunk.seal(Epoch(1), Seal { length: 1024, next: None }).await.unwrap();
-        delaying_disks[1].controls.corrupt_data.set(true);
+        test_disks[1].disk_state.corrupts_data.set(true);
         let drained = pool.drain(Uuid::from_u128(10), |_| ()).await.unwrap();
         assert_eq!((drained.unreadable, drained.progress.chunks_moved), (vec![id(1, 1)], 0));
         assert_eq!(chunk.device(), Uuid::from_u128(10));
@@ -224,7 +227,7 @@ fn drain_rejects_a_copy_that_fails_read_back() {
         assert!(data.iter().all(|&byte| byte == 0));
         let faulty_store = &pool.stores()[1];
         assert_eq!(faulty_store.info().free, faulty_store.info().slots, "the copy's slot is free again");
-        delaying_disks[1].controls.corrupt_data.set(false);
+        test_disks[1].disk_state.corrupts_data.set(false);
         assert_eq!(pool.drain(Uuid::from_u128(10), |_| ()).await.unwrap().progress.chunks_moved, 1);
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
@@ -233,9 +236,8 @@ fn drain_rejects_a_copy_that_fails_read_back() {
 /// A discard can take minutes. Slots that are still queued for a discard are reused without one.
 #[test]
 fn hung_discard_blocks_only_one_slot() {
-    fault_free(|env, disk| async move {
-        let delaying = DelayingDisk::new(&env, env.open_disk(disk));
-        let store = Store::format(env.clone(), delaying.clone(), options()).await.unwrap();
+    on_disk(|env, disk| async move {
+        let store = Store::format(env.clone(), disk.clone(), options()).await.unwrap();
         let create = |segment| {
             let created = store.create(id(1, segment), Epoch(1));
             spawn_task(&env, async move { created.await.is_ok() })
@@ -243,14 +245,14 @@ fn hung_discard_blocks_only_one_slot() {
         let all: Vec<_> = (0..SLOTS as u32).map(create).collect();
         sleep(&env, 100).await;
         assert!(all.iter().all(|created| created.get() == Some(true)));
-        delaying.controls.hold_discards.set(true);
+        disk.disk_state.holds_discards.set(true);
         for segment in 0..3 {
             store.delete(id(1, segment), Epoch(1)).await.unwrap();
         }
         let again: Vec<_> = (10..13).map(create).collect();
         sleep(&env, 100).await;
         assert_eq!(again.iter().filter(|created| created.get() == Some(true)).count(), 2);
-        delaying.controls.hold_discards.set(false);
+        disk.disk_state.holds_discards.set(false);
         sleep(&env, 100).await;
         assert!(again.iter().all(|created| created.get() == Some(true)));
     });

@@ -1,6 +1,6 @@
 //! A pool of several devices, including the removal and failure of a device.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use ashlar_env::{Clock, DiskError, Env, Spawn};
 use ashlar_sim::{Control, Crash, DiskFaults, DiskGeometry, DiskId, NodeId, Profile, Rate, Sim, SimEnv};
 use uuid::Uuid;
 
-use super::faulty_disk::{Counters, FaultyDisk, InjectedFault};
 use super::model::{fill, id};
 use super::{SLOTS, geometry, options};
+use crate::harness::faulty_disk::{FaultSchedule, InjectedFault, TestDisk};
 
-type Store = ChunkStore<SimEnv, FaultyDisk>;
-type TestPool = Pool<SimEnv, FaultyDisk>;
+type Store = ChunkStore<SimEnv, TestDisk>;
+type TestPool = Pool<SimEnv, TestDisk>;
 
 fn device(number: usize) -> Uuid {
     Uuid::from_u128(100 + number as u128)
@@ -35,7 +35,7 @@ struct Bench {
     control: Control,
     node: NodeId,
     disks: Vec<DiskId>,
-    count: Rc<Counters>,
+    count: Rc<FaultSchedule>,
 }
 
 impl Bench {
@@ -48,16 +48,9 @@ impl Bench {
         Self { control: sim.control(), node: sim.node("node", 1), disks, count: Rc::default() }
     }
 
-    fn faulty_disks(&self, env: &SimEnv, injected: Option<(u64, InjectedFault)>) -> Vec<FaultyDisk> {
-        let is_dead = Rc::new(Cell::new(false));
-        let faulty = |&disk: &DiskId| FaultyDisk {
-            disk: env.open_disk(disk),
-            control: self.control.clone(),
-            node: self.node,
-            count: Rc::clone(&self.count),
-            injected,
-            is_dead: Rc::clone(&is_dead),
-        };
+    fn faulty_disks(&self, env: &SimEnv, injected: Option<(u64, InjectedFault)>) -> Vec<TestDisk> {
+        self.count.arm(injected);
+        let faulty = |&disk: &DiskId| TestDisk::open(&self.control, env, disk).scheduled(&self.count);
         self.disks.iter().map(faulty).collect()
     }
 
@@ -76,15 +69,15 @@ impl Bench {
     }
 
     /// Opens a pool whose first disk fails at its operation `at`. Also returns that disk's operation counter.
-    async fn pool_on_failing(&self, env: &SimEnv, at: u64, done: bool) -> (TestPool, Rc<Counters>) {
-        let (mut faulty_disks, count) = (self.faulty_disks(env, None), Rc::<Counters>::default());
-        (faulty_disks[0].count, faulty_disks[0].injected) =
-            (Rc::clone(&count), Some((at, InjectedFault::Fail { done })));
+    async fn pool_on_failing(&self, env: &SimEnv, at: u64, done: bool) -> (TestPool, Rc<FaultSchedule>) {
+        let (mut faulty_disks, count) = (self.faulty_disks(env, None), Rc::<FaultSchedule>::default());
+        count.arm(Some((at, InjectedFault::Fail { done })));
+        faulty_disks[0].fault_schedule = Rc::clone(&count);
         (pool_of(env, faulty_disks).await, count)
     }
 }
 
-async fn pool_of(env: &SimEnv, faulty_disks: Vec<FaultyDisk>) -> TestPool {
+async fn pool_of(env: &SimEnv, faulty_disks: Vec<TestDisk>) -> TestPool {
     let pool = Pool::new(env, Uuid::nil());
     for faulty in faulty_disks {
         pool.add(Store::open(env.clone(), faulty).await.unwrap()).await.unwrap();
@@ -545,8 +538,8 @@ fn a_fence_does_not_wait_for_a_device_that_hangs() {
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
         let mut faulty_disks = bench.faulty_disks(&env, None);
-        let count = Rc::<Counters>::default();
-        let hanging = FaultyDisk { count: Rc::clone(&count), ..faulty_disks.remove(0) };
+        let count = Rc::<FaultSchedule>::default();
+        let hanging = faulty_disks.remove(0).scheduled(&count);
         let pool: TestPool = Pool::new(&env, Uuid::nil());
         for faulty in [hanging, faulty_disks.remove(0)] {
             pool.add(Store::open(env.clone(), faulty).await.unwrap()).await.unwrap();

@@ -10,12 +10,12 @@ use ashlar_env::Env;
 use ashlar_env::buf::Buf;
 use ashlar_sim::SimEnv;
 
-use super::faulty_disk::FaultyDisk;
 use super::model::{Model, fill};
 use super::{Boxed, join};
+use crate::harness::faulty_disk::TestDisk;
 
-pub type Store = ChunkStore<SimEnv, FaultyDisk>;
-pub type Handle = LocalChunk<SimEnv, FaultyDisk>;
+pub type Store = ChunkStore<SimEnv, TestDisk>;
+pub type Handle = LocalChunk<SimEnv, TestDisk>;
 
 /// A store wrapper that updates the model before and after each operation.
 #[derive(Clone)]

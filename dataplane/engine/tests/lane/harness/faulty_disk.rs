@@ -1,7 +1,7 @@
 //! A simulated disk with fault injection. It can crash its node at a chosen operation, fail, hang, slow down,
 //! return corrupt data, or disappear.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use ashlar_env::disk::{Disk, DiskError, DiskInfo, DiskProbe, Durability};
 use ashlar_env::overlay::Overlaid;
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Instant, Rng};
-use ashlar_sim::{Control, Crash, NodeId, SimDisk, SimEnv};
+use ashlar_sim::{Control, Crash, DiskId, NodeId, SimDisk, SimEnv};
 
 /// Fault injection state shared by all disks of a node. Counts mutating operations, so that a fault can
 /// target one of them.
@@ -24,6 +24,20 @@ pub struct FaultSchedule {
     pub injected: Cell<Option<(u64, InjectedFault)>>,
     /// True for the remainder of the poll in which the node crashed.
     pub is_dead: Cell<bool>,
+    /// True once the error of the injected fault has been returned.
+    pub has_failed: Cell<bool>,
+    /// Number of writes and flushes issued while `has_failed` was set.
+    pub after: Cell<u64>,
+    /// No write or flush completes until this is cleared. Reads do.
+    pub hangs: Cell<bool>,
+}
+
+impl FaultSchedule {
+    /// Sets the fault for a new incarnation of the node.
+    pub fn arm(&self, injected: Option<(u64, InjectedFault)>) {
+        self.injected.set(injected);
+        self.is_dead.set(false);
+    }
 }
 
 /// A fault injected at one operation.
@@ -44,6 +58,14 @@ pub struct DiskState {
     pub gone: Cell<bool>,
     /// No operation completes until this is cleared.
     pub hangs: Cell<bool>,
+    /// Data writes do not start until this is cleared. Any write but a 4096-byte page (a header or fences) is data.
+    pub holds_data: Cell<bool>,
+    /// Discards do not start until this is cleared.
+    pub holds_discards: Cell<bool>,
+    /// Every data write corrupts one byte.
+    pub corrupts_data: Cell<bool>,
+    /// The byte offset of each write, in issue order.
+    pub writes: RefCell<Vec<u64>>,
     /// Latency added to every operation.
     pub slow: Cell<Duration>,
     /// One in this many reads returns a corrupt byte; 0 disables corruption.
@@ -89,7 +111,11 @@ async fn delay(env: &SimEnv, disk_state: &DiskState) {
     if !disk_state.slow.get().is_zero() {
         env.sleep_until(env.now().plus(disk_state.slow.get())).await;
     }
-    while disk_state.hangs.get() {
+    wait_while(env, &disk_state.hangs).await;
+}
+
+async fn wait_while(env: &SimEnv, flag: &Cell<bool>) {
+    while flag.get() {
         env.sleep_until(env.now().plus(POLL_INTERVAL)).await;
     }
 }
@@ -99,16 +125,28 @@ fn failure(disk_state: &DiskState) -> DiskError {
 }
 
 impl TestDisk {
+    /// Opens `disk` on the node of `env`, without faults.
+    pub fn open(control: &Control, env: &SimEnv, disk: DiskId) -> Self {
+        let (control, disk, node, env) = (control.clone(), env.open_disk(disk), env.node(), env.clone());
+        Self { disk, control, node, env, fault_schedule: Rc::default(), disk_state: Rc::default() }
+    }
+
+    /// Makes the disk follow `fault_schedule`.
+    pub fn scheduled(self, fault_schedule: &Rc<FaultSchedule>) -> Self {
+        Self { fault_schedule: Rc::clone(fault_schedule), ..self }
+    }
+
     /// Runs a mutating operation, subject to the injected faults.
     fn change<F: Future<Output = Result<(), DiskError>> + 'static>(
         &self,
         operation: impl FnOnce() -> F,
     ) -> Boxed<Result<(), DiskError>> {
-        let fault_schedule = &self.fault_schedule;
+        let fault_schedule = Rc::clone(&self.fault_schedule);
         if fault_schedule.is_dead.get() {
             return Box::pin(std::future::pending());
         }
         fault_schedule.issued.set(fault_schedule.issued.get() + 1);
+        fault_schedule.after.update(|count| count + u64::from(fault_schedule.has_failed.get()));
         let injected = fault_schedule
             .injected
             .get()
@@ -129,7 +167,12 @@ impl TestDisk {
                 None => Err(failure.clone()),
             };
             delay(&env, &disk_state).await;
-            if matches!(injected, Some(InjectedFault::Fail { .. })) { Err(failure) } else { outcome }
+            wait_while(&env, &fault_schedule.hangs).await;
+            if matches!(injected, Some(InjectedFault::Fail { .. })) {
+                fault_schedule.has_failed.set(true);
+                return Err(failure);
+            }
+            outcome
         })
     }
 }
@@ -169,12 +212,27 @@ impl Disk for TestDisk {
     fn write(
         &self,
         start: u64,
-        data: Buf,
+        mut data: Buf,
         durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
         // The disk may read the buffer until the write completes.
         let held = data.clone();
-        let write = self.change(|| self.disk.write(start, data, durability));
+        let is_data = data.len() != 4096;
+        self.disk_state.writes.borrow_mut().push(start);
+        if is_data && self.disk_state.corrupts_data.get() {
+            let mut bytes = data.to_vec();
+            bytes[data.len() / 2] ^= 1;
+            data = Buf::from_heap(bytes.into());
+        }
+        let write: Boxed<_> = if is_data && self.disk_state.holds_data.get() {
+            let this = self.clone();
+            Box::pin(async move {
+                wait_while(&this.env, &this.disk_state.holds_data).await;
+                this.change(|| this.disk.write(start, data, durability)).await
+            })
+        } else {
+            self.change(|| self.disk.write(start, data, durability))
+        };
         let (env, disk_state) = (self.env.clone(), Rc::clone(&self.disk_state));
         disk_state.written_bytes.update(|bytes| bytes + held.len() as u64);
         async move {
@@ -190,7 +248,15 @@ impl Disk for TestDisk {
     }
 
     fn discard(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        self.disk.discard(range)
+        let this = self.clone();
+        let discard = (!self.disk_state.holds_discards.get()).then(|| self.disk.discard(range));
+        async move {
+            if let Some(discard) = discard {
+                return discard.await;
+            }
+            wait_while(&this.env, &this.disk_state.holds_discards).await;
+            this.disk.discard(range).await
+        }
     }
 
     fn write_zeroes(
