@@ -24,7 +24,7 @@ fn start() -> ([NodeDir; 3], [Node; 3]) {
 
 fn random_image(size_bytes: u64) -> Vec<u8> {
     let mut random = Random::new(1);
-    (0..size_bytes / 8).flat_map(|_| random.next().to_le_bytes()).collect()
+    (0..size_bytes / 8).flat_map(|_| random.next_u64().to_le_bytes()).collect()
 }
 
 /// Returns the transfers of `image`, each with its first block and number of blocks.

@@ -170,7 +170,7 @@ fn run_faults(network: &Network, seed: u64, faults: u64) {
         let fault =
             Fault::ALL[if is_basic { number } else { random.below(Fault::ALL.len() as u64) } as usize];
         // A brief fault may end before or during a failover, and may hit a cluster that is still recovering.
-        let is_brief = !is_basic && (!fault.is_loss_of_one_node() || random.one_in(2));
+        let is_brief = !is_basic && (!fault.is_loss_of_one_node() || random.below(2) == 0);
         if !is_brief {
             cluster.wait_until_recovered(&load);
         }

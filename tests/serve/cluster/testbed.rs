@@ -132,7 +132,7 @@ impl Testbed {
             for offset in (LOAD_BYTES..self.volume_bytes).step_by(self.request_bytes) {
                 piece.clear();
                 while piece.len() < self.request_bytes {
-                    piece.extend_from_slice(&random.next().to_le_bytes().repeat(BLOCK_BYTES / 8));
+                    piece.extend_from_slice(&random.next_u64().to_le_bytes().repeat(BLOCK_BYTES / 8));
                 }
                 let mut call = |sqe, data, payload: &[u8]| retry(gateway, &mut host, sqe, data, payload);
                 visit(&mut call, offset / BLOCK_BYTES as u64, &piece);

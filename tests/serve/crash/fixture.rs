@@ -87,7 +87,7 @@ impl Fixture {
 
     /// Starts a load on the volume.
     pub fn load(&mut self, node: &Node) -> Load {
-        Load::start(node.host(TARGET), 1, &self.model, self.random.next())
+        Load::start(node.host(TARGET), 1, &self.model, self.random.next_u64())
     }
 
     /// Checks the whole volume against the model.

@@ -41,7 +41,7 @@ impl Writer {
         controller.request_io_queues(1).unwrap();
         let queue = controller.io_queue(1, 4, MIB as usize, true).unwrap();
         let mut random = Random::new(9);
-        let data = (0..MIB / 8).flat_map(|_| random.next().to_le_bytes()).collect();
+        let data = (0..MIB / 8).flat_map(|_| random.next_u64().to_le_bytes()).collect();
         Self { _controller: controller, queue, nsid, data }
     }
 
@@ -480,7 +480,7 @@ fn kill_during_compaction(fixture: &Fixture, mut node: Node, mut rounds: BTreeMa
     for kill in 0..KILLS {
         let round = 3 + kill;
         let mut writer = Writer::new(&node);
-        let killer = Killer::after(&node, Duration::from_millis(random.within(100, 600)));
+        let killer = Killer::after(&node, Duration::from_millis(random.between(100, 600)));
         let mut touched = BTreeSet::new();
         let open = loop {
             let mib = there[random.below(there.len() as u64) as usize];

@@ -73,7 +73,7 @@ fn groups_of_all_reactors_survive_kills() {
     for _ in 0..KILLS {
         let loads: Vec<_> = (1..)
             .zip(&models)
-            .map(|(nsid, model)| Load::start(node.host(TARGET), nsid, model, fixture.random.next()))
+            .map(|(nsid, model)| Load::start(node.host(TARGET), nsid, model, fixture.random.next_u64()))
             .collect();
         loads.iter().for_each(|load| load.wait_for(1));
         std::thread::sleep(Duration::from_millis(fixture.random.below(200)));

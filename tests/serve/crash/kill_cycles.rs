@@ -89,7 +89,7 @@ impl Cycles {
         let mut commands = 0;
         for kill in 0..kills {
             commands += self.load_and_kill(node);
-            if self.fixture.random.one_in(5) {
+            if self.fixture.random.below(5) == 0 {
                 self.kill_at_start();
             }
             node = self.start();
@@ -98,7 +98,7 @@ impl Cycles {
             {
                 node.client.restore_snapshot(name, true).unwrap();
                 // The restore must survive a crash.
-                if self.fixture.random.one_in(2) {
+                if self.fixture.random.below(2) == 0 {
                     node.crash();
                     node = self.fixture.start();
                 }

@@ -99,7 +99,7 @@ impl Running<'_> {
             if op.kind == Kind::Write {
                 model.fill(&op, queue.payload_mut(slot));
             }
-            let (sqe, data) = command(self.nsid, &op, random.one_in(16));
+            let (sqe, data) = command(self.nsid, &op, random.below(16) == 0);
             if op.kind == Kind::Deallocate {
                 queue.payload_mut(slot)[..16].copy_from_slice(&range(&op));
             }

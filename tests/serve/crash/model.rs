@@ -105,11 +105,11 @@ impl Model {
             92..96 => Kind::Zeroes,
             _ => Kind::Deallocate,
         };
-        let count = if random.one_in(4) { random.within(2, BLOCKS_MAX) } else { 1 };
+        let count = if random.below(4) == 0 { random.between(2, BLOCKS_MAX) } else { 1 };
         let first = random.below(self.blocks() - count + 1);
         let mut sectors = first * SECTORS as u64..(first + count) * SECTORS as u64;
         // Sometimes start or end within a block. Deallocation frees only whole blocks.
-        if kind != Kind::Deallocate && random.one_in(6) {
+        if kind != Kind::Deallocate && random.below(6) == 0 {
             sectors.start += random.below(SECTORS as u64);
             sectors.end -= random.below((sectors.end - sectors.start).min(SECTORS as u64));
         }

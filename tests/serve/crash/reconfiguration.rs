@@ -130,7 +130,7 @@ fn kill_during_device_add_loses_no_data() {
         let load = fixture.load(&node);
         load.wait_for(200);
         let path = fixture.dir.path(&format!("more{round}")).to_str().unwrap().to_owned();
-        let killer = Killer::after(&node, Duration::from_millis(fixture.random.within(0, ADDING_MS)));
+        let killer = Killer::after(&node, Duration::from_millis(fixture.random.between(0, ADDING_MS)));
         // The outcome is unknown: the device may or may not have been added.
         let request = AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false, node: None };
         let _ = node.client.add_device(&request);

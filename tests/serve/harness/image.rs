@@ -9,7 +9,7 @@ use super::random::Random;
 /// Returns incompressible data.
 pub fn noise(bytes: usize) -> Vec<u8> {
     let mut random = Random::new(bytes as u64);
-    std::iter::repeat_with(|| random.next().to_le_bytes()).flatten().take(bytes).collect()
+    std::iter::repeat_with(|| random.next_u64().to_le_bytes()).flatten().take(bytes).collect()
 }
 
 /// Starts the command `line` in `directory`.

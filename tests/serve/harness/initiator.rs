@@ -1,12 +1,18 @@
-//! A minimal iSCSI initiator that sends raw PDUs (RFC 7143), one command at a time.
+//! A minimal iSCSI initiator that sends one command at a time over a real socket (RFC 7143).
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use ashlar_iscsi::wire::bhs::FINAL;
+use ashlar_iscsi::wire::request::{ScsiCommand, function};
+use ashlar_iscsi::wire::response::{DataIn, LoginResponse, NopIn};
+use ashlar_iscsi::wire::{NO_TAG, opcode};
 use md5::{Digest, Md5};
 
+use super::bytes::{self, Received};
 use super::node::TIMEOUT;
+use super::requests::{self, Ctx};
 
 /// A login result: status class and status detail.
 pub type LoginStatus = (u8, u8);
@@ -21,21 +27,8 @@ pub type Credentials<'a> = (&'a str, &'a str);
 /// One connection.
 pub struct Initiator {
     stream: TcpStream,
-    cmd_sn: u32,
-    stat_sn: u32,
-    task: u32,
-}
-
-/// A received PDU: header and data segment.
-struct Pdu {
-    header: [u8; 48],
-    data: Vec<u8>,
-}
-
-impl Pdu {
-    fn u32(&self, at: usize) -> u32 {
-        u32::from_be_bytes(self.header[at..at + 4].try_into().unwrap())
-    }
+    unread: Vec<u8>,
+    ctx: Ctx,
 }
 
 /// The result of a SCSI command.
@@ -74,51 +67,51 @@ impl Initiator {
     fn connect(address: &str) -> Self {
         let stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        Self { stream, cmd_sn: 1, stat_sn: 0, task: 1 }
-    }
-
-    fn send(&mut self, mut header: [u8; 48], data: &[u8]) {
-        header[5..8].copy_from_slice(&(data.len() as u32).to_be_bytes()[1..]);
-        header[16..20].copy_from_slice(&self.task.to_be_bytes());
-        header[24..28].copy_from_slice(&self.cmd_sn.to_be_bytes());
-        header[28..32].copy_from_slice(&self.stat_sn.to_be_bytes());
-        let mut bytes = [&header[..], data].concat();
-        bytes.resize(bytes.len().next_multiple_of(4), 0);
-        self.stream.write_all(&bytes).unwrap();
-    }
-
-    fn recv(&mut self) -> Pdu {
-        let mut header = [0; 48];
-        self.stream.read_exact(&mut header).unwrap();
-        let length = u32::from_be_bytes([0, header[5], header[6], header[7]]) as usize;
-        let mut data = vec![0; length.next_multiple_of(4)];
-        self.stream.read_exact(&mut data).unwrap();
-        data.truncate(length);
-        if header[0] == 0x20 && header[20..24] != [0xFF; 4] {
-            // A ping. The immediate NOP-Out repeats its LUN and tags.
-            let mut response = [0; 48];
-            (response[0], response[1]) = (0x40, 0x80);
-            response[8..24].copy_from_slice(&header[8..24]);
-            response[24..28].copy_from_slice(&header[28..32]);
-            response[28..32].copy_from_slice(&self.stat_sn.to_be_bytes());
-            self.stream.write_all(&response).unwrap();
-            return self.recv();
-        }
-        Pdu { header, data }
-    }
-
-    /// Sends a login request for the transition from `stage` to `next`, and returns the response.
-    fn login_step(&mut self, stage: u8, next: u8, text: &str) -> Pdu {
-        let mut header = [0; 48];
-        header[0] = 0x43;
-        header[1] = 0x80 | stage << 2 | next;
         // ISID of type Random, with its own qualifier.
-        header[8..14].copy_from_slice(&[0x80, 0, 0, 1, 0, 1]);
-        self.send(header, text.as_bytes());
+        Self { stream, unread: Vec::new(), ctx: Ctx { isid: [0x80, 0, 0, 1, 0, 1], ..Ctx::default() } }
+    }
+
+    /// Returns the next PDU that is not a ping, and answers those that are.
+    fn recv(&mut self) -> Received {
+        loop {
+            let Some(received) = bytes::take(self.ctx.digests, &mut self.unread).unwrap() else {
+                let mut chunk = [0; 8192];
+                let len = self.stream.read(&mut chunk).unwrap();
+                assert!(len > 0, "the target has closed the connection");
+                self.unread.extend_from_slice(&chunk[..len]);
+                continue;
+            };
+            let ping: NopIn = received.header();
+            if received.bhs.kind() != opcode::NOP_IN || ping.ttt.get() == NO_TAG {
+                return received;
+            }
+            let mut response = requests::ping(&self.ctx);
+            (response.itt, response.ttt, response.lun) = (NO_TAG.into(), ping.ttt, ping.lun);
+            self.stream.write_all(&bytes::pdu(self.ctx.digests, &response, &[])).unwrap();
+        }
+    }
+
+    /// Sends `pdu`, and returns the response, which must have the opcode `kind`.
+    fn exchange(&mut self, pdu: &[u8], kind: u8) -> Received {
+        self.stream.write_all(pdu).unwrap();
         let answer = self.recv();
-        assert_eq!(answer.header[0], 0x23, "no login response");
-        self.stat_sn = answer.u32(24) + 1;
+        assert_eq!(answer.bhs.kind(), kind, "{answer:?}");
         answer
+    }
+
+    /// Sends a login request for the transition from `stage` to `next`, and returns the keys of the response.
+    fn login_step(
+        &mut self,
+        stage: u8,
+        next: u8,
+        text: &str,
+    ) -> Result<BTreeMap<String, String>, LoginStatus> {
+        let request = requests::login(&self.ctx, 0x80 | stage << 2 | next, text.as_bytes());
+        let answer = self.exchange(&request, opcode::LOGIN_RESPONSE);
+        match answer.header::<LoginResponse>().status.get().to_be_bytes().into() {
+            SUCCESS => Ok(pairs(&answer.data)),
+            status => Err(status),
+        }
     }
 
     /// Logs in as `initiator` to `target`, or opens a discovery session if `target` is `None`.
@@ -129,13 +122,8 @@ impl Initiator {
             None => "SessionType=Discovery\0".to_owned(),
         };
         let keys = "HeaderDigest=None\0DataDigest=None\0InitialR2T=Yes\0ImmediateData=Yes\0";
-        let answer = this.login_step(1, 3, &format!("InitiatorName={initiator}\0{kind}{keys}"));
-        this.finish(&answer)
-    }
-
-    fn finish(self, answer: &Pdu) -> Result<Self, LoginStatus> {
-        let status = (answer.header[36], answer.header[37]);
-        if status == SUCCESS { Ok(self) } else { Err(status) }
+        this.login_step(1, 3, &format!("InitiatorName={initiator}\0{kind}{keys}"))?;
+        Ok(this)
     }
 
     /// Logs in to `target` with CHAP. With `target_secret`, the login fails unless the target also
@@ -160,13 +148,8 @@ impl Initiator {
         let mut this = Self::connect(address);
         let first =
             format!("InitiatorName={initiator}\0SessionType=Normal\0TargetName={target}\0AuthMethod=CHAP\0");
-        let answer = this.login_step(0, 1, &first);
-        let status = (answer.header[36], answer.header[37]);
-        if status != SUCCESS {
-            return Err(status);
-        }
-        assert_eq!(pairs(&answer.data)["AuthMethod"], "CHAP");
-        let challenge = pairs(&this.login_step(0, 1, "CHAP_A=5\0").data);
+        assert_eq!(this.login_step(0, 1, &first)?["AuthMethod"], "CHAP");
+        let challenge = this.login_step(0, 1, "CHAP_A=5\0").unwrap();
         let id = challenge["CHAP_I"].parse().unwrap();
         let response = respond(id, secret, &unhex(&challenge["CHAP_C"]));
         let mut text = format!("CHAP_N={user}\0CHAP_R={}\0", hex(&response));
@@ -174,10 +157,8 @@ impl Initiator {
         if target_secret.is_some() {
             text.push_str(&format!("CHAP_I=7\0CHAP_C={}\0", hex(&own)));
         }
-        let answer = this.login_step(0, 1, &text);
-        let mut this = this.finish(&answer)?;
+        let proof = this.login_step(0, 1, &text)?;
         if let Some(secret) = target_secret {
-            let proof = pairs(&answer.data);
             assert_eq!(proof["CHAP_N"], target);
             assert_eq!(
                 unhex(&proof["CHAP_R"]),
@@ -185,66 +166,46 @@ impl Initiator {
                 "the target's CHAP response is wrong"
             );
         }
-        let answer = this.login_step(1, 3, "HeaderDigest=None\0DataDigest=None\0");
-        this.finish(&answer)
+        this.login_step(1, 3, "HeaderDigest=None\0DataDigest=None\0")?;
+        Ok(this)
     }
 
     /// Sends `SendTargets=All` and returns the target names and addresses.
     pub fn send_targets(&mut self) -> Vec<String> {
-        let mut header = [0; 48];
-        header[0] = 0x04;
-        header[1] = 0x80;
-        header[20..24].fill(0xFF);
-        self.send(header, b"SendTargets=All\0");
-        let answer = self.recv();
-        assert_eq!(answer.header[0], 0x24, "no text response");
-        self.record_response(&answer);
+        let request = requests::text(&self.ctx, NO_TAG, FINAL, b"SendTargets=All\0");
+        let answer = self.exchange(&request, opcode::TEXT_RESPONSE);
         let text = String::from_utf8(answer.data).unwrap();
         text.split_terminator('\0').map(str::to_owned).collect()
     }
 
-    fn record_response(&mut self, answer: &Pdu) {
-        self.stat_sn = answer.u32(24) + 1;
-        self.cmd_sn += 1;
-        self.task += 1;
-    }
-
     /// Runs a command on logical unit `lun` that sends `out` or receives up to `take` bytes.
     pub fn command(&mut self, lun: u16, cdb: &[u8], out: &[u8], take: u32) -> Response {
-        let mut header = [0; 48];
-        let direction = if !out.is_empty() {
-            0x20
-        } else if take > 0 {
-            0x40
-        } else {
-            0
+        let (direction, expected) = match (out.len() as u32, take) {
+            (0, 0) => (0, 0),
+            (0, _) => (ScsiCommand::READ, take),
+            (len, _) => (ScsiCommand::WRITE, len),
         };
-        // Final bit, and task attribute Simple.
-        (header[0], header[1]) = (0x01, 0x81 | direction);
-        header[8..10].copy_from_slice(&lun.to_be_bytes());
-        let expected = if out.is_empty() { take } else { out.len() as u32 };
-        header[20..24].copy_from_slice(&expected.to_be_bytes());
-        header[32..32 + cdb.len()].copy_from_slice(cdb);
-        self.send(header, out);
+        (self.ctx.unit, self.ctx.tag) = (lun, self.ctx.tag + 1);
+        let header = requests::command(&self.ctx, direction, cdb, expected);
+        self.ctx.cmd_sn += 1;
+        self.stream.write_all(&bytes::pdu(self.ctx.digests, &header, out)).unwrap();
         let mut data = Vec::new();
         loop {
             let answer = self.recv();
-            match answer.header[0] {
-                0x25 => {
+            let status = answer.bhs.specific[1];
+            match answer.bhs.kind() {
+                opcode::DATA_IN => {
                     data.extend_from_slice(&answer.data);
-                    // The last Data-In PDU carries the status.
-                    if answer.header[1] & 1 != 0 {
-                        self.record_response(&answer);
-                        return Response { status: answer.header[3], sense: None, data };
+                    if answer.bhs.flags & DataIn::STATUS != 0 {
+                        return Response { status, sense: None, data };
                     }
                 }
-                0x21 => {
-                    self.record_response(&answer);
+                opcode::SCSI_RESPONSE => {
                     let sense = answer.data.get(2..16).map(|sense| match sense[0] & 0x7F {
                         0x72 | 0x73 => (sense[1] & 15, u16::from_be_bytes([sense[2], sense[3]])),
                         _ => (sense[2] & 15, u16::from_be_bytes([sense[12], sense[13]])),
                     });
-                    return Response { status: answer.header[3], sense, data };
+                    return Response { status, sense, data };
                 }
                 other => panic!("a PDU of opcode {other:#x} for a command"),
             }
@@ -253,16 +214,10 @@ impl Initiator {
 
     /// Sends LOGICAL UNIT RESET.
     pub fn reset(&mut self, lun: u16) {
-        let mut header = [0; 48];
-        // Immediate; function 5.
-        (header[0], header[1]) = (0x42, 0x85);
-        header[8..10].copy_from_slice(&lun.to_be_bytes());
-        header[20..24].fill(0xFF);
-        self.send(header, &[]);
-        let answer = self.recv();
-        assert_eq!((answer.header[0], answer.header[2]), (0x22, 0), "the reset failed");
-        self.stat_sn = answer.u32(24) + 1;
-        self.task += 1;
+        self.ctx.tag += 1;
+        let request = requests::manage(&self.ctx, function::LOGICAL_UNIT_RESET, lun, NO_TAG);
+        let answer = self.exchange(&request, opcode::TASK_MANAGEMENT_RESPONSE);
+        assert_eq!(answer.bhs.specific[0], 0, "the reset failed");
     }
 
     /// Sends TEST UNIT READY until no unit attention is pending for this nexus.
