@@ -246,7 +246,7 @@ impl Collector for Throttles {
 #[derive(Debug)]
 struct Reactors(Vec<Arc<StorageCounters>>);
 
-const REACTORS: [Row<StorageCounters>; 2] = [
+const REACTORS: [Row<StorageCounters>; 3] = [
     ("ashlar_reactor_device_writes", "Writes that a reactor has submitted to devices", None, |c| {
         c.device_writes.load(Ordering::Relaxed)
     }),
@@ -255,6 +255,12 @@ const REACTORS: [Row<StorageCounters>; 2] = [
         "Requests for replicas that a reactor has received from other nodes",
         None,
         |c| c.replica_requests.load(Ordering::Relaxed),
+    ),
+    (
+        "ashlar_reactor_volume_operations",
+        "Operations on log-structured volumes that a reactor has executed",
+        None,
+        |c| c.volume_operations.load(Ordering::Relaxed),
     ),
 ];
 

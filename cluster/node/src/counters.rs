@@ -28,13 +28,15 @@ pub struct TargetCounters {
     pub iscsi: Arc<ashlar_iscsi::server::stats::IoStats>,
 }
 
-/// The work that one reactor has done for the node's pool.
+/// The work that one reactor has done for the node's pool and its lanes.
 #[derive(Debug, Default)]
 pub struct StorageCounters {
     /// The writes that it has submitted to devices.
     pub device_writes: AtomicU64,
     /// The requests of the chunk service that it has received from other nodes.
     pub replica_requests: AtomicU64,
+    /// The operations on log-structured volumes that it has executed.
+    pub volume_operations: Arc<AtomicU64>,
 }
 
 /// The kind of a limited object (`volume` or `host`), its name, and the delays that its limits have caused.

@@ -1,5 +1,7 @@
 //! Address mapping for a volume that is striped across several reactors.
 
+use std::ops::RangeInclusive;
+
 use uuid::Uuid;
 
 use crate::units::{BlockRange, BlockSize, Lba, VolumeId};
@@ -109,6 +111,41 @@ impl Stripes {
             Some(range) => Some((part, range)),
             None => None,
         }
+    }
+}
+
+/// Identifies a volume as a whole, or one part of a striped volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PartKey {
+    /// The volume as hosts know it.
+    pub volume: VolumeId,
+    /// The index of the part, or `None` for the whole volume.
+    pub index: Option<u8>,
+}
+
+impl PartKey {
+    /// Returns the key of `volume` as a whole.
+    #[must_use]
+    pub const fn whole(volume: VolumeId) -> Self {
+        Self { volume, index: None }
+    }
+
+    /// Returns the key of part `index` of `volume`.
+    #[must_use]
+    pub const fn part(volume: VolumeId, index: usize) -> Self {
+        Self { volume, index: Some(index as u8) }
+    }
+
+    /// Returns the range of all keys of `volume`.
+    #[must_use]
+    pub const fn all(volume: VolumeId) -> RangeInclusive<Self> {
+        Self::whole(volume)..=Self::part(volume, PARTS_MAX)
+    }
+
+    /// Returns the id under which the volume or part is open.
+    #[must_use]
+    pub fn id(self) -> VolumeId {
+        self.index.map_or(self.volume, |index| part_id(self.volume, index.into()))
     }
 }
 

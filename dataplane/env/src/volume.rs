@@ -220,9 +220,8 @@ pub enum Operation {
         /// durable before completion or by the next flush
         durability: Durability,
     },
-    /// Compare, and write only if all participants of the commit vote match too. Fails with
-    /// [`VolumeError::Aborted`] if this range matches and another does not. Internal to striped volumes:
-    /// hosts issue [`Self::CompareAndWrite`].
+    /// Compare, vote, and write only if the coordinator decides so. Fails with [`VolumeError::Aborted`] if this
+    /// range matches and the decision is no. Internal to striped volumes: hosts issue [`Self::CompareAndWrite`].
     CompareAndWritePart {
         /// the range to compare and write
         range: BlockRange,

@@ -1,74 +1,97 @@
-//! A commit vote among operations that must all take effect, or none.
+//! Two-phase commit among operations that must all take effect, or none.
 //!
-//! Each participant checks its precondition, votes, and learns whether all voted yes. A participant that is
-//! dropped without voting counts as a no.
+//! Each participant checks its precondition, votes, and waits for the decision of the coordinator. Either side may
+//! be dropped at any time, which counts as a no. The two sides may be on different reactors.
 
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
-/// One participant's handle in a commit vote. Clones refer to the same participant.
+/// The participant's side of a [`Ballot`]. Clones refer to the same participant.
 #[derive(Clone, Debug)]
 pub struct CommitVote(Arc<Participant>);
 
+/// The coordinator's side of the exchange with one participant.
 #[derive(Debug)]
-struct Participant {
-    tally: Arc<Mutex<Tally>>,
-    has_voted: AtomicBool,
-}
+pub struct Ballot(Arc<Exchange>);
 
 #[derive(Debug)]
-struct Tally {
-    outstanding: usize,
-    all_yes: bool,
-    waiting: Vec<Waker>,
+struct Participant(Arc<Exchange>);
+
+#[derive(Debug, Default)]
+struct Exchange {
+    vote: Answer,
+    decision: Answer,
 }
 
-impl CommitVote {
-    /// Creates a vote and returns one handle for each of its `participants` participants.
-    #[must_use]
-    pub fn new_ballot(participants: usize) -> Vec<Self> {
-        let tally = Tally { outstanding: participants, all_yes: true, waiting: Vec::new() };
-        let tally = Arc::new(Mutex::new(tally));
-        let participant = |_| Participant { tally: Arc::clone(&tally), has_voted: AtomicBool::new(false) };
-        (0..participants).map(participant).map(Arc::new).map(Self).collect()
+/// A yes or a no, and the tasks that wait for it.
+#[derive(Debug, Default)]
+struct Answer(Mutex<(Option<bool>, Vec<Waker>)>);
+
+impl Answer {
+    fn lock(&self) -> MutexGuard<'_, (Option<bool>, Vec<Waker>)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Casts this participant's vote and waits for all others. Returns true if all voted yes.
-    pub async fn cast(&self, yes: bool) -> bool {
-        self.0.vote(yes);
+    /// Only the first call counts.
+    fn give(&self, yes: bool) {
+        let waiting = {
+            let (answer, waiting) = &mut *self.lock();
+            answer.get_or_insert(yes);
+            std::mem::take(waiting)
+        };
+        waiting.into_iter().for_each(Waker::wake);
+    }
+
+    async fn wait(&self) -> bool {
         poll_fn(|cx| {
-            let mut tally = self.0.tally.lock().unwrap_or_else(PoisonError::into_inner);
-            if tally.outstanding == 0 {
-                return Poll::Ready(tally.all_yes);
+            let (answer, waiting) = &mut *self.lock();
+            if answer.is_none() && !waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
+                waiting.push(cx.waker().clone());
             }
-            tally.waiting.push(cx.waker().clone());
-            Poll::Pending
+            answer.map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }
 }
 
-impl Participant {
-    /// Records a vote. Only a participant's first vote counts.
-    fn vote(&self, yes: bool) {
-        if self.has_voted.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        let waiting = {
-            let mut tally = self.tally.lock().unwrap_or_else(PoisonError::into_inner);
-            tally.outstanding -= 1;
-            tally.all_yes &= yes;
-            if tally.outstanding == 0 { std::mem::take(&mut tally.waiting) } else { Vec::new() }
-        };
-        waiting.into_iter().for_each(Waker::wake);
+impl Ballot {
+    /// Creates both sides.
+    #[must_use]
+    pub fn open() -> (Self, CommitVote) {
+        let exchange = Arc::<Exchange>::default();
+        (Self(Arc::clone(&exchange)), CommitVote(Arc::new(Participant(exchange))))
+    }
+
+    /// Waits for the participant's vote.
+    pub async fn vote(&self) -> bool {
+        self.0.vote.wait().await
+    }
+
+    /// Tells the participant whether to commit. Only the first call counts.
+    pub fn decide(&self, commits: bool) {
+        self.0.decision.give(commits);
+    }
+}
+
+impl CommitVote {
+    /// Votes, and waits for the decision. Returns true if the participant must commit, which needs its own yes.
+    pub async fn cast(&self, yes: bool) -> bool {
+        let Participant(exchange) = &*self.0;
+        exchange.vote.give(yes);
+        exchange.decision.wait().await && yes
+    }
+}
+
+impl Drop for Ballot {
+    fn drop(&mut self) {
+        self.decide(false);
     }
 }
 
 impl Drop for Participant {
     fn drop(&mut self) {
-        self.vote(false);
+        self.0.vote.give(false);
     }
 }
 
@@ -85,23 +108,25 @@ mod tests {
     }
 
     #[test]
-    fn all_or_none() {
-        for (one, other) in [(true, true), (true, false), (false, true)] {
-            let participants = CommitVote::new_ballot(2);
-            assert!(poll(participants[0].cast(one)).is_pending());
-            assert_eq!(poll(participants[1].cast(other)), Poll::Ready(one && other));
-            assert_eq!(poll(participants[0].cast(true)), Poll::Ready(one && other), "the first vote counts");
+    fn a_commit_needs_the_vote_and_the_decision() {
+        for (yes, commits) in [(true, true), (true, false), (false, true)] {
+            let (ballot, vote) = Ballot::open();
+            assert!(poll(ballot.vote()).is_pending() && poll(vote.cast(yes)).is_pending());
+            assert_eq!(poll(ballot.vote()), Poll::Ready(yes));
+            ballot.decide(commits);
+            drop(ballot);
+            assert_eq!(poll(vote.cast(yes)), Poll::Ready(yes && commits));
         }
     }
 
     #[test]
-    fn a_dropped_participant_votes_no() {
-        let mut participants = CommitVote::new_ballot(2);
-        let dropped = participants.pop().unwrap();
-        let clone = dropped.clone();
-        drop(dropped);
-        assert!(poll(participants[0].cast(true)).is_pending());
-        drop(clone);
-        assert_eq!(poll(participants[0].cast(true)), Poll::Ready(false));
+    fn a_dropped_side_says_no() {
+        let (ballot, vote) = Ballot::open();
+        drop(vote.clone());
+        assert!(poll(ballot.vote()).is_pending());
+        drop(vote);
+        assert_eq!(poll(ballot.vote()), Poll::Ready(false));
+        let (_, vote) = Ballot::open();
+        assert_eq!(poll(vote.cast(true)), Poll::Ready(false));
     }
 }

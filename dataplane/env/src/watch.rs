@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use crate::clock::Instant;
+use crate::stripes::Stripes;
 use crate::units::{BlockRange, VolumeId};
 use crate::volume::Operation;
 
@@ -89,20 +90,38 @@ impl WriteWatch {
 
     /// Records that `operation` is about to start on `volume`.
     pub fn record(&self, volume: VolumeId, operation: &Operation, now: impl FnOnce() -> Instant) {
+        self.record_in_part(volume, (Stripes::of_bytes(1), 0), operation, now);
+    }
+
+    /// Records that `operation` is about to start on one part of `volume`, in whose blocks it is expressed. `part` is
+    /// the layout in blocks, and the index.
+    pub fn record_in_part(
+        &self,
+        volume: VolumeId,
+        part: (Stripes, usize),
+        operation: &Operation,
+        now: impl FnOnce() -> Instant,
+    ) {
         if self.is_active() && operation.is_write() {
-            self.mark_overlapping(volume, operation, now());
+            self.mark_overlapping(volume, part, operation, now());
         }
     }
 
     #[cold]
-    fn mark_overlapping(&self, volume: VolumeId, operation: &Operation, now: Instant) {
+    fn mark_overlapping(
+        &self,
+        volume: VolumeId,
+        part: (Stripes, usize),
+        operation: &Operation,
+        now: Instant,
+    ) {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(watches) = table.watches.get_mut(&volume) {
             watches.retain(|watched| {
                 let Some(watched) = watched.upgrade().filter(|watched| !watched.is_expired(now)) else {
                     return false;
                 };
-                let changes = changes(operation, &watched);
+                let changes = changes(operation, part, &watched);
                 if changes {
                     watched.changed.store(true, Ordering::Release);
                 }
@@ -128,11 +147,13 @@ fn bounding_range(ranges: &[BlockRange]) -> Option<BlockRange> {
     BlockRange::new(first, end.0 - first.0)
 }
 
-/// Returns true if the operation may change any of the blocks of `watched`.
-fn changes(operation: &Operation, watched: &WatchedRanges) -> bool {
-    let is_in_bounds = |range: &BlockRange| watched.bounds.is_none_or(|bounds| bounds.overlaps(*range));
-    let overlaps_watched =
-        |range: &BlockRange| is_in_bounds(range) && watched.ranges.iter().any(|own| own.overlaps(*range));
+/// Returns true if an operation on part `index` may change any of the blocks of `watched`.
+fn changes(operation: &Operation, (stripes, index): (Stripes, usize), watched: &WatchedRanges) -> bool {
+    let overlaps_watched = |range: &BlockRange| {
+        let overlaps =
+            |own: &BlockRange| stripes.range_in_part(index, *own).is_some_and(|it| it.overlaps(*range));
+        watched.bounds.as_ref().is_none_or(overlaps) && watched.ranges.iter().any(overlaps)
+    };
     match operation {
         Operation::Write { range, .. }
         | Operation::WriteZeroes { range, .. }
@@ -214,5 +235,17 @@ mod tests {
         watch.record(VOLUME, &write, || late.plus(Duration::from_secs(1)));
         assert!(!expired.is_changed());
         watch.record(VOLUME, &write, || unreachable!("nothing is watched any more"));
+    }
+
+    #[test]
+    fn a_write_to_a_part_changes_only_the_blocks_that_it_stores() {
+        // Block 13 is in the fourth stripe of 4 blocks, which is the second stripe of part 1.
+        for (index, first, is_changed) in [(1, 5, true), (0, 5, false), (1, 13, false), (1, 4, false)] {
+            let watch = WriteWatch::default();
+            let watched = watch.watch(VOLUME, [range(13, 1)].into(), Instant(9));
+            let unmap = Operation::Unmap { ranges: [range(first, 1)].into() };
+            watch.record_in_part(VOLUME, (Stripes::new(2, 2), index), &unmap, || Instant(1));
+            assert_eq!(watched.is_changed(), is_changed, "block {first} of part {index}");
+        }
     }
 }

@@ -7,13 +7,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_env::reservation::NexusAction;
+use ashlar_env::stripes::PartKey;
 use ashlar_env::sync::PooledDetacher;
 use ashlar_env::timeout::before;
-use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
+use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Env, Instant, Volume, VolumeError};
 use ashlar_peer::{CallError, Cause, Client, Outgoing, ReplySpace, ServiceId};
 use ashlar_volume::check::check;
-use ashlar_volume::{Lease, OperationFuture, Start};
+use ashlar_volume::{Lease, OneOf, OperationFuture, Start};
 use futures_lite::future::or;
 
 use crate::in_flight::{InFlight, Phase};
@@ -39,8 +40,9 @@ const LATE_ANSWER_TIMEOUT: Duration = Duration::from_millis(250);
 ///
 /// An update completes only when it can no longer take effect, so a target that waits for the commands that it
 /// aborts also waits for the owner. If no owner confirms that in time, the session is disconnected first.
-/// Every operation ends within 72 s, and within 15 s of its abort.
-/// [`Volume::set_write_policy`] has no effect, because the owner orders a late write before its retry.
+/// Every operation ends within 72 s, and within 15 s of its abort, unless a [`Way::Sole`] is executing it.
+/// [`Volume::set_write_policy`] has no effect: the owner orders a late write before its retry, or else
+/// [`Hosts::write_policy`] applies.
 #[derive(Clone)]
 pub struct Forwarded<E, L>(Rc<Shared<E, L>>);
 
@@ -48,6 +50,7 @@ struct Shared<E, L> {
     env: E,
     boot: BootId,
     hosts: Rc<dyn Hosts>,
+    key: PartKey,
     info: Cell<VolumeInfo>,
     route: RefCell<Route<E, L>>,
     /// The number of changes of `route`, `reactor` and `is_isolated`.
@@ -61,6 +64,10 @@ struct Shared<E, L> {
     write_window: Window,
     in_flight: Rc<InFlight>,
     futures: PooledDetacher,
+    /// The operations of [`Shared::run_sole`], whose futures are much smaller.
+    sole_futures: PooledDetacher,
+    /// The number of aborts. It stands in for the entries in `in_flight` that those operations do not have.
+    aborts: Cell<u64>,
     /// See [`Forwarded::set_access_lease`].
     access_lease: OnceCell<Lease>,
 }
@@ -86,20 +93,39 @@ enum Failure {
     Busy,
     /// The operation may have taken effect, or may still do so.
     Unknown,
+    /// The operation may have taken effect, but has ended.
+    Interrupted,
 }
 
 type Attempt = Result<Result<Outcome, VolumeError>, Failure>;
 
-impl<E: Env, L: Volume> Forwarded<E, L> {
-    /// Creates this reactor's handle to a volume. Operations wait for the first route.
-    pub fn new(env: E, boot: BootId, hosts: Rc<dyn Hosts>, info: VolumeInfo, limits: Limits) -> Self {
-        let (changes, reactor, is_isolated, read_window, write_window, in_flight, futures) =
-            Default::default();
+/// Interprets the result of a [`Way::Sole`].
+fn sole_attempt(result: Result<Outcome, VolumeError>) -> Attempt {
+    match result {
+        Err(VolumeError::Aborted) => Err(Failure::NotExecuted),
+        Err(VolumeError::NotServed) => Err(Failure::Interrupted),
+        result => Ok(result),
+    }
+}
+
+impl<E: Env, L: Start> Forwarded<E, L> {
+    /// Creates this reactor's handle to a volume or a part. Operations wait for the first route.
+    pub fn new(
+        env: E,
+        boot: BootId,
+        hosts: Rc<dyn Hosts>,
+        key: PartKey,
+        info: VolumeInfo,
+        limits: Limits,
+    ) -> Self {
+        let (changes, reactor, is_isolated, read_window, write_window, in_flight) = Default::default();
+        let (futures, sole_futures, aborts) = Default::default();
         let (info, route) = (Cell::new(info), RefCell::new(Route { epoch: 0, way: Way::Closed }));
         Self(Rc::new(Shared {
             env,
             boot,
             hosts,
+            key,
             info,
             route,
             changes,
@@ -110,6 +136,8 @@ impl<E: Env, L: Volume> Forwarded<E, L> {
             write_window,
             in_flight,
             futures,
+            sole_futures,
+            aborts,
             access_lease: OnceCell::new(),
         }))
     }
@@ -163,27 +191,58 @@ impl<E: Env, L: Volume> Forwarded<E, L> {
 
     /// Aborts the operations in flight instead of retrying them, because the volume was detached.
     pub fn abort_all(&self) {
+        self.0.aborts.update(|count| count + 1);
         self.0.in_flight.abort(|_| true);
     }
 }
 
-impl<E: Env, L: Volume> Start for Forwarded<E, L> {
-    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, L> {
-        let execution = Execution {
-            shared: Rc::clone(&self.0),
-            id: self.0.in_flight.insert(&self.0.env, issuer),
-            issuer,
-            changes: 0,
-            retry_delay: RETRY_DELAY_MIN,
-            retry_deadline: None,
-            phase: Phase::Executing,
-        };
-        let detach_on_drop = !matches!(operation, Operation::Read { .. });
-        self.0.futures.start(&self.0.env, execution.run(operation), detach_on_drop)
+impl<E: Env, L: Start> Shared<E, L> {
+    /// Executes an operation on a [`Way::Sole`]. Only one that must be repeated becomes an [`Execution`].
+    fn run_sole(
+        self: Rc<Self>,
+        issuer: Issuer,
+        operation: Operation,
+    ) -> impl Future<Output = Result<Outcome, VolumeError>> {
+        let aborts = self.aborts.get();
+        // An `async fn` would store its arguments twice.
+        async move {
+            let result = 'attempt: {
+                let attempt = match &self.route.borrow().way {
+                    Way::Sole(volume) => volume.start(issuer, operation.clone()),
+                    _ => break 'attempt Err(VolumeError::Aborted),
+                };
+                attempt.await
+            };
+            if !matches!(result, Err(VolumeError::Aborted | VolumeError::NotServed | VolumeError::OutOfRange))
+            {
+                return result;
+            }
+            // The abort may have been meant for another operation, whose host retries a path error.
+            if self.aborts.get() != aborts {
+                return Err(VolumeError::NotServed);
+            }
+            Box::pin(Execution::new(self, issuer).run(operation, Some(sole_attempt(result)))).await
+        }
     }
 }
 
-impl<E: Env, L: Volume> Volume for Forwarded<E, L> {
+impl<E: Env, L: Start> Start for Forwarded<E, L> {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, L> {
+        let (shared, detach_on_drop) = (Rc::clone(&self.0), !matches!(operation, Operation::Read { .. }));
+        let Shared { env, route, futures, sole_futures, .. } = &*self.0;
+        if matches!(route.borrow().way, Way::Sole(_)) {
+            OneOf::First(sole_futures.start(env, shared.run_sole(issuer, operation), detach_on_drop))
+        } else {
+            OneOf::Second(futures.start(
+                env,
+                Execution::new(shared, issuer).run(operation, None),
+                detach_on_drop,
+            ))
+        }
+    }
+}
+
+impl<E: Env, L: Start> Volume for Forwarded<E, L> {
     fn info(&self) -> VolumeInfo {
         self.0.info.get()
     }
@@ -196,14 +255,20 @@ impl<E: Env, L: Volume> Volume for Forwarded<E, L> {
         self.start(issuer, operation)
     }
 
+    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
+        let Way::Sole(volume) = &self.0.route.borrow().way else { return None };
+        volume.try_execute(issuer, operation)
+    }
+
     fn abort_queued(&self, issuer: Issuer) {
+        self.0.aborts.update(|count| count + 1);
         let is_affected = self.0.in_flight.abort(|other| issuer.aborts(other));
         let route = self.0.route.borrow();
         if is_affected
             && let Way::Peer(link) = &route.way
             && let Some(client) = link.client(self.0.reactor.get())
         {
-            let target = Target { volume: self.0.info.get().id, epoch: route.epoch };
+            let target = Target { key: self.0.key, epoch: route.epoch };
             let args = encode(&Request::AbortQueued { target, boot: self.0.boot, issuer }).args;
             let deadline = self.0.env.now().plus(RETRY_TIMEOUT);
             // If the message is lost, the operations complete normally, and the abort waits for them.
@@ -238,8 +303,21 @@ fn list_space(operation: &Operation) -> ReplySpace {
     ReplySpace::UpTo(if has_list { LIST_REPLY_BYTES_MAX } else { 0 })
 }
 
-impl<E: Env, L: Volume> Execution<E, L> {
-    async fn run(mut self, operation: Operation) -> Result<Outcome, VolumeError> {
+impl<E: Env, L: Start> Execution<E, L> {
+    fn new(shared: Rc<Shared<E, L>>, issuer: Issuer) -> Self {
+        Self {
+            id: shared.in_flight.insert(&shared.env, issuer),
+            shared,
+            issuer,
+            changes: 0,
+            retry_delay: RETRY_DELAY_MIN,
+            retry_deadline: None,
+            phase: Phase::Executing,
+        }
+    }
+
+    /// Tries `operation` until it has a result. `first` is an attempt that has already been made.
+    async fn run(mut self, operation: Operation, mut first: Option<Attempt>) -> Result<Outcome, VolumeError> {
         match &operation {
             Operation::CompareAndWritePart { .. } => return Err(VolumeError::Unsupported),
             Operation::Unmap { ranges } if ranges.len() > ITEMS_MAX => return Err(VolumeError::Invalid),
@@ -248,13 +326,17 @@ impl<E: Env, L: Volume> Execution<E, L> {
         let is_update = updated_range(&operation).is_some();
         let mut may_have_run = false;
         let result = loop {
-            if self.is_aborted() {
-                break Err(VolumeError::Aborted);
-            }
-            if let Err(error) = check(&self.shared.info.get(), &operation) {
-                break Err(error);
-            }
-            let failure = match self.attempt(&operation).await {
+            let attempt = match first.take() {
+                Some(attempt) => attempt,
+                None if self.is_aborted() => break Err(VolumeError::Aborted),
+                None => {
+                    if let Err(error) = check(&self.shared.info.get(), &operation) {
+                        break Err(error);
+                    }
+                    self.attempt(&operation).await
+                }
+            };
+            let failure = match attempt {
                 // The owner applies a resize shortly after the gateways learn of it.
                 Ok(Err(VolumeError::OutOfRange)) if !matches!(operation, Operation::CopyFrom { .. }) => {
                     Failure::NotExecuted
@@ -262,6 +344,12 @@ impl<E: Env, L: Volume> Execution<E, L> {
                 Ok(result) => break result,
                 Err(failure) => failure,
             };
+            if failure == Failure::Interrupted && is_update {
+                may_have_run = true;
+                if !is_idempotent(&operation) {
+                    break Err(VolumeError::NotServed);
+                }
+            }
             if failure == Failure::Unknown && is_update {
                 may_have_run = true;
                 if self.is_overdue() || !is_idempotent(&operation) {
@@ -314,7 +402,17 @@ impl<E: Env, L: Volume> Execution<E, L> {
             _ if self.shared.is_isolated.get() => Err(Failure::NotExecuted),
             Way::Peer(link) => self.attempt_on_peer(epoch, &link, operation).await,
             Way::Local(local) => self.attempt_locally(epoch, &local, operation).await,
+            Way::Sole(volume) => self.attempt_solely(&volume, operation).await,
             Way::Closed => Err(Failure::NotExecuted),
+        }
+    }
+
+    async fn attempt_solely(&self, volume: &L, operation: &Operation) -> Attempt {
+        // Its host may have given up this write while it waited, and nothing orders it before the retry.
+        match self.shared.hosts.write_policy(self.issuer) {
+            WritePolicy::Pause if operation.is_write() => Err(Failure::Busy),
+            WritePolicy::Abort if operation.is_write() => Ok(Err(VolumeError::Aborted)),
+            _ => sole_attempt(volume.start(self.issuer, operation.clone()).await),
         }
     }
 
@@ -347,7 +445,7 @@ impl<E: Env, L: Volume> Execution<E, L> {
             return Err(Failure::NotExecuted);
         }
         let client = link.client(shared.reactor.get()).ok_or(Failure::NotExecuted)?;
-        let target = Target { volume: shared.info.get().id, epoch };
+        let target = Target { key: shared.key, epoch };
         let request =
             Request::Execute { target, boot: shared.boot, issuer: self.issuer, operation: operation.clone() };
         let service = if self.issuer.rank.is_base() { BASE_READS } else { OPERATIONS };

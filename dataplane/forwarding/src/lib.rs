@@ -6,6 +6,8 @@
 //! * [`watch_notices`] receives the reservation notices that other nodes' hosts have caused.
 //! * The targets implement [`Hosts`].
 //!
+//! Each part of a striped volume is forwarded and ordered like a volume of its own.
+//!
 //! `docs/design/forwarding.md` describes the protocol, and why a late write cannot overwrite a newer one.
 //!
 //! **Architecture invariant:** this crate has no `unsafe` and does all I/O through the environment.
@@ -25,6 +27,7 @@ use std::time::Duration;
 
 use ashlar_env::reservation::Notice;
 use ashlar_env::units::VolumeId;
+use ashlar_env::volume::{Issuer, WritePolicy};
 use ashlar_peer::{Encryption, NodeId, Service, ServiceId};
 
 pub use gateway::Forwarded;
@@ -62,7 +65,7 @@ pub struct BootId(pub u64);
 /// The process to which a host is connected: a gateway, or `None` for the owner itself.
 type Origin = Option<(NodeId, BootId)>;
 
-/// The hosts that are connected to this node, by [`Issuer::session`](ashlar_env::volume::Issuer::session).
+/// The hosts that are connected to this node, by [`Issuer::session`].
 pub trait Hosts: 'static {
     /// Makes a round trip to the host, and returns true if the host still used `session` at some moment after
     /// this call. Data that the host may have sent earlier, such as a keepalive, proves nothing. The future may
@@ -73,6 +76,9 @@ pub trait Hosts: 'static {
     /// writes may still take effect, so that the host's retry arrives in another session. A
     /// [`Self::confirm`] that follows must not complete before the session has ended.
     fn disconnect(&self, session: u64);
+
+    /// Returns whether the writes of `issuer` may start, as far as the targets know without a round trip.
+    fn write_policy(&self, issuer: Issuer) -> WritePolicy;
 
     /// Delivers a notice that a host of another node has caused.
     fn notify(&self, notice: Notice);

@@ -58,9 +58,15 @@ pub(crate) fn updated_range(operation: &Operation) -> Option<BlockRange> {
     }
 }
 
-/// Returns true for the release that a target issues when a session ends. It affects only that session.
-fn is_session_cleanup(operation: &Operation) -> bool {
-    matches!(operation, Operation::ReserveNexus(action) if **action == NexusAction::ReleaseUnit)
+/// Returns true for the updates that may run before their session is confirmed.
+fn is_exempt(operation: &Operation) -> bool {
+    match operation {
+        // A target issues it when a session ends, and it affects only that session.
+        Operation::ReserveNexus(action) => **action == NexusAction::ReleaseUnit,
+        // It changes nothing until its coordinator has confirmed the session.
+        Operation::CompareAndWritePart { .. } => true,
+        _ => false,
+    }
 }
 
 #[derive(Default)]
@@ -114,7 +120,7 @@ impl Order {
         let range = updated_range(operation)?;
         let position = self.position.get() + 1;
         self.position.set(position);
-        let is_confirmed = self.record(key, position, range) || is_session_cleanup(operation);
+        let is_confirmed = self.record(key, position, range) || is_exempt(operation);
         let lock = self.locks.request(range, LockMode::Exclusive, ());
         Some(Place { order: self, lock, key, position, is_confirmed })
     }

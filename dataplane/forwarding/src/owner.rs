@@ -8,10 +8,12 @@ use std::rc::Rc;
 use std::task::{Context, Waker};
 
 use ashlar_env::reservation::NexusAction;
+use ashlar_env::stripes::PartKey;
 use ashlar_env::sync::{PooledDetacher, WaitList};
 use ashlar_env::timeout::before;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, Rank, VolumeInfo};
+use ashlar_env::vote::Ballot;
 use ashlar_env::{Env, Volume, VolumeError};
 use ashlar_peer::{Endpoint, NodeId, Request as Call};
 use ashlar_volume::{OperationFuture, Start};
@@ -19,7 +21,7 @@ use futures_lite::future::{or, zip};
 
 use crate::limits::{Limits, OPERATION_BYTES_MIN};
 use crate::notices::{NoticeBatch, NoticeLog, deliver, reset_notice};
-use crate::order::{Order, Place};
+use crate::order::{Order, Place, SessionKey};
 use crate::wire::{Reply, Request, Target, decode, encode};
 use crate::{BASE_READS, BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, Origin};
 
@@ -39,9 +41,9 @@ pub struct Owner<E, V>(Rc<Shared<E, V>>);
 struct Shared<E, V> {
     env: E,
     hosts: Rc<dyn Hosts>,
-    volumes: RefCell<BTreeMap<VolumeId, Rc<Served<V>>>>,
+    volumes: RefCell<BTreeMap<PartKey, Rc<Served<V>>>>,
     /// The epoch and the reactor of each volume that another reactor of the node serves.
-    elsewhere: RefCell<BTreeMap<VolumeId, (u64, u16)>>,
+    elsewhere: RefCell<BTreeMap<PartKey, (u64, u16)>>,
     /// See [`Owner::requested_volumes`].
     requested: RefCell<BTreeSet<VolumeId>>,
     /// See [`Owner::suspend_gateways`].
@@ -60,7 +62,10 @@ struct Shared<E, V> {
 }
 
 struct Served<V> {
+    key: PartKey,
     epoch: u64,
+    /// True for a striped volume as a whole, whose parts have their own orders.
+    is_striped: bool,
     /// The handle for forwarded operations.
     volume: V,
     /// The handle for the operations of this node's hosts.
@@ -76,6 +81,11 @@ struct Served<V> {
 }
 
 impl<V> Served<V> {
+    /// Returns true if `operation` needs [`Shared::coordinate`].
+    fn spans_parts(&self, operation: &Operation) -> bool {
+        self.is_striped && matches!(operation, Operation::CompareAndWrite { .. })
+    }
+
     /// Counts one operation. Allocates only for more gateways than the volume has ever had.
     fn count(&self, gateway: Option<NodeId>) {
         let mut traffic = self.traffic.borrow_mut();
@@ -123,19 +133,19 @@ impl<E: Env, V: Volume> Owner<E, V> {
     /// No operation of an earlier call may be able to take effect any more, and `volume` must check the node's
     /// lease ([`Leased`](ashlar_volume::Leased)).
     pub fn serve(&self, volume: V, epoch: u64) -> Local<E, V> {
-        self.serve_split(volume.clone(), volume, epoch)
+        self.serve_split(PartKey::whole(volume.info().id), volume.clone(), volume, epoch)
     }
 
-    /// Serves a volume like [`Self::serve`], through `local` for this node's hosts and through `volume` for all
-    /// others.
-    pub fn serve_split(&self, volume: V, local: V, epoch: u64) -> Local<E, V> {
-        let id = volume.info().id;
-        let unit_holder =
-            self.0.find(Target { volume: id, epoch }).and_then(|it| it.unit_holder.get()).into();
-        self.withdraw(id);
+    /// Serves a volume or a part like [`Self::serve`], through `local` for this node's hosts and through `volume` for
+    /// all others.
+    pub fn serve_split(&self, key: PartKey, volume: V, local: V, epoch: u64) -> Local<E, V> {
+        let unit_holder = self.0.find(Target { key, epoch }).and_then(|it| it.unit_holder.get()).into();
+        self.withdraw(key);
         let (order, is_withdrawn, traffic, in_flight_bytes) = Default::default();
         let served = Rc::new(Served {
+            key,
             epoch,
+            is_striped: volume.info().atomic_boundary_blocks > 0,
             volume,
             local,
             order,
@@ -144,32 +154,34 @@ impl<E: Env, V: Volume> Owner<E, V> {
             traffic,
             in_flight_bytes,
         });
-        self.0.volumes.borrow_mut().insert(id, Rc::clone(&served));
+        self.0.volumes.borrow_mut().insert(key, Rc::clone(&served));
         Local { shared: Rc::clone(&self.0), served }
     }
 
-    /// Directs the gateways of a volume to `reactor`, whose owner serves it under `epoch`.
-    pub fn redirect(&self, id: VolumeId, epoch: u64, reactor: u16) {
-        self.withdraw(id);
-        self.0.elsewhere.borrow_mut().insert(id, (epoch, reactor));
+    /// Directs the gateways of a volume or part to `reactor`, whose owner serves it under `epoch`.
+    pub fn redirect(&self, key: PartKey, epoch: u64, reactor: u16) {
+        self.withdraw(key);
+        self.0.elsewhere.borrow_mut().insert(key, (epoch, reactor));
     }
 
-    /// Stops serving or redirecting a volume. Operations that have started continue, and no others start.
-    pub fn withdraw(&self, id: VolumeId) {
-        self.0.elsewhere.borrow_mut().remove(&id);
-        self.0.requested.borrow_mut().remove(&id);
-        if let Some(served) = self.0.volumes.borrow_mut().remove(&id) {
+    /// Stops serving or redirecting a volume or part. Operations that have started continue, and no others start.
+    pub fn withdraw(&self, key: PartKey) {
+        self.0.elsewhere.borrow_mut().remove(&key);
+        self.0.requested.borrow_mut().remove(&key.volume);
+        if let Some(served) = self.0.volumes.borrow_mut().remove(&key) {
             served.is_withdrawn.set(true);
         }
     }
 
-    /// Returns the number of reads and writes of each volume since the last call, by gateway. `None` stands for this
+    /// Returns the number of reads and writes of each volume or part since the last call, by gateway. `None` stands for this
     /// node's hosts.
     #[must_use]
     pub fn take_traffic(&self) -> Vec<(VolumeId, Option<NodeId>, u64)> {
         let mut taken = Vec::new();
-        for (id, served) in self.0.volumes.borrow().iter() {
-            taken.extend(served.traffic.borrow_mut().drain(..).map(|(gateway, count)| (*id, gateway, count)));
+        for (key, served) in self.0.volumes.borrow().iter() {
+            taken.extend(
+                served.traffic.borrow_mut().drain(..).map(|(gateway, count)| (key.volume, gateway, count)),
+            );
         }
         taken
     }
@@ -241,6 +253,15 @@ fn respond(call: Call, reply: &Reply) {
     call.reply(&encoded.args, &encoded.payload);
 }
 
+/// Returns the reply for the result of an operation, or for `None` if it was not executed.
+fn reply_for(result: Option<Result<Outcome, VolumeError>>) -> Reply {
+    match result {
+        Some(Ok(outcome)) => Reply::Done { outcome },
+        Some(Err(error)) => Reply::Failed { error },
+        None => Reply::Rejected,
+    }
+}
+
 /// Returns `issuer` with a rank and a session number for the owner's volumes. The sessions of one process stay distinct.
 /// Two sessions of different processes collide with probability 2^-64.
 fn localize(node: NodeId, boot: BootId, issuer: Issuer) -> Issuer {
@@ -256,7 +277,7 @@ fn localize(node: NodeId, boot: BootId, issuer: Issuer) -> Issuer {
 
 impl<E: Env, V: Volume> Shared<E, V> {
     fn find(&self, target: Target) -> Option<Rc<Served<V>>> {
-        self.volumes.borrow().get(&target.volume).filter(|served| served.epoch == target.epoch).cloned()
+        self.volumes.borrow().get(&target.key).filter(|served| served.epoch == target.epoch).cloned()
     }
 
     /// Records a rejected operation if its volume is not served.
@@ -267,7 +288,7 @@ impl<E: Env, V: Volume> Shared<E, V> {
             requested.clear();
         }
         if self.find(target).is_none() {
-            requested.insert(target.volume);
+            requested.insert(target.key.volume);
         }
     }
 
@@ -279,7 +300,7 @@ impl<E: Env, V: Volume> Shared<E, V> {
         match decode(message) {
             None => respond(call, &Reply::Failed { error: VolumeError::Unsupported }),
             Some(Request::Execute { target, boot, issuer, operation }) => {
-                if let Some(&(epoch, reactor)) = self.elsewhere.borrow().get(&target.volume)
+                if let Some(&(epoch, reactor)) = self.elsewhere.borrow().get(&target.key)
                     && epoch == target.epoch
                 {
                     return respond(call, &Reply::Moved { reactor });
@@ -343,6 +364,9 @@ impl<E: Env, V: Volume> Shared<E, V> {
     ) {
         let node = call.peer();
         let origin = Some((node, boot));
+        if served.spans_parts(&operation) {
+            return Box::pin(self.coordinate_forwarded(call, boot, served, issuer, operation)).await;
+        }
         let mut place = served.order.enter((origin, issuer.session), &operation);
         let issuer = localize(node, boot, issuer);
         if let Some(place) = place.as_mut().filter(|place| place.needs_confirmation()) {
@@ -364,12 +388,67 @@ impl<E: Env, V: Volume> Shared<E, V> {
             execution.await;
             return;
         };
-        let reply = match result {
-            Some(Ok(outcome)) => Reply::Done { outcome },
-            Some(Err(error)) => Reply::Failed { error },
-            None => Reply::Rejected,
+        respond(call, &reply_for(result));
+    }
+
+    /// Executes a compare-and-write across the parts of a striped volume. Returns `None` if it was not executed.
+    ///
+    /// A confirmation counts only after the update has its place in the order of every part. `decide` must therefore
+    /// wait for the vote, which shows that, and then have the session confirmed.
+    async fn coordinate(
+        &self,
+        (origin, session): SessionKey,
+        served: &Served<V>,
+        issuer: Issuer,
+        operation: Operation,
+        decide: impl AsyncFnOnce(Ballot),
+    ) -> Option<Result<Outcome, VolumeError>> {
+        let Operation::CompareAndWrite { range, expected, data, durability } = operation else {
+            unreachable!("no other operation spans parts")
         };
-        respond(call, &reply);
+        let (ballot, vote) = Ballot::open();
+        let operation = Operation::CompareAndWritePart { range, expected, data, durability, vote };
+        // This place is for the barrier that follows an unknown outcome.
+        let place = served.order.enter((origin, session), &operation);
+        let (result, ()) = zip(self.execute(origin, served, place, issuer, operation), decide(ballot)).await;
+        result.filter(|result| !matches!(result, Err(VolumeError::Aborted)))
+    }
+
+    async fn coordinate_forwarded(
+        &self,
+        mut call: Call,
+        boot: BootId,
+        served: &Served<V>,
+        issuer: Issuer,
+        operation: Operation,
+    ) {
+        let (node, unanswered) = (call.peer(), &Cell::new(None));
+        let decide = async move |ballot: Ballot| {
+            let cancelled = async {
+                call.cancelled().await;
+                None
+            };
+            let vote = or(async { Some(ballot.vote().await) }, cancelled).await;
+            if vote == Some(false) {
+                unanswered.set(Some(call));
+            } else if vote == Some(true)
+                && let Some((decision, is_confirmed)) = self.ask_gateway(call).await
+            {
+                ballot.decide(is_confirmed);
+                unanswered.set(Some(decision));
+            }
+        };
+        let session = (Some((node, boot)), issuer.session);
+        let result = self.coordinate(session, served, localize(node, boot, issuer), operation, decide).await;
+        if let Some(call) = unanswered.take() {
+            respond(call, &reply_for(result));
+        }
+    }
+
+    /// Returns true if a host of this node is seen in time to use `session`.
+    async fn confirm_local(&self, session: u64) -> bool {
+        before(&self.env, self.env.now().plus(CONFIRM_TIMEOUT), self.hosts.confirm(session)).await
+            == Some(true)
     }
 
     /// Answers `call` with a request for a confirmation. Returns the gateway's decision, or `None` if it does
@@ -417,7 +496,7 @@ impl<E: Env, V: Volume> Shared<E, V> {
             served.unit_holder.set(origin.map(|(node, _)| (node, issuer)));
         }
         if let Ok(Outcome::Reservation { notices, .. }) = &result {
-            let reset = resets_unit.then(|| reset_notice(volume.info().id));
+            let reset = resets_unit.then(|| reset_notice(served.key.volume));
             let notices: Vec<_> = notices.iter().copied().chain(reset).collect();
             if !notices.is_empty() {
                 // A slow gateway must not delay other operations.
@@ -455,10 +534,17 @@ impl<E: Env, V: Volume> Start for Local<E, V> {
     fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
         let Self { shared, served } = self.clone();
         let run = async move {
-            let mut place = served.order.enter((None, issuer.session), &operation);
+            let session = (None, issuer.session);
+            if served.spans_parts(&operation) {
+                let decide = async |ballot: Ballot| {
+                    ballot.decide(ballot.vote().await && shared.confirm_local(issuer.session).await);
+                };
+                let result = Box::pin(shared.coordinate(session, &served, issuer, operation, decide)).await;
+                return result.unwrap_or(Err(VolumeError::Aborted));
+            }
+            let mut place = served.order.enter(session, &operation);
             if let Some(place) = place.as_mut().filter(|place| place.needs_confirmation()) {
-                let deadline = shared.env.now().plus(CONFIRM_TIMEOUT);
-                if before(&shared.env, deadline, shared.hosts.confirm(issuer.session)).await != Some(true) {
+                if !shared.confirm_local(issuer.session).await {
                     return Err(VolumeError::Aborted);
                 }
                 place.confirm();

@@ -25,6 +25,10 @@ pub enum Way<E, L> {
     Peer(Rc<Link<E>>),
     /// The owner is this node. The handle leads to its [`Local`](crate::Local).
     Local(L),
+    /// The owner is this node, which has never had a peer. The handle leads to the volume itself, because without another
+    /// gateway updates need neither an order nor a confirmation. It fails with
+    /// [`VolumeError::Aborted`](ashlar_env::VolumeError::Aborted) if it has not executed an operation.
+    Sole(L),
     /// No owner can be reached. Operations wait.
     Closed,
 }

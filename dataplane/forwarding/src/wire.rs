@@ -12,6 +12,7 @@ use ashlar_env::reservation::{
     Access, HostId, Nexus, NexusAction, Notice, NoticeKind, Registrant, ReservationAction, ReservationReport,
     ReservationType,
 };
+use ashlar_env::stripes::PartKey;
 use ashlar_env::units::{BlockRange, Lba, VolumeId};
 use ashlar_env::volume::{Extent, InitiatorKey, Issuer, Operation, Outcome, Rank};
 use ashlar_env::{Buf, BufMut, VolumeError};
@@ -25,10 +26,10 @@ pub(crate) const ITEMS_MAX: usize = 1024;
 /// The size limit of a reply that contains lists, in bytes. A report of 256 SCSI registrants has 67 KiB.
 pub(crate) const LIST_REPLY_BYTES_MAX: usize = 96 << 10;
 
-/// A volume under one owner.
+/// A volume, or a part of one, under one owner.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Target {
-    pub volume: VolumeId,
+    pub key: PartKey,
     pub epoch: u64,
 }
 
@@ -324,7 +325,8 @@ macro_rules! wire_structs {
 }
 
 wire_structs! {
-    Target { volume, epoch }
+    PartKey { volume, index }
+    Target { key, epoch }
     Cursor { log, next }
     Issuer { host, session, queue, initiator, owner, rank }
     Extent { range, allocated }
@@ -450,7 +452,12 @@ mod tests {
     fn execute(operation: Operation) -> Request {
         let issuer =
             Issuer { queue: 3, initiator: InitiatorKey::from_name("a"), ..Issuer::new(HostId([1; 16]), 2) };
-        Request::Execute { target: Target { volume: VOLUME, epoch: 4 }, boot: BootId(5), issuer, operation }
+        Request::Execute {
+            target: Target { key: PartKey::part(VOLUME, 6), epoch: 4 },
+            boot: BootId(5),
+            issuer,
+            operation,
+        }
     }
 
     fn swap(len: usize) -> Request {

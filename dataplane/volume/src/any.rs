@@ -26,8 +26,8 @@ pub enum AnyVolume<E, D, X, M, S = NoStore> {
     Null(Null),
     /// A volume on another reactor.
     Remote(Remote<X, M>),
-    /// A volume striped across several reactors.
-    Striped(Striped<E, D, X, M, S>),
+    /// A striped volume whose parts are all reached over the mesh.
+    Striped(Striped<E, Remote<X, M>>),
 }
 
 impl<E, D, X, M, S> Clone for AnyVolume<E, D, X, M, S> {
@@ -115,8 +115,7 @@ where
         match self {
             Self::Block(volume) => volume.try_execute(issuer, operation),
             Self::Null(volume) => volume.try_execute(issuer, operation),
-            Self::Remote(_) => None,
-            Self::Striped(volume) => volume.try_execute(issuer, operation),
+            Self::Remote(_) | Self::Striped(_) => None,
         }
     }
 }

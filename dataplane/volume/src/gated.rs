@@ -1,11 +1,14 @@
 //! A volume that can be closed to new operations and drained.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
 
-use ashlar_env::sync::{PooledDetacher, WaitList};
+use ashlar_env::sync::{Detacher, WaitList};
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Env, Volume, VolumeError};
 
@@ -13,6 +16,9 @@ use crate::OneOf;
 use crate::start::{OperationFuture, Start};
 
 /// A volume that fails the operations that it does not admit with [`VolumeError::NotServed`]. Clones share it.
+///
+/// An admitted operation costs a few counters. A read whose future is dropped is cancelled, and any other operation
+/// counts as running until it has ended.
 #[derive(Clone)]
 pub struct Gated<E, V>(Rc<Shared<E, V>>);
 
@@ -23,8 +29,9 @@ struct Shared<E, V> {
     admits_writes: Cell<bool>,
     /// True while new operations must wait for the running ones.
     is_held: Cell<bool>,
+    /// See [`Gated::refuse_as_aborted`].
+    refuses_as_aborted: Cell<bool>,
     running: Rc<Running>,
-    futures: PooledDetacher,
 }
 
 /// The operations that a gate and its predecessors have started.
@@ -34,6 +41,10 @@ struct Running {
     drained: WaitList,
     reads: Tally,
     writes: Tally,
+    /// See [`Gated::counting`].
+    total: Arc<AtomicU64>,
+    /// Created with the first operation that it may have to complete.
+    detacher: OnceCell<Rc<Detacher>>,
 }
 
 /// How one kind of operation has fared during an interval.
@@ -65,10 +76,9 @@ struct Tally {
 }
 
 impl Tally {
-    fn end(&self, result: &Result<Outcome, VolumeError>) {
-        self.running.update(|count| count - 1);
-        let is_stuck = matches!(result, Err(VolumeError::NotServed)) || self.outcome.get() == Flow::Stuck;
-        self.outcome.set(if is_stuck { Flow::Stuck } else { Flow::Moving });
+    fn record(&self, is_served: bool) {
+        let is_moving = is_served && self.outcome.get() != Flow::Stuck;
+        self.outcome.set(if is_moving { Flow::Moving } else { Flow::Stuck });
     }
 
     fn take(&self) -> Flow {
@@ -79,7 +89,27 @@ impl Tally {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Read,
+    Write,
+    Other,
+}
+
 impl Running {
+    fn tally(&self, kind: Kind) -> Option<&Tally> {
+        match kind {
+            Kind::Read => Some(&self.reads),
+            Kind::Write => Some(&self.writes),
+            Kind::Other => None,
+        }
+    }
+
+    fn count_operation(&self) {
+        // Only this reactor writes it, so it needs no atomic addition.
+        self.total.store(self.total.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+    }
+
     fn begin(&self) {
         self.count.update(|count| count + 1);
     }
@@ -92,12 +122,80 @@ impl Running {
     }
 }
 
+/// An operation that has passed a gate.
+struct Passage<F: OperationFuture> {
+    /// `None` once the operation has ended.
+    future: Option<F>,
+    running: Rc<Running>,
+    kind: Kind,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// It has not been polled, and so has no effect yet.
+    New,
+    Started,
+    /// Its caller has dropped it, and the detacher completes it.
+    Detached,
+}
+
+impl<F: OperationFuture> Passage<F> {
+    fn end(&self) {
+        self.running.tally(self.kind).inspect(|it| it.running.update(|count| count - 1));
+        self.running.end();
+    }
+
+    #[cold]
+    fn abandon(&mut self) {
+        let Self { future, running, kind, stage } = self;
+        match running.detacher.get().filter(|_| *stage == Stage::Started && *kind != Kind::Read) {
+            Some(detacher) => {
+                let (future, running) = (future.take(), Rc::clone(running));
+                drop(detacher.run(Self { future, running, kind: *kind, stage: Stage::Detached }));
+            }
+            None => self.end(),
+        }
+    }
+}
+
+impl<F: OperationFuture> Future for Passage<F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let result = Pin::new(self.future.as_mut().expect("not polled after completion")).poll(cx);
+        if let Poll::Ready(result) = &result {
+            self.future = None;
+            let is_served = !matches!(result, Err(VolumeError::NotServed));
+            self.running.tally(self.kind).inspect(|it| it.record(is_served));
+            self.end();
+        } else if self.stage == Stage::New {
+            self.stage = Stage::Started;
+        }
+        result
+    }
+}
+
+impl<F: OperationFuture> Drop for Passage<F> {
+    fn drop(&mut self) {
+        if self.future.is_some() {
+            self.abandon();
+        }
+    }
+}
+
 type Wait = Pin<Box<dyn Future<Output = ()>>>;
 
 impl<E, V> Gated<E, V> {
     /// Wraps `volume` in an open gate.
     pub fn new(env: E, volume: V) -> Self {
         Self::with_running(env, volume, Rc::default())
+    }
+
+    /// Wraps `volume` in an open gate, which counts its operations and those of its successors in `total`. No other
+    /// reactor may write to `total`.
+    pub fn counting(env: E, volume: V, total: Arc<AtomicU64>) -> Self {
+        Self::with_running(env, volume, Rc::new(Running { total, ..Running::default() }))
     }
 
     /// Closes this gate, and wraps `volume` in an open one whose [`Self::drained`] also waits for this one's operations.
@@ -108,8 +206,14 @@ impl<E, V> Gated<E, V> {
     }
 
     fn with_running(env: E, volume: V, running: Rc<Running>) -> Self {
-        let ((is_closed, is_held, futures), admits_writes) = (Default::default(), Cell::new(true));
-        Self(Rc::new(Shared { env, volume, is_closed, admits_writes, is_held, running, futures }))
+        let ((is_closed, is_held, refuses_as_aborted), admits_writes) = (Default::default(), Cell::new(true));
+        Self(Rc::new(Shared { env, volume, is_closed, admits_writes, is_held, refuses_as_aborted, running }))
+    }
+
+    /// Fails the operations that are not admitted with [`VolumeError::Aborted`], which tells the caller that they have
+    /// not run.
+    pub fn refuse_as_aborted(&self) {
+        self.0.refuses_as_aborted.set(true);
     }
 
     /// Delays new operations until the running ones have ended, including those of replaced gates.
@@ -164,35 +268,51 @@ impl<E, V> Gated<E, V> {
     }
 }
 
-impl<E: Env, V: Volume> Start for Gated<E, V> {
-    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
-        let gate = Rc::clone(&self.0);
-        let run = async move {
-            if gate.is_held.get() {
-                let may_proceed =
-                    || !gate.is_held.get() || gate.is_closed.get() || gate.running.count.get() == 0;
-                gate.running.drained.wait_until(may_proceed).await;
-                gate.is_held.set(false);
-            }
-            if gate.is_closed.get() || !gate.admits_writes.get() && operation.is_write() {
-                return Err(VolumeError::NotServed);
-            }
-            let tally = match operation {
-                Operation::Read { .. } => Some(&gate.running.reads),
-                _ => operation.is_write().then_some(&gate.running.writes),
-            };
-            gate.running.begin();
-            tally.inspect(|it| it.running.update(|count| count + 1));
-            let result = gate.volume.execute(issuer, operation).await;
-            tally.inspect(|it| it.end(&result));
-            gate.running.end();
-            result
+impl<E: Env, V: Start> Shared<E, V> {
+    fn admits(&self, operation: &Operation) -> bool {
+        !self.is_closed.get() && (self.admits_writes.get() || !operation.is_write())
+    }
+
+    fn pass(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
+        let running = Rc::clone(&self.running);
+        let kind = match operation {
+            Operation::Read { .. } => Kind::Read,
+            _ if operation.is_write() => Kind::Write,
+            _ => Kind::Other,
         };
-        self.0.futures.start(&self.0.env, run, true)
+        if kind != Kind::Read {
+            running.detacher.get_or_init(|| Detacher::start(&self.env));
+        }
+        running.begin();
+        running.count_operation();
+        running.tally(kind).inspect(|it| it.running.update(|count| count + 1));
+        Passage { future: Some(self.volume.start(issuer, operation)), running, kind, stage: Stage::New }
+    }
+
+    /// Handles an operation that cannot pass at once.
+    async fn delay(self: Rc<Self>, issuer: Issuer, operation: Operation) -> Result<Outcome, VolumeError> {
+        let may_proceed = || !self.is_held.get() || self.is_closed.get() || self.running.count.get() == 0;
+        self.running.drained.wait_until(may_proceed).await;
+        self.is_held.set(false);
+        match self.admits(&operation) {
+            true => self.pass(issuer, operation).await,
+            false if self.refuses_as_aborted.get() => Err(VolumeError::Aborted),
+            false => Err(VolumeError::NotServed),
+        }
     }
 }
 
-impl<E: Env, V: Volume> Volume for Gated<E, V> {
+impl<E: Env, V: Start> Start for Gated<E, V> {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
+        if !self.0.is_held.get() && self.0.admits(&operation) {
+            OneOf::First(self.0.pass(issuer, operation))
+        } else {
+            OneOf::Second(Box::pin(Rc::clone(&self.0).delay(issuer, operation)))
+        }
+    }
+}
+
+impl<E: Env, V: Start> Volume for Gated<E, V> {
     fn info(&self) -> VolumeInfo {
         self.0.volume.info()
     }
@@ -203,6 +323,17 @@ impl<E: Env, V: Volume> Volume for Gated<E, V> {
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
         self.start(issuer, operation)
+    }
+
+    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
+        let Shared { volume, is_closed, is_held, running, .. } = &*self.0;
+        if is_held.get() || is_closed.get() {
+            return None;
+        }
+        let outcome = volume.try_execute(issuer, operation)?;
+        running.count_operation();
+        running.reads.record(true);
+        Some(outcome)
     }
 }
 

@@ -16,6 +16,8 @@ use ashlar_env::sync::PooledDetacher;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Clock, Env, Instant, Volume, VolumeError};
 
+use crate::start::{OperationFuture, Start};
+
 /// How long a result waits for the renewal of an expired lease: two renewal intervals.
 const RENEWAL_WAIT: Duration = Duration::from_millis(300);
 /// The interval at which a waiting result checks the lease. Polling keeps the publisher free of locks.
@@ -125,14 +127,34 @@ impl<E, V> Leased<E, V> {
     pub const fn volume(&self) -> &V {
         &self.volume
     }
+}
 
-    /// Returns the wrapped volume mutably.
-    pub const fn volume_mut(&mut self) -> &mut V {
-        &mut self.volume
+impl<E: Env> Guard<E> {
+    /// Adds the check of the lease to the `future` of an operation.
+    fn check<F>(self: &Rc<Self>, future: F) -> Execution<F, impl OperationFuture + use<E, F>>
+    where
+        F: Future<Output = Result<Outcome, VolumeError>> + 'static,
+    {
+        if self.lease.expires() == UNLIMITED {
+            return Execution::Unchecked { future };
+        }
+        let guard = Rc::clone(self);
+        let checked = async move {
+            let result = future.await;
+            if guard.lease.wait_until_valid(&guard.env).await { result } else { Err(VolumeError::NotServed) }
+        };
+        // The wrapped volume decides what happens to an operation whose future is dropped.
+        Execution::Checked { future: self.futures.start(&self.env, checked, false) }
     }
 }
 
-impl<E: Env, V: Volume> Volume for Leased<E, V> {
+impl<E: Env, V: Start> Start for Leased<E, V> {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
+        self.guard.check(self.volume.start(issuer, operation))
+    }
+}
+
+impl<E: Env, V: Start> Volume for Leased<E, V> {
     fn info(&self) -> VolumeInfo {
         self.volume.info()
     }
@@ -142,17 +164,7 @@ impl<E: Env, V: Volume> Volume for Leased<E, V> {
         issuer: Issuer,
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        let future = self.volume.execute(issuer, operation);
-        if self.guard.lease.expires() == UNLIMITED {
-            return Execution::Unchecked { future };
-        }
-        let guard = Rc::clone(&self.guard);
-        let checked = async move {
-            let result = future.await;
-            if guard.lease.wait_until_valid(&guard.env).await { result } else { Err(VolumeError::NotServed) }
-        };
-        // The wrapped volume decides what happens to an operation whose future is dropped.
-        Execution::Checked { future: self.guard.futures.start(&self.guard.env, checked, false) }
+        self.start(issuer, operation)
     }
 
     fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {

@@ -4,7 +4,7 @@
 //! * [`Replaceable`] wraps such a disk so that it can be hot-removed and reinserted.
 //! * [`Null`] discards writes and reads zeros.
 //! * [`Remote`] forwards to a volume on another reactor, through one [`Exchange`] per reactor.
-//! * [`Striped`] is striped across several reactors, with one part on each.
+//! * [`Striped`] divides operations among the parts of a volume, which are on different reactors.
 //! * [`AnyVolume`] is an enum over the volume types.
 //! * [`Watched`] reports writes to commands that depend on a volume's blocks staying unchanged.
 //! * [`Observed`] notices operations that are stuck or fail.

@@ -4,6 +4,8 @@ use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use ashlar_env::stripes::Stripes;
+use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::watch::WriteWatch;
 use ashlar_env::{Clock, Instant, Volume, VolumeError};
@@ -14,13 +16,22 @@ pub struct Watcher(Rc<Inner>);
 
 struct Inner {
     watch: Arc<WriteWatch>,
-    now: Box<dyn Fn() -> Instant>,
+    now: Rc<dyn Fn() -> Instant>,
+    /// See [`Watcher::for_part`].
+    part: Option<(VolumeId, (Stripes, usize))>,
 }
 
 impl Watcher {
     /// Creates the handle for the reactor that owns `clock`.
     pub fn new(watch: Arc<WriteWatch>, clock: impl Clock + 'static) -> Self {
-        Self(Rc::new(Inner { watch, now: Box::new(move || clock.now()) }))
+        Self(Rc::new(Inner { watch, now: Rc::new(move || clock.now()), part: None }))
+    }
+
+    /// Returns a handle for part `index` of `volume`, which reports writes in the blocks of the whole volume.
+    #[must_use]
+    pub fn for_part(&self, volume: VolumeId, stripes: Stripes, index: usize) -> Self {
+        let (watch, now) = (Arc::clone(&self.0.watch), Rc::clone(&self.0.now));
+        Self(Rc::new(Inner { watch, now, part: Some((volume, (stripes, index))) }))
     }
 }
 
@@ -58,9 +69,12 @@ impl<V: Volume> Volume for Watched<V> {
         issuer: Issuer,
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        let Inner { watch, now } = &*self.watcher.0;
+        let Inner { watch, now, part } = &*self.watcher.0;
         if watch.is_active() {
-            watch.record(self.volume.info().id, &operation, now);
+            match *part {
+                Some((volume, part)) => watch.record_in_part(volume, part, &operation, &**now),
+                None => watch.record(self.volume.info().id, &operation, &**now),
+            }
         }
         self.volume.execute(issuer, operation)
     }

@@ -26,9 +26,9 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Buf, Env, Rng, Spawn, Volume};
 use ashlar_runtime::{Device, MeshEnd, OpenDevice, OpenOptions, ReactorEnv, ReactorHandle};
 use ashlar_volume::remote::Event;
-use ashlar_volume::striped::{Components, FifoMutex, Part, assembly_pool, info_of};
+use ashlar_volume::striped::{Components, assembly_pool, info_of};
 use ashlar_volume::{
-    AnyVolume, BlockVolume, Exchange, Reservations, Settings, Striped, VolumeMessage, scratch_pool,
+    AnyVolume, BlockVolume, Exchange, OneOf, Reservations, Settings, Striped, VolumeMessage, scratch_pool,
 };
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(2));
@@ -71,6 +71,7 @@ impl TryFrom<Message> for VolumeMessage {
 
 type LogDisk = VolumeDisk<ReactorEnv, AnyStore<ReactorEnv, Device>>;
 type Any = AnyVolume<ReactorEnv, LogDisk, MeshEnd<Message>, Message>;
+type Handle = OneOf<Any, Striped<ReactorEnv, Any>>;
 type LaneLocation = (ReactorId, VolumeInfo);
 
 /// Per-reactor state: the engine, and the volume parts exported to other reactors.
@@ -173,12 +174,11 @@ fn measure(
         (reactor.id(), part.wait().expect("the reactor is running"))
     };
     let locations: Vec<LaneLocation> = on.iter().enumerate().map(place).collect();
-    let cross_stripe_lock = FifoMutex::default();
     let run = |case: usize| {
         let load = |reactor: &ReactorHandle<Message>| {
-            let (locations, cross_stripe_lock) = (locations.clone(), cross_stripe_lock.clone());
+            let locations = locations.clone();
             reactor.call(move |env, mesh| async move {
-                let volume = open_volume(&env, mesh.local_id(), &locations, cross_stripe_lock);
+                let volume = open_volume(&env, mesh.local_id(), &locations);
                 if case == 0 {
                     fill(&env, &volume, mesh.local_id() == ReactorId(0)).await;
                 }
@@ -223,12 +223,7 @@ async fn part(env: ReactorEnv, key: LaneKey, at: usize, size_bytes: u64) -> Volu
 }
 
 /// Returns this reactor's handle for the volume.
-fn open_volume(
-    env: &ReactorEnv,
-    here: ReactorId,
-    locations: &[LaneLocation],
-    cross_stripe_lock: FifoMutex,
-) -> Any {
+fn open_volume(env: &ReactorEnv, here: ReactorId, locations: &[LaneLocation]) -> Handle {
     let reactor_state = reactor_state();
     let open_volume = |&(at, info): &LaneLocation| match reactor_state
         .parts
@@ -236,22 +231,19 @@ fn open_volume(
         .iter()
         .find(|part| part.info().id == info.id)
     {
-        Some(part) if at == here => Part::Local(part.clone()),
-        _ => Part::Remote(reactor_state.exchange.remote(at, info)),
+        Some(part) if at == here => Any::Block(part.clone()),
+        _ => Any::Remote(reactor_state.exchange.remote(at, info)),
     };
     let mut parts: Vec<_> = locations.iter().map(open_volume).collect();
     if parts.len() == 1 {
-        return match parts.remove(0) {
-            Part::Local(volume) => AnyVolume::Block(volume),
-            Part::Remote(volume) => AnyVolume::Remote(volume),
-        };
+        return OneOf::First(parts.remove(0));
     }
     let stripes = Stripes::of_blocks(parts.len(), BlockSize::B4096);
     let info =
         info_of(VOLUME, stripes.stripe_len(), &locations.iter().map(|(_, info)| *info).collect::<Vec<_>>());
-    AnyVolume::Striped(Striped::new(
+    OneOf::Second(Striped::new(
         env.clone(),
-        Components { info, stripes, parts, cross_stripe_lock, assembly_pool: assembly_pool() },
+        Components { info, stripes, parts, coordinator: None, assembly_pool: assembly_pool() },
     ))
 }
 
@@ -264,7 +256,7 @@ async fn data(env: &ReactorEnv, blocks: u64) -> Buf {
 }
 
 /// Writes one half of the volume. Each reactor fills a different half.
-async fn fill(env: &ReactorEnv, volume: &Any, first_half: bool) {
+async fn fill(env: &ReactorEnv, volume: &Handle, first_half: bool) {
     let (data, half) = (data(env, 32).await, volume.info().blocks / 2);
     let start = if first_half { 0 } else { half };
     for first in (start..start + half).step_by(32) {
@@ -277,7 +269,7 @@ async fn fill(env: &ReactorEnv, volume: &Any, first_half: bool) {
 /// Runs one case and returns its kIOPS.
 async fn run(
     env: &ReactorEnv,
-    volume: &Any,
+    volume: &Handle,
     (_, writes, blocks, depth): (&str, bool, u64, usize),
     seconds: f64,
 ) -> f64 {

@@ -2,7 +2,8 @@
 //!
 //! A writer holds a claim for as long as one of its writes can still take effect, and starts only once the earlier
 //! claims of other writers are gone. No claim expires, so a hung disk delays the next writer but never lets it
-//! overtake. Routed operations need no claim, because they all pass the gate on the volume's home reactor.
+//! overtake. Imports hold claims, and so do the hosts of a pass-through, memory or null volume. The hosts of a
+//! log-structured volume need none, because all their operations pass a gate on the reactor of the lane.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};

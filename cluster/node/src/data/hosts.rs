@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use ashlar_env::reservation::Notice;
 use ashlar_env::units::VolumeId;
+use ashlar_env::volume::{Issuer, WritePolicy};
 use ashlar_forwarding::Hosts;
 use ashlar_iscsi::scsi::Shared;
+use ashlar_volume::qos::Throttle;
 
 use super::{ISCSI_SESSION_BIT, MANAGER_REACTOR, Reactors};
 use crate::platform::Platform;
@@ -17,12 +19,19 @@ use crate::settings::Planted;
 pub(super) struct NodeHosts<P: Platform> {
     reactors: Reactors<P>,
     scsi: Arc<Shared>,
+    /// Has the write policies of the sessions on this reactor.
+    throttle: Throttle<P::Env>,
     planted: Planted,
 }
 
 impl<P: Platform> NodeHosts<P> {
-    pub fn new(reactors: Reactors<P>, scsi: Arc<Shared>, planted: Planted) -> Self {
-        Self { reactors, scsi, planted }
+    pub fn new(
+        reactors: Reactors<P>,
+        scsi: Arc<Shared>,
+        throttle: Throttle<P::Env>,
+        planted: Planted,
+    ) -> Self {
+        Self { reactors, scsi, throttle, planted }
     }
 }
 
@@ -63,6 +72,10 @@ impl<P: Platform> Hosts for NodeHosts<P> {
         if !is_sent {
             tracing::warn!(session, "cannot end a session: reactor 0 does not respond");
         }
+    }
+
+    fn write_policy(&self, issuer: Issuer) -> WritePolicy {
+        self.throttle.write_policy(issuer)
     }
 
     fn notify(&self, notice: Notice) {

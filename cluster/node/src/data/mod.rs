@@ -26,7 +26,6 @@ use ashlar_control::service::ControlHandle;
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::time_slice::TimeSlicer;
 use ashlar_env::units::VolumeId;
-use ashlar_env::volume::VolumeInfo;
 use ashlar_env::{Clock, Instant, Mesh, Net, ReactorId, Spawn};
 use ashlar_forwarding::BootId;
 use ashlar_iscsi::scsi::Shared;
@@ -35,8 +34,8 @@ use ashlar_iscsi::server::SessionReport;
 use ashlar_nvmeof::authentication::Worker;
 use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
 use ashlar_state::State;
+use ashlar_volume::qos::Throttle;
 use ashlar_volume::remote;
-use ashlar_volume::striped::FifoMutex;
 use ashlar_volume::{Lease, Symptom};
 
 use crate::counters::TargetCounters;
@@ -83,7 +82,6 @@ pub(crate) struct Common {
     control: ControlHandle,
     access_lease: Lease,
     scsi: Arc<Shared>,
-    cross_stripe_lock: FifoMutex,
     rejection_log: RejectionLog,
     dh_worker: Arc<dyn Worker>,
     peers: Option<PeerSetup>,
@@ -110,7 +108,6 @@ impl Common {
             control,
             access_lease,
             scsi,
-            cross_stripe_lock: FifoMutex::default(),
             rejection_log: RejectionLog::default(),
             dh_worker,
             peers,
@@ -130,14 +127,6 @@ pub(crate) struct Reactor<P: Platform> {
     engine: Rc<Engine<P>>,
     control: ControlHandle,
     peers: Rc<Peers<P::Env>>,
-    /// Wakes the task that follows the control state. A node without peers leaves it asleep.
-    follow: Rc<Follow>,
-}
-
-#[derive(Default)]
-struct Follow {
-    is_started: std::cell::Cell<bool>,
-    started: ashlar_env::sync::WaitList,
 }
 
 impl<P: Platform> Reactor<P> {
@@ -157,7 +146,6 @@ impl<P: Platform> Reactor<P> {
             control,
             access_lease,
             scsi,
-            cross_stripe_lock,
             rejection_log,
             dh_worker,
             peers,
@@ -197,15 +185,23 @@ impl<P: Platform> Reactor<P> {
             Box::pin(async move { changes.submit(target, group, state).await })
         }));
 
+        let engine = Engine::new(env, mesh, &peers, engine);
+        let throttle = Throttle::new(env.clone());
         let setup = TableSetup {
             boot: BootId(first_session),
             claims: reactors.claims().clone(),
             control: control.clone(),
-            hosts: Rc::new(hosts::NodeHosts::new(reactors.clone(), Arc::clone(&scsi), planted)),
+            hosts: Rc::new(hosts::NodeHosts::new(
+                reactors.clone(),
+                Arc::clone(&scsi),
+                throttle.clone(),
+                planted,
+            )),
             access_lease,
             peers: Rc::clone(&peers),
             scsi: Arc::clone(&scsi),
-            cross_stripe_lock,
+            throttle,
+            operations: Arc::clone(&engine.counters().volume_operations),
             flow,
             planted,
         };
@@ -218,7 +214,6 @@ impl<P: Platform> Reactor<P> {
             // It fails only while the node is stopping.
             async move { _ = published.await }
         });
-        let engine = Engine::new(env, mesh, &peers, engine);
         let reactor = Rc::new_cyclic(|this| Self {
             this: this.clone(),
             env: env.clone(),
@@ -229,7 +224,6 @@ impl<P: Platform> Reactor<P> {
             engine,
             control,
             peers,
-            follow: Rc::default(),
         });
         env.spawn(Rc::clone(&reactor).run_follower());
 
@@ -259,21 +253,12 @@ impl<P: Platform> Reactor<P> {
 
     /// Prepares the reactor for connections from other nodes.
     fn set_has_peers(&self) {
-        let state = self.control.state();
-        self.volumes.set_has_peers(&state);
-        self.apply_state(&state);
-        self.follow_state();
-    }
-
-    /// Applies every control state from now on.
-    fn follow_state(&self) {
-        self.follow.is_started.set(true);
-        self.follow.started.notify();
+        self.volumes.routing().set_has_peers();
+        self.apply_state(&self.control.state());
     }
 
     /// Follows the control state directly, because the control reactor may be busy with a long request.
     async fn run_follower(self: Rc<Self>) {
-        self.follow.started.wait_until(|| self.follow.is_started.get()).await;
         let mut applied = Weak::new();
         loop {
             let newer = || Some(self.control.state()).filter(|state| Arc::as_ptr(state) != applied.as_ptr());
@@ -305,11 +290,6 @@ impl<P: Platform> Reactor<P> {
         TargetCounters { nvme: self.nvme.stats(), iscsi: self.iscsi.stats() }
     }
 
-    /// Opens a log-structured volume, or one part of it, whose lane runs on this reactor.
-    pub fn open_log(&self, spec: &VolumeSpec, disk: NodeDisk<P>) -> Result<VolumeInfo, String> {
-        self.volumes.open(spec, disk)
-    }
-
     /// Closes a volume. Operations in flight complete normally.
     pub fn close(&self, volume: VolumeId) {
         if self.volumes.remove(volume) {
@@ -335,9 +315,6 @@ impl<P: Platform> Reactor<P> {
         self.volumes.set_targets(nvmeof);
         self.nvme.set_targets(nvmeof, |id| self.volumes.exported(id));
         self.iscsi.set_targets(iscsi, |id| self.volumes.exported(id));
-        if self.volumes.routing().has_paths() {
-            self.follow_state();
-        }
     }
 
     /// Accepts connections at `address`. Returns the bound address, which has a port even if `address` has

@@ -15,7 +15,7 @@ use ashlar_env::volume::{Extent, Issuer, Operation, Outcome, Rank};
 use ashlar_env::{Volume, VolumeError};
 
 use super::Reactor;
-use super::volume_table::BaseVolume;
+use super::routing::Routed;
 use crate::platform::Platform;
 
 /// A base, as one lane of a clone sees it.
@@ -29,7 +29,7 @@ struct BaseReader<P: Platform> {
 
 /// A request to a base.
 struct Request<P: Platform> {
-    base: BaseVolume<P>,
+    base: Routed<P>,
     rank: Rank,
     /// `None` beyond the end of the base.
     blocks: Option<BlockRange>,
@@ -48,9 +48,6 @@ impl<P: Platform> BaseReader<P> {
     fn locate(&self, range: ByteRange, bytes_max: impl FnOnce(u64) -> u64) -> Result<Request<P>, DiskError> {
         let reactor = self.reactor.upgrade().ok_or(DiskError::Gone)?;
         let (base, rank) = reactor.volumes.base(self.base).ok_or(DiskError::Gone)?;
-        if reactor.volumes.routing().has_paths() {
-            reactor.follow_state();
-        }
         let (info, start) = (base.info(), self.stripes.volume_offset(self.index, range.start));
         let shift = info.block_size.shift();
         let count =

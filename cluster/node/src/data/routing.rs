@@ -1,24 +1,26 @@
 //! One reactor's part in the paths to log-structured volumes: it serves the volumes that the node owns, and
-//! keeps each host-facing handle routed to its volume's owner. See `docs/design/forwarding.md`.
+//! keeps each host-facing handle routed to its volume's owner. Each part of a striped volume is served and routed on its
+//! own. See `docs/design/forwarding.md`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_env::stripes::{PARTS_MAX, STRIPE_BYTES, part_id};
+use ashlar_env::stripes::{PartKey, STRIPE_BYTES, Stripes};
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::VolumeInfo;
-use ashlar_env::{Clock, ReactorId, Spawn};
+use ashlar_env::{BufPool, Clock, ReactorId, Spawn};
 use ashlar_forwarding::{BootId, Forwarded, Hosts, Limits, Link, Local, Owner, Route, Way, watch_notices};
 use ashlar_iscsi::scsi::Shared;
 use ashlar_peer::Destination;
 use ashlar_state::{self as state, Backing, NodeId, State};
 use ashlar_volume::qos::{Limited, Throttle};
-use ashlar_volume::striped::info_of;
+use ashlar_volume::striped::{self, Components, info_of};
 use ashlar_volume::{
-    AnyVolume, Gated, Lease, Leased, Observed, OneOf, Progress, Switch, Symptom, Watched, Watcher,
+    AnyVolume, Gated, Lease, Leased, Observed, OneOf, Progress, Striped, Symptom, Watched, Watcher,
     volume_info,
 };
 use futures_lite::future::or;
@@ -29,34 +31,32 @@ use crate::platform::{DiskAccess, Platform};
 
 type Env<P> = <P as DiskAccess>::Env;
 
-/// An owned volume below its rate limits, so that draining it does not wait for throttled operations.
+/// An owned volume or part below its rate limits, so that draining it does not wait for throttled operations.
 pub(super) type Gate<P> = Gated<Env<P>, Guarded<P>>;
 
 /// An open volume under the lease guard.
-type Guarded<P> = Observed<Leased<Env<P>, Switch<BareVolume<P>>>>;
+type Guarded<P> = Leased<Env<P>, BareVolume<P>>;
 
 /// An owned volume below the order of its updates, where the operations of all paths pass.
-type Owned<P> = Watched<Limited<Env<P>, Gate<P>>>;
+type Owned<P> = Watched<Limited<Env<P>, Observed<Gate<P>>>>;
 
-/// A volume as other reactors reach it: directly, or in the order of its updates.
-pub(super) type Published<P> = OneOf<BareVolume<P>, Local<Env<P>, Owned<P>>>;
+/// A volume as other reactors reach it. A log-structured one is behind its gate, and also behind the order of its
+/// updates once the node has had a peer.
+pub(super) type Published<P> = OneOf<BareVolume<P>, OneOf<Gate<P>, Local<Env<P>, Owned<P>>>>;
 
-/// A handle that follows its volume's owner.
-pub(super) type Routed<P> = Forwarded<Env<P>, Published<P>>;
+/// A handle that follows the owner of a volume or part.
+type Handle<P> = Forwarded<Env<P>, Published<P>>;
 
-/// Returns the geometry that hosts see if every gateway has a path to `volume`, whether or not it is open. That
-/// is the case for the log-structured volumes of a cluster of several nodes, and for those of shared groups.
-pub(crate) fn routed_info(state: &State, volume: &state::Volume) -> Option<VolumeInfo> {
-    log_info(state, volume)
-}
+/// A log-structured volume as a gateway uses it.
+pub(super) type Routed<P> = OneOf<Handle<P>, Striped<Env<P>, Handle<P>>>;
 
 /// Returns true if the cluster has several members.
 pub(crate) fn has_peers(state: &State) -> bool {
     state.nodes().values().filter(|node| !node.removed).nth(1).is_some()
 }
 
-/// Returns the geometry that a log-structured volume has when it is open.
-fn log_info(state: &State, volume: &state::Volume) -> Option<VolumeInfo> {
+/// Returns the geometry of a log-structured volume, which every gateway exports whether or not it is open.
+pub(crate) fn routed_info(state: &State, volume: &state::Volume) -> Option<VolumeInfo> {
     let Backing::Log { .. } = volume.backing else { return None };
     let (id, block_size) = (VolumeId(volume.id.0), BlockSize::new(volume.block_size_bytes)?);
     let disk = ashlar_engine::lane::disk_info(volume.size_bytes, volume.block_size_bytes);
@@ -67,20 +67,18 @@ fn log_info(state: &State, volume: &state::Volume) -> Option<VolumeInfo> {
     Some(info_of(id, STRIPE_BYTES >> block_size.shift(), &[whole, VolumeInfo { blocks: 0, ..whole }]))
 }
 
-/// Returns the id under which the mesh reaches the ordered handle of `volume`. No part has this index.
-fn ordered_id(volume: VolumeId) -> VolumeId {
-    part_id(volume, PARTS_MAX)
-}
-
 /// The parts of a reactor that routing uses.
 pub(super) struct Context<P: Platform> {
     pub env: P::Env,
+    pub assembly_pool: BufPool,
     pub reactor: ReactorId,
     pub boot: BootId,
     pub claims: Claims,
     pub control: ControlHandle,
     pub hosts: Rc<dyn Hosts>,
     pub limits: Limits,
+    /// Counts the operations that pass this reactor's gates.
+    pub operations: Arc<AtomicU64>,
     /// Valid while the targets have every revocation that the cluster has acknowledged.
     pub access_lease: Lease,
     pub peers: Rc<Peers<P::Env>>,
@@ -90,35 +88,54 @@ pub(super) struct Context<P: Platform> {
     pub watcher: Watcher,
 }
 
-/// A volume that this node serves or has served, until it is closed.
+/// A volume or part that this node serves or has served, until it is closed.
 struct Serving<P: Platform> {
     epoch: u64,
-    /// The way to the order of its updates. `None` once the volume has been withdrawn.
+    /// The way to its gate. `None` once it has been withdrawn.
     handle: Option<Published<P>>,
-    /// Present on the volume's home reactor.
-    gate: Option<Gate<P>>,
+    /// Present on its home reactor.
+    home: Option<Home<P>>,
 }
 
-/// A handle that targets export.
+impl<P: Platform> Serving<P> {
+    fn gate(&self) -> Option<&Gate<P>> {
+        self.home.as_ref().map(|home| home.gate.volume())
+    }
+}
+
+/// The state of a served volume or part on the reactor of its lane.
+struct Home<P: Platform> {
+    gate: Observed<Gate<P>>,
+    watcher: Watcher,
+}
+
+/// A handle that targets export, or through which clones read a base.
 struct Path<P: Platform> {
     handle: Routed<P>,
-    /// The epoch of its route, and whether that leads to this node's open volume.
-    route: Cell<Option<(u64, bool)>>,
+    /// The routes to the whole volume, and to each part if it is striped.
+    branches: Vec<Branch<P>>,
     /// The epoch of its group at the last update.
     epoch: Cell<Option<u64>>,
+}
+
+struct Branch<P: Platform> {
+    key: PartKey,
+    handle: Handle<P>,
+    /// The epoch of its route, and whether that leads to this node's open volume.
+    route: Cell<Option<(u64, bool)>>,
 }
 
 pub(super) struct Routing<P: Platform> {
     context: Context<P>,
     owner: Owner<P::Env, Owned<P>>,
-    serving: RefCell<BTreeMap<VolumeId, Serving<P>>>,
+    serving: RefCell<BTreeMap<PartKey, Serving<P>>>,
     paths: RefCell<BTreeMap<VolumeId, Path<P>>>,
     links: RefCell<BTreeMap<NodeId, Weak<Link<P::Env>>>>,
     /// The nodes whose reservation notices this reactor receives.
     watched: RefCell<BTreeSet<NodeId>>,
     /// The latest live incarnation of each node.
     incarnations: RefCell<BTreeMap<NodeId, u64>>,
-    /// True once the node has had peers. All log-structured volumes are routed from then on.
+    /// True once the node has had peers. The updates of its volumes are ordered from then on.
     has_had_peers: Cell<bool>,
     is_isolated: Cell<bool>,
     /// The latest state that [`Self::update`] has seen.
@@ -153,9 +170,25 @@ impl<P: Platform> Routing<P> {
         &self.owner
     }
 
-    /// Routes all log-structured volumes from now on.
+    /// Orders and confirms all updates from now on, because they may arrive through other gateways too.
     pub fn set_has_peers(&self) {
-        self.has_had_peers.set(true);
+        if self.has_had_peers.replace(true) {
+            return;
+        }
+        let served: Vec<_> =
+            self.serving.borrow().iter().filter(|(_, it)| it.handle.is_some()).map(|(key, _)| *key).collect();
+        for key in served {
+            // The updates in flight have no place in the order, so later ones must wait for them.
+            self.replace_gate(key);
+            self.reroute(key);
+        }
+    }
+
+    /// Ensures that nothing is served without an order once other nodes may have served it.
+    fn check_for_peers(&self) {
+        if !self.has_had_peers.get() && has_peers(&self.context.control.state()) {
+            self.set_has_peers();
+        }
     }
 
     /// Sets whether the node is cut off from its cluster, which fails the operations that need the cluster.
@@ -165,32 +198,40 @@ impl<P: Platform> Routing<P> {
         self.update(&self.context.control.state());
     }
 
-    /// Returns true if a handle follows the control state.
-    pub fn has_paths(&self) -> bool {
-        !self.paths.borrow().is_empty()
-    }
-
     /// Returns the volumes for which this reactor's hosts, or the gateways that use it, wait for this node.
     pub fn awaited_volumes(&self) -> Vec<VolumeId> {
         let paths = self.paths.borrow();
-        let local = paths.iter().filter(|(_, path)| path.handle.is_waiting_for_volume()).map(|(id, _)| *id);
+        let is_waiting = |path: &Path<P>| path.branches.iter().any(|it| it.handle.is_waiting_for_volume());
+        let local = paths.iter().filter(|(_, path)| is_waiting(path)).map(|(id, _)| *id);
         local.chain(self.owner.requested_volumes()).collect()
     }
 
-    /// Creates the routed handle of a volume, or returns `None` if hosts use the volume directly.
+    /// Creates the handle of a volume, or returns `None` if it is not log-structured.
     pub fn add_path(&self, state: &State, volume: &state::Volume) -> Option<Routed<P>> {
-        let info =
-            if self.has_had_peers.get() { log_info(state, volume) } else { routed_info(state, volume) }?;
-        let Context { env, boot, hosts, access_lease, .. } = &self.context;
-        let handle = Forwarded::new(env.clone(), *boot, Rc::clone(hosts), info, self.context.limits);
-        if !volume.is_base() {
-            handle.set_access_lease(access_lease.clone());
-        }
-        let path = Path {
-            handle: handle.clone(),
-            route: Cell::new(None),
-            epoch: Cell::new(epoch_of(state, info.id)),
+        let (info, group) = (routed_info(state, volume)?, state.groups().get(&volume.group())?);
+        let Context { env, boot, hosts, access_lease, limits, assembly_pool, .. } = &self.context;
+        let stripes = Stripes::of_blocks(group.policy.lanes.max(1).into(), info.block_size);
+        // The parts together must not take more of a connection than any other volume.
+        let limits = Limits { volume_bytes: limits.volume_bytes.div_ceil(stripes.parts()), ..*limits };
+        let branch = |key| {
+            let handle = Forwarded::new(env.clone(), *boot, Rc::clone(hosts), key, info, limits);
+            if !volume.is_base() {
+                handle.set_access_lease(access_lease.clone());
+            }
+            Branch::<P> { key, handle, route: Cell::new(None) }
         };
+        let mut branches = vec![branch(PartKey::whole(info.id))];
+        let whole = branches[0].handle.clone();
+        let handle = if stripes.parts() == 1 {
+            OneOf::First(whole)
+        } else {
+            branches.extend((0..stripes.parts()).map(|index| branch(PartKey::part(info.id, index))));
+            let parts = branches[1..].iter().map(|it| it.handle.clone()).collect();
+            let (coordinator, assembly_pool) = (Some(whole), assembly_pool.clone());
+            let components = Components { info, stripes, parts, coordinator, assembly_pool };
+            OneOf::Second(Striped::new(env.clone(), components))
+        };
+        let path = Path { handle: handle.clone(), branches, epoch: Cell::new(Some(group.epoch)) };
         self.route(state, info.id, &path);
         self.paths.borrow_mut().insert(info.id, path);
         Some(handle)
@@ -199,41 +240,80 @@ impl<P: Platform> Routing<P> {
     /// Removes the routed handle of a detached volume. Returns false if it has none.
     pub fn remove_path(&self, id: VolumeId) -> bool {
         let Some(path) = self.paths.borrow_mut().remove(&id) else { return false };
-        path.handle.abort_all();
+        if let OneOf::Second(striped) = &path.handle {
+            striped.abort_all();
+        }
+        path.branches.iter().for_each(|branch| branch.handle.abort_all());
         self.context.scsi.tokens.set_foreign(id, false, self.context.env.now());
         true
     }
 
-    /// Serves `volume`, whose home is this reactor, unless it is already served under `epoch`.
-    pub fn serve_at_home(&self, id: VolumeId, volume: BareVolume<P>, epoch: u64, lease: Lease) {
-        if !self.is_serving(id, epoch) {
-            let env = &self.context.env;
-            let leased = Leased::new(env.clone(), Switch::new(volume), lease);
-            self.open_gate(id, Observed::new(env.clone(), leased), epoch);
+    /// Serves a volume or part whose home is this reactor, unless it is already served under `epoch`. `stripes` is the
+    /// layout of the whole volume.
+    pub fn serve_at_home(
+        &self,
+        key: PartKey,
+        stripes: Stripes,
+        volume: BareVolume<P>,
+        epoch: u64,
+        lease: Lease,
+    ) {
+        self.check_for_peers();
+        if !self.is_serving(key, epoch) {
+            let Context { env, watcher, .. } = &self.context;
+            let for_part = |index: u8| watcher.for_part(key.volume, stripes, index.into());
+            let watcher = key.index.map_or_else(|| watcher.clone(), for_part);
+            self.open_gate(key, Leased::new(env.clone(), volume, lease), watcher, epoch);
         }
     }
 
     /// Serves `volume` through a new gate. The operations that wait before the previous one never start.
-    fn open_gate(&self, id: VolumeId, volume: Guarded<P>, epoch: u64) {
-        let Context { env, throttle, watcher, exchange, control, .. } = &self.context;
-        let gate = match self.gate(id) {
+    fn open_gate(&self, key: PartKey, volume: Guarded<P>, watcher: Watcher, epoch: u64) -> Gate<P> {
+        let Context { env, throttle, exchange, control, operations, .. } = &self.context;
+        let previous = self.serving.borrow().get(&key).and_then(Serving::gate).cloned();
+        let gate = match previous {
             Some(previous) => previous.replace(env.clone(), volume),
-            None => Gated::new(env.clone(), volume),
+            None => Gated::counting(env.clone(), volume, Arc::clone(operations)),
         };
-        let owned = |throttle| Watched::new(Limited::new(gate.clone(), throttle), watcher.clone());
-        // The operations of this node's hosts have passed the rate limits on their own reactors.
-        let local = self.owner.serve_split(owned(throttle.clone()), owned(Throttle::new(env.clone())), epoch);
-        let handle = OneOf::Second(local);
-        exchange.publish_as(ordered_id(id), handle.clone());
+        let observed = Observed::new(env.clone(), gate.clone());
+        let handle = OneOf::Second(if self.has_had_peers.get() {
+            let owned = |throttle| {
+                Watched::new(Limited::for_part(observed.clone(), key.volume, throttle), watcher.clone())
+            };
+            // The operations of this node's hosts have passed the rate limits on their own reactors.
+            let (forwarded, local) = (owned(throttle.clone()), owned(Throttle::new(env.clone())));
+            OneOf::Second(self.owner.serve_split(key, forwarded, local, epoch))
+        } else {
+            gate.refuse_as_aborted();
+            OneOf::First(gate.clone())
+        });
+        exchange.publish_as(key.id(), handle.clone());
         gate.admit_writes(false);
-        if is_attached(&control.state(), id) {
-            self.admit_hosts(id, &gate);
+        if is_attached(&control.state(), key.volume) {
+            self.admit_hosts(key.volume, &gate);
         }
-        self.serving.borrow_mut().insert(id, Serving { epoch, handle: Some(handle), gate: Some(gate) });
-        self.reroute(id);
+        let home = Some(Home { gate: observed, watcher });
+        self.serving.borrow_mut().insert(key, Serving { epoch, handle: Some(handle), home });
+        self.reroute(key);
+        gate
     }
 
-    /// Opens `gate` to the writes of hosts, behind those that have bypassed it.
+    /// Replaces the gate of a volume or part, if this reactor is its home. The new one starts no operation until those
+    /// of the old one have ended.
+    fn replace_gate(&self, key: PartKey) {
+        let (volume, watcher, epoch) = {
+            let serving = self.serving.borrow();
+            let Some(Serving { epoch, home: Some(home), .. }) = serving.get(&key) else { return };
+            (home.gate.volume().volume().clone(), home.watcher.clone(), *epoch)
+        };
+        if let AnyVolume::Striped(striped) = volume.volume() {
+            // A later step would pass the new gate of a part.
+            striped.abort_all();
+        }
+        self.open_gate(key, volume, watcher, epoch).hold_until_drained();
+    }
+
+    /// Opens `gate` to the writes of hosts, behind those of imports.
     fn admit_hosts(&self, id: VolumeId, gate: &Gate<P>) {
         if !gate.admits_writes() {
             gate.admit_writes(true);
@@ -241,25 +321,29 @@ impl<P: Platform> Routing<P> {
         }
     }
 
-    /// Directs this reactor's hosts and gateways to `home`, which serves the volume under `epoch`.
-    pub fn serve_from(&self, home: ReactorId, info: VolumeInfo, epoch: u64) {
-        if self.is_serving(info.id, epoch) {
+    /// Directs this reactor's hosts and gateways to `home`, which serves a volume or part under `epoch`.
+    pub fn serve_from(&self, key: PartKey, home: ReactorId, info: VolumeInfo, epoch: u64) {
+        self.check_for_peers();
+        if self.is_serving(key, epoch) {
             return;
         }
-        self.owner.redirect(info.id, epoch, home.0);
-        let remote = self.context.exchange.remote(home, VolumeInfo { id: ordered_id(info.id), ..info });
-        let handle = Some(OneOf::First(AnyVolume::Remote(remote)));
-        self.serving.borrow_mut().insert(info.id, Serving { epoch, handle, gate: None });
-        self.reroute(info.id);
+        self.owner.redirect(key, epoch, home.0);
+        let handle = Some(OneOf::First(AnyVolume::Remote(self.context.exchange.remote(home, info))));
+        self.serving.borrow_mut().insert(key, Serving { epoch, handle, home: None });
+        self.reroute(key);
     }
 
-    fn is_serving(&self, id: VolumeId, epoch: u64) -> bool {
-        self.serving.borrow().get(&id).is_some_and(|it| it.epoch == epoch && it.handle.is_some())
+    fn is_serving(&self, key: PartKey, epoch: u64) -> bool {
+        self.serving.borrow().get(&key).is_some_and(|it| it.epoch == epoch && it.handle.is_some())
     }
 
-    /// Returns the gate of a volume that this reactor serves or has withdrawn.
-    pub fn gate(&self, id: VolumeId) -> Option<Gate<P>> {
-        self.serving.borrow().get(&id)?.gate.clone()
+    fn keys(&self, id: VolumeId) -> Vec<PartKey> {
+        self.serving.borrow().range(PartKey::all(id)).map(|(key, _)| *key).collect()
+    }
+
+    /// Returns the gates that this reactor has for a volume and its parts, also if they are withdrawn.
+    pub fn gates(&self, id: VolumeId) -> Vec<Gate<P>> {
+        self.serving.borrow().range(PartKey::all(id)).filter_map(|(_, it)| it.gate().cloned()).collect()
     }
 
     /// Returns the delays of the volumes that this reactor serves. Their errors are left to the gateways, which
@@ -267,31 +351,36 @@ impl<P: Platform> Routing<P> {
     pub fn delays(&self) -> Vec<(VolumeId, Symptom)> {
         let serving = self.serving.borrow();
         let served = serving.iter().filter(|(_, it)| it.handle.is_some());
-        served.filter_map(|(id, it)| Some((*id, it.gate.as_ref()?.volume().delay()?))).collect()
+        served.filter_map(|(key, it)| Some((key.volume, it.home.as_ref()?.gate.delay()?))).collect()
     }
 
-    /// Returns the progress of the volumes at home on this reactor that were not idle since the last call.
-    pub fn take_progress(&self) -> Vec<(VolumeId, Progress)> {
+    /// Returns the progress of the volumes and parts at home on this reactor that were not idle since the last call.
+    pub fn take_progress(&self) -> Vec<(PartKey, Progress)> {
         let serving = self.serving.borrow();
-        let all = serving.iter().filter_map(|(id, it)| Some((*id, it.gate.as_ref()?.take_progress())));
+        let all = serving.iter().filter_map(|(key, it)| Some((*key, it.gate()?.take_progress())));
         all.filter(|(_, progress)| *progress != Progress::default()).collect()
     }
 
     /// Starts no more operations on this node's open volume.
     pub fn withdraw(&self, id: VolumeId) {
-        self.owner.withdraw(id);
-        if let Some(serving) = self.serving.borrow_mut().get_mut(&id) {
-            serving.handle = None;
-            serving.gate.iter().for_each(Gated::close);
+        // This also forgets the requests for a volume that was never served.
+        self.owner.withdraw(PartKey::whole(id));
+        for key in self.keys(id) {
+            self.owner.withdraw(key);
+            if let Some(serving) = self.serving.borrow_mut().get_mut(&key) {
+                serving.handle = None;
+                serving.gate().into_iter().for_each(Gated::close);
+            }
+            self.reroute(key);
         }
-        self.reroute(id);
     }
 
     /// Withdraws a volume, and drops all references to it.
     pub fn close(&self, id: VolumeId) {
         self.withdraw(id);
-        if self.serving.borrow_mut().remove(&id).is_some() {
-            let _ = self.context.exchange.withdraw(ordered_id(id));
+        for key in self.keys(id) {
+            self.serving.borrow_mut().remove(&key);
+            let _ = self.context.exchange.withdraw(key.id());
         }
     }
 
@@ -331,19 +420,16 @@ impl<P: Platform> Routing<P> {
     /// a gateway whose state lags, and those that are still throttled when it is attached again.
     fn apply_attachments(&self, state: &State) {
         let mut detached = Vec::new();
-        for (id, serving) in self.serving.borrow().iter() {
-            let Some(gate) = &serving.gate else { continue };
-            if is_attached(state, *id) {
-                self.admit_hosts(*id, gate);
+        for (key, serving) in self.serving.borrow().iter() {
+            let Some(gate) = serving.gate() else { continue };
+            if is_attached(state, key.volume) {
+                self.admit_hosts(key.volume, gate);
             } else if gate.admits_writes() {
-                detached.push((*id, gate.volume().clone(), serving.epoch));
+                detached.push(*key);
             }
         }
-        for (id, volume, epoch) in detached {
-            self.open_gate(id, volume, epoch);
-            // The next host must not read blocks that a write of the previous one is about to change.
-            self.gate(id).iter().for_each(Gated::hold_until_drained);
-        }
+        // The next host must not read blocks that a write of the previous one is about to change.
+        detached.into_iter().for_each(|key| self.replace_gate(key));
     }
 
     /// Notifies the holders of SPC-2 reservations that a new epoch has lost, or that owners release because this
@@ -365,36 +451,49 @@ impl<P: Platform> Routing<P> {
         }
     }
 
-    /// Routes the handle of a volume, if it has one, after a change of how this node serves it.
-    fn reroute(&self, id: VolumeId) {
-        if let Some(path) = self.paths.borrow().get(&id) {
-            path.route.set(None);
-            self.route(&self.context.control.state(), id, path);
+    /// Routes the handle of a volume or part, if there is one, after a change of how this node serves it.
+    fn reroute(&self, key: PartKey) {
+        if let Some(path) = self.paths.borrow().get(&key.volume) {
+            path.branches.iter().filter(|branch| branch.key == key).for_each(|branch| branch.route.set(None));
+            self.route(&self.context.control.state(), key.volume, path);
         }
     }
 
     fn route(&self, state: &State, id: VolumeId, path: &Path<P>) {
         let Some(volume) = state.volumes().get(&state::VolumeId(id.0)) else { return };
-        let (Some(info), Some(group)) = (log_info(state, volume), state.groups().get(&volume.group())) else {
+        let (Some(info), Some(group)) = (routed_info(state, volume), state.groups().get(&volume.group()))
+        else {
             return;
         };
-        path.handle.set_info(info);
-        let (epoch, is_owner) = (group.epoch, group.owner == state.local_node());
-        path.handle.set_isolated(self.is_isolated.get());
-        let serving = self.serving.borrow();
-        let local =
-            serving.get(&id).filter(|it| is_owner && it.epoch == epoch).and_then(|it| it.handle.as_ref());
-        let route = Some((epoch, local.is_some()));
-        if path.route.replace(route) == route {
-            return;
+        if let OneOf::Second(striped) = &path.handle {
+            striped.set_info(info);
         }
-        self.context.scsi.tokens.set_foreign(id, local.is_none(), self.context.env.now());
-        let way = match local {
-            Some(local) => Way::Local(local.clone()),
-            None if is_owner => Way::Closed,
-            None => Way::Peer(self.link(group.owner)),
-        };
-        path.handle.set_route(Route { epoch, way });
+        let (epoch, is_owner) = (group.epoch, group.owner == state.local_node());
+        let (serving, mut has_changed, mut is_foreign) = (self.serving.borrow(), false, false);
+        for Branch { key, handle, route } in &path.branches {
+            handle.set_info(key.index.map_or(info, |index| {
+                let stripes = Stripes::of_blocks(path.branches.len() - 1, info.block_size);
+                striped::part_info(info, stripes, index.into())
+            }));
+            handle.set_isolated(self.is_isolated.get());
+            let local =
+                serving.get(key).filter(|it| is_owner && it.epoch == epoch).and_then(|it| it.handle.as_ref());
+            is_foreign |= local.is_none();
+            let current = Some((epoch, local.is_some()));
+            if route.replace(current) != current {
+                has_changed = true;
+                let way = match local {
+                    Some(local) if self.has_had_peers.get() => Way::Local(local.clone()),
+                    Some(local) => Way::Sole(local.clone()),
+                    None if is_owner => Way::Closed,
+                    None => Way::Peer(self.link(group.owner)),
+                };
+                handle.set_route(Route { epoch, way });
+            }
+        }
+        if has_changed {
+            self.context.scsi.tokens.set_foreign(id, is_foreign, self.context.env.now());
+        }
     }
 
     /// Returns the connections to `node`, which close when no route uses them any more.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use ashlar_env::join::join;
+use ashlar_env::stripes::PartKey;
 use ashlar_env::units::VolumeId;
 use ashlar_volume::{Lease, Progress};
 
@@ -14,8 +15,7 @@ impl<P: Platform> Reactors<P> {
     /// which is that of their group. Has no effect on a volume that is already served under it.
     pub async fn serve(&self, volumes: &[VolumeId], epoch: u64, lease: Lease) {
         // The homes come first, so that no operation reaches a reactor that does not know its volume.
-        self.for_each_volume(volumes, move |it, id| it.volumes().serve_at_home(id, epoch, lease.clone()))
-            .await;
+        self.for_each_volume(volumes, move |it, id| it.volumes().serve_at_home(id, epoch, &lease)).await;
         self.for_each_volume(volumes, move |it, id| it.volumes().serve_from_home(id, epoch)).await;
     }
 
@@ -30,8 +30,7 @@ impl<P: Platform> Reactors<P> {
         let drain = |reactor| {
             let volumes = Arc::clone(&volumes);
             self.call(reactor, move |it| async move {
-                let gates: Vec<_> =
-                    volumes.iter().filter_map(|id| it.volumes().routing().gate(*id)).collect();
+                let gates: Vec<_> = volumes.iter().flat_map(|id| it.volumes().routing().gates(*id)).collect();
                 for gate in gates {
                     gate.drained().await;
                 }
@@ -40,7 +39,7 @@ impl<P: Platform> Reactors<P> {
         join(self.ids().map(drain)).await;
     }
 
-    /// Waits for the routed operations that had started on `volumes` before they were detached.
+    /// Waits for the operations that had started on `volumes` before they were detached.
     pub async fn drain_gates(&self, volumes: &[VolumeId]) {
         for &id in volumes {
             let drain =
@@ -66,8 +65,8 @@ impl<P: Platform> Reactors<P> {
         self.run_on_all(|it| it.volumes().routing().owner().take_traffic()).await.concat()
     }
 
-    /// Returns the progress of the served volumes that were not idle since the last call.
-    pub async fn take_progress(&self) -> Vec<(VolumeId, Progress)> {
+    /// Returns the progress of the served volumes and parts that were not idle since the last call.
+    pub async fn take_progress(&self) -> Vec<(PartKey, Progress)> {
         self.run_on_all(|it| it.volumes().routing().take_progress()).await.concat()
     }
 

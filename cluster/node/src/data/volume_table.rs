@@ -4,11 +4,12 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
 use ashlar_env::reservation::HostId;
-use ashlar_env::stripes::Stripes;
+use ashlar_env::stripes::{PartKey, Stripes};
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, Rank, VolumeInfo};
 use ashlar_env::{BufPool, Mesh, ReactorId, Spawn, Volume};
@@ -18,7 +19,7 @@ use ashlar_nvmeof::view::Targets;
 use ashlar_state::State;
 use ashlar_volume::qos::{FairShare, Limited, Limits, Throttle};
 use ashlar_volume::remote::Exchange;
-use ashlar_volume::striped::{self, Components, FifoMutex, Striped};
+use ashlar_volume::striped::{self, Components, Striped};
 use ashlar_volume::{
     AnyVolume, BlockVolume, Gated, Lease, Null, Observed, OneOf, ReflinkGroup, Replaceable, Settings,
     SharedReservations, Switch, Symptom, Watched, Watcher, WriteGated, scratch_pool,
@@ -49,18 +50,18 @@ pub(super) type BareVolume<P> = AnyVolume<
 
 /// A volume as the targets use it.
 pub(super) type ExportedVolume<P> =
-    Watched<Limited<<P as DiskAccess>::Env, Observed<Switch<OneOf<Direct<P>, Routed<P>>>>>>;
+    Watched<Limited<<P as DiskAccess>::Env, Observed<OneOf<Direct<P>, Routed<P>>>>>;
 
-/// A volume that hosts use without a route.
+/// A pass-through, memory or null volume, which hosts use without a route.
 type Direct<P> = WriteGated<<P as DiskAccess>::Env, Switch<BareVolume<P>>>;
-
-/// A base volume as its clones read it.
-pub(super) type BaseVolume<P> = OneOf<BareVolume<P>, Routed<P>>;
 
 pub(super) type VolumeExchange<P> = Exchange<<P as Platform>::Mesh, MeshMessage<P>, Published<P>>;
 
 /// The home reactor and the geometry of a volume, or of one lane's part of a striped volume.
 pub(crate) type Part = (ReactorId, VolumeInfo);
+
+/// The home of a log-structured volume as a whole, and those of its parts if it is striped.
+type Homes = Vec<(PartKey, Part)>;
 
 /// The properties with which a volume is opened.
 #[derive(Clone, Debug)]
@@ -111,8 +112,9 @@ pub(super) struct TableSetup<P: Platform> {
     pub access_lease: Lease,
     pub peers: Rc<Peers<P::Env>>,
     pub scsi: Arc<Shared>,
-    /// The same on all reactors of the node.
-    pub cross_stripe_lock: FifoMutex,
+    pub throttle: Throttle<P::Env>,
+    /// Counts the operations on log-structured volumes that the reactor executes.
+    pub operations: Arc<AtomicU64>,
     pub flow: FlowLimits,
     pub planted: Planted,
 }
@@ -124,8 +126,10 @@ pub(crate) struct VolumeTable<P: Platform> {
     reactor: ReactorId,
     exchange: VolumeExchange<P>,
     control: ControlHandle,
-    /// The open volumes, each with its home reactor, or that of its first part.
-    volumes: RefCell<BTreeMap<VolumeId, (ReactorId, BareVolume<P>)>>,
+    /// The open volumes and parts whose home is this reactor, and the direct volumes of the other reactors.
+    volumes: RefCell<BTreeMap<VolumeId, BareVolume<P>>>,
+    /// The layout of each open log-structured volume, and its homes.
+    homes: RefCell<BTreeMap<VolumeId, (Stripes, Homes)>>,
     /// The handles that targets hold.
     exported: RefCell<BTreeMap<VolumeId, ExportedVolume<P>>>,
     /// The direct handles among them, each with the claim of its hosts.
@@ -149,7 +153,6 @@ pub(crate) struct VolumeTable<P: Platform> {
     /// The argument of the last [`Self::set_targets`].
     targets: RefCell<Option<Arc<Targets>>>,
     scratch: BufPool,
-    cross_stripe_lock: FifoMutex,
     assembly_pool: BufPool,
 }
 
@@ -164,15 +167,18 @@ impl<P: Platform> VolumeTable<P> {
             access_lease,
             peers,
             scsi,
-            cross_stripe_lock,
+            throttle,
+            operations,
             flow,
             planted,
         } = setup;
         let exchange = Exchange::new(mesh.clone());
-        let (throttle, watcher) =
-            (Throttle::new(env.clone()), Watcher::new(scsi.tokens.watch(), env.clone()));
+        let (watcher, assembly_pool) =
+            (Watcher::new(scsi.tokens.watch(), env.clone()), striped::assembly_pool());
         let routing = Routing::start(Context {
             env: env.clone(),
+            assembly_pool: assembly_pool.clone(),
+            operations,
             reactor: mesh.local_id(),
             boot,
             claims: claims.clone(),
@@ -193,6 +199,7 @@ impl<P: Platform> VolumeTable<P> {
             exchange,
             control: control.clone(),
             volumes: RefCell::default(),
+            homes: RefCell::default(),
             exported: RefCell::default(),
             direct: RefCell::default(),
             claims,
@@ -208,8 +215,7 @@ impl<P: Platform> VolumeTable<P> {
             fair_share: FairShare::new(SHARED_DEPTH),
             reflink_group: ReflinkGroup::default(),
             scratch: scratch_pool(),
-            cross_stripe_lock,
-            assembly_pool: striped::assembly_pool(),
+            assembly_pool,
         }
     }
 
@@ -223,8 +229,13 @@ impl<P: Platform> VolumeTable<P> {
         &self.read_pool
     }
 
-    /// Opens a volume on `disk`, with this reactor as its home.
-    pub fn open(&self, spec: &VolumeSpec, disk: NodeDisk<P>) -> Result<VolumeInfo, String> {
+    /// Opens a log-structured volume, or one part of it, whose lane runs on this reactor. Nothing reaches it until it
+    /// is served.
+    pub fn open_log(&self, spec: &VolumeSpec, disk: NodeDisk<P>) -> Result<VolumeInfo, String> {
+        Ok(self.insert(self.block_volume(spec, disk)?))
+    }
+
+    fn block_volume(&self, spec: &VolumeSpec, disk: NodeDisk<P>) -> Result<BareVolume<P>, String> {
         let settings = Settings {
             id: spec.id,
             block_size: spec.block_size,
@@ -242,7 +253,7 @@ impl<P: Platform> VolumeTable<P> {
             volume.share(&self.fair_share);
         }
         volume.join_reflink_group(&self.reflink_group);
-        Ok(self.publish(AnyVolume::Block(volume)))
+        Ok(AnyVolume::Block(volume))
     }
 
     /// Opens a null volume.
@@ -258,7 +269,8 @@ impl<P: Platform> VolumeTable<P> {
 
     /// Opens a memory volume.
     pub fn open_memory(&self, spec: &VolumeSpec) -> Result<VolumeInfo, String> {
-        self.open(spec, NodeDisk::Memory(P::memory_disk(&self.env, spec.size_bytes)))
+        let disk = NodeDisk::Memory(P::memory_disk(&self.env, spec.size_bytes));
+        Ok(self.publish(self.block_volume(spec, disk)?))
     }
 
     /// Opens a pass-through volume, whose operations fail while its disk has hung for longer than `timeout`.
@@ -274,92 +286,83 @@ impl<P: Platform> VolumeTable<P> {
         let watched = WatchedDisk::with_timeout(&self.env, disk.clone(), timeout, move || {
             tracing::error!(%volume, "disk has made no progress for {timeout:?}; failing its I/O until it responds");
         });
-        let info = self.open(spec, NodeDisk::Image(watched))?;
+        let info = self.publish(self.block_volume(spec, NodeDisk::Image(watched))?);
         self.images.borrow_mut().insert(spec.id, disk);
         Ok(info)
     }
 
-    /// Makes a volume reachable from this reactor and from the others.
+    /// Makes a direct volume reachable from this reactor and from the others.
     fn publish(&self, volume: BareVolume<P>) -> VolumeInfo {
-        let info = volume.info();
         self.exchange.publish(OneOf::First(volume.clone()));
-        self.insert(info.id, self.reactor, volume);
-        info
+        self.insert(volume)
     }
 
     /// Adds a volume or replaces it. Operations that wait for a QoS limit go to the replacement.
-    fn insert(&self, id: VolumeId, home: ReactorId, volume: BareVolume<P>) {
-        if let Some((WriteGated(gate), _)) = self.direct.borrow().get(&id) {
+    fn insert(&self, volume: BareVolume<P>) -> VolumeInfo {
+        let info = volume.info();
+        if let Some((WriteGated(gate), _)) = self.direct.borrow().get(&info.id) {
             gate.volume().set(volume.clone());
         }
-        if let Some(gate) = self.routing.gate(id) {
-            gate.volume().volume().volume().set(volume.clone());
-        }
-        self.volumes.borrow_mut().insert(id, (home, volume));
+        self.volumes.borrow_mut().insert(info.id, volume);
+        info
     }
 
     fn bare(&self, id: VolumeId) -> Option<BareVolume<P>> {
-        self.volumes.borrow().get(&id).map(|(_, volume)| volume.clone())
+        self.volumes.borrow().get(&id).cloned()
     }
 
-    /// Adds or updates the handle to a volume that consists of `parts`, unless this reactor is the home of
-    /// the whole volume.
-    pub fn link(&self, info: VolumeInfo, parts: &[Part]) {
-        let volume = match *parts {
-            [(home, _)] if home == self.reactor => return,
-            [(home, part)] => AnyVolume::Remote(self.exchange.remote(home, part)),
-            _ => {
-                let part = |&(home, info): &Part| match self.bare(info.id) {
-                    Some(AnyVolume::Block(part)) if home == self.reactor => striped::Part::Local(part),
-                    _ => striped::Part::Remote(self.exchange.remote(home, info)),
-                };
-                let components = Components {
-                    info,
-                    stripes: Stripes::of_blocks(parts.len(), info.block_size),
-                    parts: parts.iter().map(part).collect(),
-                    cross_stripe_lock: self.cross_stripe_lock.clone(),
-                    assembly_pool: self.assembly_pool.clone(),
-                };
-                AnyVolume::Striped(Striped::new(self.env.clone(), components))
+    /// Adds or updates the handle to a direct volume, unless this reactor is its home.
+    pub fn link(&self, (home, info): Part) {
+        if home != self.reactor {
+            self.insert(AnyVolume::Remote(self.exchange.remote(home, info)));
+        }
+    }
+
+    /// Records the `parts` of a log-structured volume, after it was opened or resized.
+    pub fn link_log(&self, info: VolumeInfo, parts: &[Part]) {
+        let (stripes, (first_home, _)) = (Stripes::of_blocks(parts.len(), info.block_size), parts[0]);
+        let mut homes = vec![(PartKey::whole(info.id), (first_home, info))];
+        if parts.len() > 1 {
+            homes
+                .extend(parts.iter().enumerate().map(|(index, part)| (PartKey::part(info.id, index), *part)));
+            if first_home == self.reactor {
+                self.open_coordinator(info, stripes, parts);
             }
-        };
-        self.insert(info.id, parts[0].0, volume);
+        }
+        self.homes.borrow_mut().insert(info.id, (stripes, homes));
+    }
+
+    /// Opens or resizes a striped volume as a whole, for the compare-and-writes that cross a stripe boundary.
+    fn open_coordinator(&self, info: VolumeInfo, stripes: Stripes, parts: &[Part]) {
+        if let Some(AnyVolume::Striped(striped)) = self.bare(info.id) {
+            return striped.set_info(info);
+        }
+        // The mesh leads to the current gate of each part, also of one on this reactor.
+        let parts = parts.iter().map(|&(home, part)| self.exchange.remote(home, part)).collect();
+        let assembly_pool = self.assembly_pool.clone();
+        let components = Components { info, stripes, parts, coordinator: None, assembly_pool };
+        self.insert(AnyVolume::Striped(Striped::new(self.env.clone(), components)));
     }
 
     pub(super) fn routing(&self) -> &Routing<P> {
         &self.routing
     }
 
-    /// Serves an open volume under `epoch` if this reactor is its home.
-    pub(super) fn serve_at_home(&self, id: VolumeId, epoch: u64, lease: Lease) {
-        self.route_if_needed(&self.control.state(), id);
-        if let Some((_, volume)) = self.volumes.borrow().get(&id).filter(|(home, _)| *home == self.reactor) {
-            self.routing.serve_at_home(id, volume.clone(), epoch, lease);
+    /// Serves an open volume and its parts under `epoch`, as far as this reactor is their home.
+    pub(super) fn serve_at_home(&self, id: VolumeId, epoch: u64, lease: &Lease) {
+        let Some((stripes, homes)) = self.homes.borrow().get(&id).cloned() else { return };
+        for (key, _) in homes {
+            if let Some(volume) = self.bare(key.id()) {
+                self.routing.serve_at_home(key, stripes, volume, epoch, lease.clone());
+            }
         }
     }
 
-    /// Directs the operations on an open volume to its home, if that is another reactor.
+    /// Directs the operations on an open volume and its parts to their homes, as far as those are other reactors.
     pub(super) fn serve_from_home(&self, id: VolumeId, epoch: u64) {
-        if let Some((home, volume)) = self.volumes.borrow().get(&id).filter(|(home, _)| *home != self.reactor)
-        {
-            self.routing.serve_from(*home, volume.info(), epoch);
-        }
-    }
-
-    /// Routes all log-structured volumes from now on, including those that targets already export.
-    pub(super) fn set_has_peers(&self, state: &State) {
-        self.routing.set_has_peers();
-        self.exported.borrow().keys().for_each(|id| self.route_if_needed(state, *id));
-    }
-
-    /// Replaces the direct handle that targets have to a volume, if the volume needs a routed one.
-    fn route_if_needed(&self, state: &State, id: VolumeId) {
-        if self.is_direct(id)
-            && let Some(volume) = state.volumes().get(&ashlar_state::VolumeId(id.0))
-            && let Some(routed) = self.routing.add_path(state, volume)
-        {
-            self.exported.borrow()[&id].volume().volume().volume().set(OneOf::Second(routed));
-            self.retire_direct(id);
+        let Some((_, homes)) = self.homes.borrow().get(&id).cloned() else { return };
+        for (key, (home, info)) in homes.into_iter().filter(|(_, (home, _))| *home != self.reactor) {
+            self.routing.serve_from(key, home, info, epoch);
         }
     }
 
@@ -377,13 +380,13 @@ impl<P: Platform> VolumeTable<P> {
         Some(WriteGated(gate))
     }
 
-    /// Gives up the direct handle of a volume, if it has one. Its claim lasts until its writes have ended.
+    /// Closes the direct handle of a volume, if it has one. Its claim lasts until its writes have ended.
     fn retire_direct(&self, id: VolumeId) {
         let Some((WriteGated(gate), claim)) = self.direct.borrow_mut().remove(&id) else { return };
+        gate.close();
         claim.detach();
         self.env.spawn(async move {
             gate.drained().await;
-            gate.close();
             drop(claim);
         });
     }
@@ -398,21 +401,18 @@ impl<P: Platform> VolumeTable<P> {
         self.detached.borrow_mut().extract_if(.., is_deleted).collect()
     }
 
-    /// Returns the handle through which clones read a base, and the rank of their reads, unless the base is deleted or
-    /// not open on a single node.
-    pub(super) fn base(&self, id: VolumeId) -> Option<(BaseVolume<P>, Rank)> {
+    /// Returns the handle through which clones read a base, and the rank of their reads, unless the base is deleted.
+    pub(super) fn base(&self, id: VolumeId) -> Option<(Routed<P>, Rank)> {
         const _: () = assert!(Rank::of_base(ashlar_state::ANCESTORS_MAX - 1).is_some());
         if let Some((routed, rank)) = self.bases.borrow().get(&id) {
-            return Some((OneOf::Second(routed.clone()), *rank));
+            return Some((routed.clone(), *rank));
         }
         let state = self.control.state();
         let base = state.volumes().get(&ashlar_state::VolumeId(id.0))?;
         let rank = Rank::of_base(state.catalog().ancestors_of(base).count())?;
-        let Some(routed) = self.routing.add_path(&state, base) else {
-            return Some((OneOf::First(self.bare(id)?), rank));
-        };
+        let routed = self.routing.add_path(&state, base)?;
         self.bases.borrow_mut().insert(id, (routed.clone(), rank));
-        Some((OneOf::Second(routed), rank))
+        Some((routed, rank))
     }
 
     /// Closes a volume. Operations in flight complete normally. Returns false if hosts still have a path to it.
@@ -420,6 +420,7 @@ impl<P: Platform> VolumeTable<P> {
         self.routing.close(id);
         let _ = self.exchange.withdraw(id);
         self.volumes.borrow_mut().remove(&id);
+        self.homes.borrow_mut().remove(&id);
         self.images.borrow_mut().remove(&id);
         self.reservations.close(id);
         !self.exported.borrow().contains_key(&id) || self.is_direct(id)
@@ -428,7 +429,6 @@ impl<P: Platform> VolumeTable<P> {
     /// Returns the handle through which a target uses a volume.
     pub(super) fn exported(&self, id: VolumeId) -> Option<ExportedVolume<P>> {
         let state = self.control.state();
-        self.route_if_needed(&state, id);
         if let Some(handle) = self.exported.borrow().get(&id) {
             return (!self.is_direct(id) || self.bare(id).is_some()).then(|| handle.clone());
         }
@@ -437,7 +437,7 @@ impl<P: Platform> VolumeTable<P> {
             Some(routed) => OneOf::Second(routed),
             None => OneOf::First(self.add_direct(id)?),
         };
-        let observed = Observed::new(self.env.clone(), Switch::new(volume));
+        let observed = Observed::new(self.env.clone(), volume);
         let handle = Watched::new(Limited::new(observed, self.throttle.clone()), self.watcher.clone());
         self.exported.borrow_mut().insert(id, handle.clone());
         Some(handle)
@@ -457,9 +457,6 @@ impl<P: Platform> VolumeTable<P> {
         }
         for (id, mut handle) in self.exported.borrow_mut().extract_if(.., |id, _| !retained.contains(id)) {
             handle.volume_mut().withdraw();
-            if let Some((WriteGated(gate), _)) = self.direct.borrow().get(&id) {
-                gate.close();
-            }
             self.retire_direct(id);
             if self.routing.remove_path(id) {
                 self.detached.borrow_mut().insert(id);
@@ -530,24 +527,18 @@ impl<P: Platform> VolumeTable<P> {
         Ok(info)
     }
 
-    /// Waits for the operations that had started on a volume before it was detached, if this reactor is its home.
+    /// Waits for the operations that had started on this reactor before a log-structured volume was detached.
     pub(super) async fn drain_detached(&self, id: VolumeId) {
-        let at_home = self.volumes.borrow().get(&id).filter(|(home, _)| *home == self.reactor).cloned();
-        let Some((_, volume)) = at_home else { return };
-        if self.routing.gate(id).is_some() {
-            self.routing.update(&self.control.state());
-        }
-        match self.routing.gate(id) {
-            Some(gate) => gate.drained().await,
-            // It fails only if the volume has been closed.
-            None => _ = volume.execute(Issuer::new(HostId::default(), 0), Operation::Barrier).await,
+        self.routing.update(&self.control.state());
+        for gate in self.routing.gates(id) {
+            gate.drained().await;
         }
     }
 
     /// Makes all completed writes to this reactor's volumes durable, for a clean shutdown.
     pub async fn flush(&self) {
         let issuer = Issuer::new(HostId::default(), 0);
-        let all: Vec<_> = self.volumes.borrow().values().map(|(_, volume)| volume.clone()).collect();
+        let all: Vec<_> = self.volumes.borrow().values().cloned().collect();
         for volume in all.into_iter().filter(|volume| matches!(volume, AnyVolume::Block(_))) {
             // A volume reports a failed flush to the hosts whose writes it affects.
             let _ = volume.execute(issuer, Operation::Flush).await;

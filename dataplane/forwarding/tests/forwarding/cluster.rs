@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use ashlar_env::disk::Durability;
 use ashlar_env::reservation::{HostId, Notice};
+use ashlar_env::stripes::PartKey;
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
-use ashlar_env::volume::{InitiatorKey, Issuer, Operation, VolumeInfo};
+use ashlar_env::volume::{InitiatorKey, Issuer, Operation, VolumeInfo, WritePolicy};
 use ashlar_env::{Buf, Net, Rng, Spawn, Volume};
 use ashlar_forwarding::{BootId, Forwarded, Hosts, Limits, Link, Local, Owner, Route, Way, services};
 use ashlar_peer::{
@@ -24,6 +25,7 @@ use ashlar_volume::Null;
 pub const NODES: usize = 3;
 pub const BOOT: BootId = BootId(1);
 pub const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
+pub const WHOLE: PartKey = PartKey::whole(VOLUME);
 const PORT: u16 = 7000;
 
 pub fn ms(ms: u64) -> Duration {
@@ -66,6 +68,7 @@ pub struct Sessions {
     pub disconnected: RefCell<BTreeSet<u64>>,
     pub notices: RefCell<Vec<Notice>>,
     pub confirmations: Cell<u64>,
+    pub write_policy: Cell<WritePolicy>,
     /// A planted bug: sessions are confirmed without asking the host.
     pub skips_round_trip: Cell<bool>,
 }
@@ -86,6 +89,10 @@ impl Hosts for Sessions {
     fn disconnect(&self, session: u64) {
         self.disconnected.borrow_mut().insert(session);
         self.abandoned.borrow_mut().insert(session);
+    }
+
+    fn write_policy(&self, _: Issuer) -> WritePolicy {
+        self.write_policy.get()
     }
 
     fn notify(&self, notice: Notice) {
@@ -120,11 +127,13 @@ pub struct Node<V> {
 
 impl<V: Volume> Node<V> {
     pub fn route(&self, owner: usize, epoch: u64) {
+        self.forwarded.set_route(Route { epoch, way: Way::Peer(self.link(owner)) });
+    }
+
+    pub fn link(&self, owner: usize) -> Rc<Link<SimEnv>> {
         // The next node stands in for each further reactor of the owner.
         let clients = self.clients.clone();
-        let link =
-            Link::new(move |reactor| Some(Rc::clone(&clients[(owner + usize::from(reactor)) % NODES])));
-        self.forwarded.set_route(Route { epoch, way: Way::Peer(link) });
+        Link::new(move |reactor| Some(Rc::clone(&clients[(owner + usize::from(reactor)) % NODES])))
     }
 }
 
@@ -152,10 +161,11 @@ pub fn start_with<V: Volume>(control: &Control, limits: Limits) -> [Node<V>; NOD
             disconnected,
             notices,
             confirmations,
+            write_policy: Cell::new(WritePolicy::Run),
             skips_round_trip,
         });
         let owner = Owner::new(env.clone(), sessions.clone(), limits);
-        let forwarded = Forwarded::new(env.clone(), BOOT, sessions.clone(), info(), limits);
+        let forwarded = Forwarded::new(env.clone(), BOOT, sessions.clone(), WHOLE, info(), limits);
         let (listener, server) = (env.listen(([0, 0, 0, 0], PORT).into()).unwrap(), owner.clone());
         env.spawn(async move {
             futures_lite::future::zip(endpoint.serve(listener), server.run(&endpoint)).await;

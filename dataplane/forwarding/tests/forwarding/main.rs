@@ -4,3 +4,5 @@ mod cluster;
 mod deadlines;
 mod random;
 mod scenarios;
+mod sole;
+mod striped;

@@ -17,10 +17,10 @@ use ashlar_sim::check::Value;
 use ashlar_sim::check::register::Checker;
 use ashlar_sim::conformance::sleep;
 use ashlar_sim::{Control, Failure, Profile, Sim, SimEnv};
-use ashlar_volume::{LeasePublisher, Leased};
+use ashlar_volume::{LeasePublisher, Leased, OperationFuture, Start};
 use futures_lite::future::or;
 
-use crate::cluster::{NODES, Node, VOLUME, block, data, info, issuer, ms, number, start, write};
+use crate::cluster::{NODES, Node, WHOLE, block, data, info, issuer, ms, number, start, write};
 
 const HOSTS: u8 = 2;
 /// Each block has one writer, because a retry of a write that took effect overwrites other writers.
@@ -57,11 +57,17 @@ impl Volume for Model {
 
     fn execute(
         &self,
-        _: Issuer,
+        issuer: Issuer,
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
+        self.start(issuer, operation)
+    }
+}
+
+impl Start for Model {
+    fn start(&self, _: Issuer, operation: Operation) -> impl OperationFuture + use<> {
         let Self { env, storage, epoch, blocks } = self.clone();
-        async move {
+        Box::pin(async move {
             sleep(&env, ms(env.random_below(if env.random_below(20) == 0 { 150 } else { 3 }))).await;
             let (range, data, is_swap) = match operation {
                 Operation::Read { range } => {
@@ -81,7 +87,7 @@ impl Volume for Model {
             finished.extend(is_swap.then_some(attempt));
             blocks.borrow_mut()[range.first().0 as usize] = number(&data, 0);
             Ok(Outcome::Done)
-        }
+        })
     }
 }
 
@@ -138,7 +144,7 @@ impl World {
             let is_owner = self.owner.get() == index;
             if epoch != self.storage.epoch.get() {
                 (epoch, publisher) = (self.storage.epoch.get(), LeasePublisher::default());
-                node.owner.withdraw(VOLUME);
+                node.owner.withdraw(WHOLE);
                 let (storage, blocks) = (Rc::clone(&self.storage), self.storage.blocks.borrow().clone());
                 let model = Model { env: node.env.clone(), storage, epoch, blocks };
                 let volume = Leased::new(node.env.clone(), model, publisher.lease());

@@ -17,7 +17,7 @@ use ashlar_sim::{Control, Crash, Profile, Sim, SimEnv};
 use ashlar_volume::{BlockVolume, NoStore, Reservations, Settings, scratch_pool};
 use futures_lite::future::zip;
 
-use crate::cluster::{BOOT, NODES, Node, VOLUME, block, data, info, issuer, ms, number, start, write};
+use crate::cluster::{BOOT, NODES, Node, VOLUME, WHOLE, block, data, info, issuer, ms, number, start, write};
 
 type Real = BlockVolume<SimEnv, NoAllocDisk>;
 
@@ -28,21 +28,21 @@ fn real(env: &SimEnv) -> Real {
     BlockVolume::new(env.clone(), NoAllocDisk::new(info().blocks * 512, true), settings, NoStore).unwrap()
 }
 
-fn run<V: Volume>(test: impl AsyncFnOnce(Control, SimEnv, [Node<V>; NODES]) + 'static) {
+pub fn run<V: Volume>(test: impl AsyncFnOnce(Control, SimEnv, [Node<V>; NODES]) + 'static) {
     let sim = Sim::new(1, Profile::fault_free());
     let control = sim.control();
     sim.goal_on(sim.node("test", 1), 0, move |env| test(control.clone(), env, start(&control)));
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-async fn read(volume: &impl Volume, lba: u64) -> u64 {
+pub async fn read(volume: &impl Volume, lba: u64) -> u64 {
     match volume.execute(issuer(9, 9), Operation::Read { range: block(lba) }).await {
         Ok(Outcome::Data(data)) => number(&data, 0),
         other => panic!("{other:?}"),
     }
 }
 
-fn swap(lba: u64, from: u64, to: u64) -> Operation {
+pub fn swap(lba: u64, from: u64, to: u64) -> Operation {
     let (expected, data) = (data(from, 0), data(to, 0));
     Operation::CompareAndWrite { range: block(lba), expected, data, durability: Durability::Fua }
 }
@@ -129,13 +129,13 @@ fn a_handle_follows_planned_moves_in_both_directions() {
         };
         let moves = async {
             sleep(&env, ms(50)).await;
-            other.owner.withdraw(VOLUME);
+            other.owner.withdraw(WHOLE);
             sleep(&env, ms(20)).await;
             node.forwarded
                 .set_route(Route { epoch: 2, way: Way::Local(node.owner.serve(volume.clone(), 2)) });
             sleep(&env, ms(50)).await;
             node.forwarded.set_route(Route { epoch: 2, way: Way::Closed });
-            node.owner.withdraw(VOLUME);
+            node.owner.withdraw(WHOLE);
             sleep(&env, ms(20)).await;
             node.route(0, 3);
             sleep(&env, ms(20)).await;
@@ -150,7 +150,7 @@ fn a_compare_and_write_survives_an_epoch_that_overtakes_its_rejection() {
     run(async |control, env, [owner, gateway, heir]| {
         owner.owner.serve(real(&owner.env), 1);
         read(&gateway.forwarded, 0).await;
-        owner.owner.withdraw(VOLUME);
+        owner.owner.withdraw(WHOLE);
         control.pause(owner.env.node(), ms(50));
         let moved = async {
             sleep(&env, ms(20)).await;
@@ -184,7 +184,7 @@ fn a_local_compare_and_write_survives_a_new_epoch_during_its_confirmation() {
 #[test]
 fn a_gateway_is_directed_to_the_reactor_that_serves_the_volume() {
     run(async |_, _, [first, home, gateway]| {
-        first.owner.redirect(VOLUME, 1, 1);
+        first.owner.redirect(WHOLE, 1, 1);
         home.owner.serve(real(&home.env), 1);
         gateway.forwarded.execute(issuer(1, 1), swap(0, 0, 1)).await.unwrap();
         assert_eq!(read(&gateway.forwarded, 0).await, 1);

@@ -6,11 +6,12 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
+use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Env, Volume, VolumeError};
 
 use super::throttle::{Throttle, Wait};
-use crate::start::Start;
+use crate::start::{OperationFuture, Start};
 
 /// A rate-limited volume, as the hosts of this reactor access it. Operations over a limit wait here before
 /// they start.
@@ -19,21 +20,32 @@ use crate::start::Start;
 pub struct Limited<E, V> {
     volume: V,
     throttle: Throttle<E>,
-    /// Set when host access is revoked for this handle and its clones.
-    withdrawn: Rc<Cell<bool>>,
+    access: Rc<Access>,
+}
+
+/// What a handle shares with its clones.
+#[derive(Default)]
+struct Access {
+    is_withdrawn: Cell<bool>,
+    /// The volume whose limit applies, if the handle leads to one of its parts.
+    whole: Option<VolumeId>,
 }
 
 impl<E, V: Clone> Clone for Limited<E, V> {
     fn clone(&self) -> Self {
-        let withdrawn = Rc::clone(&self.withdrawn);
-        Self { volume: self.volume.clone(), throttle: self.throttle.clone(), withdrawn }
+        Self { volume: self.volume.clone(), throttle: self.throttle.clone(), access: Rc::clone(&self.access) }
     }
 }
 
 impl<E, V> Limited<E, V> {
     /// Wraps `volume` in the reactor's throttle.
     pub fn new(volume: V, throttle: Throttle<E>) -> Self {
-        Self { volume, throttle, withdrawn: Rc::default() }
+        Self { volume, throttle, access: Rc::default() }
+    }
+
+    /// Wraps a part of the volume `whole`, and charges its operations to that volume.
+    pub fn for_part(part: V, whole: VolumeId, throttle: Throttle<E>) -> Self {
+        Self { volume: part, throttle, access: Rc::new(Access { whole: Some(whole), ..Access::default() }) }
     }
 
     /// Returns the wrapped volume.
@@ -44,9 +56,30 @@ impl<E, V> Limited<E, V> {
     /// Revokes host access. Existing clones of this handle start no more writes, including throttled ones and
     /// later steps of a long command. This handle itself remains usable.
     pub fn withdraw(&mut self) {
-        if Rc::strong_count(&self.withdrawn) > 1 {
-            std::mem::take(&mut self.withdrawn).set(true);
+        if Rc::strong_count(&self.access) > 1 {
+            let renewed = Rc::new(Access { whole: self.access.whole, ..Access::default() });
+            std::mem::replace(&mut self.access, renewed).is_withdrawn.set(true);
         }
+    }
+}
+
+impl<E: Env, V: Start> Start for Limited<E, V> {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
+        let wait = if self.throttle.is_enabled() {
+            let info = self.volume.info();
+            self.throttle.enter(self.access.whole.unwrap_or(info.id), info.block_size, issuer, &operation)
+        } else {
+            None
+        };
+        let begin = move |limited: &Self, operation: Operation| {
+            let is_withdrawn = limited.access.is_withdrawn.get() && operation.is_write();
+            (!is_withdrawn).then(|| limited.volume.start(issuer, operation))
+        };
+        let step = match wait {
+            None => begin(self, operation).map_or(Step::Withdrawn, Step::Running),
+            Some(wait) => Step::Queued(wait, Some((self.clone(), operation))),
+        };
+        Throttled { step, begin }
     }
 }
 
@@ -60,21 +93,7 @@ impl<E: Env, V: Start> Volume for Limited<E, V> {
         issuer: Issuer,
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        let wait = if self.throttle.is_enabled() {
-            let info = self.volume.info();
-            self.throttle.enter(info.id, info.block_size, issuer, &operation)
-        } else {
-            None
-        };
-        let begin = move |limited: &Self, operation: Operation| {
-            let is_withdrawn = limited.withdrawn.get() && operation.is_write();
-            (!is_withdrawn).then(|| limited.volume.start(issuer, operation))
-        };
-        let step = match wait {
-            None => begin(self, operation).map_or(Step::Withdrawn, Step::Running),
-            Some(wait) => Step::Queued(wait, Some((self.clone(), operation))),
-        };
-        Throttled { step, begin }
+        self.start(issuer, operation)
     }
 
     fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
@@ -82,7 +101,7 @@ impl<E: Env, V: Start> Volume for Limited<E, V> {
     }
 
     fn abort_queued(&self, issuer: Issuer) {
-        self.throttle.abort_queued(self.volume.info().id, issuer);
+        self.throttle.abort_queued(self.access.whole.unwrap_or_else(|| self.volume.info().id), issuer);
         self.volume.abort_queued(issuer);
     }
 

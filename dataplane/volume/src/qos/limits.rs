@@ -137,7 +137,12 @@ impl Cost {
     /// Returns the cost of `operation`, or `None` if it is never throttled (flushes, reservations and
     /// queries).
     pub(super) fn for_operation(operation: &Operation, block: BlockSize) -> Option<Self> {
-        data_bytes(operation, block).map(|bytes| Self { bytes })
+        let bytes = match operation {
+            // It passes a throttle only before it is divided among the parts.
+            Operation::CompareAndWritePart { data, .. } => Some(data.len() as u64),
+            _ => data_bytes(operation, block),
+        };
+        bytes.map(|bytes| Self { bytes })
     }
 }
 

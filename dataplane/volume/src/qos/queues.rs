@@ -143,7 +143,12 @@ impl WaitQueues {
     }
 
     fn write_policy(&self, origin: Origin) -> WritePolicy {
-        let found = self.policies.iter().find(|(by, _)| origin.is_write && by.pauses(origin.issuer));
+        if origin.is_write { self.write_policy_of(origin.issuer) } else { WritePolicy::Run }
+    }
+
+    /// Returns the policy for the writes of `issuer`.
+    pub fn write_policy_of(&self, issuer: Issuer) -> WritePolicy {
+        let found = self.policies.iter().find(|(by, _)| by.pauses(issuer));
         found.map_or(WritePolicy::Run, |(_, state)| *state)
     }
 

@@ -83,6 +83,12 @@ impl<E: Env> Throttle<E> {
         wakers.into_iter().for_each(Waker::wake);
     }
 
+    /// Returns the policy for the writes of `issuer`.
+    #[must_use]
+    pub fn write_policy(&self, issuer: Issuer) -> WritePolicy {
+        self.inner.queues.borrow().write_policy_of(issuer)
+    }
+
     /// Aborts the operations from the issuer's session and queue that are waiting for `volume`.
     pub fn abort_queued(&self, volume: VolumeId, issuer: Issuer) {
         if self.inner.queues.borrow().is_empty() {

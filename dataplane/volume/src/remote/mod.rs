@@ -26,7 +26,7 @@ use ashlar_env::{Volume, VolumeError};
 
 use client::Client;
 
-use crate::start::OperationFuture;
+use crate::start::{OperationFuture, Start};
 pub use exchange::{Event, Exchange};
 
 /// A volume message between reactors. The node's message type embeds it as a variant; see [`MeshMessage`].
@@ -82,9 +82,10 @@ impl<X: Mesh<M>, M: MeshMessage> Remote<X, M> {
     pub fn home(&self) -> ReactorId {
         self.home
     }
+}
 
-    /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
-    pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<X, M> {
+impl<X: Mesh<M>, M: MeshMessage> Start for Remote<X, M> {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<X, M> {
         let volume = self.info.get().id;
         let step = Step::Open { volume, issuer, operation };
         RemoteCall { client: Rc::clone(&self.client), home: self.home, step }

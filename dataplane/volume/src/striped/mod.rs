@@ -1,36 +1,33 @@
 //! A volume striped across several reactors. Each reactor's part is a volume of its own.
 //!
-//! Most operations fall within one stripe and go directly to the part that owns it, local or remote, so all
+//! Most operations fall within one stripe and go directly to the part that owns it, on any reactor or node, so all
 //! reactors serve one volume without shared state. Operations that cross a stripe boundary are split among
-//! the parts (`split`). Each block is still updated atomically, but such a write may be torn by a power
-//! failure ([`VolumeInfo::atomic_boundary_blocks`]). A compare-and-write that crosses a boundary is atomic
+//! the parts (`split`). Each block is still updated atomically, but such a write may be torn by a failure
+//! ([`VolumeInfo::atomic_boundary_blocks`]). A compare-and-write that crosses a boundary is atomic
 //! with respect to all other commands.
 //!
 //! The first part executes reservation actions, which take effect on all parts at once
 //! ([`SharedReservations`](crate::SharedReservations)).
 
-mod fifo_mutex;
 mod split;
 
+use std::cell::Cell;
 use std::future::Future;
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
 
 use ashlar_env::buf::{BufPool, PoolPlan};
-use ashlar_env::mesh::Mesh;
-use ashlar_env::stripes::Stripes;
+use ashlar_env::stripes::{Stripes, part_id};
 use ashlar_env::sync::PooledDetacher;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
-use ashlar_env::{Disk, Env, Volume, VolumeError};
+use ashlar_env::{Env, Volume, VolumeError};
 
-use crate::block::BlockVolume;
-use crate::remote::{MeshMessage, Remote};
-use crate::reservation::persist::{NoStore, ReservationStore};
-use crate::start::OperationFuture;
+use crate::OneOf;
+use crate::start::{OperationFuture, Start};
+use split::Split;
 
-pub use fifo_mutex::FifoMutex;
+/// The part that executes the operations that concern no blocks.
+const FIRST: usize = 0;
 
 /// Creates the pool in which cross-stripe reads are assembled. One pool serves all volumes of a reactor.
 #[must_use]
@@ -53,148 +50,112 @@ pub fn info_of(id: VolumeId, stripe_blocks: u64, parts: &[VolumeInfo]) -> Volume
     VolumeInfo { id, blocks, atomic_boundary_blocks, ..parts[0] }
 }
 
-/// A reactor's handle to one part of a striped volume.
-pub enum Part<E, D, X, M, S = NoStore> {
-    /// A part on this reactor.
-    Local(BlockVolume<E, D, S>),
-    /// A part on another reactor.
-    Remote(Remote<X, M>),
+/// Returns the properties of part `index` of the volume `whole`.
+#[must_use]
+pub fn part_info(whole: VolumeInfo, stripes: Stripes, index: usize) -> VolumeInfo {
+    let (id, blocks) = (part_id(whole.id, index), stripes.len_in_part(index, whole.blocks));
+    VolumeInfo { id, blocks, atomic_boundary_blocks: 0, ..whole }
 }
 
 /// The components of a striped volume.
-pub struct Components<E, D, X, M, S = NoStore> {
+pub struct Components<V> {
     /// The volume as hosts see it: see [`info_of`].
     pub info: VolumeInfo,
     /// The stripe layout, in volume blocks.
     pub stripes: Stripes,
-    /// The parts, in their order.
-    pub parts: Vec<Part<E, D, X, M, S>>,
-    /// Serializes cross-stripe compare-and-writes. Shared by all volumes of the node.
-    pub cross_stripe_lock: FifoMutex,
+    /// The handles to the parts, in their order.
+    pub parts: Vec<V>,
+    /// A handle to the whole volume, which executes the compare-and-writes that cross a stripe boundary. It is needed
+    /// if the parts may be on another node, because a vote cannot leave its process.
+    pub coordinator: Option<V>,
     /// See [`assembly_pool`].
     pub assembly_pool: BufPool,
 }
 
 /// A striped volume. Clones refer to the same volume.
-pub struct Striped<E, D, X, M, S = NoStore> {
-    inner: Rc<Inner<E, D, X, M, S>>,
+pub struct Striped<E, V> {
+    inner: Rc<Inner<E, V>>,
 }
 
-struct Inner<E, D, X, M, S> {
+struct Inner<E, V> {
     env: E,
-    components: Components<E, D, X, M, S>,
+    info: Cell<VolumeInfo>,
+    stripes: Stripes,
+    parts: Vec<V>,
+    coordinator: Option<V>,
+    assembly_pool: BufPool,
+    /// The number of calls of [`Striped::abort_all`].
+    aborts: Cell<u64>,
     detacher: PooledDetacher,
 }
 
-impl<E, D, X, M, S> Clone for Striped<E, D, X, M, S> {
+impl<E, V> Clone for Striped<E, V> {
     fn clone(&self) -> Self {
         Self { inner: Rc::clone(&self.inner) }
     }
 }
 
-/// One of two future types.
-enum Either<A, B> {
-    One(A),
-    Other(B),
-}
-
-impl<A, B, T> Future for Either<A, B>
-where
-    A: Future<Output = T> + Unpin,
-    B: Future<Output = T> + Unpin,
-{
-    type Output = T;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        match &mut *self {
-            Self::One(execution) => Pin::new(execution).poll(cx),
-            Self::Other(execution) => Pin::new(execution).poll(cx),
-        }
-    }
-}
-
-impl<E, D, X, M, S> Part<E, D, X, M, S>
-where
-    E: Env,
-    D: Disk,
-    X: Mesh<M>,
-    M: MeshMessage,
-    S: ReservationStore,
-{
-    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, D, X, M, S> {
-        match self {
-            Self::Local(part) => Either::One(part.start(issuer, operation)),
-            Self::Remote(part) => Either::Other(part.start(issuer, operation)),
-        }
-    }
-}
-
-impl<E, D, X, M, S> Striped<E, D, X, M, S>
-where
-    E: Env,
-    D: Disk,
-    X: Mesh<M>,
-    M: MeshMessage,
-    S: ReservationStore,
-{
+impl<E, V> Striped<E, V> {
     /// Creates a striped volume from its components.
     ///
     /// # Panics
     /// If the number of parts does not match the stripe layout.
     #[must_use]
-    pub fn new(env: E, components: Components<E, D, X, M, S>) -> Self {
-        assert_eq!(components.parts.len(), components.stripes.parts(), "the parts match the stripe layout");
-        Self { inner: Rc::new(Inner { env, components, detacher: PooledDetacher::default() }) }
+    pub fn new(env: E, components: Components<V>) -> Self {
+        let Components { info, stripes, parts, coordinator, assembly_pool } = components;
+        assert_eq!(parts.len(), stripes.parts(), "the parts match the stripe layout");
+        let (info, (aborts, detacher)) = (Cell::new(info), Default::default());
+        let inner = Inner { env, info, stripes, parts, coordinator, assembly_pool, aborts, detacher };
+        Self { inner: Rc::new(inner) }
     }
 
-    /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
-    pub(crate) fn start(
-        &self,
-        issuer: Issuer,
-        operation: Operation,
-    ) -> impl OperationFuture + use<E, D, X, M, S> {
-        match self.inner.route(operation) {
-            Ok((part, operation)) => Either::One(self.inner.components.parts[part].start(issuer, operation)),
-            Err(operation) => {
-                let detach_on_drop = !matches!(operation, Operation::Read { .. });
-                let run = Rc::clone(&self.inner).run(issuer, operation);
-                Either::Other(self.inner.detacher.start(&self.inner.env, run, detach_on_drop))
-            }
-        }
+    /// Updates the properties, as after a resize.
+    pub fn set_info(&self, info: VolumeInfo) {
+        self.inner.info.set(info);
+    }
+
+    /// Makes the operations in flight fail instead of starting another step on any part.
+    pub fn abort_all(&self) {
+        self.inner.aborts.update(|count| count + 1);
     }
 }
 
-impl<E, D, X, M, S> Inner<E, D, X, M, S> {
-    /// Routes `operation` to a single part and translates its range. Returns it unchanged in `Err` if no
-    /// single part can execute it.
-    fn route(&self, mut operation: Operation) -> Result<(usize, Operation), Operation> {
-        let range = match &mut operation {
+impl<E, V> Inner<E, V> {
+    /// Returns the handle that can execute `operation` alone, and translates the range for it.
+    fn route(&self, operation: &mut Operation) -> Option<&V> {
+        let is_swap = matches!(operation, Operation::CompareAndWrite { .. });
+        let range = match operation {
             Operation::Read { range }
             | Operation::Write { range, .. }
             | Operation::Compare { range, .. }
             | Operation::CompareAndWrite { range, .. } => range,
-            // All parts share the reservation state.
-            Operation::CheckAccess(_) => return Ok((0, operation)),
-            _ => return Err(operation),
+            // All parts share the reservation state, and without a cache a flush only checks that.
+            Operation::CheckAccess(_) => return Some(&self.parts[FIRST]),
+            Operation::Flush if !self.info.get().volatile_cache => return Some(&self.parts[FIRST]),
+            _ => return None,
         };
-        let Some((part, there)) = self.components.stripes.within_one_stripe(*range) else {
-            return Err(operation);
+        let Some((part, there)) = self.stripes.within_one_stripe(*range) else {
+            return self.coordinator.as_ref().filter(|_| is_swap);
         };
         *range = there;
-        Ok((part, operation))
+        Some(&self.parts[part])
     }
 }
 
-impl<E, D, X, M, S> Volume for Striped<E, D, X, M, S>
-where
-    E: Env,
-    D: Disk,
-    X: Mesh<M>,
-    M: MeshMessage,
-    S: ReservationStore,
-{
+impl<E: Env, V: Start> Start for Striped<E, V> {
+    fn start(&self, issuer: Issuer, mut operation: Operation) -> impl OperationFuture + use<E, V> {
+        if let Some(part) = self.inner.route(&mut operation) {
+            return OneOf::First(part.start(issuer, operation));
+        }
+        let detach_on_drop = !matches!(operation, Operation::Read { .. });
+        let run = Split::new(Rc::clone(&self.inner), issuer).run(operation);
+        OneOf::Second(self.inner.detacher.start(&self.inner.env, run, detach_on_drop))
+    }
+}
+
+impl<E: Env, V: Start> Volume for Striped<E, V> {
     fn info(&self) -> VolumeInfo {
-        self.inner.components.info
+        self.inner.info.get()
     }
 
     fn execute(
@@ -207,10 +168,11 @@ where
 
     fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
         let Operation::Read { range } = *operation else { return None };
-        let (part, range) = self.inner.components.stripes.within_one_stripe(range)?;
-        match &self.inner.components.parts[part] {
-            Part::Local(part) => part.try_execute(issuer, &Operation::Read { range }),
-            Part::Remote(_) => None,
-        }
+        let (part, range) = self.inner.stripes.within_one_stripe(range)?;
+        self.inner.parts[part].try_execute(issuer, &Operation::Read { range })
+    }
+
+    fn abort_queued(&self, issuer: Issuer) {
+        self.inner.parts.iter().chain(&self.inner.coordinator).for_each(|part| part.abort_queued(issuer));
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::common::mesh::Message;
 use crate::common::{issuer, range, settings};
+use ashlar_env::disk::Durability;
 use ashlar_env::reservation::ReservationAction;
 use ashlar_env::units::BlockSize;
 use ashlar_env::volume::Operation;
@@ -78,6 +79,36 @@ fn a_closed_gate_starts_nothing_and_drains_what_has_started() {
         assert!(pin!(gate.drained()).poll(&mut Context::from_waker(Waker::noop())).is_pending());
         assert!(running.await.is_ok());
         gate.drained().await;
+    });
+}
+
+#[test]
+fn a_gate_drains_a_write_whose_future_was_dropped() {
+    run(async |_, env, _| {
+        let context = &mut Context::from_waker(Waker::noop());
+        let gate = Gated::new(env.clone(), volume(&env, Lease::unlimited(), true));
+        let write =
+            Operation::Write { range: range(0, 1), data: Buf::zeroes(512), durability: Durability::Fua };
+        drop(gate.execute(issuer(1), write.clone()));
+        assert!(pin!(gate.execute(issuer(1), read())).poll(context).is_pending());
+        assert!(pin!(gate.drained()).poll(context).is_ready(), "neither can have an effect");
+        assert!(pin!(gate.execute(issuer(1), write)).poll(context).is_pending());
+        assert!(pin!(gate.drained()).poll(context).is_pending());
+        gate.drained().await;
+    });
+}
+
+#[test]
+fn only_an_open_gate_reads_synchronously() {
+    run(async |_, env, _| {
+        let gate = Gated::new(env.clone(), volume(&env, Lease::unlimited(), false));
+        assert!(gate.try_execute(issuer(1), &read()).is_some());
+        gate.hold_until_drained();
+        assert!(gate.try_execute(issuer(1), &read()).is_none());
+        assert!(gate.execute(issuer(1), read()).await.is_ok());
+        assert!(gate.try_execute(issuer(1), &read()).is_some());
+        gate.close();
+        assert!(gate.try_execute(issuer(1), &read()).is_none());
     });
 }
 

@@ -22,9 +22,9 @@ use ashlar_sim::check::crash::Oracle;
 use ashlar_sim::check::register::Checker;
 use ashlar_sim::check::stamp::{Stamp, value_of};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv, SimMesh};
-use ashlar_volume::striped::{Components, FifoMutex, Part, assembly_pool};
+use ashlar_volume::striped::{Components, assembly_pool};
 use ashlar_volume::{
-    AnyVolume, BlockVolume, Exchange, NoStore, Reservations, Settings, SharedReservations, Striped,
+    AnyVolume, BlockVolume, Exchange, NoStore, OneOf, Reservations, Settings, SharedReservations, Striped,
     scratch_pool,
 };
 
@@ -33,6 +33,7 @@ const REACTORS: u16 = 3;
 const OPERATIONS: usize = 25;
 
 type Any = AnyVolume<SimEnv, SimDisk, SimMesh<Message>, Message>;
+type Handle = OneOf<Any, Striped<SimEnv, Any>>;
 type Node = Exchange<SimMesh<Message>, Message, Any>;
 
 /// The binary logarithm of a stripe's length, in blocks.
@@ -71,13 +72,13 @@ struct Run {
 struct Host {
     run: Run,
     env: SimEnv,
-    volume: Any,
+    volume: Handle,
     writer: u32,
 }
 
 impl Run {
     /// Serves each disk on the reactor with the same index. Returns each reactor's handle to the volume.
-    fn serve(&self) -> Vec<Any> {
+    fn serve(&self) -> Vec<Handle> {
         let ends = self.control.mesh::<Message>(self.node);
         let nodes: Vec<Node> = ends.into_iter().map(Exchange::new).collect();
         for (reactor, node) in nodes.iter().enumerate() {
@@ -90,23 +91,19 @@ impl Run {
             node.publish(AnyVolume::Block(part.clone()));
         }
         let reach = |node: &Node, here: usize, at: usize| match here == at {
-            true => Part::Local(parts[at].clone()),
-            false => Part::Remote(node.remote(ReactorId(at as u16), parts[at].info())),
+            true => Any::Block(parts[at].clone()),
+            false => Any::Remote(node.remote(ReactorId(at as u16), parts[at].info())),
         };
-        let cross_stripe_lock = FifoMutex::default();
         let volume = |(here, node): (usize, &Node)| {
             let mut all: Vec<_> = (0..parts.len()).map(|at| reach(node, here, at)).collect();
             if all.len() == 1 {
-                return match all.remove(0) {
-                    Part::Local(volume) => AnyVolume::Block(volume),
-                    Part::Remote(volume) => AnyVolume::Remote(volume),
-                };
+                return OneOf::First(all.remove(0));
             }
             let stripes = Stripes::new(all.len(), STRIPE_SHIFT);
             let info = VolumeInfo { id: VOLUME, blocks: BLOCKS, ..parts[0].info() };
-            let (cross_stripe_lock, assembly_pool) = (cross_stripe_lock.clone(), assembly_pool());
-            let pieces = Components { info, stripes, parts: all, cross_stripe_lock, assembly_pool };
-            AnyVolume::Striped(Striped::new(self.control.env(self.node, here as u16), pieces))
+            let pieces =
+                Components { info, stripes, parts: all, coordinator: None, assembly_pool: assembly_pool() };
+            OneOf::Second(Striped::new(self.control.env(self.node, here as u16), pieces))
         };
         nodes.iter().enumerate().map(volume).collect()
     }
@@ -124,7 +121,7 @@ impl Run {
         BlockVolume::new(env, disk, settings, NoStore).unwrap()
     }
 
-    fn host(&self, volumes: &[Any], reactor: u16, writer: u32) -> Host {
+    fn host(&self, volumes: &[Handle], reactor: u16, writer: u32) -> Host {
         let env = self.control.env(self.node, reactor);
         Host { run: self.clone(), env, volume: volumes[usize::from(reactor)].clone(), writer }
     }
@@ -306,7 +303,7 @@ impl Host {
 }
 
 /// Starts hosts on all reactors. The returned counter is the number that have finished.
-fn start_hosts(run: &Run, volumes: &[Any], generation: u32) -> Rc<RefCell<u32>> {
+fn start_hosts(run: &Run, volumes: &[Handle], generation: u32) -> Rc<RefCell<u32>> {
     let ended = Rc::new(RefCell::new(0));
     for n in 0..6 {
         let reactor = n % REACTORS;

@@ -12,12 +12,14 @@ use ashlar_env::reservation::{ReservationAction as Action, ReservationType};
 use ashlar_env::stripes::{Stripes, part_id};
 use ashlar_env::units::{BlockRange, BlockSize, Lba};
 use ashlar_env::volume::{Extent, Operation, Outcome};
+use ashlar_env::vote::Ballot;
 use ashlar_env::{Spawn, Volume, VolumeError};
-use ashlar_volume::striped::{Components, FifoMutex, Part, assembly_pool, info_of};
+use ashlar_volume::striped::{Components, assembly_pool, info_of};
 use ashlar_volume::{
     AnyVolume, BlockVolume, Exchange, NoStore, Reservations, Settings, SharedReservations, Striped,
     scratch_pool,
 };
+use futures_lite::future::zip;
 
 const PARTS: usize = 3;
 const SHIFT: u32 = 2;
@@ -26,9 +28,10 @@ const BLOCKS: u64 = 50;
 const BLOCK: usize = 512;
 
 type Any = AnyVolume<TestEnv, MemoryDisk, TestMesh<Message>, Message>;
+type Whole = Striped<TestEnv, Any>;
 
 /// Returns each reactor's handle to the volume.
-fn volumes(env: &TestEnv) -> Vec<Any> {
+fn volumes(env: &TestEnv) -> Vec<Whole> {
     let ends = mesh(PARTS as u16, 2);
     let nodes: Vec<Exchange<_, _, Any>> = ends.iter().map(|end| Exchange::new(end.clone())).collect();
     nodes.iter().for_each(|node| env.spawn(node.clone().run(|_| {})));
@@ -49,22 +52,15 @@ fn volumes(env: &TestEnv) -> Vec<Any> {
     for (node, part) in nodes.iter().zip(&parts) {
         node.publish(AnyVolume::Block(part.clone()));
     }
-    let cross_stripe_lock = FifoMutex::default();
     let volume = |(node, end): (&Exchange<_, _, Any>, &TestMesh<_>)| {
         let reach = |at: usize| match ReactorId(at as u16) {
-            here if here == end.local_id() => Part::Local(parts[at].clone()),
-            there => Part::Remote(node.remote(there, parts[at].info())),
+            here if here == end.local_id() => AnyVolume::Block(parts[at].clone()),
+            there => Any::Remote(node.remote(there, parts[at].info())),
         };
         let info = info_of(volume_id(1), 1 << SHIFT, &parts.iter().map(Volume::info).collect::<Vec<_>>());
         let parts = (0..PARTS).map(reach).collect();
-        let pieces = Components {
-            info,
-            stripes,
-            parts,
-            cross_stripe_lock: cross_stripe_lock.clone(),
-            assembly_pool: assembly_pool(),
-        };
-        AnyVolume::Striped(Striped::new(env.clone(), pieces))
+        let pieces = Components { info, stripes, parts, coordinator: None, assembly_pool: assembly_pool() };
+        Striped::new(env.clone(), pieces)
     };
     nodes.iter().zip(&ends).map(volume).collect()
 }
@@ -88,7 +84,7 @@ fn run_until(env: &TestEnv, is_done: impl Fn() -> bool) {
 }
 
 /// Applies one random operation to both the volume and `bytes`, and checks the result.
-fn step(env: &TestEnv, volume: &Any, bytes: &mut [u8]) {
+fn step(env: &TestEnv, volume: &Whole, bytes: &mut [u8]) {
     let rng = env.rng();
     let durability = Durability::Cached;
     let some = random_range(rng);
@@ -186,8 +182,8 @@ fn compare_and_write_across_parts_is_atomic() {
             let (env, volume) = (env.clone(), volumes[usize::from(host) % PARTS].clone());
             let (swaps, running) = (Rc::clone(&swaps), Rc::clone(&running));
             running.set(running.get() + 1);
-            // The last block of one stripe and the first of the next. Half of the hosts use another pair.
-            let pair = range(if host % 2 == 0 { 3 } else { 7 }, 2);
+            // The last block of one stripe and the first of the next. The third pair wraps around to the first part.
+            let pair = range([3, 7, 11][usize::from(host / 2)], 2);
             env.clone().spawn(async move {
                 for _ in 0..8 {
                     let Ok(Outcome::Data(seen)) =
@@ -211,15 +207,48 @@ fn compare_and_write_across_parts_is_atomic() {
             });
         }
         run_until(&env, || running.get() == 0);
-        let sum = [3, 7].map(|first| {
+        let sum = [3, 7, 11].map(|first| {
             let read = volumes[0].execute(issuer(1), Operation::Read { range: range(first, 2) });
             let Ok(Outcome::Data(data)) = env.run(read) else { panic!("a read failed") };
             assert!(data.iter().all(|byte| *byte == data[0]), "only one of the two blocks was written");
             data[0]
         });
-        assert_eq!(sum[0] + sum[1], swaps.get());
+        assert_eq!(sum.iter().sum::<u8>(), swaps.get());
         assert!(swaps.get() > 1);
     }
+}
+
+#[test]
+fn a_compare_and_write_across_parts_follows_the_decision_of_its_caller() {
+    let env = TestEnv::new(1);
+    let (volume, pair) = (volumes(&env).remove(0), range(11, 2));
+    for commits in [false, true] {
+        let (ballot, vote) = Ballot::open();
+        let (expected, data) = (Buf::zeroes(2 * BLOCK), filled(&env, &[1; 2 * BLOCK]));
+        let durability = Durability::Cached;
+        let swap = Operation::CompareAndWritePart { range: pair, expected, data, durability, vote };
+        let decide = async {
+            assert!(ballot.vote().await);
+            ballot.decide(commits);
+        };
+        let (result, ()) = env.run(zip(volume.execute(issuer(1), swap), decide));
+        assert_eq!(result.err(), (!commits).then_some(VolumeError::Aborted));
+        let expected = filled(&env, &[u8::from(commits); 2 * BLOCK]);
+        env.run(volume.execute(issuer(1), Operation::Compare { range: pair, expected })).unwrap();
+    }
+}
+
+#[test]
+fn an_aborted_copy_starts_no_further_step() {
+    let env = TestEnv::new(1);
+    let (volume, durability) = (volumes(&env).remove(0), Durability::Cached);
+    let data = filled(&env, &[1; 4 * BLOCK]);
+    env.run(volume.execute(issuer(1), Operation::Write { range: range(4, 4), data, durability })).unwrap();
+    let copy = Operation::Copy { sources: Box::new([range(4, 4)]), to: Lba(8), durability };
+    let (result, ()) = env.run(zip(volume.execute(issuer(1), copy), async { volume.abort_all() }));
+    assert_eq!(result.err(), Some(VolumeError::NotServed));
+    let unchanged = Operation::Compare { range: range(8, 4), expected: Buf::zeroes(4 * BLOCK) };
+    env.run(volume.execute(issuer(1), unchanged)).unwrap();
 }
 
 #[test]

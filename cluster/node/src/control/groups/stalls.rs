@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_env::{Clock, Instant, Spawn, units};
+use ashlar_env::stripes::PartKey;
+use ashlar_env::{Clock, Instant, Spawn};
 use ashlar_state::{Action, Group, GroupId, Name, NodeId, State, VolumeId};
 use ashlar_volume::{Flow, Progress};
 
@@ -122,23 +123,23 @@ struct Streak {
     idle: u32,
 }
 
-/// The streaks of the open volumes, by group, epoch and volume, and by whether they are of writes.
+/// The streaks of the open volumes, by group, epoch and part, and by whether they are of writes.
 #[derive(Default)]
-struct Streaks(BTreeMap<(GroupId, u64, VolumeId, bool), Streak>);
+struct Streaks(BTreeMap<(GroupId, u64, PartKey, bool), Streak>);
 
 impl Streaks {
     /// Records one poll.
-    fn update(&mut self, state: &State, progress: Vec<(units::VolumeId, Progress)>) {
+    fn update(&mut self, state: &State, progress: Vec<(PartKey, Progress)>) {
         self.0.retain(|(id, epoch, ..), streak| {
             streak.idle += 1;
             streak.idle <= STUCK_POLLS && epoch_of(state, *id) == Some(*epoch)
         });
-        for (volume, Progress { reads, writes }) in progress {
-            let Some(volume) = state.volumes().get(&VolumeId(volume.0)) else { continue };
+        for (part, Progress { reads, writes }) in progress {
+            let Some(volume) = state.volumes().get(&VolumeId(part.volume.0)) else { continue };
             let name = volume.group();
             let group = &state.groups()[&name];
             for (is_write, flow) in [(false, reads), (true, writes)] {
-                let key = (group.id, group.epoch, volume.id, is_write);
+                let key = (group.id, group.epoch, part, is_write);
                 if flow == Flow::Stuck && could_others_serve(state, &name, is_write) {
                     let streak = self.0.entry(key).or_default();
                     *streak = Streak { stuck: streak.stuck + 1, idle: 0 };

@@ -124,7 +124,7 @@ impl<P: Platform> LogVolumes<P> {
                 VolumeSpec { id: lane.part_id(volume), size_bytes: lane.part_bytes(spec.size_bytes), ..spec };
             let parent = spec.parent.map(|base| reactor.parent(base, lane.stripes, lane.index));
             let disk = reactor.engine().served().open(lane.key, volume, &part, parent, may_resize).await?;
-            reactor.open_log(&part, disk).map(|info| (lane.key, info))
+            reactor.volumes().open_log(&part, disk).map(|info| (lane.key, info))
         });
         let results = results.await?;
         let is_open: Vec<_> = results.iter().map(Result::is_ok).collect();

@@ -33,13 +33,14 @@ struct OpenVolume {
     info: VolumeInfo,
     /// One part per lane. A volume that is not striped has one.
     parts: Arc<[Part]>,
+    is_log: bool,
 }
 
 impl OpenVolume {
-    fn new(id: VolumeId, parts: Vec<Part>) -> Self {
+    fn new(id: VolumeId, parts: Vec<Part>, is_log: bool) -> Self {
         let infos: Vec<_> = parts.iter().map(|(_, part)| *part).collect();
         let stripe_blocks = STRIPE_BYTES >> infos[0].block_size.shift();
-        Self { info: info_of(id, stripe_blocks, &infos), parts: parts.into() }
+        Self { info: info_of(id, stripe_blocks, &infos), parts: parts.into(), is_log }
     }
 
     fn size_bytes(&self) -> u64 {
@@ -140,7 +141,7 @@ impl<P: Platform> Volumes<P> {
         let id = VolumeId(volume.id.0);
         match self.open_parts(state, volume).await {
             Ok(parts) => {
-                self.publish(OpenVolume::new(id, parts)).await;
+                self.publish(OpenVolume::new(id, parts, matches!(volume.backing, Backing::Log { .. }))).await;
                 self.faults.borrow_mut().remove(&id);
                 if volume.backing == Backing::Memory {
                     self.in_memory.borrow_mut().insert(id);
@@ -207,10 +208,15 @@ impl<P: Platform> Volumes<P> {
         ReactorId(self.next_home.replace((self.next_home.get() + 1) % self.reactors.count()))
     }
 
-    /// Gives every reactor a handle to a volume that is open on its home reactors.
+    /// Tells every reactor where a volume is open.
     async fn publish(&self, volume: OpenVolume) {
-        let OpenVolume { info, parts } = volume.clone();
-        self.reactors.run_on_all(move |reactor| reactor.volumes().link(info, &parts)).await;
+        let OpenVolume { info, parts, is_log } = volume.clone();
+        self.reactors
+            .run_on_all(move |reactor| match is_log {
+                true => reactor.volumes().link_log(info, &parts),
+                false => reactor.volumes().link(parts[0]),
+            })
+            .await;
         self.open.borrow_mut().insert(info.id, volume);
     }
 
@@ -272,7 +278,7 @@ impl<P: Platform> Volumes<P> {
                 .call(home, move |it| async move { it.volumes().resize(part.id, size_bytes).await });
             parts.push((home, resize.await??));
         }
-        self.publish(OpenVolume::new(id, parts)).await;
+        self.publish(OpenVolume::new(id, parts, open.is_log)).await;
         Ok(())
     }
 

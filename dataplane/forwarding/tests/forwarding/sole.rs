@@ -1,0 +1,142 @@
+//! The route of a node that has never had a peer.
+
+use std::cell::Cell;
+use std::future::Future;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
+use ashlar_env::{Volume, VolumeError};
+use ashlar_forwarding::{Forwarded, Limits, Route, Way};
+use ashlar_sim::SimEnv;
+use ashlar_sim::conformance::sleep;
+use ashlar_volume::{Gated, Lease, Leased, Null, OperationFuture, Start};
+use futures_lite::future::zip;
+
+use crate::cluster::{BOOT, Node, WHOLE, block, data, info, issuer, ms, write};
+use crate::scenarios::{run, swap};
+
+/// A volume that answers at once, and counts the operations that reach it.
+#[derive(Clone, Default)]
+struct Counted {
+    operations: Rc<Cell<u32>>,
+    /// The number of further operations that fail as if the lane had been closed.
+    failures: Rc<Cell<u32>>,
+}
+
+impl Start for Counted {
+    fn start(&self, _: Issuer, _: Operation) -> impl OperationFuture + use<> {
+        self.operations.update(|count| count + 1);
+        let fails = self.failures.replace(self.failures.get().saturating_sub(1)) > 0;
+        std::future::ready(if fails { Err(VolumeError::NotServed) } else { Ok(Outcome::Done) })
+    }
+}
+
+impl Volume for Counted {
+    fn info(&self) -> VolumeInfo {
+        info()
+    }
+
+    fn execute(
+        &self,
+        issuer: Issuer,
+        operation: Operation,
+    ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
+        self.start(issuer, operation)
+    }
+
+    fn try_execute(&self, _: Issuer, _: &Operation) -> Option<Outcome> {
+        Some(Outcome::Done)
+    }
+}
+
+type Gate = Gated<SimEnv, Leased<SimEnv, Counted>>;
+
+/// Routes `handle` through a new gate to `volume`.
+fn open(env: &SimEnv, handle: &Forwarded<SimEnv, Gate>, volume: &Counted, epoch: u64) -> Gate {
+    let gate = Gated::new(env.clone(), Leased::new(env.clone(), volume.clone(), Lease::unlimited()));
+    gate.refuse_as_aborted();
+    handle.set_route(Route { epoch, way: Way::Sole(gate.clone()) });
+    gate
+}
+
+fn serve(node: &Node<Null>) -> (Forwarded<SimEnv, Gate>, Counted, Gate) {
+    let handle =
+        Forwarded::new(node.env.clone(), BOOT, node.sessions.clone(), WHOLE, info(), Limits::default());
+    let volume = Counted::default();
+    let gate = open(&node.env, &handle, &volume, 1);
+    (handle, volume, gate)
+}
+
+#[test]
+fn an_operation_needs_no_allocation_and_no_confirmation() {
+    run(async |_, _, [node, ..]| {
+        let (handle, ..) = serve(&node);
+        let operations = [Operation::Read { range: block(0) }, write(0, data(1, 0)), Operation::Flush];
+        let load = || {
+            for operation in &operations {
+                let future = pin!(handle.execute(issuer(1, 1), operation.clone()));
+                assert!(matches!(future.poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(_))));
+            }
+        };
+        load();
+        assert_eq!(allocation_counter::measure(load).count_total, 0);
+        assert!(handle.try_execute(issuer(1, 1), &operations[0]).is_some());
+        assert_eq!(node.sessions.confirmations.get(), 0);
+    });
+}
+
+#[test]
+fn operations_wait_while_the_volume_is_reopened() {
+    run(async |_, env, [node, ..]| {
+        let (handle, volume, gate) = serve(&node);
+        gate.close();
+        let reopen = async {
+            sleep(&env, ms(3000)).await;
+            open(&node.env, &handle, &volume, 2);
+        };
+        let (swapped, ()) = zip(handle.execute(issuer(1, 1), swap(0, 0, 1)), reopen).await;
+        assert_eq!((swapped.err(), volume.operations.take()), (None, 1));
+
+        volume.failures.set(1);
+        assert!(handle.execute(issuer(1, 1), write(0, data(1, 0))).await.is_ok());
+        assert_eq!(volume.operations.take(), 2);
+        volume.failures.set(1);
+        let swapped = handle.execute(issuer(1, 1), swap(0, 0, 1)).await;
+        assert_eq!((swapped.err(), volume.operations.take()), (Some(VolumeError::NotServed), 1));
+
+        // An offline volume must not end a session, which may have other volumes.
+        volume.failures.set(u32::MAX);
+        let written = handle.execute(issuer(1, 1), write(0, data(1, 0))).await;
+        assert_eq!(written.err(), Some(VolumeError::NotServed));
+        assert!(node.sessions.disconnected.borrow().is_empty() && node.sessions.confirmations.get() == 0);
+    });
+}
+
+#[test]
+fn a_waiting_write_does_not_start_while_its_host_is_silent() {
+    run(async |_, env, [node, ..]| {
+        let (handle, volume, gate) = serve(&node);
+        gate.close();
+        let reopen = async {
+            node.sessions.write_policy.set(WritePolicy::Pause);
+            open(&node.env, &handle, &volume, 2);
+            sleep(&env, ms(15_000)).await;
+            assert_eq!(volume.operations.get(), 0);
+            node.sessions.write_policy.set(WritePolicy::Run);
+        };
+        assert!(zip(handle.execute(issuer(1, 1), write(0, data(1, 0))), reopen).await.0.is_ok());
+    });
+}
+
+#[test]
+fn an_aborted_write_is_not_repeated() {
+    run(async |_, _, [node, ..]| {
+        let (handle, volume, _) = serve(&node);
+        volume.failures.set(1);
+        let writing = handle.execute(issuer(1, 1), write(0, data(1, 0)));
+        handle.abort_queued(issuer(1, 1));
+        assert_eq!((writing.await.err(), volume.operations.get()), (Some(VolumeError::NotServed), 1));
+    });
+}
