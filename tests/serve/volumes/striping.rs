@@ -1,5 +1,7 @@
 //! A volume striped over several reactors behaves like any other volume for hosts and operators.
 
+use std::path::PathBuf;
+
 use ashlar_api::{AttachVolumeRequest, Backing, CreateVolumeRequest, UpdateVolumeRequest};
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
@@ -105,4 +107,48 @@ fn striped_volume_behaves_like_any_other() {
         node.client.devices().unwrap().devices[0].space.used_bytes == Some(0)
     });
     node.stop();
+}
+
+#[test]
+fn eight_unpinned_reactors_each_serve_a_lane() {
+    const REACTORS: u8 = 8;
+    let dir = NodeDir::new();
+    let config = std::fs::read_to_string(dir.config()).unwrap();
+    let reactors = format!("[reactors]\ncores = {REACTORS}\npin = false\nspin = \"0s\"\n");
+    std::fs::write(dir.config(), config + &reactors).unwrap();
+    let node = dir.start();
+    let allowed_cores = |status: PathBuf| {
+        let status = std::fs::read_to_string(status).ok()?;
+        let cores = status.lines().find(|line| line.starts_with("Cpus_allowed_list"))?.to_owned();
+        Some((status.starts_with("Name:\treactor-"), cores))
+    };
+    let (_, own) = allowed_cores("/proc/self/status".into()).unwrap();
+    let threads = std::fs::read_dir(format!("/proc/{}/task", node.id())).unwrap();
+    let threads = threads.filter_map(|thread| allowed_cores(thread.ok()?.path().join("status")));
+    let of_reactors: Vec<_> = threads.filter_map(|(is_reactor, cores)| is_reactor.then_some(cores)).collect();
+    assert!(
+        of_reactors.len() >= usize::from(REACTORS) && of_reactors.iter().all(|it| *it == own),
+        "{of_reactors:?}"
+    );
+
+    cli_ok(&node, &["device", "add", dir.path("disk0").to_str().unwrap(), "--size", "4GiB"]);
+    let request = CreateVolumeRequest {
+        block_size_bytes: Some(BLOCK),
+        lanes: Some(REACTORS),
+        ..volume("vm/data", Backing::Log { thick: false }, Some(64 * MIB))
+    };
+    node.client.create_volume(&request).unwrap();
+    node.target("t", &["vm/data"]);
+    let mut host = node.connect("t");
+    for _ in 0..10 {
+        test_lbas().for_each(|lba| fill(&mut host, 1, lba, 0xC3));
+    }
+    test_lbas().for_each(|lba| assert_filled(&mut host, 1, lba, 0xC3));
+    let metrics = node.metrics();
+    let rows = metrics.lines().filter(|line| line.starts_with("ashlar_reactor_volume_operations_total"));
+    let counts: Vec<u64> = rows.map(|row| row.rsplit(' ').next().unwrap().parse().unwrap()).collect();
+    assert!(
+        counts.len() == usize::from(REACTORS) && counts.iter().all(|count| (10..60).contains(count)),
+        "{counts:?}"
+    );
 }

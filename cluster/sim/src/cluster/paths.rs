@@ -4,15 +4,16 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_env::stripes::STRIPE_BYTES;
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, Prng, Profile};
 use ashlar_state::{Action, NodeRole, QosChange, SnapshotName};
 use futures_lite::future::{or, zip};
 
 use super::directed::{Measured, Script, Victim, group_plan, run, run_adjusted};
-use super::probe::Probes;
+use super::probe::{Probes, connect};
 use super::testbed::{Cut, simulate};
-use crate::host::{Answer, Tolerance};
+use crate::host::{Answer, Path, Request, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::disks::DiskAdmin;
 use crate::nodes::machine::{Machine, join_cluster};
@@ -259,4 +260,46 @@ pub fn reactors(test: &str, seed: u64) -> Measured {
         }
     })?;
     Ok((report, measured.get()))
+}
+
+/// Uses every stripe of a volume with 4 lanes through each node in turn, in a cluster of 3 nodes or of one. Each of the
+/// owner's 4 reactors must receive the operations of one lane, and not those of the others.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn lanes(test: &str, seed: u64) -> Measured {
+    const LANES: u8 = 4;
+    const ROUNDS: u8 = 10;
+    let (rng, count) = (&mut Prng::split(seed, "plan", 0), if seed.is_multiple_of(2) { 3 } else { 1 });
+    let nodes = (0..count).map(|_| NodePlan::without_groups(rng, LANES.into())).collect();
+    let report = simulate(test, seed, &Profile::fault_free(), nodes, Planted::default(), async move |bed| {
+        bed.form().await;
+        let mut tenant = bed.tenant("g", group_plan(count, count.min(2), LANES), Tolerance::default());
+        let volume = bed.in_time("creating the group", tenant.set_up()).await;
+        let owner = bed.owner_of(tenant.name()).expect("the group exists");
+        let operations = || owner.by_reactor(|it| &it.volume_operations);
+        for gateway in &bed.machines {
+            let host = tenant.new_host_on(bed.env.clone(), tenant.any_protocol(), &volume).await;
+            let link = connect(&bed, &host, Path { node: gateway.id, network: 0 }).await;
+            let before = operations();
+            for step in 0..ROUNDS * LANES {
+                // The middle of a stripe, which the checker does not follow.
+                let offset_bytes = u64::from(step % LANES) * STRIPE_BYTES + STRIPE_BYTES / 2;
+                let (lba, data) =
+                    (offset_bytes / u64::from(volume.block_bytes), vec![step; volume.block_bytes as usize]);
+                let written = link.send(&Request::Write(lba, data.clone())).await;
+                if written != Answer::Done || link.send(&Request::Read(lba)).await != Answer::Data(data) {
+                    bed.env.fail("status", format!("block {lba} through {}: {written:?}", gateway.name));
+                }
+            }
+            let counts: Vec<_> =
+                operations().iter().zip(before).map(|(after, before)| after - before).collect();
+            // The targets add a few queries of their own.
+            let share = 2 * u64::from(ROUNDS)..3 * u64::from(ROUNDS);
+            if !counts.iter().all(|count| share.contains(count)) {
+                bed.env.fail("reactors", format!("operations through {}: {counts:?}", gateway.name));
+            }
+        }
+    })?;
+    Ok((report, Duration::ZERO))
 }

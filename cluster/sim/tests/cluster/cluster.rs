@@ -203,6 +203,12 @@ fn planted_deletion_on_a_lagging_state_is_found() {
 }
 
 #[test]
+fn each_lane_of_a_volume_receives_its_operations_directly() {
+    let test = "each_lane_of_a_volume_receives_its_operations_directly";
+    assert_within(Duration::MAX, |seed| paths::lanes(test, seed));
+}
+
+#[test]
 fn devices_and_replica_traffic_are_spread_over_the_reactors() {
     let test = "devices_and_replica_traffic_are_spread_over_the_reactors";
     assert_within(Duration::from_millis(500), |seed| paths::reactors(test, seed));

@@ -370,9 +370,9 @@ impl Tenant {
         }
     }
 
-    /// Returns the size of a new volume. With several lanes, its middle is the first stripe boundary.
+    /// Returns the size of a new volume. With several lanes, it has a stripe in each.
     pub fn initial_size_bytes(&self) -> u64 {
-        2 * if self.plan.lanes > 1 { STRIPE_BYTES } else { 64 << 10 }
+        if self.plan.lanes > 1 { u64::from(self.plan.lanes) * STRIPE_BYTES } else { 128 << 10 }
     }
 
     async fn create_volume(&mut self) -> Rc<Volume> {
