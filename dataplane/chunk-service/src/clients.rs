@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use ashlar_engine::chunks::Indexes;
 use ashlar_engine::ids::LaneId;
 use ashlar_engine::remote::{PeerPools, PeerStore, UnblockDrain};
 use ashlar_env::Env;
@@ -85,6 +86,7 @@ impl<E: Env> PeerPools for Clients<E> {
         id: u64,
         lane: LaneId,
         replica_index: u8,
+        indexes: Indexes,
         unblock: UnblockDrain,
     ) -> Option<Rc<dyn PeerStore>> {
         if self.cluster.is_local(id) {
@@ -93,7 +95,7 @@ impl<E: Env> PeerPools for Clients<E> {
         let node = Rc::clone(self.nodes.borrow_mut().entry(id).or_insert_with(|| self.start_node(id)));
         // The lane may be opened because of a change that `update_liveness` has not seen yet.
         node.link.set_down(self.cluster.is_down(id));
-        let store = Rc::new(Store::new(Rc::clone(&node.link), lane, replica_index, unblock));
+        let store = Rc::new(Store::new(Rc::clone(&node.link), lane, replica_index, indexes, unblock));
         node.stores.borrow_mut().push(Rc::downgrade(&store));
         node.link.request_update();
         Some(Rc::new(StoreHandle(store)))

@@ -1,4 +1,4 @@
-//! The chunk service, through which a shared lane stores replicas on other nodes.
+//! The chunk service, through which a lane stores replicas on other nodes.
 //!
 //! * [`Server`] offers a node's pool, on the pool's reactor.
 //! * [`Relay`] offers it on any other reactor, through the [`RelayServer`].

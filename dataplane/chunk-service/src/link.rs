@@ -73,7 +73,7 @@ pub(crate) struct Link<E> {
     /// The reads that wait for a slot, oldest first. Each has a buffer, so the pools bound their number.
     waiting_reads: RefCell<VecDeque<(CallId, Request, BufMut)>>,
     is_down: Cell<bool>,
-    /// The last reported status. `None` after a failure, and if the pool cannot hold shared lanes.
+    /// The last reported status. `None` after a failure, and if the pool does not suit the lanes.
     status: Cell<Option<PoolStatus>>,
     /// True if the status or a listing may be outdated.
     needs_update: Cell<bool>,
@@ -113,19 +113,19 @@ impl<E: Env> Link<E> {
     }
 
     /// Returns the info of a store on the node. One that is unreachable has failed and has no slots.
-    pub fn info(&self) -> StoreInfo {
-        self.info_of(self.status()).for_shared(self.chunk_bytes)
+    pub fn info(&self, replicas: usize) -> StoreInfo {
+        self.info_of(self.status(), replicas).for_lane(self.chunk_bytes)
     }
 
-    fn info_of(&self, status: Option<PoolStatus>) -> StoreInfo {
+    fn info_of(&self, status: Option<PoolStatus>, replicas: usize) -> StoreInfo {
         let field = |get: fn(PoolStatus) -> u32| status.map_or(0, get);
         StoreInfo {
             device: Uuid::from_u64_pair(0, self.node),
             chunk_bytes: field(|status| status.chunk_bytes),
             align_bytes: field(|status| status.align_bytes),
-            slots: field(|status| status.slots),
-            free: field(|status| status.free),
-            failed: status.is_none_or(|status| !status.is_writable),
+            slots: status.map_or(0, |status| status.slots[replicas - 1]),
+            free: status.map_or(0, |status| status.free[replicas - 1]),
+            failed: status.is_none_or(|status| status.writable_devices == 0),
         }
     }
 
@@ -300,7 +300,7 @@ impl<E: Env> Link<E> {
                 self.reads.complete(caller, result.and(data.filter(|data| data.len() == len).ok_or(GONE)));
             }
             Completion::Other(apply) => apply(outcome.and_then(|(reply, payload)| {
-                let suits = |status: &PoolStatus| self.info_of(Some(*status)).suits_shared(self.chunk_bytes);
+                let suits = |status: &PoolStatus| self.info_of(Some(*status), 1).suits(self.chunk_bytes);
                 let status = reply.status.filter(suits);
                 let before = self.status.replace(status);
                 let status = status.ok_or(NoResponse::OutcomeUnknown)?;

@@ -6,8 +6,8 @@ use std::pin::pin;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use ashlar_engine::chunks::{Chunk, Chunks, Inventory, Reservation, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey};
+use ashlar_engine::chunks::{Chunk, Chunks, Indexes, Inventory, Reservation, StoreError};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX};
 use ashlar_engine::store::pool::{Pool, PoolChunk, ReplicaStore};
 use ashlar_env::{Buf, BufMut, Disk, Env, Instant};
 use ashlar_peer::{Endpoint, Request as Call};
@@ -26,8 +26,7 @@ const FENCES_MAX: usize = IN_FLIGHT_MAX / 2;
 pub struct Server<E, D> {
     env: E,
     pool: Pool<E, D>,
-    /// The view through which chunks are created.
-    store: ReplicaStore<E, D>,
+
     epoch_min: Box<dyn Fn(LaneKey) -> Option<Epoch>>,
     /// Distinguishes this server from earlier ones of the node.
     boot: u64,
@@ -46,9 +45,9 @@ impl<E: Env, D: Disk> Server<E, D> {
     /// other nodes must not change that lane. It rejects a deposed owner even if its fence is on a missing
     /// device.
     pub fn new(env: &E, pool: Pool<E, D>, epoch_min: impl Fn(LaneKey) -> Option<Epoch> + 'static) -> Self {
-        let (store, epoch_min) = (ReplicaStore::all(&pool, 1).remove(0), Box::new(epoch_min));
+        let epoch_min = Box::new(epoch_min);
         let (replies, fences) = Default::default();
-        Self { env: env.clone(), pool, store, epoch_min, boot: env.random_u64(), replies, fences }
+        Self { env: env.clone(), pool, epoch_min, boot: env.random_u64(), replies, fences }
     }
 
     /// Executes the requests of `endpoint`, which must offer the [`service`](crate::service), and counts them
@@ -89,10 +88,18 @@ impl<E: Env, D: Disk> Server<E, D> {
     }
 
     async fn append(&self, id: ChunkId, epoch: Epoch, offset: u32, data: &[Buf]) -> Result<(), StoreError> {
-        if !self.pool.is_shared(id.lane.key) {
-            return Err(GONE);
+        match self.chunk(id)?.append(epoch, offset, data).await {
+            // The node or the device has restarted, and no longer knows where the chunk ends.
+            Err(StoreError::Sealed) if self.pool.stat(id).is_none_or(|stat| stat.sealed.is_none()) => {
+                Err(GONE)
+            }
+            appended => appended,
         }
-        self.chunk(id)?.append(epoch, offset, data).await
+    }
+
+    /// Returns the pool as the store of a lane that has `indexes` here.
+    fn store(&self, indexes: Indexes) -> ReplicaStore<E, D> {
+        ReplicaStore::new(&self.pool, 0, indexes, None)
     }
 
     async fn read(&self, id: ChunkId, offset: u32, buf: BufMut) -> Result<BufMut, StoreError> {
@@ -101,7 +108,7 @@ impl<E: Env, D: Disk> Server<E, D> {
 
     /// Returns a handle to a chunk. One that may be on a missing device is unreachable, not absent.
     fn chunk(&self, id: ChunkId) -> Result<PoolChunk<E, D>, StoreError> {
-        self.pool.open(id).ok_or_else(|| match self.pool.inventory() {
+        self.pool.open(id).ok_or_else(|| match self.pool.inventory_of(id.lane.key) {
             Some(Inventory::Complete) => StoreError::NotFound,
             _ => GONE,
         })
@@ -118,7 +125,7 @@ impl<E: Env, D: Disk> Server<E, D> {
                 detail = Detail::Chunk { state: self.chunk_state(id) };
                 result
             }
-            Request::Fence { key, epoch } => self.fence(key, epoch).await,
+            Request::Fence { key, epoch, indexes } => self.fence(key, epoch, indexes).await,
             Request::List { lane, after } => {
                 let (page, entries) = self.page(lane, after);
                 (detail, payload) = (page, Some(entries));
@@ -132,11 +139,11 @@ impl<E: Env, D: Disk> Server<E, D> {
                 }
                 Ok(())
             }
-            Request::Reserve { lane, epoch, segments, force } => {
+            Request::Reserve { lane, epoch, segments, force, indexes } => {
                 let (admitted, reservation) =
                     (self.admit(lane.key, epoch), Reservation { segments, replicas: 1 });
                 if admitted.is_ok()
-                    && let Err(segments) = self.pool.reserve_space(lane, reservation, force).await
+                    && let Err(segments) = self.store(indexes).reserve_space(lane, reservation, force).await
                 {
                     detail = Detail::Refused { segments };
                 }
@@ -156,18 +163,18 @@ impl<E: Env, D: Disk> Server<E, D> {
     async fn change(&self, request: Request, id: ChunkId, epoch: Epoch) -> Result<(), StoreError> {
         self.admit(id.lane.key, epoch)?;
         match request {
-            Request::Create { from_reserve: true, .. } => {
-                self.store.create_reserved(id, epoch).await.map(drop)
+            Request::Create { from_reserve: true, indexes, .. } => {
+                self.store(indexes).create_reserved(id, epoch).await.map(drop)
             }
-            Request::Create { .. } => self.store.create(id, epoch).await.map(drop),
+            Request::Create { indexes, .. } => self.store(indexes).create(id, epoch).await.map(drop),
             Request::Seal { seal, .. } => self.chunk(id)?.seal(epoch, seal).await,
             _ => self.pool.delete(id, epoch).await,
         }
     }
 
-    async fn fence(&self, key: LaneKey, epoch: Epoch) -> Result<(), StoreError> {
+    async fn fence(&self, key: LaneKey, epoch: Epoch, indexes: Indexes) -> Result<(), StoreError> {
         self.check_epoch(key, epoch)?;
-        self.pool.share(key);
+
         let started @ (now, generation) = (self.env.now(), self.pool.generation());
         let oldest = {
             let mut fences = self.fences.borrow_mut();
@@ -181,7 +188,7 @@ impl<E: Env, D: Disk> Server<E, D> {
         if now.since(oldest.0) > FENCE_TIMEOUT {
             return Err(GONE);
         }
-        let fenced = self.pool.fence(key, epoch).await;
+        let fenced = self.store(indexes).fence(key, epoch).await;
         let mut fences = self.fences.borrow_mut();
         if fences.get(&key) == Some(&started) {
             fences.remove(&key);
@@ -203,7 +210,7 @@ impl<E: Env, D: Disk> Server<E, D> {
         if epoch != fence {
             return Err(if epoch < fence { StoreError::Fenced { fence: fence.0 } } else { GONE });
         }
-        self.pool.share(key);
+
         Ok(())
     }
 
@@ -212,7 +219,11 @@ impl<E: Env, D: Disk> Server<E, D> {
         let mut entries = Bytes::new();
         ids.iter().filter_map(|id| self.chunk_state(*id)).for_each(|state| state.put(&mut entries));
         let last = ids.get(PAGE_CHUNKS_MAX - 1).copied();
-        (Detail::Page { fence: self.pool.fence_of(lane.key), last }, Buf::from_heap(entries[..].into()))
+        let inventory = self.pool.inventory_of(lane.key).unwrap_or(Inventory::Partial);
+        (
+            Detail::Page { fence: self.pool.fence_of(lane.key), last, inventory },
+            Buf::from_heap(entries[..].into()),
+        )
     }
 
     fn chunk_state(&self, id: ChunkId) -> Option<ChunkState> {
@@ -222,17 +233,18 @@ impl<E: Env, D: Disk> Server<E, D> {
     }
 
     fn status(&self) -> Option<PoolStatus> {
-        let (inventory, info) = (self.pool.inventory()?, self.pool.info());
+        let inventory = self.pool.inventory()?;
+        let infos: [_; REPLICAS_MAX] = std::array::from_fn(|index| self.pool.info_for(index + 1));
         self.replies.update(|replies| replies + 1);
         Some(PoolStatus {
             sequence: self.replies.get(),
             // The inventory changes alone when an operator abandons a missing device.
             generation: (self.boot ^ self.pool.generation()).wrapping_add(inventory as u64),
-            chunk_bytes: info.chunk_bytes,
-            align_bytes: info.align_bytes,
-            slots: info.slots,
-            free: info.free,
-            is_writable: self.pool.writable_devices() > 0,
+            chunk_bytes: infos[0].chunk_bytes,
+            align_bytes: infos[0].align_bytes,
+            slots: infos.map(|info| info.slots),
+            free: infos.map(|info| info.free),
+            writable_devices: self.pool.writable_devices().try_into().unwrap_or(u8::MAX),
             inventory,
         })
     }

@@ -9,7 +9,7 @@ use std::future::ready;
 use std::ops::Bound;
 use std::rc::Rc;
 
-use ashlar_engine::chunks::{ChunkStat, Inventory, Reservation, Seal, StoreError, StoreInfo};
+use ashlar_engine::chunks::{ChunkStat, Indexes, Inventory, Seal, StoreError, StoreInfo};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId};
 use ashlar_engine::remote::{PeerChunk, PeerFuture, PeerStore, UnblockDrain};
 use ashlar_env::sync::{Call, WaitList};
@@ -32,6 +32,8 @@ pub(crate) struct Store<E> {
     link: Rc<Link<E>>,
     lane: LaneId,
     replica_index: u8,
+    /// All indexes of the lane on the node.
+    indexes: Indexes,
     unblock: UnblockDrain,
     chunks: RefCell<BTreeMap<ChunkId, Rc<Entry>>>,
     /// The epoch of the last fence that succeeded.
@@ -74,6 +76,7 @@ struct Entry {
 /// A page of a listing that has been applied to the cache.
 struct Page {
     status: PoolStatus,
+    inventory: Inventory,
     fence: Epoch,
     last: Option<ChunkId>,
     /// The chunks that block a drain.
@@ -81,11 +84,18 @@ struct Page {
 }
 
 impl<E: Env> Store<E> {
-    pub fn new(link: Rc<Link<E>>, lane: LaneId, replica_index: u8, unblock: UnblockDrain) -> Self {
+    pub fn new(
+        link: Rc<Link<E>>,
+        lane: LaneId,
+        replica_index: u8,
+        indexes: Indexes,
+        unblock: UnblockDrain,
+    ) -> Self {
         Self {
             link,
             lane,
             replica_index,
+            indexes,
             unblock,
             chunks: RefCell::default(),
             epoch: Cell::new(Epoch(0)),
@@ -138,7 +148,9 @@ impl<E: Env> Store<E> {
     fn page(self: &Rc<Self>, after: Option<ChunkId>) -> PeerFuture<Result<Page, StoreError>> {
         let store = Rc::clone(self);
         self.link.request(Request::List { lane: self.lane, after }, move |response| {
-            let Ok(Response { status, detail: Detail::Page { fence, last }, payload, .. }) = response else {
+            let Ok(Response { status, detail: Detail::Page { fence, last, inventory }, payload, .. }) =
+                response
+            else {
                 return Err(GONE);
             };
             let payload: &[u8] = payload.first().map_or(&[], |buf| buf);
@@ -151,10 +163,10 @@ impl<E: Env> Store<E> {
             let is_unlisted = |id: &ChunkId| listed.binary_search_by_key(id, |state| state.stat.id).is_err();
             let unlisted: Vec<_> =
                 store.chunks.borrow().range(range).map(|(id, _)| *id).filter(is_unlisted).collect();
-            unlisted.into_iter().for_each(|id| store.note_absent(id, status.inventory));
+            unlisted.into_iter().for_each(|id| store.note_absent(id, inventory));
             listed.iter().for_each(|state| store.note_present(*state));
             let blocking = listed.iter().filter(|state| state.blocks_drain).map(|state| state.stat).collect();
-            Ok(Page { status, fence, last, blocking })
+            Ok(Page { status, inventory, fence, last, blocking })
         })
     }
 
@@ -215,9 +227,10 @@ impl<E: Env> Store<E> {
 
     fn fence(self: &Rc<Self>, epoch: Epoch) -> PeerFuture<Result<(), StoreError>> {
         let store = Rc::clone(self);
-        self.link.request(Request::Fence { key: self.lane.key, epoch }, move |response| {
-            response.map_err(|_| GONE)?.result.inspect(|()| store.epoch.set(epoch))
-        })
+        self.link
+            .request(Request::Fence { key: self.lane.key, epoch, indexes: self.indexes }, move |response| {
+                response.map_err(|_| GONE)?.result.inspect(|()| store.epoch.set(epoch))
+            })
     }
 
     fn reserve(self: &Rc<Self>, segments: u32, force: bool) -> PeerFuture<Result<(), u32>> {
@@ -226,7 +239,8 @@ impl<E: Env> Store<E> {
             self.reserved_segments.set(segments);
         }
         let (store, lane, epoch) = (Rc::clone(self), self.lane, self.epoch.get());
-        self.link.request(Request::Reserve { lane, epoch, segments, force }, move |response| match response {
+        let request = Request::Reserve { lane, epoch, segments, force, indexes: self.indexes };
+        self.link.request(request, move |response| match response {
             Ok(Response { detail: Detail::Refused { segments }, .. }) => Err(segments),
             Ok(Response { result: Ok(()), .. }) => {
                 store.reserved_segments.set(segments);
@@ -242,15 +256,18 @@ pub(crate) struct StoreHandle<E>(pub Rc<Store<E>>);
 
 impl<E: Env> PeerStore for StoreHandle<E> {
     fn info(&self) -> StoreInfo {
-        self.0.link.info()
+        self.0.link.info(self.0.indexes.replicas())
     }
 
-    fn is_writable(&self) -> bool {
-        self.0.link.status().is_some_and(|status| status.is_writable)
+    fn can_hold(&self, existing: u32) -> bool {
+        self.0
+            .link
+            .status()
+            .is_some_and(|status| self.0.indexes.has_device(status.writable_devices.into(), existing))
     }
 
-    fn reserve_space(&self, reservation: Reservation, force: bool) -> PeerFuture<Result<(), u32>> {
-        self.0.reserve(reservation.segments, force)
+    fn reserve_space(&self, segments: u32, force: bool) -> PeerFuture<Result<(), u32>> {
+        self.0.reserve(segments, force)
     }
 
     fn request_gc(&self) -> PeerFuture<bool> {
@@ -277,14 +294,17 @@ impl<E: Env> PeerStore for StoreHandle<E> {
         from_reserve: bool,
     ) -> PeerFuture<Result<Rc<dyn PeerChunk>, StoreError>> {
         let store = Rc::clone(&self.0);
-        self.0.link.request(Request::Create { id, epoch, from_reserve }, move |response| {
-            if response.as_ref().is_ok_and(|response| response.result.is_ok()) {
-                // The cache may retain a chunk of this ID that is on a missing device.
-                store.remove(id);
-            }
-            store.apply_change(id, response)?;
-            store.open(id).ok_or(GONE)
-        })
+        self.0.link.request(
+            Request::Create { id, epoch, from_reserve, indexes: self.0.indexes },
+            move |response| {
+                if response.as_ref().is_ok_and(|response| response.result.is_ok()) {
+                    // The cache may retain a chunk of this ID that is on a missing device.
+                    store.remove(id);
+                }
+                store.apply_change(id, response)?;
+                store.open(id).ok_or(GONE)
+            },
+        )
     }
 
     fn open(&self, id: ChunkId) -> Option<Rc<dyn PeerChunk>> {
@@ -324,7 +344,7 @@ impl<E: Env> PeerStore for StoreHandle<E> {
     fn refresh_listing(&self) -> PeerFuture<Result<Inventory, StoreError>> {
         let store = Rc::clone(&self.0);
         Box::pin(async move {
-            let inventory = store.list().await?.status.inventory;
+            let inventory = store.list().await?.inventory;
             // This listing hides a restart of the node from `synchronize`.
             if store.reserved_segments.get() > 0 {
                 drop(store.reserve(store.reserved_segments.get(), true));

@@ -2,7 +2,9 @@
 //!
 //! Only chunk data and the entries of a listing are payload. Every value has exactly one encoding.
 
+use ashlar_engine::chunks::Indexes;
 use ashlar_engine::chunks::{ChunkStat, Inventory, Seal, StoreError};
+use ashlar_engine::ids::REPLICAS_MAX;
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_env::disk::DiskError;
 use ashlar_peer::ARGS_BYTES_MAX;
@@ -117,6 +119,7 @@ pub(crate) enum Request {
         id: ChunkId,
         epoch: Epoch,
         from_reserve: bool,
+        indexes: Indexes,
     },
     Seal {
         id: ChunkId,
@@ -130,6 +133,7 @@ pub(crate) enum Request {
     Fence {
         key: LaneKey,
         epoch: Epoch,
+        indexes: Indexes,
     },
     /// Requests the page of the lane's chunks that follows `after`.
     List {
@@ -144,6 +148,7 @@ pub(crate) enum Request {
         epoch: Epoch,
         segments: u32,
         force: bool,
+        indexes: Indexes,
     },
     Gc {
         lane: LaneId,
@@ -168,9 +173,10 @@ pub(crate) struct PoolStatus {
     pub generation: u64,
     pub chunk_bytes: u32,
     pub align_bytes: u32,
-    pub slots: u32,
-    pub free: u32,
-    pub is_writable: bool,
+    /// The slots and the free slots, in segments with 1 to [`REPLICAS_MAX`] replicas in this pool.
+    pub slots: [u32; REPLICAS_MAX],
+    pub free: [u32; REPLICAS_MAX],
+    pub writable_devices: u8,
     pub inventory: Inventory,
 }
 
@@ -186,6 +192,8 @@ pub(crate) enum Detail {
     Page {
         fence: Epoch,
         last: Option<ChunkId>,
+        /// That of the lane, to which a device may be invisible.
+        inventory: Inventory,
     },
     Slot {
         device: Uuid,
@@ -218,7 +226,8 @@ structs! {
     Seal { length, next }
     ChunkStat { id, epoch, sealed }
     ChunkState { stat, device, is_failing, blocks_drain }
-    PoolStatus { sequence, generation, chunk_bytes, align_bytes, slots, free, is_writable, inventory }
+    PoolStatus { sequence, generation, chunk_bytes, align_bytes, slots, free, writable_devices, inventory }
+    Indexes { active, draining }
     Reply { error, status, detail }
 }
 
@@ -227,19 +236,19 @@ enums! {
         1 => Status {},
         2 => Append { id, epoch, offset, padding_bytes },
         3 => Read { id, offset },
-        4 => Create { id, epoch, from_reserve },
+        4 => Create { id, epoch, from_reserve, indexes },
         5 => Seal { id, epoch, seal },
         6 => Delete { id, epoch },
-        7 => Fence { key, epoch },
+        7 => Fence { key, epoch, indexes },
         8 => List { lane, after },
         9 => Slot { id },
-        10 => Reserve { lane, epoch, segments, force },
+        10 => Reserve { lane, epoch, segments, force, indexes },
         11 => Gc { lane },
     }
     Detail {
         0 => None {},
         1 => Chunk { state },
-        2 => Page { fence, last },
+        2 => Page { fence, last, inventory },
         3 => Slot { device, slot },
         4 => Refused { segments },
         5 => Reclaimed {},
@@ -271,6 +280,20 @@ impl<T: Wire> Wire for Option<T> {
 
     fn take(input: &mut &[u8]) -> Option<Self> {
         if bool::take(input)? { T::take(input).map(Some) } else { Some(None) }
+    }
+}
+
+impl Wire for [u32; REPLICAS_MAX] {
+    fn put(&self, out: &mut Bytes) {
+        self.iter().for_each(|value| value.put(out));
+    }
+
+    fn take(input: &mut &[u8]) -> Option<Self> {
+        let mut values = Self::default();
+        for value in &mut values {
+            *value = u32::take(input)?;
+        }
+        Some(values)
     }
 }
 
@@ -429,9 +452,9 @@ mod tests {
             generation: 2,
             chunk_bytes: 3,
             align_bytes: 4,
-            slots: 5,
-            free: 6,
-            is_writable: true,
+            slots: [5; REPLICAS_MAX],
+            free: [6; REPLICAS_MAX],
+            writable_devices: 1,
             inventory: Inventory::Partial,
         };
         let error = Some(StoreError::Fenced { fence: 7 });

@@ -1,7 +1,7 @@
 //! The interface between a chunk store, local or remote, and its writers.
 //!
-//! The layers above access chunks only through these traits. The store of a local device implements them, and
-//! a store on another node will. Futures may be dropped at any await; an operation that has started
+//! The layers above access chunks only through these traits. The stores of local devices and of other
+//! nodes implement them. Futures may be dropped at any await; an operation that has started
 //! continues. `docs/design/replication.md` lists what a store on another node must guarantee.
 
 use std::future::{Future, pending, ready};
@@ -9,7 +9,7 @@ use std::future::{Future, pending, ready};
 use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::disk::DiskError;
 
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId};
 
 /// An error from a chunk store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -93,12 +93,72 @@ pub struct StoreInfo {
     pub failed: bool,
 }
 
+/// The alignment of every lane of a node, in bytes. It suits devices with blocks of 512 and of 4096 bytes.
+pub const LANE_ALIGN_BYTES: u32 = 4096;
+
+impl StoreInfo {
+    /// Returns true if this store can hold a lane with chunks of `chunk_bytes`.
+    #[must_use]
+    pub fn suits(&self, chunk_bytes: u32) -> bool {
+        self.chunk_bytes == chunk_bytes && LANE_ALIGN_BYTES.is_multiple_of(self.align_bytes)
+    }
+
+    /// Returns this info as a lane with chunks of `chunk_bytes` sees it. The lane's geometry does not depend on the
+    /// devices, because it must be known while a store is unreachable. A store that does not suit it counts as failed.
+    #[must_use]
+    pub fn for_lane(self, chunk_bytes: u32) -> Self {
+        let failed = self.failed || !self.suits(chunk_bytes);
+        Self { chunk_bytes, align_bytes: LANE_ALIGN_BYTES, failed, ..self }
+    }
+}
+
+/// The replica indexes of a lane, or its shard indexes, that one pool holds. Both fields are bit masks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Indexes {
+    /// The indexes for which the pool takes new chunks. It puts those of one segment on distinct devices.
+    pub active: u32,
+    /// The indexes whose chunks it retains until they have been rebuilt elsewhere.
+    pub draining: u32,
+}
+
+impl Indexes {
+    /// Returns the active indexes `0..count`.
+    #[must_use]
+    pub const fn first(count: usize) -> Self {
+        Self { active: (1 << count) - 1, draining: 0 }
+    }
+
+    /// Returns the bit mask of all indexes.
+    #[must_use]
+    pub const fn held(self) -> u32 {
+        self.active | self.draining
+    }
+
+    /// Returns the number of slots that a new segment takes in the pool, from 1 to [`REPLICAS_MAX`].
+    #[must_use]
+    pub fn replicas(self) -> usize {
+        (self.active.count_ones() as usize).clamp(1, REPLICAS_MAX)
+    }
+
+    /// Implements [`Chunks::can_hold`] for a pool in which `writable_devices` accept chunks.
+    #[must_use]
+    pub const fn has_device(self, writable_devices: usize, existing: u32) -> bool {
+        writable_devices > (existing & self.active).count_ones() as usize
+    }
+
+    /// Returns true if the store of `index` receives the pool's GC requests. A lane listens once in each pool.
+    #[must_use]
+    pub const fn receives_gc_requests(self, index: u8) -> bool {
+        self.held().trailing_zeros() == index as u32
+    }
+}
+
 /// A space reservation: the total number of segments guaranteed to a lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reservation {
     /// Number of segments, including those the lane already has.
     pub segments: u32,
-    /// Number of replicas per segment.
+    /// Number of replicas per segment. The store of a replica index replaces it with the number in its pool.
     pub replicas: u8,
 }
 
@@ -212,9 +272,9 @@ pub trait Chunks: Clone + 'static {
         true
     }
 
-    /// Returns true if a device is available for a new replica of a segment that already has `existing`
-    /// replicas on other stores. Ignores free space.
-    fn can_hold(&self, existing: usize) -> bool {
+    /// Returns true if a device is available for a new replica of a segment that already has replicas
+    /// with the indexes in the bit mask `existing`. Ignores free space. Likewise for the shards of a stripe.
+    fn can_hold(&self, existing: u32) -> bool {
         let _ = existing;
         !self.info().failed
     }

@@ -23,7 +23,7 @@ use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Inventory, Reservation
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::segment::probe;
 
-/// The time for which a deletion waits for a draining member. Half of the lag timeout of a shared lane, so
+/// The time for which a deletion waits for a draining member. Half of the lag timeout of a lane, so
 /// that the index does not become absent.
 const DRAINING_DELETE_TIMEOUT: Duration = Duration::from_millis(75);
 
@@ -38,7 +38,7 @@ fn boxed<T>(future: impl Future<Output = T> + 'static) -> Boxed<T> {
     Box::pin(future)
 }
 
-/// The union of the stores of one replica index of a shared lane. Clones refer to the same store.
+/// The union of the stores of one replica index of a lane. Clones refer to the same store.
 #[derive(Clone)]
 pub struct SpanStore<C>(Rc<Inner<C>>);
 
@@ -193,7 +193,7 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         self.active().any(C::is_local)
     }
 
-    fn can_hold(&self, existing: usize) -> bool {
+    fn can_hold(&self, existing: u32) -> bool {
         self.active().all(|store| store.can_hold(existing))
     }
 

@@ -9,9 +9,9 @@ use uuid::Uuid;
 
 use super::{PeerChunk, PeerFuture, PeerStore, ReadHandles, RemoteChunk, RemotePool, RemoteStore};
 use crate::chunks::{
-    Chunk, ChunkStat, Chunks, GcResponse, Inventory, Reservation, Seal, StoreError, StoreInfo,
+    Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, Seal, StoreError, StoreInfo,
 };
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX};
 use crate::span::SpanStore;
 use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
 
@@ -124,62 +124,30 @@ macro_rules! make {
 }
 
 impl<E: Env, D: Disk> AnyPool<E, D> {
-    /// Returns one store per replica for a lane that is about to be created or opened. If `replicas` is
-    /// `None`, the replica count is inferred from the lane's chunks.
-    pub async fn register_lane(&self, lane: LaneId, replicas: Option<usize>) -> Vec<AnyStore<E, D>> {
-        self.register(lane, replicas, None).await
-    }
-
-    /// Returns the store that this pool would be at each of the `replicas` indexes of a shared lane, whose
-    /// chunks have `chunk_bytes`.
-    pub async fn register_shared(
+    /// Returns the stores of a lane that is about to be created or opened, by replica index, up to the highest of its
+    /// `indexes` in this pool. Shards use the first store. See [`ReplicaStore::new`] for `chunk_bytes`.
+    pub async fn register_lane(
         &self,
         lane: LaneId,
-        replicas: usize,
-        chunk_bytes: u32,
+        indexes: Indexes,
+        chunk_bytes: Option<u32>,
     ) -> Vec<AnyStore<E, D>> {
-        self.register(lane, Some(replicas), Some(chunk_bytes)).await
-    }
-
-    async fn register(
-        &self,
-        lane: LaneId,
-        replicas: Option<usize>,
-        shared_chunk_bytes: Option<u32>,
-    ) -> Vec<AnyStore<E, D>> {
+        let all = 0..(u32::BITS - indexes.held().leading_zeros()).min(REPLICAS_MAX as u32) as u8;
         match self {
-            Self::Local(pool) => {
-                let replicas = replicas.unwrap_or_else(|| pool.replica_count(lane));
-                ReplicaStore::of_lane(pool, lane.key, replicas, shared_chunk_bytes)
-                    .into_iter()
-                    .map(AnyStore::Local)
-                    .collect()
-            }
+            Self::Local(pool) => all
+                .map(|index| AnyStore::Local(ReplicaStore::new(pool, index, indexes, chunk_bytes)))
+                .collect(),
             Self::Remote(pool, read_handles) => {
-                let stores = pool.register_lane(lane, replicas, shared_chunk_bytes).await.into_iter();
-                stores.map(|store| AnyStore::Remote(store, read_handles.clone())).collect()
+                let store = pool.register_lane(lane, indexes, chunk_bytes).await;
+                all.map(|index| AnyStore::Remote(store.with_index(index), read_handles.clone())).collect()
             }
         }
     }
 
-    /// Deletes the chunks of lane `key` that are shadowed by sealed chunks on other stores. The lane must
-    /// have been opened with those sealed chunks.
-    pub async fn delete_shadowed(&self, key: LaneKey) {
-        match self {
-            Self::Local(pool) => pool.delete_shadowed(key).await,
-            Self::Remote(pool, _) => pool.delete_shadowed(key).await,
-        }
-    }
-
-    /// Deletes all remaining chunks of a closed lane, which must be the only lane with its key. Also removes
-    /// the lane's fences, because lane keys are never reused.
-    ///
-    /// # Errors
-    /// The first error from a store. The next call deletes the remainder.
-    pub async fn discard(&self, lane: LaneId) -> Result<(), StoreError> {
-        match self {
-            Self::Local(pool) => pool.discard(lane).await,
-            Self::Remote(pool, _) => pool.discard(lane).await,
+    /// Ends the updates of the cached listings of a closed lane.
+    pub fn unregister_lane(&self, key: LaneKey) {
+        if let Self::Remote(pool, _) = self {
+            pool.unregister_lane(key);
         }
     }
 
@@ -211,11 +179,11 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         }
     }
 
-    fn can_hold(&self, existing: usize) -> bool {
+    fn can_hold(&self, existing: u32) -> bool {
         match self {
             Self::Local(store) => store.can_hold(existing),
             Self::Remote(store, _) => store.can_hold(existing),
-            Self::Peer(store) => store.is_writable(),
+            Self::Peer(store) => store.can_hold(existing),
             Self::Span(store) => store.can_hold(existing),
         }
     }
@@ -226,7 +194,7 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        begin!(self, store => store.reserve_space(lane, reservation, force), store.reserve_space(reservation, force))
+        begin!(self, store => store.reserve_space(lane, reservation, force), store.reserve_space(reservation.segments, force))
     }
 
     fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {

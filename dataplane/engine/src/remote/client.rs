@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::sender::{Sender, spawn_sender};
 use super::store::RemoteStore;
 use super::{ChunkState, Message, PoolState, Request, Response, StoreMessage};
-use crate::chunks::{ChunkStat, StoreError, StoreInfo};
+use crate::chunks::{ChunkStat, Indexes, StoreError, StoreInfo};
 use crate::ids::{ChunkId, LaneId, LaneKey, REPLICAS_MAX};
 
 /// A pool on another reactor. Clones refer to the same pool.
@@ -186,36 +186,28 @@ impl RemotePool {
         }
     }
 
-    /// Returns one store per replica for a lane that is about to be created or opened. If `replicas` is
-    /// `None`, the replica count is inferred from the lane's chunks. A shared lane has `shared_chunk_bytes`.
+    /// Returns the store of replica index 0 of a lane that is about to be created or opened.
     pub(super) async fn register_lane(
         &self,
         lane: LaneId,
-        replicas: Option<usize>,
-        shared_chunk_bytes: Option<u32>,
-    ) -> Vec<RemoteStore> {
+        indexes: Indexes,
+        chunk_bytes: Option<u32>,
+    ) -> RemoteStore {
         let cache = Rc::<ChunkCache>::default();
         // This supersedes any earlier instance of the lane, whose cache gets no more updates.
         self.0.lanes.borrow_mut().insert(lane, Rc::clone(&cache));
-        let Response::Registered { replicas, chunks } =
-            self.0.request(Request::Register { lane, replicas, shared_chunk_bytes }).await
+        let Response::Registered(chunks) =
+            self.0.request(Request::Register { lane, indexes, chunk_bytes }).await
         else {
             unreachable!("unexpected response")
         };
         cache.replace_all(chunks);
-        let store = |replica_index| {
-            RemoteStore::new(&self.0, &cache, lane, replica_index, replicas, shared_chunk_bytes)
-        };
-        (0..replicas as u8).map(store).collect()
+        RemoteStore::new(&self.0, &cache, lane, indexes, chunk_bytes)
     }
 
-    pub(super) async fn delete_shadowed(&self, key: LaneKey) {
-        let _ = self.0.request_status(Request::DeleteShadowed { key }).await;
-    }
-
-    pub(super) async fn discard(&self, lane: LaneId) -> Result<(), StoreError> {
-        self.0.lanes.borrow_mut().retain(|other, _| other.key != lane.key);
-        self.0.request_status(Request::Discard { lane }).await
+    pub(super) fn unregister_lane(&self, key: LaneKey) {
+        self.0.lanes.borrow_mut().retain(|lane, _| lane.key != key);
+        drop(self.0.request(Request::Unregister { key }));
     }
 
     pub(super) async fn refresh(&self) {

@@ -3,7 +3,7 @@
 //! The pool belongs to one reactor, but lanes may run on any. The reactor that owns the
 //! [`Pool`](crate::store::pool::Pool) runs a [`PoolServer`]. Each other reactor has a [`RemotePool`], whose
 //! stores lanes use like local ones ([`AnyPool`] is either). Requests are sent by value and buffers by
-//! reference, and each response is delivered to a waiting call slot. A shared lane also has stores on other
+//! reference, and each response is delivered to a waiting call slot. A lane may also have stores on other
 //! nodes ([`PeerPools`]).
 //!
 //! * **Ordering.** Links are FIFO, messages that do not fit are queued, and the server starts requests in
@@ -36,7 +36,7 @@ use ashlar_env::sync::CallId;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use crate::chunks::{ChunkStat, GcResponse, Inventory, Reservation, Seal, StoreError, StoreInfo};
+use crate::chunks::{ChunkStat, GcResponse, Indexes, Inventory, Reservation, Seal, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX};
 
 pub use any::{AnyChunk, AnyPool, AnyStore};
@@ -98,6 +98,7 @@ enum Request {
         epoch: Epoch,
     },
     Fence {
+        lane: LaneId,
         key: LaneKey,
         epoch: Epoch,
     },
@@ -115,12 +116,11 @@ enum Request {
         lane: LaneId,
         gc_response: GcResponse,
     },
-    /// Registers a lane that is about to be created or opened, with its replica count if known.
+    /// Registers a lane that is about to be created or opened.
     Register {
         lane: LaneId,
-        replicas: Option<usize>,
-        /// The chunk size in bytes, if the lane is shared.
-        shared_chunk_bytes: Option<u32>,
+        indexes: Indexes,
+        chunk_bytes: Option<u32>,
     },
     /// Requests an immediate update of the lane's chunk list.
     List {
@@ -128,13 +128,9 @@ enum Request {
     },
     /// Requests an immediate update of the pool's state.
     Refresh,
-    /// See [`AnyPool::delete_shadowed`].
-    DeleteShadowed {
+    /// See [`AnyPool::unregister_lane`].
+    Unregister {
         key: LaneKey,
-    },
-    /// See [`AnyPool::discard`].
-    Discard {
-        lane: LaneId,
     },
 }
 
@@ -148,10 +144,7 @@ enum Response {
     Listed(Result<Inventory, StoreError>),
     /// True if other lanes have reclaimed space, or if this lane has received a GC request.
     Gc(bool),
-    Registered {
-        replicas: usize,
-        chunks: Vec<ChunkState>,
-    },
+    Registered(Vec<ChunkState>),
 }
 
 /// The result of creating, sealing or deleting a chunk.

@@ -1,7 +1,7 @@
 //! The interface to the pools of other nodes, which `ashlar-chunk-service` implements.
 //!
 //! These traits mirror [`Chunks`](crate::chunks::Chunks) and [`Chunk`](crate::chunks::Chunk), which document
-//! the methods. They are dyn compatible, so that local and shared lanes are one type. Appends and reads
+//! the methods. They are dyn compatible, so that all stores of a lane are one type. Appends and reads
 //! return a [`Call`], which needs no allocation.
 
 use std::future::Future;
@@ -12,7 +12,7 @@ use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::sync::Call;
 use uuid::Uuid;
 
-use crate::chunks::{ChunkStat, Inventory, Reservation, Seal, StoreError, StoreInfo};
+use crate::chunks::{ChunkStat, Indexes, Inventory, Seal, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId};
 
 /// The future of a request that is off the I/O path. The request continues if it is dropped.
@@ -23,16 +23,19 @@ pub type UnblockDrain = Rc<dyn Fn(&[ChunkStat])>;
 
 /// A reactor's access to the pools of the cluster.
 pub trait PeerPools {
-    /// Returns the chunk size of every shared lane, in bytes.
+    /// Returns the chunk size of every lane, in bytes.
     fn chunk_bytes(&self) -> u32;
 
     /// Returns a new store for one replica index of `lane` on `node`, or `None` if that is the local node.
+    /// `indexes` are all those of `lane` on that node.
+    ///
     /// The store calls `unblock` when the node drains a device that has open or unreadable chunks of the lane.
     fn store(
         &self,
         node: u64,
         lane: LaneId,
         replica_index: u8,
+        indexes: Indexes,
         unblock: UnblockDrain,
     ) -> Option<Rc<dyn PeerStore>>;
 }
@@ -42,11 +45,11 @@ pub trait PeerStore {
     /// Returns the lane's geometry and the pool's last known state.
     fn info(&self) -> StoreInfo;
 
-    /// Returns true if the node is reachable and has a device that accepts chunks.
-    fn is_writable(&self) -> bool;
+    /// Returns true if the node is reachable and has a device for a replica besides those in the bit mask `existing`.
+    fn can_hold(&self, existing: u32) -> bool;
 
     /// Replaces the lane's space reservation in the pool.
-    fn reserve_space(&self, reservation: Reservation, force: bool) -> PeerFuture<Result<(), u32>>;
+    fn reserve_space(&self, segments: u32, force: bool) -> PeerFuture<Result<(), u32>>;
 
     /// Asks the lanes that are open on the node to reclaim space.
     fn request_gc(&self) -> PeerFuture<bool>;

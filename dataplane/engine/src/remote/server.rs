@@ -8,7 +8,7 @@ use std::rc::{Rc, Weak};
 
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::sync::CallId;
-use ashlar_env::{Disk, Env};
+use ashlar_env::{Disk, DiskError, Env};
 use rustc_hash::{FxHashMap, FxHasher};
 use uuid::Uuid;
 
@@ -17,7 +17,7 @@ use super::sender::{Sender, spawn_sender};
 use super::{
     ChunkChange, ChunkState, Message, PoolState, Request, Response, StoreMessage, UPDATE_INTERVAL, Update,
 };
-use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
+use crate::chunks::{Chunk, Chunks, Indexes, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId};
 use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
 
@@ -53,7 +53,8 @@ struct Inner<E, D> {
 /// A lane on another reactor.
 struct RemoteLane<E, D> {
     reactor: ReactorId,
-    replicas: Vec<ReplicaStore<E, D>>,
+    /// Executes the requests of all its indexes.
+    store: ReplicaStore<E, D>,
     /// Hash of the chunk locations last reported to the lane's reactor; see [`hash_locations`].
     reported: u64,
 }
@@ -155,7 +156,7 @@ async fn publish_periodically<E: Env, D: Disk>(env: E, server: Weak<Inner<E, D>>
 impl<E: Env, D: Disk> Inner<E, D> {
     fn respond(&self, to: ReactorId, call: CallId, response: Response) {
         let may_have_changed = match &response {
-            Response::Changed(_) | Response::Registered { .. } => true,
+            Response::Changed(_) | Response::Registered(_) => true,
             Response::Done(result) => result.is_err(),
             Response::Read(result) => result.is_err(),
             Response::Reserved(_) | Response::Listed(_) | Response::Slot(_) | Response::Gc(_) => false,
@@ -183,37 +184,44 @@ impl<E: Env, D: Disk> Inner<E, D> {
             Request::Create { .. } | Request::Seal { .. } | Request::Delete { .. } => {
                 Box::pin(self.modify_chunk(request)).await
             }
-            Request::Fence { key, epoch } => Response::Done(self.pool.fence(key, epoch).await),
+            Request::Fence { lane, key, epoch } => Response::Done(match self.store(lane) {
+                Ok(store) => store.fence(key, epoch).await,
+                Err(error) => Err(error),
+            }),
             Request::ReserveSpace { lane, reservation, force } => {
-                Response::Reserved(self.pool.reserve_space(lane, reservation, force).await)
+                Response::Reserved(match self.store(lane) {
+                    Ok(store) => store.reserve_space(lane, reservation, force).await,
+                    Err(_) => Err(0),
+                })
             }
             Request::ReclaimSpace { .. } | Request::ListenForGc { .. } => {
                 unreachable!("GC requests bypass the queue")
             }
-            Request::Register { lane, replicas, shared_chunk_bytes } => {
-                self.register_lane(from, lane, replicas, shared_chunk_bytes)
+            Request::Register { lane, indexes, chunk_bytes } => {
+                self.register_lane(from, lane, indexes, chunk_bytes)
             }
             Request::List { lane } => {
                 let lanes = vec![(lane, self.chunk_states(lane))];
                 let update = Box::new(Update { pool_state: self.pool_state(), lanes });
                 self.senders[usize::from(from.0)].send(StoreMessage(Message::Update(update)));
-                let inventory = self.lanes.borrow().get(&lane).map(|lane| lane.replicas[0].inventory());
-                Response::Listed(inventory.unwrap_or(Ok(Inventory::Complete)))
+                Response::Listed(self.store(lane).and_then(|store| store.inventory(lane.key)))
             }
             Request::Refresh => {
                 self.publish_changes(true);
                 Response::Done(Ok(()))
             }
-            Request::DeleteShadowed { key } => {
-                Box::pin(self.pool.delete_shadowed(key)).await;
+            Request::Unregister { key } => {
+                // The lane may have moved to another reactor.
+                self.lanes.borrow_mut().retain(|lane, it| lane.key != key || it.reactor != from);
+                self.chunks.borrow_mut().retain(|id, _| id.lane.key != key);
                 Response::Done(Ok(()))
             }
-            Request::Discard { lane } => {
-                self.unregister_lane(lane);
-                self.unregister_lane(lane.shards());
-                Response::Done(Box::pin(self.pool.discard(lane)).await)
-            }
         }
+    }
+
+    /// Returns the store of a registered lane.
+    fn store(&self, lane: LaneId) -> Result<ReplicaStore<E, D>, StoreError> {
+        self.lanes.borrow().get(&lane).map(|lane| lane.store.clone()).ok_or(DiskError::Gone.into())
     }
 
     /// Creates, seals or deletes a chunk.
@@ -240,22 +248,14 @@ impl<E: Env, D: Disk> Inner<E, D> {
     }
 
     async fn create(&self, id: ChunkId, epoch: Epoch, from_reserve: bool) -> Result<(), StoreError> {
-        let store = {
-            let lanes = self.lanes.borrow();
-            let replica_index = usize::from(id.store_index());
-            lanes.get(&id.lane).and_then(|lane| lane.replicas.get(replica_index)).cloned()
-        };
-        let store = store.ok_or(StoreError::NotFound)?;
+        let store = self.store(id.lane)?;
         let chunk = match from_reserve {
             true => store.create_reserved(id, epoch).await?,
             false => store.create(id, epoch).await?,
         };
-        if !self.lanes.borrow().contains_key(&id.lane) {
-            // The lane was discarded during the creation, and the discard did not see this chunk.
-            let _ = self.pool.discard(id.lane).await;
-            return Err(StoreError::NotFound);
+        if self.lanes.borrow().contains_key(&id.lane) {
+            self.chunks.borrow_mut().insert(id, chunk);
         }
-        self.chunks.borrow_mut().insert(id, chunk);
         Ok(())
     }
 
@@ -285,24 +285,16 @@ impl<E: Env, D: Disk> Inner<E, D> {
         &self,
         reactor: ReactorId,
         lane: LaneId,
-        replicas: Option<usize>,
-        shared_chunk_bytes: Option<u32>,
+        indexes: Indexes,
+        chunk_bytes: Option<u32>,
     ) -> Response {
-        self.unregister_lane(lane);
-        let replicas = replicas.unwrap_or_else(|| self.pool.replica_count(lane));
-        let chunks = self.chunk_states(lane);
-        let remote_lane = RemoteLane {
-            reactor,
-            replicas: ReplicaStore::of_lane(&self.pool, lane.key, replicas, shared_chunk_bytes),
-            reported: hash_locations(&chunks),
-        };
-        self.lanes.borrow_mut().insert(lane, remote_lane);
-        Response::Registered { replicas, chunks }
-    }
-
-    fn unregister_lane(&self, lane: LaneId) {
-        self.lanes.borrow_mut().remove(&lane);
         self.chunks.borrow_mut().retain(|id, _| id.lane != lane);
+        let (store, chunks) =
+            (ReplicaStore::new(&self.pool, 0, indexes, chunk_bytes), self.chunk_states(lane));
+        self.lanes
+            .borrow_mut()
+            .insert(lane, RemoteLane { reactor, store, reported: hash_locations(&chunks) });
+        Response::Registered(chunks)
     }
 
     fn pool_state(&self) -> PoolState {

@@ -1,6 +1,6 @@
 //! A lane's stores and chunks in a pool on another reactor.
 
-use std::future::Future;
+use std::future::{Future, pending};
 use std::rc::Rc;
 
 use ashlar_env::buf::{Buf, BufMut};
@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::client::{CachedChunk, ChunkCache, Client, into_status};
 use super::{Request, Response};
 use crate::chunks::{
-    Chunk, ChunkStat, Chunks, GcResponse, Inventory, Reservation, Seal, StoreError, StoreInfo,
+    Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, Seal, StoreError, StoreInfo,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 
@@ -20,9 +20,9 @@ pub struct RemoteStore {
     cache: Rc<ChunkCache>,
     lane: LaneId,
     replica_index: u8,
-    replicas: usize,
-    /// The chunk size in bytes, if the lane is shared.
-    shared_chunk_bytes: Option<u32>,
+    indexes: Indexes,
+    /// See [`ReplicaStore::new`](crate::store::pool::ReplicaStore::new).
+    chunk_bytes: Option<u32>,
 }
 
 /// A handle to a chunk in a remote pool.
@@ -37,18 +37,22 @@ impl RemoteStore {
         client: &Rc<Client>,
         cache: &Rc<ChunkCache>,
         lane: LaneId,
-        replica_index: u8,
-        replicas: usize,
-        shared_chunk_bytes: Option<u32>,
+        indexes: Indexes,
+        chunk_bytes: Option<u32>,
     ) -> Self {
         Self {
             client: Rc::clone(client),
             cache: Rc::clone(cache),
             lane,
-            replica_index,
-            replicas,
-            shared_chunk_bytes,
+            replica_index: 0,
+            indexes,
+            chunk_bytes,
         }
+    }
+
+    /// Returns the store of another replica index of the same lane.
+    pub(super) fn with_index(&self, replica_index: u8) -> Self {
+        Self { replica_index, ..self.clone() }
     }
 
     fn begin_create(
@@ -70,16 +74,12 @@ impl Chunks for RemoteStore {
     type Chunk = RemoteChunk;
 
     fn info(&self) -> StoreInfo {
-        let infos = self.client.pool_state().infos;
-        self.shared_chunk_bytes.map_or(infos[self.replicas - 1], |bytes| infos[0].for_shared(bytes))
+        let info = self.client.pool_state().infos[self.indexes.replicas() - 1];
+        self.chunk_bytes.map_or(info, |bytes| info.for_lane(bytes))
     }
 
-    fn can_hold(&self, existing: usize) -> bool {
-        let writable_devices = self.client.pool_state().writable_devices;
-        match self.shared_chunk_bytes {
-            Some(_) => writable_devices > 0 && !self.info().failed,
-            None => writable_devices > existing,
-        }
+    fn can_hold(&self, existing: u32) -> bool {
+        self.indexes.has_device(self.client.pool_state().writable_devices, existing) && !self.info().failed
     }
 
     fn reserve_space(
@@ -103,8 +103,15 @@ impl Chunks for RemoteStore {
     }
 
     fn next_gc_request(&self, lane: LaneId, gc_response: GcResponse) -> impl Future<Output = ()> + 'static {
-        let call = self.client.request(Request::ListenForGc { lane, gc_response });
-        async move { drop(call.await) }
+        let receives = self.indexes.receives_gc_requests(self.replica_index);
+        let call = receives.then(|| self.client.request(Request::ListenForGc { lane, gc_response }));
+        async move {
+            match call {
+                Some(call) => drop(call.await),
+                None if gc_response == GcResponse::Closed => {}
+                None => pending().await,
+            }
+        }
     }
 
     fn create(
@@ -149,7 +156,7 @@ impl Chunks for RemoteStore {
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let call = self.client.request(Request::Fence { key, epoch });
+        let call = self.client.request(Request::Fence { lane: self.lane, key, epoch });
         async move { into_status(call.await) }
     }
 

@@ -54,8 +54,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         for (id, location) in locations.iter() {
             let Some(bytes) = bytes_by_group.get(&id.lane.key) else { continue };
             let lane = LaneId { index: 0, ..id.lane };
-            let share =
-                bytes.div_ceil((locations.chunk_count(lane) + locations.chunk_count(lane.shards())).into());
+            let count = |lane| locations.chunk_count(lane, u32::MAX);
+            let share = bytes.div_ceil((count(lane) + count(lane.shards())).into());
             *bytes_by_device.entry(location.device.get()).or_default() += share;
         }
         bytes_by_device

@@ -106,7 +106,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         }
         self.inner.forget_abandoned(device);
         // Owners on other nodes list their chunks again, and replace those that are still here.
-        self.inner.shared.note_change();
+        self.inner.note_change();
         let left = self.inner.on(device).into_iter().map(|location| location.id);
         drained.open = left.filter(|id| !drained.unreadable.contains(id)).collect();
         Ok(drained)

@@ -1,11 +1,19 @@
-//! Operations on all chunks of a lane.
+//! Listing and deleting the chunks of a lane.
+//!
+//! A pool cannot tell which chunks of a lane are obsolete. It deletes only what the lane's owner asks for, and
+//! what [`Pool::discard`] is told to.
 
+use std::hash::{Hash, Hasher};
+
+use ashlar_env::disk::DiskError;
 use ashlar_env::{Disk, Env};
+use rustc_hash::FxHasher;
+use uuid::Uuid;
 
-use super::Pool;
 use super::timeouts::DeviceTimeouts;
-use crate::chunks::{ChunkStat, Chunks, StoreError};
-use crate::ids::{Epoch, LaneId};
+use super::{Pool, PoolInner};
+use crate::chunks::{Chunk, Chunks, Inventory, Reservation, StoreError};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 
 impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns the replica count of `lane`, as inferred from its chunks.
@@ -15,40 +23,146 @@ impl<E: Env, D: Disk> Pool<E, D> {
         chunks.map(|stat| usize::from(stat.id.store_index())).max().unwrap_or(0) + 1
     }
 
-    /// Deletes all remaining chunks of a closed lane, which must be the only lane with its key. Also removes
-    /// the lane's fences, which are unnecessary because lane keys are never reused.
-    ///
-    /// This overrides the fences, so it is for the node that has the devices, once the lane's deletion is
-    /// committed. A writer that may have been deposed uses [`crate::lane::Lane::discard`].
-    ///
-    /// An unresponsive device completes its deletions when it responds.
+    /// Sets the source of [`Self::inventory`].
+    pub fn set_inventory_source(&self, source: impl Fn() -> Option<Inventory> + 'static) {
+        self.inner.inventory.replace(Some(Box::new(source)));
+    }
+
+    /// Returns whether the pool lists every chunk of the node, or `None` until the node has opened its
+    /// devices. A pool without a source is complete.
+    #[must_use]
+    pub fn inventory(&self) -> Option<Inventory> {
+        self.inner.inventory.borrow().as_ref().map_or(Some(Inventory::Complete), |source| source())
+    }
+
+    /// Returns a number that changes when cached listings become outdated: when a device joins, fails or
+    /// leaves, and after each pass of a drain.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        let mut hasher = FxHasher::default();
+        self.inner.changes.get().hash(&mut hasher);
+        self.inner.members.borrow().iter().for_each(|member| member.store.info().failed.hash(&mut hasher));
+        hasher.finish()
+    }
+
+    /// Returns true if chunk `id` is open or unreadable, and on a device that is being drained, so that only its
+    /// writer can move it.
+    #[must_use]
+    pub fn blocks_drain(&self, id: ChunkId) -> bool {
+        let is_closed = |device| self.inner.member(device).is_ok_and(|member| member.closed.get());
+        let is_open = self.stat(id).is_some_and(|stat| stat.sealed.is_none());
+        self.open(id)
+            .is_some_and(|chunk| (is_open || chunk.location.is_unreadable.get()) && is_closed(chunk.device()))
+    }
+
+    /// Returns up to `count` IDs of the chunks of `lane` that follow `after`, in ascending order. Some may be
+    /// in the middle of their creation or deletion.
+    #[must_use]
+    pub fn chunk_ids(&self, lane: LaneId, after: Option<ChunkId>, count: usize) -> Vec<ChunkId> {
+        let locations = self.inner.locations.borrow();
+        let first = after.unwrap_or(ChunkId { lane, ..super::first_of(lane.key) });
+        let ids = locations.range(first..).map(|(id, _)| *id).filter(|id| Some(*id) != after);
+        ids.take_while(|id| id.lane == lane).take(count).collect()
+    }
+
+    /// Deletes the chunks, the fences and the space reservation of lane `key`, once the control state
+    /// has committed that this node no longer stores it. Does nothing if an owner with an epoch above
+    /// `last_epoch` has fenced the lane, because the node then stores it again.
     ///
     /// # Errors
-    /// The first error from a store. The next call deletes the remainder.
-    pub async fn discard(&self, lane: LaneId) -> Result<(), StoreError> {
-        let (mut timeouts, mut result) = (DeviceTimeouts::new(&self.inner.env), Ok(()));
-        // Continue after an error: an open chunk that remains on a working device would block its drain.
-        for stat in self.list(Some(lane.key)) {
-            if let Some(chunk) = self.open(stat.id) {
-                let deleted = timeouts.wait(chunk.device(), self.discard_chunk(&stat)).await;
-                result = result.and(deleted.unwrap_or(Ok(())));
+    /// The first error from a store, or a timeout. The next call deletes the remainder.
+    pub async fn discard(&self, key: LaneKey, last_epoch: Epoch) -> Result<(), StoreError> {
+        let mut timeouts = DeviceTimeouts::new(&self.inner.env);
+        let is_in_use = || self.fence_of(key) > last_epoch;
+        let unfinished = || StoreError::Disk(DiskError::Medium("the lane still has chunks".into()));
+        self.delete_matching(key, last_epoch, |_| true, &mut timeouts).await?;
+        for store in self.stores().into_iter().filter(|store| !store.info().failed) {
+            if is_in_use() {
+                return Ok(());
+            }
+            if !timeouts.wait(store.device(), store.forget_fence(key)).await.unwrap_or(Ok(false))? {
+                return Err(unfinished());
             }
         }
-        result?;
-        for store in self.stores() {
-            match timeouts.wait(store.device(), store.forget_fence(lane.key)).await {
-                None | Some(Ok(_) | Err(StoreError::NotFound)) => {}
+        if !is_in_use() {
+            self.inner.fences.forget_lane(key);
+            self.inner.indexes.borrow_mut().retain(|lane, _| lane.key != key);
+            let _ = self.inner.reserve_space(LaneId { key, index: 0 }, Reservation::default(), false);
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::discard`], but deletes only the chunks that match.
+    /// Returns false if a later owner has interrupted that.
+    ///
+    /// # Errors
+    /// The first error from a store.
+    pub async fn discard_part(
+        &self,
+        key: LaneKey,
+        last_epoch: Epoch,
+        matches: impl Fn(ChunkId) -> bool,
+    ) -> Result<bool, StoreError> {
+        let mut timeouts = DeviceTimeouts::new(&self.inner.env);
+        self.delete_matching(key, last_epoch, matches, &mut timeouts).await?;
+        Ok(self.fence_of(key) <= last_epoch)
+    }
+
+    /// Deletes the chunks of `key` that match, until an owner with an epoch above `last_epoch` fences the lane.
+    async fn delete_matching(
+        &self,
+        key: LaneKey,
+        last_epoch: Epoch,
+        matches: impl Fn(ChunkId) -> bool,
+        timeouts: &mut DeviceTimeouts<'_, E>,
+    ) -> Result<(), StoreError> {
+        for stat in self.list(Some(key)).into_iter().filter(|stat| matches(stat.id)) {
+            if self.fence_of(key) > last_epoch {
+                break;
+            }
+            let Some(chunk) = self.open(stat.id) else { continue };
+            match timeouts.wait(chunk.device(), self.delete(stat.id, last_epoch)).await {
+                None | Some(Ok(()) | Err(StoreError::NotFound | StoreError::Fenced { .. })) => {}
+                // A failed device keeps its chunks until it is drained or returns.
+                Some(Err(_)) if chunk.local().is_ok_and(|local| local.store().info().failed) => {}
                 Some(Err(error)) => return Err(error),
             }
         }
         Ok(())
     }
 
-    async fn discard_chunk(&self, stat: &ChunkStat) -> Result<(), StoreError> {
-        match self.delete(stat.id, Epoch(u64::MAX)).await {
-            // The lane's preallocated segment may be deleting itself concurrently.
-            Err(StoreError::NotFound) => Ok(()),
-            deleted => deleted,
+    /// Starts to delete the chunks that are shadowed by a sealed chunk on a working device. Listings
+    /// omit them, so the sweep of a lane's owner cannot find them.
+    pub fn sweep_shadowed(&self) {
+        let is_superseded = |(device, id): &mut (Uuid, ChunkId)| {
+            self.stat(*id).is_some_and(|stat| stat.sealed.is_some())
+                && self.open(*id).is_some_and(|chunk| chunk.device() != *device && !chunk.is_failing())
+        };
+        let superseded: Vec<_> = self.inner.shadowed.borrow_mut().extract_if(.., is_superseded).collect();
+        for (device, id) in superseded {
+            let Ok(member) = self.inner.member(device) else { continue };
+            let deletion = member.store.evict(id);
+            // An error means that the store has failed. The chunk is found when it is added again.
+            self.inner.env.spawn(async move { _ = deletion.await });
+        }
+    }
+
+    /// Returns [`Self::inventory`] for a listing of lane `key`, to which further devices may be invisible.
+    #[must_use]
+    pub fn inventory_of(&self, key: LaneKey) -> Option<Inventory> {
+        self.inventory().map(|all| if self.inner.fences.hides_any(key) { Inventory::Partial } else { all })
+    }
+}
+
+impl<E: Env, D: Disk> PoolInner<E, D> {
+    /// Deletes the duplicates of chunk `id`, which its owner has deleted. They would
+    /// otherwise reappear at the next startup.
+    pub(super) async fn delete_duplicates(&self, id: ChunkId) {
+        let duplicates: Vec<_> =
+            self.shadowed.borrow_mut().extract_if(.., |(_, other)| *other == id).collect();
+        for member in duplicates.into_iter().filter_map(|(device, _)| self.member(device).ok()) {
+            // An error means that the store has failed. The chunk is found when it is added again.
+            let _ = member.store.evict(id).await;
         }
     }
 }

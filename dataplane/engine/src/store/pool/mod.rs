@@ -15,13 +15,14 @@
 mod capacity;
 mod drain;
 mod error;
+mod fencing;
 mod gc_requests;
 mod lane_ops;
 mod placement;
-mod rejoin;
+
 mod replica_store;
 mod reservation;
-mod shared;
+
 mod timeouts;
 
 use std::cell::{Cell, RefCell};
@@ -29,35 +30,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, ready};
 use std::ops::ControlFlow;
 use std::rc::Rc;
-use std::time::Duration;
 
 use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
-use ashlar_env::join::join_until;
+
 use ashlar_env::sync::{DetachOnDrop, Detacher, WaitList};
-use ashlar_env::{Disk, DiskError, Env};
+use ashlar_env::{Disk, Env};
 use smallvec::SmallVec;
 use uuid::Uuid;
 
 use super::table::first_of;
 use super::{ChunkStore, LocalChunk};
-use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Reservation, Seal, StoreError, StoreInfo};
+use crate::chunks::{
+    Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, Seal, StoreError, StoreInfo,
+};
 use crate::format::store::FenceEntry;
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
-use crate::timeout::pause_tolerant_sleep;
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, ReplicaSet};
+
 pub use capacity::Capacity;
 pub use drain::{Drained, Progress};
 pub use error::PoolError;
+use fencing::LaneFences;
 use gc_requests::GcRequests;
 use placement::{Candidate, FreeSlots, Pin, Request, choose};
 pub use replica_store::ReplicaStore;
 use reservation::{ChunkLocations, Reservations};
-pub use shared::SHARED_ALIGN_BYTES;
-use shared::SharedLanes;
 use timeouts::DeviceTimeouts;
-
-/// Time to wait for the remaining devices once a fence is durable on one. Much shorter than recovery's
-/// timeout for the whole fence.
-const FENCE_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// A pool of chunk stores. Clones refer to the same pool.
 pub struct Pool<E, D> {
@@ -70,6 +67,8 @@ impl<E, D> Clone for Pool<E, D> {
     }
 }
 
+type InventorySource = Box<dyn Fn() -> Option<Inventory>>;
+
 struct PoolInner<E, D> {
     env: E,
     id: Uuid,
@@ -79,7 +78,12 @@ struct PoolInner<E, D> {
     gc_requests: Rc<GcRequests>,
     /// Unused chunks that are shadowed by a chunk with the same ID on another store.
     shadowed: RefCell<Vec<(Uuid, ChunkId)>>,
-    shared: SharedLanes,
+    fences: LaneFences,
+    /// The indexes that each lane was last known to have here. If unknown, all count as active.
+    indexes: RefCell<BTreeMap<LaneId, Indexes>>,
+    inventory: RefCell<Option<InventorySource>>,
+    /// Counts the changes that no owner has asked for.
+    changes: Cell<u64>,
     detacher: Rc<Detacher>,
     /// Notified when a move or delete of a chunk completes.
     chunk_idle: WaitList,
@@ -104,8 +108,8 @@ impl<E: Env, D: Disk> Member<E, D> {
 /// Constraints on the device of a new chunk.
 #[derive(Clone, Default)]
 struct PlacementHint {
-    /// For a new segment of a replicated log: the writer's epoch and the replica count.
-    log: Option<(Epoch, usize)>,
+    /// For a new segment of a replicated log: the writer's epoch and the active replica indexes.
+    log: Option<(Epoch, ReplicaSet)>,
     /// True if the writer itself asked for a slot of the reserve.
     is_urgent: bool,
     /// Devices to avoid.
@@ -239,7 +243,10 @@ impl<E: Env, D: Disk> Pool<E, D> {
             reservations: RefCell::default(),
             gc_requests: Rc::default(),
             shadowed: RefCell::default(),
-            shared: SharedLanes::default(),
+            fences: LaneFences::default(),
+            indexes: RefCell::default(),
+            inventory: RefCell::default(),
+            changes: Cell::default(),
             detacher: Detacher::start(env),
             chunk_idle: WaitList::default(),
             scratch: env.pool(PoolPlan { limits: [1, 0, 0, 1, 0] }),
@@ -313,7 +320,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             }
         }
         member.closed.set(false);
-        self.inner.shared.note_change();
+        self.inner.note_change();
         Ok(added)
     }
 
@@ -323,7 +330,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         let stores = self.stores();
         let mut highest: BTreeMap<LaneKey, Epoch> = BTreeMap::new();
         for FenceEntry { key, epoch } in
-            stores.iter().flat_map(ChunkStore::fences).chain(self.inner.shared.fences())
+            stores.iter().flat_map(ChunkStore::fences).chain(self.inner.fences.all())
         {
             let fence = highest.entry(key).or_insert(epoch);
             *fence = epoch.max(*fence);
@@ -340,21 +347,6 @@ impl<E: Env, D: Disk> Pool<E, D> {
             }
         }
         Ok(())
-    }
-
-    /// Deletes the shadowed chunks of lane `key` whose counterparts on other stores are sealed or deleted.
-    /// The lane must have been opened with those counterparts.
-    pub async fn delete_shadowed(&self, key: LaneKey) {
-        let all = std::mem::take(&mut *self.inner.shadowed.borrow_mut());
-        for (device, id) in all {
-            let is_written = self.stat(id).is_some_and(|stat| stat.sealed.is_none());
-            if id.lane.key != key || is_written {
-                self.inner.shadowed.borrow_mut().push((device, id));
-            } else if let Ok(member) = self.inner.member(device) {
-                // An error means that the store has failed. The chunk is found when it is added again.
-                let _ = member.store.evict(id).await;
-            }
-        }
     }
 
     /// Returns the lanes that have chunks, including chunks being created. Does not iterate over the chunks.
@@ -393,7 +385,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         for location in removed {
             location.chunk.take();
         }
-        inner.shared.note_change();
+        inner.fences.forget_device(device);
+        inner.note_change();
         Ok(left.iter().map(|location| location.id).collect())
     }
 
@@ -453,18 +446,32 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         found.map(Rc::clone).ok_or(PoolError::Unknown { device })
     }
 
-    /// Returns the devices whose chunk creation has timed out, provided that another device is responsive.
-    /// They are avoided until the creation completes.
+    /// Changes [`Pool::generation`].
+    fn note_change(&self) {
+        self.changes.update(|changes| changes + 1);
+    }
+
+    /// Returns the bit mask of the indexes of `lane` for which the pool takes new chunks.
+    fn active_indexes(&self, lane: LaneId) -> u32 {
+        self.indexes.borrow().get(&lane).map_or(u32::MAX, |indexes| indexes.active)
+    }
+
+    /// Returns the devices on which a chunk creation or a fence has timed out, provided that another device is
+    /// responsive. They are avoided until that operation completes.
     fn unresponsive_devices(&self) -> SmallVec<[Uuid; 4]> {
         let members = self.members.borrow();
-        let unresponsive = members.iter().filter(|member| member.store.is_unresponsive() && member.is_open());
-        let unresponsive: SmallVec<[Uuid; 4]> = unresponsive.map(|member| member.store.device()).collect();
-        let is_responsive = |member: &Rc<Member<E, D>>| !member.store.is_unresponsive() && member.is_open();
-        if unresponsive.is_empty() || members.iter().any(is_responsive) {
-            unresponsive
-        } else {
-            SmallVec::new()
+        let open = || members.iter().filter(|member| member.is_open()).map(|member| &member.store);
+        let hangs =
+            |store: &ChunkStore<E, D>| store.is_unresponsive() || self.fences.is_behind(store.device());
+        if open().all(hangs) {
+            return SmallVec::new();
         }
+        open().filter(|store| hangs(store)).map(ChunkStore::device).collect()
+    }
+
+    /// Returns the chunk at `location`, unless it is being created or deleted, or is invisible to its lane.
+    fn visible_stat(&self, location: &ChunkLocation<E, D>) -> Option<ChunkStat> {
+        Self::stat(location).filter(|_| !self.fences.hides(location.id.lane.key, location.device.get()))
     }
 
     /// Returns the chunks on `device`, including those being created there.
@@ -579,16 +586,14 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Returns true if every store that accepts chunks is excluded, because it holds another replica or by
     /// `hint` or `except`.
     fn has_no_eligible_device(&self, id: ChunkId, except: &[Uuid], hint: &PlacementHint) -> bool {
-        let (mut siblings, pins) = (self.siblings(id), self.pins(id, hint));
-        siblings.extend(&hint.avoid);
-        siblings.extend(pins.iter().filter(|pin| pin.replica != id.replica_index).map(|pin| pin.device));
-        let writable = |member: &&Rc<Member<E, D>>| {
+        let (mut excluded, pins) = (self.siblings(id, self.active_indexes(id.lane)), self.pins(id, hint));
+        excluded.extend(hint.avoid.iter().chain(except));
+        excluded.extend(pins.iter().filter(|pin| pin.replica != id.replica_index).map(|pin| pin.device));
+        let is_eligible = |member: &Rc<Member<E, D>>| {
             let device = member.store.device();
-            member.is_open() && !siblings.contains(&device) && !except.contains(&device)
+            member.is_open() && !excluded.contains(&device) && !self.fences.hides(id.lane.key, device)
         };
-        // A shared lane continues on other nodes, whereas a local one waits for space.
-        (!siblings.is_empty() || self.shared.contains(id.lane.key))
-            && !self.members.borrow().iter().any(|member| writable(&member))
+        !self.members.borrow().iter().any(is_eligible)
     }
 
     /// Returns the store that the placement rule picks for a chunk, other than those already `tried`.
@@ -603,7 +608,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             let (store, device) = (&member.store, member.store.device());
             let for_hosts = store.info().free;
             let for_chunk = if from_reserve { store.free_with_reserve() } else { for_hosts };
-            let is_usable = member.is_open() && !hint.avoid.contains(&device);
+            let is_usable =
+                member.is_open() && !hint.avoid.contains(&device) && !self.fences.hides(id.lane.key, device);
             let has_slot = for_chunk > 0 && (from_reserve || self.can_spare(device));
             let free = FreeSlots { for_hosts, for_chunk };
             (is_usable && has_slot).then(|| Candidate {
@@ -614,18 +620,22 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             })
         };
         let candidates: Vec<_> = self.members.borrow().iter().filter_map(candidate).collect();
-        let mut excluded = self.siblings(id);
-        excluded.extend(tried);
-        let replicas = hint.log.map_or(1, |(_, replicas)| replicas);
-        let request = Request {
-            segment: id.segment,
-            is_urgent: hint.is_urgent,
-            replica: id.replica_index,
-            replicas,
-            excluded: &excluded,
-            pins: &self.pins(id, hint),
+        let pins = self.pins(id, hint);
+        let apart_from = |indexes| {
+            let mut excluded = self.siblings(id, indexes);
+            excluded.extend(tried);
+            let request = Request {
+                segment: id.segment,
+                is_urgent: hint.is_urgent,
+                replica: id.replica_index,
+                replicas: hint.log.map_or(ReplicaSet::EMPTY, |(_, replicas)| replicas),
+                excluded: &excluded,
+                pins: &pins,
+            };
+            choose(&request, &candidates)
         };
-        let device = choose(&request, &candidates)?;
+        // The policy counts on an index that is not active here only where it is moving to.
+        let device = apart_from(u32::MAX).or_else(|| apart_from(self.active_indexes(id.lane)))?;
         self.member(device).ok().map(|member| member.store.clone())
     }
 
@@ -634,17 +644,13 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         hint.log.map_or_else(Vec::new, |(epoch, _)| self.open_log_chunks(id, epoch))
     }
 
-    /// Returns the devices that hold other replicas of the segment, or other shards of the stripe.
-    /// A replica's two possible IDs count as one
-    /// replica.
-    fn siblings(&self, id: ChunkId) -> Vec<Uuid> {
-        if self.shared.contains(id.lane.key) {
-            // Its other replicas are on other nodes. Any that are here are left over from an earlier layout.
-            return Vec::new();
-        }
+    /// Returns the devices that hold other replicas of the segment, or other shards of the stripe, with an index
+    /// in the bit mask `indexes`. A replica's two possible IDs count as one replica.
+    fn siblings(&self, id: ChunkId, indexes: u32) -> Vec<Uuid> {
         let locations = self.locations.borrow();
         let replica_set = ChunkId { replica_index: 0, ..id }..=ChunkId { replica_index: u8::MAX, ..id };
-        let others = locations.range(replica_set).filter(|(other, _)| other.position() != id.position());
+        let indexes = indexes & !(1 << id.position());
+        let others = locations.range(replica_set).filter(|(other, _)| indexes >> other.position() & 1 == 1);
         others
             .flat_map(|(_, location)| [Some(location.device.get()), location.pending_device.get()])
             .flatten()
@@ -658,9 +664,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             None => Err(StoreError::NotFound),
         };
         if outcome.is_ok() {
-            if self.shared.contains(location.id.lane.key) {
-                self.delete_duplicates(location.id).await;
-            }
+            self.delete_duplicates(location.id).await;
             location.chunk.take();
             let mut locations = self.locations.borrow_mut();
             if locations.get(&location.id).is_some_and(|present| Rc::ptr_eq(present, location)) {
@@ -673,41 +677,6 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         location.busy.set(false);
         self.chunk_idle.notify();
         outcome
-    }
-
-    /// Raises a fence on every writable store. All stores reject older writers immediately, so it suffices
-    /// that one persists the fence. The others then get `FENCE_GRACE_PERIOD`; a slower store persists it when
-    /// it responds.
-    async fn fence(&self, key: LaneKey, epoch: Epoch) -> Result<(), StoreError> {
-        let stores: Vec<_> = self.members.borrow().iter().map(|member| member.store.clone()).collect();
-        // Start the fence on every store before waiting for any.
-        let started: Vec<_> = stores.iter().map(|store| store.begin_fence(key, epoch)).collect();
-        let (is_raised, raised) = (&Cell::new(false), &WaitList::default());
-        let fences = started.into_iter().map(|fence| async move {
-            let outcome = fence.await;
-            if outcome.is_ok() {
-                is_raised.set(true);
-                raised.notify();
-            }
-            outcome
-        });
-        let deadline = async {
-            raised.wait_until(|| is_raised.get()).await;
-            pause_tolerant_sleep(self.env.clone(), FENCE_GRACE_PERIOD).await;
-        };
-        let mut failure = Ok(());
-        for (fence, store) in join_until(deadline, fences).await.into_iter().zip(&stores) {
-            match fence {
-                None | Some(Ok(())) => {}
-                // A failed store rejects appends anyway, and adopts the pool's fences when it returns.
-                Some(Err(error @ StoreError::Disk(_))) if store.info().failed => {
-                    failure = failure.and(Err(error));
-                }
-                Some(Err(error)) => return Err(error),
-            }
-        }
-        // A pool without devices is unavailable, as it was while its last one was being removed.
-        if is_raised.get() { Ok(()) } else { failure.and(Err(DiskError::Gone.into())) }
     }
 
     fn stat(location: &ChunkLocation<E, D>) -> Option<ChunkStat> {
@@ -779,23 +748,25 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
 
     fn open(&self, id: ChunkId) -> Option<PoolChunk<E, D>> {
         let locations = self.inner.locations.borrow();
-        let location = locations.get(&id).filter(|location| PoolInner::stat(location).is_some())?;
+        let location = locations.get(&id).filter(|location| self.inner.visible_stat(location).is_some())?;
         Some(PoolChunk { location: Rc::clone(location) })
     }
 
     fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
-        self.inner.locations.borrow().get(&id).and_then(|location| PoolInner::stat(location))
+        self.inner.locations.borrow().get(&id).and_then(|location| self.inner.visible_stat(location))
     }
 
     fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
         let locations = self.inner.locations.borrow();
         let from = locations.range(first_of(key.unwrap_or(LaneKey(0)))..);
         let of = from.take_while(|(id, _)| key.is_none_or(|key| id.lane.key == key));
-        of.filter_map(|(_, location)| PoolInner::stat(location)).collect()
+        of.filter_map(|(_, location)| self.inner.visible_stat(location)).collect()
     }
 
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let location = self.inner.locations.borrow().get(&id).map(Rc::clone);
+        let location =
+            location.filter(|location| !self.inner.fences.hides(id.lane.key, location.device.get()));
         let inner = Rc::clone(&self.inner);
         self.inner
             .detacher
@@ -803,12 +774,6 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let inner = Rc::clone(&self.inner);
-        self.inner.detacher.run(async move {
-            match inner.shared.contains(key) {
-                true => inner.fence_shared(key, epoch).await,
-                false => inner.fence(key, epoch).await,
-            }
-        })
+        self.inner.detacher.run(Rc::clone(&self.inner).fence(key, epoch, 0))
     }
 }

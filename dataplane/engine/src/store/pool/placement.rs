@@ -12,7 +12,7 @@
 
 use uuid::Uuid;
 
-use crate::ids::SegmentId;
+use crate::ids::{ReplicaSet, SegmentId};
 
 /// Free slot counts of a device, compared in field order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,8 +49,8 @@ pub(super) struct Request<'a> {
     pub segment: SegmentId,
     /// The chunk's replica index.
     pub replica: u8,
-    /// The replica count of the chunk's lane.
-    pub replicas: usize,
+    /// For a new log segment, the replica indexes that the pool places.
+    pub replicas: ReplicaSet,
     /// True if the writer is recovering from a failure or is out of space.
     pub is_urgent: bool,
     /// Devices that hold another replica of the segment, or that have already rejected the chunk.
@@ -71,10 +71,10 @@ impl Request<'_> {
     /// being slow, and a move would pin a device that the missing replica needs.
     fn is_healthy(&self, candidates: &[Candidate]) -> bool {
         let is_complete =
-            |segment| self.pins.iter().filter(|pin| pin.segment == segment).count() == self.replicas;
+            |segment| self.pins.iter().filter(|pin| pin.segment == segment).count() == self.replicas.len();
         !self.is_urgent
             && self.pins.iter().all(|pin| pin.segment == self.segment || is_complete(pin.segment))
-            && (0..self.replicas as u8).all(|replica| self.current(replica, candidates).is_some())
+            && self.replicas.iter().all(|replica| self.current(replica, candidates).is_some())
     }
 
     /// Returns the device of the newest open log chunk of `replica`, if that device is a candidate.
@@ -97,7 +97,7 @@ pub(super) fn choose(request: &Request<'_>, candidates: &[Candidate]) -> Option<
     // A replica stays while its device is among the N emptiest. If it always took the emptiest one, it would
     // alternate between two devices and keep both pinned.
     let rank = candidates.iter().filter(|candidate| candidate.free >= current.free).count();
-    let is_better = rank > request.replicas && !best.is_busy && best.free > current.free;
+    let is_better = rank > request.replicas.len() && !best.is_busy && best.free > current.free;
     let moves = is_better && request.is_healthy(candidates);
     Some(if moves { best.device } else { current.device })
 }
@@ -132,7 +132,7 @@ mod tests {
             let request = Request {
                 segment: number,
                 replica,
-                replicas,
+                replicas: ReplicaSet::first(replicas),
                 is_urgent: false,
                 excluded: &excluded,
                 pins: &pins,
@@ -196,8 +196,14 @@ mod tests {
             replica,
         };
         let device = |pins: &[Pin], replica, is_urgent, free: &[u32]| {
-            let request =
-                Request { segment: SegmentId(9), replica, replicas: 2, is_urgent, excluded: &[], pins };
+            let request = Request {
+                segment: SegmentId(9),
+                replica,
+                replicas: ReplicaSet::first(2),
+                is_urgent,
+                excluded: &[],
+                pins,
+            };
             choose(&request, &candidates(free)).map(|device| device.as_u128())
         };
         let healthy = [pin(0, 2, 1), pin(1, 2, 0)];

@@ -1,30 +1,31 @@
 //! A view of a pool as the store of one replica index.
 //!
-//! A lane with N replicas has N such views of one pool. The pool chooses the device for each chunk and never
+//! A lane has one such view for each index that it stores in the pool. The pool chooses the device for each chunk and never
 //! places two replicas of a segment on the same device. A replica index is therefore not tied to a device,
 //! and a device failure degrades the lane only until new segments have been started elsewhere.
 //!
 //! The open segments of a log never have different replicas on one device: see `placement.rs`.
 
-use std::future::{Future, ready};
+use std::future::{Future, pending, ready};
+use std::rc::Rc;
 
-use ashlar_env::{Disk, Env};
+use ashlar_env::{Disk, DiskError, Env};
 
 use super::drain::is_sealed;
 use super::placement::Pin;
 use super::reservation::max_segments;
 use super::{PlacementHint, Pool, PoolChunk, PoolInner};
-use crate::chunks::{ChunkStat, Chunks, GcResponse, Inventory, Reservation, StoreError, StoreInfo};
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind};
+use crate::chunks::{ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, StoreError, StoreInfo};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
 
 /// The store of one replica index in a pool. Clones refer to the same store.
 pub struct ReplicaStore<E, D> {
     pool: Pool<E, D>,
     replica_index: u8,
-    /// The number of replicas in this pool.
-    replicas: usize,
-    /// The chunk size in bytes, if the lane is shared.
-    shared_chunk_bytes: Option<u32>,
+    /// All indexes of the lane in this pool.
+    indexes: Indexes,
+    /// The lane's chunk size in bytes, or `None` if it has the geometry of the pool's devices.
+    chunk_bytes: Option<u32>,
 }
 
 impl<E, D> Clone for ReplicaStore<E, D> {
@@ -34,20 +35,18 @@ impl<E, D> Clone for ReplicaStore<E, D> {
 }
 
 impl<E: Env, D: Disk> Pool<E, D> {
-    /// Returns the pool's info, counting only the slots that segments with `replicas` replicas on distinct
-    /// devices can use. If fewer devices accept new chunks, segments have fewer replicas.
-    pub(crate) fn info_for(&self, replicas: usize) -> StoreInfo {
+    /// Returns the pool's info, with its slots counted in segments that have `replicas` replicas on distinct
+    /// devices. If fewer devices accept new chunks, segments have fewer replicas.
+    #[must_use]
+    pub fn info_for(&self, replicas: usize) -> StoreInfo {
         let all = self.info();
         if replicas <= 1 {
             return all;
         }
-        let chunks = |slots: Vec<u64>| {
-            let replicas = replicas.min(slots.len());
-            (replicas as u64 * max_segments(replicas, slots)) as u32
-        };
+        let segments = |slots: Vec<u64>| max_segments(replicas.min(slots.len()), slots) as u32;
         let members = self.inner.members.borrow();
         let slots = members.iter().map(|member| member.store.info().slots.into());
-        StoreInfo { slots: chunks(slots.collect()), free: chunks(self.inner.free(None)), ..all }
+        StoreInfo { slots: segments(slots.collect()), free: segments(self.inner.free(None)), ..all }
     }
 }
 
@@ -90,30 +89,17 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
 }
 
 impl<E: Env, D: Disk> ReplicaStore<E, D> {
-    /// Returns the stores for replica indexes `0..replicas` in `pool`.
+    /// Returns the store of `replica_index`, which is one of the `indexes` of a lane in `pool`. The lane has chunks of
+    /// `chunk_bytes` and [`LANE_ALIGN_BYTES`](crate::chunks::LANE_ALIGN_BYTES), or else the geometry of the devices.
     #[must_use]
-    pub fn all(pool: &Pool<E, D>, replicas: usize) -> Vec<Self> {
-        let store =
-            |replica_index| Self { pool: pool.clone(), replica_index, replicas, shared_chunk_bytes: None };
-        (0..replicas as u8).map(store).collect()
+    pub fn new(pool: &Pool<E, D>, replica_index: u8, indexes: Indexes, chunk_bytes: Option<u32>) -> Self {
+        Self { pool: pool.clone(), replica_index, indexes, chunk_bytes }
     }
 
-    /// Returns the stores that `pool` would be at each replica index of lane `key`. The lane is shared if it
-    /// has `shared_chunk_bytes`, and then uses at most one of them.
+    /// Returns the stores of a lane that has all its `replicas` in `pool`, and the geometry of the devices.
     #[must_use]
-    pub fn of_lane(
-        pool: &Pool<E, D>,
-        key: LaneKey,
-        replicas: usize,
-        shared_chunk_bytes: Option<u32>,
-    ) -> Vec<Self> {
-        if shared_chunk_bytes.is_none() {
-            pool.inner.shared.forget(key);
-            return Self::all(pool, replicas);
-        }
-        pool.share(key);
-        let shared = |store| Self { replicas: 1, shared_chunk_bytes, ..store };
-        Self::all(pool, replicas).into_iter().map(shared).collect()
+    pub fn all(pool: &Pool<E, D>, replicas: usize) -> Vec<Self> {
+        (0..replicas as u8).map(|index| Self::new(pool, index, Indexes::first(replicas), None)).collect()
     }
 
     fn begin(
@@ -123,18 +109,26 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
         from_reserve: bool,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
         let mut hint = PlacementHint { is_urgent: from_reserve, ..PlacementHint::default() };
-        if self.replicas > 1 {
+        if epoch >= self.pool.fence_of(id.lane.key) {
+            self.pool.inner.indexes.borrow_mut().insert(id.lane, self.indexes);
+        }
+        if self.indexes.replicas() > 1 {
             // Prefer one replica fewer to a replica on an unresponsive device.
             hint.avoid = self.pool.inner.unresponsive_devices();
             let is_new_log = id.kind == SegmentKind::Log && !self.pool.inner.is_rebuild(id);
-            hint.log = is_new_log.then_some((epoch, self.replicas));
+            hint.log = is_new_log.then_some((epoch, ReplicaSet(self.indexes.active as u8)));
         }
         self.pool.begin_create(id, epoch, from_reserve, hint)
     }
 
-    /// Returns how complete the listing is. For a local lane, the coordinator knows that instead.
-    pub(crate) fn inventory(&self) -> Result<Inventory, StoreError> {
-        self.shared_chunk_bytes.map_or(Ok(Inventory::Complete), |bytes| self.pool.shared_inventory(bytes))
+    /// Returns how complete a listing of lane `key` is.
+    ///
+    /// # Errors
+    /// [`DiskError::Gone`] if the devices are not open yet, or none suits the lane.
+    pub(crate) fn inventory(&self, key: LaneKey) -> Result<Inventory, StoreError> {
+        let info = self.pool.info();
+        let suits = self.chunk_bytes.map_or(info.chunk_bytes > 0, |bytes| info.suits(bytes));
+        self.pool.inventory_of(key).filter(|_| suits).ok_or(DiskError::Gone.into())
     }
 
     /// Returns true if `id` has this store's replica index, under either of the two IDs that a replica may
@@ -148,15 +142,13 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     type Chunk = PoolChunk<E, D>;
 
     fn info(&self) -> StoreInfo {
-        let info = self.pool.info_for(self.replicas);
-        self.shared_chunk_bytes.map_or(info, |chunk_bytes| info.for_shared(chunk_bytes))
+        let info = self.pool.info_for(self.indexes.replicas());
+        self.chunk_bytes.map_or(info, |chunk_bytes| info.for_lane(chunk_bytes))
     }
 
-    fn can_hold(&self, existing: usize) -> bool {
-        match self.shared_chunk_bytes {
-            Some(_) => self.pool.writable_devices() > 0 && !self.info().failed,
-            None => self.pool.writable_devices() > existing,
-        }
+    fn can_hold(&self, existing: u32) -> bool {
+        self.indexes.has_device(self.pool.writable_devices(), existing)
+            && self.chunk_bytes.is_none_or(|bytes| self.pool.info().suits(bytes))
     }
 
     fn reserve_space(
@@ -165,7 +157,12 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
         reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        self.pool.reserve_space(lane, reservation, force)
+        self.pool.inner.indexes.borrow_mut().insert(lane, self.indexes);
+        self.pool.reserve_space(
+            lane,
+            Reservation { replicas: self.indexes.replicas() as u8, ..reservation },
+            force,
+        )
     }
 
     fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
@@ -173,7 +170,15 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     }
 
     fn next_gc_request(&self, lane: LaneId, response: GcResponse) -> impl Future<Output = ()> + 'static {
-        self.pool.next_gc_request(lane, response)
+        let receives = self.indexes.receives_gc_requests(self.replica_index);
+        let request = receives.then(|| self.pool.next_gc_request(lane, response));
+        async move {
+            match request {
+                Some(request) => request.await,
+                None if response == GcResponse::Closed => {}
+                None => pending().await,
+            }
+        }
     }
 
     fn create(
@@ -211,10 +216,11 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        self.pool.fence(key, epoch)
+        let spare = self.indexes.held().count_ones().saturating_sub(1) as usize;
+        self.pool.inner.detacher.run(Rc::clone(&self.pool.inner).fence(key, epoch, spare))
     }
 
-    fn refresh_listing(&self, _: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
-        ready(self.inventory())
+    fn refresh_listing(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        ready(self.inventory(key))
     }
 }

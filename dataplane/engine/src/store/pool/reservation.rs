@@ -20,12 +20,12 @@ use uuid::Uuid;
 
 use super::{ChunkLocation, PoolInner};
 use crate::chunks::{Chunks, Reservation};
-use crate::ids::{ChunkId, LaneId};
+use crate::ids::{ChunkId, LaneId, REPLICAS_MAX};
 
-/// The locations of all chunks, and the number of chunks per lane.
+/// The locations of all chunks, and the number of chunks per lane and replica index.
 pub(super) struct ChunkLocations<E, D> {
     all: BTreeMap<ChunkId, Rc<ChunkLocation<E, D>>>,
-    chunk_counts: BTreeMap<LaneId, u32>,
+    chunk_counts: BTreeMap<LaneId, [u32; REPLICAS_MAX]>,
 }
 
 impl<E, D> Default for ChunkLocations<E, D> {
@@ -45,15 +45,15 @@ impl<E, D> Deref for ChunkLocations<E, D> {
 impl<E, D> ChunkLocations<E, D> {
     pub fn insert(&mut self, id: ChunkId, location: Rc<ChunkLocation<E, D>>) {
         if self.all.insert(id, location).is_none() {
-            *self.chunk_counts.entry(id.lane).or_default() += 1;
+            self.chunk_counts.entry(id.lane).or_default()[usize::from(id.store_index())] += 1;
         }
     }
 
     pub fn remove(&mut self, id: &ChunkId) -> Option<Rc<ChunkLocation<E, D>>> {
         let location = self.all.remove(id)?;
-        if let Some(count) = self.chunk_counts.get_mut(&id.lane) {
-            *count -= 1;
-            if *count == 0 {
+        if let Some(counts) = self.chunk_counts.get_mut(&id.lane) {
+            counts[usize::from(id.store_index())] -= 1;
+            if *counts == [0; REPLICAS_MAX] {
                 self.chunk_counts.remove(&id.lane);
             }
         }
@@ -65,9 +65,11 @@ impl<E, D> ChunkLocations<E, D> {
         self.chunk_counts.keys().copied()
     }
 
-    /// Returns the number of chunks of `lane`, including those being created.
-    pub fn chunk_count(&self, lane: LaneId) -> u32 {
-        self.chunk_counts.get(&lane).copied().unwrap_or(0)
+    /// Returns the number of chunks of `lane` with a replica index in the bit mask `indexes`, including those being
+    /// created.
+    pub fn chunk_count(&self, lane: LaneId, indexes: u32) -> u32 {
+        let counts = self.chunk_counts.get(&lane).into_iter().flatten();
+        counts.enumerate().filter(|(index, _)| indexes >> index & 1 == 1).map(|(_, count)| count).sum()
     }
 }
 
@@ -128,7 +130,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let mut demands = Demands::new();
         for (lane, reservation) in self.reservations.borrow().iter() {
             let replicas = u32::from(reservation.replicas.max(1));
-            let outstanding = (reservation.segments * replicas).saturating_sub(locations.chunk_count(*lane));
+            let existing = locations.chunk_count(*lane, self.active_indexes(*lane));
+            let outstanding = (reservation.segments * replicas).saturating_sub(existing);
             *demands.entry(reservation.replicas.min(devices).max(1)).or_default() +=
                 u64::from(outstanding.div_ceil(replicas));
         }
@@ -152,7 +155,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     pub fn is_reserved(&self, id: ChunkId) -> bool {
         let reservation = self.reservations.borrow().get(&id.lane).copied();
         reservation.is_some_and(|reservation| {
-            self.locations.borrow().chunk_count(id.lane)
+            self.locations.borrow().chunk_count(id.lane, self.active_indexes(id.lane))
                 <= reservation.segments * u32::from(reservation.replicas)
         })
     }

@@ -1,0 +1,224 @@
+//! The fences of a pool's lanes, whose previous owners may still be running.
+//!
+//! A fence is complete on a device once it is durable there, and no change of an older epoch is in flight. An
+//! older append on a slow device could otherwise be acknowledged after the new owner has read the log.
+//!
+//! A pool with one index of a lane waits for every device that has chunks of it, so the index is absent while
+//! one hangs. A pool with several must not lose them all that way. It leaves the device behind instead: to that
+//! lane the device is missing, until it has completed the fence.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_env::disk::DiskError;
+use ashlar_env::join::{join, join_until};
+use ashlar_env::sync::WaitList;
+use ashlar_env::timeout::with_deadline;
+use ashlar_env::{Disk, Env};
+use uuid::Uuid;
+
+use super::{Pool, PoolInner};
+use crate::chunks::{Chunks, StoreError};
+use crate::format::store::FenceEntry;
+use crate::ids::{Epoch, LaneKey};
+use crate::store::ChunkStore;
+use crate::timeout::pause_tolerant_sleep;
+
+/// Time to wait for the remaining devices once a fence is durable on one. Much shorter than recovery's
+/// timeout for the whole fence.
+const GRACE_PERIOD: Duration = Duration::from_millis(500);
+
+/// The time that a device gets if it has completed the lane's previous fence late. It is slow, not hung, and
+/// the lane may be unable to open without it.
+const SLOW_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// The fences that were requested since the pool was created. They outlive the devices that store them.
+#[derive(Default)]
+pub(super) struct LaneFences {
+    lanes: RefCell<BTreeMap<LaneKey, LaneFence>>,
+    /// The devices that a fence has left behind, and that have not completed it since. Usually empty.
+    behind: RefCell<Vec<(LaneKey, Epoch, Uuid)>>,
+}
+
+#[derive(Clone, Copy)]
+struct LaneFence {
+    epoch: Epoch,
+    grace_period: Duration,
+    is_complete: bool,
+    /// True if a device has caught up with this fence.
+    was_late: bool,
+}
+
+impl LaneFences {
+    pub fn all(&self) -> Vec<FenceEntry> {
+        self.lanes.borrow().iter().map(|(&key, fence)| FenceEntry { key, epoch: fence.epoch }).collect()
+    }
+
+    /// Returns true if the chunks of lane `key` on `device` are invisible.
+    pub fn hides(&self, key: LaneKey, device: Uuid) -> bool {
+        self.behind.borrow().iter().any(|it| (it.0, it.2) == (key, device))
+    }
+
+    /// Returns true if any device is invisible to lane `key`.
+    pub fn hides_any(&self, key: LaneKey) -> bool {
+        self.behind.borrow().iter().any(|it| it.0 == key)
+    }
+
+    /// Returns true if `device` has yet to complete the fence of any lane.
+    pub fn is_behind(&self, device: Uuid) -> bool {
+        self.behind.borrow().iter().any(|it| it.2 == device)
+    }
+
+    pub fn forget_lane(&self, key: LaneKey) {
+        self.lanes.borrow_mut().remove(&key);
+        self.behind.borrow_mut().retain(|it| it.0 != key);
+    }
+
+    pub fn forget_device(&self, device: Uuid) {
+        self.behind.borrow_mut().retain(|it| it.2 != device);
+    }
+
+    /// Raises the fence of lane `key` in memory, and returns it.
+    fn raise(&self, key: LaneKey, epoch: Epoch) -> Result<LaneFence, StoreError> {
+        let mut lanes = self.lanes.borrow_mut();
+        let was_late = match lanes.get(&key) {
+            Some(fence) if fence.epoch > epoch => return Err(StoreError::Fenced { fence: fence.epoch.0 }),
+            Some(fence) if fence.epoch == epoch => return Ok(*fence),
+            previous => previous.is_some_and(|fence| fence.was_late),
+        };
+        let grace_period = if was_late { SLOW_GRACE_PERIOD } else { GRACE_PERIOD };
+        let fence = LaneFence { epoch, grace_period, is_complete: false, was_late: false };
+        lanes.insert(key, fence);
+        Ok(fence)
+    }
+
+    /// Records that a fence is complete, except on the devices `behind`.
+    fn complete(&self, key: LaneKey, epoch: Epoch, behind: &[Uuid]) -> Result<(), StoreError> {
+        match self.lanes.borrow_mut().get_mut(&key) {
+            Some(fence) if fence.epoch == epoch => fence.is_complete = true,
+            Some(fence) => return Err(StoreError::Fenced { fence: fence.epoch.0 }),
+            // The lane was discarded meanwhile.
+            None => return Err(DiskError::Gone.into()),
+        }
+        let mut all = self.behind.borrow_mut();
+        all.retain(|it| it.0 != key);
+        all.extend(behind.iter().map(|device| (key, epoch, *device)));
+        Ok(())
+    }
+
+    fn catch_up(&self, key: LaneKey, epoch: Epoch, device: Uuid) {
+        if self.behind.borrow_mut().extract_if(.., |it| *it == (key, epoch, device)).count() > 0
+            && let Some(fence) = self.lanes.borrow_mut().get_mut(&key)
+        {
+            fence.was_late = true;
+        }
+    }
+}
+
+impl<E: Env, D: Disk> Pool<E, D> {
+    /// Returns the highest fence of lane `key`, or epoch 0 if it has none.
+    #[must_use]
+    pub fn fence_of(&self, key: LaneKey) -> Epoch {
+        let known = self.inner.fences.lanes.borrow().get(&key).map_or(Epoch(0), |fence| fence.epoch);
+        self.inner.members.borrow().iter().map(|member| member.store.fence_of(key)).fold(known, Epoch::max)
+    }
+}
+
+impl<E: Env, D: Disk> PoolInner<E, D> {
+    /// Fences lane `key`, and leaves up to `spare` unresponsive devices behind. Repeating a complete fence waits
+    /// for no device.
+    pub(super) async fn fence(
+        self: Rc<Self>,
+        key: LaneKey,
+        epoch: Epoch,
+        spare: usize,
+    ) -> Result<(), StoreError> {
+        let (fence, started) = (self.fences.raise(key, epoch)?, self.env.now());
+        if fence.is_complete {
+            return Ok(());
+        }
+        self.persist_fence(key, epoch).await?;
+        let mut stores: Vec<_> = self.members.borrow().iter().map(|member| member.store.clone()).collect();
+        stores.retain(|store| store.has_lane(key));
+        let pending = RefCell::new(stores.iter().map(ChunkStore::device).collect::<Vec<_>>());
+        let progressed = WaitList::default();
+        let all = join(stores.iter().map(async |store| {
+            let completed = complete_fence(store, key, epoch).await;
+            pending.borrow_mut().retain(|device| *device != store.device());
+            progressed.notify();
+            completed
+        }));
+        let can_leave = async {
+            let left = fence.grace_period.saturating_sub(self.env.now().since(started));
+            pause_tolerant_sleep(self.env.clone(), left.max(GRACE_PERIOD / 10)).await;
+            progressed.wait_until(|| (1..=spare).contains(&pending.borrow().len())).await;
+        };
+        with_deadline(can_leave, all).await.into_iter().flatten().collect::<Result<(), _>>()?;
+        // A device that has left the pool meanwhile accepts no changes.
+        let mut behind = pending.take();
+        behind.retain(|device| self.member(*device).is_ok());
+        self.fences.complete(key, epoch, &behind)?;
+        for store in stores.into_iter().filter(|store| behind.contains(&store.device())) {
+            let pool = Rc::clone(&self);
+            self.env.spawn(async move {
+                // After an error, the device has failed or a later fence has taken over.
+                let _ = complete_fence(&store, key, epoch).await;
+                pool.fences.catch_up(key, epoch, store.device());
+                pool.note_change();
+            });
+        }
+        Ok(())
+    }
+
+    /// Raises a fence on every writable store. All stores reject older writers immediately, so it suffices
+    /// that one persists the fence. The others then get [`GRACE_PERIOD`]; a slower store persists it when it
+    /// responds.
+    async fn persist_fence(&self, key: LaneKey, epoch: Epoch) -> Result<(), StoreError> {
+        let stores: Vec<_> = self.members.borrow().iter().map(|member| member.store.clone()).collect();
+        // Start the fence on every store before waiting for any.
+        let started: Vec<_> = stores.iter().map(|store| store.begin_fence(key, epoch)).collect();
+        let (is_raised, raised) = (&Cell::new(false), &WaitList::default());
+        let fences = started.into_iter().map(|fence| async move {
+            let outcome = fence.await;
+            if outcome.is_ok() {
+                is_raised.set(true);
+                raised.notify();
+            }
+            outcome
+        });
+        let deadline = async {
+            raised.wait_until(|| is_raised.get()).await;
+            pause_tolerant_sleep(self.env.clone(), GRACE_PERIOD).await;
+        };
+        let mut failure = Ok(());
+        for (fence, store) in join_until(deadline, fences).await.into_iter().zip(&stores) {
+            match fence {
+                None | Some(Ok(())) => {}
+                // A failed store rejects appends anyway, and adopts the pool's fences when it returns.
+                Some(Err(error @ StoreError::Disk(_))) if store.info().failed => {
+                    failure = failure.and(Err(error));
+                }
+                Some(Err(error)) => return Err(error),
+            }
+        }
+        // A pool without devices is unavailable, as it was while its last one was being removed.
+        if is_raised.get() { Ok(()) } else { failure.and(Err(DiskError::Gone.into())) }
+    }
+}
+
+/// Waits until the fence of lane `key` is complete on `store`.
+async fn complete_fence<E: Env, D: Disk>(
+    store: &ChunkStore<E, D>,
+    key: LaneKey,
+    epoch: Epoch,
+) -> Result<(), StoreError> {
+    match store.begin_fence(key, epoch).await {
+        // A failed store accepts no further changes.
+        Err(StoreError::Disk(_)) if store.info().failed => {}
+        fenced => fenced?,
+    }
+    store.wait_for_changes(key, epoch).await;
+    Ok(())
+}
