@@ -26,7 +26,6 @@ const FENCES_MAX: usize = IN_FLIGHT_MAX / 2;
 pub struct Server<E, D> {
     env: E,
     pool: Pool<E, D>,
-
     epoch_min: Box<dyn Fn(LaneKey) -> Option<Epoch>>,
     /// Distinguishes this server from earlier ones of the node.
     boot: u64,
@@ -174,7 +173,6 @@ impl<E: Env, D: Disk> Server<E, D> {
 
     async fn fence(&self, key: LaneKey, epoch: Epoch, indexes: Indexes) -> Result<(), StoreError> {
         self.check_epoch(key, epoch)?;
-
         let started @ (now, generation) = (self.env.now(), self.pool.generation());
         let oldest = {
             let mut fences = self.fences.borrow_mut();
@@ -210,7 +208,6 @@ impl<E: Env, D: Disk> Server<E, D> {
         if epoch != fence {
             return Err(if epoch < fence { StoreError::Fenced { fence: fence.0 } } else { GONE });
         }
-
         Ok(())
     }
 

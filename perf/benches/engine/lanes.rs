@@ -11,10 +11,11 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::{Arguments, two_reactors, value};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{Compression, LaneConfig, VolumeDisk};
+use ashlar_engine::lane_set::LanePlacement;
 use ashlar_engine::lane_set::LaneSet;
+use ashlar_engine::log::LocalCoordinator;
 use ashlar_engine::remote::{AnyStore, PoolServer, RemotePool, StoreMessage};
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::disk::Durability;
@@ -30,6 +31,8 @@ use ashlar_volume::striped::{Components, assembly_pool, info_of};
 use ashlar_volume::{
     AnyVolume, BlockVolume, Exchange, OneOf, Reservations, Settings, Striped, VolumeMessage, scratch_pool,
 };
+
+use super::{Arguments, two_reactors, value};
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(2));
 
@@ -194,17 +197,25 @@ fn measure(
             let reactor_state = reactor_state();
             reactor_state.parts.borrow_mut().clear();
             for key in reactor_state.groups.open_lanes() {
-                reactor_state.groups.delete_volume(key, VOLUME).await.expect("the device I/O succeeds");
+                reactor_state.groups.take_offline(key).await;
             }
         });
         clear.wait().expect("the reactor is running");
     }
+    let discard = all[0].call(move |_, _| async move {
+        let groups = reactor_state().groups;
+        for key in groups.stored_lanes() {
+            groups.pool().discard(key, groups.pool().fence_of(key)).await.expect("the device I/O succeeds");
+        }
+    });
+    discard.wait().expect("the reactor is running");
     rates
 }
 
 /// Creates one part of the volume on this reactor.
 async fn part(env: ReactorEnv, key: LaneKey, at: usize, size_bytes: u64) -> VolumeInfo {
     let reactor_state = reactor_state();
+    reactor_state.groups.declare(key, LanePlacement::in_one_pool(1, Rc::new(LocalCoordinator::default())));
     let made = reactor_state.groups.create_volume(key, VOLUME, size_bytes, Compression::None).await;
     made.expect("there is space");
     let disk = reactor_state.groups.disk(key, VOLUME, 4096).expect("the volume was created");

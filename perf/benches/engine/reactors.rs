@@ -11,10 +11,11 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::{Arguments, two_reactors, value};
 use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{Compression, Lane, LaneConfig};
+use ashlar_engine::lane_set::LanePlacement;
 use ashlar_engine::lane_set::LaneSet;
+use ashlar_engine::log::LocalCoordinator;
 use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
 use ashlar_engine::store::pool::ReplicaStore;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
@@ -23,6 +24,8 @@ use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Env, Rng, Spawn};
 use ashlar_runtime::{Device, MeshEnd, ReactorEnv, ReactorHandle};
+
+use super::{Arguments, two_reactors, value};
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(2));
 
@@ -109,6 +112,7 @@ fn measure(reactor: &ReactorHandle<StoreMessage>, key: u64, size: Size) -> Vec<f
     let run = reactor.call(move |env, _| async move {
         let groups = REACTOR_STATE.with_borrow(Clone::clone).expect("the reactor is set up");
         let key = LaneKey(key);
+        groups.declare(key, LanePlacement::in_one_pool(1, Rc::new(LocalCoordinator::default())));
         groups
             .create_volume(key, VOLUME, size.volume_bytes, Compression::None)
             .await
@@ -116,6 +120,8 @@ fn measure(reactor: &ReactorHandle<StoreMessage>, key: u64, size: Size) -> Vec<f
         let disk = groups.disk(key, VOLUME, 4096).expect("the volume was created");
         let rates = run_all(&env, &disk, size).await;
         groups.delete_volume(key, VOLUME).await.expect("the device I/O succeeds");
+        groups.reclaim_space(None).await;
+        groups.take_offline(key).await;
         rates
     });
     run.wait().expect("the reactor is running")

@@ -83,7 +83,7 @@ pub struct Node {
     pub lanes: LaneSet<SimEnv, SimDisk>,
     pub clients: Rc<Clients<SimEnv>>,
     pub inventory: Rc<Cell<Option<Inventory>>>,
-    /// The newest epoch that the node's control state knows of. `None` makes all lanes private.
+    /// The newest epoch that the node's control state knows of. `None` makes it refuse all lanes.
     pub epoch_min: Rc<Cell<Option<Epoch>>>,
     pub routing: Rc<Routing>,
 }

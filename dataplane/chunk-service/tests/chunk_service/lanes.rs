@@ -5,7 +5,7 @@ use std::rc::Rc;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::Compression;
-use ashlar_engine::lane_set::{SharedLane, SharedMember, UnwrittenLane};
+use ashlar_engine::lane_set::{LanePlacement, ReplicaMember, UnwrittenLane};
 use ashlar_engine::log::LocalCoordinator;
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::disk::{DiskError, Durability};
@@ -30,7 +30,7 @@ struct Volume<'a> {
     coordinator: LocalCoordinator,
     owner: usize,
     nodes: Vec<u64>,
-    members: Vec<SharedMember>,
+    members: Vec<ReplicaMember>,
     values: [u8; BLOCKS],
 }
 
@@ -40,9 +40,9 @@ impl<'a> Volume<'a> {
     }
 
     fn on(cluster: &'a Cluster, nodes: Vec<u64>) -> Self {
-        let coordinator = LocalCoordinator::issuing();
+        let coordinator = LocalCoordinator::default();
         let volume = Self { cluster, coordinator, owner: 0, nodes, members: Vec::new(), values: [0; BLOCKS] };
-        volume.share();
+        volume.declare();
         volume
     }
 
@@ -52,20 +52,17 @@ impl<'a> Volume<'a> {
 
     async fn create_on(cluster: &'a Cluster, nodes: Vec<u64>) -> Self {
         let (volume, lanes) = (Self::on(cluster, nodes), cluster.node(0).lanes.clone());
-        lanes
-            .create_replicated_volume(KEY, NODES, VOLUME, BLOCKS as u64 * 4096, Compression::None)
-            .await
-            .unwrap();
+        lanes.create_volume(KEY, VOLUME, BLOCKS as u64 * 4096, Compression::None).await.unwrap();
         volume
     }
 
-    fn share(&self) {
+    fn declare(&self) {
         let (nodes, members) = (self.nodes.clone(), self.members.clone());
         let coordinator = Rc::new(self.coordinator.clone());
         self.cluster
             .node(self.owner)
             .lanes
-            .share(KEY, SharedLane { nodes, members, shards: Vec::new(), min_replicas: 2, coordinator });
+            .declare(KEY, LanePlacement { nodes, members, shards: Vec::new(), min_replicas: 2, coordinator });
     }
 
     fn disk(&self) -> impl Disk + use<> {
@@ -76,8 +73,8 @@ impl<'a> Volume<'a> {
         self.owner = owner;
         let node = self.cluster.node(owner);
         node.lanes.take_offline(KEY).await;
-        self.share();
-        node.lanes.open_replicated(KEY, NODES).await.unwrap();
+        self.declare();
+        node.lanes.open(KEY).await.unwrap();
     }
 
     async fn write(&mut self, count: usize) {
@@ -155,7 +152,7 @@ fn an_unwritten_lane_is_created_while_a_node_is_down() {
 fn a_thick_volume_reserves_space_on_every_node() {
     run(1, async |cluster| {
         let (_volume, lanes) = (Volume::new(cluster), cluster.node(0).lanes.clone());
-        lanes.create_thick_volume(KEY, NODES, VOLUME, 8 << 20, Compression::None).await.unwrap();
+        lanes.create_thick_volume(KEY, VOLUME, 8 << 20, Compression::None).await.unwrap();
         let reserved = |index| cluster.node(index).pool().reserved_chunks();
         assert!((0..NODES).all(|index| (64..160).contains(&reserved(index))), "{}", reserved(1));
     });
@@ -183,7 +180,7 @@ fn a_replica_moves_to_the_new_owner() {
             volume.write(100).await;
             cluster.set_down(0, is_source_down);
             volume.nodes[0] = 2;
-            volume.members.push(SharedMember { node: 0, replica_index: 0, is_draining: true });
+            volume.members.push(ReplicaMember { node: 0, replica_index: 0, is_draining: true });
             volume.take_over(2).await;
             volume.write(10).await;
             let lanes = cluster.node(2).lanes.clone();
@@ -200,6 +197,66 @@ fn a_replica_moves_to_the_new_owner() {
             volume.take_over(2).await;
             volume.verify().await;
             assert_eq!(lanes.lane(KEY).unwrap().replication_status().degraded_segments, 0);
+        });
+    }
+}
+
+/// Returns the number of segments of which a device of `node` has several chunks.
+fn colocated_segments(cluster: &Cluster, node: usize) -> usize {
+    let chunks = cluster.node(node).pool().stores().into_iter().map(|store| store.list(None));
+    chunks.map(|all| all.windows(2).filter(|two| two[0].id.segment == two[1].id.segment).count()).sum()
+}
+
+#[test]
+fn two_replicas_on_one_node_survive_the_loss_of_either_device() {
+    for (owner, lost) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+        run(1, async move |cluster| {
+            let mut volume = Volume::create_on(cluster, vec![1, 1]).await;
+            volume.take_over(owner).await;
+            volume.write(100).await;
+            assert_eq!(colocated_segments(cluster, 1), 0);
+            cluster.lose_device(1, lost);
+            sleep(&cluster.env, ms(2000)).await;
+            volume.verify().await;
+        });
+    }
+}
+
+#[test]
+fn a_thick_volume_reserves_space_for_each_active_index_of_a_node() {
+    run(1, async |cluster| {
+        let mut volume = Volume::on(cluster, vec![1, 1, 2]);
+        volume.members.push(ReplicaMember { node: 2, replica_index: 0, is_draining: true });
+        volume.declare();
+        cluster.node(0).lanes.create_thick_volume(KEY, VOLUME, 2 << 20, Compression::None).await.unwrap();
+        let reserved = |index| cluster.node(index).pool().reserved_chunks();
+        assert!(reserved(2) >= 16 && reserved(1) == 2 * reserved(2), "{} and {}", reserved(1), reserved(2));
+    });
+}
+
+#[test]
+fn replicas_move_from_devices_to_nodes_and_back() {
+    for owner in 0..NODES {
+        run(1, async move |cluster| {
+            let mut volume = Volume::create_on(cluster, vec![0, 0]).await;
+            for (from, to) in [(0, 1), (1, 0)] {
+                volume.write(60).await;
+                volume.nodes[1] = to;
+                volume.members = vec![ReplicaMember { node: from, replica_index: 1, is_draining: true }];
+                volume.take_over(owner).await;
+                volume.write(60).await;
+                assert!(volume.rebuild().await > 0);
+                cluster.node(owner).lanes.lane(KEY).unwrap().verify_release(1).await.unwrap();
+
+                volume.members.clear();
+                volume.take_over(owner).await;
+                let pool = cluster.node(from as usize).pool().clone();
+                let released = pool.discard_part(KEY, pool.fence_of(KEY), |id| id.store_index() == 1);
+                assert_eq!(released.await, Ok(true));
+                volume.verify().await;
+                let status = cluster.node(owner).lanes.lane(KEY).unwrap().replication_status();
+                assert_eq!((status.degraded_segments, colocated_segments(cluster, 0)), (0, 0));
+            }
         });
     }
 }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_chunk_service::{Clients, Cluster as _, service};
-use ashlar_engine::chunks::{Chunk, Chunks, Inventory, Reservation, Seal, StoreError};
+use ashlar_engine::chunks::{Chunk, Chunks, Indexes, Inventory, Seal, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::remote::{PeerChunk, PeerPools, PeerStore};
 use ashlar_env::buf::PoolPlan;
@@ -20,6 +20,7 @@ use crate::cluster::{CHUNK_BYTES, Cluster, device, ms, run, run_with_slots};
 const LANE: LaneId = LaneId { key: LaneKey(7), index: 0 };
 const GONE: StoreError = StoreError::Disk(DiskError::Gone);
 const FIRST: Epoch = Epoch(1);
+const INDEXES: Indexes = Indexes { active: 1 << 1, draining: 0 };
 
 fn id(segment: u32) -> ChunkId {
     ChunkId { lane: LANE, segment: SegmentId(segment), kind: SegmentKind::Log, replica_index: 1 }
@@ -40,7 +41,7 @@ async fn read(chunk: &dyn PeerChunk, offset: u32, len: usize) -> Result<Vec<u8>,
 
 impl Cluster {
     fn store(&self, owner: usize) -> Rc<dyn PeerStore> {
-        self.node(owner).clients.store(1, LANE, 1, Rc::new(|_| ())).unwrap()
+        self.node(owner).clients.store(1, LANE, 1, INDEXES, Rc::new(|_| ())).unwrap()
     }
 
     /// Returns a store that is fenced and listed.
@@ -175,7 +176,7 @@ fn a_fence_holds_on_a_device_that_missed_it() {
 }
 
 #[test]
-fn the_control_state_rejects_old_epochs_and_private_lanes() {
+fn the_control_state_rejects_old_epochs_and_reserved_keys() {
     run(1, async |cluster| {
         let (store, _) = cluster.written().await;
         cluster.node(1).epoch_min.set(Some(Epoch(3)));
@@ -195,7 +196,7 @@ fn no_append_succeeds_after_one_was_lost() {
         // The second page reaches the device, but its reply is lost.
         cluster.control.set_path_down(cluster.machines[1], cluster.machines[0], None, true);
         assert_eq!(chunk.append(FIRST, 4096, &[page(2)]).await, Err(GONE));
-        assert!(chunk.is_failing() && store.info().failed && !store.is_writable());
+        assert!(chunk.is_failing() && store.info().failed && !store.can_hold(0));
         assert_eq!(within(&cluster.env, ms(1), read(&*chunk, 0, 4096)).await, Some(Err(GONE)));
         cluster.control.set_path_down(cluster.machines[1], cluster.machines[0], None, false);
         cluster.until("the node is reachable", || !chunk.is_failing()).await;
@@ -233,7 +234,7 @@ fn requests_to_a_node_that_is_down_fail_at_once() {
         assert_eq!(within(&cluster.env, ms(1), store.fence(FIRST)).await, Some(Err(GONE)));
         assert_eq!((store.info().chunk_bytes, store.info().align_bytes), (CHUNK_BYTES, 4096));
         cluster.set_down(1, false);
-        cluster.until("the node is reachable", || store.is_writable()).await;
+        cluster.until("the node is reachable", || store.can_hold(0)).await;
     });
 }
 
@@ -281,9 +282,9 @@ fn a_relayed_request_does_not_follow_those_of_the_next_connection() {
         |store, _| drop(store.delete(id(1), FIRST)),
         async |cluster, store| {
             cluster.control.set_path_down(cluster.machines[1], cluster.machines[0], None, true);
-            cluster.until("the connection is lost", || !store.is_writable()).await;
+            cluster.until("the connection is lost", || !store.can_hold(0)).await;
             cluster.control.set_path_down(cluster.machines[1], cluster.machines[0], None, false);
-            cluster.until("the node is reachable", || store.is_writable()).await;
+            cluster.until("the node is reachable", || store.can_hold(0)).await;
             store.refresh_listing().await.unwrap();
         },
     );
@@ -315,8 +316,8 @@ fn repeated_fences_on_a_hung_device_leave_the_server_responsive() {
 fn a_restarted_node_is_unreachable_until_its_devices_are_open() {
     run(1, async |cluster| {
         let (store, chunk) = cluster.written().await;
-        store.reserve_space(Reservation { segments: 10, replicas: 1 }, false).await.unwrap();
-        let refused = store.reserve_space(Reservation { segments: 1 << 20, replicas: 1 }, false).await;
+        store.reserve_space(10, false).await.unwrap();
+        let refused = store.reserve_space(1 << 20, false).await;
         assert!(refused.is_err_and(|possible| possible > 10));
         cluster.restart(1);
         for _ in 0..20 {
@@ -369,8 +370,8 @@ fn a_pool_with_another_chunk_size_is_unreachable() {
     run(1, async |cluster| {
         let node = cluster.node(0);
         let clients = Clients::new(node.env.clone(), 2 * CHUNK_BYTES, node.view.clone());
-        let store = clients.store(1, LANE, 1, Rc::new(|_| ())).unwrap();
-        assert_eq!((store.refresh_listing().await, store.is_writable()), (Err(GONE), false));
+        let store = clients.store(1, LANE, 1, INDEXES, Rc::new(|_| ())).unwrap();
+        assert_eq!((store.refresh_listing().await, store.can_hold(0)), (Err(GONE), false));
     });
 }
 
@@ -378,10 +379,10 @@ fn a_pool_with_another_chunk_size_is_unreachable() {
 fn a_discard_spares_a_later_owner_and_is_final() {
     run(1, async |cluster| {
         let ((store, _), server) = (cluster.written().await, cluster.node(1));
-        server.pool().discard_shared(LANE.key, Epoch(0)).await.unwrap();
+        server.pool().discard(LANE.key, Epoch(0)).await.unwrap();
         assert_eq!(server.pool().list(None).len(), 1);
-        store.reserve_space(Reservation { segments: 10, replicas: 1 }, false).await.unwrap();
-        server.pool().discard_shared(LANE.key, FIRST).await.unwrap();
+        store.reserve_space(10, false).await.unwrap();
+        server.pool().discard(LANE.key, FIRST).await.unwrap();
         assert_eq!(store.create(id(2), FIRST, false).await.map(drop), Err(GONE));
         let pool = server.pool();
         assert_eq!((pool.list(None), pool.fence_of(LANE.key), pool.reserved_chunks()), (vec![], Epoch(0), 0));
@@ -394,7 +395,7 @@ fn arbitrary_requests_are_answered_and_leave_other_lanes_intact() {
         let ((_, chunk), env) = (cluster.written().await, &cluster.env);
         let client = cluster.node(2).view.connect(1).unwrap();
         // The lengths of the requests, by tag. Small values make most fields valid.
-        let lengths = [1, 1, 31, 21, 26, 30, 25, 17, 12, 17, 24, 11, 2];
+        let lengths = [1, 1, 31, 21, 34, 30, 25, 25, 12, 17, 32, 11, 2];
         for _ in 0..3000 {
             let tag = env.random_below(lengths.len() as u64) as usize;
             let mut args = vec![0; lengths[tag]];
@@ -407,7 +408,7 @@ fn arbitrary_requests_are_answered_and_leave_other_lanes_intact() {
                 args[at] = [0, 1, 2, 16, 255][env.random_below(5) as usize];
             }
             if tag == 7 {
-                args[9..].copy_from_slice(&1_u64.to_le_bytes());
+                args[9..17].copy_from_slice(&1_u64.to_le_bytes());
             }
             let size = || [0, 1, 4096, 5000, 20 << 10][env.random_below(5) as usize];
             let (payload, service) = ([Buf::zeroes(size())], service(Encryption::Optional).id);

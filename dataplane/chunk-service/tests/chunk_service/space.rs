@@ -5,7 +5,7 @@ use std::rc::Rc;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::Compression;
-use ashlar_engine::lane_set::SharedLane;
+use ashlar_engine::lane_set::LanePlacement;
 use ashlar_engine::log::LocalCoordinator;
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::disk::{DiskError, Durability};
@@ -20,10 +20,16 @@ const PIECE_BYTES: u64 = 32 << 10;
 /// Creates a volume that is open on node `owner` and stored on node 2.
 async fn create(cluster: &Cluster, owner: usize) -> impl Disk + use<> {
     let (lanes, key) = (cluster.node(owner).lanes.clone(), LaneKey(owner as u64 + 1));
-    let (volume, coordinator) = (VolumeId(uuid::Uuid::max()), Rc::new(LocalCoordinator::issuing()));
-    lanes.share(
+    let (volume, coordinator) = (VolumeId(uuid::Uuid::max()), Rc::new(LocalCoordinator::default()));
+    lanes.declare(
         key,
-        SharedLane { nodes: vec![2], members: Vec::new(), shards: Vec::new(), min_replicas: 1, coordinator },
+        LanePlacement {
+            nodes: vec![2],
+            members: Vec::new(),
+            shards: Vec::new(),
+            min_replicas: 1,
+            coordinator,
+        },
     );
     lanes.create_volume(key, volume, 64 << 20, Compression::None).await.unwrap();
     lanes.disk(key, volume, 4096).unwrap()

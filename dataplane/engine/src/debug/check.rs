@@ -14,8 +14,8 @@ use crate::encryption::{LaneCipher, XtsKey, has_other_key};
 use crate::format::scan::{ScanResult, scan};
 use crate::ids::{ChunkId, GRANULE_BYTES, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::{CheckReport, CorruptBlock, LaneConfig, LaneError};
-use crate::lane_set::LaneSet;
-use crate::log::{CheckpointMin, Decision, LocalCoordinator};
+use crate::lane_set::{LanePlacement, LaneSet, lane_of};
+use crate::log::{CheckpointMin, Coordinator, Decision, LocalCoordinator};
 use crate::segment::heap_buffer;
 use crate::store::{ChunkStore, OpenError, OpenReport};
 
@@ -317,7 +317,7 @@ async fn check_lanes<E: Env, D: Disk>(
     let ControlState { replicas, decisions, checkpoints, keys } = known;
     let coordinator = LocalCoordinator::with_commits(decisions, checkpoints);
     coordinator.set_keys(keys);
-    lane_set.set_coordinator(Rc::new(coordinator));
+    let coordinator: Rc<dyn Coordinator> = Rc::new(coordinator);
     for (path, store) in stores {
         match lane_set.add(store.clone()).await {
             Ok(added) => {
@@ -336,7 +336,10 @@ async fn check_lanes<E: Env, D: Disk>(
             report.notes.push(Finding { key: Some(key), description, ..Finding::default() });
             continue;
         }
-        let known = check_lane(&lane_set, key, replicas.get(&key).copied(), report).await;
+        let replicas =
+            replicas.get(&key).copied().unwrap_or_else(|| lane_set.pool().replica_count(lane_of(key)));
+        lane_set.declare(key, LanePlacement::in_one_pool(replicas, Rc::clone(&coordinator)));
+        let known = check_lane(&lane_set, key, report).await;
         walk.insert(key, known);
     }
     walk
@@ -362,14 +365,13 @@ fn is_leftover<E: Env, D: Disk>(
 async fn check_lane<E: Env, D: Disk>(
     lane_set: &LaneSet<E, D>,
     key: LaneKey,
-    replicas: Option<usize>,
     report: &mut StoreCheck,
 ) -> LaneWalk {
     let mut walk = LaneWalk { corrupt_locations: BTreeSet::new(), complete: false, volumes: BTreeMap::new() };
     let mut checked =
         LaneCheck { key, opened: false, volumes: 0, snapshots: 0, blocks: 0, pages: 0, replayed: 0 };
     let corruption = |description: String| Finding { key: Some(key), description, ..Finding::default() };
-    match recover_and_walk(lane_set, key, replicas, &mut checked).await {
+    match recover_and_walk(lane_set, key, &mut checked).await {
         Ok((volumes, found)) => {
             walk.volumes = volumes;
             walk.complete = !found.is_partial;
@@ -385,13 +387,9 @@ async fn check_lane<E: Env, D: Disk>(
 async fn recover_and_walk<E: Env, D: Disk>(
     lane_set: &LaneSet<E, D>,
     key: LaneKey,
-    replicas: Option<usize>,
     checked: &mut LaneCheck,
 ) -> Result<(BTreeMap<u32, VolumeId>, CheckReport), LaneError> {
-    let recovery = match replicas {
-        Some(replicas) => lane_set.open_replicated(key, replicas).await?,
-        None => lane_set.open(key).await?,
-    };
+    let recovery = lane_set.open(key).await?;
     checked.replayed = recovery.replayed;
     let lane = lane_set.lane(key).ok_or(LaneError::Closed)?;
     checked.opened = true;

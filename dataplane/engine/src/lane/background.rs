@@ -154,7 +154,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
                 Ok(()) => self.round(full, space).await,
                 failed => failed,
             };
-            if !self.base.segments.waits_for_stores() || result != Err(StoreError::NoDevice.into()) {
+            if result != Err(StoreError::NoDevice.into()) {
                 return result;
             }
             if self.base.env.now() >= deadline {

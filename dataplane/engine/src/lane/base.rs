@@ -58,18 +58,12 @@ pub(crate) struct Base<E: Env, C: Chunks> {
 
 impl<E: Env, C: Chunks> Base<E, C> {
     /// Creates the base of a lane that has no log yet.
-    pub(crate) fn new(
-        env: E,
-        epoch: Epoch,
-        config: LaneConfig,
-        segments: Segments<C>,
-        state: LaneState,
-    ) -> Self {
+    pub(crate) fn new(env: E, config: LaneConfig, segments: Segments<C>, state: LaneState) -> Self {
         Self {
             id: segments.lane(),
             align_bytes: segments.align_bytes() as usize,
             env,
-            epoch,
+            epoch: segments.epoch(),
             config,
             segments,
             shared: Rc::new(Shared::new(state)),
@@ -124,12 +118,15 @@ impl<E: Env, C: Chunks> Base<E, C> {
         })
     }
 
-    /// Converts the error of an operation like [`disk_error`]. Once a shared lane has failed, hosts get a
+    /// Converts the error of an operation like [`disk_error`]. Once the lane has failed, hosts get a
     /// path error instead of a fault, because its next owner can serve them.
     pub(super) fn host_error(&self, error: LaneError) -> DiskError {
-        let has_stopped = self.shared.failed.borrow().as_ref().is_some_and(|failure| {
-            failure.is_fenced() || (self.segments.is_shared() && !matches!(failure, LaneError::Corrupt(_)))
-        });
+        let has_stopped = self
+            .shared
+            .failed
+            .borrow()
+            .as_ref()
+            .is_some_and(|failure| !matches!(failure, LaneError::Corrupt(_)));
         match disk_error(error) {
             DiskError::Medium(_) | DiskError::Latched(_) if has_stopped => DiskError::Gone,
             error => error,

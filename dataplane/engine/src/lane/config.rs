@@ -7,8 +7,11 @@ use crate::log::LogConfig;
 use crate::map::Shape;
 use crate::planted::Planted;
 
-/// The time for which a store of a shared lane may lag behind the others.
+/// The time for which a store on another node may lag behind the others.
 const LAG_TIMEOUT: Duration = Duration::from_millis(150);
+
+/// The time after which a node is given up that the lane cannot do without.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The sizes and limits of a lane. Tests make them tiny, so that rare code paths run often.
 #[derive(Clone, Copy, Debug)]
@@ -19,6 +22,8 @@ pub struct LaneConfig {
     pub shape: Shape,
     /// Bytes logged since the last checkpoint at which the next one starts. Bounds log replay after a crash.
     pub checkpoint_bytes: u64,
+    /// The least to which the node lowers `checkpoint_bytes` while many lanes are busy, to shorten a failover.
+    pub checkpoint_bytes_min: u64,
     /// Bytes logged since the last checkpoint at which writers stall.
     pub checkpoint_bytes_max: u64,
     /// Maximum number of map leaves cached in memory (8 KiB each).
@@ -37,6 +42,8 @@ pub struct LaneConfig {
     /// The bytes that throttled writers may log at once. Occasional writers never notice the throttle. It must be
     /// small against the size of a segment.
     pub burst_bytes: u64,
+    /// How long a write or a rebuild that finds a store full waits for the lanes on other nodes to free a slot.
+    pub remote_gc_timeout: Duration,
     /// Maximum number of segments compacted before a checkpoint frees them.
     pub victims_max: usize,
     /// Compaction uses one additional age-separated relocation stream per this many slots.
@@ -67,20 +74,24 @@ impl LaneConfig {
     /// Returns the configuration for a lane whose stores are on several nodes. Nodes fail more often than
     /// devices and hosts wait for a takeover, so it excludes replicas sooner and replays less.
     #[must_use]
-    pub fn shared(self) -> Self {
+    pub fn across_nodes(self) -> Self {
         let log = LogConfig {
             latency_multiple: 2,
             latency_floor: LAG_TIMEOUT,
             lag_timeout: Some(LAG_TIMEOUT),
             fence_timeout: LAG_TIMEOUT,
-            response_timeout: Duration::from_secs(5),
+            response_timeout: NODE_TIMEOUT,
+            last_store_timeout: Some(NODE_TIMEOUT),
             ..self.log
         };
         Self {
             log,
             checkpoint_bytes: self.checkpoint_bytes.min(64 << 20),
             checkpoint_bytes_max: self.checkpoint_bytes_max.min(256 << 20),
+            checkpoint_bytes_min: 4 << 20,
             delta_bytes_max: self.delta_bytes_max.min(8 << 20),
+            // Other nodes poll the store every second, and check their idle lanes every second.
+            remote_gc_timeout: Duration::from_secs(3),
             ..self
         }
     }
@@ -92,6 +103,7 @@ impl Default for LaneConfig {
             log: LogConfig::default(),
             shape: Shape::DEFAULT,
             checkpoint_bytes: 256 << 20,
+            checkpoint_bytes_min: u64::MAX,
             checkpoint_bytes_max: 1 << 30,
             leaves_max: 64 << 10,
             scratch_bytes: 32 << 20,
@@ -99,6 +111,7 @@ impl Default for LaneConfig {
             delta_bytes_max: 32 << 20,
             free_share_min: 8,
             burst_bytes: 256 << 10,
+            remote_gc_timeout: Duration::ZERO,
             victims_max: 8,
             slots_per_stream: 128,
             relocated_ratio_max: 2,

@@ -60,7 +60,6 @@ pub use self::integrity::verify::{Corruption, CorruptionLocation, VerifyReport};
 pub use self::io::parent::{Parent, ParentReply};
 pub use self::io::volume_disk::{VolumeDisk, disk_info};
 pub use self::recovery::{Recovery, Stores};
-pub(crate) use self::recovery::{cipher_of, issue_epoch, may_hold_data};
 pub use self::snapshot::multi_lane;
 pub(crate) use self::space::budget::Usage;
 pub use self::state::VolumeNumber;

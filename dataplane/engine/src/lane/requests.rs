@@ -74,7 +74,7 @@ impl<E: Env, C: Chunks> Requests<E, C> {
     /// Like [`Self::execute`], for a round that is not worth leaving a replica behind. Fails at once if the lane
     /// lacks stores.
     pub(super) async fn execute_optional(&self, want: Request) -> Result<(), LaneError> {
-        if self.base.segments.waits_for_stores() && self.base.segments.lacks_stores() {
+        if self.base.segments.lacks_stores() {
             return Err(LogError::TooFewReplicas.into());
         }
         let ticket = self.submit(want);

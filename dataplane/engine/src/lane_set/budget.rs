@@ -14,12 +14,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum number of map leaves that each lane may cache, regardless of the number of lanes.
 const LEAVES_MIN: usize = 16;
 
-/// The log that the busy shared lanes of a node may have beyond their checkpoints, in bytes. Hosts wait for
-/// its replay if the node dies.
+/// The log that the busy lanes of a node may have beyond their checkpoints, in bytes. Hosts wait for
+/// its replay if the node dies and they fail over.
 const REPLAY_BYTES_MAX: usize = 512 << 20;
-
-/// The least that a lane logs between two checkpoints for the sake of [`REPLAY_BYTES_MAX`].
-const CHECKPOINT_BYTES_MIN: usize = 4 << 20;
 
 impl<E: Env, D: Disk> Inner<E, D> {
     /// Returns this reactor's part of a budget of the node.
@@ -36,7 +33,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     fn divide_budgets(&self, lanes: &[PoolLane<E, D>]) {
         let usage: Vec<_> = lanes.iter().map(Lane::sample_usage).collect();
         let writers = usage.iter().filter(|usage| usage.has_written).count();
-        let replay_bytes = (self.part_of(REPLAY_BYTES_MAX) / writers.max(1)).max(CHECKPOINT_BYTES_MIN);
+        let replay_bytes = self.part_of(REPLAY_BYTES_MAX) / writers.max(1);
         for (lane, leaves) in lanes.iter().zip(divide_cache(self.part_of(self.config.leaves_max), &usage)) {
             lane.set_leaves_max(leaves.max(LEAVES_MIN));
             lane.limit_replay(replay_bytes as u64);

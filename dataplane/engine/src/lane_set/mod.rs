@@ -6,7 +6,7 @@
 
 mod budget;
 mod dedup;
-mod shared;
+mod placement;
 mod unwritten;
 
 use std::cell::{Cell, RefCell};
@@ -16,21 +16,23 @@ use std::time::Duration;
 
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Disk, Env, Instant};
+use placement::Opening;
 use uuid::Uuid;
 
 use crate::chunks::{Chunks, StoreError};
 use crate::dedup::Domains;
-use crate::ids::{Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentKind, SnapshotNumber};
+use crate::ids::{LaneId, LaneKey, REPLICAS_MAX, SnapshotNumber};
 use crate::lane::{
     Compression, Lane, LaneConfig, LaneError, LaneReport, RebuildBudget, Recovery, ReplicationStatus,
-    ScrubProgress, Stores, VolumeDisk, issue_epoch,
+    ScrubProgress, VolumeDisk,
 };
-use crate::log::{Coordinator, LocalCoordinator};
+use crate::log::LogError;
 use crate::remote::{AnyPool, AnyStore, PeerPools, ReadHandles, RemotePool};
+use crate::segment::ReplicaError;
 use crate::store::pool::{Added, Pool, PoolError};
 use crate::store::{ChunkStore, reserve_slots};
-use crate::stripe::{Code, ShardRole, ShardStore};
-pub use shared::{ShardNode, SharedLane, SharedMember};
+use crate::stripe::Code;
+pub use placement::{LanePlacement, ReplicaMember, ShardNode, ShardRole};
 use unwritten::Unwritten;
 pub use unwritten::{UnwrittenDisk, UnwrittenLane};
 
@@ -47,9 +49,6 @@ pub type PoolLane<E, D> = Lane<E, AnyStore<E, D>>;
 pub const LANE_REPLICAS_MAX: usize = 4;
 const _: () = assert!(LANE_REPLICAS_MAX <= REPLICAS_MAX);
 
-/// Maximum number of attempts to open a lane when devices fail during recovery.
-const OPEN_ATTEMPTS_MAX: usize = 3;
-
 /// The lanes of a reactor. Clones share state.
 pub struct LaneSet<E: Env, D: Disk> {
     inner: Rc<Inner<E, D>>,
@@ -65,15 +64,14 @@ struct Inner<E: Env, D: Disk> {
     env: E,
     pool: AnyPool<E, D>,
     config: LaneConfig,
-    coordinator: RefCell<Rc<dyn Coordinator>>,
     lanes: RefCell<BTreeMap<LaneKey, PoolLane<E, D>>>,
     /// Lanes that the control state records as never written. One that is being materialized is also in
     /// `lanes`.
     unwritten: RefCell<BTreeMap<LaneKey, Rc<Unwritten>>>,
     /// Number of lanes on the node's other reactors.
     remote_lane_count: Cell<usize>,
-    /// The lanes that are declared shared, whether or not they are open.
-    shared: RefCell<BTreeMap<LaneKey, SharedLane>>,
+    /// The lanes that are declared, whether or not they are open.
+    placements: RefCell<BTreeMap<LaneKey, LanePlacement>>,
     peer_pools: RefCell<Option<Rc<dyn PeerPools>>>,
     domains: RefCell<Option<Rc<dyn Domains>>>,
     /// The erasure codes of the lanes that have not been materialized.
@@ -96,19 +94,16 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     }
 
     fn with_pool(env: E, pool: AnyPool<E, D>, config: LaneConfig) -> Self {
-        let coordinator: Rc<dyn Coordinator> = Rc::new(LocalCoordinator::default());
-        let coordinator = RefCell::new(coordinator);
         let (lanes, unwritten, remote_lane_count) = (RefCell::default(), RefCell::default(), Cell::new(0));
-        let (shared, peer_pools, domains) = Default::default();
+        let (placements, peer_pools, domains) = Default::default();
         let inner = Rc::new(Inner {
             env,
             pool,
             config,
-            coordinator,
             lanes,
             unwritten,
             remote_lane_count,
-            shared,
+            placements,
             peer_pools,
             domains,
             pending_codes: RefCell::default(),
@@ -118,16 +113,6 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             inner.env.spawn(scrub(inner.env.clone(), Rc::downgrade(&inner), config.scrub_bytes_per_second));
         }
         Self { inner }
-    }
-
-    /// Sets the coordinator for lanes that are created or opened from now on. The default in-memory
-    /// coordinator suffices for unreplicated lanes.
-    pub fn set_coordinator(&self, coordinator: Rc<dyn Coordinator>) {
-        *self.inner.coordinator.borrow_mut() = coordinator;
-    }
-
-    fn coordinator(&self) -> Rc<dyn Coordinator> {
-        Rc::clone(&self.inner.coordinator.borrow())
     }
 
     /// Sets the GC reserve of `store` and adds it to the pool.
@@ -201,90 +186,25 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.inner.lanes.borrow().get(&key).cloned()
     }
 
-    /// Recovers a lane from the pool, inferring its replica count from its chunks.
-    ///
-    /// # Errors
-    /// See [`Lane::open`].
-    pub async fn open(&self, key: LaneKey) -> Result<Recovery, LaneError> {
-        self.open_with(key, None).await
-    }
-
-    /// Recovers a lane with `replicas` replicas, some of which may be missing.
+    /// Recovers a [declared](Self::declare) lane.
     ///
     /// # Errors
     /// See [`Lane::open_with`].
-    pub async fn open_replicated(&self, key: LaneKey, replicas: usize) -> Result<Recovery, LaneError> {
-        self.open_with(key, Some(replicas)).await
-    }
-
-    async fn open_with(&self, key: LaneKey, replicas: Option<usize>) -> Result<Recovery, LaneError> {
-        if let Some(shared) = self.shared(key) {
-            return Box::pin(self.open_shared(key, shared)).await;
-        }
-        let inner = &self.inner;
-        let mut attempts = 0;
-        let (lane, replicas, recovery) = loop {
-            attempts += 1;
-            let (env, stores) = (inner.env.clone(), inner.pool.register_lane(lane_of(key), replicas).await);
-            let replicas = stores.len();
-            let (coordinator, stores) = (self.coordinator(), self.with_shard_store(key, stores).await);
-            match Lane::open_with(env, stores, lane_of(key), coordinator, inner.config).await {
-                // A device failed during recovery. Retry without it.
-                Err(LaneError::Store(error))
-                    if replicas > 1 && error.is_device_error() && attempts < OPEN_ATTEMPTS_MAX => {}
-                opened => {
-                    let (lane, recovery) = opened?;
-                    break (lane, replicas, recovery);
-                }
-            }
-        };
+    pub async fn open(&self, key: LaneKey) -> Result<Recovery, LaneError> {
+        let Opening { stores, coordinator, config } = self.prepare(key).await?;
+        let opened = Lane::open_with(self.inner.env.clone(), stores, lane_of(key), coordinator, config);
+        let (lane, recovery) = Box::pin(opened).await?;
         self.insert(key, &lane);
-        if replicas > 1 {
-            inner.pool.delete_shadowed(key).await;
-        }
-        // Do this before opening the next lane, which may need the slot.
-        lane.release_empty_log_segments().await;
         Ok(recovery)
     }
 
-    /// Deletes all remaining chunks of a lane that is not open.
+    /// Creates an empty volume, and its [declared](Self::declare) lane if that is not open.
     ///
     /// # Errors
-    /// The first error from a store. If the coordinator issues epochs, the errors of [`Lane::discard`], and
-    /// [`LaneError::Unavailable`] if it issues none to this caller.
-    pub async fn discard(&self, key: LaneKey) -> Result<(), LaneError> {
-        let (inner, lane, coordinator) = (&self.inner, lane_of(key), self.coordinator());
-        let stores = inner.pool.register_lane(lane, None).await;
-        let newest = stores.iter().flat_map(|store| store.list(Some(key))).map(|stat| stat.epoch).max();
-        let issued = issue_epoch(&*coordinator, lane, newest.unwrap_or(Epoch(0))).await?;
-        coordinator.forget(lane);
-        let Some(epoch) = issued else { return Ok(inner.pool.discard(lane).await?) };
-        Lane::discard(inner.env.clone(), stores, lane, epoch, inner.config).await
-    }
-
-    /// Creates an empty volume, and its unreplicated lane if that does not exist.
-    ///
-    /// # Errors
-    /// [`LaneError::Exists`], [`LaneError::Full`], or a store error.
+    /// [`LaneError::Exists`], or as [`Lane::open_or_create`].
     pub async fn create_volume(
         &self,
         key: LaneKey,
-        id: VolumeId,
-        size_bytes: u64,
-        compression: Compression,
-    ) -> Result<(), LaneError> {
-        self.create_replicated_volume(key, 1, id, size_bytes, compression).await
-    }
-
-    /// Creates an empty volume. If its lane does not exist, creates it with `replicas` replicas on distinct
-    /// devices.
-    ///
-    /// # Errors
-    /// As [`Self::create_volume`]; [`StoreError::NoDevice`] if there are too few devices.
-    pub async fn create_replicated_volume(
-        &self,
-        key: LaneKey,
-        replicas: usize,
         id: VolumeId,
         size_bytes: u64,
         compression: Compression,
@@ -294,30 +214,28 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         {
             return unwritten.add(id, size_bytes);
         }
-        let lane = self.lane_for_volume(key, replicas, compression).await?;
-        self.end_creation(key, &lane, lane.create_volume(id, size_bytes).await).await
+        self.lane_for_volume(key, compression).await?.create_volume(id, size_bytes).await.map(drop)
     }
 
-    /// Creates an empty thick volume, and its lane with `replicas` replicas if necessary. If the space cannot
+    /// Creates an empty thick volume, and its lane if necessary. If the space cannot
     /// be reserved, has the other lanes reclaim space and retries.
     ///
     /// # Errors
-    /// As [`Self::create_replicated_volume`]; [`LaneError::ReservationRefused`].
+    /// As [`Self::create_volume`]; [`LaneError::ReservationRefused`].
     pub async fn create_thick_volume(
         &self,
         key: LaneKey,
-        replicas: usize,
         id: VolumeId,
         size_bytes: u64,
         compression: Compression,
     ) -> Result<(), LaneError> {
-        let lane = self.lane_for_volume(key, replicas, compression).await?;
+        let lane = self.lane_for_volume(key, compression).await?;
         let mut created = lane.create_thick_volume(id, size_bytes).await;
         if matches!(created, Err(LaneError::ReservationRefused { .. })) {
             self.reclaim_space(Some(key)).await;
             created = lane.create_thick_volume(id, size_bytes).await;
         }
-        self.end_creation(key, &lane, created).await
+        created.map(drop)
     }
 
     /// Has all lanes other than `except` reclaim as much space as they can.
@@ -334,63 +252,31 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     async fn lane_for_volume(
         &self,
         key: LaneKey,
-        replicas: usize,
         compression: Compression,
     ) -> Result<PoolLane<E, D>, LaneError> {
         self.materialize(key).await?;
         match self.lane(key) {
             Some(lane) => Ok(lane),
-            None => self.create(key, replicas, replicas, compression).await,
+            None => self.create(key, compression).await,
         }
     }
 
-    /// Creates a lane of `replicas` replicas, if at least `devices_min` devices accept chunks.
-    async fn create(
-        &self,
-        key: LaneKey,
-        replicas: usize,
-        devices_min: usize,
-        compression: Compression,
-    ) -> Result<PoolLane<E, D>, LaneError> {
-        if let Some(shared) = self.shared(key) {
-            let lane = Box::pin(self.create_shared(key, shared)).await?;
-            if lane.report().compression != compression {
-                lane.set_compression(compression).await?;
+    /// Creates a lane, or opens what an interrupted creation has left.
+    async fn create(&self, key: LaneKey, compression: Compression) -> Result<PoolLane<E, D>, LaneError> {
+        let Opening { stores, coordinator, config } = self.prepare(key).await?;
+        let opened = Lane::open_or_create(self.inner.env.clone(), stores, lane_of(key), coordinator, config);
+        let lane = Box::pin(opened).await.map_err(|error| match error {
+            // A node may be missing only until it has reconnected.
+            LaneError::Store(StoreError::NoDevice)
+            | LaneError::Log(LogError::Failed(ReplicaError { error: StoreError::NoDevice, .. })) => {
+                LaneError::Unavailable("too few replicas are reachable".into())
             }
-            return Ok(lane);
-        }
-        let inner = &self.inner;
-        let (env, mut stores) =
-            (inner.env.clone(), inner.pool.register_lane(lane_of(key), Some(replicas)).await);
-        if devices_min > 1 && !stores[0].can_hold(devices_min - 1) {
-            return Err(StoreError::NoDevice.into());
-        }
-        let left: Vec<_> = stores.iter().flat_map(|store| store.list(Some(key))).collect();
-        if left.iter().any(|stat| stat.id.kind == SegmentKind::Checkpoint) {
-            return Err(LaneError::Unavailable("the lane has data on the devices but is not open".into()));
-        }
-        if !left.is_empty() {
-            // These segments were being created while the lane was deleted. Without a checkpoint they are
-            // unreadable.
-            self.discard(key).await?;
-            stores = inner.pool.register_lane(lane_of(key), Some(replicas)).await;
-        }
-        let stores = self.with_shard_store(key, stores).await;
-        let created = Lane::create_with(env, stores, lane_of(key), self.coordinator(), inner.config).await;
-        let lane = match created {
-            Ok(lane) => lane,
-            // The lane has another writer, so this call must not delete its chunks.
-            Err(error) if error.is_fenced() || matches!(error, LaneError::InUse(_)) => return Err(error),
-            Err(error) => {
-                // Remove the partial lane. If that fails too, the next startup finds it.
-                let _ = self.discard(key).await;
-                return Err(error);
-            }
-        };
-        if compression != Compression::None {
+            error => error,
+        })?;
+        self.insert(key, &lane);
+        if lane.report().compression != compression {
             lane.set_compression(compression).await?;
         }
-        self.insert(key, &lane);
         Ok(lane)
     }
 
@@ -401,16 +287,6 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         if let Some(code) = self.inner.pending_codes.borrow_mut().remove(&key) {
             lane.set_erasure_code(Some(code));
         }
-    }
-
-    /// Adds the pool as the store for shards to the `replicas` of a lane that is not shared, if there are several.
-    async fn with_shard_store(&self, key: LaneKey, replicas: Vec<AnyStore<E, D>>) -> Stores<AnyStore<E, D>> {
-        if replicas.len() < 2 {
-            return replicas.into();
-        }
-        // As one of several replicas, the store avoids unresponsive devices.
-        let store = self.inner.pool.register_lane(lane_of(key).shards(), Some(2)).await.swap_remove(0);
-        Stores { replicas, shards: vec![ShardStore { store, role: ShardRole::All, has_replica: true }] }
     }
 
     /// Calls [`Lane::set_erasure_code`] for an open lane, or once it has been materialized.
@@ -439,33 +315,26 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.inner.remote_lane_count.set(count);
     }
 
-    /// Deletes a volume, and its lane if it was the last volume and the lane is not shared. Succeeds if the
-    /// volume does not exist.
+    /// Deletes a volume. Succeeds if it does not exist. The lane remains until its nodes discard it.
     ///
     /// # Errors
     /// An error from the log or a store.
     pub async fn delete_volume(&self, key: LaneKey, id: VolumeId) -> Result<(), LaneError> {
-        let unwritten = self.unwritten_when_idle(key).await;
-        let was_in_memory = unwritten.as_ref().is_some_and(|unwritten| unwritten.remove(id));
-        let keeps_lane = self.is_shared(key) || unwritten.is_some_and(|unwritten| unwritten.has_volumes());
-        let is_empty = |lane: PoolLane<E, D>| lane.report().volumes.is_empty();
-        if was_in_memory && !keeps_lane && self.lane(key).is_none_or(is_empty) {
-            return self.delete(key).await;
+        if let Some(unwritten) = self.unwritten_when_idle(key).await {
+            unwritten.remove(id);
         }
         let Some(lane) = self.lane(key) else { return Ok(()) };
-        if let Some(number) = lane.number_of(id) {
-            if lane.report().volumes.len() == 1 && !keeps_lane {
-                return self.delete(key).await;
-            }
-            lane.delete_volume(number).await?;
-        }
-        Ok(())
+        let Some(number) = lane.number_of(id) else { return Ok(()) };
+        lane.delete_volume(number).await
     }
 
-    /// Deletes a lane and all its data.
-    async fn delete(&self, key: LaneKey) -> Result<(), LaneError> {
-        self.take_offline(key).await;
-        self.discard(key).await
+    /// Checkpoints and closes a lane, if it is open.
+    ///
+    /// # Errors
+    /// The checkpoint's error. The lane is closed nevertheless, and no acknowledged write is lost.
+    pub async fn close_lane(&self, key: LaneKey) -> Result<(), LaneError> {
+        let Some(lane) = self.remove(key).await else { return Ok(()) };
+        lane.close().await
     }
 
     /// Closes a lane without a checkpoint, because storage that it needs is unavailable. Its volumes return
@@ -474,21 +343,6 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         if let Some(lane) = self.remove(key).await {
             lane.abandon().await;
         }
-    }
-
-    /// Closes the lanes that reject writes after a device failure, except those in `keep_open`. Returns the
-    /// closed lanes.
-    pub async fn take_failed_offline(&self, keep_open: &BTreeSet<LaneKey>) -> Vec<LaneKey> {
-        let failed = |lane: &PoolLane<E, D>| lane.failure().is_some();
-        let keys: Vec<_> = {
-            let lanes = self.inner.lanes.borrow();
-            let closes = |(key, lane): &(&LaneKey, &PoolLane<E, D>)| failed(lane) && !keep_open.contains(key);
-            lanes.iter().filter(closes).map(|(key, _)| *key).collect()
-        };
-        for key in &keys {
-            self.take_offline(*key).await;
-        }
-        keys
     }
 
     /// Returns the open lanes that need a segment without a replica on any device in the pool.
@@ -517,33 +371,19 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         Some(lane.disk(lane.number_of(id)?, block_bytes))
     }
 
-    /// Creates a volume that inherits all its blocks, and its lane with `replicas` replicas if necessary.
+    /// Creates a volume that inherits all its blocks, and its lane if necessary.
     ///
     /// # Errors
-    /// As [`Self::create_replicated_volume`].
+    /// As [`Self::create_volume`].
     pub async fn create_inherited_volume(
         &self,
         key: LaneKey,
-        replicas: usize,
         id: VolumeId,
         size_bytes: u64,
         compression: Compression,
     ) -> Result<(), LaneError> {
-        let lane = self.lane_for_volume(key, replicas, compression).await?;
-        self.end_creation(key, &lane, lane.create_inherited(id, size_bytes).await).await
-    }
-
-    /// Returns the result of a volume's creation, after deleting a lane that it has left without volumes.
-    async fn end_creation<T>(
-        &self,
-        key: LaneKey,
-        lane: &PoolLane<E, D>,
-        created: Result<T, LaneError>,
-    ) -> Result<(), LaneError> {
-        if created.is_err() && !self.is_shared(key) && lane.report().volumes.is_empty() {
-            self.delete(key).await?;
-        }
-        created.map(drop)
+        let lane = self.lane_for_volume(key, compression).await?;
+        lane.create_inherited(id, size_bytes).await.map(drop)
     }
 
     /// Creates volume `to` as a clone of volume `from` in `snapshot`.

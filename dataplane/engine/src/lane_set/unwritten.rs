@@ -6,9 +6,9 @@
 //!
 //! | Crash | What startup finds ([`LaneSet::open_unwritten`]) |
 //! |---|---|
-//! | before the lane's first checkpoint | chunks that hold no data; they are deleted |
-//! | after it, before the commit | a lane that may lack volumes; it is opened and completed |
-//! | after the commit | an ordinary lane, which is unavailable while its devices are missing |
+//! | before the commit of the lane's first checkpoint | chunks that hold no data; they are deleted |
+//! | after it, before the commit that it has data | a lane that may lack volumes; it is opened and completed |
+//! | after both | an ordinary lane, which is unavailable while its devices are missing |
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,18 +21,13 @@ use ashlar_env::sync::WaitList;
 use ashlar_env::units::{ByteRange, VolumeId};
 use ashlar_env::{Disk, Env};
 
-use super::{LaneSet, PoolLane, lane_of};
-use crate::chunks::{Chunks, Reservation, StoreError};
+use super::{LaneSet, Opening, PoolLane, lane_of};
+use crate::chunks::StoreError;
 use crate::ids::LaneKey;
 use crate::lane::{
-    Compression, LaneError, LaneReport, ScrubReport, VolumeDisk, VolumeReport, cipher_of, disk_error,
-    disk_info, may_hold_data,
+    Compression, Lane, LaneError, LaneReport, ScrubReport, VolumeDisk, VolumeReport, disk_error, disk_info,
 };
-use crate::log::Inventory;
 use crate::remote::AnyStore;
-
-/// Segments that a new lane takes: the log, the log's preallocated segment, map pages and checkpoints.
-const NEW_LANE_SEGMENTS: u32 = 4;
 
 /// A lane that was never written.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,8 +45,6 @@ pub(super) struct Unwritten {
     /// A volume is removed from here once it exists in the lane.
     spec: RefCell<UnwrittenLane>,
     is_materializing: Cell<bool>,
-    /// A device failed while the lane was created, and may still hold chunks of that attempt.
-    may_have_leftovers: Cell<bool>,
     /// The number of completed attempts to materialize, and the result of the last one.
     attempts: RefCell<(u64, Result<(), LaneError>)>,
     /// Also notified when the lane is closed.
@@ -93,11 +86,6 @@ impl Unwritten {
         }
     }
 
-    /// Returns true if a volume exists in memory only.
-    pub fn has_volumes(&self) -> bool {
-        !self.spec.borrow().volumes.is_empty()
-    }
-
     /// Adds a volume.
     pub fn add(&self, id: VolumeId, size_bytes: u64) -> Result<(), LaneError> {
         let volumes = &mut self.spec.borrow_mut().volumes;
@@ -108,9 +96,9 @@ impl Unwritten {
         Ok(())
     }
 
-    /// Removes a volume. Returns false if it is not one of those in memory.
-    pub fn remove(&self, id: VolumeId) -> bool {
-        self.spec.borrow_mut().volumes.remove(&id).is_some()
+    /// Removes a volume, if it is one of those in memory.
+    pub fn remove(&self, id: VolumeId) {
+        self.spec.borrow_mut().volumes.remove(&id);
     }
 }
 
@@ -121,7 +109,6 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let unwritten = Unwritten {
             spec: RefCell::new(spec),
             is_materializing: Cell::new(false),
-            may_have_leftovers: Cell::new(false),
             attempts: RefCell::new((0, Ok(()))),
             attempt_ended: WaitList::default(),
         };
@@ -130,31 +117,19 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
 
     /// Opens a lane that the control state records as never written. The devices may hold it nevertheless,
     /// after a crash during the first write or if the control state was restored from a backup. Its data is
-    /// then used. The caller must ensure that no missing device can hold part of it.
+    /// then used. If the state may have been restored, the caller must ensure that no missing device
+    /// can hold all of it.
     ///
     /// # Errors
-    /// As [`Self::open_replicated`], if the devices have chunks that may hold data and the lane cannot be
+    /// As [`Self::open`], if the devices have chunks that may hold data and the lane cannot be
     /// opened.
     pub async fn open_unwritten(&self, key: LaneKey, spec: UnwrittenLane) -> Result<(), LaneError> {
-        if let Some(shared) = self.shared(key) {
-            // Without a committed checkpoint, the stores hold at most the remains of a creation.
-            let is_created = shared.coordinator.checkpoint(lane_of(key)).is_some_and(|it| it.sequence > 0);
-            if is_created && self.lane(key).is_none() {
-                self.open_shared(key, shared).await?;
-            }
-        } else if self.lane(key).is_none() {
-            // Without its key, the lane could not take its first write.
-            self.coordinator().data_key(lane_of(key)).map_err(LaneError::Key)?;
-            let stores = self.inner.pool.register_lane(lane_of(key), Some(spec.replicas)).await;
-            let chunks: Vec<_> = stores.iter().flat_map(|store| store.list(Some(key))).collect();
-            if !chunks.is_empty() {
-                let cipher = cipher_of(&self.inner.env, &*self.coordinator(), lane_of(key))?;
-                match self.open_replicated(key, spec.replicas).await {
-                    Err(LaneError::Corrupt(_)) if !may_hold_data(&stores[0], &cipher, &chunks).await => {
-                        self.discard(key).await?;
-                    }
-                    opened => drop(opened?),
-                }
+        if self.lane(key).is_none() {
+            let Opening { stores, coordinator, config } = self.prepare(key).await?;
+            let opened =
+                Lane::open_if_created(self.inner.env.clone(), stores, lane_of(key), coordinator, config);
+            if let Some(lane) = Box::pin(opened).await? {
+                self.insert(key, &lane);
             }
         }
         self.declare_unwritten(key, spec);
@@ -249,27 +224,16 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     }
 
     async fn try_materialize(&self, key: LaneKey, unwritten: &Unwritten) -> Result<(), LaneError> {
-        let UnwrittenLane { replicas, compression, volumes } = unwritten.spec.borrow().clone();
+        let UnwrittenLane { compression, volumes, .. } = unwritten.spec.borrow().clone();
         let lane = match self.lane(key) {
             Some(lane) => lane,
-            None if self.is_shared(key) => self.create(key, replicas, 1, compression).await?,
-            // Another attempt would use the same chunk IDs, and the leftovers could shadow its chunks.
-            None if unwritten.may_have_leftovers.get()
-                && self.coordinator().inventory() == Inventory::Partial =>
-            {
-                return Err(LaneError::Unavailable("a missing device may hold part of the lane".into()));
-            }
-            None => self.create_in_reserved_space(key, replicas).await.inspect_err(|error| {
-                if !matches!(error, LaneError::Full | LaneError::Store(StoreError::NoDevice)) {
-                    unwritten.may_have_leftovers.set(true);
-                }
-            })?,
+            None => self.create(key, compression).await?,
         };
         if lane.report().compression != compression {
             lane.set_compression(compression).await?;
         }
         for (volume, size_bytes) in volumes {
-            // An earlier owner of a shared lane may have got this far.
+            // An earlier owner may have got this far.
             match lane.number_of(volume) {
                 Some(number) => lane.resize_volume(number, size_bytes).await?,
                 None => drop(lane.create_volume(volume, size_bytes).await?),
@@ -277,43 +241,10 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             unwritten.remove(volume);
         }
         // A failed commit may still be durable, so keep the lane.
-        let coordinator = self.shared(key).map_or_else(|| self.coordinator(), |shared| shared.coordinator);
-        coordinator.commit_written(lane_of(key)).await.map_err(|error| {
+        self.placement(key)?.coordinator.commit_written(lane_of(key)).await.map_err(|error| {
             let why = format!("the control state cannot record the group's first write: {error}");
             StoreError::Disk(DiskError::Medium(why)).into()
         })
-    }
-
-    /// Creates a lane, with fewer replicas while devices are missing. Its slots are reserved first: otherwise
-    /// many concurrent first writes would exhaust the compaction reserve, and busy lanes would take each slot
-    /// that they free.
-    async fn create_in_reserved_space(
-        &self,
-        key: LaneKey,
-        replicas: usize,
-    ) -> Result<PoolLane<E, D>, LaneError> {
-        let lane = lane_of(key);
-        let store = self.inner.pool.register_lane(lane, Some(replicas)).await.swap_remove(0);
-        let available = (0..replicas).filter(|existing| store.can_hold(*existing)).count() as u8;
-        if available == 0 {
-            return Err(StoreError::NoDevice.into());
-        }
-        let reserve =
-            |segments| store.reserve_space(lane, Reservation { segments, replicas: available }, false);
-        let mut may_reclaim = true;
-        let created = loop {
-            match reserve(NEW_LANE_SEGMENTS).await {
-                Ok(()) => break self.create(key, replicas, 1, Compression::None).await,
-                Err(possible) if may_reclaim => {
-                    let _ = reserve(possible).await;
-                    may_reclaim = store.request_gc(lane).await;
-                }
-                Err(_) => break Err(LaneError::Full),
-            }
-        };
-        // Releasing a reservation cannot fail.
-        let _ = reserve(0).await;
-        created.map_err(|error| if error == StoreError::Full.into() { LaneError::Full } else { error })
     }
 }
 

@@ -3,19 +3,18 @@
 use std::rc::Rc;
 
 use ashlar_env::Env;
-use ashlar_env::disk::DiskError;
 use ashlar_env::sync::WaitList;
-
-use crate::chunks::{Chunk, Chunks, Seal, StoreError, timeout_error};
-use crate::ids::{GRANULE_BYTES, ReplicaSet, SegmentId};
-use crate::segment::{Replica, ReplicaError};
-use crate::timeout::pause_tolerant_sleep;
 
 use super::op::{LogError, Op, Sink, runs};
 use super::state::{InFlight, Item, State};
 use super::writer::{Completion, Shared};
+use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::format::applied::{Applied, AppliedOp, BlockLocation, Position};
 use crate::format::record::stored_bytes;
+use crate::ids::{GRANULE_BYTES, ReplicaSet, SegmentId};
+use crate::segment::{Replica, ReplicaError};
+use crate::stripe::is_outage;
+use crate::timeout::pause_tolerant_sleep;
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Handles the completion of an append to one replica.
@@ -25,13 +24,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let is_same = |record: &InFlight| (record.segment, record.sequence) == id;
         match done.result {
             Ok(()) => {
-                let record = state.in_flight.iter_mut().find(|record| is_same(record));
-                let is_awaited = record.is_some();
-                if let Some(record) = record {
-                    record.pending = record.pending.without(ReplicaSet::single(done.replica_index));
-                }
                 // The stall that excluded a store must not lengthen its timeout when it returns.
-                if is_awaited || !self.segments.is_shared() {
+                if let Some(record) = state.in_flight.iter_mut().find(|record| is_same(record)) {
+                    record.pending = record.pending.without(ReplicaSet::single(done.replica_index));
                     let took = self.env.now().since(done.started);
                     state.latency[usize::from(done.replica_index)].add(took);
                 }
@@ -114,18 +109,14 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.env.spawn(async move { shared.seal(segment, seal).await });
     }
 
-    /// Seals the replicas of `segment` and returns the failures, or `None` if the log has ended. A shared
-    /// lane retries while no replica is reachable.
+    /// Seals the replicas of `segment` and returns the failures, or `None` if the log has ended. Retries
+    /// while no replica is reachable, or no device is available in place of a failed one.
     async fn seal_replicas(&self, segment: SegmentId, seal: Seal) -> Option<Vec<ReplicaError>> {
         loop {
-            let (replicas, epoch) = (self.segments.replicas(segment), self.epoch);
-            let count = replicas.len();
-            let seals = replicas.into_iter().map(|Replica { replica_index, chunk }| {
-                (replica_index, async move { chunk.seal(epoch, seal).await })
-            });
+            let replicas = self.segments.replica_set(segment);
             let deadline = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
             let mut failures = Vec::new();
-            for (replica_index, sealed) in self.segments.join_stores(deadline, seals).await {
+            for (replica_index, sealed) in self.segments.seal(segment, replicas, seal, deadline).await {
                 match sealed {
                     Ok(()) => {}
                     Err(StoreError::Fenced { fence }) => {
@@ -136,9 +127,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 }
             }
             let may_return = |failed: &ReplicaError| {
-                failed.error == StoreError::Disk(DiskError::Gone) || failed.error == timeout_error()
+                is_outage(&failed.error) || matches!(failed.error, StoreError::NoDevice | StoreError::Full)
             };
-            if !self.segments.is_shared() || failures.len() < count || !failures.iter().any(may_return) {
+            if failures.len() < replicas.len() || !failures.iter().any(may_return) {
                 return Some(failures);
             }
             self.env.sleep_until(self.env.now().plus(self.config.create_retry_interval)).await;

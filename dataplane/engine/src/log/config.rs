@@ -21,8 +21,11 @@ pub struct LogConfig {
     /// The append latency up to which a replica is never considered slow.
     pub latency_floor: Duration,
     /// Timeout for a store to raise a fence, or to create or seal a chunk, once another store has responded.
-    /// Also the timeout of an append to a replica that the log cannot continue without.
+    /// Also the timeout of an append to a replica without which too few would remain.
     pub response_timeout: Duration,
+    /// Timeout for a store although no other has responded. With `None`, hosts wait for a paused device instead of
+    /// getting errors, until its node abandons it.
+    pub last_store_timeout: Option<Duration>,
     /// Time for which a store may lag behind `min_replicas` others in any operation except an append to the
     /// log. `None` leaves only `response_timeout`.
     pub lag_timeout: Option<Duration>,
@@ -54,6 +57,7 @@ impl Default for LogConfig {
             latency_multiple: 8,
             latency_floor: Duration::from_millis(20),
             response_timeout: Duration::from_secs(1),
+            last_store_timeout: None,
             lag_timeout: None,
             min_replicas: 1,
             stand_in_timeout: None,
@@ -82,8 +86,6 @@ ashlar_env::planted_bugs! {
         skip_fence,
         /// A new owner lists a store's chunks before it fences the store.
         list_before_fence,
-        /// Discarding a lane adopts the epoch of a newer writer's fence.
-        delete_with_fence_epoch,
         /// Recovery excludes absent replicas from a segment even if too few remain, and copies nothing.
         exclude_below_minimum,
     }

@@ -1,6 +1,6 @@
 //! The coordinator, which durably records the decisions that invalidate a replica.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::future::{Future, ready};
 use std::ops::Range;
@@ -8,10 +8,11 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::chunks::Inventory;
+use super::Planted;
+use crate::chunks::StoreError;
 use crate::encryption::XtsKey;
 use crate::ids::{Epoch, LaneId, LaneKey, ReplicaSet, SegmentId};
-use crate::segment::Sites;
+use crate::segment::{FenceBug, Fencing, Sites};
 
 /// A decision on where a segment ends, which of its replicas are valid, and where the log continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,31 +61,21 @@ pub type Commit<T> = Pin<Box<dyn Future<Output = Result<T, CommitError>>>>;
 /// becomes visible later. Otherwise a writer that was superseded during its recovery could refer to a segment
 /// that its successor has deleted.
 pub trait Coordinator: 'static {
-    /// Durably issues an epoch for `lane` that exceeds `above` and all epochs issued before, even to a lane
-    /// that was forgotten since. Returns `None` if the lane cannot have two writers at a time; it then
-    /// derives its epoch from its chunks.
+    /// Durably issues an epoch for `lane` that exceeds `above` and all epochs issued before.
     ///
     /// # Errors
     /// [`CommitError`] if the caller does not own the lane, or the commit failed.
-    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Option<Epoch>> {
-        let _ = (lane, above);
-        Box::pin(ready(Ok(None)))
-    }
+    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Epoch>;
 
     /// Durably reserves segment numbers for the writer with the issued `epoch`. The range starts at `first`
-    /// or above, and after all ranges reserved before. A coordinator that issues epochs must implement this.
+    /// or above, and after all ranges reserved before.
     ///
     /// # Errors
     /// [`CommitError`]; the numbers may have been reserved nevertheless.
-    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
-        let _ = (lane, epoch, first);
-        Box::pin(ready(Err(CommitError("the coordinator reserves no segment numbers".into()))))
-    }
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>>;
 
     /// Returns the highest epoch of `lane` that is known to have been issued or to have committed.
-    fn newest_epoch(&self, lane: LaneId) -> Option<Epoch> {
-        self.checkpoint(lane).map(|checkpoint| checkpoint.epoch)
-    }
+    fn newest_epoch(&self, lane: LaneId) -> Option<Epoch>;
 
     /// Commits `decision`. Completes when the commit is durable.
     ///
@@ -102,10 +93,7 @@ pub trait Coordinator: 'static {
     ///
     /// # Errors
     /// [`CommitError`]; the checkpoint may have been committed nevertheless.
-    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit<()> {
-        let _ = checkpoint;
-        Box::pin(ready(Ok(())))
-    }
+    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit<()>;
 
     /// Commits that a previously unwritten lane now has data, so that it is not mistaken for an empty one
     /// while its devices are missing. Completes when the commit is durable.
@@ -117,17 +105,9 @@ pub trait Coordinator: 'static {
         Box::pin(ready(Ok(())))
     }
 
-    /// Drops all state of a permanently deleted lane.
-    fn forget(&self, lane: LaneId) {
-        let _ = lane;
-    }
-
     /// Returns the last value committed by `commit_checkpoint` for `lane`, if any. Its epoch is that of the
     /// last committed checkpoint or decision; issuing an epoch does not change it.
-    fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
-        let _ = lane;
-        None
-    }
+    fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin>;
 
     /// Returns the sites of the stores of `lane`, or `None` if no two of them share a site.
     fn sites(&self, lane: LaneId) -> Option<Sites> {
@@ -161,11 +141,24 @@ pub trait Coordinator: 'static {
         let _ = lane;
         Ok(None)
     }
+}
 
-    /// Returns whether recovery sees every chunk that still exists.
-    fn inventory(&self) -> Inventory {
-        Inventory::Partial
-    }
+/// Returns the state of the writer of `lane` to which `coordinator` has issued `epoch`.
+#[must_use]
+pub fn fencing(coordinator: &Rc<dyn Coordinator>, lane: LaneId, epoch: Epoch, planted: Planted) -> Fencing {
+    let coordinator = Rc::clone(coordinator);
+    let reserve = move |first| -> Pin<Box<dyn Future<Output = _>>> {
+        let coordinator = Rc::clone(&coordinator);
+        Box::pin(async move {
+            let reserved = coordinator.reserve_segments(lane, epoch, first).await;
+            reserved.map_err(|_| match coordinator.newest_epoch(lane) {
+                Some(newer) if newer > epoch => StoreError::Fenced { fence: newer.0 },
+                _ => StoreError::NoSegmentNumber,
+            })
+        })
+    };
+    let bug = planted.list_before_fence().then_some(FenceBug::ListsFirst);
+    Fencing::new(epoch, Box::new(reserve), bug.or(planted.skip_fence().then_some(FenceBug::OnlyLists)))
 }
 
 /// The oldest valid checkpoint of a lane.
@@ -191,30 +184,26 @@ struct Issued {
     segments_end: u32,
 }
 
-/// An in-memory coordinator for tests and for unreplicated lanes, which never need a decision. Clones share
-/// state.
+/// An in-memory coordinator for tests and offline tools. It issues an epoch to every caller. Clones share state.
 #[derive(Clone, Default)]
 pub struct LocalCoordinator {
     decisions: Rc<RefCell<Vec<Decision>>>,
     checkpoints: Rc<RefCell<BTreeMap<LaneId, CheckpointMin>>>,
     epochs: Rc<RefCell<BTreeMap<LaneId, Epoch>>>,
-    inventory: Rc<Cell<Inventory>>,
     keys: Rc<RefCell<BTreeMap<LaneKey, XtsKey>>>,
-    /// `None` unless the coordinator issues epochs.
-    issued: Option<Rc<RefCell<BTreeMap<LaneId, Issued>>>>,
+    issued: Rc<RefCell<BTreeMap<LaneId, Issued>>>,
 }
 
 impl LocalCoordinator {
-    /// Creates a coordinator that issues an epoch to every caller.
-    #[must_use]
-    pub fn issuing() -> Self {
-        Self { issued: Some(Rc::default()), ..Self::default() }
-    }
-
     /// Creates a coordinator preloaded with the commits of another one.
     #[must_use]
     pub fn with_commits(decisions: Vec<Decision>, checkpoints: Vec<CheckpointMin>) -> Self {
         let known = Self::default();
+        let epochs = decisions
+            .iter()
+            .map(|it| (it.lane, it.epoch))
+            .chain(checkpoints.iter().map(|it| (it.lane, it.epoch)));
+        epochs.for_each(|(lane, epoch)| known.advance_epoch(lane, epoch));
         *known.decisions.borrow_mut() = decisions;
         *known.checkpoints.borrow_mut() = checkpoints.into_iter().map(|known| (known.lane, known)).collect();
         known
@@ -240,11 +229,6 @@ impl LocalCoordinator {
         Ok(())
     }
 
-    /// Sets the answer of [`Coordinator::inventory`], which is [`Inventory::Complete`] by default.
-    pub fn set_inventory(&self, inventory: Inventory) {
-        self.inventory.set(inventory);
-    }
-
     /// Sets the keys of the lanes that are encrypted.
     pub fn set_keys(&self, keys: BTreeMap<LaneKey, XtsKey>) {
         self.keys.replace(keys);
@@ -258,27 +242,25 @@ impl LocalCoordinator {
 }
 
 impl Coordinator for LocalCoordinator {
-    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Option<Epoch>> {
+    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Epoch> {
         let epoch = Epoch(self.newest_epoch(lane).map_or(above, |newest| newest.max(above)).0 + 1);
-        let Some(issued) = &self.issued else { return Box::pin(ready(Ok(None))) };
-        issued.borrow_mut().entry(lane).or_default().epoch = epoch.0;
-        Box::pin(ready(Ok(Some(epoch))))
+        self.issued.borrow_mut().entry(lane).or_default().epoch = epoch.0;
+        Box::pin(ready(Ok(epoch)))
     }
 
     fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
-        let reserved = self.check_epoch(lane, epoch).and_then(|()| {
-            let issued = self.issued.as_ref().ok_or_else(|| CommitError("no epoch was issued".into()))?;
-            let mut issued = issued.borrow_mut();
+        let reserved = self.check_epoch(lane, epoch).map(|()| {
+            let mut issued = self.issued.borrow_mut();
             let end = &mut issued.entry(lane).or_default().segments_end;
             let start = first.0.max(*end);
             *end = start.saturating_add(RESERVED_SEGMENTS);
-            Ok(start..*end)
+            start..*end
         });
         Box::pin(ready(reserved))
     }
 
     fn newest_epoch(&self, lane: LaneId) -> Option<Epoch> {
-        let issued = self.issued.as_ref().and_then(|issued| issued.borrow().get(&lane).copied());
+        let issued = self.issued.borrow().get(&lane).copied();
         self.epochs.borrow().get(&lane).copied().max(issued.map(|issued| Epoch(issued.epoch)))
     }
 
@@ -294,6 +276,7 @@ impl Coordinator for LocalCoordinator {
         let decisions = self.decisions.borrow();
         decisions.iter().rev().find(|d| d.lane == lane && d.segment == segment).copied()
     }
+
     fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit<()> {
         if let Err(error) = self.admit(checkpoint.lane, checkpoint.epoch) {
             return Box::pin(ready(Err(error)));
@@ -305,12 +288,6 @@ impl Coordinator for LocalCoordinator {
         Box::pin(ready(Ok(())))
     }
 
-    fn forget(&self, lane: LaneId) {
-        self.decisions.borrow_mut().retain(|decision| decision.lane != lane);
-        self.checkpoints.borrow_mut().remove(&lane);
-        self.epochs.borrow_mut().remove(&lane);
-    }
-
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
         let known = self.checkpoints.borrow().get(&lane).copied()?;
         let current = self.epochs.borrow().get(&lane).copied();
@@ -319,9 +296,5 @@ impl Coordinator for LocalCoordinator {
 
     fn data_key(&self, lane: LaneId) -> Result<Option<XtsKey>, String> {
         Ok(self.keys.borrow().get(&lane.key).cloned())
-    }
-
-    fn inventory(&self) -> Inventory {
-        self.inventory.get()
     }
 }

@@ -26,11 +26,10 @@
 //! flight on the other replicas. For each affected segment, the [`Coordinator`] then commits where it ends,
 //! which replicas are excluded, and where the log continues. Only then are the records in flight
 //! acknowledged, and the log continues in a new segment on the remaining replicas. The records need not be
-//! resent, because they are durable on all valid replicas. If the only replica fails, or all do, the log
-//! fails permanently ([`LogError::Failed`]).
+//! resent, because they are durable on all valid replicas.
 //!
-//! If fewer than [`LogConfig::min_replicas`] remain, or none of a shared lane, the log instead waits until
-//! enough stores are available, and sends the records in flight again (`reconfigure.rs`).
+//! If fewer than [`LogConfig::min_replicas`] remain, the log instead waits until enough stores are available,
+//! and sends the records in flight again (`reconfigure.rs`).
 //!
 //! Replicas are added back in the same way ([`Log::add_replicas`]): a new segment is created on more stores,
 //! and nothing in it is acknowledged until the coordinator has committed that the log continues there.
@@ -61,7 +60,9 @@ pub use crate::format::applied::Event;
 pub use crate::format::applied::{Applied, AppliedOp, BlockLocation, Position};
 pub use crate::format::record::BlockChecksum;
 pub use config::{LogConfig, Planted};
-pub use coordinator::{CheckpointMin, Commit, CommitError, Coordinator, Decision, LocalCoordinator, Remedy};
+pub use coordinator::{
+    CheckpointMin, Commit, CommitError, Coordinator, Decision, LocalCoordinator, Remedy, fencing,
+};
 pub use op::{LogError, Op, Sink};
 pub use recover::{RecoverError, Recovered, recover};
 pub use writer::{Append, Log};

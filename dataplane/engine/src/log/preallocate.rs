@@ -6,14 +6,13 @@ use std::task::Poll;
 
 use ashlar_env::Env;
 
+use super::op::Sink;
+use super::state::{OpenSegment, Spare};
+use super::writer::{Log, Shared};
 use crate::chunks::{Chunks, StoreError, timeout_error};
 use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
 use crate::segment::{ReplicaError, Replicas};
 use crate::timeout::pause_tolerant_sleep;
-
-use super::op::Sink;
-use super::state::{OpenSegment, Spare};
-use super::writer::{Log, Shared};
 
 impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     /// Adds replicas to the log if devices are available for more than the current segment has. Returns true
@@ -35,7 +34,9 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         let replica_set = shared.segments.placeable(current);
         if !current.without(replica_set).is_empty() {
             // An idle log does not notice that a store is unreachable. The next call drops it.
-            shared.segments.suspend(current.without(replica_set));
+            shared
+                .segments
+                .suspend(current.iter().filter(|at| !shared.segments.store(*at).can_hold(0)).collect());
             return false;
         }
         if replica_set == current {

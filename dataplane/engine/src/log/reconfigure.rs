@@ -26,20 +26,19 @@ use std::task::Poll;
 
 use ashlar_env::slots::Slots;
 use ashlar_env::timeout::with_deadline;
-use ashlar_env::{Env, Instant};
-
-use crate::chunks::{Chunks, Seal, StoreError};
-use crate::ids::{ReplicaSet, SegmentId};
+use ashlar_env::{DiskError, Env, Instant};
 
 use super::coordinator::Decision;
 use super::op::{LogError, Sink};
 use super::state::{OpenSegment, Spare};
 use super::writer::{Completion, Shared};
+use crate::chunks::{Chunks, Seal, StoreError};
 use crate::format::applied::Position;
+use crate::ids::{ReplicaSet, SegmentId};
+use crate::segment::ReplicaError;
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
-    /// Continues the log without the broken replicas. Fails the log if no replica is left, unless the lane is
-    /// shared.
+    /// Continues the log without the broken replicas.
     pub async fn reconfigure<F: Future<Output = Completion>, T: Future<Output = ()> + Unpin>(
         self: &Rc<Self>,
         slots: &mut Slots<F>,
@@ -58,6 +57,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             state.current.replica_set().and(state.broken)
         };
         self.segments.suspend(broken);
+        if let Some(full) = self.lack_of_space() {
+            self.fail(full.into());
+        }
         // The sites may have changed since the wait ended for lack of replicas.
         let next = if self.healthy_appends_done() { self.create_on_healthy().await } else { None };
         match next {
@@ -79,8 +81,17 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     /// Returns true if the log must wait for stores, because too few of its replicas are healthy.
     fn lacks_replicas(&self) -> bool {
-        let healthy = self.state.borrow().healthy();
-        !self.segments.suffices(healthy) && (!healthy.is_empty() || self.segments.is_shared())
+        !self.segments.suffices(self.state.borrow().healthy())
+    }
+
+    /// Returns the error of the last replica, if the storage below its device has run out of space. Another segment
+    /// would fail in the same way, and hosts must learn the cause.
+    fn lack_of_space(&self) -> Option<ReplicaError> {
+        let state = self.state.borrow();
+        state
+            .last_error
+            .clone()
+            .filter(|it| state.healthy().is_empty() && it.error == DiskError::NoSpace.into())
     }
 
     /// Ends the log after its last acknowledged record, and continues it once enough stores are available.
@@ -143,14 +154,17 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             if is_closed {
                 self.fail(LogError::Stopped);
             }
-            let mut stores = self.segments.placeable(healthy);
+            let (mut candidates, mut stores) = (self.segments.all(), self.segments.placeable(healthy));
             let was_lacking = !self.segments.suffices(stores);
             while self.segments.suffices(stores) && self.state.borrow().failed.is_none() {
                 match self.create_segment(stores, true).await {
                     Ok((segment, replicas)) => return Some(OpenSegment { segment, replicas, end: 0 }),
                     Err(failed) => match failed.error {
                         StoreError::Fenced { .. } | StoreError::NoSegmentNumber => self.fail(failed.into()),
-                        _ => stores = stores.without(ReplicaSet::single(failed.replica_index)),
+                        _ => {
+                            candidates = candidates.without(ReplicaSet::single(failed.replica_index));
+                            stores = self.segments.placeable_among(candidates, healthy);
+                        }
                     },
                 }
             }
@@ -208,12 +222,6 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 let spare = std::mem::replace(&mut state.spare, Spare::Missing);
                 (state.current.segment, state.healthy(), state.broken, spare, state.wider.take())
             };
-            // Fail even if other stores are writable: the current segment would have no valid replica.
-            if healthy.is_empty() {
-                let why = self.state.borrow_mut().last_error.clone().expect("a broken replica has an error");
-                self.fail(why.into());
-                return None;
-            }
             if let Some(wider) = wider {
                 let is_next = wider.segment > present;
                 let wider = Spare::Ready(wider);
@@ -303,7 +311,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let mut state = self.state.borrow_mut();
             state.current = next;
             state.is_narrow = !self.segments.follow_log(replica_set);
-            for replica_index in broken.iter().filter(|_| self.segments.is_shared()) {
+            for replica_index in broken.iter() {
                 state.latency[usize::from(replica_index)] = Default::default();
             }
             // The dropped replicas are not part of the new segment.

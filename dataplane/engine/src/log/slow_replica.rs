@@ -16,13 +16,12 @@ use std::time::Duration;
 use ashlar_env::disk::DiskError;
 use ashlar_env::{Env, Instant};
 
-use crate::chunks::{Chunks, StoreError};
-use crate::segment::ReplicaError;
-use crate::timeout::STEPS;
-
 use super::op::Sink;
 use super::writer::Shared;
+use crate::chunks::{Chunks, StoreError};
 use crate::ids::ReplicaSet;
+use crate::segment::ReplicaError;
+use crate::timeout::STEPS;
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Keeps `timer` armed while a replica can time out, and marks timed-out replicas as broken.
@@ -62,7 +61,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     fn earliest_deadline(&self) -> Option<Instant> {
         let state = self.state.borrow();
         let healthy = state.healthy();
-        if healthy.len() < 2 && !self.segments.is_shared() {
+        if healthy.len() < 2 && self.config.last_store_timeout.is_none() {
             return None;
         }
         let pending = state.in_flight.iter().flat_map(|record| {
@@ -92,9 +91,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let timeouts = timed_out.iter().map(|index| self.timeout(&state.latency[usize::from(index)]));
             let restarts = state.in_flight.iter().map(|record| record.restarts).max().unwrap_or(0);
             let waited = timeouts.min().unwrap_or_default().saturating_mul(restarts + 1);
-            let can_wait_for_stores = !remaining.is_empty() || self.segments.is_shared();
-            let stand_in_timeout = self.config.stand_in_timeout.filter(|_| !remaining.is_empty());
-            if waited < stand_in_timeout.unwrap_or(self.config.response_timeout) || !can_wait_for_stores {
+            let limit = match remaining.is_empty() {
+                true => self.config.last_store_timeout,
+                false => self.config.stand_in_timeout.or(Some(self.config.response_timeout)),
+            };
+            if limit.is_none_or(|limit| waited < limit) {
                 // Restart all timeouts, so that the first replicas to respond survive.
                 for record in &mut state.in_flight {
                     (record.started, record.restarts) = (now, record.restarts + 1);
@@ -115,7 +116,6 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     fn timeout(&self, latency: &super::latency::Latency) -> Duration {
         let (floor, limit) =
             (self.config.latency_floor * self.segments.lag_factor(), self.config.response_timeout);
-        let timeout = latency.timeout(self.config.latency_multiple, floor);
-        if self.segments.is_shared() { timeout.min(limit.max(floor)) } else { timeout }
+        latency.timeout(self.config.latency_multiple, floor).min(limit.max(floor))
     }
 }

@@ -11,7 +11,7 @@ use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Clock, Instant};
 
 use super::{Segments, Sites, Timer};
-use crate::chunks::{Chunks, StoreError, StoreInfo, timeout_error};
+use crate::chunks::{Chunks, Reservation, StoreError, StoreInfo, timeout_error};
 use crate::ids::{ReplicaSet, SegmentId};
 use crate::timeout::pause_tolerant_sleep;
 
@@ -102,11 +102,6 @@ impl<C: Chunks> Segments<C> {
         self.suffices(replicas)
     }
 
-    /// Returns true if the lane waits for stores to return when it has too few, instead of failing.
-    pub(crate) fn waits_for_stores(&self) -> bool {
-        self.is_shared() || self.min_replicas() > 1
-    }
-
     /// Returns true if the stores that can hold a new segment do not [suffice](Self::suffices).
     pub(crate) fn lacks_stores(&self) -> bool {
         !self.suffices(self.placeable(ReplicaSet::EMPTY))
@@ -126,9 +121,9 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Returns the state of the stores whose free space limits the lane. The space of an absent or failed
-    /// store of a shared lane does not matter, unless there is no other.
+    /// store does not matter, unless there is no other.
     pub(crate) fn infos(&self) -> impl Iterator<Item = StoreInfo> {
-        let working = if self.is_shared() { self.placeable(ReplicaSet::EMPTY) } else { ReplicaSet::EMPTY };
+        let working = self.placeable(ReplicaSet::EMPTY);
         let counted = if working.is_empty() { self.all() } else { working };
         counted.iter().map(|replica_index| self.store(replica_index).info())
     }
@@ -138,10 +133,25 @@ impl<C: Chunks> Segments<C> {
         self.infos().map(|info| info.slots).min().unwrap_or(0)
     }
 
+    /// Reserves `segments` on each store like [`Chunks::reserve_space`], and returns the lowest refusal, or `None` if
+    /// no store has responded. Such a store becomes absent, and gets the reservation when it returns.
+    pub(crate) async fn reserve_space(&self, segments: u32, force: bool) -> Option<Result<(), u32>> {
+        let requests = self.all().without(self.absent()).iter().map(|replica_index| {
+            let store = self.store(replica_index);
+            let request = store.reserve_space(self.lane(), Reservation { segments, replicas: 1 }, force);
+            (replica_index, async move {
+                let granted = request.await;
+                if granted.is_ok() || store.can_hold(0) { Ok(granted) } else { Err(StoreError::NoDevice) }
+            })
+        });
+        let responses = self.join_stores(self.timer(), requests).await;
+        let granted = responses.into_iter().filter_map(|(_, response)| response.ok());
+        granted.min_by_key(|granted| granted.err().unwrap_or(u32::MAX))
+    }
+
     /// Asks the other lanes on the fullest store to reclaim space: see [`Chunks::request_gc`].
     pub(crate) async fn request_gc(&self) -> bool {
-        let working =
-            if self.is_shared() { self.placeable(ReplicaSet::EMPTY) } else { ReplicaSet::single(0) };
+        let working = self.placeable(ReplicaSet::EMPTY);
         let Some(fullest) = working.iter().min_by_key(|index| self.store(*index).info().free) else {
             return false;
         };
@@ -184,7 +194,7 @@ impl<C: Chunks> Segments<C> {
 
     /// Runs one operation on each of several stores, and returns the results with their replica indexes. An
     /// operation times out if it is incomplete at `deadline`, or lags behind [`Self::min_replicas`]
-    /// successful ones by the lag timeout. A store of a shared lane that fails or times out becomes absent.
+    /// successful ones by the lag timeout. A store that fails or times out becomes absent.
     pub(crate) async fn join_stores<T, F: Future<Output = Result<T, StoreError>>>(
         &self,
         deadline: impl Future<Output = ()>,
@@ -220,8 +230,8 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Runs `operations` until `deadline`, or until `lag` completes, which is first polled when
-    /// [`Self::min_replicas`] of them have succeeded. A lane that is not shared waits for at least one
-    /// result, because no other node could serve its hosts.
+    /// [`Self::min_replicas`] of them have succeeded. Waits for at least one result,
+    /// unless the lane has a timeout for its last store.
     pub(super) async fn join_with_lag<T, F: Future<Output = Result<T, StoreError>>>(
         &self,
         lag: impl Future<Output = ()>,
@@ -246,7 +256,8 @@ impl<C: Chunks> Segments<C> {
                 lag.await;
             };
             with_deadline(deadline, lagging).await;
-            holds(|| self.is_shared() || results.borrow().iter().any(Option::is_some)).await;
+            let may_lack_all = self.inner.last_store_timer.borrow().is_some();
+            holds(|| may_lack_all || results.borrow().iter().any(Option::is_some)).await;
         };
         with_deadline(expiry, all).await;
         let results = results.take().into_iter().map(|result| result.unwrap_or_else(|| Err(timeout_error())));

@@ -303,16 +303,15 @@ impl<C: Chunks> Segments<C> {
     /// Returns true if a replica or a shard of `segment` may be on another node that does not respond.
     pub(crate) fn has_unreachable_source(&self, segment: SegmentId) -> bool {
         let replicas = self.replicas(segment);
-        self.is_shared()
-            && match self.inner.stripes.of(segment).filter(|_| replicas.is_empty()) {
-                Some((stripe, _)) => self.has_unreachable_shard(&stripe),
-                None => {
-                    let unused = self.with_draining_members().without(self.replica_set(segment));
-                    !self.absent().is_empty()
-                        || unused.iter().any(|at| self.may_regain_replica(segment, at))
-                        || replicas.iter().any(|it| !it.chunk.is_local() && it.chunk.is_failing())
-                }
+        match self.inner.stripes.of(segment).filter(|_| replicas.is_empty()) {
+            Some((stripe, _)) => self.has_unreachable_shard(&stripe),
+            None => {
+                let unused = self.with_draining_members().without(self.replica_set(segment));
+                !self.absent().is_empty()
+                    || unused.iter().any(|at| self.may_regain_replica(segment, at))
+                    || replicas.iter().any(|it| !it.chunk.is_local() && it.chunk.is_failing())
             }
+        }
     }
 }
 

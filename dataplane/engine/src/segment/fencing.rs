@@ -1,5 +1,4 @@
-//! The stores of a *shared* lane: one whose epoch the coordinator has issued, because its previous owner may
-//! still be running on another node.
+//! The epoch of a lane, which the coordinator has issued because the previous owner may still be running.
 //!
 //! That owner can change a store until it is fenced there, so the chunks of a store are visible only once it
 //! has been fenced and then listed. It can also create segments on the stores that are never reached, so
@@ -33,7 +32,7 @@ const HANG_LAG_TIMEOUTS: u32 = 6;
 
 /// The condition for using a store, in addition to being fenced and listed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FenceMode {
+pub enum FenceMode {
     /// None.
     List,
     /// It responds to a read of each open chunk. A pool completes a fence even if one of its devices hangs,
@@ -43,44 +42,48 @@ pub(crate) enum FenceMode {
 
 /// The result of [`Segments::fence`].
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Listings {
+pub struct Listings {
     /// How complete the listings are together.
     pub inventory: Inventory,
-    /// The stores that have responded and miss no device.
-    pub with_all_devices: ReplicaSet,
     /// True if a store has not responded in time, rather than with an error.
     pub has_timed_out: bool,
 }
 
-/// The state of a shared lane's stores.
-pub(super) struct Fencing {
+/// A writer's epoch, its source of segment numbers, and the stores that it has fenced.
+pub struct Fencing {
     epoch: Epoch,
     /// The stores that have been fenced and then listed.
     fenced: Cell<ReplicaSet>,
     reserve: ReserveNumbers,
     /// The end of the reserved segment numbers.
     numbers_end: Cell<u32>,
-    /// A planted bug.
-    lists_first: bool,
+    bug: Option<FenceBug>,
+}
+
+/// A bug that is planted in [`Segments::fence`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FenceBug {
+    ListsFirst,
+    OnlyLists,
+}
+
+impl Fencing {
+    /// Creates the state of the writer with the issued `epoch`, which has fenced no store yet.
+    pub(crate) fn new(epoch: Epoch, reserve: ReserveNumbers, bug: Option<FenceBug>) -> Self {
+        Self { epoch, fenced: Cell::default(), reserve, numbers_end: Cell::default(), bug }
+    }
 }
 
 impl<C: Chunks> Segments<C> {
-    /// Makes the lane a shared one, written with the issued `epoch`. No store is visible until
-    /// [`Self::fence`] has reached it. `lists_first` plants a bug.
-    pub(crate) fn share(&self, epoch: Epoch, reserve: ReserveNumbers, lists_first: bool) {
-        let (fenced, numbers_end) = Default::default();
-        let fencing = Fencing { epoch, fenced, reserve, numbers_end, lists_first };
-        assert!(self.inner.fencing.set(fencing).is_ok(), "a lane has one epoch");
-    }
-
-    /// Returns true if the coordinator has issued the lane's epoch.
-    pub(crate) fn is_shared(&self) -> bool {
-        self.inner.fencing.get().is_some()
+    /// Returns the epoch under which the lane is written.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        self.inner.fencing.epoch
     }
 
     /// Returns the stores whose chunks may be relied on.
     pub(crate) fn visible(&self) -> ReplicaSet {
-        self.inner.fencing.get().map_or(self.all(), |fencing| fencing.fenced.get().and(self.all()))
+        self.inner.fencing.fenced.get()
     }
 
     /// Returns the stores that are not used until [`Self::fence`] has reached them.
@@ -88,12 +91,14 @@ impl<C: Chunks> Segments<C> {
         self.all().without(self.visible()).with(self.inner.suspended.get())
     }
 
-    /// Makes `stores` absent if the lane is shared. Their replicas are read only as a last resort.
+    /// Makes `stores` absent. Their replicas are read only as a last resort.
+    ///
+    /// Stores that share the pool of this node stay in use. Their errors are those of one device, which says nothing
+    /// about the other chunks of that index, and which the pool avoids by itself.
     pub(crate) fn suspend(&self, stores: ReplicaSet) {
-        if self.is_shared() {
-            self.inner.suspended.set(self.inner.suspended.get().with(stores.and(self.all())));
-            self.notify_change();
-        }
+        let stores = stores.and(self.all()).without(self.inner.colocated);
+        self.inner.suspended.set(self.inner.suspended.get().with(stores));
+        self.notify_change();
     }
 
     /// Takes the suspended stores into use again if the others do not suffice. Returns them.
@@ -116,18 +121,21 @@ impl<C: Chunks> Segments<C> {
     ///
     /// # Errors
     /// [`StoreError::Fenced`] if a newer writer has taken over.
-    pub(crate) async fn fence(
+    pub async fn fence(
         &self,
         stores: ReplicaSet,
         mode: FenceMode,
         lag: impl Future<Output = ()>,
         deadline: impl Future<Output = ()>,
     ) -> Result<Listings, StoreError> {
-        let (fencing, key) = (self.fencing(), self.lane().key);
+        let (fencing, key) = (&self.inner.fencing, self.lane().key);
         let fence = |replica_index| async move {
             let store = self.store(replica_index);
-            if cfg!(feature = "testing") && fencing.lists_first {
+            if let Some(bug) = fencing.bug.filter(|_| cfg!(feature = "testing")) {
                 let inventory = store.refresh_listing(key).await?;
+                if bug == FenceBug::OnlyLists {
+                    return Ok(inventory);
+                }
                 return store.fence(key, fencing.epoch).await.map(|()| inventory);
             }
             store.fence(key, fencing.epoch).await?;
@@ -146,9 +154,6 @@ impl<C: Chunks> Segments<C> {
                     fencing.fenced.set(fencing.fenced.get().with(store));
                     self.inner.suspended.set(self.inner.suspended.get().without(store));
                     listings.inventory = listings.inventory.max(listed);
-                    if listed != Inventory::Partial {
-                        listings.with_all_devices = listings.with_all_devices.with(store);
-                    }
                 }
                 Err(fenced @ StoreError::Fenced { .. }) => return Err(fenced),
                 Err(error) => {
@@ -178,7 +183,7 @@ impl<C: Chunks> Segments<C> {
             return Ok(());
         }
         let list = |at| with_deadline(timer(), self.store(at).list_draining(self.lane().key));
-        for (replica_index, listed) in stores.iter().zip(join(stores.iter().map(list)).await) {
+        for listed in join(stores.iter().map(list)).await {
             listings.has_timed_out |= listed.is_none();
             let inventory = match listed {
                 Some(Ok(inventory)) => inventory,
@@ -186,10 +191,6 @@ impl<C: Chunks> Segments<C> {
                 Some(Err(_)) | None => Inventory::Partial,
             };
             listings.inventory = listings.inventory.max(inventory);
-            if inventory == Inventory::Partial {
-                listings.with_all_devices =
-                    listings.with_all_devices.without(ReplicaSet::single(replica_index));
-            }
         }
         Ok(())
     }
@@ -221,9 +222,9 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    /// Ensures that no other writer of a shared lane can use the next segment number.
+    /// Ensures that no other writer can use the next segment number.
     pub(super) async fn reserve_number(&self) -> Result<(), StoreError> {
-        let Some(fencing) = self.inner.fencing.get() else { return Ok(()) };
+        let fencing = &self.inner.fencing;
         while self.next_number() >= fencing.numbers_end.get() {
             let range = (fencing.reserve)(SegmentId(self.next_number())).await?;
             if range.is_empty() {
@@ -236,10 +237,6 @@ impl<C: Chunks> Segments<C> {
             }
         }
         Ok(())
-    }
-
-    fn fencing(&self) -> &Fencing {
-        self.inner.fencing.get().expect("the lane is shared")
     }
 }
 

@@ -17,10 +17,11 @@ mod degraded;
 mod failover;
 mod fencing;
 mod redundancy;
+mod seal;
 mod sites;
 mod writer;
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::future::{Future, ready};
 use std::pin::{Pin, pin};
@@ -31,20 +32,19 @@ use ashlar_env::BufPool;
 use ashlar_env::buf::{BufMut, PoolPlan};
 use ashlar_env::join::{join, join_until};
 use ashlar_env::sync::WaitList;
+use ashlar_env::timeout::with_deadline;
+use availability::LagTimeout;
+use degraded::DecodeBuffers;
+use failover::ReadWatchdog;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError, timeout_error};
 use crate::encryption::LaneCipher;
 use crate::ids::{ChunkId, Epoch, LaneId, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
-use crate::stripe::{ShardStore, Stripes};
-
-use ashlar_env::timeout::with_deadline;
-use availability::LagTimeout;
-use degraded::DecodeBuffers;
-use failover::ReadWatchdog;
-use fencing::Fencing;
-pub(crate) use fencing::{FenceMode, Listings, ReserveNumbers, probe};
+use crate::stripe::{ShardStore, Stripes, is_outage};
+pub(crate) use fencing::{FenceBug, probe};
+pub use fencing::{FenceMode, Fencing, Listings};
 pub use sites::Sites;
 pub use writer::SegmentWriter;
 
@@ -87,7 +87,9 @@ struct Inner<C: Chunks> {
     stores: Vec<C>,
     /// The stores that have draining members.
     draining: ReplicaSet,
-    /// The stores of a shared lane that have failed or lagged, and have not been fenced and listed since.
+    /// The stores in the pool of this node, if there are several.
+    colocated: ReplicaSet,
+    /// The stores that have failed or lagged, and have not been fenced and listed since.
     suspended: Cell<ReplicaSet>,
     /// Notified when the stores in use, or the minimum number of them, change.
     changed: WaitList,
@@ -96,8 +98,7 @@ struct Inner<C: Chunks> {
     site_rule: sites::SiteRule,
     below_minimum: RefCell<BTreeSet<SegmentId>>,
     lag_timeout: RefCell<Option<LagTimeout>>,
-    /// Unset unless the lane is shared.
-    fencing: OnceCell<Fencing>,
+    fencing: Fencing,
     next: Cell<u32>,
     /// The segments that are being created, and so are not registered yet.
     creating: RefCell<Vec<SegmentId>>,
@@ -105,6 +106,8 @@ struct Inner<C: Chunks> {
     stripes: Stripes<C>,
     decode_buffers: DecodeBuffers,
     timer_factory: RefCell<Option<TimerFactory>>,
+    /// Creates timers for the timeout that applies although no other store has responded.
+    last_store_timer: RefCell<Option<Box<dyn Fn() -> Timer>>>,
     watchdog: ReadWatchdog,
     /// One chunk for each newly unresponsive device that is not being probed yet.
     unprobed: RefCell<Vec<C::Chunk>>,
@@ -172,14 +175,14 @@ impl<C: Chunks> Clone for Segments<C> {
 }
 
 impl<C: Chunks> Segments<C> {
-    /// Creates an empty segment table for `lane` on `stores`. New segment numbers start above the highest on
-    /// any store.
+    /// Creates an empty segment table for `lane` on `stores`. No store is visible until
+    /// [`Self::fence`] has reached it.
     ///
     /// # Panics
     /// If there is no store, or more than [`REPLICAS_MAX`].
     #[must_use]
-    pub fn new(lane: LaneId, stores: Vec<C>) -> Self {
-        Self::with_shards(lane, stores, Vec::new(), LaneCipher::default(), BufPool::on_heap)
+    pub fn new(lane: LaneId, stores: Vec<C>, fencing: Fencing) -> Self {
+        Self::with_shards(lane, stores, Vec::new(), fencing, LaneCipher::default(), BufPool::on_heap)
     }
 
     /// Creates a segment table like [`Self::new`], with stores for shards. `make_pool` provides the buffers for
@@ -188,14 +191,15 @@ impl<C: Chunks> Segments<C> {
         lane: LaneId,
         stores: Vec<C>,
         shards: Vec<ShardStore<C>>,
+        fencing: Fencing,
         cipher: LaneCipher,
         make_pool: impl FnOnce(PoolPlan) -> BufPool,
     ) -> Self {
         let plan = if shards.is_empty() { PoolPlan { limits: [0; 5] } } else { DecodeBuffers::PLAN };
         assert!((1..=REPLICAS_MAX).contains(&stores.len()), "{} replicas", stores.len());
-        let seen = stores.iter().flat_map(|store| store.list(Some(lane.key)));
-        let last = seen.filter(|stat| stat.id.lane == lane).map(|stat| stat.id.segment.0).max();
-        let (next, registry) = (Cell::new(last.unwrap_or(0).saturating_add(1)), RefCell::default());
+        let (next, registry) = (Cell::new(1), RefCell::default());
+        let local: ReplicaSet =
+            (0..).zip(&stores).filter(|(_, store)| store.is_local()).map(|(at, _)| at).collect();
         let draining =
             (0..).zip(&stores).filter(|(_, store)| store.has_draining_members()).map(|(at, _)| at).collect();
         let inner = Inner {
@@ -203,6 +207,7 @@ impl<C: Chunks> Segments<C> {
             cipher,
             stores,
             draining,
+            colocated: if local.len() > 1 { local } else { ReplicaSet::EMPTY },
             suspended: Cell::default(),
             changed: WaitList::default(),
             min_replicas: Cell::new(1),
@@ -210,13 +215,14 @@ impl<C: Chunks> Segments<C> {
             site_rule: sites::SiteRule::default(),
             below_minimum: RefCell::default(),
             lag_timeout: RefCell::default(),
-            fencing: OnceCell::new(),
+            fencing,
             next,
             creating: RefCell::default(),
             registry,
             stripes: Stripes::new(lane, shards),
             decode_buffers: DecodeBuffers::new(make_pool(plan)),
             timer_factory: RefCell::default(),
+            last_store_timer: RefCell::default(),
             watchdog: ReadWatchdog::default(),
             unprobed: RefCell::default(),
         };
@@ -230,12 +236,21 @@ impl<C: Chunks> Segments<C> {
         *self.inner.timer_factory.borrow_mut() = Some(timer_factory);
     }
 
-    /// Returns a timer for the store timeout. It never expires for an unreplicated lane that is not shared.
+    /// Makes a store time out although no other has responded. Otherwise the lane waits for it, until its node
+    /// abandons the device.
+    pub(crate) fn set_last_store_timeout<F: Future<Output = ()> + 'static>(
+        &self,
+        make_timer: impl Fn() -> F + 'static,
+    ) {
+        *self.inner.last_store_timer.borrow_mut() = Some(Box::new(move || Box::pin(make_timer())));
+    }
+
+    /// Returns a timer for the store timeout, or for that of the last store if the lane has only one.
     pub(crate) fn timer(&self) -> Timer {
-        if self.is_replicated() || self.is_shared() {
-            self.divided_timer(1)
-        } else {
-            Box::pin(std::future::pending())
+        match &*self.inner.last_store_timer.borrow() {
+            _ if self.is_replicated() => self.divided_timer(1),
+            Some(make_timer) => make_timer(),
+            None => Box::pin(std::future::pending()),
         }
     }
 
@@ -266,9 +281,15 @@ impl<C: Chunks> Segments<C> {
     /// space.
     #[must_use]
     pub fn placeable(&self, first: ReplicaSet) -> ReplicaSet {
-        let mut found = ReplicaSet::EMPTY;
-        for replica_index in first.iter().chain(self.all().without(first).iter()) {
-            if !self.absent().contains(replica_index) && self.store(replica_index).can_hold(found.len()) {
+        self.placeable_among(self.all(), first)
+    }
+
+    /// Returns what [`Self::placeable`] would if the lane had only `stores`. One of them may then get the device that
+    /// another index of its pool would have taken.
+    pub(crate) fn placeable_among(&self, stores: ReplicaSet, first: ReplicaSet) -> ReplicaSet {
+        let (stores, mut found) = (stores.without(self.absent()), ReplicaSet::EMPTY);
+        for replica_index in stores.and(first).iter().chain(stores.without(first).iter()) {
+            if self.store(replica_index).can_hold(found.0.into()) {
                 found = found.with(ReplicaSet::single(replica_index));
             }
         }
@@ -414,7 +435,7 @@ impl<C: Chunks> Segments<C> {
     /// [`Self::min_replicas`]. Skips a failed device, but fails if a device is full.
     ///
     /// # Errors
-    /// As [`Self::create`]. A lane that waits for stores gets [`StoreError::NoDevice`] if there are too few.
+    /// As [`Self::create`]. [`StoreError::NoDevice`] if there are too few stores.
     pub async fn create_some(
         &self,
         reserved: bool,
@@ -422,17 +443,16 @@ impl<C: Chunks> Segments<C> {
         epoch: Epoch,
         replica_set: ReplicaSet,
     ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
-        let placeable = self.placeable(ReplicaSet::EMPTY).and(replica_set);
-        let waits = self.waits_for_stores();
-        let mut left = if placeable.is_empty() && !waits { replica_set } else { placeable };
+        let mut candidates = replica_set;
         loop {
-            if waits && !self.suffices(left) {
+            let left = self.placeable_among(candidates, ReplicaSet::EMPTY);
+            if !self.suffices(left) {
                 let replica_index = self.all().without(left).iter().next().unwrap_or(0);
                 return Err(ReplicaError { replica_index, error: StoreError::NoDevice });
             }
             match self.create_until(self.timer(), reserved, kind, epoch, left).await {
-                Err(failed) if failed.error.is_device_error() && (waits || left.len() > 1) => {
-                    left = left.without(ReplicaSet::single(failed.replica_index)).without(self.absent());
+                Err(failed) if failed.error.is_device_error() => {
+                    candidates = candidates.without(ReplicaSet::single(failed.replica_index));
                 }
                 created => return created,
             }
@@ -776,8 +796,8 @@ impl<C: Chunks> Segments<C> {
         self.delete_all([segment], epoch).await
     }
 
-    /// Deletes unreferenced `chunks` of a shared lane, several at a time. Skips the stores that are absent,
-    /// fail or lag; their chunks are found again when they return.
+    /// Deletes unreferenced `chunks`, several at a time. Skips the stores that are absent,
+    /// unreachable or lag; their chunks are found again when they return.
     ///
     /// # Errors
     /// [`StoreError::Fenced`] if a newer writer has taken over.
@@ -788,7 +808,14 @@ impl<C: Chunks> Segments<C> {
     ) -> Result<(), StoreError> {
         for batch in chunks.chunks(CONCURRENT_DELETES) {
             let batch = batch.iter().filter(|(replica_index, _)| !self.absent().contains(*replica_index));
-            let deletes = batch.map(|(index, stat)| (*index, self.store(*index).delete(stat.id, epoch)));
+            let deletes = batch.map(|(index, stat)| {
+                let deleted = self.store(*index).delete(stat.id, epoch);
+                // A failed device keeps its chunks until it is drained. Its store may have other devices.
+                let is_harmless = |error: &StoreError| error.is_device_error() && !is_outage(error);
+                (*index, async move {
+                    deleted.await.or_else(|error| if is_harmless(&error) { Ok(()) } else { Err(error) })
+                })
+            });
             for (_, deleted) in self.join_stores(self.timer(), deletes).await {
                 if let Err(fenced @ StoreError::Fenced { .. }) = deleted {
                     return Err(fenced);
@@ -860,7 +887,7 @@ impl<C: Chunks> Segments<C> {
             match deletes.unwrap_or_else(|| Err(timeout_error())) {
                 Ok(()) | Err(StoreError::NotFound) => {}
                 // The leftover chunk is found when the device returns.
-                Err(error) if (self.is_replicated() || self.is_shared()) && error.is_device_error() => {}
+                Err(error) if error.is_device_error() => {}
                 Err(error) => result = result.and(Err(ReplicaError { replica_index: *replica_index, error })),
             }
         }

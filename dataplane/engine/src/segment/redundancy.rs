@@ -21,6 +21,11 @@ impl<C: Chunks> Segments<C> {
             .collect()
     }
 
+    /// Returns true if `segment` has a replica whose device is not known to reject writes.
+    pub(crate) fn is_writable(&self, segment: SegmentId) -> bool {
+        self.replicas(segment).iter().any(|replica| !replica.chunk.is_failing())
+    }
+
     /// Returns the stores whose replica of `segment` needs no rebuild: it is healthy, and not on a draining
     /// member.
     pub(crate) fn placed_replicas(&self, segment: SegmentId) -> ReplicaSet {

@@ -7,10 +7,9 @@ use std::rc::Rc;
 use ashlar_env::Buf;
 use smallvec::SmallVec;
 
+use super::{Replica, ReplicaError, Replicas, Segments};
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
-
-use super::{Replica, ReplicaError, Replicas, Segments};
 
 /// Writes one segment from creation to seal.
 ///
@@ -51,8 +50,10 @@ fn merge_results<C: Chunks>(
     for (replica_index, result) in results {
         match result {
             Ok(()) => {}
-            // A chunk that is being written disappears only when its device leaves the pool.
-            Err(error) if error.is_device_error() || error == StoreError::NotFound => {
+            // A chunk that is being written disappears, or is closed to appends, only when its device leaves the pool.
+            Err(error)
+                if error.is_device_error() || matches!(error, StoreError::NotFound | StoreError::Sealed) =>
+            {
                 failed = failed.with(ReplicaSet::single(replica_index));
                 first.get_or_insert(ReplicaError { replica_index, error });
             }
@@ -190,10 +191,16 @@ impl<C: Chunks> SegmentWriter<C> {
     pub async fn seal(self) -> Result<(SegmentId, u32), ReplicaError> {
         let seal = Seal { length: self.end, next: None };
         self.drop_absent();
-        let replica_set = self.replica_set();
-        let sealed = self.replicas.iter().filter(|replica| replica_set.contains(replica.replica_index));
-        let sealed = sealed.map(|replica| (replica.replica_index, replica.chunk.seal(self.epoch, seal)));
-        let results = self.segments.join_stores(self.segments.timer(), sealed).await;
+        let mut results =
+            self.segments.seal(self.segment, self.replica_set(), seal, self.segments.timer()).await;
+        for (_, result) in &mut results {
+            // A copy has failed. The caller must not retry as it would after a creation, since the writer is gone.
+            if let Err(error @ (StoreError::Full | StoreError::NoDevice)) = result {
+                *error = StoreError::Disk(ashlar_env::DiskError::Latched(format!(
+                    "a segment cannot be moved: {error}"
+                )));
+            }
+        }
         merge_results(&self.segments, (self.segment, self.kind), &self.dropped, self.all(), results)?;
         Ok((self.segment, self.end))
     }

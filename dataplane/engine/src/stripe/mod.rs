@@ -18,18 +18,17 @@ use std::sync::Arc;
 
 use ashlar_env::join::join;
 use ashlar_env::sync::WaitList;
+use ashlar_env::timeout::with_deadline;
 use rustc_hash::FxHashMap;
 
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError, StoreInfo};
 use crate::format::stripe::{StripeMember, StripeRecord};
 use crate::ids::{ChunkId, Epoch, LaneId, SegmentId};
-
-use ashlar_env::timeout::with_deadline;
 pub use ashlar_erasure::{Code, SHARDS_MAX};
 pub use status::ShardStatus;
+pub use stores::ShardStore;
 use stores::TrackedStore;
 pub(crate) use stores::is_outage;
-pub use stores::{ShardRole, ShardStore};
 
 /// The chunk that stores a shard.
 #[derive(Clone)]
@@ -137,12 +136,15 @@ impl<C: Chunks> Stripes<C> {
         !self.stores.is_empty()
     }
 
-    /// Makes all stores visible without fencing them, because the lane has no concurrent writer.
-    pub fn reveal_stores(&self, inventory: Inventory) {
-        self.stores.iter().for_each(|store| store.reveal(inventory, self.lane));
+    /// Returns the bit mask of the indexes whose home is also that of another.
+    pub fn colocated(&self) -> u32 {
+        self.stores
+            .iter()
+            .filter(|store| store.is_colocated())
+            .fold(0, |mask, store| mask | store.indexes.active)
     }
 
-    /// Fences and lists the stores of a shared lane: `all`, or only the invisible ones. Waits until `deadline`, or
+    /// Fences and lists the stores: `all`, or only the invisible ones. Waits until `deadline`, or
     /// until `lag` completes, which starts once most stores are visible. Returns true if a store has not
     /// responded by then.
     ///
@@ -205,7 +207,10 @@ impl<C: Chunks> Stripes<C> {
     /// Returns the state of the working stores on which compaction of the stripes would free space.
     pub fn infos(&self) -> impl Iterator<Item = StoreInfo> {
         let stores = if self.is_empty() { &[] } else { &self.stores[..] };
-        let homes = stores.iter().filter(|it| matches!(it.role, ShardRole::Home(_)) && it.store.can_hold(0));
+        // The store of a replica already tells the state of a pool that has both.
+        let homes =
+            stores.iter().filter(|it| it.indexes.active != 0 && !(it.is_colocated() && it.has_replica));
+        let homes = homes.filter(|it| it.store.can_hold(0));
         homes.map(|it| it.store.info())
     }
 
@@ -295,16 +300,14 @@ impl<C: Chunks> Stripes<C> {
         self.stores.iter().position(|store| store.is_home_of(index) && store.is_visible())
     }
 
-    /// Returns true if a device is available for shard `index` of a stripe that has `others` shards already.
-    fn has_device(&self, index: u8, others: usize) -> bool {
+    /// Returns true if a device is available for shard `index` of a stripe that has the shards in the bit mask `others`.
+    fn has_device(&self, index: u8, others: u32) -> bool {
         self.home(index).is_some_and(|home| self.stores[home].store.can_hold(others))
     }
 
     /// Returns the bit mask of the shards of a new stripe for which there is a device. Ignores free space.
     pub fn placeable(&self, code: Code) -> u32 {
-        let add = |mask: u32, index: u8| {
-            mask | u32::from(self.has_device(index, mask.count_ones() as usize)) << index
-        };
+        let add = |mask: u32, index: u8| mask | u32::from(self.has_device(index, mask)) << index;
         (0..code.shards() as u8).fold(0, add)
     }
 
@@ -315,8 +318,12 @@ impl<C: Chunks> Stripes<C> {
         }
         let is_working = |shard: &Shard<C::Chunk>| !shard.chunk.is_failing();
         let own = stripe.shard(index).filter(is_working);
-        let others = stripe.count(is_working) - usize::from(own.is_some());
-        let has_source = others >= stripe.record.code.data() || own.is_some_and(|shard| !shard.is_corrupt);
+        let others = stripe
+            .indexes()
+            .filter(|other| *other != index && stripe.shard(*other).is_some_and(|it| is_working(&it)));
+        let others = others.fold(0u32, |mask, other| mask | 1 << other);
+        let has_source = others.count_ones() as usize >= stripe.record.code.data()
+            || own.is_some_and(|shard| !shard.is_corrupt);
         has_source && self.has_device(index, others)
     }
 

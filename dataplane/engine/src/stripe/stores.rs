@@ -1,34 +1,23 @@
 //! The stores that hold the shards of a lane.
 //!
 //! A shard is immutable and valid only once it is sealed, so these stores need less care than those of the
-//! replicas: no commit excludes or readmits one. A store of a shared lane is fenced before it is listed, which
+//! replicas: no commit excludes or readmits one. A store is fenced before it is listed, which
 //! keeps a deposed owner from deleting shards that it does not know.
 
 use std::cell::Cell;
 
 use ashlar_env::disk::DiskError;
 
-use crate::chunks::{ChunkStat, Chunks, Inventory, StoreError};
+use crate::chunks::{ChunkStat, Chunks, Indexes, Inventory, StoreError};
 use crate::ids::{Epoch, LaneId};
-
-/// The shards that belong on a store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ShardRole {
-    /// All shards. The store is a pool, which places the shards of a stripe on distinct devices.
-    All,
-    /// The shards with this index.
-    Home(u8),
-    /// None. Its shards with this index remain readable until they have been moved, or their stripes freed.
-    Draining(u8),
-}
 
 /// A store for shards. It must list the chunks of [`LaneId::shards`].
 #[derive(Clone)]
 pub struct ShardStore<C> {
     /// The store.
     pub store: C,
-    /// The shards that belong on it.
-    pub role: ShardRole,
+    /// The shards that belong on it, and those that it retains until they have been moved or their stripes freed.
+    pub indexes: Indexes,
     /// True if its pool also has a replica of the lane. Only then does a new stripe free space there, and may use
     /// the GC reserve.
     pub has_replica: bool,
@@ -37,7 +26,7 @@ pub struct ShardStore<C> {
 /// A [`ShardStore`] and what the lane knows about it.
 pub(super) struct TrackedStore<C> {
     pub store: C,
-    pub role: ShardRole,
+    pub indexes: Indexes,
     pub has_replica: bool,
     /// How complete its listing was. `None` until it has been fenced and listed; its chunks are invisible then.
     inventory: Cell<Option<Inventory>>,
@@ -46,18 +35,23 @@ pub(super) struct TrackedStore<C> {
 }
 
 impl<C: Chunks> TrackedStore<C> {
-    pub fn new(ShardStore { store, role, has_replica }: ShardStore<C>) -> Self {
-        Self { store, role, has_replica, inventory: Cell::new(None), may_have_garbage: Cell::new(false) }
+    pub fn new(ShardStore { store, indexes, has_replica }: ShardStore<C>) -> Self {
+        Self { store, indexes, has_replica, inventory: Cell::new(None), may_have_garbage: Cell::new(false) }
     }
 
     /// Returns true if new shards with `index` go to this store.
     pub fn is_home_of(&self, index: u8) -> bool {
-        self.role == ShardRole::All || self.role == ShardRole::Home(index)
+        self.indexes.active >> index & 1 == 1
     }
 
     /// Returns true if shards with `index` are looked for on this store.
     pub fn may_have(&self, index: u8) -> bool {
-        self.is_visible() && (self.is_home_of(index) || self.role == ShardRole::Draining(index))
+        self.is_visible() && self.indexes.held() >> index & 1 == 1
+    }
+
+    /// Returns true if it is the home of several indexes.
+    pub fn is_colocated(&self) -> bool {
+        self.indexes.active.count_ones() > 1
     }
 
     pub fn is_visible(&self) -> bool {
@@ -68,18 +62,13 @@ impl<C: Chunks> TrackedStore<C> {
         self.inventory.get().unwrap_or(Inventory::Partial)
     }
 
-    /// Makes the store's chunks visible.
-    pub fn reveal(&self, inventory: Inventory, lane: LaneId) {
-        self.inventory.set(Some(inventory));
-        self.may_have_garbage.set(!self.list(lane).is_empty());
-    }
-
     /// Lists the store again, after fencing it unless it is visible already.
     pub async fn refresh(&self, lane: LaneId, epoch: Epoch) -> Result<(), StoreError> {
         if !self.is_visible() {
             self.store.fence(lane.key, epoch).await?;
         }
-        self.reveal(self.store.refresh_listing(lane.key).await?, lane);
+        self.inventory.set(Some(self.store.refresh_listing(lane.key).await?));
+        self.may_have_garbage.set(!self.list(lane).is_empty());
         Ok(())
     }
 

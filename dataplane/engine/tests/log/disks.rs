@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use ashlar_engine::ids::{Epoch, SegmentId};
 use ashlar_engine::log::{Event, LocalCoordinator, Log, LogConfig, Position, recover};
-use ashlar_engine::segment::Segments;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv};
 use uuid::Uuid;
 
-use super::support::{LANE, Model, RecordingSink, expect, operation};
+use super::support::{LANE, Model, RecordingSink, expect, operation, take_over};
 use crate::seeds::{reproducible, seeds};
 
 type Store = ChunkStore<SimEnv, SimDisk>;
@@ -52,7 +51,9 @@ impl World {
         let (coordinator, epoch, sink) =
             (Rc::new(self.decisions.clone()), Epoch(epoch), RecordingSink::default());
         self.decisions.advance_epoch(LANE, epoch);
-        let segments = Segments::new(LANE, stores);
+        let segments = take_over(env, stores, &self.decisions, epoch, &self.config)
+            .await
+            .expect("there is no newer writer");
         if !self.formatted.get() {
             let log = Log::create(env.clone(), segments, coordinator, epoch, self.config, sink).await;
             self.formatted.set(true);
@@ -67,7 +68,7 @@ impl World {
         };
         let from = Position::origin(segments.all());
         assert_eq!(from.segment, SegmentId(1));
-        let found = recover(env, &segments, &*coordinator, epoch, from, &self.config, each).await;
+        let found = recover(&segments, &*coordinator, from, &self.config, each).await;
         let recovered = found.unwrap_or_else(|error| panic!("{error}"));
         let order = sink.inner.borrow().order.clone();
         expect(&self.control, self.model.recovered(epoch.0, &order));

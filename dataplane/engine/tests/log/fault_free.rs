@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_codec::crc32c;
+use ashlar_engine::chunks::StoreError;
 use ashlar_engine::format::record::decode_header;
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
@@ -23,7 +24,7 @@ use ashlar_env::{Buf, BufMut, BufPool, Clock};
 use ashlar_sim::{Profile, Sim, SimEnv};
 use smallvec::SmallVec;
 
-use super::support::LANE;
+use super::support::take_over;
 use crate::seeds::reproducible;
 
 /// The applied operations and the opened segments, in order.
@@ -70,9 +71,15 @@ fn control(text: &str) -> Op {
     Op::Control(Buf::from_heap(text.as_bytes().into()))
 }
 
-fn segments(env: &SimEnv, media: &[Medium]) -> Segments<MemoryStore<SimEnv>> {
-    let stores = media.iter().map(|medium| MemoryStore::new(env.clone(), medium.clone()));
-    Segments::new(LANE, stores.collect())
+/// Takes over `media` under `epoch`.
+async fn segments(
+    env: &SimEnv,
+    media: &[Medium],
+    coordinator: &LocalCoordinator,
+    epoch: u64,
+) -> Segments<MemoryStore<SimEnv>> {
+    let stores = media.iter().map(|medium| MemoryStore::new(env.clone(), medium.clone())).collect();
+    take_over(env, stores, coordinator, Epoch(epoch), &LogConfig::default()).await.unwrap()
 }
 
 /// Runs `body` on one simulated node, without disk faults.
@@ -97,17 +104,13 @@ fn delay(medium: &Medium, micros: Range<u64>) {
     });
 }
 
-async fn create(env: &SimEnv, segments: &Segments<MemoryStore<SimEnv>>, seen: &Seen) -> TestLog {
-    create_with(env, segments, LocalCoordinator::default(), seen).await
-}
-
-async fn create_with(
+async fn create(
     env: &SimEnv,
     segments: &Segments<MemoryStore<SimEnv>>,
-    coordinator: LocalCoordinator,
+    coordinator: &LocalCoordinator,
     seen: &Seen,
 ) -> TestLog {
-    let (coordinator, config) = (Rc::new(coordinator), LogConfig::default());
+    let (coordinator, config) = (Rc::new(coordinator.clone()), LogConfig::default());
     Log::create(env.clone(), segments.clone(), coordinator, Epoch(1), config, seen.clone()).await.unwrap()
 }
 
@@ -126,8 +129,9 @@ fn appends_are_applied_in_order_over_many_segments_and_recovered() {
     run(|env| async move {
         let media = media(3, 64);
         let seen = Seen::default();
-        let segments = segments(&env, &media);
-        let log = create(&env, &segments, &seen).await;
+        let coordinator = LocalCoordinator::default();
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &segments, &coordinator, &seen).await;
         let start = log.position();
         let mut waiting = Vec::new();
         for n in 0..200u64 {
@@ -147,8 +151,7 @@ fn appends_are_applied_in_order_over_many_segments_and_recovered() {
         drop(log);
 
         let again = Seen::default();
-        let segments = Segments::new(LANE, segments.stores().to_vec());
-        let coordinator = LocalCoordinator::default();
+        let segments = self::segments(&env, &media, &coordinator, 2).await;
         let note = again.clone();
         let each = move |event: Event<'_>| {
             if let Event::Applied(op) = event {
@@ -156,7 +159,7 @@ fn appends_are_applied_in_order_over_many_segments_and_recovered() {
             }
         };
         let config = LogConfig::default();
-        let recovered = recover(&env, &segments, &coordinator, Epoch(2), start, &config, each).await.unwrap();
+        let recovered = recover(&segments, &coordinator, start, &config, each).await.unwrap();
         assert_eq!(*again.0.borrow(), written);
         assert_eq!(recovered.position.sequence, end.sequence);
 
@@ -179,8 +182,9 @@ fn data_is_at_the_location_reported_to_the_sink() {
     run(|env| async move {
         let media = media(1, 8);
         let seen = Seen::default();
-        let segments = segments(&env, &media);
-        let log = create(&env, &segments, &seen).await;
+        let coordinator = LocalCoordinator::default();
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &segments, &coordinator, &seen).await;
         log.append(data(5, 2, 0x77)).await.unwrap();
         log.append(data(9, 100, 0x78)).await.unwrap();
         let sink = seen.0.borrow().clone();
@@ -196,8 +200,9 @@ fn data_is_at_the_location_reported_to_the_sink() {
 fn invalid_operation_does_not_fail_the_log() {
     run(|env| async move {
         let media = media(1, 8);
-        let segments = segments(&env, &media);
-        let log = create(&env, &segments, &Seen::default()).await;
+        let coordinator = LocalCoordinator::default();
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &segments, &coordinator, &Seen::default()).await;
         let torn = Op::Data {
             volume: 1,
             first: 1,
@@ -228,8 +233,9 @@ fn records(bytes: &[u8]) -> Vec<usize> {
 async fn misdirected(env: SimEnv, planted: Planted) -> Vec<String> {
     let media = media(1, 8);
     let seen = Seen::default();
-    let segments = segments(&env, &media);
-    let log = create(&env, &segments, &seen).await;
+    let coordinator = LocalCoordinator::default();
+    let segments = segments(&env, &media, &coordinator, 1).await;
+    let log = create(&env, &segments, &coordinator, &seen).await;
     let start = log.position();
     for n in 0..3 {
         log.append(control(&format!("record {n}"))).await.unwrap();
@@ -254,8 +260,8 @@ async fn misdirected(env: SimEnv, planted: Planted) -> Vec<String> {
         }
     };
     let config = LogConfig { planted, ..LogConfig::default() };
-    let segments = Segments::new(LANE, segments.stores().to_vec());
-    recover(&env, &segments, &LocalCoordinator::default(), Epoch(2), start, &config, each).await.unwrap();
+    let segments = self::segments(&env, &media, &coordinator, 2).await;
+    recover(&segments, &coordinator, start, &config, each).await.unwrap();
     again.0.take()
 }
 
@@ -277,8 +283,9 @@ fn misdirected_record_is_not_replayed() {
 fn corrupt_acknowledged_record_is_not_mistaken_for_the_log_end() {
     run(|env| async move {
         let media = media(1, 8);
-        let segments = segments(&env, &media);
-        let log = create(&env, &segments, &Seen::default()).await;
+        let coordinator = LocalCoordinator::default();
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &segments, &coordinator, &Seen::default()).await;
         let start = log.position();
         for n in 0..5 {
             log.append(control(&format!("record {n}"))).await.unwrap();
@@ -288,9 +295,9 @@ fn corrupt_acknowledged_record_is_not_mistaken_for_the_log_end() {
         let (bytes, _) = media[0].chunk(id).unwrap();
         let at = records(&bytes)[2] as u32;
         media[0].corrupt(id, at + 30, 1);
-        let segments = Segments::new(LANE, segments.stores().to_vec());
-        let (coordinator, config) = (LocalCoordinator::default(), LogConfig::default());
-        let found = recover(&env, &segments, &coordinator, Epoch(2), start, &config, |_| {}).await;
+        let segments = self::segments(&env, &media, &coordinator, 2).await;
+        let config = LogConfig::default();
+        let found = recover(&segments, &coordinator, start, &config, |_| {}).await;
         let corrupt = RecoverError::Corrupt { segment: SegmentId(1), at, length: at };
         assert_eq!(found.err(), Some(corrupt));
     });
@@ -300,9 +307,10 @@ fn corrupt_acknowledged_record_is_not_mistaken_for_the_log_end() {
 fn full_store_rejects_only_data_and_resumes_when_space_is_freed() {
     run(|env| async move {
         let media = media(2, 4);
-        let segments = segments(&env, &media);
+        let coordinator = LocalCoordinator::default();
+        let segments = segments(&env, &media, &coordinator, 1).await;
         let seen = Seen::default();
-        let log = create(&env, &segments, &seen).await;
+        let log = create(&env, &segments, &coordinator, &seen).await;
         let mut written = 0;
         let full = loop {
             match log.append(data(written, 50, 1)).await {
@@ -336,18 +344,19 @@ fn full_store_rejects_only_data_and_resumes_when_space_is_freed() {
 fn fenced_writer_fails_permanently() {
     run(|env| async move {
         let media = media(3, 16);
-        let segments = segments(&env, &media);
-        let log = create(&env, &segments, &Seen::default()).await;
+        let coordinator = LocalCoordinator::default();
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &segments, &coordinator, &Seen::default()).await;
         log.append(control("mine")).await.unwrap();
         let start = log.position();
-        let others = Segments::new(LANE, segments.stores().to_vec());
-        let (coordinator, config) = (LocalCoordinator::default(), LogConfig::default());
-        recover(&env, &others, &coordinator, Epoch(2), start, &config, |_| {}).await.unwrap();
+        let others = self::segments(&env, &media, &coordinator, 2).await;
+        let config = LogConfig::default();
+        recover(&others, &coordinator, start, &config, |_| {}).await.unwrap();
         assert_eq!(log.append(control("late")).await, Err(LogError::Fenced { fence: 2 }));
         assert_eq!(log.append(control("later")).await, Err(LogError::Fenced { fence: 2 }));
         assert_eq!(log.sealed_position().await, Err(LogError::Fenced { fence: 2 }));
-        let older = recover(&env, &segments, &coordinator, Epoch(1), start, &config, |_| {}).await;
-        assert_eq!(older.err(), Some(RecoverError::Fenced { fence: 2 }));
+        let older = take_over(&env, segments.stores().to_vec(), &coordinator, Epoch(1), &config).await;
+        assert_eq!(older.err(), Some(StoreError::Fenced { fence: 2 }));
     });
 }
 
@@ -355,7 +364,8 @@ fn fenced_writer_fails_permanently() {
 fn raw_segments_are_replicated_read_and_deleted() {
     run(|env| async move {
         let media = media(2, 4);
-        let segments = segments(&env, &media);
+        let coordinator = LocalCoordinator::default();
+        let segments = segments(&env, &media, &coordinator, 1).await;
         let mut writer = SegmentWriter::create(&segments, SegmentKind::Map, Epoch(1)).await.unwrap();
         let (first, second) = (buf(4096, 1).freeze(), buf(8192, 2).freeze());
         let one = writer.append(std::slice::from_ref(&first));
@@ -383,8 +393,9 @@ fn raw_segments_are_replicated_read_and_deleted() {
 fn append_that_fails_on_the_last_store_is_not_acknowledged_while_another_rejoins() {
     run(|env| async move {
         let media = media(2, 16);
-        let (segments, coordinator) = (segments(&env, &media), LocalCoordinator::default());
-        let log = create_with(&env, &segments, coordinator.clone(), &Seen::default()).await;
+        let coordinator = LocalCoordinator::default();
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &segments, &coordinator, &Seen::default()).await;
         let start = log.position();
         drop_second_replica(&log, &media).await;
 
@@ -401,13 +412,13 @@ fn append_that_fails_on_the_last_store_is_not_acknowledged_while_another_rejoins
         media[0].set_faults(|faults| faults.failed = false);
         media[0].crash(|_| 2);
         let (found, config) = (Seen::default(), LogConfig::default());
-        let segments = Segments::new(LANE, segments.stores().to_vec());
+        let segments = self::segments(&env, &media, &coordinator, 2).await;
         let each = |event: Event<'_>| {
             if let Event::Applied(op) = event {
                 found.note(&op);
             }
         };
-        let recovered = recover(&env, &segments, &coordinator, Epoch(2), start, &config, each).await;
+        let recovered = recover(&segments, &coordinator, start, &config, each).await;
         assert_eq!(recovered.err(), None);
         assert_eq!(*found.0.borrow(), ["on one"]);
     });
@@ -417,7 +428,9 @@ fn append_that_fails_on_the_last_store_is_not_acknowledged_while_another_rejoins
 fn segment_numbers_increase_even_if_adding_a_store_is_slow() {
     run(|env| async move {
         let (media, seen) = (media(2, 64), Seen::default());
-        let log = create(&env, &segments(&env, &media), &seen).await;
+        let coordinator = LocalCoordinator::default();
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &segments, &coordinator, &seen).await;
         drop_second_replica(&log, &media).await;
 
         delay(&media[1], 100_000..100_000);

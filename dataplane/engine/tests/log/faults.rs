@@ -22,7 +22,7 @@ use ashlar_sim::{Control, Crash, Failure, Marks, NodeId, Profile, Sim, SimEnv, s
 
 use super::support::{
     LANE, Model, Recording, RecordingSink, SlowCoordinator, Store, check_data, check_replicas, expect,
-    operation,
+    operation, take_over,
 };
 use crate::seeds::{reproducible, seeds};
 
@@ -61,11 +61,6 @@ struct World {
 }
 
 impl World {
-    fn segments(&self, env: &SimEnv) -> Segments<Store> {
-        let store = |medium: &Medium| Store::new(env.clone(), medium.clone());
-        Segments::new(LANE, self.media.iter().map(store).collect())
-    }
-
     fn coordinator(&self, env: &SimEnv) -> SlowCoordinator {
         SlowCoordinator { env: env.clone(), decisions: self.decisions.clone() }
     }
@@ -102,7 +97,13 @@ impl World {
         if self.model.owner.get() == 0 {
             self.media.iter().for_each(Medium::erase);
         }
-        let (segments, coordinator) = (self.segments(env), self.coordinator(env));
+        let stores = self.media.iter().map(|medium| Store::new(env.clone(), medium.clone())).collect();
+        let segments = match take_over(env, stores, &self.decisions, epoch, &self.config).await {
+            Ok(segments) => segments,
+            Err(_) if self.epoch.get() > epoch.0 => return Ok(None),
+            Err(error) => return Err(error.to_string()),
+        };
+        let coordinator = self.coordinator(env);
         if self.model.owner.get() == 0 {
             let sink = RecordingSink::default();
             let created = Log::create(
@@ -128,7 +129,7 @@ impl World {
             Event::Applied(op) => note.note(&op),
             Event::Opened(_) | Event::Sealed(..) => {}
         };
-        let found = recover(env, &segments, &coordinator, epoch, from, &self.config, each).await;
+        let found = recover(&segments, &coordinator, from, &self.config, each).await;
         if self.epoch.get() > epoch.0 {
             return Ok(None);
         }

@@ -2,18 +2,19 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
-use std::pin::Pin;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_codec::crc32c;
+use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::format::record::{BlockChecksum, stored_bytes};
-use ashlar_engine::ids::{LaneId, LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::log::{
-    Applied, AppliedOp, BlockLocation, CommitError, Coordinator, Decision, LocalCoordinator, Op, Sink,
+    Applied, AppliedOp, BlockLocation, CheckpointMin, Commit, Coordinator, Decision, LocalCoordinator,
+    LogConfig, Op, Sink, fencing,
 };
-use ashlar_engine::segment::Segments;
+use ashlar_engine::segment::{FenceMode, Segments};
 use ashlar_engine::testing::{Medium, MemoryStore};
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::{Buf, BufMut, BufPool, Clock, Rng};
@@ -126,7 +127,27 @@ impl SlowCoordinator {
 }
 
 impl Coordinator for SlowCoordinator {
-    fn commit_seal(&self, decision: Decision) -> Pin<Box<dyn Future<Output = Result<(), CommitError>>>> {
+    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Epoch> {
+        self.decisions.issue_epoch(lane, above)
+    }
+
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
+        self.decisions.reserve_segments(lane, epoch, first)
+    }
+
+    fn newest_epoch(&self, lane: LaneId) -> Option<Epoch> {
+        self.decisions.newest_epoch(lane)
+    }
+
+    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit<()> {
+        self.decisions.commit_checkpoint(checkpoint)
+    }
+
+    fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
+        self.decisions.checkpoint(lane)
+    }
+
+    fn commit_seal(&self, decision: Decision) -> Commit<()> {
         let this = self.clone();
         Box::pin(async move {
             Self::pause(&this.env).await;
@@ -139,6 +160,21 @@ impl Coordinator for SlowCoordinator {
     fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision> {
         self.decisions.decision(lane, segment)
     }
+}
+
+/// Fences and lists the `stores` that respond, as the writer of [`LANE`] with `epoch`.
+pub async fn take_over<C: Chunks>(
+    env: &SimEnv,
+    stores: Vec<C>,
+    coordinator: &LocalCoordinator,
+    epoch: Epoch,
+    config: &LogConfig,
+) -> Result<Segments<C>, StoreError> {
+    let coordinator: Rc<dyn Coordinator> = Rc::new(coordinator.clone());
+    let segments = Segments::new(LANE, stores, fencing(&coordinator, LANE, epoch, config.planted));
+    let deadline = env.sleep_until(env.now().plus(config.response_timeout));
+    segments.fence(segments.all(), FenceMode::List, std::future::pending(), deadline).await?;
+    Ok(segments)
 }
 
 /// A model of the log across all of its writers.

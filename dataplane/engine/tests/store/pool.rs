@@ -1,13 +1,15 @@
 //! A pool of several devices, including the removal and failure of a device.
 
 use std::cell::RefCell;
+use std::future::pending;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Reservation, Seal, StoreError};
 use ashlar_engine::ids::REPLICAS_MAX;
 use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentKind};
-use ashlar_engine::segment::Segments;
+use ashlar_engine::log::{Coordinator, LocalCoordinator, Planted, fencing};
+use ashlar_engine::segment::{FenceMode, Segments};
 use ashlar_engine::store::pool::{PoolError, ReplicaStore};
 use ashlar_engine::store::{ChunkStore, FormatOptions, Pool};
 use ashlar_env::{Clock, DiskError, Env, Spawn};
@@ -410,7 +412,8 @@ fn discard_continues_past_a_failed_device() {
         }
         let (failed, working) = (&pool.stores()[0], &pool.stores()[1]);
         assert!(failed.info().failed && failed.list(None)[0].id < working.list(None)[0].id);
-        assert!(pool.discard(chunk_id(1, 0).lane).await.is_err());
+        pool.discard(chunk_id(1, 0).lane.key, Epoch(1)).await.unwrap();
+        assert!(!failed.list(None).is_empty());
         assert_eq!(working.list(None), []);
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
@@ -424,9 +427,14 @@ fn segment_gets_a_new_number_if_its_device_fails_during_creation() {
     let bench = Bench::new(&sim, &[geometry(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
+        bench.pool(&env, None).await.fence(chunk_id(0, 0).lane.key, Epoch(1)).await.unwrap();
         // Operation 1 is the flush on open, 2 is the first header, and 3, the second header, fails.
         let (pool, _) = bench.pool_on_failing(&env, 3, false).await;
-        let segments = Segments::new(chunk_id(0, 0).lane, vec![pool]);
+        let (lane, coordinator): (_, Rc<dyn Coordinator>) =
+            (chunk_id(0, 0).lane, Rc::new(LocalCoordinator::default()));
+        let segments =
+            Segments::new(lane, vec![pool], fencing(&coordinator, lane, Epoch(1), Planted::default()));
+        segments.fence(segments.all(), FenceMode::List, pending(), pending()).await.unwrap();
         let created = segments.create(SegmentKind::Log, Epoch(1), segments.all()).await;
         let (segment, replicas) = created.unwrap();
         let (id, chunk) = (chunk_id(segment.0, 0), &replicas[0].chunk);
@@ -670,10 +678,9 @@ async fn shadow_a_chunk(env: &SimEnv, pool: &TestPool, id: ChunkId) -> Store {
 }
 
 #[test]
-fn a_shadowed_chunk_of_a_shared_lane_is_swept_once_its_replacement_is_sealed() {
+fn a_shadowed_chunk_is_swept_once_its_replacement_is_sealed() {
     with(&[geometry(), geometry()], |env, pool, _| async move {
         let id = chunk_id(1, 0);
-        pool.share(id.lane.key);
         let returned = shadow_a_chunk(&env, &pool, id).await;
         let survives_a_sweep = async || {
             pool.sweep_shadowed();
@@ -695,7 +702,8 @@ fn a_formerly_shadowed_chunk_is_retained_if_it_returns_as_the_only_one() {
         stores.iter().for_each(|store| drop(pool.remove(store.device(), true)));
         pool.add(returned).await.unwrap();
         pool.open(id).unwrap().seal(Epoch(1), Seal { length: 4096, next: None }).await.unwrap();
-        pool.delete_shadowed(id.lane.key).await;
+        pool.sweep_shadowed();
+        env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
         assert!(is_intact(&env, &pool, id, 4096).await);
     });
 }

@@ -4,16 +4,18 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_control::service::ControlHandle;
+use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_engine::log::Inventory;
-use ashlar_state::{GroupId, State};
+use ashlar_state::{Group, GroupId, State};
 
 use super::dispatch::Dispatcher;
+use super::placement::GroupLane;
 use super::rollback::RollbackDetector;
 use crate::data::engine::SharedInventory;
 use crate::ownership;
 use crate::platform::Platform;
 
-/// Tells the engines of all reactors, and through them the other nodes, how complete the pool's listings are.
+/// Tells the pool, and through it the owners of its lanes, how complete its listings are.
 pub(super) struct PoolInventory<P: Platform> {
     dispatcher: Rc<Dispatcher<P>>,
     rollback: Rc<RollbackDetector<P>>,
@@ -29,11 +31,6 @@ impl<P: Platform> PoolInventory<P> {
         published: SharedInventory,
     ) -> Self {
         Self { dispatcher, rollback, control, published }
-    }
-
-    /// Returns the value that the coordinators read.
-    pub fn published(&self) -> SharedInventory {
-        self.published.clone()
     }
 
     /// Returns true if no device is missing.
@@ -74,6 +71,28 @@ impl<P: Platform> PoolInventory<P> {
                 .to_owned());
         }
         Ok(())
+    }
+
+    /// Checks that the lanes which the control state records as unwritten in `group` are not on a missing device. A state
+    /// from a backup does not know of later first writes. Creating a lane fences it on every device, so any one device
+    /// can prove that there was none.
+    ///
+    /// # Errors
+    /// The cause, for the operator.
+    pub async fn check_unwritten(&self, group: &Group) -> Result<(), String> {
+        if self.has_all_devices() || group.spans_nodes() || group.unwritten_lanes.is_empty() {
+            return Ok(());
+        }
+        let key = |index: &u8| GroupLane::new(group.id, (*index).into(), group.policy.lanes.into()).key;
+        let keys: Vec<LaneKey> = group.unwritten_lanes.iter().map(key).collect();
+        let is_unfenced = self.dispatcher.on_pool(async move |pool| {
+            !pool.stores().is_empty() && keys.iter().all(|key| pool.chunks().fence_of(*key) == Epoch(0))
+        });
+        if is_unfenced.await? {
+            Ok(())
+        } else {
+            Err("a missing device may hold its data; nothing was changed".into())
+        }
     }
 
     async fn take(&self, state: &State) -> Inventory {

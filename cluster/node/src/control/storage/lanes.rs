@@ -10,8 +10,7 @@ use std::time::Duration;
 use ashlar_control::service::{ControlHandle, LocalBoxFuture};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
-use ashlar_engine::lane_set::{ShardNode, SharedLane, SharedMember, UnwrittenLane};
-use ashlar_engine::stripe::ShardRole;
+use ashlar_engine::lane_set::{LanePlacement, ReplicaMember, ShardNode, ShardRole, UnwrittenLane};
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
 use ashlar_env::units;
@@ -84,7 +83,7 @@ impl<P: Platform> GroupLanes<P> {
         };
         self.dispatcher.set_lane_count(id, group.policy.lanes);
         let nodes: Vec<_> = group.replica_nodes.iter().map(|node| node.0).collect();
-        let member = |it: &Member| SharedMember {
+        let member = |it: &Member| ReplicaMember {
             node: it.node.0,
             replica_index: it.index,
             is_draining: it.role == MemberRole::Draining,
@@ -95,12 +94,12 @@ impl<P: Platform> GroupLanes<P> {
         let shards: Vec<_> =
             homes.chain(draining).map(|(node, role)| ShardNode { node: node.0, role }).collect();
         let min_replicas = group.policy.usual_min_replicas().into();
-        let (control, inventory) = (self.control.clone(), self.inventory.published());
+        let control = self.control.clone();
         let declared = self.dispatcher.on_group(id, async move |engine, lane| {
-            let coordinator = ControlCoordinator::new(engine.env().clone(), control, inventory, epoch);
-            engine.lanes().share(
+            let coordinator = ControlCoordinator::new(engine.env().clone(), control, epoch);
+            engine.lanes().declare(
                 lane.key,
-                SharedLane { nodes, members, shards, min_replicas, coordinator: Rc::new(coordinator) },
+                LanePlacement { nodes, members, shards, min_replicas, coordinator: Rc::new(coordinator) },
             );
         });
         declared.await?;
@@ -125,17 +124,14 @@ impl<P: Platform> GroupLanes<P> {
 
     async fn recover(&self, id: GroupId, epoch: u64) -> Result<(), String> {
         self.inventory.check_may_open()?;
-        let policy = self.declare(id, epoch).await.map_err(|reason| reason.cause)?.policy;
-        let control = self.control.clone();
+        let group = self.declare(id, epoch).await.map_err(|reason| reason.cause)?;
+        self.inventory.check_unwritten(&group).await?;
+        let (policy, control) = (group.policy, self.control.clone());
         let opened = self.dispatcher.on_group(id, async move |engine, lane| {
             let unwritten = unwritten_lane(&control.state(), &lane);
             match unwritten {
                 Some(spec) => engine.lanes().open_unwritten(lane.key, spec).await.map(|()| 0),
-                None => engine
-                    .lanes()
-                    .open_replicated(lane.key, policy.replicas.into())
-                    .await
-                    .map(|it| it.replayed),
+                None => engine.lanes().open(lane.key).await.map(|it| it.replayed),
             }
         });
         let replayed: Result<Vec<_>, _> = opened.await?.into_iter().collect();
@@ -300,7 +296,7 @@ impl<P: Platform> GroupLanes<P> {
     pub async fn forget(&self, id: GroupId) {
         self.set_status(id, None);
         let lanes = self.dispatcher.on_group(id, async |engine, lane| {
-            engine.lanes().unshare(lane.key);
+            engine.lanes().forget(lane.key);
             lane.key
         });
         lanes.await.unwrap_or_default().into_iter().for_each(|key| self.dispatcher.remove_lane(key));

@@ -201,8 +201,7 @@ impl<P: Platform> StoredReplicas<P> {
         let lane = GroupId(key.0);
         let last_epoch =
             Epoch(state.group_of_lane(lane).map_or(u64::MAX, |_| state.lane_writer(lane, 0).epoch));
-        let deleted =
-            self.dispatcher.on_pool(async move |pool| pool.chunks().discard_shared(key, last_epoch).await);
+        let deleted = self.dispatcher.on_pool(async move |pool| pool.chunks().discard(key, last_epoch).await);
         let Ok(Err(error)) = deleted.await else { return true };
         tracing::warn!(group = ?key, "cannot delete a replica of a group, will retry: {error}");
         false

@@ -169,7 +169,7 @@ async fn create_part<P: Platform>(
     new: &LogVolume,
 ) -> Result<(), Reason> {
     let (lanes, id, size_bytes) = (engine.lanes(), VolumeId(new.volume.0), lane.part_bytes(new.size_bytes));
-    let (replicas, compression) = (new.policy.replicas.into(), compression_of(new.policy.compression));
+    let compression = compression_of(new.policy.compression);
     if !new.is_first && !lanes.is_open(lane.key) {
         return Err(Reason::new(ApiErrorKind::Unavailable, "its group is offline; no data was changed")
             .hint("see `ashlar status`, then retry"));
@@ -179,11 +179,11 @@ async fn create_part<P: Platform>(
         return Ok(());
     }
     let created = if new.thick {
-        lanes.create_thick_volume(lane.key, replicas, id, size_bytes, compression).await
+        lanes.create_thick_volume(lane.key, id, size_bytes, compression).await
     } else if new.is_inherited {
-        lanes.create_inherited_volume(lane.key, replicas, id, size_bytes, compression).await
+        lanes.create_inherited_volume(lane.key, id, size_bytes, compression).await
     } else {
-        lanes.create_replicated_volume(lane.key, replicas, id, size_bytes, compression).await
+        lanes.create_volume(lane.key, id, size_bytes, compression).await
     };
     lanes.set_erasure_code(lane.key, code_of(new.policy));
     created.map_err(|error| growth_reason(error, lane.stripes.parts(), 0))

@@ -28,8 +28,7 @@ const RECONNECT_TIME: Duration = Duration::from_millis(500);
 /// How long a lane waits for a stand-in to delete its former replica, before it continues on one replica.
 const DELETION_TIME: Duration = Duration::from_secs(8);
 
-/// Whether the pool lists every chunk. The control reactor sets it before it opens lanes, and the
-/// coordinators on all reactors read it.
+/// Whether the pool lists every chunk. The control reactor sets it before it opens lanes, and the pool reads it.
 #[derive(Clone, Default)]
 pub(crate) struct SharedInventory(Arc<Mutex<Option<Inventory>>>);
 
@@ -54,15 +53,14 @@ type Commit<T = ()> = LocalBoxFuture<'static, Result<T, CommitError>>;
 pub(crate) struct ControlCoordinator<E> {
     env: E,
     control: ControlHandle,
-    inventory: SharedInventory,
     /// The epoch under which the group was opened. The control state refuses commits under any other.
     group_epoch: u64,
 }
 
 impl<E: Env> ControlCoordinator<E> {
     /// Creates the coordinator for one opening of a group under `group_epoch`.
-    pub fn new(env: E, control: ControlHandle, inventory: SharedInventory, group_epoch: u64) -> Self {
-        Self { env, control, inventory, group_epoch }
+    pub fn new(env: E, control: ControlHandle, group_epoch: u64) -> Self {
+        Self { env, control, group_epoch }
     }
 
     fn commit(&self, lane: LaneId, update: LaneUpdate) -> Commit {
@@ -113,11 +111,11 @@ impl<E: Env> ControlCoordinator<E> {
 
 impl<E: Env> Coordinator for ControlCoordinator<E> {
     // A proposal completes once this node has applied it, so the reads below then see all earlier commits.
-    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Option<Epoch>> {
+    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Epoch> {
         self.retry(lane, async move |control, group_epoch| {
             let issued =
                 control.issue_lane_epoch(GroupId(lane.key.0), lane.index, above.0, group_epoch).await?;
-            Ok(Some(Epoch(issued)))
+            Ok(Epoch(issued))
         })
     }
 
@@ -239,10 +237,6 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
             format!("it is encrypted, and {} (see `ashlar master-key status`)", reason.cause)
         })?;
         Ok(Some(XtsKey::derive(key.expose())))
-    }
-
-    fn inventory(&self) -> Inventory {
-        self.inventory.get()
     }
 }
 

@@ -189,8 +189,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.rebuilder.roll().await
     }
 
-    /// Lists the chunks on the stores of a shared lane again, so that [`Self::replication_status`] reflects
-    /// the devices that other nodes have lost or regained.
+    /// Lists the chunks on the stores again, so that [`Self::replication_status`] reflects
+    /// the devices that their nodes have lost or regained.
     pub async fn refresh_replicas(&self) {
         self.0.stores.refresh_replicas().await;
     }

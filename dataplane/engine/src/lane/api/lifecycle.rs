@@ -1,15 +1,22 @@
 //! The methods of a lane that start and stop it, and run its background work on demand.
 
 use std::rc::Rc;
+use std::time::Duration;
 
-use ashlar_env::Env;
+use ashlar_env::timeout::with_deadline;
+use ashlar_env::{DiskError, Env};
 
-use crate::chunks::Chunks;
+use crate::chunks::{Chunks, StoreError};
 use crate::ids::Epoch;
 use crate::lane::activity::Activity;
 use crate::lane::components::Components;
 use crate::lane::requests::Request;
 use crate::lane::{Lane, LaneError};
+use crate::log::LogError;
+use crate::segment::ReplicaError;
+
+/// The interval at which a failed lane checks whether it could be opened again.
+const WRITABLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns the counts of background activity since the lane was created or opened.
@@ -32,7 +39,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         this.spawn(async |lane| lane.scheduler.run().await);
         this.spawn(async |lane| lane.checkpointer.run_timed_checkpoints().await);
         this.spawn(async |lane| lane.range_locks.release_orphaned_locks().await);
-        this.spawn(async |lane| lane.space.serve_gc_requests(0).await);
         if base.segments.is_replicated() {
             this.spawn(async |lane| lane.repair.run_repairs().await);
         }
@@ -41,16 +47,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             this.spawn(async |lane| lane.encoder.run().await);
             this.spawn(async |lane| lane.shards.maintain().await);
         }
-        if base.segments.is_shared() {
-            if base.config.log.stand_in_timeout.is_some() {
-                this.spawn(async |lane| lane.minimum.watch().await);
-            }
-            for replica_index in base.segments.all().iter() {
-                this.spawn(async move |lane| lane.stores.watch_store(replica_index).await);
-                if replica_index > 0 {
-                    this.spawn(async move |lane| lane.space.serve_gc_requests(replica_index).await);
-                }
-            }
+        if base.segments.configured_minimum() > 1 {
+            this.spawn(async |lane| lane.minimum.watch().await);
+        }
+        for replica_index in base.segments.all().iter() {
+            this.spawn(async move |lane| lane.stores.watch_store(replica_index).await);
+            this.spawn(async move |lane| lane.space.serve_gc_requests(replica_index).await);
         }
         this
     }
@@ -91,9 +93,32 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
     }
 
-    /// Waits until the lane is closed or has failed.
+    /// Waits until the lane is closed, or has failed and should be opened again.
+    ///
+    /// A lane whose devices reject writes still serves reads, which it could not once it is closed: an opening
+    /// writes. This therefore waits until a device takes new chunks.
     pub async fn stopped(&self) {
-        self.0.base.unless_stopped(std::future::pending()).await;
+        let base = &self.0.base;
+        base.unless_stopped(std::future::pending()).await;
+        while !base.is_closed() && self.is_read_only() {
+            with_deadline(base.sleep(WRITABLE_POLL_INTERVAL), base.wait_until(|| base.is_closed())).await;
+        }
+    }
+
+    /// Returns true if the lane has failed to write to the devices of this node, and would fail again.
+    fn is_read_only(&self) -> bool {
+        let cause = match self.failure() {
+            Some(
+                LaneError::Store(cause) | LaneError::Log(LogError::Failed(ReplicaError { error: cause, .. })),
+            ) => cause,
+            _ => return false,
+        };
+        self.stores().iter().all(|store| match &cause {
+            _ if !store.is_local() => false,
+            StoreError::Disk(DiskError::Gone) => false,
+            StoreError::Disk(DiskError::NoSpace) => store.info().free == 0,
+            cause => cause.is_device_error() && !store.can_hold(0),
+        })
     }
 
     /// Writes a final checkpoint, so that the next recovery replays nothing, and stops the lane's tasks.
@@ -107,28 +132,15 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     }
 
     /// Stops the lane's tasks without a checkpoint, for a group that is about to be deleted or has a new
-    /// owner.
+    /// owner. The space reservation passes to that owner.
     pub async fn abandon(&self) {
         self.0.base.close();
-        if self.0.base.segments.waits_for_stores() {
-            // Its operations may be waiting for stores, which nothing takes into use any more.
-            self.0.base.log().stop();
-        }
+        // Its operations may be waiting for stores, which nothing takes into use any more.
+        self.0.base.log().stop();
         self.0.base.wake_all_tasks();
         self.0.base.wait_until(|| !self.0.base.is_running()).await;
         // Let blocked writers see that the lane is closed.
         self.0.write_lock.unlock_exclusive();
-        // The space reservation of a shared lane passes to its next owner.
-        if !self.0.base.segments.is_shared() {
-            self.0.reservation.release().await;
-        }
-    }
-
-    /// Makes a checkpoint if the log has empty sealed segments, which releases them. Each recovery starts a
-    /// new segment, and an idle lane makes no checkpoints, so it would otherwise grow by a slot with every
-    /// crash. Hosts wait for a shared lane, so its recovery requests that checkpoint in the background.
-    pub(crate) async fn release_empty_log_segments(&self) {
-        self.0.checkpointer.release_empty_log_segments().await;
     }
 
     /// Closes the lane like [`Self::close`]. On success, it may next be opened with only its first `count`

@@ -248,7 +248,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.budget.sample_usage()
     }
 
-    /// Makes a shared lane checkpoint after `bytes` of log, if that is less than its configuration allows.
+    /// Makes the lane checkpoint after `bytes` of log, as far as its configuration allows.
     pub(crate) fn limit_replay(&self, bytes: u64) {
         self.0.budget.limit_replay(bytes);
     }

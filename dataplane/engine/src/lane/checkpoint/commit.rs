@@ -1,9 +1,9 @@
 //! The last steps of every checkpoint: write the record, commit it, and free the segments that only older
 //! checkpoints need.
 
-use ashlar_env::Env;
 use ashlar_env::buf::{CLASS_BYTES, MAX_BYTES, PoolPlan};
 use ashlar_env::spawn::yield_now;
+use ashlar_env::{DiskError, Env};
 
 use super::CheckpointSegments;
 use crate::chunks::{Chunks, StoreError};
@@ -89,7 +89,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             pieces.extend_from_within(..);
         }
         let appended = writer.append(&pieces).await;
-        if self.base.segments.waits_for_stores() && !self.base.segments.suffices(writer.replica_set()) {
+        let lacks_space = appended.as_ref().is_err_and(|failed| failed.error == DiskError::NoSpace.into());
+        if !lacks_space && !self.base.segments.suffices(writer.replica_set()) {
             // The record must not be committed. The next one starts a new segment.
             segments.old.push(writer.segment());
             segments.writer = None;

@@ -53,11 +53,7 @@ impl<E: Env, C: Chunks> Committer<E, C> {
         self.is_committed.set(false);
         let checkpoint =
             CheckpointMin { lane: self.base.id, epoch: self.base.epoch, sequence, segment: replay_start };
-        // A lane that had more replicas stays tracked: its record would mislead a recovery with more again.
-        let is_tracked = self.base.segments.is_replicated()
-            || self.base.segments.is_shared()
-            || committed_checkpoint(&**coordinator, self.base.id).is_some();
-        if is_tracked && coordinator.commit_checkpoint(checkpoint).await.is_err() {
+        if coordinator.commit_checkpoint(checkpoint).await.is_err() {
             return match coordinator.newest_epoch(self.base.id) {
                 Some(newer) if newer > self.base.epoch => Err(StoreError::Fenced { fence: newer.0 }.into()),
                 _ => Ok(false),

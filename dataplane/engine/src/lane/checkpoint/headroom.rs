@@ -66,10 +66,7 @@ impl<E: Env, C: Chunks> Headroom<E, C> {
     /// Recomputes the limit on dirty map bytes. Returns true if it is exceeded, so that a full checkpoint
     /// should be written while it still fits.
     pub(crate) fn needs_headroom(&self) -> bool {
-        // The stores of a lane that is not shared are views of one pool.
-        let sharing_stores =
-            if self.base.segments.is_shared() { 1 } else { self.base.segments.stores().len() };
-        let free_bytes = self.space.free_bytes() / sharing_stores as u64;
+        let free_bytes = self.space.free_bytes();
         let limit_bytes = (self.base.state().live_bytes() / LIVE_DIVISOR).max(free_bytes / FREE_DIVISOR);
         self.dirty_map_bytes_max.set(limit_bytes.max(DIRTY_MAP_BYTES_MIN));
         self.may_need_headroom()

@@ -17,16 +17,8 @@ const DELAY: Duration = Duration::from_secs(9);
 const IDLE_PERIOD: Duration = Duration::from_secs(1);
 
 impl<E: Env, C: Chunks> Checkpointer<E, C> {
-    /// Makes a checkpoint if the log has empty sealed segments, which releases them. See
-    /// [`crate::lane::Lane::release_empty_log_segments`].
-    pub(crate) async fn release_empty_log_segments(&self) {
-        if !self.base.segments.is_shared() && self.should_release_empty_log_segments() {
-            // The lane records a failure itself.
-            let _ = self.requests.execute(Request::Checkpoint).await;
-        }
-    }
-
-    /// Returns true if a checkpoint should be requested to release empty sealed log segments.
+    /// Returns true if a checkpoint should be requested to release empty sealed log segments. Each recovery
+    /// starts a new segment, so an idle lane would otherwise grow by a slot with every crash.
     pub(crate) fn should_release_empty_log_segments(&self) -> bool {
         let state = self.base.state();
         let mut log = state.table.all().filter(|(_, segment)| segment.kind == SegmentKind::Log);

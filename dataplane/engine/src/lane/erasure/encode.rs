@@ -100,9 +100,9 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
     fn pause_after(&self, attempt: &Attempt) {
         let ShardSet { code, mask } = attempt.shards;
         let lost = mask & !self.base.segments.stripes().placeable(code);
-        let paused = match attempt.failed.get() {
-            // Only a shared lane has a store for each index.
-            failed @ 1.. if self.base.segments.is_shared() => failed & !lost,
+        let paused = match attempt.failed.get() & !self.base.segments.stripes().colocated() {
+            // In a pool with several indexes, any of them may get the same device next.
+            failed @ 1.. => failed & !lost,
             _ if lost != 0 => 0,
             _ => u32::MAX,
         };

@@ -61,9 +61,6 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
     pub(crate) async fn refresh_stores(&self, all: bool) {
         let segments = &self.base.segments;
         let stripes = segments.stripes();
-        if !segments.is_shared() {
-            return stripes.locate_all();
-        }
         let lag = async {
             match all {
                 true => pause_tolerant_sleep(self.base.env.clone(), self.base.config.log.fence_timeout).await,

@@ -29,7 +29,7 @@ pub struct ReplicationStatus {
     pub writable: usize,
     /// True if writes wait although `writable` suffices, because those replicas are all in one site.
     pub lacks_site: bool,
-    /// The stores of a shared lane that are not in use, because they have failed or did not respond.
+    /// The stores that are not in use, because they have failed or did not respond.
     pub absent: ReplicaSet,
     /// The number of under-replicated segments.
     pub degraded_segments: u64,

@@ -1,4 +1,4 @@
-//! Gets a shared lane out of a lack of replicas: the coordinator finds a stand-in, or permits one replica.
+//! Gets a lane out of a lack of replicas: the coordinator finds a stand-in, or permits one replica.
 //!
 //! The lane asks only once an operation waits. Until then it changes nothing that the absent replica would miss.
 
@@ -88,7 +88,7 @@ impl<E: Env, C: Chunks> ReplicaMinimum<E, C> {
     /// Returns the stores that the log cannot write to, if the others are fewer than the configured minimum.
     fn lacking_stores(&self) -> ReplicaSet {
         let segments = &self.base.segments;
-        let usable = segments.placeable(ReplicaSet::EMPTY).and(self.base.log().healthy_replicas());
+        let usable = segments.placeable_among(self.base.log().healthy_replicas(), ReplicaSet::EMPTY);
         if usable.len() < segments.configured_minimum() {
             segments.all().without(usable)
         } else {

@@ -139,7 +139,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             while let Some(work) = next() {
                 let is_full = || full.get() & work.store_bit() != 0;
                 // The slots that are reserved for the lane do not count as free.
-                let may_wait = segments.is_shared() && !self.reservation.is_active();
+                let may_wait = !self.reservation.is_active();
                 if let (Work::Replica(replica), false) = (&work, is_full())
                     && may_wait
                 {
@@ -234,17 +234,21 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             && segments.ids().into_iter().filter(is_needed).all(is_valid)
     }
 
-    /// Prepares for a checkpoint: rebuilds the segments that were written with too few replicas.
+    /// Prepares for a checkpoint: rebuilds the segments that were written with too few replicas, and leaves
+    /// the open ones whose devices have all failed.
     ///
     /// # Errors
     /// [`StoreError::NoDevice`] while too few stores are available. Any other error if such a segment is
     /// unreadable; the lane must then be recovered from its last checkpoint.
     pub(crate) async fn restore_min_replicas(&self) -> Result<(), LaneError> {
         let segments = &self.base.segments;
-        if segments.waits_for_stores() && segments.lacks_stores() {
+        if segments.lacks_stores() {
             return Err(StoreError::NoDevice.into());
         }
-        if segments.below_minimum().is_empty() {
+        let streams = self.checkpointer.open_streams();
+        if segments.below_minimum().is_empty()
+            && streams.iter().all(|stream| segments.is_writable(stream.segment))
+        {
             return Ok(());
         }
         self.checkpointer.invalidate_base();

@@ -114,8 +114,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         let segments = &self.base.segments;
         let Some((kind, len)) = self.base.sealed_at(segment) else { return };
         // The rebuild handles a store that is unreachable or has lost the device.
-        let is_unreachable =
-            segments.is_shared() && !segments.healthy_replicas(segment).contains(replica_index);
+        let is_unreachable = !segments.healthy_replicas(segment).contains(replica_index);
         if is_unreachable
             || !segments.replica_set(segment).contains(replica_index)
             || self.segment_reader.verified_end(segment, kind, replica_index, len).await == len
@@ -181,8 +180,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         let store = segments.store(replica_index);
         let old = segments.find(segment, kind, replica_index);
         // A takeover with only this store would take a partial copy under the primary ID for the end of the log.
-        let is_replayed =
-            segments.is_shared() && kind == SegmentKind::Log && segment >= self.committer.replay_start();
+        let is_replayed = kind == SegmentKind::Log && segment >= self.committer.replay_start();
         let name = if old == copy || (store.stat(old).is_none() && !is_replayed) { first } else { copy };
         let seal_under = |id| store.stat(id).and_then(|stat| stat.sealed);
         // A sealed chunk under that name is deleted first, and may be the source of the stream.

@@ -28,7 +28,7 @@ pub(super) enum Unit {
     Corrupt,
 }
 
-/// The bytes that were read from a replica beyond those requested. A shared lane reads ahead, because each
+/// The bytes that were read from a replica beyond those requested. It reads ahead, because each
 /// read takes a round trip and most records are small.
 #[derive(Default)]
 struct ReadAhead {
@@ -305,10 +305,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
                 segments.read_replica_with_timeout(segment, replica_index, from as u32, buf).await
             };
             let must_read = ahead.get(from, len).is_empty();
-            if segments.is_shared()
-                && must_read
-                && let Ok(piece) = read(PIECE_BYTES.min(left)).await
-            {
+            if must_read && let Ok(piece) = read(PIECE_BYTES.min(left)).await {
                 *ahead = ReadAhead { start: from, bytes: piece.to_vec() };
             }
             match ahead.get(from, len) {

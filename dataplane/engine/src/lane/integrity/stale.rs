@@ -50,8 +50,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
     /// takeover retains the same chunk.
     pub(crate) fn is_repair_source(&self, replica_index: u8, stat: &ChunkStat) -> bool {
         let (segment, kind) = (stat.id.segment, stat.id.kind);
-        self.base.segments.is_shared()
-            && stat.sealed.is_none()
+        stat.sealed.is_none()
             && stat.id == self.base.segments.find(segment, kind, replica_index)
             && self.stale_chunk(segment, kind, replica_index).is_some()
     }

@@ -54,13 +54,10 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
         }
     }
 
-    /// Lists the chunks on the stores of a shared lane again, so that [`crate::lane::Lane::replication_status`] reflects
-    /// the devices that other nodes have lost or regained.
+    /// Lists the chunks on the stores again, so that [`crate::lane::Lane::replication_status`] reflects
+    /// the devices that their nodes have lost or regained.
     pub(crate) async fn refresh_replicas(&self) {
         let segments = &self.base.segments;
-        if !segments.is_shared() {
-            return;
-        }
         let present = segments.all().without(segments.absent());
         let listings = present.iter().map(|at| (at, segments.store(at).refresh_listing(self.base.id.key)));
         segments.join_stores(segments.timer(), listings).await;
@@ -165,8 +162,12 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
                 if stat.is_none() && used.len() > 1 {
                     segments.drop_replicas(segment, ReplicaSet::single(replica_index));
                 }
-                // The handle in use may be on a draining member, if an interrupted rebuild has sealed its copy.
-                if (!used.contains(replica_index) || segments.with_draining_members().contains(replica_index))
+                // A handle does not survive the removal of its device. Another may be on a draining member, if an
+                // interrupted rebuild has sealed its copy.
+                let is_failing = used.without(segments.healthy_replicas(segment)).contains(replica_index);
+                let may_differ =
+                    !used.contains(replica_index) || segments.with_draining_members().contains(replica_index);
+                if (is_failing || may_differ)
                     && !is_replayed
                     && stat.and_then(|stat| stat.sealed).is_some_and(|seal| seal.length == length)
                     && let Some(chunk) = store.open(id).filter(|chunk| !chunk.is_failing())
@@ -178,17 +179,10 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
     }
 
     /// Adopts the valid replicas on `stores`, and deletes the chunks that the lane does not need.
-    ///
-    /// A local pool reconciles a device before it rejoins. Its lanes therefore delete only open chunks of their own
-    /// epoch, which a slow device leaves when it completes a create that has timed out.
     pub(super) async fn reconcile_chunks(&self, stores: ReplicaSet) {
         let segments = &self.base.segments;
-        let mut chunks = segments.list();
-        if segments.is_shared() {
-            self.adopt_listings(stores);
-        } else {
-            chunks.retain(|(_, stat)| stat.sealed.is_none() && stat.epoch == self.base.epoch);
-        }
+        self.adopt_listings(stores);
+        let chunks = segments.list();
         for (replica_index, stat) in chunks {
             let is_reachable = stores.without(segments.absent()).contains(replica_index);
             if self.base.check().is_err() || !is_reachable || !segments.is_garbage(replica_index, stat.id) {

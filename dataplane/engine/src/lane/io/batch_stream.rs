@@ -194,8 +194,14 @@ impl<E: Env, C: Chunks> BatchWriter<E, C> {
             "a stream is sealed before it is flushed"
         );
         let index = std::mem::take(&mut stream.index);
-        if let Some(decoded) =
-            index.encode(self.base.id, stream.segment(), stream.index_reserve_bytes, self.base.align_bytes)
+        // A failed device takes no index. Recovery then reads the batch descriptors instead.
+        if self.base.segments.is_writable(stream.segment())
+            && let Some(decoded) = index.encode(
+                self.base.id,
+                stream.segment(),
+                stream.index_reserve_bytes,
+                self.base.align_bytes,
+            )
         {
             let mut batch = self.batch_memory().await;
             batch[..decoded.len()].copy_from_slice(&decoded);

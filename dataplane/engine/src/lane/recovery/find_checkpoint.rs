@@ -26,10 +26,10 @@ use crate::segment::{Replica, Segments};
 /// this once per lane, after the last checkpoint.
 const SEARCHED_BYTES: usize = 1 << 20;
 
-/// Minimum size of a read from a shared lane's checkpoint segment, in bytes.
+/// Minimum size of a read from a checkpoint segment, in bytes.
 const READ_AHEAD_BYTES_MIN: usize = 64 << 10;
 
-/// Maximum number of a shared lane's checkpoint chunks that are read concurrently.
+/// Maximum number of checkpoint chunks that are read concurrently.
 const CONCURRENT_LISTS: usize = 9;
 
 /// The error of a read that says nothing about the data.
@@ -156,13 +156,12 @@ async fn newest_up_to<C: Chunks>(
     committed: Option<CheckpointMin>,
     sequence_max: u64,
 ) -> Result<Found, LaneError> {
-    // A lane that has just been given more replicas has all of its checkpoints on the first store.
-    let is_only_copy = !segments.is_replicated() || (segments.is_shared() && committed.is_none());
+    let is_only_copy = !segments.is_replicated();
     let mut chunks = segments.list();
     chunks.retain(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
     let listed = &chunks;
     let mut lasts = Vec::new();
-    for batch in chunks.chunks(if segments.is_shared() { CONCURRENT_LISTS } else { 1 }) {
+    for batch in chunks.chunks(CONCURRENT_LISTS) {
         let reads = batch.iter().map(|(replica_index, stat)| async move {
             let chunk = segments.store(*replica_index).open(stat.id)?;
             // A segment that was written with 1 replica still relies on its duplicates once the lane has more.
@@ -296,7 +295,7 @@ struct CheckpointList<'a, C: Chunks> {
     is_only_copy: bool,
     /// If set, only records with a lower sequence number are valid.
     successor: Option<u64>,
-    /// The offset and contents of the last read from a shared lane's chunk.
+    /// The offset and contents of the last read from the chunk.
     ahead: RefCell<(usize, Vec<u8>)>,
     /// True if the start of the chunk was written with another key.
     has_other_key: Cell<bool>,
@@ -330,12 +329,9 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
         Ok(bytes)
     }
 
-    /// Reads `len` bytes at byte `at`. A shared lane reads ahead, because a segment may hold thousands of
+    /// Reads `len` bytes at byte `at`. Reads ahead, because a segment may hold thousands of
     /// checkpoints and each read takes a round trip.
     async fn read(&self, at: usize, len: usize) -> Result<Vec<u8>, StoreError> {
-        if !self.segments.is_shared() {
-            return self.read_chunk(at, len).await;
-        }
         let (start, known) = self.ahead.take();
         let (start, known) = if start <= at && at + len <= start + known.len() {
             (start, known)

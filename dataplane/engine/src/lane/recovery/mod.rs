@@ -1,17 +1,16 @@
 //! Lane creation and crash recovery.
 //!
-//! 1. Find the newest valid checkpoint in the lane's checkpoint segments. For a replicated lane the
-//!    coordinator holds the lowest acceptable checkpoint number; an older one is a returning device's.
+//! A `takeover` comes first: it obtains an epoch, fences the stores, and only then lists them. Then:
+//!
+//! 1. Find the newest valid checkpoint in the lane's checkpoint segments. The coordinator holds the lowest
+//!    acceptable checkpoint number; an older one is a returning device's.
 //! 2. Load its segment table, and read the relocation indexes from the segments that compaction wrote.
 //! 3. Commit the choice of checkpoint under the new epoch, before anything is changed on a device.
-//! 4. Apply the deltas of incremental checkpoints. Recover the log from the checkpoint's position: fence
-//!    older writers, determine the log's end, and replay it.
+//! 4. Apply the deltas of incremental checkpoints. Recover the log from the checkpoint's position:
+//!    determine its end, and replay it.
 //! 5. Delete chunks that neither the table nor the log refers to (left by an interrupted checkpoint or
 //!    compaction), and stale replicas. A replica of a sealed segment is valid only if it is sealed at the
 //!    length in the table.
-//!
-//! If the coordinator issues epochs, a `takeover` comes first: the stores are fenced, and only then listed.
-//! Otherwise there is no concurrent writer, and the fence waits until the lane is known not to be corrupt.
 //!
 //! While devices are missing, an absent chunk is unreachable, not lost. The lane then opens only if every
 //! segment with live data has a valid replica, so no checkpoint is ever derived from a partial view.
@@ -24,25 +23,23 @@ mod replay;
 mod stripes;
 mod takeover;
 
-use std::future::pending;
 use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
+use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
-use self::leftovers::holds_data;
-use self::takeover::{Takeover, newest_epoch, take_over};
-use crate::chunks::{Chunks, StoreError};
-use crate::encryption::LaneCipher;
+use self::leftovers::may_hold_data;
+use self::takeover::take_over;
+use crate::chunks::{Chunks, StoreError, timeout_error};
 use crate::format::applied::Event;
 use crate::format::checkpoint::Checkpoint;
 use crate::format::delta::DeltaEvent;
-use crate::ids::{Epoch, Generation, LaneId, SegmentKind};
+use crate::ids::{Generation, LaneId, SegmentKind};
 use crate::lane::base::Base;
 use crate::lane::checkpoint::committer::{commit_failed, committed_checkpoint};
 use crate::lane::components::Components;
-use crate::lane::integrity::stores::fence_deadline;
 use crate::lane::recovery::find_checkpoint::{newest, read_deltas};
 use crate::lane::recovery::recoverer::Recoverer;
 use crate::lane::requests::Request;
@@ -51,23 +48,16 @@ use crate::lane::state::thick::Thick;
 use crate::lane::state::{LaneState, Volume, snapshot_of, tree_of};
 use crate::lane::{Lane, LaneConfig, LaneError};
 use crate::log::recover::{RecoverError, recover};
-use crate::log::{Coordinator, Inventory, LocalCoordinator, Log};
+use crate::log::{Coordinator, Inventory, LocalCoordinator, Log, LogError};
 use crate::map::Shape;
-use crate::segment::{FenceMode, Segments};
+use crate::segment::{ReplicaError, Segments};
 use crate::stripe::ShardStore;
 use crate::timeout::pause_tolerant_sleep;
 
-pub(crate) use self::leftovers::may_hold_data;
-pub(crate) use self::takeover::issue_epoch;
+/// Segments that a new lane takes: the log, the log's preallocated segment, map pages and checkpoints.
+const NEW_LANE_SEGMENTS: u32 = 4;
 
-/// Segment numbers set aside for each epoch since the last checkpoint, when a lane opens while devices are
-/// missing. A writer creates far fewer segments between two checkpoints.
-const SEGMENTS_PER_EPOCH: u32 = 4096;
-
-/// Bounds the segment numbers that one recovery skips after a long series of failed ones.
-const SKIPPED_EPOCHS_MAX: u64 = 1024;
-
-/// Maximum number of takeovers with which one call tries to open a shared lane.
+/// Maximum number of takeovers with which one call tries to open a lane.
 const TAKEOVERS_MAX: u32 = 3;
 
 /// The stores of a lane.
@@ -121,11 +111,22 @@ impl From<RecoverError> for LaneError {
     }
 }
 
+/// What a takeover does if the lane has never been written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfUnwritten {
+    /// It fails, because the lane is known to have been written.
+    Fail,
+    /// It deletes the remains of interrupted creations.
+    CleanUp,
+    /// It deletes them, and creates the lane.
+    Create,
+}
+
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Creates an empty lane with a replica on each of `stores`.
+    /// Creates an empty lane like [`Self::create_with`], with a new [`LocalCoordinator`].
     ///
     /// # Errors
-    /// Any error from the stores. Call [`Self::discard`] to delete the partially created lane.
+    /// As for [`Self::create_with`].
     pub async fn create(
         env: E,
         stores: impl Into<Stores<C>>,
@@ -135,11 +136,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Self::create_with(env, stores, id, Rc::new(LocalCoordinator::default()), config).await
     }
 
-    /// Creates an empty lane on `stores` with the given coordinator, which a replicated lane requires.
+    /// Creates an empty lane with a replica on each of `stores`.
     ///
     /// # Errors
-    /// As for [`Self::create`]. If the coordinator issues epochs, [`LaneError::InUse`] if the lane exists,
-    /// and [`LaneError::Unavailable`] if the coordinator cannot commit.
+    /// [`LaneError::InUse`] if the lane exists, [`LaneError::Unavailable`] if the coordinator cannot commit, or any
+    /// error from the stores.
     pub async fn create_with(
         env: E,
         stores: impl Into<Stores<C>>,
@@ -147,55 +148,67 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<Self, LaneError> {
-        let cipher = cipher_of(&env, &*coordinator, id)?;
-        let segments = segments_of(&env, stores.into(), id, cipher, &config);
-        let takeover = take_over(&env, &segments, &coordinator, &config).await?;
-        let is_stored = || segments.list().iter().any(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
-        if takeover.is_some() && (is_stored() || committed_checkpoint(&*coordinator, id).is_some()) {
+        let (segments, _) = take_over(&env, &stores.into(), id, &coordinator, &config).await?;
+        let is_stored = segments.list().iter().any(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
+        if is_stored || committed_checkpoint(&*coordinator, id).is_some() {
             return Err(LaneError::InUse("the group already has data; nothing was changed".into()));
         }
-        Self::create_on(env, segments, takeover, coordinator, config).await
+        Self::create_on(env, segments, coordinator, config).await
     }
 
     async fn create_on(
         env: E,
         segments: Segments<C>,
-        takeover: Option<Takeover>,
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<Self, LaneError> {
-        let (epoch, sequence) = match takeover {
-            // An earlier creator may have left a checkpoint.
-            Some(takeover) => (takeover.epoch, takeover.epoch.0 << 32),
-            None => {
-                for store in segments.stores() {
-                    store.fence(segments.lane().key, Epoch(1)).await?;
-                }
-                segments.stripes().reveal_stores(Inventory::Complete);
-                (Epoch(1), 0)
-            }
-        };
+        let epoch = segments.epoch();
         // The takeover has obtained the coordinator's permission.
         segments.set_minimum_waived(segments.visible().len() < segments.min_replicas());
-        let state = LaneState::new(config.shape);
-        let base = Base::new(env.clone(), epoch, config, segments.clone(), state);
-        let lane = Components::new(base, &coordinator, sequence, Vec::new());
+        let base = Base::new(env.clone(), config, segments.clone(), LaneState::new(config.shape));
+        // An earlier creator may have left a checkpoint.
+        let lane = Components::new(base, &coordinator, epoch.0 << 32, Vec::new());
         let log =
             Log::create(env, segments, coordinator, epoch, config.log, Rc::clone(&lane.base.shared)).await?;
         lane.base.set_log(log);
         lane.checkpointer.checkpoint().await?;
-        if lane.base.segments.is_shared() && !lane.committer.is_committed() {
+        if !lane.committer.is_committed() {
             // The next owner might not find the lane, and create it again.
             return Err(commit_failed());
         }
         Ok(Self::start(lane))
     }
 
-    /// Opens and recovers the lane on `stores`.
+    /// Creates a lane like [`Self::create_on`], after reserving its slots. Otherwise many concurrent first writes would
+    /// exhaust the compaction reserve, and busy lanes would take each slot that they free.
+    async fn create_in_reserved_space(
+        env: E,
+        segments: Segments<C>,
+        coordinator: Rc<dyn Coordinator>,
+        config: LaneConfig,
+    ) -> Result<Self, LaneError> {
+        let mut may_reclaim = true;
+        let created = loop {
+            match segments.reserve_space(NEW_LANE_SEGMENTS, false).await {
+                None | Some(Ok(())) => {
+                    break Self::create_on(env, segments.clone(), coordinator, config).await;
+                }
+                Some(Err(possible)) if may_reclaim => {
+                    segments.reserve_space(possible, false).await;
+                    may_reclaim = segments.request_gc().await;
+                }
+                Some(Err(_)) => break Err(LaneError::Full),
+            }
+        };
+        segments.reserve_space(0, false).await;
+        created
+    }
+
+    /// Opens a lane like [`Self::open_with`], with a new [`LocalCoordinator`]. That suffices if no replica was ever
+    /// left behind.
     ///
     /// # Errors
-    /// [`LaneError::Corrupt`] if there is no valid checkpoint, or if the log or a map page is unreadable;
-    /// otherwise any error from the stores. Data in checkpoints and in the log is left unchanged.
+    /// As for [`Self::open_with`].
     pub async fn open(
         env: E,
         stores: impl Into<Stores<C>>,
@@ -205,11 +218,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Self::open_with(env, stores, id, Rc::new(LocalCoordinator::default()), config).await
     }
 
-    /// Opens a lane that is on `stores`, with the coordinator that holds its earlier decisions.
+    /// Opens and recovers the lane on `stores`, with the coordinator that holds its earlier decisions.
     ///
     /// # Errors
     /// [`LaneError::Unavailable`] if a missing device may hold data that no present device has, or if the
-    /// coordinator cannot commit. Otherwise the errors of [`Self::open`]. No data is lost in either case.
+    /// coordinator cannot commit. [`LaneError::Corrupt`] if there is no valid checkpoint, or if the log or a map page
+    /// is unreadable. Otherwise any error from the stores. Data in checkpoints and in the log is left unchanged.
     pub async fn open_with(
         env: E,
         stores: impl Into<Stores<C>>,
@@ -217,14 +231,16 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<(Self, Recovery), LaneError> {
-        Self::open_retrying(env, stores.into(), id, coordinator, config, false).await
+        let opened =
+            Self::open_retrying(env, stores.into(), id, coordinator, config, IfUnwritten::Fail).await?;
+        opened.ok_or(LaneError::Closed)
     }
 
-    /// Opens a shared lane that the control state records as never written. Creates it unless an earlier
-    /// owner has done so. A failed attempt needs no cleanup.
+    /// Opens a lane that the control state records as never written. Creates it unless an earlier owner has done so.
+    /// A failed attempt needs no cleanup.
     ///
     /// # Errors
-    /// As for [`Self::open_with`] and [`Self::create_with`].
+    /// As for [`Self::open_with`] and [`Self::create_with`]; [`LaneError::Full`] if there is no space for a lane.
     pub async fn open_or_create(
         env: E,
         stores: impl Into<Stores<C>>,
@@ -232,44 +248,73 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<Self, LaneError> {
-        Self::open_retrying(env, stores.into(), id, coordinator, config, true).await.map(|(lane, _)| lane)
+        let opened =
+            Self::open_retrying(env, stores.into(), id, coordinator, config, IfUnwritten::Create).await?;
+        opened.map(|(lane, _)| lane).ok_or(LaneError::Closed)
     }
 
-    /// Opens the lane. Repeats a takeover that may succeed with a different set of stores.
+    /// Opens a lane like [`Self::open_or_create`], but returns `None` instead of creating it.
+    pub(crate) async fn open_if_created(
+        env: E,
+        stores: Stores<C>,
+        id: LaneId,
+        coordinator: Rc<dyn Coordinator>,
+        config: LaneConfig,
+    ) -> Result<Option<Self>, LaneError> {
+        coordinator.data_key(id).map_err(LaneError::Key)?;
+        // An ordinary startup finds no chunk, and then needs neither an epoch nor a fence.
+        if committed_checkpoint(&*coordinator, id).is_none() {
+            let listings = join(stores.replicas.iter().map(|store| store.refresh_listing(id.key)));
+            with_deadline(pause_tolerant_sleep(env.clone(), config.log.fence_timeout), listings).await;
+            if stores.replicas.iter().all(|store| store.list(Some(id.key)).is_empty()) {
+                return Ok(None);
+            }
+        }
+        let opened = Self::open_retrying(env, stores, id, coordinator, config, IfUnwritten::CleanUp).await?;
+        Ok(opened.map(|(lane, _)| lane))
+    }
+
+    /// Opens the lane. Repeats a takeover that may succeed with a different set of stores or devices. Returns `None`
+    /// only after [`IfUnwritten::CleanUp`].
     async fn open_retrying(
         env: E,
         stores: Stores<C>,
         id: LaneId,
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
-        may_create: bool,
-    ) -> Result<(Self, Recovery), LaneError> {
-        let cipher = cipher_of(&env, &*coordinator, id)?;
+        if_unwritten: IfUnwritten,
+    ) -> Result<Option<(Self, Recovery)>, LaneError> {
         let (mut fencing, mut attempts) = (config, 0);
         loop {
             attempts += 1;
-            let segments = segments_of(&env, stores.clone(), id, cipher.clone(), &config);
-            let takeover = take_over(&env, &segments, &coordinator, &fencing).await?;
+            let (segments, listings) = take_over(&env, &stores, id, &coordinator, &fencing).await?;
             let (env, coordinator) = (env.clone(), Rc::clone(&coordinator));
             // No write is logged before the first checkpoint is committed, but the control state may have
             // been restored from a backup.
-            if may_create && committed_checkpoint(&*coordinator, id).is_none() && !holds_data(&segments).await
-            {
-                let leftovers = segments.list();
-                segments.delete_chunks(&leftovers, takeover.map_or(Epoch(1), |taken| taken.epoch)).await?;
-                let lane = Self::create_on(env, segments, takeover, coordinator, config).await?;
-                return Ok((lane, Recovery::default()));
-            }
-            let opened = Self::open_on(env, segments, takeover, coordinator, config).await;
-            let Some(takeover) = takeover.filter(|_| attempts < TAKEOVERS_MAX) else { return opened };
+            let is_unwritten = if_unwritten != IfUnwritten::Fail
+                && committed_checkpoint(&*coordinator, id).is_none()
+                && !may_hold_data(&segments).await;
+            let opened = if is_unwritten {
+                segments.delete_chunks(&segments.list(), segments.epoch()).await?;
+                if if_unwritten == IfUnwritten::CleanUp {
+                    return Ok(None);
+                }
+                let created = Self::create_in_reserved_space(env, segments, coordinator, config).await;
+                created.map(|lane| (lane, Recovery::default()))
+            } else {
+                Self::open_on(env, segments, listings.inventory, coordinator, config).await
+            };
             let is_patient = fencing.log.fence_timeout >= config.log.response_timeout;
             match opened {
+                Err(error) if attempts == TAKEOVERS_MAX => return Err(error),
                 // The lane needs a store that may only be slow.
-                Err(LaneError::Unavailable(_)) if takeover.listings.has_timed_out && !is_patient => {
+                Err(LaneError::Unavailable(_)) if listings.has_timed_out && !is_patient => {
                     fencing.log.fence_timeout = config.log.response_timeout;
                 }
-                Err(LaneError::Store(error)) if error.is_device_error() => {}
-                opened => return opened,
+                Err(
+                    LaneError::Store(error) | LaneError::Log(LogError::Failed(ReplicaError { error, .. })),
+                ) if error.is_device_error() => {}
+                opened => return opened.map(Some),
             }
         }
     }
@@ -277,37 +322,24 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     async fn open_on(
         env: E,
         segments: Segments<C>,
-        takeover: Option<Takeover>,
+        inventory: Inventory,
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<(Self, Recovery), LaneError> {
-        let listed = takeover.map_or(Inventory::Complete, |takeover| takeover.listings.inventory);
-        let inventory = coordinator.inventory().max(listed);
-        let has_first_store = takeover.is_none_or(|takeover| takeover.listings.with_all_devices.contains(0));
-        if committed_checkpoint(&*coordinator, segments.lane()).is_none() && !has_first_store {
-            // The lane had 1 replica so far. Only that store can show which checkpoint is the newest.
-            return Err(LaneError::Unavailable(
-                "the node with the group's only replica is not available".into(),
-            ));
-        }
         if inventory == Inventory::Partial && !segments.is_replicated() {
-            // The coordinator does not track such a lane, so a stale checkpoint could pass for the newest.
+            // Only the missing device can show that it has no later part of the log.
             return Err(LaneError::Unavailable("the group has 1 replica and a device is missing".into()));
         }
-        let issued = takeover.map(|takeover| takeover.epoch);
-        let recovery = Self::recover(env, segments.clone(), issued, coordinator, config, inventory);
-        let recovered = match segments.is_shared() {
-            true => {
-                let hung =
-                    async { _ = with_deadline(segments.run_watchdog(), segments.local_device_hung()).await };
-                // The next takeover fences this one like any deposed owner, and leaves the hung store behind.
-                with_deadline(hung, recovery)
-                    .await
-                    .unwrap_or_else(|| Err(crate::chunks::timeout_error().into()))
-            }
-            false => recovery.await,
-        };
-        match recovered {
+        if inventory == Inventory::Partial && committed_checkpoint(&*coordinator, segments.lane()).is_none() {
+            // A stale checkpoint could pass for the newest.
+            return Err(LaneError::Unavailable(
+                "the control state knows no checkpoint of the group, and a device is missing".into(),
+            ));
+        }
+        let recovery = Self::recover(env, segments.clone(), coordinator, config, inventory);
+        let hung = async { _ = with_deadline(segments.run_watchdog(), segments.local_device_hung()).await };
+        // The next takeover fences this one like any deposed owner, and leaves the hung store behind.
+        match with_deadline(hung, recovery).await.unwrap_or_else(|| Err(timeout_error().into())) {
             // An intact replica may be on a missing device, so this must not be reported as corruption.
             Err(LaneError::Corrupt(what)) if inventory == Inventory::Partial => Err(LaneError::Unavailable(
                 format!("the group cannot be recovered from the devices that are present ({what})"),
@@ -322,7 +354,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     async fn recover(
         env: E,
         segments: Segments<C>,
-        issued: Option<Epoch>,
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
         inventory: Inventory,
@@ -330,7 +361,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let known = coordinator.checkpoint(segments.lane());
         let found = newest(&segments, committed_checkpoint(&*coordinator, segments.lane())).await?;
         let record = &found.record;
-        if let Some(known) = known.filter(|known| record.sequence < known.sequence) {
+        let superseding = known.filter(|known| record.sequence < known.sequence);
+        // With 1 replica, `reject_superseded` decides whether an older checkpoint can replace a corrupt one.
+        let may_fall_back = found.is_torn && !segments.is_replicated();
+        if let Some(known) = superseding.filter(|_| !may_fall_back) {
             let (found, wanted) = (record.sequence, known.sequence);
             return Err(LaneError::Unavailable(format!(
                 "found checkpoint {found}, but checkpoint {wanted} was committed"
@@ -339,21 +373,18 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let shape = Shape::new(u32::from(record.fanout_bits))
             .ok_or_else(|| LaneError::Corrupt("the checkpoint has an invalid map fan-out".into()))?;
         let config = LaneConfig { shape, ..config };
-        let committed = known.map_or(Epoch(0), |known| known.epoch);
-        let before = newest_epoch(&segments).max(record.epoch).max(committed);
-        replay::check_numbers(record, issued.unwrap_or(before).max(before))?;
+        let epoch = segments.epoch();
+        replay::check_numbers(record, epoch.max(record.epoch))?;
         replay::check_maps(record, shape)?;
-        // A lane that was shared may have been fenced by an owner that wrote nothing.
-        let fenced = coordinator.newest_epoch(segments.lane()).unwrap_or(before);
-        let epoch = issued.unwrap_or(Epoch(before.max(fenced).0.saturating_add(1)));
-        if epoch <= record.epoch || epoch < committed {
-            return Err(StoreError::Fenced { fence: before.0 }.into());
+        let newest = known.map_or(record.epoch, |known| known.epoch.max(record.epoch));
+        if epoch <= record.epoch || epoch < newest {
+            return Err(StoreError::Fenced { fence: newest.0 }.into());
         }
         let state = state_from_checkpoint(record, shape);
         // Prefix the epoch, so as not to reuse the number of an earlier writer's checkpoint on a missing
         // device.
         let sequence = record.sequence.max(epoch.0 << 32);
-        let base = Base::new(env.clone(), epoch, config, segments.clone(), state);
+        let base = Base::new(env.clone(), config, segments.clone(), state);
         let lane = Components::new(base, &coordinator, sequence, found.segments.clone());
         let recoverer = Recoverer::new(
             &lane.base,
@@ -367,18 +398,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let deltas = read_deltas(&segments, record).await?;
         // Recovery has finished reading this segment, so its lagging replicas can be dropped.
         segments.drop_replicas(record.segment, found.lagging);
-        if inventory != Inventory::Complete {
-            // Missing devices may hold segments that earlier epochs created after this checkpoint. A reused
-            // number would let such a segment pass for one of ours when its device returns.
-            let epochs = (epoch.0 - record.epoch.0).min(SKIPPED_EPOCHS_MAX) as u32;
-            segments.skip_to(record.next_segment.saturating_add(epochs * SEGMENTS_PER_EPOCH));
-        }
-        recoverer.load_stripes(record, inventory)?;
+        recoverer.load_stripes(record)?;
         let unsealed = recoverer.load_segment_table(record, inventory).await?;
 
         // Recovery now seals and deletes by this checkpoint, which invalidates any newer one on a missing
         // device.
-        if !lane.committer.commit_checkpoint(record.sequence, record.position.segment).await? {
+        if superseding.is_none()
+            && !lane.committer.commit_checkpoint(record.sequence, record.position.segment).await?
+        {
             return Err(commit_failed());
         }
         if segments.is_replicated() {
@@ -400,7 +427,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let mut events = Vec::new();
         let each = |event: Event<'_>| events.push(DeltaEvent::from_event(event));
         let from = record.position;
-        let recovered = recover(&env, &segments, &*coordinator, epoch, from, &config.log, each).await?;
+        let recovered = recover(&segments, &*coordinator, from, &config.log, each).await?;
         let mut recovery = Recovery { checkpoint: record.sequence, ..Recovery::default() };
         for event in events {
             // Open and seal events are reported even for empty segments, so they do not count as operations.
@@ -413,67 +440,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let shared = Rc::clone(&lane.base.shared);
         let log = Log::resume(env, segments, coordinator, epoch, config.log, shared, recovered);
         lane.base.set_log(log);
-        if (lane.base.segments.is_shared() && lane.checkpointer.should_release_empty_log_segments())
+        if superseding.is_some()
+            || lane.checkpointer.should_release_empty_log_segments()
             || recoverer.has_dead_stripe()
         {
             lane.requests.submit(Request::Checkpoint);
         }
         Ok((Self::start(lane), recovery))
     }
-
-    /// Deletes all chunks of a lane that is not open, under the caller's `epoch`. The fences remain.
-    ///
-    /// # Errors
-    /// [`StoreError::Fenced`] if a newer writer has taken over, and [`LaneError::Unavailable`] if a store is
-    /// unreachable; nothing is deleted then. After any other error, calling it again deletes the remainder.
-    pub async fn discard(
-        env: E,
-        stores: Vec<C>,
-        id: LaneId,
-        epoch: Epoch,
-        config: LaneConfig,
-    ) -> Result<(), LaneError> {
-        // Deletion reads nothing, so it needs no key.
-        let segments = segments_of(&env, stores.clone().into(), id, LaneCipher::default(), &config);
-        segments.share(epoch, Box::new(|_| unreachable!("no segment is created")), false);
-        let deadline = fence_deadline(&env, &config);
-        let mut listings = match segments.fence(segments.all(), FenceMode::List, pending(), deadline).await {
-            Err(StoreError::Fenced { fence }) if config.log.planted.delete_with_fence_epoch() => {
-                return Box::pin(Self::discard(env, stores, id, Epoch(fence), config)).await;
-            }
-            fenced => fenced?,
-        };
-        segments.list_draining(segments.all(), || fence_deadline(&env, &config), &mut listings).await?;
-        if listings.inventory == Inventory::Partial {
-            // The unreachable stores may be the only ones that a newer writer has fenced.
-            return Err(LaneError::Unavailable("a store of the group is unreachable".into()));
-        }
-        for (replica_index, stat) in segments.list() {
-            match segments.store(replica_index).delete(stat.id, epoch).await {
-                Ok(()) | Err(StoreError::NotFound) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Creates the segment set of a lane. With several stores, an unresponsive one gets the log's timeout.
-fn segments_of<E: Env, C: Chunks>(
-    env: &E,
-    stores: Stores<C>,
-    id: LaneId,
-    cipher: LaneCipher,
-    config: &LaneConfig,
-) -> Segments<C> {
-    let segments = Segments::with_shards(id, stores.replicas, stores.shards, cipher, |plan| env.pool(plan));
-    segments.set_min_replicas(config.log.min_replicas);
-    if let Some(time) = config.log.lag_timeout {
-        segments.set_lag_timeout(env.clone(), time, config.log.stand_in_timeout);
-    }
-    let (env, time) = (env.clone(), config.log.response_timeout);
-    segments.set_timeout(move |divisor| pause_tolerant_sleep(env.clone(), time / divisor));
-    segments
 }
 
 /// Builds the in-memory state from a checkpoint.
@@ -504,13 +478,4 @@ fn state_from_checkpoint(record: &Checkpoint, shape: Shape) -> LaneState {
     record.reflinks.iter().for_each(|block| state.table.reflinks.restore(*block));
     state.deletions = PendingDeletions::load(shape, &record.discarded);
     state
-}
-
-/// Returns the cipher of `lane`, with the key from `coordinator`.
-pub(crate) fn cipher_of(
-    env: &impl Env,
-    coordinator: &dyn Coordinator,
-    lane: LaneId,
-) -> Result<LaneCipher, LaneError> {
-    coordinator.data_key(lane).and_then(|key| LaneCipher::of(env, lane, key)).map_err(LaneError::Key)
 }

@@ -5,7 +5,7 @@ use ashlar_env::Env;
 use ashlar_env::join::join;
 
 use super::unreachable_segments;
-use crate::chunks::{Chunk, Chunks, Inventory, Seal, StoreError};
+use crate::chunks::{Chunks, Inventory, Seal, StoreError};
 use crate::format::checkpoint::{Checkpoint, SegmentRecord};
 use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::LaneError;
@@ -14,18 +14,17 @@ use crate::lane::recovery::recoverer::Recoverer;
 /// A sealed segment whose only reachable replicas are complete, but open.
 pub(super) struct Unsealed {
     pub segment: SegmentId,
-    kind: SegmentKind,
     length: u32,
 }
 
 impl<E: Env, C: Chunks> Recoverer<E, C> {
-    /// Finds the sealed segments of a shared lane that have no sealed replica, but an open one that is intact up to
+    /// Finds the sealed segments that have no sealed replica, but an open one that is intact up to
     /// their length, and unregisters their other replicas. A store that fails after its last append leaves such a
     /// replica. A segment has one writer, which writes each offset once, so it equals the sealed ones.
     pub(super) async fn find_complete_replicas(&self, record: &Checkpoint) -> Vec<Unsealed> {
         let segments = &self.base.segments;
         let mut found = Vec::new();
-        for it in record.segments.iter().filter(|_| segments.is_shared() && segments.is_replicated()) {
+        for it in record.segments.iter().filter(|_| segments.is_replicated()) {
             let (segment, kind) = (it.id, it.kind);
             let is_replayed = kind == SegmentKind::Log && segment >= record.position.segment;
             let Some(length) = it.sealed.filter(|_| !is_replayed) else { continue };
@@ -41,7 +40,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
             }
             if !complete.is_empty() {
                 segments.drop_replicas(segment, replica_set.without(complete));
-                found.push(Unsealed { segment, kind, length });
+                found.push(Unsealed { segment, length });
             }
         }
         found
@@ -49,8 +48,8 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
 
     /// Seals the result of [`Self::find_complete_replicas`]. A replica that cannot be sealed stays readable.
     pub(super) async fn seal_complete_replicas(&self, unsealed: &[Unsealed]) -> Result<(), LaneError> {
-        for &Unsealed { segment, kind, length } in unsealed {
-            for (_, sealed) in self.seal_replicas(segment, kind, Seal { length, next: None }).await? {
+        for &Unsealed { segment, length } in unsealed {
+            for (_, sealed) in self.seal_replicas(segment, length).await {
                 if let Err(fenced @ StoreError::Fenced { .. }) = sealed {
                     return Err(fenced.into());
                 }
@@ -146,7 +145,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         }
         let length = sealed.unwrap_or(length.max(length_min));
         let (replica_set, mut failed, mut last) = (segments.replica_set(segment), ReplicaSet::EMPTY, Ok(()));
-        for (replica_index, sealed) in self.seal_replicas(segment, kind, Seal { length, next: None }).await? {
+        for (replica_index, sealed) in self.seal_replicas(segment, length).await {
             match sealed {
                 // This device rejects writes. Drop its replica, provided that another one remains.
                 Err(error) if segments.is_replicated() && error.is_device_error() => {
@@ -167,13 +166,13 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         Ok(())
     }
 
-    /// Defers the next checkpoint of a shared lane until a batch segment that recovery has sealed has the minimum
+    /// Defers the next checkpoint until a batch segment that recovery has sealed has the minimum
     /// of replicas. The absent ones are valid only under the present checkpoint. A corrupt segment cannot be copied,
     /// and would defer it for good.
     async fn require_minimum(&self, segment: SegmentId, kind: SegmentKind, length: u32) {
         let segments = &self.base.segments;
         let replica_set = segments.replica_set(segment);
-        if !segments.is_shared() || length == 0 || segments.suffices(replica_set) {
+        if length == 0 || segments.suffices(replica_set) {
             return;
         }
         let ends =
@@ -184,33 +183,10 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         }
     }
 
-    /// Seals the replicas of a batch segment, and returns the result for each.
-    async fn seal_replicas(
-        &self,
-        segment: SegmentId,
-        kind: SegmentKind,
-        seal: Seal,
-    ) -> Result<Vec<(u8, Result<(), StoreError>)>, StoreError> {
+    /// Seals the replicas of a batch segment at `length` bytes, and returns the result for each.
+    async fn seal_replicas(&self, segment: SegmentId, length: u32) -> Vec<(u8, Result<(), StoreError>)> {
         let segments = &self.base.segments;
-        let chunks = segments.replica_set(segment).iter().filter_map(|replica_index| {
-            Some((
-                replica_index,
-                segments.store(replica_index).open(segments.find(segment, kind, replica_index))?,
-            ))
-        });
-        if segments.is_shared() {
-            let seals = chunks.map(|(replica_index, chunk)| {
-                (replica_index, async move { chunk.seal(self.base.epoch, seal).await })
-            });
-            return Ok(segments.join_stores(segments.timer(), seals).await);
-        }
-        let mut results = Vec::new();
-        for (replica_index, chunk) in chunks {
-            // Fence first, so that an older writer cannot append after the seal.
-            segments.store(replica_index).fence(self.base.id.key, self.base.epoch).await?;
-            results.push((replica_index, chunk.seal(self.base.epoch, seal).await));
-        }
-        Ok(results)
+        segments.seal(segment, segments.all(), Seal { length, next: None }, segments.timer()).await
     }
 
     /// Drops the lagging replicas of a batch segment that was open, provided that the longest has at least

@@ -7,7 +7,8 @@ use std::rc::Rc;
 use ashlar_env::Env;
 use ashlar_env::join::join;
 
-use crate::chunks::{Chunk, ChunkStat, Chunks};
+use crate::chunks::Chunk;
+use crate::chunks::{ChunkStat, Chunks};
 use crate::format::batch::{self, HEADER_BYTES, ITEM_BYTES, Item};
 use crate::format::checkpoint::{Checkpoint, SegmentRecord};
 use crate::format::control::Control;
@@ -373,32 +374,8 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
             };
             segments.list().into_iter().filter(|(_, stat)| is_unknown(stat.id)).collect()
         };
-        if !unfinished.is_empty() && !segments.is_shared() {
-            // Fence the previous writer before its chunks are deleted.
-            for store in segments.stores() {
-                match store.fence(self.base.id.key, self.base.epoch).await {
-                    Err(error) if segments.is_replicated() && error.is_device_error() => {}
-                    fenced => fenced?,
-                }
-            }
-        }
-        self.delete_all(&unfinished).await?;
+        segments.delete_chunks(&unfinished, self.base.epoch).await?;
         Ok(unfinished.len() as u64)
-    }
-
-    async fn delete_all(&self, chunks: &[(u8, ChunkStat)]) -> Result<(), LaneError> {
-        let segments = &self.base.segments;
-        if segments.is_shared() {
-            return Ok(segments.delete_chunks(chunks, self.base.epoch).await?);
-        }
-        for (replica_index, stat) in chunks {
-            match segments.store(*replica_index).delete(stat.id, self.base.epoch).await {
-                // The chunk is found again once the device works.
-                Err(error) if segments.is_replicated() && error.is_device_error() => {}
-                deleted => deleted?,
-            }
-        }
-        Ok(())
     }
 
     /// Deletes unreferenced chunks, and the stale replicas that no repair can use. Returns the number of chunks deleted.
@@ -422,7 +399,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
             let chunks = segments.list().into_iter();
             chunks.filter(|(replica_index, stat)| is_orphan(*replica_index, stat)).collect()
         };
-        self.delete_all(&orphans).await?;
+        segments.delete_chunks(&orphans, self.base.epoch).await?;
         // A dead segment may have had only a stale replica, which recovery has deleted. Its handle must not
         // pass for a replica on a device that left the pool.
         let state = self.base.state();

@@ -15,6 +15,7 @@ use crate::format::delta::DeltaEvent;
 use crate::format::record::BLOCK_END_MAX;
 use crate::ids::{Birth, Epoch, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::LaneError;
+use crate::lane::recovery::takeover::EPOCH_END;
 use crate::lane::shared::Shared;
 use crate::lane::state::{LaneState, Snapshot, VolumeNumber, blocks_of, tree_of};
 use crate::log::{Applied, AppliedOp, Sink};
@@ -181,7 +182,7 @@ pub(super) fn check_numbers(record: &Checkpoint, epoch: Epoch) -> Result<(), Lan
         format!("number {last}")
     } else if let Some(snapshot) = record.snapshots.iter().find(|it| it.number.birth() >= record.birth) {
         format!("snapshot {} at birth {}", snapshot.number, record.birth.0)
-    } else if epoch.0 >= 1 << 31 || record.sequence >= 1 << 63 {
+    } else if epoch.0 >= EPOCH_END || record.sequence >= 1 << 63 {
         format!("epoch {}, sequence number {}", epoch.0, record.sequence)
     } else if let Some(count) = counts.find(|count| count.unsigned_abs() >= COUNT_END) {
         format!("count {count}")

@@ -9,13 +9,10 @@ use crate::lane::LaneError;
 use crate::lane::recovery::recoverer::Recoverer;
 
 impl<E: Env, C: Chunks> Recoverer<E, C> {
-    /// Registers the stripes that `record` names. `inventory` is that of the replicas.
-    pub(super) fn load_stripes(&self, record: &Checkpoint, inventory: Inventory) -> Result<(), LaneError> {
+    /// Registers the stripes that `record` names.
+    pub(super) fn load_stripes(&self, record: &Checkpoint) -> Result<(), LaneError> {
         let segments = &self.base.segments;
         let stripes = segments.stripes();
-        if !segments.is_shared() {
-            stripes.reveal_stores(inventory);
-        }
         // An interrupted encoding may have used a number after the checkpoint.
         segments.skip_to(stripes.last_number());
         for segment in &record.segments {

@@ -6,38 +6,93 @@ use std::time::Duration;
 
 use ashlar_env::Env;
 
+use super::Stores;
 use crate::chunks::{Chunks, StoreError};
+use crate::encryption::LaneCipher;
 use crate::ids::{Epoch, LaneId};
 use crate::lane::integrity::stores::fence_deadline;
 use crate::lane::{LaneConfig, LaneError};
-use crate::log::{Coordinator, Remedy};
-use crate::segment::{FenceMode, Listings, ReserveNumbers, Segments};
+use crate::log::{Coordinator, Remedy, fencing};
+use crate::segment::{FenceMode, Fencing, Listings, Segments};
 use crate::timeout::pause_tolerant_sleep;
 
-/// The result of a takeover.
-#[derive(Clone, Copy)]
-pub(super) struct Takeover {
-    pub epoch: Epoch,
-    pub listings: Listings,
-}
+/// The first invalid epoch. An epoch is the upper half of its checkpoints' numbers.
+pub(super) const EPOCH_END: u64 = 1 << 31;
 
-/// Obtains an epoch, fences the stores, and then lists their chunks. Returns `None`, and changes nothing, if
-/// the coordinator issues no epochs.
+/// Maximum number of epochs that one takeover obtains. Each store may reveal a higher fence.
+const EPOCHS_MAX: usize = crate::ids::REPLICAS_MAX + 2;
+
+/// Obtains an epoch, fences the stores, and then lists their chunks.
+///
+/// A coordinator that was restored from a backup, or that of an offline tool, may issue an epoch that has been used
+/// before. If all stores are on this node, no other coordinator can have admitted that writer, so it is a predecessor,
+/// and the takeover is repeated above its epoch.
 pub(super) async fn take_over<E: Env, C: Chunks>(
     env: &E,
-    segments: &Segments<C>,
+    stores: &Stores<C>,
+    lane: LaneId,
     coordinator: &Rc<dyn Coordinator>,
     config: &LaneConfig,
-) -> Result<Option<Takeover>, LaneError> {
-    let lane = segments.lane();
-    // The coordinator does not know the epochs of a lane that was written on a single node.
-    let Some(epoch) = issue_epoch(&**coordinator, lane, newest_epoch(segments)).await? else {
-        return Ok(None);
-    };
-    segments.share(epoch, reserve_from(coordinator, lane, epoch), config.log.planted.list_before_fence());
-    let source = Rc::clone(coordinator);
-    segments.set_sites(move || source.sites(lane));
-    let mut listings = fence_enough(env, segments, &**coordinator, config).await?;
+) -> Result<(Segments<C>, Listings), LaneError> {
+    let cipher =
+        coordinator.data_key(lane).and_then(|key| LaneCipher::of(env, lane, key)).map_err(LaneError::Key)?;
+    let (mut above, mut epochs) = (Epoch(0), 0);
+    loop {
+        let epoch = (coordinator.issue_epoch(lane, above).await)
+            .map_err(|error| LaneError::Unavailable(format!("the control state issued no epoch: {error}")))?;
+        epochs += 1;
+        let fencing = fencing(coordinator, lane, epoch, config.log.planted);
+        let segments = segments_of(env, stores.clone(), lane, fencing, cipher.clone(), config);
+        let source = Rc::clone(coordinator);
+        segments.set_sites(move || source.sites(lane));
+        let is_predecessor =
+            || stores.replicas.iter().all(C::is_local) && coordinator.newest_epoch(lane) <= Some(epoch);
+        match fence_and_list(env, &segments, &**coordinator, config).await {
+            Err(LaneError::Store(StoreError::Fenced { fence })) if fence >= EPOCH_END => {
+                return Err(LaneError::Corrupt(format!("a device has the out-of-range epoch {fence}")));
+            }
+            Err(LaneError::Store(StoreError::Fenced { fence }))
+                if epochs < EPOCHS_MAX && is_predecessor() =>
+            {
+                above = Epoch(fence);
+            }
+            listings => return Ok((segments, listings?)),
+        }
+    }
+}
+
+/// Creates the segment set of a lane, with the timeouts of `config`.
+fn segments_of<E: Env, C: Chunks>(
+    env: &E,
+    stores: Stores<C>,
+    lane: LaneId,
+    fencing: Fencing,
+    cipher: LaneCipher,
+    config: &LaneConfig,
+) -> Segments<C> {
+    let segments =
+        Segments::with_shards(lane, stores.replicas, stores.shards, fencing, cipher, |plan| env.pool(plan));
+    segments.set_min_replicas(config.log.min_replicas);
+    if let Some(time) = config.log.lag_timeout {
+        segments.set_lag_timeout(env.clone(), time, config.log.stand_in_timeout);
+    }
+    if let Some(time) = config.log.last_store_timeout {
+        let env = env.clone();
+        segments.set_last_store_timeout(move || pause_tolerant_sleep(env.clone(), time));
+    }
+    let (env, time) = (env.clone(), config.log.response_timeout);
+    segments.set_timeout(move |divisor| pause_tolerant_sleep(env.clone(), time / divisor));
+    segments
+}
+
+/// Fences and lists the stores of the replicas, their draining members, and the stores for shards.
+async fn fence_and_list<E: Env, C: Chunks>(
+    env: &E,
+    segments: &Segments<C>,
+    coordinator: &dyn Coordinator,
+    config: &LaneConfig,
+) -> Result<Listings, LaneError> {
+    let mut listings = fence_enough(env, segments, coordinator, config).await?;
     // A lane with 1 replica cannot do without its draining members.
     let timeout =
         if segments.is_replicated() { config.log.fence_timeout } else { config.log.response_timeout };
@@ -46,13 +101,14 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
         .await?;
     let lag = pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
     listings.has_timed_out |=
-        segments.stripes().refresh_stores(epoch, true, lag, fence_deadline(env, config)).await?;
-    let newest = newest_epoch(segments);
-    if newest >= epoch {
-        return Err(StoreError::Fenced { fence: newest.0 }.into());
+        segments.stripes().refresh_stores(segments.epoch(), true, lag, fence_deadline(env, config)).await?;
+    for (_, stat) in segments.list() {
+        if stat.epoch >= segments.epoch() {
+            return Err(StoreError::Fenced { fence: stat.epoch.0 }.into());
+        }
+        segments.skip_to(stat.id.segment.0);
     }
-    segments.list().iter().for_each(|(_, stat)| segments.skip_to(stat.id.segment.0));
-    Ok(Some(Takeover { epoch, listings }))
+    Ok(listings)
 }
 
 /// Fences and lists the stores. Fails if those that respond do not suffice, unless the coordinator permits one.
@@ -96,33 +152,4 @@ async fn fence_enough<E: Env, C: Chunks>(
         };
         return Err(LaneError::Unavailable(why));
     }
-}
-
-/// Calls [`Coordinator::issue_epoch`].
-pub(crate) async fn issue_epoch(
-    coordinator: &dyn Coordinator,
-    lane: LaneId,
-    above: Epoch,
-) -> Result<Option<Epoch>, LaneError> {
-    let issued = coordinator.issue_epoch(lane, above).await;
-    issued.map_err(|error| LaneError::Unavailable(format!("the control state issued no epoch: {error}")))
-}
-
-/// Returns the highest epoch of the visible chunks.
-pub(super) fn newest_epoch<C: Chunks>(segments: &Segments<C>) -> Epoch {
-    segments.list().iter().map(|(_, stat)| stat.epoch).max().unwrap_or(Epoch(0))
-}
-
-fn reserve_from(coordinator: &Rc<dyn Coordinator>, lane: LaneId, epoch: Epoch) -> ReserveNumbers {
-    let coordinator = Rc::clone(coordinator);
-    Box::new(move |first| {
-        let coordinator = Rc::clone(&coordinator);
-        Box::pin(async move {
-            let reserved = coordinator.reserve_segments(lane, epoch, first).await;
-            reserved.map_err(|_| match coordinator.newest_epoch(lane) {
-                Some(newer) if newer > epoch => StoreError::Fenced { fence: newer.0 },
-                _ => StoreError::NoSegmentNumber,
-            })
-        })
-    })
 }

@@ -67,11 +67,10 @@ impl<E: Env, C: Chunks> Budget<E, C> {
         }
     }
 
-    /// Makes a shared lane checkpoint after `bytes` of log, if that is less than its configuration allows.
+    /// Makes the lane checkpoint after `bytes` of log, as far as its configuration allows.
     pub(crate) fn limit_replay(&self, bytes: u64) {
-        if self.base.segments.is_shared() {
-            self.checkpoint_bytes.set(bytes.min(self.base.config.checkpoint_bytes));
-        }
+        let config = &self.base.config;
+        self.checkpoint_bytes.set(bytes.max(config.checkpoint_bytes_min).min(config.checkpoint_bytes));
     }
 
     /// Sets the leaf cache limit to `leaves`. See [`crate::lane::Lane::set_leaves_max`].

@@ -22,7 +22,7 @@ use std::rc::Rc;
 use ashlar_env::Env;
 use ashlar_env::sync::WaitList;
 
-use crate::chunks::{Chunks, Reservation, StoreError};
+use crate::chunks::Chunks;
 use crate::ids::{BLOCK_BYTES, GRANULE_BYTES};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
@@ -178,57 +178,20 @@ impl<E: Env, C: Chunks> SpaceReservation<E, C> {
     ) -> Result<(), u32> {
         // A decrease takes effect immediately, an increase only once the stores have granted it.
         self.reserved.set(segments.min(self.segments()));
-        let granted = if self.base.segments.is_shared() {
-            let granted = self.reserve_on_all(segments, force).await;
-            if granted.is_err() {
-                // Other stores may have granted it.
-                let _ = self.reserve_on_all(self.segments(), true).await;
-            }
-            granted
-        } else {
-            let replicas = self.base.segments.stores().len() as u8;
-            self.base
-                .segments
-                .store(0)
-                .reserve_space(self.base.id, Reservation { segments, replicas }, force)
-                .await
-        };
-        if granted.is_ok() {
-            self.reserved.set(segments);
+        let unanswered = if force || segments <= self.segments() { Ok(()) } else { Err(self.segments()) };
+        let granted = self.base.segments.reserve_space(segments, force).await.unwrap_or(unanswered);
+        match granted {
+            Ok(()) => self.reserved.set(segments),
+            // Other stores may have granted it.
+            Err(_) => _ = self.base.segments.reserve_space(self.segments(), true).await,
         }
         granted
     }
 
-    /// Reserves `segments` on each store of a shared lane. A store that does not respond becomes absent, and
-    /// gets the reservation when it returns.
-    async fn reserve_on_all(&self, segments: u32, force: bool) -> Result<(), u32> {
-        let present = self.base.segments.all().without(self.base.segments.absent());
-        let requests = present.iter().map(|replica_index| {
-            let store = self.base.segments.store(replica_index);
-            let request = store.reserve_space(self.base.id, Reservation { segments, replicas: 1 }, force);
-            (replica_index, async move {
-                let granted = request.await;
-                if granted.is_ok() || store.can_hold(0) { Ok(granted) } else { Err(StoreError::NoDevice) }
-            })
-        });
-        let responses = self.base.segments.join_stores(self.base.segments.timer(), requests).await;
-        let responses: Vec<_> = responses.into_iter().filter_map(|(_, response)| response.ok()).collect();
-        if responses.is_empty() && !force && segments > self.segments() {
-            return Err(self.segments());
-        }
-        responses.into_iter().filter_map(Result::err).min().map_or(Ok(()), Err)
-    }
-
-    /// Releases the reservation of a closed lane that is not shared.
-    pub(crate) async fn release(&self) {
-        // Releasing a space reservation is never refused.
-        let _ = self.base.segments.store(0).reserve_space(self.base.id, Reservation::default(), false).await;
-    }
-
-    /// Repeats the reservation of a shared lane, for a store that has missed a change or has restarted.
+    /// Repeats the reservation, for a store that has missed a change or has restarted.
     pub(crate) async fn renew(&self) {
         let _lock = self.lock().await;
-        let _ = self.reserve_on_all(self.segments(), true).await;
+        let _ = self.base.segments.reserve_space(self.segments(), true).await;
     }
 
     /// Returns how many more bytes fit in a reservation of `segments`, beyond the worst-case usage and the

@@ -42,9 +42,7 @@ const UNTHROTTLED_SLOTS_MIN: u32 = 16;
 /// after 1/256 of the number in its table. Each search scores the whole table.
 const SEARCH_INTERVAL_MIN: u32 = 4;
 
-/// How long a shared lane waits for the lanes on other nodes to notice a full store and to free a slot. Their
-/// nodes poll the store every second, and check their idle lanes every second.
-const REMOTE_GC_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval at which a lane checks whether the lanes on other nodes have freed a slot.
 const REMOTE_GC_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// After such a wait has been in vain, writes fail without one for this long.
@@ -167,9 +165,9 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
     pub(crate) async fn wait_for_remote_gc(&self) -> bool {
         let (now, known) = (self.base.env.now(), &self.remote_gc_deadline);
         let deadline = known.get().filter(|deadline| now < deadline.plus(REMOTE_GC_PAUSE));
-        let deadline = deadline.unwrap_or(now.plus(REMOTE_GC_TIMEOUT));
+        let deadline = deadline.unwrap_or(now.plus(self.base.config.remote_gc_timeout));
         known.set(Some(deadline));
-        if !self.base.segments.is_shared() || now >= deadline {
+        if now >= deadline {
             return false;
         }
         self.base.unless_stopped(self.base.env.sleep_until(now.plus(REMOTE_GC_POLL_INTERVAL))).await
@@ -178,7 +176,7 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
     /// Delays a rebuild for a limited time while its target is far below the low watermark, so that compaction
     /// keeps up with it and the last slots are left to hosts.
     pub(crate) async fn wait_for_rebuild_space(&self, replica_index: u8) {
-        let deadline = self.base.env.now().plus(REMOTE_GC_TIMEOUT);
+        let deadline = self.base.env.now().plus(self.base.config.remote_gc_timeout);
         let is_short = || {
             let info = self.base.segments.store(replica_index).info();
             info.free < self.low_watermark(&info) / 2

@@ -4,20 +4,19 @@ use ashlar_env::BufPool;
 use ashlar_env::buf::{MAX_BYTES, PoolPlan};
 use ashlar_env::join::join;
 
+use super::walk::WalkedSegment;
+use super::{RecoverError, Recovery};
 use crate::chunks::Chunks;
+use crate::format::applied::Position;
+use crate::format::record::{FIXED_BYTES, HEADER_BYTES_MAX, RecordError, decode_header};
 use crate::ids::{ChunkId, SegmentKind};
 use crate::salvage::read_skipping_bad_sectors;
 
-use super::walk::WalkedSegment;
-use super::{RecoverError, Recovery};
-use crate::format::applied::Position;
-use crate::format::record::{FIXED_BYTES, HEADER_BYTES_MAX, RecordError, decode_header};
-
-/// The distance, in bytes, that is searched after the end if several replicas of a shared lane agree on it.
+/// The distance, in bytes, that is searched after the end if several replicas agree on it.
 /// It covers the largest record and the header of the next one.
 const AGREED_SEARCH_BYTES: u32 = 2 * MAX_BYTES as u32;
 
-/// Maximum number of concurrent searches in a shared lane.
+/// Maximum number of concurrent searches.
 const CONCURRENT_PROBES: usize = 8;
 
 /// A location to search for records.
@@ -38,8 +37,8 @@ impl<C: Chunks> Recovery<'_, C> {
         if self.may_hide_record(last, end).await {
             return Err(corrupt);
         }
-        let concurrency = if self.segments.is_shared() { CONCURRENT_PROBES } else { 1 };
-        for probes in self.probes_after_end(walked, last).chunks(concurrency) {
+
+        for probes in self.probes_after_end(walked, last).chunks(CONCURRENT_PROBES) {
             if join(probes.iter().map(|probe| self.proves_loss(probe, end.sequence))).await.contains(&true) {
                 return Err(corrupt);
             }
@@ -111,7 +110,7 @@ impl<C: Chunks> Recovery<'_, C> {
         let align = self.segments.align_bytes() as usize;
         let sealed = store.stat(probe.id).and_then(|stat| stat.sealed);
         let mut limit = sealed.map_or(store.info().chunk_bytes, |seal| seal.length);
-        if self.segments.is_shared() && self.segments.replica_set(probe.id.segment).len() > 1 {
+        if self.segments.replica_set(probe.id.segment).len() > 1 {
             limit = limit.min(probe.offset.saturating_add(AGREED_SEARCH_BYTES));
         }
         let step = if probe.to_end { MAX_BYTES } else { HEADER_BYTES_MAX } as u32;

@@ -1,21 +1,20 @@
-//! Keeps a recovery that lacks replicas from making the log of a shared lane depend on fewer than the minimum.
+//! Keeps a recovery that lacks replicas from making the log depend on fewer than the minimum.
 //! `docs/design/stand-ins.md` has the safety argument.
-
-use crate::chunks::Chunks;
-use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
-use crate::segment::{ReplicaError, Replicas};
 
 use super::super::coordinator::Decision;
 use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
+use crate::chunks::Chunks;
 use crate::format::applied::Position;
+use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
+use crate::segment::{ReplicaError, Replicas};
 
 impl<C: Chunks> Recovery<'_, C> {
     /// Creates the segment in which the log continues.
     pub async fn create_next(&self) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
         let segments = self.segments;
         // The takeover has obtained the coordinator's permission.
-        segments.set_minimum_waived(segments.is_shared() && self.reachable.len() < segments.min_replicas());
+        segments.set_minimum_waived(self.reachable.len() < segments.min_replicas());
         let created = segments.create_some(true, SegmentKind::Log, self.epoch, self.reachable).await;
         segments.set_minimum_waived(false);
         created
@@ -30,10 +29,7 @@ impl<C: Chunks> Recovery<'_, C> {
         working: ReplicaSet,
     ) -> Result<(), RecoverError> {
         let segments = self.segments;
-        if !segments.is_shared()
-            || segments.suffices(visited.members.without(visited.lost))
-            || self.planted.exclude_below_minimum()
-        {
+        if segments.suffices(visited.members.without(visited.lost)) || self.planted.exclude_below_minimum() {
             return Ok(());
         }
         visited.spared = visited.lost;
@@ -62,7 +58,7 @@ impl<C: Chunks> Recovery<'_, C> {
     /// one. A later recovery then needs none of its replicas.
     pub async fn commit_provisional_end(&self, position: &Position) -> Result<(), RecoverError> {
         let segments = self.segments;
-        if !segments.is_shared() || position.replica_set.len() >= segments.min_replicas() {
+        if position.replica_set.len() >= segments.min_replicas() {
             return Ok(());
         }
         let decision = Decision {

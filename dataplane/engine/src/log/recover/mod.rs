@@ -2,8 +2,8 @@
 //!
 //! # Overview
 //!
-//! A new owner with a new epoch fences every reachable store, so that no older writer can change anything. It
-//! then follows the chain of records from a given position, through the next pointers, to its end: the
+//! A new owner with a new epoch has fenced every reachable store, so that no older writer can change anything.
+//! It follows the chain of records from a given position, through the next pointers, to its end: the
 //! longest chain of valid records found on any valid replica. Every acknowledged record is on all valid
 //! replicas and is therefore in that chain. Each record is replayed to the caller. The replicas are then
 //! brought to that end, every visited segment is sealed, and the log continues in a new segment.
@@ -21,7 +21,7 @@
 //! record was acknowledged, recovery fails ([`RecoverError::Corrupt`]) before it changes anything.
 //!
 //! An unreachable replica says nothing about the end. Neither does one that is unreadable there, if the lane
-//! is shared or another replica may be on a missing device. At least one valid replica must show that there is
+//! is replicated. At least one valid replica must show that there is
 //! no further record; otherwise recovery fails ([`RecoverError::Interrupted`]).
 //!
 //! Each record may be read from any valid replica, because its sequence number, chain link and checksum
@@ -29,13 +29,13 @@
 //!
 //! # Phases
 //!
-//! 1. Fence the stores.
+//! 1. The caller fences and lists the stores ([`Segments::fence`]).
 //! 2. Walk and replay the log (`walk.rs`), and check its end (`end.rs`).
 //! 3. Delete preallocated segments that were never used.
 //! 4. Create the new segment.
-//!    If a segment of a shared lane would be left with too few replicas, copy it first (`minimum.rs`).
+//!    If a segment would be left with too few replicas, copy it first (`minimum.rs`).
 //! 5. Commit the end of each segment that has an unreachable or missing replica. The commit excludes the
-//!    replica, unless it is missing and a device is available to rebuild it.
+//!    replica, which the open lane rebuilds.
 //! 6. Bring each reachable replica to its segment's end, as `table.rs` decides, and seal it. A rebuilt
 //!    replica is written next to the old chunk, which stays valid until the new one is sealed. If there is no
 //!    space for it, the end is committed without that replica.
@@ -51,20 +51,14 @@ mod scan;
 mod table;
 mod walk;
 
-use std::future::Future;
-
-use ashlar_env::Env;
-use ashlar_env::join::join_until;
-
-use crate::chunks::{Chunk, Chunks, StoreError};
-use crate::ids::{ChunkId, Epoch, ReplicaSet, SegmentId, SegmentKind};
-use crate::segment::{ReplicaError, Replicas, Segments};
-use crate::timeout::pause_tolerant_sleep;
+use walk::WalkedSegment;
 
 use super::config::{LogConfig, Planted};
 use super::coordinator::{Coordinator, Decision};
+use crate::chunks::{Chunks, StoreError};
 use crate::format::applied::{Event, Position};
-use walk::WalkedSegment;
+use crate::ids::{ChunkId, Epoch, ReplicaSet, SegmentId, SegmentKind};
+use crate::segment::{ReplicaError, Replicas, Segments};
 
 pub use table::{Action, Content, EpochState, ROWS, ReplicaState, Row, SealState, action};
 
@@ -141,33 +135,25 @@ impl From<ReplicaError> for RecoverError {
 /// Recovers the log of the lane of `segments`, calling `each` with every operation from position `from` on.
 ///
 /// `from` must come from a writer: [`super::Log::sealed_position`], or [`super::Log::position`] right after
-/// the log was created. `epoch` must be higher than all earlier epochs. Unsealed log segments of the lane
-/// that the chain does not reach were preallocated and never used, and are deleted. A shared lane keeps the
-/// stale replicas of the segments that are registered in `segments`.
+/// the log was created. Only the stores that `segments` has fenced are used. Unsealed log segments of the lane
+/// that the chain does not reach were preallocated and never used, and are deleted. The stale replicas of
+/// the segments that are registered in `segments` are kept.
 ///
 /// # Errors
 /// [`RecoverError`]. The call may be retried with a higher epoch.
-pub async fn recover<E: Env, C: Chunks>(
-    env: &E,
+pub async fn recover<C: Chunks>(
     segments: &Segments<C>,
     coordinator: &dyn Coordinator,
-    epoch: Epoch,
     from: Position,
     config: &LogConfig,
     mut each: impl FnMut(Event<'_>),
 ) -> Result<Recovered<C::Chunk>, RecoverError> {
-    let planted = config.planted;
-    let deadline = pause_tolerant_sleep(env.clone(), config.response_timeout);
-    let reachable = match planted.skip_fence() || segments.is_shared() {
-        // The new owner of a shared lane has fenced the stores already, and has listed only those.
-        true => segments.visible(),
-        false => fence(segments, epoch, deadline).await?,
-    };
+    let (epoch, reachable, planted) = (segments.epoch(), segments.visible(), config.planted);
     let recovery = Recovery { segments, coordinator, epoch, reachable, planted };
     let (walked, end) = recovery.walk(from, &mut each).await?;
     recovery.check_end(&walked, &end).await?;
     recovery.delete_unused(&walked).await?;
-    // A chunk on a failed device can be neither sealed nor deleted, which suspends its store in every recovery. The
+    // A chunk on a device that hangs or was removed cannot be deleted, which suspends its store in every recovery. The
     // store may have other devices. Only the open lane readmits it for good.
     let resumed = segments.resume_if_needed();
     let (segment, replicas) = recovery.create_next().await?;
@@ -175,10 +161,13 @@ pub async fn recover<E: Env, C: Chunks>(
     let replica_set = replicas.iter().map(|replica| replica.replica_index).collect();
     let position = Position { segment, offset: 0, replica_set, ..end };
     let mut walked = link(walked, &position);
-    walked.iter_mut().for_each(|visited| visited.lost = recovery.lost(visited));
+    // A missing replica, as on a store that has replaced another, is rebuilt once the lane is open.
+    for visited in &mut walked {
+        visited.lost = visited.members.without(segments.replica_set(visited.segment));
+    }
     // The committed end must not depend on a store that has become unreachable since the walk.
     let mut plans = Vec::new();
-    for visited in walked.iter().filter(|_| segments.is_shared()) {
+    for visited in &walked {
         plans.push(recovery.plan(visited).await?);
     }
     for visited in &mut walked {
@@ -186,12 +175,8 @@ pub async fn recover<E: Env, C: Chunks>(
     }
     recovery.commit_provisional_end(&position).await?;
     recovery.commit(&walked).await?;
-    for (at, visited) in walked.iter_mut().enumerate() {
-        let plan = match plans.get(at) {
-            Some(plan) => *plan,
-            None => recovery.plan(visited).await?,
-        };
-        recovery.repair(visited, &plan).await?;
+    for (visited, plan) in walked.iter_mut().zip(&plans) {
+        recovery.repair(visited, plan).await?;
         each(Event::Sealed(visited.segment, visited.end));
     }
     Ok(Recovered { position, replicas })
@@ -204,30 +189,6 @@ struct Recovery<'a, C: Chunks> {
     epoch: Epoch,
     reachable: ReplicaSet,
     planted: Planted,
-}
-
-/// Fences the stores. Returns those that succeeded before the timeout `deadline`.
-async fn fence<C: Chunks>(
-    segments: &Segments<C>,
-    epoch: Epoch,
-    deadline: impl Future<Output = ()>,
-) -> Result<ReplicaSet, RecoverError> {
-    let key = segments.lane().key;
-    let fences = segments.stores().iter().cloned().map(|store| async move { store.fence(key, epoch).await });
-    let mut reachable = ReplicaSet::EMPTY;
-    let mut failed = None;
-    for (replica_index, fenced) in (0..).zip(join_until(deadline, fences).await) {
-        match fenced {
-            Some(Ok(())) => reachable = reachable.with(ReplicaSet::single(replica_index)),
-            Some(Err(StoreError::Fenced { fence })) => return Err(RecoverError::Fenced { fence }),
-            None => {}
-            Some(Err(error)) => failed = Some(ReplicaError { replica_index, error }),
-        }
-    }
-    match failed {
-        Some(failed) if reachable.is_empty() => Err(RecoverError::Store(failed)),
-        _ => Ok(reachable),
-    }
 }
 
 /// Makes the new segment the successor of the last walked one.
@@ -243,8 +204,7 @@ impl<C: Chunks> Recovery<'_, C> {
         // Until the log's end is committed, an absent replica may lead a later recovery to such a segment.
         // The lane deletes it afterwards.
         let last = walked.last().expect("the walk has at least one segment");
-        let may_be_named =
-            self.segments.is_shared() && self.segments.replica_set(last.segment) != last.members;
+        let may_be_named = self.segments.replica_set(last.segment) != last.members;
         let mut unused = Vec::new();
         for (replica_index, stat) in self.segments.list() {
             let is_passed = walked.iter().any(|visited| visited.segment == stat.id.segment);
@@ -263,72 +223,17 @@ impl<C: Chunks> Recovery<'_, C> {
             }
             unused.push((replica_index, stat));
         }
-        if self.segments.is_shared() {
-            let deleted = self.segments.delete_chunks(&unused, self.epoch).await;
-            return deleted.map_err(|error| ReplicaError { replica_index: 0, error }.into());
-        }
-        for (replica_index, stat) in unused {
-            match self.delete(replica_index, stat.id).await {
-                // The leftover is harmless, and the next recovery finds it again.
-                Err(RecoverError::Store(failed))
-                    if self.segments.is_replicated() && failed.error.is_device_error() => {}
-                deleted => deleted?,
-            }
-        }
-        Ok(())
+        let deleted = self.segments.delete_chunks(&unused, self.epoch).await;
+        deleted.map_err(|error| ReplicaError { replica_index: 0, error }.into())
     }
 
-    /// Returns true if chunk `id` of a shared lane belongs to a segment whose valid replicas are on other stores.
+    /// Returns true if chunk `id` belongs to a segment whose valid replicas are on other stores.
     /// It may have the only intact copy of a record, so the lane decides whether to delete it.
     fn is_stale_replica(&self, replica_index: u8, id: ChunkId) -> bool {
         let valid = self.segments.replica_set(id.segment);
-        self.segments.is_shared()
-            && !valid.is_empty()
+        !valid.is_empty()
             && !valid.contains(replica_index)
             && self.segments.find(id.segment, id.kind, replica_index) == id
-    }
-
-    /// Returns the replicas of `visited` to exclude: those on unreachable stores, those on devices that
-    /// cannot seal, and missing ones for which no device is available. Never returns all replicas.
-    fn lost(&self, visited: &WalkedSegment) -> ReplicaSet {
-        if self.segments.is_shared() {
-            // A missing replica, as on a store that has replaced another, is rebuilt once the lane is open.
-            return visited.members.without(self.segments.replica_set(visited.segment));
-        }
-        let unreachable = visited.members.without(self.reachable);
-        if !self.segments.is_replicated() {
-            return unreachable;
-        }
-        let (mut lost, mut kept) = (unreachable, 0);
-        let mut missing = ReplicaSet::EMPTY;
-        for replica_index in visited.members.without(unreachable).iter() {
-            let id = self.segments.find(visited.segment, SegmentKind::Log, replica_index);
-            match self.segments.store(replica_index).open(id) {
-                Some(chunk) if chunk.is_failing() => lost = lost.with(ReplicaSet::single(replica_index)),
-                Some(_) => kept += 1,
-                None => missing = missing.with(ReplicaSet::single(replica_index)),
-            }
-        }
-        if kept == 0 {
-            return unreachable;
-        }
-        for replica_index in missing.iter() {
-            match self.segments.store(replica_index).can_hold(kept) {
-                true => kept += 1,
-                false => lost = lost.with(ReplicaSet::single(replica_index)),
-            }
-        }
-        lost
-    }
-
-    /// Returns true if a valid replica is missing and will be rebuilt. Its old device may later return alone,
-    /// and recovery must not then mistake that stale replica's end for the end of the log.
-    fn is_under_replicated(&self, visited: &WalkedSegment) -> bool {
-        visited
-            .members
-            .without(visited.lost)
-            .iter()
-            .any(|replica_index| self.stat(visited.segment, replica_index).is_none())
     }
 
     /// Commits, oldest first, the end and the excluded replicas of each segment that has a lost or missing
@@ -342,7 +247,6 @@ impl<C: Chunks> Recovery<'_, C> {
                 || has_draining_members
                 || visited.is_provisional_end
                 || next_replica_set != Some(visited.replica_set)
-                || self.is_under_replicated(visited)
             {
                 self.commit_segment(visited).await?;
             }

@@ -4,17 +4,13 @@ use ashlar_env::buf::{MAX_BYTES, PoolPlan};
 use ashlar_env::join::join;
 use ashlar_env::{BufPool, DiskError};
 
-use crate::chunks::{Chunk, Chunks, Seal, StoreError};
-use crate::ids::{ChunkId, ReplicaSet, SegmentId, SegmentKind};
-use crate::segment::{Replica, ReplicaError, Replicas};
-
 use super::scan::{Chain, Scan};
 use super::table::{Action, Content, EpochState, ReplicaState, SealState, action};
 use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
-
-/// Maximum buffer size for copying a replica, in bytes.
-const COPY_BYTES_MAX: usize = 256 << 10;
+use crate::chunks::{Chunk, Chunks, Seal, StoreError};
+use crate::ids::{ChunkId, ReplicaSet, SegmentKind};
+use crate::segment::{Replica, ReplicaError, Replicas};
 
 /// The repair actions for the replicas of a segment. Replicas in neither set are left unchanged.
 #[derive(Clone, Copy, Debug, Default)]
@@ -49,25 +45,14 @@ impl<C: Chunks> Recovery<'_, C> {
     /// rebuild a replica and a healthy one exists, the replica is dropped. It is rebuilt later, when the lane
     /// is open and has space.
     pub async fn repair(&self, visited: &mut WalkedSegment, plan: &Plan) -> Result<(), RecoverError> {
-        let seal = visited.seal();
         let contents = if plan.rebuild.is_empty() { Vec::new() } else { self.read_segment(visited).await? };
-        if self.segments.is_shared() {
-            self.seal_or_exclude(visited, plan).await?;
-        } else {
-            for replica_index in plan.seal.iter() {
-                self.seal_replica(visited.segment, replica_index, seal)
-                    .await
-                    .map_err(|error| ReplicaError { replica_index, error })?;
-            }
-        }
+        self.seal_or_exclude(visited, plan).await?;
         let mut healthy = visited.members.without(visited.lost).without(plan.rebuild);
         for replica_index in plan.rebuild.iter() {
             let rebuilt = self.rebuild(visited, replica_index, &contents).await;
             // The open lane rebuilds the replica when its store works again.
             let is_postponed = match &rebuilt {
-                Err(RecoverError::Store(failed)) => {
-                    self.segments.is_shared() && failed.error.is_device_error()
-                }
+                Err(RecoverError::Store(failed)) => failed.error.is_device_error(),
                 other => *other == Err(RecoverError::Full),
             };
             match rebuilt {
@@ -85,7 +70,7 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok(())
     }
 
-    /// Seals the complete replicas of a shared lane's segment concurrently. Excludes those that fail or lag,
+    /// Seals the complete replicas of a segment concurrently. Excludes those that fail or lag,
     /// provided that a complete one remains.
     async fn seal_or_exclude(&self, visited: &mut WalkedSegment, plan: &Plan) -> Result<(), RecoverError> {
         let (segment, seal) = (visited.segment, visited.seal());
@@ -93,8 +78,9 @@ impl<C: Chunks> Recovery<'_, C> {
         let absent = self.segments.absent();
         let mut failed =
             if complete.without(absent).is_empty() { ReplicaSet::EMPTY } else { plan.seal.and(absent) };
-        let seals = plan.seal.without(failed).iter().map(|at| (at, self.seal_replica(segment, at, seal)));
-        for (replica_index, sealed) in self.segments.join_stores(self.segments.timer(), seals).await {
+        for (replica_index, sealed) in
+            self.segments.seal(segment, plan.seal.without(failed), seal, self.segments.timer()).await
+        {
             let Err(error) = sealed else { continue };
             failed = failed.with(ReplicaSet::single(replica_index));
             if !error.is_device_error() || failed == complete {
@@ -140,39 +126,21 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok(state)
     }
 
-    /// Checks whether a replica's records reach the agreed end. Scans from the start of the segment, because
-    /// the replica is about to be sealed as valid. Hosts wait for the takeover of a shared lane, so it skips
+    /// Checks whether a replica's records reach the agreed end. Hosts wait for the takeover, so it skips
     /// the acknowledged records, which every valid replica has received; scrub checks those.
     async fn content(&self, visited: &WalkedSegment, chunk: C::Chunk) -> Result<Content, RecoverError> {
-        let (mut chain, sources) = match self.segments.is_shared() {
-            true => (
-                Chain { limit: visited.end, ..visited.unacknowledged },
-                self.segments.replica_set(visited.segment),
-            ),
-            false => (visited.chain_from_start(), visited.members.and(self.reachable)),
-        };
-        if sources.len() == 1 {
+        let mut chain = Chain { limit: visited.end, ..visited.unacknowledged };
+        if self.segments.replica_set(visited.segment).len() == 1 {
             // The agreed end was derived from this replica alone.
             return Ok(Content::Equal);
         }
         let replicas = Replicas::from_iter([Replica { replica_index: 0, chunk }]);
         let mut scan = Scan::new(replicas, self.segments.cipher(), false);
         scan.run(&mut chain, |_, _| {}).await;
-        if self.segments.is_shared() && scan.is_interrupted() {
+        if scan.is_interrupted() {
             return Err(RecoverError::Interrupted { segment: visited.segment });
         }
         Ok(if chain.offset == visited.end { Content::Equal } else { Content::Shorter })
-    }
-
-    async fn seal_replica(
-        &self,
-        segment: SegmentId,
-        replica_index: u8,
-        seal: Seal,
-    ) -> Result<(), StoreError> {
-        let id = self.segments.chunk_id(segment, SegmentKind::Log, replica_index);
-        let chunk = self.segments.store(replica_index).open(id).ok_or(StoreError::NotFound)?;
-        self.bounded(chunk.seal(self.epoch, seal)).await
     }
 
     /// Reads the whole segment up to its agreed end, taking each record from any replica that has it.
@@ -203,15 +171,15 @@ impl<C: Chunks> Recovery<'_, C> {
         let old = self.segments.chunk_id(visited.segment, SegmentKind::Log, replica_index);
         self.delete(replica_index, id).await?;
         // Use the reserve: a full lane can free space only after it has been opened.
-        let target = self.bounded(store.create_colocated(id, old, self.epoch)).await.map_err(fail)?;
+        let target =
+            self.segments.with_timeout(store.create_colocated(id, old, self.epoch)).await.map_err(fail)?;
         let pool = BufPool::on_heap(PoolPlan { limits: [0, 0, 0, 1, 1] });
-        let part_bytes = if self.segments.is_shared() { MAX_BYTES } else { COPY_BYTES_MAX };
         let mut offset = 0;
-        for part in bytes.chunks(part_bytes) {
+        for part in bytes.chunks(MAX_BYTES) {
             let mut buf = pool.alloc(part.len()).await;
             buf.copy_from_slice(part);
             self.segments.cipher().encrypt(visited.segment, offset, &mut buf);
-            match self.bounded(target.append(self.epoch, offset, &[buf.freeze()])).await {
+            match self.segments.with_timeout(target.append(self.epoch, offset, &[buf.freeze()])).await {
                 // The file system below the device is full: the same as when no slot is free.
                 Err(StoreError::Disk(DiskError::NoSpace)) => {
                     self.delete(replica_index, id).await?;
@@ -221,21 +189,13 @@ impl<C: Chunks> Recovery<'_, C> {
             }
             offset += part.len() as u32;
         }
-        self.bounded(target.seal(self.epoch, visited.seal())).await.map_err(fail)?;
+        self.segments.with_timeout(target.seal(self.epoch, visited.seal())).await.map_err(fail)?;
         self.delete(replica_index, old).await
-    }
-
-    /// Awaits a store operation, with the store timeout if the lane is shared.
-    async fn bounded<T>(
-        &self,
-        operation: impl Future<Output = Result<T, StoreError>>,
-    ) -> Result<T, StoreError> {
-        if self.segments.is_shared() { self.segments.with_timeout(operation).await } else { operation.await }
     }
 
     /// Deletes a chunk if it exists.
     pub async fn delete(&self, replica_index: u8, id: ChunkId) -> Result<(), RecoverError> {
-        match self.bounded(self.segments.store(replica_index).delete(id, self.epoch)).await {
+        match self.segments.with_timeout(self.segments.store(replica_index).delete(id, self.epoch)).await {
             Ok(()) | Err(StoreError::NotFound) => Ok(()),
             Err(error) => Err(ReplicaError { replica_index, error }.into()),
         }

@@ -4,17 +4,16 @@ use ashlar_env::buf::{MAX_BYTES, PoolPlan};
 use ashlar_env::join::join;
 use ashlar_env::{BufPool, DiskError};
 
+use super::super::config::Planted;
 use crate::chunks::{Chunk, StoreError};
 use crate::encryption::LaneCipher;
-use crate::ids::{Epoch, GRANULE_BYTES, LaneId, SegmentId};
-use crate::salvage::read_skipping_bad_sectors;
-use crate::segment::Replicas;
-
-use super::super::config::Planted;
 use crate::format::applied::{Applied, AppliedOp, BlockLocation};
 use crate::format::record::{
     BlockChecksum, Extent, FIXED_BYTES, Record, RecordError, decode_header, verify_payload,
 };
+use crate::ids::{Epoch, GRANULE_BYTES, LaneId, SegmentId};
+use crate::salvage::read_skipping_bad_sectors;
+use crate::segment::Replicas;
 
 /// The state of the record chain at a position in a segment, against which the next record is validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +62,7 @@ impl Chain {
     }
 }
 
-/// Maximum number of reads that a pipelined scan has in flight.
+/// Maximum number of reads that a scan has in flight for each replica, to hide the latency of a network.
 const READS_MAX: usize = 4;
 
 /// Read buffers.
@@ -80,10 +79,9 @@ struct Reader<K> {
     is_unreachable: bool,
     /// True if `bytes` may contain zeros in place of unreadable sectors.
     has_gaps: bool,
-    /// The number of concurrent reads that extend `bytes` next, and its limit. It grows with each round, so
+    /// The number of concurrent reads that extend `bytes` next. It grows with each round, so
     /// that a short scan reads little.
     reads: usize,
-    reads_max: usize,
 }
 
 impl<K: Chunk> Reader<K> {
@@ -108,7 +106,7 @@ impl<K: Chunk> Reader<K> {
             if self.reads > 1 && self.read_ahead(pool, chain.segment, at, limit).await {
                 continue;
             }
-            self.reads = (self.reads * 2).min(self.reads_max);
+            self.reads = (self.reads * 2).min(READS_MAX);
             // An unreadable sector invalidates only its own record, which another replica may have.
             let read = read_skipping_bad_sectors(
                 &self.chunk,
@@ -168,7 +166,7 @@ impl<K: Chunk> Reader<K> {
         for read in join(reads).await.into_iter().map_while(Result::ok) {
             self.bytes.extend_from_slice(&read);
         }
-        self.reads = (self.reads * 2).min(self.reads_max);
+        self.reads = (self.reads * 2).min(READS_MAX);
         self.bytes.len() > before
     }
 
@@ -215,18 +213,9 @@ impl<K: Chunk> Scan<K> {
             is_unreachable: false,
             has_gaps: false,
             reads: 1,
-            reads_max: 1,
         };
         let readers = replicas.into_iter().map(|replica| reader(replica.chunk)).collect();
         Self { readers, at: 0, is_unreplicated, pool: BufPool::on_heap(PLAN) }
-    }
-
-    /// Keeps several reads in flight if `is_pipelined`, to hide the latency of a network.
-    pub fn pipelined(mut self, is_pipelined: bool) -> Self {
-        self.readers
-            .iter_mut()
-            .for_each(|reader| reader.reads_max = if is_pipelined { READS_MAX } else { 1 });
-        self
     }
 
     /// Returns the bytes starting at the next record of `chain`, or `None` if no replica has that record.

@@ -2,12 +2,11 @@
 
 use std::collections::VecDeque;
 
-use crate::chunks::{Chunk, ChunkStat, Chunks, Inventory, Seal};
-use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
-
 use super::scan::{Chain, Scan, replay};
 use super::{RecoverError, Recovery};
+use crate::chunks::{Chunk, ChunkStat, Chunks, Seal};
 use crate::format::applied::{Event, Position};
+use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
 
 /// A segment visited by the walk.
 #[derive(Clone, Debug)]
@@ -17,7 +16,7 @@ pub(super) struct WalkedSegment {
     /// (`members`).
     pub replica_set: ReplicaSet,
     pub members: ReplicaSet,
-    /// The members that this recovery excludes: unreachable, or missing with no device to rebuild them on.
+    /// The members that this recovery excludes: unreachable, missing or on a failed device.
     pub lost: ReplicaSet,
     /// The members that stay valid even if they are `lost`, because too few others have the segment.
     pub spared: ReplicaSet,
@@ -123,9 +122,11 @@ impl<C: Chunks> Recovery<'_, C> {
             return Err(RecoverError::Interrupted { segment });
         }
         // The end is committed for good, although an absent replica may have the record that is unreadable here.
-        let may_return = present < members.len() && self.coordinator.inventory() == Inventory::Partial;
-        let must_prove_end = may_return || (self.segments.is_shared() && self.segments.is_replicated());
-        if must_prove_end && seal.is_none() && next.is_none() && !scan.is_end_proven(&chain).await {
+        if self.segments.is_replicated()
+            && seal.is_none()
+            && next.is_none()
+            && !scan.is_end_proven(&chain).await
+        {
             return Err(RecoverError::Interrupted { segment });
         }
         if let Some(Seal { length, .. }) = seal
@@ -153,10 +154,10 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok((walked, Position { offset: chain.offset, sequence, previous, ..at }))
     }
 
-    /// Returns the replicas of a shared lane's `segment` that a superseded recovery has sealed otherwise than was
+    /// Returns the replicas of `segment` that a superseded recovery has sealed otherwise than was
     /// `decided` later.
     fn overruled(&self, segment: SegmentId, available: ReplicaSet, decided: Option<Seal>) -> ReplicaSet {
-        let Some(decided) = decided.filter(|_| self.segments.is_shared()) else { return ReplicaSet::EMPTY };
+        let Some(decided) = decided else { return ReplicaSet::EMPTY };
         let differs = |at: &u8| {
             self.stat(segment, *at).and_then(|stat| stat.sealed).is_some_and(|seal| seal != decided)
         };
@@ -166,18 +167,17 @@ impl<C: Chunks> Recovery<'_, C> {
     /// Returns a scan of the registered replicas of `segment`.
     pub fn scan(&self, segment: SegmentId) -> Scan<C::Chunk> {
         let replicas = self.segments.nearest_replicas(segment);
-        let scan = Scan::new(replicas, self.segments.cipher(), !self.segments.is_replicated());
-        scan.pipelined(self.segments.is_shared())
+        Scan::new(replicas, self.segments.cipher(), !self.segments.is_replicated())
     }
 
-    /// In a shared lane, unregisters the replicas of `segment` that cannot be sealed, if there are others,
+    /// Unregisters the replicas of `segment` that cannot be sealed, if there are others,
     /// and returns the rest of `available`. They will be excluded, so the end must not depend on their
     /// records.
     fn without_failing(&self, segment: SegmentId, available: ReplicaSet) -> ReplicaSet {
         let replicas = self.segments.replicas(segment);
         let failing = replicas.iter().filter(|replica| replica.chunk.is_failing());
         let failing: ReplicaSet = failing.map(|replica| replica.replica_index).collect();
-        if !self.segments.is_shared() || failing.len() == replicas.len() {
+        if failing.len() == replicas.len() {
             return available;
         }
         self.segments.drop_replicas(segment, failing);

@@ -19,10 +19,8 @@ mod fencing;
 mod gc_requests;
 mod lane_ops;
 mod placement;
-
 mod replica_store;
 mod reservation;
-
 mod timeouts;
 
 use std::cell::{Cell, RefCell};
@@ -32,7 +30,6 @@ use std::ops::ControlFlow;
 use std::rc::Rc;
 
 use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
-
 use ashlar_env::sync::{DetachOnDrop, Detacher, WaitList};
 use ashlar_env::{Disk, Env};
 use smallvec::SmallVec;

@@ -102,6 +102,12 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
         (0..replicas as u8).map(|index| Self::new(pool, index, Indexes::first(replicas), None)).collect()
     }
 
+    /// Returns the pool.
+    #[must_use]
+    pub const fn pool(&self) -> &Pool<E, D> {
+        &self.pool
+    }
+
     fn begin(
         &self,
         id: ChunkId,

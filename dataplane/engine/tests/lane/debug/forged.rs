@@ -22,6 +22,7 @@ use uuid::Uuid;
 
 use super::{CLUSTER, KEY, SIZE_BYTES, SLOT_BYTES, World, volume};
 use crate::harness::faulty_disk::TestDisk;
+use crate::harness::helpers::declare;
 use crate::seeds::{reproducible, seeds};
 
 const OTHER: LaneKey = LaneKey(0xBEEF);
@@ -59,6 +60,9 @@ fn healthy_image() -> DiskImage {
         };
         let store = ChunkStore::format(world.env.clone(), world.open(), options).await.unwrap();
         let lane_set = LaneSet::new(world.env.clone(), CLUSTER, LaneConfig::default());
+        for key in [KEY, OTHER] {
+            declare(&lane_set, key);
+        }
         lane_set.add(store).await.unwrap();
         for key in [KEY, OTHER] {
             lane_set.create_volume(key, volume(), BLOCKS * 4096, Compression::None).await.unwrap();
@@ -87,6 +91,9 @@ async fn fill(world: &World, lane_set: &SimLaneSet, key: LaneKey, blocks: std::o
 
 async fn open(world: &World) -> SimLaneSet {
     let lane_set = LaneSet::new(world.env.clone(), CLUSTER, LaneConfig::default());
+    for key in [KEY, OTHER] {
+        declare(&lane_set, key);
+    }
     lane_set.add(ChunkStore::open(world.env.clone(), world.open()).await.unwrap()).await.unwrap();
     lane_set
 }

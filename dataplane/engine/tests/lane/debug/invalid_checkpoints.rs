@@ -13,6 +13,7 @@ use ashlar_sim::SimEnv;
 
 use super::{CLUSTER, KEY, SIZE_BYTES, World, run};
 use crate::harness::faulty_disk::TestDisk;
+use crate::harness::helpers::declare;
 
 const ALIGN: usize = 512;
 
@@ -56,6 +57,7 @@ impl World {
     pub async fn opened(&self) -> Result<LaneSet<SimEnv, TestDisk>, LaneError> {
         let store = ChunkStore::open(self.env.clone(), self.open()).await.unwrap();
         let lane_set = LaneSet::new(self.env.clone(), CLUSTER, LaneConfig::default());
+        declare(&lane_set, KEY);
         lane_set.add(store).await.unwrap();
         lane_set.open(KEY).await?;
         Ok(lane_set)

@@ -25,6 +25,7 @@ use ashlar_sim::{Control, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
 use uuid::Uuid;
 
 use crate::harness::faulty_disk::TestDisk;
+use crate::harness::helpers::declare;
 use crate::seeds::reproducible;
 
 const KEY: LaneKey = LaneKey(0xABCD);
@@ -80,6 +81,7 @@ impl World {
         };
         let store = ChunkStore::format(self.env.clone(), self.open(), options).await.unwrap();
         let lane_set = LaneSet::new(self.env.clone(), CLUSTER, config);
+        declare(&lane_set, KEY);
         lane_set.add(store).await.unwrap();
         lane_set
     }

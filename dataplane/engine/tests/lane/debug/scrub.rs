@@ -15,6 +15,7 @@ use ashlar_sim::SimEnv;
 
 use super::{CLUSTER, KEY, SLOT_BYTES, World, run, volume};
 use crate::harness::faulty_disk::TestDisk;
+use crate::harness::helpers::declare;
 
 type SimLaneSet = LaneSet<SimEnv, TestDisk>;
 
@@ -26,6 +27,7 @@ impl World {
     async fn lane_set(&self, scrub_bytes_per_second: u64) -> SimLaneSet {
         let config = LaneConfig { scrub_bytes_per_second, ..LaneConfig::default() };
         let lane_set = LaneSet::new(self.env.clone(), CLUSTER, config);
+        declare(&lane_set, KEY);
         lane_set.add(ChunkStore::open(self.env.clone(), self.open()).await.unwrap()).await.unwrap();
         lane_set.open(KEY).await.unwrap();
         lane_set
@@ -387,6 +389,7 @@ fn corrupt_checkpoint_is_rewritten() {
             }
             lane_set.lane(KEY).unwrap().abandon().await;
             let again = LaneSet::new(world.env.clone(), CLUSTER, LaneConfig::default());
+            declare(&again, KEY);
             again.add(ChunkStore::open(world.env.clone(), world.open()).await.unwrap()).await.unwrap();
             assert_eq!(again.open(KEY).await.is_ok(), scrubbed);
         });

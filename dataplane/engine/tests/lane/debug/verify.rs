@@ -16,12 +16,14 @@ use ashlar_sim::SimEnv;
 
 use super::{CLUSTER, KEY, SLOT_BYTES, World, run, volume};
 use crate::harness::faulty_disk::TestDisk;
+use crate::harness::helpers::declare;
 
 /// An effectively unlimited rate, in bytes per second.
 const FAST: u64 = 1 << 40;
 
 async fn open(world: &World) -> LaneSet<SimEnv, TestDisk> {
     let lane_set = LaneSet::new(world.env.clone(), CLUSTER, LaneConfig::default());
+    declare(&lane_set, KEY);
     lane_set.add(ChunkStore::open(world.env.clone(), world.open()).await.unwrap()).await.unwrap();
     lane_set.open(KEY).await.unwrap();
     lane_set

@@ -9,7 +9,7 @@ use ashlar_engine::debug::{ControlState, check_with};
 use ashlar_engine::encryption::{LaneCipher, XtsKey};
 use ashlar_engine::ids::{LaneId, LaneKey, SegmentId};
 use ashlar_engine::lane::{Compression, Lane, LaneError};
-use ashlar_engine::lane_set::{LaneSet, UnwrittenLane};
+use ashlar_engine::lane_set::{LanePlacement, LaneSet, UnwrittenLane};
 use ashlar_engine::log::LocalCoordinator;
 use ashlar_engine::stripe::Code;
 use ashlar_env::Buf;
@@ -106,15 +106,16 @@ fn a_lane_is_neither_opened_nor_replaced_with_another_key() {
 
             // A control state from a backup may say that the lane was never written.
             let lanes = LaneSet::new(world.env(), uuid::Uuid::nil(), world.config);
-            lanes.set_coordinator(world.coordinator());
+            lanes.declare(LANE.key, LanePlacement::in_one_pool(1, world.coordinator()));
             lanes.add(pool.stores().remove(0)).await.unwrap();
             let spec =
                 UnwrittenLane { replicas: 1, compression: Compression::None, volumes: BTreeMap::new() };
             assert!(matches!(lanes.open_unwritten(LANE.key, spec).await, Err(LaneError::Key(_))));
-            assert!(world.control.image(world.disks[0]) == image);
+            // A takeover raises the fence before it reads anything. The fences are in front of the slots.
+            let (start, len) = (32 << 10, image.size_bytes as usize - (32 << 10));
+            assert!(world.control.image(world.disks[0]).read(start, len) == image.read(start, len));
 
-            // A takeover raises the fence before it reads anything.
-            let coordinator = Rc::new(LocalCoordinator::issuing());
+            let coordinator = Rc::new(LocalCoordinator::default());
             let take_over = async |byte: Option<u8>| {
                 world.restart(Crash::Power);
                 coordinator.set_keys(byte.map(|byte| (LANE.key, key(byte))).into_iter().collect());

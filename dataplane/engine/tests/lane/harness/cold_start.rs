@@ -50,7 +50,6 @@ pub fn start(world: &World) -> Result<MapHashes, String> {
 async fn recover_and_check(world: &World, env: &SimEnv) -> Result<MapHashes, String> {
     let pool = world.open_pool().await;
     let (lane, _) = world.open_on(&pool).await.map_err(|error| format!("open: {error}"))?;
-    pool.delete_shadowed(LANE.key).await;
     let report = lane.check().await.map_err(|error| format!("check: {error}"))?;
     let maps = lane.maps().await.map_err(|error| format!("maps: {error}"))?;
     if !report.is_valid() || !maps.miscounted.is_empty() {
@@ -62,7 +61,8 @@ async fn recover_and_check(world: &World, env: &SimEnv) -> Result<MapHashes, Str
     }
     env.sleep_until(env.now().plus(IDLE)).await;
     // Delete the stale chunks whose ids were shared with chunks still being written at the first call.
-    pool.delete_shadowed(LANE.key).await;
+    pool.sweep_shadowed();
+    env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
     check_replicas_match(world)?;
     if has_all_devices {
         check_stripes(world, &lane)?;

@@ -1,12 +1,17 @@
 //! Shorthands for scripted tests: a fault-free simulation with one disk, and reads and writes of patterns.
 
 use std::future::Future;
+use std::rc::Rc;
 
+use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane_set::{LanePlacement, LaneSet};
+use ashlar_engine::log::LocalCoordinator;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Buf, BufPool, buf::PoolPlan};
-use ashlar_sim::{DiskGeometry, Profile, Sim};
+use ashlar_sim::{DiskGeometry, Profile, Sim, SimEnv};
 
+use crate::harness::faulty_disk::TestDisk;
 use crate::harness::world::{SimLane, World, tiny};
 use crate::seeds::reproducible;
 
@@ -33,6 +38,11 @@ pub fn run_on_driver_node<F: Future<Output = ()> + 'static>(body: impl FnOnce(Wo
     let chaos = control.node("chaos", 1);
     control.goal_on(chaos, 0, |_| body(world));
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+/// Declares an unreplicated lane whose coordinator knows nothing, like that of an offline tool.
+pub fn declare(lanes: &LaneSet<SimEnv, TestDisk>, key: LaneKey) {
+    lanes.declare(key, LanePlacement::in_one_pool(1, Rc::new(LocalCoordinator::default())));
 }
 
 pub fn pool() -> BufPool {

@@ -2,24 +2,23 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::future::Future;
-use std::pin::Pin;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::chunks::{Chunks, StoreError};
+use ashlar_engine::chunks::{Chunks, Indexes, StoreError};
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Lane, LaneConfig, LaneError, Recovery, Stores};
 use ashlar_engine::log::{
-    CheckpointMin, CommitError, Coordinator, Decision, Inventory, LocalCoordinator, LogConfig,
+    CheckpointMin, Commit, Coordinator, Decision, Inventory, LocalCoordinator, LogConfig,
 };
 use ashlar_engine::map::Shape;
 use ashlar_engine::remote::{AnyPool, AnyStore, PoolServer, ReadHandles, RemotePool, StoreMessage};
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::store::reserve_slots;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
-use ashlar_engine::stripe::{Code, ShardRole, ShardStore};
+use ashlar_engine::stripe::{Code, SHARDS_MAX, ShardStore};
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, SimEnv};
@@ -108,31 +107,41 @@ async fn simulate_latency(env: SimEnv) {
     env.sleep_until(env.now().plus(time)).await;
 }
 
-type Committed = Pin<Box<dyn Future<Output = Result<(), CommitError>>>>;
-
-impl Coordinator for SlowCoordinator {
-    fn commit_seal(&self, decision: Decision) -> Committed {
+impl SlowCoordinator {
+    fn request<T: 'static>(&self, apply: impl FnOnce(&LocalCoordinator) -> Commit<T> + 'static) -> Commit<T> {
         let (env, inner) = (self.env.clone(), self.inner.clone());
         Box::pin(async move {
             simulate_latency(env.clone()).await;
-            let done = inner.commit_seal(decision).await;
+            let done = apply(&inner).await;
             simulate_latency(env).await;
             done
         })
+    }
+}
+
+impl Coordinator for SlowCoordinator {
+    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Epoch> {
+        self.request(move |inner| inner.issue_epoch(lane, above))
+    }
+
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
+        self.request(move |inner| inner.reserve_segments(lane, epoch, first))
+    }
+
+    fn newest_epoch(&self, lane: LaneId) -> Option<Epoch> {
+        self.inner.newest_epoch(lane)
+    }
+
+    fn commit_seal(&self, decision: Decision) -> Commit<()> {
+        self.request(move |inner| inner.commit_seal(decision))
     }
 
     fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision> {
         self.inner.decision(lane, segment)
     }
 
-    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Committed {
-        let (env, inner) = (self.env.clone(), self.inner.clone());
-        Box::pin(async move {
-            simulate_latency(env.clone()).await;
-            let done = inner.commit_checkpoint(checkpoint).await;
-            simulate_latency(env).await;
-            done
-        })
+    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit<()> {
+        self.request(move |inner| inner.commit_checkpoint(checkpoint))
     }
 
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
@@ -141,10 +150,6 @@ impl Coordinator for SlowCoordinator {
 
     fn data_key(&self, _: LaneId) -> Result<Option<XtsKey>, String> {
         Ok(self.key.clone())
-    }
-
-    fn inventory(&self) -> Inventory {
-        self.inner.inventory()
     }
 }
 
@@ -294,10 +299,10 @@ impl World {
     }
 
     /// Returns the stores of [`LANE`] in `pool`, local or remote depending on the lane's reactor.
-    async fn lane_stores(&self, pool: Pool<SimEnv, TestDisk>) -> Vec<Store> {
+    pub async fn lane_stores(&self, pool: Pool<SimEnv, TestDisk>) -> Vec<Store> {
         self.remotes.borrow_mut().clear();
         if self.reactor == 0 {
-            return AnyPool::Local(pool).register_lane(LANE, Some(self.replicas)).await;
+            return AnyPool::Local(pool).register_lane(LANE, Indexes::first(self.replicas), None).await;
         }
         self.share(pool);
         self.register_remote(LANE).await
@@ -338,7 +343,7 @@ impl World {
     }
 
     async fn register_remote(&self, lane: LaneId) -> Vec<Store> {
-        self.remote().register_lane(lane, Some(self.replicas)).await
+        self.remote().register_lane(lane, Indexes::first(self.replicas), None).await
     }
 
     /// Returns the stores for `lane`, which shares its disks with [`LANE`]. `stores` are the stores of the
@@ -349,12 +354,14 @@ impl World {
 
     /// Adds the store for the shards of `lane` to its `replicas`, if it may have any.
     async fn with_shards(&self, replicas: Vec<Store>, lane: LaneId) -> Stores<Store> {
-        let store = match self.reactor {
+        let indexes = Indexes::first(SHARDS_MAX);
+        let pool = match &replicas[0] {
             _ if self.codes.is_empty() => return replicas.into(),
-            0 => replicas[0].clone(),
-            _ => self.remote().register_lane(lane.shards(), Some(2)).await.swap_remove(0),
+            AnyStore::Local(store) => AnyPool::Local(store.pool().clone()),
+            _ => self.remote(),
         };
-        Stores { replicas, shards: vec![ShardStore { store, role: ShardRole::All, has_replica: true }] }
+        let store = pool.register_lane(lane.shards(), indexes, None).await.swap_remove(0);
+        Stores { replicas, shards: vec![ShardStore { store, indexes, has_replica: true }] }
     }
 
     /// Formats all disks and returns the stores of [`LANE`].
@@ -412,11 +419,7 @@ impl World {
 
     pub async fn open_lane(&self, stores: &[Store], lane: LaneId) -> Result<SimLane, LaneError> {
         let stores = self.stores_for(stores, lane).await;
-        let coordinator = LocalCoordinator::default();
-        coordinator.set_keys(self.key.iter().map(|key| (lane.key, key.clone())).collect());
-        Lane::open_with(self.env(), stores, lane, Rc::new(coordinator), self.config)
-            .await
-            .map(|(lane, _)| lane)
+        Lane::open_with(self.env(), stores, lane, self.coordinator(), self.config).await.map(|(lane, _)| lane)
     }
 
     /// Opens the disks as at startup and returns the stores of [`LANE`].
@@ -437,17 +440,24 @@ impl World {
                 }
             }
         }
-        let is_partial = pool.stores().len() < self.disks.len();
-        self.decisions.set_inventory(if is_partial { Inventory::Partial } else { Inventory::Complete });
+        self.take_inventory(&pool);
         pool
+    }
+
+    /// Tells `pool` whether it has all devices, as a node does whenever they change.
+    pub fn take_inventory(&self, pool: &Pool<SimEnv, TestDisk>) {
+        let is_partial = pool.stores().len() < self.disks.len();
+        pool.set_inventory_source(move || {
+            Some(if is_partial { Inventory::Partial } else { Inventory::Complete })
+        });
     }
 
     /// Returns disk `at`, which was absent, to `pool` while [`LANE`] is open.
     pub async fn rejoin(&self, pool: &Pool<SimEnv, TestDisk>, at: usize) {
         self.absent.borrow_mut().remove(&at);
         let store = ChunkStore::open(self.disk_env(), self.disk(at)).await.expect("the store was formatted");
-        pool.delete_obsolete(&store, &BTreeSet::from([LANE.key])).await.expect("the disk works");
         self.add(pool, store).await;
+        self.take_inventory(pool);
     }
 
     pub async fn open(&self) -> Result<(SimLane, Recovery), LaneError> {
@@ -457,27 +467,9 @@ impl World {
 
     /// Opens the lane on the stores of `pool`.
     pub async fn open_on(&self, pool: &Pool<SimEnv, TestDisk>) -> Result<(SimLane, Recovery), LaneError> {
-        let mut tries = 0;
-        loop {
-            let stores = self.with_shards(self.lane_stores(pool.clone()).await, LANE).await;
-            match Lane::open_with(self.env(), stores, LANE, self.coordinator(), self.config).await {
-                // A device failed during recovery. Retry without it, as [`ashlar_engine::lane_set`] does.
-                Err(LaneError::Store(error))
-                    if self.may_be_unreadable
-                        && self.replicas > 1
-                        && error.is_device_error()
-                        && tries < 3 =>
-                {
-                    tries += 1;
-                }
-                opened => {
-                    if opened.is_ok() && self.replicas > 1 {
-                        // `LaneSet` also deletes these chunks, because they would block rebuilds.
-                        pool.delete_shadowed(LANE.key).await;
-                    }
-                    return opened.inspect(|(lane, _)| self.set_code(lane));
-                }
-            }
-        }
+        let stores = self.with_shards(self.lane_stores(pool.clone()).await, LANE).await;
+        let opened = Lane::open_with(self.env(), stores, LANE, self.coordinator(), self.config).await;
+        pool.sweep_shadowed();
+        opened.inspect(|(lane, _)| self.set_code(lane))
     }
 }

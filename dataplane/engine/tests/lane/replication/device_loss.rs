@@ -8,7 +8,6 @@ use std::time::Duration;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_engine::lane::LaneError;
-use ashlar_engine::remote::AnyPool;
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::units::ByteRange;
@@ -17,7 +16,7 @@ use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::{filled, id, read, write};
-use crate::harness::world::{LANE, SimLane, World, take_all_slots, tiny};
+use crate::harness::world::{SimLane, World, take_all_slots, tiny};
 use crate::seeds::reproducible;
 
 const BLOCKS: u64 = 100;
@@ -59,7 +58,7 @@ pub async fn rebuild_all(env: &SimEnv, lane: &SimLane) {
     assert_eq!((copies.degraded_segments, copies.rebuildable_segments), (0, 0));
 }
 
-async fn fill(lane: &SimLane) -> u32 {
+pub async fn fill(lane: &SimLane) -> u32 {
     let volume = lane.create_volume(id(1), BLOCKS * 4096).await.unwrap();
     for block in 0..BLOCKS {
         write(lane, volume, block * 4096, 4096, block as u8).await;
@@ -67,7 +66,7 @@ async fn fill(lane: &SimLane) -> u32 {
     volume
 }
 
-async fn check(lane: &SimLane, volume: u32) {
+pub async fn check(lane: &SimLane, volume: u32) {
     for block in 0..BLOCKS {
         assert_eq!(read(lane, volume, block * 4096, 4096).await, &filled(4096, block as u8)[..], "{block}");
     }
@@ -94,7 +93,7 @@ fn idle_lane_is_rebuilt_when_a_device_fails() {
     for (first, second) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
         run(3, move |world, env| async move {
             let pool = world.format_pool().await;
-            let lane = world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(2)).await).await;
+            let lane = world.create(&world.lane_stores(pool.clone()).await).await;
             let volume = fill(&lane).await;
             env.sleep_until(env.now().plus(Duration::from_secs(60))).await;
             fail(&world, &pool, first).await;
@@ -110,7 +109,7 @@ fn idle_lane_is_rebuilt_when_a_device_fails() {
 fn last_checkpoint_is_rebuilt_on_a_device_that_missed_it() {
     run(2, |world, env| async move {
         let pool = world.format_pool().await;
-        let lane = world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(2)).await).await;
+        let lane = world.create(&world.lane_stores(pool.clone()).await).await;
         let volume = fill(&lane).await;
         fail(&world, &pool, 1).await;
         // Closing writes nothing to the log.
@@ -131,8 +130,7 @@ fn replicas_are_rebuilt_while_failed_devices_remain_in_the_pool() {
         for second in (0..4).filter(|second| *second != first) {
             run(4, move |world, env| async move {
                 let pool = world.format_pool().await;
-                let lane =
-                    world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(2)).await).await;
+                let lane = world.create(&world.lane_stores(pool.clone()).await).await;
                 let volume = fill(&lane).await;
                 for device in [first, second] {
                     fail(&world, &pool, device).await;
@@ -213,7 +211,7 @@ fn full_lane_opens_after_a_power_failure_during_unmaps() {
 fn lane_opens_degraded_if_no_slot_is_free_for_a_rebuild() {
     run(2, |world, env| async move {
         let pool = world.format_pool().await;
-        let lane = world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(2)).await).await;
+        let lane = world.create(&world.lane_stores(pool.clone()).await).await;
         let volume = fill(&lane).await;
         let mut taken = take_all_slots(&pool).await;
         // This write reaches only the first device before the power fails.

@@ -12,7 +12,6 @@ use ashlar_engine::format::relocation_index::RelocationIndex;
 use ashlar_engine::ids::SegmentId;
 use ashlar_engine::lane::{LaneError, VerifyReport};
 use ashlar_engine::log::Inventory;
-use ashlar_engine::remote::AnyPool;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, SimEnv};
@@ -226,7 +225,7 @@ fn relocated_blocks_survive(inventory: Inventory) {
             world.restart(Crash::Power);
             *world.absent.borrow_mut() = missing;
             let pool = world.open_pool().await;
-            world.decisions.set_inventory(inventory);
+            pool.set_inventory_source(move || Some(inventory));
             if let Ok((lane, _)) = world.open_on(&pool).await {
                 // Closing writes a full checkpoint.
                 let _ = lane.close().await;
@@ -322,7 +321,7 @@ fn leftovers_on_a_missing_device_are_ignored_when_it_returns() {
 fn a_lane_notices_when_all_replicas_of_a_segment_leave_the_pool() {
     device_loss::run(2, |world, _| async move {
         let pool = world.format_pool().await;
-        let lane = world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(2)).await).await;
+        let lane = world.create(&world.lane_stores(pool.clone()).await).await;
         fill(&lane, 40).await;
         let devices: Vec<_> = pool.stores().iter().map(|store| store.device()).collect();
         pool.remove(devices[0], true).unwrap();
@@ -339,7 +338,7 @@ fn a_lane_notices_when_all_replicas_of_a_segment_leave_the_pool() {
 fn a_replica_on_a_failed_device_is_no_substitute_for_a_removed_one() {
     device_loss::run(2, |world, _| async move {
         let pool = world.format_pool().await;
-        let lane = world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(2)).await).await;
+        let lane = world.create(&world.lane_stores(pool.clone()).await).await;
         fill(&lane, 40).await;
         device_loss::fail(&world, &pool, 1).await;
         assert!(!lane.has_unreachable_data().await);
@@ -356,7 +355,7 @@ fn a_lane_continues_when_one_of_its_devices_is_removed_and_rejoins() {
     for (device, writes_while_removed) in [(0, 0), (1, 0), (0, 100), (1, 100)] {
         device_loss::run(2, move |world, env| async move {
             let pool = world.format_pool().await;
-            let lane = world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(2)).await).await;
+            let lane = world.create(&world.lane_stores(pool.clone()).await).await;
             let (volume, mut patterns) = fill(&lane, 100).await;
             // The removed store must have finished its background work before the disk is opened again.
             env.sleep_until(env.now().plus(Duration::from_secs(60))).await;

@@ -1,6 +1,7 @@
 //! Replicated lanes whose devices or nodes fail or are missing.
 
 pub mod device_loss;
+mod failed_device;
 mod missing_devices;
 mod multi_node;
 pub mod replicas;

@@ -5,7 +5,6 @@ use std::future::Future;
 use std::time::Duration;
 
 use ashlar_engine::lane::LaneError;
-use ashlar_engine::remote::AnyPool;
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::units::ByteRange;
@@ -14,7 +13,7 @@ use ashlar_sim::{Allocator, Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::{filled, id, read};
-use crate::harness::world::{LANE, SimLane, World, tiny};
+use crate::harness::world::{SimLane, World, tiny};
 use crate::seeds::reproducible;
 
 const PIECE_BYTES: usize = 8 << 10;
@@ -45,8 +44,7 @@ fn run<F: Future<Output = ()> + 'static>(
     world.disks.iter().for_each(|disk| control.put_on_file_system(*disk, allocator, FILE_SYSTEM_BYTES));
     control.goal_on(control.node("host", 1), 0, |env| async move {
         let pool = world.format_pool().await;
-        let lane =
-            world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(world.replicas)).await).await;
+        let lane = world.create(&world.lane_stores(pool.clone()).await).await;
         let volume = lane.create_volume(id(1), 1 << 30).await.unwrap();
         body(Bench { world, pool, lane, volume, written: 0..0 }, env).await;
     });

@@ -16,7 +16,7 @@ use ashlar_env::{Clock, Rng};
 use ashlar_sim::{DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::faulty_disk::TestDisk;
-use crate::harness::helpers::{filled, id};
+use crate::harness::helpers::{declare, filled, id};
 use crate::harness::world::World;
 use crate::seeds::reproducible;
 
@@ -105,6 +105,7 @@ fn writes_do_not_wait_for_compaction_at_80_percent() {
         }
         let (bench, data) = (Bench { world, lanes }, filled(16 * 4096, 1));
         for lane in 0..LANES {
+            declare(&bench.lanes, LaneKey(lane));
             bench.lanes.create_volume(LaneKey(lane), id(1), BLOCKS * 4096, Compression::None).await.unwrap();
             for block in (0..BLOCKS).step_by(16) {
                 bench.disk(lane).write(block * 4096, data.clone(), Durability::Fua).await.unwrap();

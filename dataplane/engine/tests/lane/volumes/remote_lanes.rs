@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
+use ashlar_engine::chunks::Indexes;
 use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::remote::AnyPool;
 use ashlar_engine::store::pool::Pool;
@@ -56,7 +57,7 @@ impl TestLane {
     }
 
     async fn create(&mut self, pool: &SimPool) {
-        let stores = self.pool(pool).register_lane(self.id, Some(self.world.replicas)).await;
+        let stores = self.pool(pool).register_lane(self.id, Indexes::first(self.world.replicas), None).await;
         let lane = self.world.create_lane(&stores, self.id).await;
         let id = VolumeId(uuid::Uuid::from_u128(u128::from(self.id.key.0)));
         assert_eq!(lane.create_volume(id, self.host.size_bytes()).await, Ok(1));
@@ -64,7 +65,7 @@ impl TestLane {
     }
 
     async fn open(&mut self, pool: &SimPool) {
-        let stores = self.pool(pool).register_lane(self.id, Some(self.world.replicas)).await;
+        let stores = self.pool(pool).register_lane(self.id, Indexes::first(self.world.replicas), None).await;
         self.host.ledger.borrow_mut().power_failed();
         self.host.active.set(0);
         match self.world.open_lane(&stores, self.id).await {
@@ -159,22 +160,20 @@ async fn wait_idle(env: &SimEnv, test_lanes: &[TestLane], busy: &Cell<u32>) {
     }
 }
 
-/// Deletes a lane from its own reactor and checks that none of its chunks remain.
+/// Closes a lane on its own reactor, discards it, and checks that none of its chunks remain.
 async fn remove(env: &SimEnv, pool: &SimPool, test_lane: TestLane) {
     test_lane.lane().abandon().await;
-    let lane_pool = test_lane.pool(pool);
-    let (world, id) = (test_lane.world.clone(), test_lane.id);
+    let (world, key, epoch) = (test_lane.world.clone(), test_lane.id.key, test_lane.lane().epoch());
     drop(test_lane);
-    if let Err(error) = lane_pool.discard(id).await {
-        world.control.fail("remote", format!("discard: {error}"));
-    }
-    // A segment that was being created is deleted once its creation completes.
-    let end = env.now().plus(Duration::from_secs(2));
-    while !pool.list(Some(id.key)).is_empty() {
-        if env.now() > end {
-            return world.control.fail("remote", "chunks of a deleted lane remain");
+    // A node repeats its sweep, which finds a segment that was being created.
+    for _ in 0..2 {
+        env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
+        if let Err(error) = pool.discard(key, epoch).await {
+            world.control.fail("remote", format!("discard: {error}"));
         }
-        env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+    }
+    if !pool.list(Some(key)).is_empty() {
+        world.control.fail("remote", "chunks of a deleted lane remain");
     }
 }
 

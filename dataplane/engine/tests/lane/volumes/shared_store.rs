@@ -18,9 +18,9 @@ use crate::seeds::{reproducible, seeds};
 
 const LANES: u16 = 3;
 
-/// Returns the id of lane `at`. Two lanes share a key, and the third has its own.
+/// Returns the id of lane `at`.
 fn lane_id(at: u16) -> LaneId {
-    LaneId { key: LaneKey(0x70 + u64::from(at / 2)), index: at % 2 }
+    LaneId { key: LaneKey(0x70 + u64::from(at)), index: 0 }
 }
 
 /// Runs writers on all lanes, and waits until they finish or `time` has passed.
@@ -66,14 +66,16 @@ async fn live(world: World, env: SimEnv) {
         assert_eq!(lane.create_volume(id, host.size_bytes()).await, Ok(1));
         pairs.push((lane, host));
     }
-    let mut last = stores;
+    let mut last = None;
+    drop(stores);
     for _ in 0..3 {
         let time = Duration::from_micros(env.random_below(60_000));
         work(&world, &env, &pairs, time).await;
-        last.clear();
+        drop(last.take());
         let hosts: Vec<Host> = pairs.drain(..).map(|(_, host)| host).collect();
         world.restart(if env.random_below(2) == 0 { Crash::Power } else { Crash::Process });
-        let stores = world.stores().await;
+        let pool = world.open_pool().await;
+        let stores = world.lane_stores(pool.clone()).await;
         for (at, host) in (0..).zip(hosts) {
             host.ledger.borrow_mut().power_failed();
             host.active.set(0);
@@ -84,18 +86,16 @@ async fn live(world: World, env: SimEnv) {
             }
         }
         audit(&world, &pairs).await;
-        last = stores;
+        last = Some(pool);
     }
-    // Delete one of the two lanes that share a key. The other lanes must remain.
+    // Delete one lane. The others must remain.
     let (gone, _) = pairs.remove(1);
     gone.abandon().await;
     let epoch = gone.epoch();
     drop(gone);
-    let store = last.first().expect("it was opened").clone();
-    Lane::discard(world.env(), vec![store.clone()], lane_id(1), epoch, world.config)
-        .await
-        .expect("the disk is healthy");
-    let left = |lane: LaneId| store.list(None).iter().filter(|stat| stat.id.lane == lane).count();
+    let pool = last.expect("it was opened");
+    pool.discard(lane_id(1).key, epoch).await.expect("the disk is healthy");
+    let left = |lane: LaneId| pool.list(None).iter().filter(|stat| stat.id.lane == lane).count();
     assert!(left(lane_id(1)) == 0 && left(lane_id(0)) > 0 && left(lane_id(2)) > 0);
     work(&world, &env, &pairs, Duration::from_secs(600)).await;
     audit(&world, &pairs).await;

@@ -1,18 +1,18 @@
 //! Lanes that were never written take no slot, and their first write is safe against crashes. Restarts add
 //! nothing to idle lanes, and reclaimable space can be reclaimed.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::ready;
-use std::pin::Pin;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{LaneId, LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Compression, LaneConfig, RebuildBudget};
-use ashlar_engine::lane_set::{LaneSet, UnwrittenLane};
-use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory, LocalCoordinator};
+use ashlar_engine::lane_set::{LanePlacement, LaneSet, UnwrittenLane};
+use ashlar_engine::log::{CheckpointMin, Commit, CommitError, Coordinator, Decision, LocalCoordinator};
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::join::join;
@@ -26,7 +26,6 @@ use crate::harness::world::World;
 use crate::seeds::reproducible;
 
 type SimLaneSet = LaneSet<SimEnv, TestDisk>;
-type Committed = Pin<Box<dyn Future<Output = Result<(), CommitError>>>>;
 
 const KEY: LaneKey = LaneKey(0x21);
 const SIZE_BYTES: u64 = 64 << 20;
@@ -34,37 +33,41 @@ const SIZE_BYTES: u64 = 64 << 20;
 /// A control state that survives crashes and records the first write of [`KEY`].
 #[derive(Default)]
 struct ControlState {
-    logs: LocalCoordinator,
+    logs: RefCell<LocalCoordinator>,
     is_written: Cell<bool>,
     rejects_commits: Cell<bool>,
 }
 
 impl Coordinator for ControlState {
-    fn commit_seal(&self, decision: Decision) -> Committed {
-        self.logs.commit_seal(decision)
+    fn commit_seal(&self, decision: Decision) -> Commit<()> {
+        self.logs.borrow().commit_seal(decision)
     }
 
     fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision> {
-        self.logs.decision(lane, segment)
+        self.logs.borrow().decision(lane, segment)
     }
 
-    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Committed {
-        self.logs.commit_checkpoint(checkpoint)
+    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit<()> {
+        self.logs.borrow().commit_checkpoint(checkpoint)
     }
 
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
-        self.logs.checkpoint(lane)
+        self.logs.borrow().checkpoint(lane)
     }
 
-    fn inventory(&self) -> Inventory {
-        self.logs.inventory()
+    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Epoch> {
+        self.logs.borrow().issue_epoch(lane, above)
     }
 
-    fn forget(&self, lane: LaneId) {
-        self.logs.forget(lane);
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
+        self.logs.borrow().reserve_segments(lane, epoch, first)
     }
 
-    fn commit_written(&self, lane: LaneId) -> Committed {
+    fn newest_epoch(&self, lane: LaneId) -> Option<Epoch> {
+        self.logs.borrow().newest_epoch(lane)
+    }
+
+    fn commit_written(&self, lane: LaneId) -> Commit<()> {
         if self.rejects_commits.get() {
             return Box::pin(ready(Err(CommitError("its disk is full".into()))));
         }
@@ -83,11 +86,18 @@ struct Node {
 impl Node {
     async fn lane_set_over(&self, pool: Pool<SimEnv, TestDisk>) -> SimLaneSet {
         let lane_set = LaneSet::new(self.world.env(), uuid::Uuid::nil(), self.world.config);
-        lane_set.set_coordinator(Rc::<ControlState>::clone(&self.state));
+        self.declare(&lane_set, KEY);
+        let inventory = pool.inventory();
+        lane_set.pool().set_inventory_source(move || inventory);
         for store in pool.stores() {
             lane_set.add(store).await.unwrap();
         }
         lane_set
+    }
+
+    fn declare(&self, lane_set: &SimLaneSet, key: LaneKey) {
+        let coordinator = Rc::<ControlState>::clone(&self.state);
+        lane_set.declare(key, LanePlacement::in_one_pool(self.world.replicas, coordinator));
     }
 
     fn unwritten(&self) -> UnwrittenLane {
@@ -105,11 +115,9 @@ impl Node {
     /// Cuts the power, and opens [`KEY`] as written or unwritten according to the control state.
     async fn restart(&self) -> SimLaneSet {
         self.world.restart(Crash::Power);
-        let is_complete = self.world.absent.borrow().is_empty();
-        self.state.logs.set_inventory(if is_complete { Inventory::Complete } else { Inventory::Partial });
         let lane_set = self.lane_set_over(self.world.open_pool().await).await;
         if self.state.is_written.get() {
-            lane_set.open_replicated(KEY, self.world.replicas).await.unwrap();
+            lane_set.open(KEY).await.unwrap();
         } else {
             lane_set.open_unwritten(KEY, self.unwritten()).await.unwrap();
         }
@@ -215,14 +223,49 @@ fn a_crash_at_any_operation_of_the_first_write_leaves_a_usable_lane() {
 }
 
 #[test]
+fn a_device_may_fail_during_the_recovery_from_a_crash_in_the_first_write() {
+    for device in 0..2 {
+        let is_acknowledged = Rc::new(Cell::new(false));
+        for step in (0..).take_while(|_| !is_acknowledged.get()) {
+            let is_acknowledged = Rc::clone(&is_acknowledged);
+            run(1, 2, |node| async move {
+                let (lane_set, done) = (node.format().await, Rc::clone(&is_acknowledged));
+                node.world.env().spawn(async move { done.set(write(&lane_set, KEY).await.is_ok()) });
+                node.wait(Duration::from_micros(40) * step).await;
+                node.world.restart(Crash::Power);
+                let lane_set = node.lane_set_over(node.world.open_pool().await).await;
+                // Some devices fail all operations, and some only writes.
+                let state = &node.world.disk_states[device];
+                if step % 2 == 0 { &state.failing } else { &state.gone }.set(true);
+                lane_set.open_unwritten(KEY, node.unwritten()).await.unwrap();
+                let block = node.read(&lane_set, 1).await;
+                assert!(block == filled(4096, 7)[..] || (!is_acknowledged.get() && block == [0; 4096]));
+                write(&lane_set, KEY).await.unwrap();
+                drop(lane_set);
+                state.failing.set(false);
+                state.gone.set(false);
+                assert_eq!(node.read(&node.restart().await, 1).await, &filled(4096, 7)[..]);
+            });
+        }
+    }
+}
+
+#[test]
 fn a_control_state_from_before_the_first_write_does_not_hide_the_data() {
-    run(1, 1, |node| async move {
-        write(&node.format().await, KEY).await.unwrap();
-        node.state.is_written.set(false);
-        let lane_set = node.restart().await;
-        assert_eq!(node.read(&lane_set, 1).await, &filled(4096, 7)[..]);
-        assert!(node.state.is_written.get());
-    });
+    for (replicas, has_commits) in [(1, true), (1, false), (2, false)] {
+        run(1, replicas, |node| async move {
+            write(&node.format().await, KEY).await.unwrap();
+            // The devices record an epoch that the restored state has never issued.
+            drop(node.restart().await);
+            node.state.is_written.set(false);
+            if !has_commits {
+                node.state.logs.take();
+            }
+            let lane_set = node.restart().await;
+            assert_eq!(node.read(&lane_set, 1).await, &filled(4096, 7)[..]);
+            assert!(node.state.is_written.get());
+        });
+    }
 }
 
 #[test]
@@ -234,6 +277,7 @@ fn a_corrupt_lane_with_data_is_not_mistaken_for_an_interrupted_first_write() {
         let checkpoint = listed.iter().find(|stat| stat.id.kind == SegmentKind::Checkpoint).unwrap();
         lane_set.pool().delete(checkpoint.id, checkpoint.epoch).await.unwrap();
         node.world.restart(Crash::Power);
+        node.state.logs.take();
         let lane_set = node.lane_set_over(node.world.open_pool().await).await;
         assert!(lane_set.open_unwritten(KEY, node.unwritten()).await.is_err());
         assert!(lane_set.pool().list(Some(KEY)).iter().any(|stat| stat.id.kind == SegmentKind::Log));
@@ -283,7 +327,10 @@ fn first_writes_to_a_full_pool_fail_without_using_the_gc_reserve() {
         let lane_set = node.format().await;
         let free = lane_set.pool().info().free as usize;
         let all: Vec<_> = (0..20).map(|at| LaneKey(0x100 + at)).collect();
-        all.iter().for_each(|key| lane_set.declare_unwritten(*key, node.unwritten()));
+        for key in &all {
+            node.declare(&lane_set, *key);
+            lane_set.declare_unwritten(*key, node.unwritten());
+        }
         let written = join(all.iter().map(|key| write(&lane_set, *key))).await;
         assert!(
             written.iter().all(|result| matches!(result, Ok(()) | Err(DiskError::NoSpace))),
@@ -295,9 +342,8 @@ fn first_writes_to_a_full_pool_fail_without_using_the_gc_reserve() {
 
         assert_eq!(write(&lane_set, KEY).await, Err(DiskError::NoSpace));
         let first_written = all[written.iter().position(Result::is_ok).unwrap()];
-        for volume in [1, 2] {
-            lane_set.delete_volume(first_written, id(volume)).await.unwrap();
-        }
+        lane_set.take_offline(first_written).await;
+        lane_set.pool().discard(first_written, lane_set.pool().fence_of(first_written)).await.unwrap();
         write(&lane_set, KEY).await.unwrap();
     });
 }
@@ -306,6 +352,7 @@ fn first_writes_to_a_full_pool_fail_without_using_the_gc_reserve() {
 fn reclaimable_space_is_reclaimed_for_a_first_write() {
     run(1, 1, |node| async move {
         let (lane_set, busy) = (node.format().await, LaneKey(0x100));
+        node.declare(&lane_set, busy);
         lane_set.create_volume(busy, id(1), SIZE_BYTES, Compression::None).await.unwrap();
         let disk = lane_set.disk(busy, id(1), 4096).unwrap();
         let mut end = 0;

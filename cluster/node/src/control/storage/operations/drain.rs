@@ -167,7 +167,11 @@ impl<P: Platform> Drainer<P> {
                 }
                 Pass::OpenSegments => {
                     let rolled = self.dispatcher.on_all(async |engine| roll_segments(engine).await).await?;
-                    rolled.into_iter().collect::<Result<(), _>>().map_err(DrainError::Failed)?;
+                    // A lane that fails here is reopened, which seals its segments too.
+                    if let Some(error) = rolled.into_iter().find_map(Result::err) {
+                        cause = error;
+                        self.env.sleep_until(self.env.now().plus(REPAIR_TIME)).await;
+                    }
                     if self.control.state().nodes().len() > 1 {
                         self.env.sleep_until(self.env.now().plus(REMOTE_ROLL_TIME)).await;
                     }
@@ -227,12 +231,13 @@ fn start_repairs<P: Platform>(engine: &Engine<P>, unreadable: &[ChunkStat]) {
 
 /// Seals the open segments of all lanes of a reactor.
 async fn roll_segments<P: Platform>(engine: &Engine<P>) -> Result<(), String> {
+    let mut rolled = Ok(());
     for key in engine.lanes().open_lanes() {
         if let Some(lane) = engine.lanes().lane(key) {
-            lane.roll().await.map_err(|error| error.to_string())?;
+            rolled = rolled.and(lane.roll().await);
         }
     }
-    Ok(())
+    rolled.map_err(|error| error.to_string())
 }
 
 fn check_capacity<E: Env, D: Disk>(

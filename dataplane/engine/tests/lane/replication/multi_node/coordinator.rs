@@ -9,9 +9,7 @@ use std::time::Duration;
 
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
-use ashlar_engine::log::{
-    CheckpointMin, Commit, CommitError, Coordinator, Decision, Inventory, LocalCoordinator,
-};
+use ashlar_engine::log::{CheckpointMin, Commit, CommitError, Coordinator, Decision, LocalCoordinator};
 use ashlar_engine::segment::Sites;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::SimEnv;
@@ -31,8 +29,6 @@ pub struct ControlState {
     pub is_faulty: Cell<bool>,
     /// While true, commits of checkpoints fail.
     pub refuses_checkpoints: Cell<bool>,
-    /// While true, no epochs are issued, as for a lane that stays on its node.
-    pub is_local: Cell<bool>,
     /// The segment numbers reserved for each epoch.
     pub reserved: RefCell<Vec<(Epoch, Range<u32>)>>,
     pub sites: Cell<Option<Sites>>,
@@ -41,12 +37,11 @@ pub struct ControlState {
 impl ControlState {
     pub fn new() -> Self {
         Self {
-            commits: LocalCoordinator::issuing(),
+            commits: LocalCoordinator::default(),
             owner: Cell::new(0),
             cut_off: RefCell::default(),
             is_faulty: Cell::new(false),
             refuses_checkpoints: Cell::new(false),
-            is_local: Cell::new(false),
             reserved: RefCell::default(),
             sites: Cell::new(None),
         }
@@ -89,10 +84,9 @@ fn refuse<T: 'static>(why: &str) -> Commit<T> {
 }
 
 impl Coordinator for Client {
-    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Option<Epoch>> {
+    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Epoch> {
         let node = self.node;
         self.request(move |state| match state.owner.get() == node {
-            true if state.is_local.get() => Box::pin(std::future::ready(Ok(None))),
             true => state.commits.issue_epoch(lane, above),
             false => refuse("another node owns the lane"),
         })
@@ -138,9 +132,5 @@ impl Coordinator for Client {
 
     fn data_key(&self, _: LaneId) -> Result<Option<XtsKey>, String> {
         Ok(self.key.clone())
-    }
-
-    fn inventory(&self) -> Inventory {
-        Inventory::Complete
     }
 }

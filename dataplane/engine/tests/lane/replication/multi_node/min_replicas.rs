@@ -118,7 +118,7 @@ fn recovery_uses_a_store_whose_old_chunks_are_on_a_failed_device() {
 
 #[test]
 fn lane_with_one_remote_replica_survives_its_restart() {
-    let configure = |config: &mut LaneConfig| *config = config.shared();
+    let configure = |config: &mut LaneConfig| *config = config.across_nodes();
     script(3, configure, |mut cluster| async move {
         cluster.set_owner(1);
         let lane = cluster.create_on(1).await;

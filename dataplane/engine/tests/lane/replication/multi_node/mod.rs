@@ -516,7 +516,7 @@ fn short_timeouts(config: &mut LaneConfig) {
 
 /// Configures the lane as a node does, with a minimum of 2 replicas.
 fn as_on_a_node(config: &mut LaneConfig) {
-    *config = config.shared();
+    *config = config.across_nodes();
     config.log.min_replicas = 2;
 }
 
@@ -555,6 +555,9 @@ fn simulate_on<F: Future<Output = ()> + 'static>(
     config.log.latency_floor = Duration::from_secs(1000);
     config.log.response_timeout = FAULT_DURATION_MAX;
     configure(&mut config);
+    // Any of the stores may be on another node.
+    config.log.last_store_timeout = Some(config.log.response_timeout);
+    config.remote_gc_timeout = config.across_nodes().remote_gc_timeout;
     let mut world = World::with_disks(&control, config, &vec![geometry; size.nodes]);
     world.encrypt_some_seeds(seed);
     world.slot_bytes = size.slot_bytes;

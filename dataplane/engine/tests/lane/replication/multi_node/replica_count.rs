@@ -17,7 +17,6 @@ impl Cluster {
 
     /// Changes the replica count at random, with a crash at a random point of each raise and replacement.
     async fn change_replicas(mut self) {
-        self.control_state.is_local.set(true);
         let (mut lane, mut count) = (self.create_on(1).await, 1);
         for _ in 0..5 {
             self.wait_idle(&self.work(&lane)).await;
@@ -42,7 +41,6 @@ impl Cluster {
             }
             count = wanted;
             let is_local = count == 1 && self.env.random_below(2) == 0;
-            self.control_state.is_local.set(is_local);
             self.set_owner(if is_local { 0 } else { self.random_node_except(None) });
             if self.env.random_below(2) == 0 {
                 self.crash_during_open(count).await;
@@ -81,11 +79,9 @@ fn replica_count_changes_lose_nothing() {
 #[test]
 fn empty_stores_are_no_evidence() {
     script(1, as_on_a_node, |mut cluster| async move {
-        cluster.control_state.is_local.set(true);
         let local = cluster.create_on(1).await;
         write(&local, 0, 1).await.unwrap();
         local.abandon().await;
-        cluster.control_state.is_local.set(false);
         for round in 0..2 {
             // The second time, the new stores have the end of the log, but not its beginning.
             cluster.crash(0);
@@ -111,7 +107,6 @@ fn empty_stores_are_no_evidence() {
 fn duplicate_of_a_checkpoint_is_used_after_a_raise() {
     let size = Size { slots: DISK_BYTES as u32 / THREE_NODES.slot_bytes, ..THREE_NODES };
     script_on(size, 1, as_on_a_node, |mut cluster| async move {
-        cluster.control_state.is_local.set(true);
         let local = cluster.create_on(1).await;
         write(&local, 0, 1).await.unwrap();
         local.abandon().await;
@@ -120,7 +115,6 @@ fn duplicate_of_a_checkpoint_is_used_after_a_raise() {
         flip_bits(&cluster.world, &offsets[..1], 0).await;
 
         // This owner commits the checkpoint, and crashes before it writes one of its own.
-        cluster.control_state.is_local.set(false);
         cluster.set_owner(1);
         drop(cluster.open(None).await.unwrap());
         cluster.crash(1);

@@ -37,7 +37,7 @@ fn fenced_owner_stops_with_path_errors() {
             let old = cluster.create().await;
             write(&old, 0, 1).await.unwrap();
             // An earlier attempt has used up an epoch, and left no trace on the stores.
-            let unused = cluster.control_state.commits.issue_epoch(LANE, Epoch(0)).await.unwrap().unwrap();
+            let unused = cluster.control_state.commits.issue_epoch(LANE, Epoch(0)).await.unwrap();
             cluster.set_owner(1);
             let new = cluster.open(None).await.unwrap();
             assert_eq!(new.epoch().0, unused.0 + 1);
@@ -53,22 +53,16 @@ fn fenced_owner_stops_with_path_errors() {
 }
 
 #[test]
-fn deposed_owner_cannot_discard_or_recreate_the_lane() {
+fn deposed_owner_cannot_recreate_the_lane() {
     script(
         2,
         |_| {},
         |mut cluster| async move {
             let old = cluster.create().await;
             write(&old, 0, 1).await.unwrap();
-            let (env, stores, config) =
-                (cluster.world.env(), cluster.stores(None).await, cluster.world.config);
+            let (env, config) = (cluster.world.env(), cluster.world.config);
             cluster.set_owner(1);
-            let new = cluster.open(None).await.unwrap();
-            let discard = |epoch| Lane::discard(env.clone(), stores.clone(), LANE, epoch, config);
-            assert_eq!(discard(old.epoch()).await, Err(StoreError::Fenced { fence: new.epoch().0 }.into()));
-            cluster.set_partitioned(0, true);
-            assert!(discard(old.epoch()).await.is_err());
-            cluster.set_partitioned(0, false);
+            let _new = cluster.open(None).await.unwrap();
             for node in [0, 1] {
                 let stores = cluster.stores(None).await;
                 let created =
@@ -78,10 +72,6 @@ fn deposed_owner_cannot_discard_or_recreate_the_lane() {
 
             let new = cluster.open(None).await.unwrap();
             assert_eq!(read(&new, 0).await, Ok(1));
-            new.abandon().await;
-            let stores = cluster.stores(None).await;
-            Lane::discard(cluster.world.env(), stores, LANE, Epoch(new.epoch().0 + 1), config).await.unwrap();
-            assert_eq!(cluster.segments_on(2).await, BTreeSet::new());
         },
     );
 }

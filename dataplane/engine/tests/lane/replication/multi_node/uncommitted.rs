@@ -26,7 +26,7 @@ fn clones_and_restores_wait_for_the_commit_of_their_snapshot() {
         // Another owner commits the checkpoint that the coordinator has, which makes all later ones invalid.
         lane.abandon().await;
         let commits = &cluster.control_state.commits;
-        commits.advance_epoch(LANE, commits.issue_epoch(LANE, lane.epoch()).await.unwrap().unwrap());
+        commits.advance_epoch(LANE, commits.issue_epoch(LANE, lane.epoch()).await.unwrap());
         cluster.set_owner(1);
         let lane = cluster.open(None).await.unwrap();
         assert_eq!((lane.number_of(clone), read(&lane, 0).await), (Some(number), Ok(2)));
