@@ -255,7 +255,7 @@ impl ControlHandle {
         self.submit_job(action, None, Some(epoch)).await
     }
 
-    /// Issues an epoch of a shared lane that exceeds `above` and all earlier ones. `epoch` is the group's.
+    /// Issues an epoch of a lane that exceeds `above` and all earlier ones. `epoch` is the group's.
     pub async fn issue_lane_epoch(
         &self,
         lane: GroupId,

@@ -91,7 +91,7 @@ impl LaneDirectory {
         set(&self.0.reactors, key, reactor);
     }
 
-    /// Sets the lease of a shared lane after it has been opened, or removes it before the lane is closed.
+    /// Sets the lease of a lane after it has been opened, or removes it before the lane is closed.
     pub fn set_lease(&self, key: LaneKey, lease: Option<Lease>) {
         set(&self.0.leases, key, lease);
     }

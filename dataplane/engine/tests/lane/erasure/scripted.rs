@@ -354,7 +354,7 @@ fn a_conversion_resumes_when_the_intact_shard_returns() {
         assert_eq!(fixture.shards().outdated_stripes, 1);
 
         fixture.world.rejoin(&fixture.pool, absent).await;
-        // This locates the shard without repairing the parity, for which a shared lane would have no home.
+        // This locates the shard without repairing the parity, for which a lane across nodes would have no home.
         fixture.lane.verify_shard_release(0).await.unwrap();
         fixture.settle().await;
         assert_eq!(fixture.shards().stripes, 0);
