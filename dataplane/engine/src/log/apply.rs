@@ -110,8 +110,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     }
 
     /// Seals the replicas of `segment` and returns the failures, or `None` if the log has ended. Retries
-    /// while no replica is reachable, or no device is available in place of a failed one.
+    /// while no replica is reachable, and for a limited time while no device can replace a failed one.
     async fn seal_replicas(&self, segment: SegmentId, seal: Seal) -> Option<Vec<ReplicaError>> {
+        let given_up_at = self.env.now().plus(self.config.replica_wait_max);
         loop {
             let replicas = self.segments.replica_set(segment);
             let deadline = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
@@ -127,7 +128,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 }
             }
             let may_return = |failed: &ReplicaError| {
-                is_outage(&failed.error) || matches!(failed.error, StoreError::NoDevice | StoreError::Full)
+                let lacks_device = matches!(failed.error, StoreError::NoDevice | StoreError::Full);
+                is_outage(&failed.error) || (lacks_device && self.env.now() < given_up_at)
             };
             if failures.len() < replicas.len() || !failures.iter().any(may_return) {
                 return Some(failures);

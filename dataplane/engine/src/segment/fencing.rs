@@ -19,6 +19,7 @@ use ashlar_env::timeout::with_deadline;
 use super::{Segments, heap_buffer};
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError, timeout_error};
 use crate::ids::{Epoch, LaneKey, ReplicaSet, SegmentId};
+use crate::stripe::is_outage;
 
 /// Reserves a range of segment numbers that starts at the given one or above.
 pub(crate) type ReserveNumbers =
@@ -41,12 +42,14 @@ pub enum FenceMode {
 }
 
 /// The result of [`Segments::fence`].
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 pub struct Listings {
     /// How complete the listings are together.
     pub inventory: Inventory,
     /// True if a store has not responded in time, rather than with an error.
     pub has_timed_out: bool,
+    /// The error of a store that was reachable, but has failed.
+    pub failure: Option<StoreError>,
 }
 
 /// A writer's epoch, its source of segment numbers, and the stores that it has fenced.
@@ -159,6 +162,7 @@ impl<C: Chunks> Segments<C> {
                 Err(error) => {
                     listings.inventory = Inventory::Partial;
                     listings.has_timed_out |= error == timeout_error();
+                    listings.failure = listings.failure.or(Some(error).filter(|error| !is_outage(error)));
                 }
             }
         }

@@ -116,7 +116,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.stores().iter().all(|store| match &cause {
             _ if !store.is_local() => false,
             StoreError::Disk(DiskError::Gone) => false,
-            StoreError::Disk(DiskError::NoSpace) => store.info().free == 0,
+            StoreError::Full | StoreError::Disk(DiskError::NoSpace) => store.info().free == 0,
             cause => cause.is_device_error() && !store.can_hold(0),
         })
     }

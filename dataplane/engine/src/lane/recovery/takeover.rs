@@ -129,6 +129,9 @@ async fn fence_enough<E: Env, C: Chunks>(
         if segments.suffices(reachable) {
             return Ok(listings);
         }
+        if let Some(failure) = listings.failure.clone().filter(|_| reachable.is_empty()) {
+            return Err(failure.into());
+        }
         if listings.has_timed_out {
             waited += timeout;
         }

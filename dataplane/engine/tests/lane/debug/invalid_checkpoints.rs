@@ -1,5 +1,5 @@
 //! Checkpoints with valid checksums but impossible contents. Recovery reports corruption and modifies
-//! nothing.
+//! no chunk.
 
 use ashlar_engine::format::checkpoint::Checkpoint;
 use ashlar_engine::format::control::Control;
@@ -98,10 +98,12 @@ fn inconsistent_checkpoint_is_reported_as_corrupt() {
             ("a map that is too large", high),
         ] {
             world.put(at, &state).await;
-            let before = world.hash();
+            // The takeover raises the fence, which is in front of the slots.
+            let slots = || world.control.image(world.disk).read(32 << 10, SIZE_BYTES as usize - (32 << 10));
+            let before = slots();
             let started = world.start().await;
             assert!(matches!(started, Err(LaneError::Corrupt(_))), "{what}: {started:?}");
-            assert_eq!(world.hash(), before, "{what}");
+            assert!(slots() == before, "{what}");
         }
         world.put(at, &delta(clear(1, 3, 9))).await;
         assert_eq!(world.start().await, Ok(()), "a valid delta is accepted");

@@ -240,7 +240,13 @@ fn a_device_may_fail_during_the_recovery_from_a_crash_in_the_first_write() {
                 lane_set.open_unwritten(KEY, node.unwritten()).await.unwrap();
                 let block = node.read(&lane_set, 1).await;
                 assert!(block == filled(4096, 7)[..] || (!is_acknowledged.get() && block == [0; 4096]));
-                write(&lane_set, KEY).await.unwrap();
+                let written = write(&lane_set, KEY).await;
+                assert_eq!(
+                    written,
+                    Ok(()),
+                    "{device}, step {step}: {:?}",
+                    lane_set.lane(KEY).map(|it| it.failure())
+                );
                 drop(lane_set);
                 state.failing.set(false);
                 state.gone.set(false);
