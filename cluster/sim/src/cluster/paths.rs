@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use ashlar_env::stripes::STRIPE_BYTES;
 use ashlar_sim::conformance::join_all;
-use ashlar_sim::{Crash, Prng, Profile};
+use ashlar_sim::{Crash, DiskFaults, Prng, Profile, Rate};
 use ashlar_state::{Action, NodeRole, QosChange, SnapshotName};
 use futures_lite::future::{or, zip};
 
 use super::directed::{Measured, Script, Victim, group_plan, run, run_adjusted};
 use super::probe::{Probes, connect};
 use super::testbed::{Cut, simulate};
-use crate::host::{Answer, Path, Request, Tolerance};
+use crate::host::{Answer, Path, Protocol, Request, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::disks::DiskAdmin;
 use crate::nodes::machine::{Machine, join_cluster};
@@ -226,6 +226,53 @@ pub fn joining(test: &str, seed: u64) -> Measured {
         Probes::new(&bed, &tenant, &volume, &bed.machines).await.during(async {}).await;
     })?;
     Ok((report, measured.get()))
+}
+
+/// Lets a node join while a write is stuck on a disk of the first. That write has no place in the order of updates, so
+/// no operation through the new gateway may overtake it.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn joining_during_a_write(test: &str, seed: u64) -> Measured {
+    const MOMENT: Duration = Duration::from_millis(50);
+    let (rng, profile) = (&mut Prng::split(seed, "plan", 0), Profile::fault_free());
+    let nodes = [2, 1].map(|reactors| NodePlan::without_groups(rng, reactors)).into();
+    let report = simulate(test, seed, &profile, nodes, Planted::default(), async move |bed| {
+        let [first, second] = [0, 1].map(|at| Path { node: bed.machines[at].id, network: 0 });
+        let operator = Operator::new(bed.env.clone(), Site::Node(Rc::clone(&bed.machines[0])));
+        bed.machines[0].start();
+        let mut disks = DiskAdmin::new(bed.control.clone(), Rc::clone(&operator), profile.disk);
+        disks.add_initial_devices().await;
+        let plan = group_plan(1, 1, 1 + (seed % 2) as u8);
+        let mut tenant = Tenant::new(operator, Rc::clone(&bed.clients), "g", plan, Tolerance::default());
+        let volume = bed.in_time("creating the group", tenant.set_up()).await;
+        let host = async || tenant.new_host_on(bed.env.clone(), Protocol::Nvme, &volume).await;
+        let (writer, reader, has_ended) = (host().await, host().await, Cell::new(false));
+        let (link, data) = (connect(&bed, &writer, first).await, vec![1; volume.block_bytes as usize]);
+        link.send(&Request::Write(1, data.clone())).await;
+        bed.sleep(MOMENT).await;
+        disks.set_faults(DiskFaults {
+            slow: Rate::percent(100),
+            slow_max: Duration::from_secs(20),
+            ..profile.disk
+        });
+        let write = async {
+            has_ended.set(link.send(&Request::Write(1, data)).await == Answer::Done);
+        };
+        let join = async {
+            bed.sleep(MOMENT).await;
+            disks.set_faults(profile.disk);
+            join_cluster(&bed.env, &bed.machines).await;
+            // It reads block 0, which needs neither the disk nor the range lock of the write.
+            bed.in_time("a read through the new node", connect(&bed, &reader, second)).await;
+            bed.sleep(MOMENT).await;
+            if !has_ended.get() {
+                bed.env.fail("order", "a read through the new node has overtaken the write".to_owned());
+            }
+        };
+        zip(write, join).await;
+    })?;
+    Ok((report, Duration::ZERO))
 }
 
 /// Writes to a group of 2 lanes on nodes with 2 reactors. The nodes with 2 devices must use both reactors for device

@@ -138,6 +138,13 @@ fn directed_joining() {
 }
 
 #[test]
+fn directed_joining_during_a_write() {
+    assert_within(Duration::MAX, |seed| {
+        paths::joining_during_a_write("directed_joining_during_a_write", seed)
+    });
+}
+
+#[test]
 fn directed_catch_up() {
     assert_within(Duration::MAX, |seed| directed::catch_up("directed_catch_up", seed));
 }

@@ -74,15 +74,16 @@ fn an_operation_needs_no_allocation_and_no_confirmation() {
     run(async |_, _, [node, ..]| {
         let (handle, ..) = serve(&node);
         let operations = [Operation::Read { range: block(0) }, write(0, data(1, 0)), Operation::Flush];
+        let issuer = issuer(1, 1);
         let load = || {
             for operation in &operations {
-                let future = pin!(handle.execute(issuer(1, 1), operation.clone()));
+                let future = pin!(handle.execute(issuer, operation.clone()));
                 assert!(matches!(future.poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(_))));
             }
         };
         load();
         assert_eq!(allocation_counter::measure(load).count_total, 0);
-        assert!(handle.try_execute(issuer(1, 1), &operations[0]).is_some());
+        assert!(handle.try_execute(issuer, &operations[0]).is_some());
         assert_eq!(node.sessions.confirmations.get(), 0);
     });
 }

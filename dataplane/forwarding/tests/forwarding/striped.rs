@@ -23,7 +23,7 @@ use crate::scenarios::{read, run};
 /// Blocks 0 to 3 are in the first part, and blocks 4 to 7 in the second.
 const STRIPES: Stripes = Stripes::new(2, 2);
 
-/// What the owner serves.
+/// A volume on the owner.
 #[derive(Clone)]
 enum Served {
     Part(BlockVolume<SimEnv, NoAllocDisk>),

@@ -23,7 +23,7 @@ pub struct Limited<E, V> {
     access: Rc<Access>,
 }
 
-/// What a handle shares with its clones.
+/// The state that a handle shares with its clones.
 #[derive(Default)]
 struct Access {
     is_withdrawn: Cell<bool>,
