@@ -7,7 +7,7 @@ import * as format from "./format.js";
 const ROWS_MAX = 200;
 const TONES = {
   good: ["ok", "up", "active", "done"],
-  busy: ["running", "draining", "maintenance", "initializing", "switching"],
+  busy: ["running", "waiting", "draining", "maintenance", "initializing", "switching"],
   warn: ["degraded", "warning", "lagging", "overdue", "paused", "both_primary"],
   bad: ["unavailable", "unreachable", "failed", "error", "split_brain", "corrupt"],
 };

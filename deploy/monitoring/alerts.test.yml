@@ -280,7 +280,7 @@ tests:
           - exp_labels: { severity: warning, job: "east", group: "db", repository: "s3" }
             exp_annotations:
               summary: "The last backup of group db to s3 has failed"
-              description: "See `ashlar backup jobs`."
+              description: "See `ashlar operation list --kind backup`."
   - interval: 1m
     input_series:
       - series: ashlar_backup_overdue{job="east", group="db", repository="s3", instance="a"}
@@ -299,7 +299,7 @@ tests:
           - exp_labels: { severity: warning, job: "east", group: "db", repository: "s3" }
             exp_annotations:
               summary: "The backup of group db to s3 is overdue"
-              description: "See `ashlar backup jobs`."
+              description: "See `ashlar operation list --kind backup`."
   - interval: 1m
     input_series:
       - series: ashlar_remote_up{job="east", remote="west", instance="a"}

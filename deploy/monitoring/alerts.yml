@@ -137,7 +137,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The last backup of group {{ $labels.group }} to {{ $labels.repository }} has failed"
-          description: "See `ashlar backup jobs`."
+          description: "See `ashlar operation list --kind backup`."
       - alert: AshlarBackupOverdue
         expr: >-
           max by (job, group, repository) (ashlar_backup_overdue
@@ -146,7 +146,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The backup of group {{ $labels.group }} to {{ $labels.repository }} is overdue"
-          description: "See `ashlar backup jobs`."
+          description: "See `ashlar operation list --kind backup`."
       - alert: AshlarRemoteUnreachable
         expr: max by (job, remote) (ashlar_remote_up and on (job, instance) ashlar_cluster_quorum == 1) == 0
         for: 5m

@@ -32,7 +32,7 @@ pub(crate) enum DebugCommand {
     ///
     /// By default the running node reads every replica of every block of all volumes and snapshots. Host I/O
     /// continues and keeps most of the device and CPU time. The check continues if this command is
-    /// interrupted; `ashlar operation stop` stops it. Corrupt data is repaired if another replica is
+    /// interrupted; `ashlar operation cancel` stops it. Corrupt data is repaired if another replica is
     /// intact.
     ///
     /// With --data or --device, checks the store of a stopped node: reads the devices in full and verifies
@@ -199,8 +199,8 @@ impl Check {
 fn check_online(group: Option<String>, global: &Global) -> Result<ExitCode, CliError> {
     let client = global.client();
     let operation = client.start_check(&CheckRequest { group })?;
-    let ended = operation::follow(operation.id, global)?;
-    let view = client.check(operation.id)?;
+    let ended = operation::follow(operation, OperationState::is_outcome, global)?;
+    let view = client.check(ended.id)?;
     output::show(global.output, &view, online_report_text)?;
     operation::ensure_succeeded(&ended)?;
     Ok(if view.healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -225,7 +225,7 @@ fn online_report_text(view: &CheckView) -> String {
     let unrepaired = view.corruptions.iter().filter(|corruption| !corruption.repaired).count() as u64
         + view.unlisted_corruptions;
     lines.push(match unrepaired {
-        0 if view.state == OperationState::Failed => "the data that was checked is intact".to_owned(),
+        0 if view.state != OperationState::Done => "the data that was checked is intact".to_owned(),
         0 => "no corruption found".to_owned(),
         number => format!("{} found", count(number, "corruption")),
     });

@@ -140,15 +140,7 @@ impl Remove {
         let Some(started) = client.remove_device(&device.id.to_string(), self.force)? else {
             return output::show(global.output, &device, |device| format!("removed {}", device.path));
         };
-        if self.watch {
-            return operation::watch(started.id, global);
-        }
-        output::show(global.output, &started, |started| {
-            format!(
-                "operation {} is draining {path}; follow it with: ashlar operation show {} --watch",
-                started.id, started.id
-            )
-        })
+        operation::wait_or_show(started, self.watch, global)
     }
 }
 

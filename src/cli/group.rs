@@ -141,16 +141,7 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
             output::show(global.output, &group, |group| format!("owner of {}: {}", group.name, group.owner))
         }
         GroupCommand::Optimize { group, watch } => {
-            let started = client.optimize_group(&group)?;
-            if watch {
-                return operation::watch(started.id, global);
-            }
-            output::show(global.output, &started, |started| {
-                let id = started.id;
-                format!(
-                    "operation {id} is optimizing {group}; follow it with: ashlar operation show {id} --watch"
-                )
-            })
+            operation::wait_or_show(client.optimize_group(&group)?, watch, global)
         }
         GroupCommand::Pin { group, to } => {
             output::show(global.output, &client.pin_group(&group, to.as_deref())?, pin_summary)

@@ -166,7 +166,7 @@ enum Command {
     /// Manage the disks that store log-structured volumes
     #[command(subcommand)]
     Device(device::DeviceCommand),
-    /// Monitor and stop long-running operations
+    /// Monitor and cancel long-running operations
     #[command(subcommand)]
     Operation(operation::OperationCommand),
     /// Manage the NVMe/TCP and iSCSI targets that export volumes

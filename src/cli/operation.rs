@@ -2,83 +2,125 @@
 
 use std::io::{IsTerminal, stderr};
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ashlar_api::{OperationList, OperationState, OperationView};
 use ashlar_config::Bytes;
+use ashlar_state::OperationKind;
 use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::error::{CliError, Exit};
-use super::output::{age, bytes_or_dash, fields, or_dash, time_ago};
+use super::output::{age, bytes_or_dash, fields, or_dash, printable, time_ago};
 use super::{Global, output};
 
-/// Polling interval for a watched operation.
+/// Polling interval for a watched operation. It is shorter at first, because many operations are brief.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a command waits for an operation that keeps failing, or for a cluster that does not answer.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OperationCommand {
     /// List running and recently ended operations
     #[command(visible_alias = "ls")]
-    List,
+    List {
+        /// Only operations of this kind
+        #[arg(long, value_parser = OperationKind::LABELS)]
+        kind: Option<String>,
+        /// Only operations that have not ended
+        #[arg(long)]
+        running: bool,
+    },
     /// Show one operation
     Show {
         /// The operation's ID
         operation: u64,
-        /// Show progress until the operation ends; fails if the operation fails
-        #[arg(long)]
-        watch: bool,
     },
-    /// Stop a running operation; only checks and optimizations can be stopped
-    Stop {
+    /// Show progress until an operation ends; fails unless it succeeds
+    Wait {
+        /// The operation's ID
+        operation: u64,
+    },
+    /// Cancel an operation, and wait for its end; a restore deletes its incomplete group
+    Cancel {
         /// The operation's ID
         operation: u64,
     },
 }
 
 pub(crate) fn run(command: OperationCommand, global: &Global) -> Result<(), CliError> {
+    let client = global.client();
     match command {
-        OperationCommand::List => output::show(global.output, &global.client().operations()?, list_table),
-        OperationCommand::Show { operation, watch: true } => watch(operation, global),
-        OperationCommand::Show { operation, watch: false } => {
-            output::show(global.output, &global.client().operation(operation)?, show_table)
+        OperationCommand::List { kind, running } => {
+            let mut list = client.operations()?;
+            list.operations.retain(|it| {
+                kind.as_ref().is_none_or(|kind| it.kind == *kind) && (!running || it.ended_ms.is_none())
+            });
+            output::show(global.output, &list, list_table)
         }
-        OperationCommand::Stop { operation } => {
-            output::show(global.output, &global.client().stop_operation(operation)?, show_table)
+        OperationCommand::Show { operation } => {
+            output::show(global.output, &client.operation(operation)?, show_table)
+        }
+        OperationCommand::Wait { operation } => wait_or_show(client.operation(operation)?, true, global),
+        OperationCommand::Cancel { operation } => {
+            let view = follow(client.cancel_operation(operation)?, OperationState::is_outcome, global)?;
+            output::show(global.output, &view, outcome)
         }
     }
 }
 
-/// Waits for an operation to end and prints its outcome.
-pub(crate) fn watch(id: u64, global: &Global) -> Result<(), CliError> {
-    let view = follow(id, global)?;
+/// Waits for an operation to end and prints its outcome, or else prints how to follow it.
+pub(crate) fn wait_or_show(view: OperationView, should_wait: bool, global: &Global) -> Result<(), CliError> {
+    if !should_wait {
+        return output::show(global.output, &view, |OperationView { id, description, .. }| {
+            printable(format!("started to {description}; follow it with: ashlar operation wait {id}"))
+        });
+    }
+    let view = follow(view, OperationState::is_outcome, global)?;
     output::show(global.output, &view, outcome)?;
     ensure_succeeded(&view)
 }
 
-/// Returns an error if the operation has failed.
+/// Returns an error if the operation has failed or was cancelled.
 pub(crate) fn ensure_succeeded(view: &OperationView) -> Result<(), CliError> {
-    match &view.failure {
-        None => Ok(()),
-        Some(why) => {
-            let summary = format!("operation {} failed to {}: {why}", view.id, view.description);
-            Err(CliError::new(Exit::Failed, summary, "data that the operation did not reach is unchanged"))
-        }
-    }
+    let why = match view.state {
+        OperationState::Failed => view.failure.as_deref().unwrap_or_default(),
+        OperationState::Cancelled => view.remark.as_deref().unwrap_or("it was cancelled"),
+        _ => return Ok(()),
+    };
+    let summary = printable(format!("operation {} failed to {}: {why}", view.id, view.description));
+    Err(CliError::new(Exit::Failed, summary, "data that the operation did not reach is unchanged"))
 }
 
-/// Waits for an operation to end. Shows a progress bar on a terminal, and otherwise prints a line whenever
-/// the percentage changes.
-pub(crate) fn follow(id: u64, global: &Global) -> Result<OperationView, CliError> {
-    let client = global.client();
-    let mut view = client.operation(id)?;
-    let mut display = ProgressDisplay::new(&view);
-    while view.state == OperationState::Running {
+/// Polls an operation until `is_over` accepts its state. Shows a progress bar on a terminal, and otherwise prints a
+/// line whenever the percentage changes.
+pub(crate) fn follow(
+    mut view: OperationView,
+    is_over: fn(OperationState) -> bool,
+    global: &Global,
+) -> Result<OperationView, CliError> {
+    let (client, id, started_at) = (global.client(), view.id, Instant::now());
+    let (mut display, mut healthy_at) = (ProgressDisplay::new(&view), started_at);
+    while !is_over(view.state) {
         display.update(&view);
-        sleep(POLL_INTERVAL);
-        view = client.operation(id)?;
+        if let Some(failure) = view.failure.as_ref().filter(|_| healthy_at.elapsed() > STALL_TIMEOUT) {
+            let summary = printable(format!("cannot {} yet: {failure}", view.description));
+            let help =
+                format!("it continues; run `ashlar operation wait {id}` or `ashlar operation cancel {id}`");
+            return Err(CliError::new(Exit::Failed, summary, help));
+        }
+        sleep((started_at.elapsed() / 4).clamp(POLL_INTERVAL / 10, POLL_INTERVAL));
+        let done_bytes = view.done_bytes;
+        match client.operation(id) {
+            Ok(current) => view = current,
+            // An operation outlives an election and the restart of a node.
+            Err(error) if matches!(error.exit_code, 1 | 5) => view.failure = Some(error.to_string()),
+            Err(error) => return Err(error.into()),
+        }
+        if view.failure.is_none() || view.done_bytes > done_bytes {
+            healthy_at = Instant::now();
+        }
     }
-    display.finish();
     Ok(view)
 }
 
@@ -110,47 +152,49 @@ pub(crate) fn progress_bar(total_bytes: u64) -> ProgressBar {
 }
 
 /// The progress display of a running operation, on standard error.
-enum ProgressDisplay {
-    Bar(ProgressBar),
-    Lines { last: Option<u64>, printed: bool },
+struct ProgressDisplay {
+    bar: ProgressBar,
+    percent: Option<u64>,
+    message: Option<String>,
 }
 
 impl ProgressDisplay {
     fn new(view: &OperationView) -> Self {
-        if !stderr().is_terminal() {
-            return Self::Lines { last: None, printed: false };
+        Self {
+            bar: progress_bar(0).with_message(printable(view.description.clone())),
+            percent: None,
+            message: None,
         }
-        let bar = progress_bar(view.total_bytes.unwrap_or(0));
-        bar.set_message(view.description.clone());
-        Self::Bar(bar)
     }
 
     fn update(&mut self, view: &OperationView) {
-        match self {
-            Self::Bar(bar) => {
-                bar.set_length(view.total_bytes.unwrap_or(0));
-                bar.set_position(view.done_bytes.unwrap_or(0));
-            }
-            Self::Lines { last, printed } => {
-                let now = percent(view);
-                if !*printed || now != *last {
-                    output::print_stderr(&format!("{}: {}", view.description, progress(view)));
-                }
-                (*last, *printed) = (now, true);
-            }
+        self.bar.set_length(view.total_bytes.unwrap_or(0));
+        self.bar.set_position(view.done_bytes.unwrap_or(0));
+        let print = |text: &str| {
+            self.bar.suspend(|| output::print_stderr(&printable(format!("{}: {text}", view.description))))
+        };
+        if percent(view) != self.percent && !stderr().is_terminal() {
+            print(&progress(view));
         }
-    }
-
-    fn finish(self) {
-        if let Self::Bar(bar) = self {
-            bar.finish_and_clear();
+        if let Some(message) = message(view).filter(|it| self.message.as_ref() != Some(it)) {
+            print(&message);
         }
+        (self.percent, self.message) = (percent(view), message(view));
     }
 }
 
+fn message(view: &OperationView) -> Option<String> {
+    view.failure.clone().or_else(|| view.remark.clone())
+}
+
 fn outcome(view: &OperationView) -> String {
-    let time = view.ended_ms.map(|ended| format!(", after {}", age(ended.saturating_sub(view.started_ms))));
-    format!("{}: {}{}", view.description, view.state.as_str(), time.unwrap_or_default())
+    let mut text = format!("{}: {}", view.description, view.state.as_str());
+    text.extend(view.ended_ms.map(|ended| format!(", after {}", age(ended.saturating_sub(view.started_ms)))));
+    text.extend(
+        (view.transferred_bytes > 0).then(|| format!(", {}", Bytes::new(view.transferred_bytes).rounded())),
+    );
+    text.extend(view.remark.as_ref().map(|remark| format!("; {remark}")));
+    printable(text)
 }
 
 fn list_table(list: &OperationList) -> String {
@@ -158,24 +202,28 @@ fn list_table(list: &OperationList) -> String {
         [
             view.id.to_string(),
             view.description.clone(),
+            view.nodes.join(","),
             progress(view),
             time_ago(view.started_ms),
-            or_dash(view.failure.clone().unwrap_or_default()),
+            or_dash(message(view).unwrap_or_default()),
         ]
     });
-    output::table(["ID", "DESCRIPTION", "PROGRESS", "STARTED", "ERROR"], &[0], rows.collect())
+    output::table(["ID", "DESCRIPTION", "NODE", "PROGRESS", "STARTED", "MESSAGE"], &[0], rows.collect())
 }
 
 fn show_table(view: &OperationView) -> String {
     fields(vec![
         ("ID", view.id.to_string()),
+        ("Kind", view.kind.clone()),
         ("Description", view.description.clone()),
+        ("Node", view.nodes.join(", ")),
         ("Progress", progress(view)),
         ("Done", bytes_or_dash(view.done_bytes)),
         ("Total", bytes_or_dash(view.total_bytes)),
+        ("Transferred", bytes_or_dash(Some(view.transferred_bytes).filter(|bytes| *bytes > 0))),
         ("Started", time_ago(view.started_ms)),
         ("Ended", view.ended_ms.map_or_else(|| "-".to_owned(), time_ago)),
-        ("Error", or_dash(view.failure.clone().unwrap_or_default())),
+        ("Message", or_dash(message(view).unwrap_or_default())),
     ])
 }
 
@@ -186,13 +234,17 @@ mod tests {
     fn view(done: Option<u64>, total: Option<u64>) -> OperationView {
         OperationView {
             id: 1,
+            kind: "drain_device".into(),
+            nodes: Vec::new(),
             description: "drain device /dev/x".into(),
             state: OperationState::Running,
             started_ms: 0,
             ended_ms: None,
             done_bytes: done,
             total_bytes: total,
+            transferred_bytes: 0,
             failure: None,
+            remark: None,
         }
     }
 

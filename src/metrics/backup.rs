@@ -47,9 +47,6 @@ impl Collector for BackupMetrics {
                 }
             }
         }
-        let help = "Backup jobs of the cluster that have not ended, including restores";
-        let metric =
-            encoder.encode_descriptor("ashlar_backup_jobs_running", help, None, MetricType::Gauge)?;
-        ConstGauge::new(state.backups().running_jobs().count() as u64).encode(metric)
+        Ok(())
     }
 }

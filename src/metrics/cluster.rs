@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ashlar_api::master_key_problem;
-use ashlar_state::{Node, State};
+use ashlar_state::{Node, OperationKind, State};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
@@ -21,6 +21,10 @@ impl Collector for ClusterMetrics {
         let state = self.0.lock().expect("no panic while held").clone();
         let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() * 1000;
         encode_nodes(&mut encoder, &state, now_ms)?;
+        let running = |kind| state.running_operations().filter(|it| it.kind.label() == kind).count() as u64;
+        let values = OperationKind::LABELS.into_iter().map(|kind| (kind, running(kind)));
+        let help = "Operations of the cluster that have not ended, by kind";
+        gauges(&mut encoder, "ashlar_operations_running", help, "kind", values)?;
         encode_schedules(&mut encoder, &state, now_ms)
     }
 }

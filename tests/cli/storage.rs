@@ -44,7 +44,7 @@ fn operation(state: &str, done: u64) -> Value {
     let ended = (state != "running").then_some(61_000);
     let mut view = json!({
         "id": 3, "description": "drain device /dev/nvme1n1", "state": state, "started_ms": 0, "ended_ms": ended,
-        "done_bytes": done, "total_bytes": 4_u64 << 30,
+        "done_bytes": done, "total_bytes": 4_u64 << 30, "kind": "drain_device", "nodes": ["a"], "transferred_bytes": 0,
     });
     if state == "failed" {
         view["failure"] = json!("the other devices are full");
@@ -240,7 +240,7 @@ PATH           SIZE     USED  RESERVED  FREE  BACKEND  STATE   NODE
     let confirmed = [&remove[..], &["--yes"]].concat();
     let replies = vec![(200, device("active")), (202, operation("running", 0))];
     let (stdout, _, requests) = run_with(&confirmed, replies, 0);
-    assert!(stdout.contains("ashlar operation show 3 --watch"), "{stdout}");
+    assert!(stdout.contains("ashlar operation wait 3"), "{stdout}");
     assert_eq!(requests[0].0, "GET /v1/devices/%2Fdev%2Fnvme1n1");
     assert_eq!(requests[1].0, format!("DELETE /v1/devices/{UUID}?force=false"));
     let (stdout, _, _) = run_with(&confirmed, vec![(200, device("removed")), (204, Value::Null)], 0);
@@ -260,10 +260,14 @@ PATH           SIZE     USED  RESERVED  FREE  BACKEND  STATE   NODE
 #[test]
 fn watch_follows_an_operation_until_it_ends() {
     let list = json!({ "operations": [operation("running", 1 << 30), operation("failed", 0)] });
+    for (filter, rows) in [("--running", 1), ("--kind=drain_device", 2), ("--kind=backup", 0)] {
+        let (stdout, _, _) = run_with(&["operation", "list", filter], vec![(200, list.clone())], 0);
+        assert_eq!(stdout.matches("drain device").count(), rows, "{stdout}");
+    }
     let (stdout, _, _) = run_with(&["operation", "list"], vec![(200, list)], 0);
     assert!(stdout.contains("25 % of 4 GiB") && stdout.contains("the other devices are full"), "{stdout}");
 
-    let watch = ["operation", "show", "3", "--watch"];
+    let watch = ["operation", "wait", "3"];
     let replies = [1_u64 << 30, (1 << 30) + 1, 3 << 30].map(|done| (200, operation("running", done)));
     let end = |state: &str| [&replies[..], &[(200, operation(state, 4 << 30))]].concat();
     let (stdout, stderr, _) = run_with(&watch, end("done"), 0);
@@ -273,6 +277,10 @@ fn watch_follows_an_operation_until_it_ends() {
     assert_eq!(lines, [line(25), line(75)], "one line per change of percentage, not per poll");
     let (_, stderr, _) = run_with(&watch, end("failed"), 1);
     assert!(stderr.contains("operation 3 failed to drain device /dev/nvme1n1: the other"), "{stderr}");
+    let (_, stderr, _) = run_with(&watch, end("cancelled"), 1);
+    assert!(stderr.contains("it was cancelled"), "{stderr}");
+    let (stdout, _, requests) = run_with(&["operation", "cancel", "3"], end("cancelled"), 0);
+    assert!(stdout.contains(": cancelled") && requests[0].0 == "DELETE /v1/operations/3", "{stdout}");
 
     let remove = ["device", "remove", "/dev/nvme1n1", "--yes", "--watch", "--output", "json"];
     let mut replies = vec![(200, device("active")), (202, operation("running", 0))];

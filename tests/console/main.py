@@ -256,10 +256,11 @@ class Cases:
         self.go("protection")
         self.page.see(named("Snapshot schedules") + " tr", "vm", "7 daily")
         self.page.see(named("Backups") + " tr:has(.good)", "vm", "vault")
-        self.page.see(named("Backup jobs") + " tr", "vm", "done")
         self.page.click(named("List backups vault"))
         self.page.see("dialog tr", "vm@", "1.5 GiB")
         self.dismiss()
+        self.go("operations")
+        self.page.see(named("Operations") + " tr", "create backup vm@first", "done")
 
     def case_paired_cluster(self):
         with running_cluster(self.directory / "west", 1) as west:

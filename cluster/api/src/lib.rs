@@ -30,8 +30,8 @@ pub use healing::{
 pub use health::Health;
 pub use load::{LatencyBucketView, LatencyView, LoadView, ReactorLoadView, TotalLoadView, VolumeLoadView};
 pub use protection::backups::{
-    AddRepositoryRequest, BackupGroupView, BackupJobList, BackupJobRequest, BackupJobState, BackupJobView,
-    BackupList, BackupView, RepositoryList, RepositoryView,
+    AddRepositoryRequest, BackupGroupView, BackupJobRequest, BackupList, BackupView, RepositoryList,
+    RepositoryView,
 };
 pub use protection::events::{EventList, EventQuery, EventView};
 pub use protection::mirror::{
@@ -52,8 +52,8 @@ pub use security::nvme::{DhchapView, NvmeKeysRequest, TlsPolicyRequest};
 pub use space::{DedupDomainView, SpaceView};
 pub use storage::{
     AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,
-    DeviceView, DiffView, ExtentView, GroupList, GroupView, MoveGroupRequest, OperationList, OperationState,
-    OperationView, RenameGroupRequest, RestoreSnapshotRequest, SelectedBackend, SnapshotList, SnapshotView,
+    DeviceView, DiffView, ExtentView, GroupList, GroupView, MoveGroupRequest, OperationList, OperationView,
+    RenameGroupRequest, RestoreSnapshotRequest, SelectedBackend, SnapshotList, SnapshotView,
     SnapshotVolumeView, UpdateGroupRequest,
 };
 pub use tokens::{
@@ -66,7 +66,7 @@ pub use views::{
 };
 
 pub use ashlar_state::{
-    AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, Flatten, NodeRole, QosChange,
+    AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, NodeRole, OperationState, QosChange,
     QosLimits, Role,
 };
 

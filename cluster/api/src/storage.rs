@@ -5,7 +5,7 @@ use utoipa::ToSchema;
 use uuid::Uuid;
 
 use super::{ScrubView, SpaceView};
-use ashlar_state::{Compression, DeviceState, Operation};
+use ashlar_state::{Compression, DeviceState, OperationState};
 
 /// Space usage of a device in bytes. A field is null if unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -351,47 +351,20 @@ pub struct DiffView {
     pub next_offset_bytes: Option<u64>,
 }
 
-/// State of an operation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum OperationState {
-    /// In progress.
-    Running,
-    /// Completed successfully.
-    Done,
-    /// Ended without success.
-    Failed,
-}
-
-impl OperationState {
-    /// Returns the state of `operation`.
-    pub fn of(operation: &Operation) -> Self {
-        match (operation.is_running(), &operation.failure) {
-            (true, _) => Self::Running,
-            (false, None) => Self::Done,
-            (false, Some(_)) => Self::Failed,
-        }
-    }
-
-    /// Returns the name used on the command line and in JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            OperationState::Running => "running",
-            OperationState::Done => "done",
-            OperationState::Failed => "failed",
-        }
-    }
-}
-
 /// A long-running operation and its progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OperationView {
     /// Number.
     pub id: u64,
+    /// One of `backup`, `check`, `drain_device`, `drain_node`, `flatten`, `mirror`, `optimize`, `prune_backups`,
+    /// `rebuild`, `restore` and `verify_backup`.
+    pub kind: String,
     /// Human-readable description, e.g. `drain device /dev/nvme1n1`.
     pub description: String,
     /// Current state.
     pub state: OperationState,
+    /// The nodes that run it, or that ran it last.
+    pub nodes: Vec<String>,
     /// When it began, in milliseconds since 1970 UTC.
     pub started_ms: u64,
     /// When it ended, in milliseconds since 1970 UTC; null while it runs.
@@ -400,9 +373,14 @@ pub struct OperationView {
     pub done_bytes: Option<u64>,
     /// Total bytes to process, as far as known.
     pub total_bytes: Option<u64>,
-    /// Why it failed; absent unless it did.
+    /// Bytes sent to, received from or deleted in a repository or another cluster.
+    pub transferred_bytes: u64,
+    /// Why it has failed or is retrying; otherwise absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
+    /// The reason for waiting, or a remark on its outcome.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remark: Option<String>,
 }
 
 /// Running and recently ended operations, ordered by number.

@@ -179,9 +179,9 @@ pub struct VolumeView {
     /// The snapshot it was cloned from, `group@snapshot`; absent if it is not a clone, or has been flattened.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<String>,
-    /// The progress of flattening; absent unless that was requested and the volume still depends on its origin.
+    /// The operation that is flattening it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub flatten: Option<ashlar_state::Flatten>,
+    pub operation: Option<u64>,
     /// Number of snapshots that hold it.
     #[serde(default)]
     pub snapshots: u64,

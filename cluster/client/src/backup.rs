@@ -1,8 +1,7 @@
 //! The routes of backups.
 
 use ashlar_api::{
-    AddRepositoryRequest, BackupJobList, BackupJobRequest, BackupJobView, BackupList, RepositoryList,
-    RepositoryView,
+    AddRepositoryRequest, BackupJobRequest, BackupList, OperationView, RepositoryList, RepositoryView,
 };
 use ashlar_state::BackupSchedule;
 use ureq::http::Method;
@@ -10,7 +9,6 @@ use ureq::http::Method;
 use crate::{Client, Reply, segment};
 
 const REPOSITORIES: &str = "/v1/backup/repositories";
-const JOBS: &str = "/v1/backup/jobs";
 
 impl Client {
     /// Lists the backup repositories.
@@ -48,23 +46,8 @@ impl Client {
         }
     }
 
-    /// Starts a backup job.
-    pub fn start_backup_job(&self, repository: &str, request: &BackupJobRequest) -> Reply<BackupJobView> {
+    /// Starts a backup job, and returns its operation.
+    pub fn start_backup_job(&self, repository: &str, request: &BackupJobRequest) -> Reply<OperationView> {
         self.send(Method::POST, &format!("{REPOSITORIES}/{}/jobs", segment(repository)), request)
-    }
-
-    /// Lists the running and the recently ended backup jobs.
-    pub fn backup_jobs(&self) -> Reply<BackupJobList> {
-        self.get(JOBS)
-    }
-
-    /// Returns a backup job.
-    pub fn backup_job(&self, number: u64) -> Reply<BackupJobView> {
-        self.get(&format!("{JOBS}/{number}"))
-    }
-
-    /// Cancels a backup job, which ends soon afterwards.
-    pub fn cancel_backup_job(&self, number: u64) -> Reply<BackupJobView> {
-        self.call(Method::DELETE, &format!("{JOBS}/{number}"))
     }
 }

@@ -157,9 +157,11 @@ impl Client {
         self.send(Method::POST, "/v1/clones", request)
     }
 
-    /// `POST /v1/volumes/{name}/flatten`
-    pub fn flatten_volume(&self, name: &str) -> Reply<VolumeView> {
-        self.send(Method::POST, &format!("/v1/volumes/{}/flatten", segment(name)), &serde_json::json!({}))
+    /// `POST /v1/volumes/{name}/flatten`: returns the operation, or `None` if the volume is not a clone.
+    pub fn flatten_volume(&self, name: &str) -> Reply<Option<OperationView>> {
+        let path = format!("/v1/volumes/{}/flatten", segment(name));
+        let body = self.request(Method::POST, &path, b"{}".to_vec())?;
+        if body.is_empty() { Ok(None) } else { self.parse(&path, &body).map(Some) }
     }
 
     /// `POST /v1/groups/{name}/rename`
@@ -286,7 +288,7 @@ impl Client {
     }
 
     /// `DELETE /v1/operations/{number}`: cancels the operation.
-    pub fn stop_operation(&self, number: u64) -> Reply<OperationView> {
+    pub fn cancel_operation(&self, number: u64) -> Reply<OperationView> {
         self.call(Method::DELETE, &format!("/v1/operations/{number}"))
     }
 

@@ -75,9 +75,10 @@ pub use model::intent::proposal::{Change, Proposal};
 pub use model::intent::queue::{INTENTS_PER_NODE_MAX, Intent};
 pub use model::intent::routing::Placement;
 pub use model::intent::tombstone::{CLEARED_TOMBSTONES_MAX, TOMBSTONES_PER_NODE_MAX, Tombstone};
-pub use model::protection::backup::job::{
-    BackupJob, BackupOutcome, BackupProgress, BackupReport, BackupTask,
+pub use model::operation::{
+    OPERATIONS_ENDED_MAX, Operation, OperationKind, OperationProgress, OperationReport, OperationState,
 };
+pub use model::protection::backup::job::{BackupJob, BackupTask};
 pub use model::protection::backup::location::{BackupKey, BackupLocation, S3Credentials};
 pub use model::protection::backup::{BackupAction, BackupRepository, BackupSchedule, BackupSeries};
 pub use model::protection::event_log::{LogAction, LogEntry, Severity};
@@ -101,7 +102,7 @@ pub use model::shared::dependencies::Dependency;
 pub use model::shared::domain::FailureDomain;
 pub use model::shared::members::{MEMBERS_MAX, Member, MemberRole, MoveCause};
 pub use model::shared::usage::{FULL_PERCENT, GroupUsage, NodeLoad, USAGE_REPORTS_MAX, UsageReport};
-pub use model::storage::clone::{ANCESTORS_MAX, Flatten};
+pub use model::storage::clone::ANCESTORS_MAX;
 pub use model::storage::dedup::{BLOCK_STORE_BYTES, DedupRole};
 pub use model::storage::device::{DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, is_same_disk};
 pub use model::storage::erasure::{ErasureCode, PARITY_SHARDS_MAX, SHARDS_MAX};
@@ -111,7 +112,6 @@ pub use model::storage::lane::{
     LANE_SEALS_MAX, LaneRecord, LaneSeal, LaneUpdate, LaneWriter, RESERVED_SEGMENTS,
 };
 pub use model::storage::location::DiskIdentity;
-pub use model::storage::operation::{OPERATIONS_ENDED_MAX, Operation, OperationKind};
 pub use model::storage::snapshot::{Origin, SNAPSHOTS_PER_GROUP_MAX, Snapshot, name_in_group};
 pub use model::storage::volume::{
     Backing, IMAGE_PATH_BYTES_MAX, RESERVATION_BYTES_MAX, Reservation, VOLUME_BYTES_MAX, VOLUMES_MAX, Volume,

@@ -32,32 +32,24 @@ export function backgroundWork({ rebuild, scrub }) {
   return table(rows.filter(Boolean), columns, "No rebuild, move or scrub is reported.");
 }
 
-function operationTable(operations, ifEmpty) {
-  const isRunning = (it) => it.state === "running";
-  const rows = operations.toSorted((a, b) => isRunning(b) - isRunning(a) || b.started_ms - a.started_ms);
+function operationTable({ operations }) {
+  const isRunning = (it) => it.ended_ms == null;
+  const rows = operations.toSorted((a, b) => isRunning(b) - isRunning(a) || b.id - a.id);
   const columns = {
-    Number: (it) => it.id ?? it.number,
+    Number: (it) => it.id,
     Operation: (it) => it.description,
-    State: (it) => explained(it.state, it.failure ?? it.error ?? it.remark),
+    Node: (it) => it.nodes.join(", "),
+    State: (it) => explained(it.state, it.failure ?? it.remark),
     Progress: (it) => (isRunning(it) ? progress(it) : `ended after ${duration(it.ended_ms - it.started_ms)}`),
     Started: (it) => time(it.started_ms),
   };
-  return table(rows, columns, ifEmpty);
-}
-
-export function backupJobs() {
-  return card(
-    "Backup jobs",
-    loaded(use("/v1/backup/jobs"), ({ jobs }) => operationTable(jobs, "No recent jobs.")),
-  );
+  return table(rows, columns, "No recent operations.");
 }
 
 export function operationsPage() {
-  const operations = ({ operations }) => operationTable(operations, "No recent operations.");
   return [
     card("Rebuilds, moves and scrubs", loaded(useStatus(), backgroundWork)),
-    card("Operations", loaded(use("/v1/operations", 2000), operations)),
-    backupJobs(),
+    card("Operations", loaded(use("/v1/operations", 2000), operationTable)),
   ];
 }
 

@@ -16,7 +16,6 @@ import {
   table,
   time,
 } from "../widgets.js";
-import { backupJobs } from "./activity.js";
 
 const filter = new Filter();
 const timeOrNever = (ms) => (ms == null ? "never" : time(ms));
@@ -105,6 +104,5 @@ export function protectionPage() {
     card("Snapshot schedules", loaded(use("/v1/schedules"), scheduleTable)),
     card("Backups", loaded(repositories, backedUpTable)),
     card("Backup repositories", loaded(repositories, repositoryTable)),
-    backupJobs(),
   ];
 }

@@ -20,7 +20,7 @@ use std::cell::Cell;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_control::service::{TRANSFER_BYTES_MAX, TRANSFER_EXTENTS_MAX};
-use ashlar_state::{BackupProgress, Name};
+use ashlar_state::{Name, OperationProgress};
 
 pub use error::{Error, Result};
 pub use format::fuzz_decoders;
@@ -37,24 +37,29 @@ const _: () = assert!(TRANSFER_BLOCKS * format::BLOCK_BYTES <= TRANSFER_BYTES_MA
 /// The progress of an operation, which can be read while it runs.
 #[derive(Debug, Default)]
 pub struct Progress {
-    counters: Cell<BackupProgress>,
+    counters: Cell<OperationProgress>,
     /// The objects of the parent backup that were missing or truncated.
     lost_objects: Cell<u64>,
 }
 
 impl Progress {
     /// Returns the current counters.
-    pub fn get(&self) -> BackupProgress {
+    pub fn get(&self) -> OperationProgress {
         self.counters.get()
     }
 
     /// Begins an attempt. Retains the point from which it resumes.
     fn start(&self, total_bytes: u64) {
-        self.counters.update(|it| BackupProgress { total_bytes, done_bytes: 0, transferred_bytes: 0, ..it });
+        self.counters.update(|it| OperationProgress {
+            total_bytes,
+            done_bytes: 0,
+            transferred_bytes: 0,
+            ..it
+        });
     }
 
     fn add(&self, done_bytes: u64, transferred_bytes: u64) {
-        self.counters.update(|it| BackupProgress {
+        self.counters.update(|it| OperationProgress {
             done_bytes: it.done_bytes.saturating_add(done_bytes),
             transferred_bytes: it.transferred_bytes + transferred_bytes,
             ..it
@@ -62,7 +67,7 @@ impl Progress {
     }
 
     fn count_region(&self) {
-        self.counters.update(|it| BackupProgress { regions: it.regions + 1, ..it });
+        self.counters.update(|it| OperationProgress { steps: it.steps + 1, ..it });
     }
 
     fn count_lost_object(&self) {

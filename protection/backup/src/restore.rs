@@ -125,7 +125,7 @@ impl Download<'_> {
             volume.regions.iter().map(move |(number, index)| (manifest.region(volume, *number), *index))
         });
         let sizes = regions.clone().map(|(region, _)| region.size_bytes);
-        let complete = self.progress.get().regions as usize;
+        let complete = self.progress.get().steps as usize;
         self.progress.start(sizes.clone().sum());
         self.progress.add(sizes.take(complete).sum(), 0);
         let work = regions.skip(complete).map(|(region, index)| self.region(region, index));

@@ -1,7 +1,7 @@
 //! The API's views of backups, and the warnings of the status.
 
-use ashlar_api::{BackupGroupView, BackupJobState, BackupJobView, RepositoryList, RepositoryView};
-use ashlar_state::{BackupJob, BackupLocation, BackupOutcome, BackupRepository, BackupTask, Name, State};
+use ashlar_api::{BackupGroupView, RepositoryList, RepositoryView};
+use ashlar_state::{BackupLocation, BackupRepository, Name, Operation, State};
 
 use crate::now_ms;
 
@@ -11,46 +11,13 @@ const WARNINGS_MAX: usize = 10;
 /// A schedule is overdue after two intervals and this time.
 const GRACE_MS: u64 = 60_000;
 
-fn error_of(job: &BackupJob) -> Option<String> {
-    job.report.message.clone().filter(|_| job.report.outcome != Some(BackupOutcome::Done))
-}
-
-/// Returns the view of job `number`.
-pub fn job_view(state: &State, number: u64, job: &BackupJob) -> BackupJobView {
-    let (progress, error) = (job.report.progress, error_of(job));
-    BackupJobView {
-        number,
-        description: job.task.describe(),
-        repository: job.repository.to_string(),
-        backup: match &job.task {
-            BackupTask::Create { backup, .. }
-            | BackupTask::Restore { backup, .. }
-            | BackupTask::Verify { backup, .. }
-            | BackupTask::Delete { backup, .. } => Some(backup.to_string()),
-            BackupTask::Prune { .. } => None,
-        },
-        state: match job.ended_ms.and(job.report.outcome) {
-            None => BackupJobState::Running,
-            Some(BackupOutcome::Done) => BackupJobState::Done,
-            Some(BackupOutcome::Failed) => BackupJobState::Failed,
-            Some(BackupOutcome::Cancelled) => BackupJobState::Cancelled,
-        },
-        node: state.node_name(if job.ended_ms.is_some() { job.node } else { state.backup_runner(job) }),
-        done_bytes: progress.done_bytes,
-        total_bytes: progress.total_bytes,
-        transferred_bytes: progress.transferred_bytes,
-        remark: job.report.message.clone().filter(|_| error.is_none()),
-        error,
-        started_ms: job.started_ms,
-        ended_ms: job.ended_ms,
-    }
-}
-
 /// Returns the view of the repository `name`.
 pub fn repository_view(state: &State, name: &Name, repository: &BackupRepository) -> RepositoryView {
-    let jobs = state.backups().running_jobs().filter(|(_, job)| job.repository == *name);
-    let errors: std::collections::BTreeMap<_, _> =
-        jobs.filter_map(|(_, job)| job.task.source().zip(error_of(job))).collect();
+    let error_of = |operation: &Operation| {
+        let job = operation.kind.backup().filter(|job| job.repository == *name)?;
+        Some((job.task.source()?, operation.failure()?.to_owned()))
+    };
+    let errors: std::collections::BTreeMap<_, _> = state.running_operations().filter_map(error_of).collect();
     let mut groups = Vec::new();
     for id in repository.series.keys().chain(errors.keys().filter(|id| !repository.series.contains_key(id))) {
         let Some((group, _)) = state.group_by_id(*id) else { continue };
@@ -99,14 +66,16 @@ pub fn warnings(state: &State) -> Vec<String> {
         }
     }
     let mut seen = std::collections::BTreeSet::new();
-    for (number, job) in state.backups().jobs().iter().rev() {
+    for operation in state.operations().values().rev() {
+        let Some(job) = operation.kind.backup() else { continue };
         // The errors of backups are reported above, and only their remarks are problems.
-        let is_problem = job.task.source().is_some() == error_of(job).is_none();
-        if seen.insert((&job.repository, job.task.describe()))
-            && let Some(message) = job.report.message.as_ref().filter(|_| is_problem)
-            && job.ended_ms.is_none_or(|ended| now_ms().saturating_sub(ended) < WARNING_MS)
+        let is_problem = job.task.source().is_some() == operation.failure().is_none();
+        let description = operation.kind.describe();
+        if seen.insert(description.clone())
+            && let Some(message) = operation.report.message.as_ref().filter(|_| is_problem)
+            && operation.ended_ms.is_none_or(|ended| now_ms().saturating_sub(ended) < WARNING_MS)
         {
-            warnings.push(format!("backup job {number} ({}): {message}", job.task.describe()));
+            warnings.push(format!("operation {} ({description}): {message}", operation.id));
         }
     }
     if warnings.len() > WARNINGS_MAX {

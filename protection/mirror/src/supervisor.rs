@@ -34,7 +34,7 @@ impl MirrorService {
                 };
                 self.control.wait_for_state(|state| is_used(state).then_some(())).await;
             }
-            let wanted = self.tasks().await;
+            let wanted = self.tasks();
             for (_, handle) in handles.extract_if(.., |task, _| !wanted.contains(task)) {
                 handle.abort();
             }
@@ -53,24 +53,16 @@ impl MirrorService {
         }
     }
 
-    /// Returns the tasks of this node. The owner of a group works on it, and the leader until the group exists.
-    async fn tasks(&self) -> BTreeSet<Task> {
+    /// Returns the tasks of this node.
+    fn tasks(&self) -> BTreeSet<Task> {
         if self.control.phase() != Phase::Ready {
             return BTreeSet::new();
         }
         let state = self.control.state();
-        let mut leader = None;
-        if state.mirrors().all().keys().any(|group| !state.groups().contains_key(group)) {
-            leader = self.control.cluster_status().await.ok().and_then(|status| status.leader);
-        }
         let own = state.mirrors().all().iter().filter(|(group, it)| {
-            let node = state
-                .groups()
-                .get(group)
-                .map(|group| group.owner)
-                .or(leader)
-                .map(|node| state.key_holder_for(node));
-            node == Some(state.local_node()) && !it.is_paused && it.role != MirrorRole::Suspended
+            state.mirror_runner(group) == state.local_node()
+                && !it.is_paused
+                && it.role != MirrorRole::Suspended
         });
         let work = own.map(|(group, it)| Task::Work { group: group.clone(), revision: it.revision });
         work.chain(state.mirrors().remotes().keys().cloned().map(Task::Probe)).collect()

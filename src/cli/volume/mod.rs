@@ -5,7 +5,7 @@ mod image;
 use std::path::{Path, PathBuf};
 
 use ashlar_api::{
-    Backing, CloneVolumeRequest, Compression, CreateVolumeRequest, Flatten, ReopenVolumeRequest,
+    Backing, CloneVolumeRequest, Compression, CreateVolumeRequest, OperationState, ReopenVolumeRequest,
     UpdateVolumeRequest, VolumeList, VolumeView,
 };
 use ashlar_config::Bytes;
@@ -416,30 +416,20 @@ fn reopen(name: &str, image: Option<&Path>, global: &Global) -> Result<(), CliEr
 }
 
 fn flatten(name: &str, watch: bool, global: &Global) -> Result<(), CliError> {
-    let client = global.client();
-    let mut volume = client.flatten_volume(name)?;
-    while watch && volume.flatten == Some(Flatten::Copying) {
-        std::thread::sleep(super::operation::POLL_INTERVAL);
-        volume = client.volume(name)?;
+    let independent = format!("{name} is independent");
+    let Some(started) = global.client().flatten_volume(name)? else {
+        return output::show(global.output, &serde_json::Value::Null, |_| independent.clone());
+    };
+    if !watch {
+        return super::operation::wait_or_show(started, false, global);
     }
-    if let Some(Flatten::Failed { cause }) = &volume.flatten {
-        let summary = format!("cannot flatten volume {name}: {cause}");
-        return Err(CliError::new(Exit::Failed, summary, "the volume is intact; remove the cause and retry"));
-    }
-    output::show(global.output, &volume, |volume| match &volume.flatten {
-        Some(flatten) => format!("flattening {name}: {}", flatten_text(flatten)),
-        None => format!("{name} is independent"),
+    // The deletion of earlier snapshots may be days away.
+    let view = super::operation::follow(started, |state| state != OperationState::Running, global)?;
+    super::operation::ensure_succeeded(&view)?;
+    output::show(global.output, &view, |view| match &view.remark {
+        Some(remark) => format!("flattening {name}: {remark}"),
+        None => independent.clone(),
     })
-}
-
-fn flatten_text(flatten: &Flatten) -> String {
-    match flatten {
-        Flatten::Copying => "copying the shared blocks".to_owned(),
-        Flatten::AwaitingSnapshots => {
-            "copied; its earlier snapshots depend on the origin until they are deleted".to_owned()
-        }
-        Flatten::Failed { cause } => format!("failed: {cause}"),
-    }
 }
 
 fn delete(name: &str, global: &Global) -> Result<(), CliError> {
@@ -546,7 +536,7 @@ fn show_table(volume: &VolumeView) -> String {
         ("Created", time_ago(volume.created_ms)),
         ("UUID", volume.id.to_string()),
     ];
-    rows.extend(volume.flatten.as_ref().map(|flatten| ("Flatten", flatten_text(flatten))));
+    rows.extend(volume.operation.map(|id| ("Flatten", format!("operation {id}"))));
     if volume.backend.is_some() {
         rows.push(("Backend", device::backend_details(volume.backend, volume.fallback_reason.as_deref())));
     }

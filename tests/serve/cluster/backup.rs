@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
-use ashlar_api::BackupJobState;
+use ashlar_api::OperationState;
 
 use super::failover::{name_of, owner_of, run_eventually};
 use super::*;
@@ -48,8 +48,8 @@ fn export(node: &Node, files: &NodeDir, source: &str) -> Vec<u8> {
 
 /// Starts a job, and returns its number.
 fn start_job(node: &Node, line: &str) -> u64 {
-    run(node, &format!("backup {line} --no-wait"));
-    node.client.backup_jobs().unwrap().jobs.pop().unwrap().number
+    let output = run(node, &format!("backup {line} --no-wait"));
+    output.split_whitespace().last().unwrap().parse().unwrap()
 }
 
 fn files_in(directory: &Path) -> Vec<PathBuf> {
@@ -87,18 +87,18 @@ fn backups_in_a_directory_survive_a_crash_and_report_corruption() {
     add_repository(&node, &location);
     node.crash();
     let node = dir.start();
-    run(&node, &format!("backup watch {job}"));
+    run(&node, &format!("operation wait {job}"));
 
     node.target("vm", &["vm/a"]);
     write_block(&node, "vm", 9);
     data[..BLOCK_BYTES].fill(9);
     run(&node, "backup schedule vm --every 1s --keep-last 1");
-    let jobs = || node.client.backup_jobs().unwrap().jobs;
+    let jobs = || node.client.operations().unwrap().operations;
     node.wait_until("a backup has expired", || {
         jobs().iter().any(|it| it.remark.as_ref().is_some_and(|text| !text.contains("deleted: 0")))
     });
     run(&node, "backup unschedule vm");
-    node.wait_until("all jobs are done", || jobs().iter().all(|it| it.state == BackupJobState::Done));
+    node.wait_until("all jobs are done", || jobs().iter().all(|it| it.state == OperationState::Done));
     assert_eq!(node.client.status().unwrap().counts.snapshots, 1);
     assert!(!node.client.backups("r", None).unwrap().backups[0].scheduled, "the manual backup remains");
     assert!(size_of_files(&dir.path("backups")) < 5 << 20);
@@ -144,7 +144,7 @@ fn restore_in_a_rolled_back_state_spares_the_writes_of_hosts() {
     std::fs::copy(&state, &old_state).unwrap();
 
     let node = dir.start();
-    run(&node, &format!("backup watch {job}"));
+    run(&node, &format!("operation wait {job}"));
     node.target("copy", &["copy/a"]);
     write_block(&node, "copy", 9);
     data[..BLOCK_BYTES].fill(9);
@@ -152,8 +152,8 @@ fn restore_in_a_rolled_back_state_spares_the_writes_of_hosts() {
     std::fs::copy(&old_state, &state).unwrap();
 
     let node = dir.start();
-    node.wait_until("the restore is suspended", || has_warning(&node, "Cancel the job"));
-    run(&node, &format!("backup cancel {job}"));
+    node.wait_until("the restore is suspended", || has_warning(&node, "Cancel the operation"));
+    run(&node, &format!("operation cancel {job}"));
     assert!(export(&node, &dir, "copy/a --no-snapshot") == data);
 }
 
@@ -195,9 +195,9 @@ fn storage_cluster() -> (Vec<Node>, [NodeDir; 3]) {
 /// Waits until a throttled job has transferred some of its data.
 fn wait_for_progress(node: &Node, job: u64) {
     node.wait_until("the job makes progress", || {
-        node.client.backup_job(job).is_ok_and(|it| it.transferred_bytes > 0)
+        node.client.operation(job).is_ok_and(|it| it.transferred_bytes > 0)
     });
-    assert_eq!(node.client.backup_job(job).unwrap().state, BackupJobState::Running);
+    assert_eq!(node.client.operation(job).unwrap().state, OperationState::Running);
 }
 
 fn kill_owner(nodes: &mut Vec<Node>, group: &str) {
@@ -247,7 +247,7 @@ fn fresh_cluster_restores_every_backup_from_s3() {
     let (node, _minio) = (&nodes[0], Minio::start(&files, &address, &nodes[0]));
     wait_for_writes();
     add_repository(node, &location);
-    run(node, &format!("backup watch {job}"));
+    run(node, &format!("operation wait {job}"));
     let back_up = |round: usize| {
         run_eventually(node, &format!("snapshot create vm@s{round}"));
         run(node, &format!("backup create vm@s{round}"));
@@ -303,11 +303,11 @@ fn fresh_cluster_restores_every_backup_from_s3() {
     for pruner in
         [1, 2].map(|last: usize| start_job(&nodes[last], &format!("prune vm --keep-last {last} --yes")))
     {
-        run(&nodes[0], &format!("backup watch {pruner}"));
+        run(&nodes[0], &format!("operation wait {pruner}"));
     }
     assert_eq!(nodes[0].client.backups("r", None).unwrap().backups.len(), 2);
     kill_owner(&mut nodes, "vm");
-    run_eventually(&nodes[0], &format!("backup watch {job}"));
+    run_eventually(&nodes[0], &format!("operation wait {job}"));
     assert_eq!(hashes(&nodes[0], "vm"), expected[1]);
     run(&nodes[0], "backup verify vm@s4");
 }

@@ -341,7 +341,6 @@ fn operation_completes_once_its_result_can_be_persisted() {
     .flatten()
     .next()
     .expect("the control state fails before the check finishes");
-    node.client.stop_operation(check).unwrap();
     node.wait_until("its completion fails to persist", || {
         node.log().contains("cannot record the end of an operation")
     });

@@ -143,10 +143,10 @@ fn check_runs_concurrently_with_writers_and_can_be_cancelled() {
     assert_eq!(node.client.start_check(&all).unwrap().id, begun.id, "the check makes progress");
     let other = node.client.start_check(&CheckRequest { group: Some("db".into()) });
     assert!(other.unwrap_err().to_string().contains("another check"));
-    node.client.stop_operation(begun.id).unwrap();
+    node.client.cancel_operation(begun.id).unwrap();
     let state = |id: u64| node.client.operation(id).unwrap().state;
-    node.wait_until("the check is stopped", || state(begun.id) == OperationState::Failed);
-    assert_eq!(node.client.operation(begun.id).unwrap().failure.as_deref(), Some("the check was cancelled"));
+    assert_eq!(state(begun.id), OperationState::Cancelled);
+    assert!(!node.client.check(begun.id).unwrap().healthy);
 
     let whole = node.client.start_check(&all).unwrap();
     node.wait_until("the check finishes", || state(whole.id) != OperationState::Running);
@@ -167,8 +167,8 @@ fn check_runs_concurrently_with_writers_and_can_be_cancelled() {
     let failure = || node.client.operation(last.id).unwrap().failure;
     node.wait_until("it is ended", || failure().is_some());
     assert_eq!(failure().as_deref(), Some("it was interrupted by a shutdown of the node"));
-    let (code, output) = node.cli(&["operation", "stop", &last.id.to_string()]);
-    assert_eq!(code, 0, "cancelling a finished check must fail: {output}");
+    let (code, output) = node.cli(&["operation", "cancel", &last.id.to_string()]);
+    assert_eq!(code, 0, "cancelling a finished check changes nothing: {output}");
     node.stop();
 }
 

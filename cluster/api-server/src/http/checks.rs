@@ -8,10 +8,10 @@ use utoipa_axum::routes;
 
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, Caller};
-use super::{optional, report};
+use super::optional;
 use ashlar_api::{CheckRequest, CheckView, ErrorBody, OperationView};
-use ashlar_control::service::{ControlHandle, Scope, check_view, operation_view};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Name, Operation, OperationKind};
+use ashlar_control::service::{ControlHandle, check_view};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Name, OperationKind};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new().routes(routes!(start)).routes(routes!(show))
@@ -35,13 +35,8 @@ async fn start(
 ) -> Result<(StatusCode, Json<OperationView>), HttpError> {
     let group = optional(request.group.as_deref(), Name::parse, "verify a group")?;
     let applied = control.submit(Action::CheckGroups { group: group.clone() }).await?;
-    let live = report(&control, &applied.state, Scope::NONE).await;
-    // The operation may have ended already.
     let kind = OperationKind::CheckGroups { group };
-    let is_this_check = |operation: &&Operation| operation.kind == kind;
-    let operation = applied.state.operations().values().rev().find(is_this_check);
-    let operation = operation.expect("the command's resulting state contains the operation");
-    Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))))
+    Ok(super::operations::started(&control, &applied.state, |it| *it == kind).await)
 }
 
 /// Get the results of a check so far

@@ -1,4 +1,4 @@
-//! `/v1/devices`, `/v1/operations`
+//! `/v1/devices`
 
 use axum::Json;
 use axum::extract::State;
@@ -12,17 +12,13 @@ use uuid::Uuid;
 use super::cluster::named_node;
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
-use super::report;
-use ashlar_api::{AddDeviceRequest, DeviceList, DeviceView, ErrorBody, OperationList, OperationView};
-use ashlar_control::service::{ControlHandle, Scope, device_view, operation_view};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Device, DeviceState, Operation};
+use super::{operations, report};
+use ashlar_api::{AddDeviceRequest, DeviceList, DeviceView, ErrorBody, OperationView};
+use ashlar_control::service::{ControlHandle, Scope, device_view};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Device, DeviceState};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
-    OpenApiRouter::new()
-        .routes(routes!(list, add))
-        .routes(routes!(show, remove))
-        .routes(routes!(list_operations))
-        .routes(routes!(show_operation, stop_operation))
+    OpenApiRouter::new().routes(routes!(list, add)).routes(routes!(show, remove))
 }
 
 /// Looks up a device by UUID, or by its path on this node.
@@ -133,67 +129,7 @@ async fn remove(
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let applied = control.submit(Action::DrainDevice { device: id }).await?;
-    let live = report(&control, &applied.state, Scope::NONE).await;
-    // The operation may have ended already.
-    let drains = |operation: &&Operation| operation.kind.drained_device() == Some(id);
-    let operation = applied.state.operations().values().rev().find(drains);
-    let operation = operation.expect("the command's resulting state contains the operation");
-    Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))).into_response())
-}
-
-/// List running and recently ended operations
-#[utoipa::path(
-    get, path = "/v1/operations", tag = "operations", responses((status = 200, body = OperationList))
-)]
-async fn list_operations(State(control): State<ControlHandle>) -> Json<OperationList> {
-    let state = control.state();
-    let live = report(&control, &state, Scope::NONE).await;
-    let operations = state.operations().values().map(|operation| operation_view(&live, operation)).collect();
-    Json(OperationList { operations })
-}
-
-/// Get an operation
-#[utoipa::path(
-    get, path = "/v1/operations/{number}", tag = "operations",
-    params(("number" = u64, Path, description = "Number of the operation")),
-    responses((status = 200, body = OperationView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
-)]
-async fn show_operation(
-    State(control): State<ControlHandle>,
-    ApiPath(number): ApiPath<u64>,
-) -> Result<Json<OperationView>, HttpError> {
-    let state = control.state();
-    let found = state.find_operation(number);
-    let operation = found.map_err(|reason| reason.into_error(format!("show operation {number}")))?;
-    let live = report(&control, &state, Scope::NONE).await;
-    Ok(Json(operation_view(&live, operation)))
-}
-
-/// Cancel an operation (only checks and optimizations can be cancelled)
-#[utoipa::path(
-    delete, path = "/v1/operations/{number}", tag = "operations",
-    params(("number" = u64, Path, description = "Number of the operation")),
-    responses(
-        (status = 202, body = OperationView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
-        (status = 409, body = ErrorBody)
-    )
-)]
-async fn stop_operation(
-    Caller(control): Caller,
-    ApiPath(number): ApiPath<u64>,
-) -> Result<(StatusCode, Json<OperationView>), HttpError> {
-    let what = format!("stop operation {number}");
-    let state = control.state();
-    let operation = state.find_operation(number).map_err(|reason| reason.into_error(what.clone()))?;
-    if operation.is_running() {
-        if !operation.kind.is_cancellable() {
-            let cause = "only checks can be cancelled; drains and rebuilds run to completion";
-            return Err(ApiError::new(ApiErrorKind::Conflict, what, cause).into());
-        }
-        control.stop_check(number).await?;
-    }
-    let state = control.state();
-    let live = report(&control, &state, Scope::NONE).await;
-    let operation = state.find_operation(number).map_err(|reason| reason.into_error(what))?;
-    Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))))
+    Ok(operations::started(&control, &applied.state, |kind| kind.drained_device() == Some(id))
+        .await
+        .into_response())
 }

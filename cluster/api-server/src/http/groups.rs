@@ -14,10 +14,8 @@ use ashlar_api::{
     ErrorBody, GroupList, GroupView, MoveGroupRequest, OperationView, PinGroupRequest, RenameGroupRequest,
     UpdateGroupRequest,
 };
-use ashlar_control::service::{ControlHandle, Scope, check_conversion_space, group_view, operation_view};
-use ashlar_state::{
-    Action, ApiError, ApiErrorKind, ErasureCode, FailureDomain, Name, Operation, OperationKind,
-};
+use ashlar_control::service::{ControlHandle, Scope, check_conversion_space, group_view};
+use ashlar_state::{Action, ApiError, ApiErrorKind, ErasureCode, FailureDomain, Name, OperationKind};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -149,12 +147,9 @@ async fn optimize(
 ) -> Result<(StatusCode, Json<OperationView>), HttpError> {
     let name = parse(Name::parse(&name), &format!("optimize group {name}"))?;
     let applied = control.submit(Action::OptimizeGroup { group: name.clone() }).await?;
-    let live = report(&control, &applied.state, Scope::NONE).await;
     let is_this =
-        |it: &&Operation| matches!(&it.kind, OperationKind::OptimizeGroup { group, .. } if *group == name);
-    let operation = applied.state.operations().values().rev().find(is_this);
-    let operation = operation.expect("the command's resulting state contains the operation");
-    Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))))
+        |kind: &OperationKind| matches!(kind, OperationKind::OptimizeGroup { group, .. } if *group == name);
+    Ok(super::operations::started(&control, &applied.state, is_this).await)
 }
 
 /// Make another node the owner of a group

@@ -32,6 +32,7 @@ mod healing;
 mod health;
 mod hosts;
 mod keyring;
+mod operations;
 mod protection;
 mod security;
 mod server;
@@ -85,7 +86,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
         (name = "backup", description = "Backups of volume groups: repositories, schedules and jobs"),
         (name = "mirror", description = "Paired clusters, and asynchronous mirroring between them"),
         (name = "devices", description = "Disks that store log-structured volumes"),
-        (name = "operations", description = "Long-running operations: drains, rebuilds and checks"),
+        (name = "operations", description = "Long-running work, such as drains, rebuilds, checks and backups"),
         (name = "targets", description = "NVMe subsystems and iSCSI targets that export volumes"),
         (name = "hosts", description = "Initiators and their credentials"),
         (name = "tokens", description = "API tokens and their roles")
@@ -107,6 +108,7 @@ fn routes() -> OpenApiRouter<ControlHandle> {
         .merge(protection::backup::routes())
         .merge(protection::mirror::routes::routes())
         .merge(devices::routes())
+        .merge(operations::routes())
         .merge(checks::routes())
         .merge(targets::routes())
         .merge(hosts::routes())

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
@@ -12,7 +13,8 @@ use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, Caller};
 use super::{optional, parse, report};
 use ashlar_api::{
-    CreateVolumeRequest, ErrorBody, ReopenVolumeRequest, UpdateVolumeRequest, VolumeList, VolumeView,
+    CreateVolumeRequest, ErrorBody, OperationView, ReopenVolumeRequest, UpdateVolumeRequest, VolumeList,
+    VolumeView,
 };
 use ashlar_control::service::{Applied, ControlHandle, Scope, volume_view};
 use ashlar_state::{
@@ -196,22 +198,25 @@ async fn reopen(
 
 /// Start to make a clone independent of its origin
 ///
-/// The volume's `flatten` field shows the progress. Nothing happens to a volume that is not a clone.
+/// Returns the operation. Nothing happens to a volume that is not a clone.
 #[utoipa::path(
     post, path = "/v1/volumes/{name}/flatten", operation_id = "flatten_volume",
     tag = "volumes",
     params(("name" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")),
-    responses((status = 200, body = VolumeView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+    responses(
+        (status = 202, body = OperationView), (status = 204), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
 )]
-async fn flatten(
-    Caller(control): Caller,
-    ApiPath(name): ApiPath<String>,
-) -> Result<Json<VolumeView>, HttpError> {
+async fn flatten(Caller(control): Caller, ApiPath(name): ApiPath<String>) -> Result<Response, HttpError> {
     let what = format!("flatten volume {name}");
     let volume = parse(VolumeName::parse(&name), &what)?;
     let applied = control.submit(Action::FlattenVolume { volume: volume.clone() }).await?;
     let id = applied.state.find_volume(&volume).map_err(|reason| reason.into_error(what))?.id;
-    view(&control, &applied, id).await
+    let Some(operation) = applied.state.flattening_of(id) else {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    };
+    Ok(super::operations::started(&control, &applied.state, |it| *it == operation.kind).await.into_response())
 }
 
 /// Delete a volume that is not attached

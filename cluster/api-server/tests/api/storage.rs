@@ -276,8 +276,12 @@ fn clones_outlive_their_snapshot() {
     expect_error(client.delete_snapshot("vm@a"), 3, "no snapshot vm@a");
     assert_eq!(server.engine().snapshots.len(), 1);
     assert_eq!(client.volume("other/x").unwrap().origin.as_deref(), Some("vm@a (deleted)"));
-    assert_eq!(client.flatten_volume("other/x").unwrap().flatten, Some(Flatten::Copying));
-    assert_eq!(client.flatten_volume("vm/data").unwrap().flatten, None);
+    let flattening = client.flatten_volume("other/x").unwrap().unwrap();
+    assert_eq!((flattening.kind.as_str(), flattening.state), ("flatten", OperationState::Running));
+    assert_eq!(client.volume("other/x").unwrap().operation, Some(flattening.id));
+    assert_eq!(client.cancel_operation(flattening.id).unwrap().state, OperationState::Cancelled);
+    assert_eq!(client.volume("other/x").unwrap().operation, None);
+    assert_eq!(client.flatten_volume("vm/data").unwrap(), None);
 
     // The name of a group that only holds the data of clones is free.
     for name in ["vm/boot", "vm/data", "vm/test"] {

@@ -55,7 +55,7 @@ impl Corruption {
 pub fn check_view(state: &State, operation: &Operation, found: &[CheckedGroup]) -> CheckView {
     let mut view = CheckView {
         operation: operation.id,
-        state: OperationState::of(operation),
+        state: operation.state(),
         healthy: true,
         groups: Vec::new(),
         corruptions: Vec::new(),
@@ -78,7 +78,7 @@ pub fn check_view(state: &State, operation: &Operation, found: &[CheckedGroup]) 
     }
     let is_corrupt =
         view.unlisted_corruptions > 0 || view.corruptions.iter().any(|corruption| !corruption.repaired);
-    view.healthy = !is_corrupt && view.state != OperationState::Failed;
+    view.healthy = !is_corrupt && !matches!(view.state, OperationState::Failed | OperationState::Cancelled);
     view
 }
 

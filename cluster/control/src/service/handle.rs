@@ -595,25 +595,6 @@ impl ControlHandle {
         Ok(Some(groups))
     }
 
-    /// Cancels a check or an optimization. A check ends once each of its nodes has stopped, or at once if one is
-    /// unreachable.
-    pub async fn stop_check(&self, operation: u64) -> Result<(), ApiError> {
-        let state = self.state();
-        let check = state.operations().get(&operation);
-        let check = check.filter(|it| matches!(it.kind, ashlar_state::OperationKind::CheckGroups { .. }));
-        let mut have_all_stopped = check.is_some();
-        for node in check.iter().flat_map(|check| &check.pending) {
-            have_all_stopped &= self.ask(*node, Request::StopCheck { operation }).await.is_ok();
-        }
-        let action = Action::StopCheck { operation };
-        if have_all_stopped {
-            self.log_request(action.label(), action.describe()).await;
-        } else {
-            self.submit(action).await?;
-        }
-        Ok(())
-    }
-
     pub(super) async fn ask_owner(&self, group: GroupId, request: Request) -> Result<Response, Reason> {
         let owner = self.state().group_by_id(group).map(|(_, group)| group.owner);
         self.ask(owner.ok_or_else(|| Reason::new(ApiErrorKind::NotFound, "the group was deleted"))?, request)

@@ -57,7 +57,7 @@ pub fn rebuild_view(state: &State, live: &Live, now_ms: u64) -> Option<RebuildVi
 /// Returns the progress of the rebuilds that move no replica, as after a node has returned.
 fn catch_up_view(state: &State, live: &Live, now_ms: u64) -> Option<RebuildView> {
     let is_rebuild = |kind: &OperationKind| matches!(kind, OperationKind::RebuildReplicas {});
-    let running = || state.operations().values().filter(|it| it.is_running() && is_rebuild(&it.kind));
+    let running = || state.running_operations().filter(|it| is_rebuild(&it.kind));
     let elapsed_ms = now_ms.saturating_sub(running().map(|operation| operation.started_ms).min()?);
     let progress = || running().filter_map(|operation| live.storage.operations.get(&operation.id));
     let done_bytes: u64 = progress().map(|progress| progress.done_bytes).sum();

@@ -85,9 +85,6 @@ pub(super) enum Request {
     CheckResult {
         operation: u64,
     },
-    StopCheck {
-        operation: u64,
-    },
     AddDevice {
         path: String,
         size_bytes: Option<u64>,
@@ -427,10 +424,6 @@ impl<'a, E: Env> Peers<'a, E> {
             }
             Request::CheckResult { operation } => {
                 Response::CheckResult(storage.check_result(operation).await)
-            }
-            Request::StopCheck { operation } => {
-                storage.stop_check(operation).await;
-                Response::Done
             }
             Request::AddDevice { path, size_bytes, force } => {
                 let id = random_uuid(self.replica.env());

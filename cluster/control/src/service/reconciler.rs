@@ -420,7 +420,7 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::TombstonesCleared { .. }
             | Event::ReservationSaved { .. }
             | Event::LaneUpdated { .. }
-            | Event::FlattenChanged { .. }
+            | Event::OperationChanged { .. }
             | Event::BackupsChanged
             | Event::MasterKeysChanged
             | Event::MirrorChanged

@@ -280,15 +280,9 @@ pub trait Storage {
     }
 
     /// Starts verifying one group or all groups, and submits [`Action::FinishOperation`] at the end. A check
-    /// that was running before a restart ends as failed.
+    /// that was running before a restart ends as failed. One that ends in the state stops by itself.
     fn check_groups(&self, operation: u64, group: Option<GroupId>) -> LocalBoxFuture<'_, ()> {
         let _ = (operation, group);
-        Box::pin(async {})
-    }
-
-    /// Cancels a check. May be called at any time.
-    fn stop_check(&self, operation: u64) -> LocalBoxFuture<'_, ()> {
-        let _ = operation;
         Box::pin(async {})
     }
 
@@ -536,12 +530,13 @@ pub(super) async fn resync(storage: &dyn Storage, before: &State, state: &State)
         events.push(match &new.kind {
             OperationKind::DrainDevice { device, .. } => Event::DeviceDraining { device: *device, operation },
             OperationKind::RebuildReplicas {} => Event::RebuildStarted { operation },
-            OperationKind::OptimizeGroup { .. } => Event::OptimizationStarted { operation },
             OperationKind::CheckGroups { group } => {
                 // If the group was renamed or deleted, checking all groups still ends the operation.
                 let group = group.as_ref().and_then(|name| state.groups().get(name));
                 Event::CheckStarted { operation, group: group.map(|group| group.id) }
             }
+            // The runners of the other kinds watch the state.
+            _ => continue,
         });
     }
     follow_generation(storage, before, state, false).await;

@@ -2,13 +2,12 @@
 
 use super::health::{group_health, warnings_of_group};
 use super::{Live, SnapshotSpace};
-use ashlar_api::{DeviceView, GroupView, OperationState, OperationView, SnapshotView, SnapshotVolumeView};
+use ashlar_api::{DeviceView, GroupView, OperationView, SnapshotView, SnapshotVolumeView};
 use ashlar_state::{Device, Group, MemberRole, Name, Operation, OperationKind, Snapshot, State, Volume};
 
 /// Returns the view of one device.
 pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
-    let drains =
-        |operation: &&Operation| operation.is_running() && operation.kind.drained_device() == Some(device.id);
+    let drains = |operation: &&Operation| operation.kind.drained_device() == Some(device.id);
     let selected = live.storage.backends.get(&device.id);
     DeviceView {
         id: device.id,
@@ -21,7 +20,7 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
         backend: selected.map(|selected| selected.backend),
         fallback_reason: selected.and_then(|selected| selected.fallback_reason.clone()),
         fault: live.device_fault(device).cloned(),
-        operation: state.operations().values().find(drains).map(|operation| operation.id),
+        operation: state.running_operations().find(drains).map(|operation| operation.id),
     }
 }
 
@@ -87,25 +86,31 @@ pub fn snapshot_view(
     }
 }
 
-/// Returns the view of one operation.
-pub fn operation_view(live: &Live, operation: &Operation) -> OperationView {
-    let description = match &operation.kind {
-        OperationKind::DrainDevice { path, .. } => format!("drain device {path}"),
-        OperationKind::RebuildReplicas {} => "rebuild missing replicas".to_owned(),
-        OperationKind::CheckGroups { group: Some(group) } => format!("verify group {group}"),
-        OperationKind::CheckGroups { group: None } => "verify all groups".to_owned(),
-        OperationKind::OptimizeGroup { group, .. } => format!("optimize group {group}"),
+/// Returns the view of one operation. Only drains of devices, rebuilds and checks need `live`.
+pub fn operation_view(state: &State, live: &Live, operation: &Operation) -> OperationView {
+    let (recorded, failure) = (operation.report.progress, operation.failure());
+    let progress = match (&operation.kind, live.storage.operations.get(&operation.id)) {
+        (_, Some(live)) => Some((live.done_bytes, live.total_bytes)),
+        (OperationKind::DrainNode { .. }, None) => operation.is_running().then(|| {
+            let load = state.node_load(operation.runner());
+            let left_bytes = load.bytes.saturating_add(load.draining_bytes);
+            (recorded.total_bytes.saturating_sub(left_bytes), recorded.total_bytes.max(left_bytes))
+        }),
+        _ => (recorded.total_bytes > 0).then_some((recorded.done_bytes, recorded.total_bytes)),
     };
-    let progress = live.storage.operations.get(&operation.id);
     OperationView {
         id: operation.id,
-        description,
-        state: OperationState::of(operation),
+        kind: operation.kind.label().to_owned(),
+        description: operation.kind.describe(),
+        state: operation.state(),
+        nodes: operation.nodes.iter().map(|node| state.node_name(*node)).collect(),
         started_ms: operation.started_ms,
         ended_ms: operation.ended_ms,
-        done_bytes: progress.map(|progress| progress.done_bytes),
-        total_bytes: progress.map(|progress| progress.total_bytes),
-        failure: operation.failure.clone(),
+        done_bytes: progress.map(|(done_bytes, _)| done_bytes),
+        total_bytes: progress.map(|(_, total_bytes)| total_bytes),
+        transferred_bytes: recorded.transferred_bytes,
+        failure: failure.map(str::to_owned),
+        remark: operation.report.message.clone().filter(|_| failure.is_none()),
     }
 }
 

@@ -92,7 +92,9 @@ impl<'a, E: Env> Submitter<'a, E> {
         match result {
             Ok(applied) if applied.events.is_empty() => tracing::debug!(request, "nothing to change"),
             // Every checkpoint submits a lane update, and usage reports may follow.
-            Ok(applied) if ["update_lane", "report_usage", "mirror_step"].contains(&label) => {
+            Ok(applied)
+                if ["update_lane", "report_usage", "mirror_step", "report_operation"].contains(&label) =>
+            {
                 tracing::debug!(request, change = applied.state.applied(), "control state changed");
             }
             Ok(applied) => tracing::info!(request, change = applied.state.applied(), "control state changed"),

@@ -535,7 +535,7 @@ fn affects_targets(state: &State, event: &Event) -> bool {
         | Event::SnapshotDeleted { .. }
         | Event::GroupPolicyChanged { .. }
         | Event::DedupDomainJoined { .. }
-        | Event::OptimizationStarted { .. }
+        | Event::OperationEnded { .. }
         | Event::LaneUpdated { .. }
         | Event::ReservationSaved { .. }
         | Event::DiskLocated { .. } => false,

@@ -6,7 +6,7 @@
 use ashlar_env::Rng;
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Failure, Report};
-use ashlar_state::{Flatten, State, Volume};
+use ashlar_state::{Operation, OperationKind, OperationState, State, Volume};
 
 use super::plan::Plan;
 use super::testbed::{SERVICE_TIMEOUT, simulate};
@@ -67,8 +67,8 @@ fn is_unsettled(state: &State, volume: &Volume) -> bool {
     let is_needed = volume.origin.is_some_and(|origin| snapshots.contains_key(&origin.snapshot))
         || state.volumes().values().any(|other| other.parent == Some(volume.id));
     let awaits_snapshot = snapshots.values().any(|snapshot| snapshot.volumes.contains_key(&volume.id));
-    match volume.flatten {
-        Some(Flatten::AwaitingSnapshots) => !awaits_snapshot,
+    match state.flattening_of(volume.id).map(Operation::state) {
+        Some(OperationState::Waiting) => !awaits_snapshot,
         Some(_) => true,
         None => volume.is_base() && !is_needed,
     }
@@ -80,11 +80,16 @@ impl Scenario<'_> {
         let bed = self.bed;
         // A disk fault may have stopped a copy.
         let state = bed.state().expect("the cluster is healthy");
-        for volume in state.volumes().values().filter(|it| matches!(it.flatten, Some(Flatten::Failed { .. })))
-        {
+        for operation in state.operations().values() {
+            let (OperationKind::FlattenVolume { id, .. }, Some(cause)) =
+                (&operation.kind, operation.failure())
+            else {
+                continue;
+            };
             if !self.plan.has_disk_events {
-                bed.env.fail("flatten", format!("{}: {:?}", volume.name, volume.flatten));
+                bed.env.fail("flatten", format!("{}: {cause}", operation.kind.describe()));
             }
+            let Some(volume) = state.volumes().get(id) else { continue };
             bed.in_time("flattening again", self.tenants[0].flatten(&volume.name)).await;
         }
         self.await_none("flattening and deleting bases", is_unsettled).await;

@@ -77,7 +77,7 @@ pub(super) async fn optimize(bed: &Testbed, group: &Name) {
     while bed.group(group).is_some() {
         if let Some(Ok(())) = bed.submit(Action::OptimizeGroup { group: group.clone() }).await {
             bed.wait_until(|| latest().is_some_and(|it| !it.is_running())).await;
-            if latest().is_some_and(|it| it.failure.is_none()) {
+            if latest().is_some_and(|it| it.failure().is_none()) {
                 return;
             }
         }

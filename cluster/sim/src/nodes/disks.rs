@@ -297,7 +297,7 @@ impl DiskAdmin {
                 state.operations().values().filter(|it| it.kind.drained_device() == Some(device));
             drains
                 .next_back()
-                .and_then(|drain| drain.failure.clone())
+                .and_then(|drain| drain.failure().map(str::to_owned))
                 .map_or(Ok(()), |cause| Err(Some(cause)))
         });
         drained.await.unwrap_or(Err(None))
@@ -318,7 +318,7 @@ impl DiskAdmin {
                 while control.state().operations()[&operation].is_running() {
                     sleep(&env, POLL_INTERVAL).await;
                 }
-                let is_complete = control.state().operations()[&operation].failure.is_none();
+                let is_complete = control.state().operations()[&operation].failure().is_none();
                 control.check_result(operation).await.ok()?.filter(|_| is_complete)
             });
             let Some(groups) = result.await.flatten() else {

@@ -10,39 +10,33 @@ use uuid::Uuid;
 use crate::catalog::Catalog;
 use crate::error::ensure;
 use crate::model::event::Outcome;
+use crate::operations::Operations;
 use crate::secret::value::Secrets;
 use crate::{
-    ApiErrorKind, BackupJob, BackupLocation, BackupRepository, BackupSchedule, BackupSeries, Event, GroupId,
-    Map, Name, Reason,
+    ApiErrorKind, BackupLocation, BackupRepository, BackupSchedule, BackupSeries, Event, GroupId, Map, Name,
+    Reason,
 };
 
 const REPOSITORIES_MAX: usize = 64;
 
 const INTERVAL_SECONDS: RangeInclusive<u64> = 1..=366 * 86_400;
 
-/// The backup repositories of a cluster, with their schedules and jobs.
+/// The backup repositories of a cluster, with their schedules.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Backups {
     repositories: Map<Name, BackupRepository>,
-    jobs: Map<u64, BackupJob>,
-    last_job: u64,
 }
 
 impl Backups {
     /// Returns true if there is nothing to store.
     pub(crate) fn is_unused(&self) -> bool {
-        self.repositories.is_empty() && self.jobs.is_empty() && self.last_job == 0
+        self.repositories.is_empty()
     }
 
     /// Returns all backup repositories by name.
     pub fn repositories(&self) -> &Map<Name, BackupRepository> {
         &self.repositories
-    }
-
-    /// Returns the running and the recently ended backup jobs by number.
-    pub fn jobs(&self) -> &Map<u64, BackupJob> {
-        &self.jobs
     }
 
     /// Looks up a backup repository by name.
@@ -99,11 +93,11 @@ impl Backups {
     }
 
     /// Forgets a repository that no job uses.
-    pub(crate) fn remove_repository(&mut self, name: &Name) -> Outcome {
+    pub(crate) fn remove_repository(&mut self, operations: &Operations, name: &Name) -> Outcome {
         self.find_repository(name)?;
-        if let Some((number, _)) = self.running_jobs().find(|(_, job)| job.repository == *name) {
-            return Err(Reason::new(ApiErrorKind::InUse, format!("backup job {number} uses it"))
-                .hint(format!("wait for the job, or run `ashlar backup cancel {number}`")));
+        if let Some((operation, _)) = operations.backups().find(|(_, job)| job.repository == *name) {
+            return Err(Reason::new(ApiErrorKind::InUse, format!("operation {} uses it", operation.id))
+                .hint(format!("wait for it, or run `ashlar operation cancel {}`", operation.id)));
         }
         self.repositories.remove(name);
         Ok(vec![Event::BackupsChanged])
@@ -153,7 +147,7 @@ impl Backups {
         }
     }
 
-    /// Checks the repositories and the running jobs.
+    /// Checks the repositories and their schedules.
     pub(crate) fn check(&self) -> Result<(), String> {
         for (name, repository) in &self.repositories {
             let mut schedules = repository.series.values().filter_map(|series| series.schedule);
@@ -161,9 +155,6 @@ impl Backups {
                 && schedules.all(|it| INTERVAL_SECONDS.contains(&it.interval_seconds));
             ensure(is_valid, || format!("backup repository {name} has an invalid location or schedule"))?;
         }
-        self.running_jobs().try_for_each(|(number, job)| {
-            let is_valid = number <= self.last_job && self.repositories.contains_key(&job.repository);
-            ensure(is_valid, || format!("backup job {number} has an invalid number or repository"))
-        })
+        Ok(())
     }
 }

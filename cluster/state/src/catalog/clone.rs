@@ -1,14 +1,14 @@
-//! Clones, their bases, and flattening.
+//! Clones and their bases.
 
 use std::collections::BTreeMap;
 
 use super::Catalog;
-use crate::error::{ensure, list_names, truncate_failure};
+use crate::error::{ensure, list_names};
 use crate::model::event::Outcome;
 use crate::tombstones::Tombstones;
 use crate::{
-    ANCESTORS_MAX, ApiErrorKind, Backing, Dependency, Event, Flatten, Name, NewClone, NewVolume, NodeId,
-    Origin, QosLimits, Reason, SnapshotVolumeName, Volume, VolumeId, VolumeName, name_in_group,
+    ANCESTORS_MAX, ApiErrorKind, Backing, Dependency, Event, Name, NewClone, NewVolume, NodeId, Origin,
+    QosLimits, Reason, SnapshotVolumeName, Volume, VolumeId, name_in_group,
 };
 
 impl Catalog {
@@ -80,14 +80,9 @@ impl Catalog {
         bases.filter(|base| !self.has_origin(base) && self.index.children.count(&base.id) == 0)
     }
 
-    /// Returns the volumes of `node` that have a [`Volume::flatten`] state.
-    pub fn flattening_volumes(&self, node: NodeId) -> impl Iterator<Item = &Volume> {
-        self.index.flattening.get(&node).map(|id| &self.volumes[id])
-    }
-
-    /// Returns true if `node` has a base or a volume that is being flattened.
-    pub fn has_clone_work(&self, node: NodeId) -> bool {
-        self.index.bases.count(&node) + self.index.flattening.count(&node) > 0
+    /// Returns true if `node` has a base.
+    pub fn has_bases(&self, node: NodeId) -> bool {
+        self.index.bases.count(&node) > 0
     }
 
     /// Returns true if `volume` is a clone of a snapshot of its own group that still exists.
@@ -157,7 +152,6 @@ impl Catalog {
             origin: Some(Origin { snapshot: snapshot.id, volume: source.id }),
             parent: source.parent,
             base_of: new.is_base.then(|| snapshot.name.clone()),
-            flatten: None,
             limits: QosLimits::default(),
             failure: None,
             identity: crate::DiskIdentity::default(),
@@ -167,37 +161,9 @@ impl Catalog {
         Ok(vec![Event::VolumeCreated { volume: new.id }])
     }
 
-    /// Asks the owner of a clone to make it independent.
-    pub(crate) fn flatten_volume(&mut self, name: &VolumeName) -> Outcome {
-        let volume = self.find_volume(name)?;
-        let is_clone = volume.origin.is_some() || volume.parent.is_some();
-        Ok(if is_clone { self.set_flatten(volume.id, Flatten::Copying) } else { Vec::new() })
-    }
-
-    /// Records the result of flattening. Without a `pending` state, the volume is independent.
-    pub(crate) fn finish_flatten(&mut self, id: VolumeId, pending: Option<&Flatten>) -> Vec<Event> {
-        // The volume may have been deleted, or an earlier owner may have finished.
-        if self.volumes.get(&id).is_none_or(|volume| volume.flatten.is_none()) {
-            return Vec::new();
-        }
-        match pending {
-            Some(Flatten::Failed { cause }) => {
-                self.set_flatten(id, Flatten::Failed { cause: truncate_failure(cause) })
-            }
-            Some(pending) => self.set_flatten(id, pending.clone()),
-            None => {
-                self.update_volume(id, |it| (it.origin, it.parent, it.flatten) = (None, None, None));
-                vec![Event::FlattenChanged { volume: id }]
-            }
-        }
-    }
-
-    fn set_flatten(&mut self, id: VolumeId, flatten: Flatten) -> Vec<Event> {
-        if self.volumes[&id].flatten.as_ref() == Some(&flatten) {
-            return Vec::new();
-        }
-        self.update_volume(id, |volume| volume.flatten = Some(flatten));
-        vec![Event::FlattenChanged { volume: id }]
+    /// Records that no version of a flattened volume depends on its source any more.
+    pub(crate) fn release_source(&mut self, id: VolumeId) {
+        self.update_volume(id, |it| (it.origin, it.parent) = (None, None));
     }
 
     /// Checks the references of clones.
@@ -219,7 +185,7 @@ impl Catalog {
             ensure(self.ancestors_of(volume).nth(ANCESTORS_MAX).is_none(), || {
                 format!("volume {name} has too many ancestors")
             })?;
-            let is_immutable = || volume.read_only && volume.flatten.is_none() && volume.origin.is_some();
+            let is_immutable = || volume.read_only && volume.origin.is_some();
             ensure(!volume.is_base() || is_immutable(), || format!("the base {name} can change"))?;
         }
         Ok(())

@@ -56,7 +56,6 @@ pub(super) struct Index {
     pub bases: MultiMap<NodeId, VolumeId>,
     /// The volumes that inherit from each base.
     pub children: MultiMap<VolumeId, VolumeId>,
-    pub flattening: MultiMap<NodeId, VolumeId>,
     pub images: MultiMap<NodeId, VolumeId>,
     /// Images that are not displaced, by node and [`disk_key`].
     pub image_paths: MultiMap<(NodeId, String), VolumeId>,
@@ -111,9 +110,6 @@ impl Index {
         }
         if let Some(parent) = volume.parent {
             self.children.set(parent, id, present);
-        }
-        if volume.flatten.is_some() {
-            self.flattening.set(node, id, present);
         }
         // A base cannot grow, and has no data of its own.
         let size_bytes = if volume.is_base() {

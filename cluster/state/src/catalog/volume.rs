@@ -135,7 +135,6 @@ impl Catalog {
             origin: None,
             parent: new.parent,
             base_of: None,
-            flatten: None,
             limits: new.limits,
             failure: None,
             identity: new.identity.clone(),

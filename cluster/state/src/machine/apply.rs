@@ -30,7 +30,7 @@ impl State {
         self.check_import_access(action).map_err(|reason| reason.into_error(action.describe()))?;
         let action = action.without_session();
         let node = self.placer().node_of(action).unwrap_or(self.local_node());
-        self.transition(node, |state| state.dispatch(action, *time_ms))
+        self.transition(node, *time_ms, |state| state.dispatch(action, *time_ms))
             .map_err(|reason| reason.into_error(action.describe()))
     }
 
@@ -59,7 +59,7 @@ impl State {
         }
         .map_err(to_error)?;
         let events = self
-            .transition(node, |state| match change {
+            .transition(node, *time_ms, |state| match change {
                 Change::Submit { action, placement, .. } if state.must_queue(action.without_session()) => {
                     state.queue_intent(proposer, action.without_session(), placement, *time_ms)
                 }
@@ -76,26 +76,27 @@ impl State {
         if events.is_empty() {
             self.applied = applied;
         }
-        let operation = events.iter().find_map(|event| match event {
-            Event::CheckStarted { operation, .. } | Event::OperationEnded { operation } => {
-                self.operations.all().get(operation)
-            }
+        let nodes = events.iter().find_map(|event| match event {
+            Event::CheckStarted { operation, .. } => Some(self.operations.all()[operation].nodes.clone()),
             _ => None,
         });
-        let mut nodes = operation.map(|operation| operation.nodes.clone()).unwrap_or_default();
-        if !events.iter().any(|event| matches!(event, Event::CheckStarted { .. })) {
-            nodes.insert(node);
-        }
+        let nodes = nodes.unwrap_or_else(|| [node].into());
         Ok(Effects { events, nodes })
     }
 
     /// Runs `rule` with `node` as the local node, and counts it as one command if it succeeds.
-    pub(super) fn transition(&mut self, node: NodeId, rule: impl FnOnce(&mut Self) -> Outcome) -> Outcome {
+    pub(super) fn transition(
+        &mut self,
+        node: NodeId,
+        time_ms: u64,
+        rule: impl FnOnce(&mut Self) -> Outcome,
+    ) -> Outcome {
         let local = self.local_node();
         self.set_local_node(node);
         let mut outcome = rule(self);
         if let Ok(events) = &mut outcome {
             self.replace_abandoned_nodes(events);
+            self.follow_operations(events, time_ms);
             self.applied += 1;
             self.advance_generation(events);
         }
@@ -184,9 +185,7 @@ impl State {
             Action::RevokeJoinToken { hash } => self.membership.revoke_join_token(hash),
             Action::JoinNode { token, node } => self.membership.join_node(token, node, time_ms),
             Action::UpdateNode { node, change } => self.update_node(*node, change),
-            Action::DrainNode { node, draining } => {
-                self.membership.change_service(*node, |it| it.draining = *draining)
-            }
+            Action::DrainNode { node, draining } => self.drain_node(*node, *draining, time_ms),
             Action::SetMaintenance { node, until_ms } => {
                 self.membership.change_service(*node, |it| it.maintenance_until_ms = *until_ms)
             }
@@ -209,19 +208,17 @@ impl State {
                 group.as_ref(),
                 time_ms,
             ),
-            Action::OptimizeGroup { group } => {
-                self.operations.start_optimization(&self.catalog, self.local_node(), group, time_ms)
+            Action::OptimizeGroup { group } => self.optimize_group(group, time_ms),
+            Action::ReportOperation { operation, epoch, report } => {
+                self.report_operation(*operation, *epoch, report)
             }
-            Action::StopCheck { operation } => self.operations.stop(*operation, time_ms),
+            Action::CancelOperation { operation } => self.cancel_operation(*operation, time_ms),
 
             // Commands for volumes and snapshots.
             Action::CreateVolume(new) => self.create_volume(new, time_ms),
             Action::CloneVolume(new) => self.catalog.clone_volume(&self.tombstones, new, time_ms),
             Action::DeleteVolume { volume } => self.delete_volume(volume),
-            Action::FlattenVolume { volume } => self.catalog.flatten_volume(volume),
-            Action::FinishFlatten { volume, pending } => {
-                Ok(self.catalog.finish_flatten(*volume, pending.as_ref()))
-            }
+            Action::FlattenVolume { volume } => self.flatten_volume(volume, time_ms),
             Action::RenameVolume { volume, to } => self.rename_volume(volume, to),
             Action::ReopenVolume { volume } => self.catalog.reopen_volume(*volume),
             Action::ResizeVolume { volume, size_bytes, allow_shrink } => {

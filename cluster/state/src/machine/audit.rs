@@ -9,7 +9,7 @@ use super::State;
 use crate::Severity::{Error, Info, Warning};
 use crate::error::list_names;
 use crate::{
-    Action, Change, Event, Group, LogEntry, Name, NodeId, Operation, OperationKind, Proposal, Severity,
+    Action, Change, Event, Group, LogEntry, Name, NodeId, Operation, OperationState, Proposal, Severity,
 };
 
 /// The entries for one change.
@@ -154,7 +154,10 @@ impl<'a> Audit<'a> {
             }
             Event::OperationEnded { operation } => {
                 let operation = after.operations().get(operation)?;
-                self.operation(operation, proposer.or(operation.nodes.first().copied())?);
+                self.operation(
+                    operation,
+                    proposer.filter(|it| operation.nodes.contains(it)).unwrap_or(operation.runner()),
+                );
             }
             _ => {}
         }
@@ -172,17 +175,23 @@ impl<'a> Audit<'a> {
     }
 
     fn operation(&mut self, operation: &Operation, node: NodeId) {
-        let what = match &operation.kind {
-            OperationKind::DrainDevice { path, .. } => format!("drain device {path}"),
-            OperationKind::RebuildReplicas {} => Action::RebuildReplicas.describe(),
-            OperationKind::CheckGroups { group } => Action::CheckGroups { group: group.clone() }.describe(),
-            OperationKind::OptimizeGroup { group, .. } => format!("optimize group {group}"),
+        let (severity, kind, verb) = match (operation.report.state, &operation.report.message) {
+            (OperationState::Failed, _) => (Error, "operation_failed", "has failed"),
+            // A backup has a remark only if earlier ones are corrupt.
+            (OperationState::Done, Some(_))
+                if operation.kind.backup().is_some_and(|job| job.task.source().is_some()) =>
+            {
+                (Warning, "backup_repaired", "is complete")
+            }
+            (OperationState::Done, _) if !operation.kind.is_routine() => {
+                (Info, "operation_completed", "is complete")
+            }
+            // A cancellation is logged as a request.
+            _ => return,
         };
-        let what = format!("operation {} ({what})", operation.id);
-        match &operation.failure {
-            Some(cause) => self.push(Error, "operation_failed", node, format!("{what} has failed: {cause}")),
-            None => self.push(Info, "operation_completed", node, format!("{what} is complete")),
-        }
+        let detail = operation.report.message.as_ref().map(|text| format!(": {text}")).unwrap_or_default();
+        let message = format!("operation {} ({}) {verb}{detail}", operation.id, operation.kind.describe());
+        self.push(severity, kind, node, message);
     }
 
     /// Logs that `node` is up or down, and the consequences for its groups. These take at most 2 further entries,

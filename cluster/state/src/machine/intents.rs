@@ -46,7 +46,7 @@ impl State {
     /// Applies `action` with provisional values to a copy of the state.
     fn rehearse(&self, action: &Action, time_ms: u64) -> Result<(State, Vec<Event>), Reason> {
         let (mut after, action) = (self.clone(), self.provisional(action.clone()));
-        let events = after.transition(self.local_node(), |state| state.execute(&action, time_ms))?;
+        let events = after.transition(self.local_node(), time_ms, |state| state.execute(&action, time_ms))?;
         Ok((after, events))
     }
 

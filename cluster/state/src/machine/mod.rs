@@ -8,6 +8,7 @@ mod audit;
 mod groups;
 pub(crate) mod intents;
 mod nodes;
+mod operations;
 mod protection;
 mod queries;
 mod secrets;
@@ -184,8 +185,8 @@ impl State {
         self.catalog.check_volumes()?;
         self.catalog.check_groups(&self.intents)?;
         self.devices.check()?;
+        self.check_operations()?;
         self.check_device_use()?;
-        self.operations.check(&self.devices)?;
         self.catalog.check_block_stores(|volume| !self.exports.attachments(volume).is_empty())?;
         self.catalog.check_policies()?;
         self.lanes.check(&self.catalog)?;
@@ -215,10 +216,7 @@ impl State {
             ensure(!device.claims_path() || self.catalog.image_on(device.node, path).is_none(), || {
                 format!("device {path} is also used by a pass-through volume")
             })?;
-            let drains =
-                self.operations.all().values().filter(|operation| {
-                    operation.is_running() && operation.kind.drained_device() == Some(*id)
-                });
+            let drains = self.operations.running().filter(|it| it.kind.drained_device() == Some(*id));
             let draining = usize::from(device.state == DeviceState::Draining);
             ensure(drains.count() == draining, || {
                 format!("device {path} has the wrong number of drain operations")
@@ -227,18 +225,16 @@ impl State {
         Ok(())
     }
 
-    /// Checks that the devices, operations, generations and capacities belong to suitable nodes.
+    /// Checks that the devices, generations and capacities belong to suitable nodes.
     fn check_node_references(&self) -> Result<(), String> {
         let is_placed = |device: &Device| {
             self.membership.is_storage_node(device.node)
                 || (self.membership.is_member(device.node) && !device.is_open())
         };
         ensure(self.devices.all().values().all(is_placed), || "a device is not on a storage node".into())?;
-        let operations = self.operations.all().values().flat_map(|operation| &operation.pending);
-        let mut users =
-            operations.chain(self.generations.all().keys()).chain(self.membership.capacities().keys());
+        let mut users = self.generations.all().keys().chain(self.membership.capacities().keys());
         ensure(users.all(|node| self.membership.is_member(*node)), || {
-            "an operation or generation belongs to an unknown node".into()
+            "a generation or capacity belongs to an unknown node".into()
         })
     }
 }

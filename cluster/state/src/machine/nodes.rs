@@ -43,6 +43,7 @@ impl State {
         after.lanes.skip_writers(&after.catalog, time_ms);
         after.catalog.require_second_replica();
         after.membership.set_cluster(cluster);
+        after.settle_operations(time_ms);
         *self = after;
         Ok(())
     }
@@ -121,12 +122,8 @@ impl State {
         let remove = |state: &mut State| {
             let cause = format!("node {} was removed from the cluster", state.membership.node_name(node));
             let mut events = state.fail_intents(&Reason::new(ApiErrorKind::Unavailable, &cause));
-            for id in state
-                .operations
-                .pending_on(state.local_node())
-                .map(|operation| operation.id)
-                .collect::<Vec<_>>()
-            {
+            let bound = state.local_operations().filter(|operation| !operation.kind.is_portable());
+            for id in bound.map(|operation| operation.id).collect::<Vec<_>>() {
                 events.extend(state.finish_operation(id, Some(&cause), time_ms)?);
             }
             if let Some(token) = state.tokens.of_node(node).map(|token| token.name.clone()) {
@@ -147,7 +144,9 @@ impl State {
             events.push(Event::NodeRemoved { node });
             Ok(events)
         };
-        ended.extend(self.transition(node, remove).expect("the node's own operations and token exist"));
+        ended.extend(
+            self.transition(node, time_ms, remove).expect("the node's own operations and token exist"),
+        );
         ended
     }
 
@@ -208,7 +207,8 @@ impl State {
             events.extend((!groups.is_empty()).then(|| state.groups_reassigned(groups)));
             Ok(events)
         };
-        self.transition(node, change).expect("the rule does not fail")
+        // A notice has no timestamp.
+        self.transition(node, 0, change).expect("the rule does not fail")
     }
 
     /// Records the capacity of the local node and the usage of its groups. Ignores outdated entries.

@@ -3,12 +3,13 @@
 use uuid::Uuid;
 
 use super::State;
+use crate::backups::Backups;
 use crate::event_log::sanitized;
 use crate::model::event::Outcome;
 use crate::{
-    Action, ApiErrorKind, BackupAction, BackupJob, BackupOutcome, BackupTask, Event, ImportAction,
-    ImportPurpose, MirrorAction, MirrorChange, MirrorRole, Name, Reason, Schedule, ScheduleAction, Severity,
-    Snapshot, SnapshotName, Volume,
+    Action, ApiErrorKind, BackupAction, BackupJob, BackupTask, Event, ImportAction, ImportPurpose,
+    MirrorAction, MirrorChange, MirrorRole, Name, Operation, OperationKind, OperationState, Reason, Schedule,
+    ScheduleAction, Severity, Snapshot, SnapshotName, Volume,
 };
 
 /// Maximum number of snapshots that one action deletes. The owner's intents wait while it releases them.
@@ -18,8 +19,8 @@ impl State {
     /// Returns what needs `snapshot` of `group`, such as `the mirror with remote west`, if it is held.
     pub fn snapshot_holder(&self, group: &Name, snapshot: &Snapshot) -> Option<String> {
         // A hold is derived from the records of its feature, so it cannot outlive them.
-        let job =
-            self.catalog.groups().get(group).and_then(|group| self.backups.holder_of(group.id, snapshot));
+        let id = self.catalog.groups().get(group).map(|group| group.id);
+        let job = id.and_then(|id| Backups::holder_of(&self.operations, id, snapshot));
         job.or_else(|| self.mirrors.holder_of(group, snapshot))
     }
 
@@ -215,7 +216,12 @@ impl State {
     /// Suspends all imports and mirrors after a rollback of the control state.
     pub(super) fn suspend_imports(&mut self) -> Vec<Event> {
         self.mirrors.suspend_all();
-        self.imports.suspend_all()
+        let mut events = self.imports.suspend_all();
+        for group in self.mirrors.all().clone().keys() {
+            // No transfer begins or ends, so the time is not used.
+            events.extend(self.follow_transfer(group, 0));
+        }
+        events
     }
 
     pub(super) fn apply_mirror(&mut self, action: &MirrorAction, time_ms: u64) -> Outcome {
@@ -223,7 +229,10 @@ impl State {
             MirrorAction::Remote { name, change } => {
                 self.mirrors.change_remote(&self.membership, name, change, time_ms)
             }
-            MirrorAction::Group { group, change } => self.change_mirror(group, change),
+            MirrorAction::Group { group, change } => {
+                let events = self.change_mirror(group, change)?;
+                Ok([events, self.follow_transfer(group, time_ms)].concat())
+            }
         }
     }
 
@@ -260,30 +269,30 @@ impl State {
             BackupAction::SetRepository { repository, id, location } => {
                 self.backups.set_repository(repository, *id, location)
             }
-            BackupAction::RemoveRepository { repository } => self.backups.remove_repository(repository),
+            BackupAction::RemoveRepository { repository } => {
+                self.backups.remove_repository(&self.operations, repository)
+            }
             BackupAction::SetSchedule { repository, group, schedule } => {
                 self.backups.set_schedule(&self.catalog, repository, group, *schedule, time_ms)
             }
             BackupAction::Start { id, repository, task } => {
                 self.start_backup_job(*id, repository, task, time_ms)
             }
-            BackupAction::Report { job, node, report } => self.backups.report_job(
-                &self.membership,
-                &self.master_keys,
-                &self.catalog,
-                *job,
-                *node,
-                report,
-            ),
-            BackupAction::Cancel { job } => self.backups.cancel_job(*job),
-            BackupAction::End { job } => self.end_backup_job(*job, time_ms),
         }
     }
 
     /// Starts a job. A restore also begins an import, which closes its group to hosts and operators.
     fn start_backup_job(&mut self, id: Uuid, repository: &Name, task: &BackupTask, time_ms: u64) -> Outcome {
-        let job = BackupJob::new(id, repository, task, self.local_node(), time_ms);
-        let mut job = self.backups.admit_job(&self.catalog, &self.imports, job)?;
+        let snapshot = self.backups.admit_job(
+            &self.catalog,
+            &self.imports,
+            &self.operations,
+            repository,
+            task,
+            time_ms,
+        )?;
+        let mut job =
+            BackupJob { id, repository: repository.clone(), task: task.clone(), snapshot, session: 0 };
         let mut events = vec![Event::BackupsChanged];
         if let BackupTask::Restore { to, .. } = task {
             if self.catalog.groups().contains_key(to) || self.intents.has_any(to) {
@@ -293,21 +302,23 @@ impl State {
             events.extend(self.begin_import(to, ImportPurpose::Restore)?);
             job.session = self.imports.get(to).map_or(0, |import| import.session);
         }
-        self.backups.start_job(&self.catalog, job);
+        self.backups.record_start(&self.catalog, &job, time_ms);
+        let operation = self.start_operation(OperationKind::Backup(Box::new(job)), time_ms);
+        events.push(Event::OperationChanged { operation });
         Ok(events)
     }
 
-    /// Ends a job that has an outcome, and the import of a restore.
-    fn end_backup_job(&mut self, number: u64, time_ms: u64) -> Outcome {
-        let job = self.backups.find_job(number)?.clone();
-        let Some(outcome) = job.report.outcome.filter(|_| job.ended_ms.is_none()) else {
-            return Err(Reason::new(ApiErrorKind::Conflict, "the job is still running or has ended"));
-        };
+    /// Applies the outcome of a job to its schedule, and ends the import of a restore.
+    pub(super) fn end_backup_job(&mut self, operation: &Operation, job: &BackupJob) -> Outcome {
+        let outcome = operation.report.state;
+        if !outcome.is_outcome() {
+            return Err(Reason::new(ApiErrorKind::Conflict, "the job has no outcome yet"));
+        }
         let mut events = vec![Event::BackupsChanged];
         if let BackupTask::Restore { to, .. } = &job.task
             && let Some(import) = self.imports.get(to).filter(|import| import.session == job.session)
         {
-            if outcome != BackupOutcome::Done
+            if outcome != OperationState::Done
                 && !import.is_suspended
                 && self.catalog.volumes_of(to).next().is_some()
             {
@@ -318,7 +329,7 @@ impl State {
             }
             events.extend(self.end_import(to)?);
         }
-        self.backups.end_job(&self.catalog, number, time_ms);
+        self.backups.record_end(&self.catalog, operation, job);
         Ok(events)
     }
 }

@@ -16,10 +16,10 @@ use crate::membership::Membership;
 use crate::mirror::Mirrors;
 use crate::placer::Placer;
 use crate::{
-    Action, ApiToken, BackupJob, Cluster, Device, ErasureCode, FailureDomain, Group, GroupId, Host, Import,
-    Intent, KeyId, LaneRecord, LaneWriter, Map, MeasuredSpace, Name, NewVolume, Node, NodeId, NodeLoad,
-    NodeRole, Operation, Reason, Schedule, SecretHash, Snapshot, SnapshotName, StateGeneration, Target,
-    Tombstone, Usage, Volume, VolumeId, VolumeName,
+    Action, ApiToken, Cluster, Device, ErasureCode, FailureDomain, Group, GroupId, Host, Import, Intent,
+    KeyId, LaneRecord, LaneWriter, Map, MeasuredSpace, Name, NewVolume, Node, NodeId, NodeLoad, NodeRole,
+    Reason, Schedule, SecretHash, Snapshot, SnapshotName, StateGeneration, Target, Tombstone, Usage, Volume,
+    VolumeId, VolumeName,
 };
 
 impl State {
@@ -385,16 +385,6 @@ impl State {
         self.catalog.unused_bases(self.local_node())
     }
 
-    /// Returns the local node's volumes that have a [`Volume::flatten`] state.
-    pub fn flattening_volumes(&self) -> impl Iterator<Item = &Volume> {
-        self.catalog.flattening_volumes(self.local_node())
-    }
-
-    /// Returns true if the local node has a base or a volume that is being flattened.
-    pub fn has_clone_work(&self) -> bool {
-        self.catalog.has_clone_work(self.local_node())
-    }
-
     /// Returns the block store of `domain`, once it has been created.
     pub fn block_store(&self, domain: &Name) -> Option<(&Name, &Group)> {
         self.catalog.block_store(domain)
@@ -435,21 +425,6 @@ impl State {
     /// Returns the bit mask of the replicas that are known to be stale in a lane of `group`.
     pub fn stale_replicas(&self, group: &Group) -> u8 {
         self.lanes.stale_replicas(group)
-    }
-
-    /// Returns running and recently ended operations by number.
-    pub fn operations(&self) -> &Map<u64, Operation> {
-        self.operations.all()
-    }
-
-    /// Looks up an operation by number. The error tells the operator how to find an existing one.
-    pub fn find_operation(&self, id: u64) -> Result<&Operation, Reason> {
-        self.operations.find(id)
-    }
-
-    /// Returns the running operations whose part the local node has not finished.
-    pub fn local_operations(&self) -> impl Iterator<Item = &Operation> {
-        self.operations.pending_on(self.local_node())
     }
 
     /// Returns all targets by name.
@@ -511,11 +486,6 @@ impl State {
     /// Refuses to back up an encrypted group to an unencrypted repository, unless an admin has allowed that.
     pub fn check_backup_encryption(&self, repository: &Name, group: GroupId) -> Result<(), Reason> {
         self.backups.check_encryption(&self.catalog, repository, group)
-    }
-
-    /// Returns the node that runs `job`: the owner of its group, or else its previous node, or else any live one.
-    pub fn backup_runner(&self, job: &BackupJob) -> NodeId {
-        Backups::runner(&self.membership, &self.master_keys, &self.catalog, job)
     }
 
     /// Returns the capacity of `node` and the data that is assigned to it.

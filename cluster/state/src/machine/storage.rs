@@ -58,23 +58,10 @@ impl State {
             });
         }
         let kind = OperationKind::DrainDevice { device: id, path };
-        let operation = self.operations.start(kind, [self.local_node()].into(), time_ms);
+        let operation = self.start_operation(kind, time_ms);
         self.devices.start_drain(id);
         self.rerank(self.local_node());
         Ok(vec![Event::DeviceDraining { device: id, operation }])
-    }
-
-    /// Records the end of the local node's part of an operation, and completes a drain.
-    pub(super) fn finish_operation(&mut self, id: u64, failure: Option<&str>, time_ms: u64) -> Outcome {
-        // Ending an old operation may also evict its record.
-        let drained = self.operations.find(id)?.kind.drained_device();
-        let events =
-            self.operations.finish_part(&self.membership, self.local_node(), id, failure, time_ms)?;
-        // A drain runs on one node, so the first report ends it.
-        let Some(device) = drained.filter(|_| !events.is_empty()) else { return Ok(events) };
-        let closed = self.devices.finish_drain(device, failure.is_some());
-        self.rerank(self.local_node());
-        Ok(closed.into_iter().chain(events).collect())
     }
 
     /// Deletes the record of a drained or failed device. Neither counts towards the rank of its node.

@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use crate::{
     AnaState, Backing, Chap, ChapSecret, ChapUser, Cluster, Compression, DataKey, DedupRole, DiskIdentity,
-    ErasureCode, FailureDomain, Flatten, GroupId, ImportAction, Iqn, LaneUpdate, LogAction, MoveCause, Name,
-    NewNode, NewToken, NodeChange, NodeId, Nqn, QosChange, QosLimits, ScheduleAction, Secret, SecretHash,
+    ErasureCode, FailureDomain, GroupId, ImportAction, Iqn, LaneUpdate, LogAction, MoveCause, Name, NewNode,
+    NewToken, NodeChange, NodeId, Nqn, QosChange, QosLimits, ScheduleAction, Secret, SecretHash,
     SnapshotName, SnapshotVolumeName, StateGeneration, UsageReport, VolumeId, VolumeName,
 };
 
@@ -353,14 +353,23 @@ pub enum Action {
         /// The cause, if the operation failed.
         failure: Option<String>,
     },
-    /// End a check without waiting for the nodes that have not reported.
-    StopCheck {
-        /// The check's operation.
+    /// Record the progress or the outcome of an operation. Submitted by its runner.
+    ReportOperation {
+        /// Its number.
+        operation: u64,
+        /// The epoch in which the node became its runner.
+        epoch: u64,
+        /// The report.
+        report: crate::OperationReport,
+    },
+    /// Cancel an operation, unless it has ended.
+    CancelOperation {
+        /// Its number.
         operation: u64,
     },
     /// Give the cluster its identity, once.
     InitCluster(Cluster),
-    /// Change a backup repository, schedule or job.
+    /// Change a backup repository or schedule, or start a job.
     Backup(crate::BackupAction),
     /// Change an import, or an importing group.
     Import(ImportAction),
@@ -478,13 +487,6 @@ pub enum Action {
     FlattenVolume {
         /// The volume.
         volume: VolumeName,
-    },
-    /// Record the outcome of flattening a volume. Submitted by its owner.
-    FinishFlatten {
-        /// The volume.
-        volume: VolumeId,
-        /// The remaining work. `None` if no version of the volume depends on its source any more.
-        pending: Option<Flatten>,
     },
     /// Rename a group with all its volumes.
     RenameGroup {

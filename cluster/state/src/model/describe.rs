@@ -37,7 +37,10 @@ impl Action {
             Action::DrainDevice { device } => format!("drain device {device}"),
             Action::FailDevice { device, .. } => format!("mark device {device} as failed"),
             Action::FinishOperation { operation, .. } => format!("end operation {operation}"),
-            Action::StopCheck { operation } => format!("stop operation {operation}"),
+            Action::CancelOperation { operation } => format!("cancel operation {operation}"),
+            Action::ReportOperation { operation, .. } => {
+                format!("record the progress of operation {operation}")
+            }
             #[cfg(any(test, feature = "testing"))]
             Action::Announce { .. } => "make an announcement".to_owned(),
             Action::RaiseClusterVersion { to } => format!("raise the cluster version to {to}"),
@@ -68,7 +71,6 @@ impl Action {
             Action::ReopenDevice { device, .. } => format!("bring device {device} back online"),
             Action::ReopenVolume { volume } => format!("reopen volume {volume}"),
             Action::FlattenVolume { volume } => format!("flatten volume {volume}"),
-            Action::FinishFlatten { volume, .. } => format!("record the flattening of volume {volume}"),
             Action::RenameGroup { group, to } => format!("rename group {group} to {to}"),
             Action::RenameNode { name } => format!("rename the node to {name}"),
             Action::RenameVolume { volume, to } => format!("rename volume {volume} to {to}"),
@@ -145,11 +147,12 @@ impl Action {
             Action::DrainDevice { .. } => "drain_device",
             Action::FailDevice { .. } => "fail_device",
             Action::FinishOperation { .. } => "finish_operation",
-            Action::StopCheck { .. } => "stop_check",
+            Action::CancelOperation { .. } => "cancel_operation",
+            Action::ReportOperation { .. } => "report_operation",
             #[cfg(any(test, feature = "testing"))]
             Action::Announce { .. } => "announce",
             Action::RaiseClusterVersion { .. } => "raise_cluster_version",
-            Action::Backup(action) => action.label(),
+            Action::Backup(_) => "backup",
             Action::Mirror(action) => action.label(),
             Action::MasterKey(_) => "master_key",
             Action::Import(_) => "import",
@@ -172,7 +175,6 @@ impl Action {
             Action::ReopenDevice { .. } => "reopen_device",
             Action::ReopenVolume { .. } => "reopen_volume",
             Action::FlattenVolume { .. } => "flatten_volume",
-            Action::FinishFlatten { .. } => "finish_flatten",
             Action::RenameGroup { .. } => "rename_group",
             Action::RenameNode { .. } => "rename_node",
             Action::RenameVolume { .. } => "rename_volume",

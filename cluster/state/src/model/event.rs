@@ -106,11 +106,6 @@ pub enum Event {
         /// The rebuild operation.
         operation: u64,
     },
-    /// A group must be optimized.
-    OptimizationStarted {
-        /// The operation.
-        operation: u64,
-    },
     /// A group became a member of a dedup domain.
     DedupDomainJoined {
         /// The group.
@@ -130,11 +125,6 @@ pub enum Event {
     GroupPreferenceChanged {
         /// The group.
         group: Name,
-    },
-    /// The flattening of a volume was requested, has progressed or is complete.
-    FlattenChanged {
-        /// The volume.
-        volume: VolumeId,
     },
     /// An import has begun, has a new session, or was suspended.
     ImportChanged {
@@ -272,12 +262,10 @@ pub enum Event {
         /// The node.
         node: NodeId,
     },
-    /// A node has finished its part of an operation that other nodes are still working on.
-    OperationReported {
-        /// The operation's number.
+    /// An operation has begun, or has another runner or report. Its runner learns of this from the state.
+    OperationChanged {
+        /// Its number.
         operation: u64,
-        /// The node.
-        node: NodeId,
     },
     /// The node was initialized or renamed.
     NodeNamed {
@@ -330,7 +318,7 @@ pub enum Event {
         /// The volumes.
         volumes: Vec<VolumeId>,
     },
-    /// A backup repository, schedule or job has changed.
+    /// A backup repository or schedule has changed.
     BackupsChanged,
     /// The master keys of the cluster or of a node have changed, or secrets were rewrapped.
     MasterKeysChanged,

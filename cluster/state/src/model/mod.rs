@@ -9,6 +9,7 @@ mod describe;
 pub(crate) mod event;
 pub(crate) mod export;
 pub(crate) mod intent;
+pub(crate) mod operation;
 pub(crate) mod protection;
 pub(crate) mod qos;
 pub(crate) mod security;

@@ -203,15 +203,18 @@ fn check_of_all_groups_ends_with_the_last_report() {
     assert!(state.operations()[&1].is_running() && state.seen_from(N2).local_operations().next().is_none());
     let mut stopped = state.clone();
     assert_eq!(perform(&mut state, N1, finish(None))[0], Event::OperationEnded { operation: 1 });
-    assert_eq!(state.operations()[&1].failure.as_deref(), Some("on node n2: bad block"));
-    let effects = submit(&mut stopped, N3, Action::StopCheck { operation: 1 }).unwrap();
-    assert!(effects.nodes.contains(&N1) && !stopped.operations()[&1].is_running());
+    assert_eq!(state.operations()[&1].failure(), Some("on node n2: bad block"));
+    submit(&mut stopped, N3, Action::CancelOperation { operation: 1 }).unwrap();
+    assert_eq!(stopped.operations()[&1].state(), OperationState::Failed, "the first outcome is final");
 
     // Nodes rebuild independently.
     for (node, operation) in [(N1, 2), (N2, 3)] {
         assert_eq!(perform(&mut state, node, Action::RebuildReplicas), [Event::RebuildStarted { operation }]);
     }
-    assert_eq!(expect_error(&mut state, Action::StopCheck { operation: 2 }).kind, ApiErrorKind::Conflict);
+    assert_eq!(
+        expect_error(&mut state, Action::CancelOperation { operation: 2 }).kind,
+        ApiErrorKind::Conflict
+    );
 }
 
 #[test]

@@ -208,11 +208,11 @@ fn a_group_can_join_a_domain_but_not_change_it() {
 fn a_group_has_one_optimization_at_a_time_which_can_be_stopped() {
     let mut state = cluster_with_volumes();
     let optimize = || Action::OptimizeGroup { group: name("v2") };
-    let [Event::OptimizationStarted { operation }] = perform(&mut state, N1, optimize())[..] else {
+    let [Event::OperationChanged { operation }] = perform(&mut state, N1, optimize())[..] else {
         panic!("no operation has started");
     };
     assert_eq!(perform(&mut state, N1, optimize()), []);
-    perform(&mut state, N1, Action::StopCheck { operation });
-    assert_eq!(state.operations()[&operation].failure.as_deref(), Some("it was stopped"));
+    perform(&mut state, N1, Action::CancelOperation { operation });
+    assert_eq!(state.operations()[&operation].state(), OperationState::Cancelled);
     assert_eq!(perform(&mut state, N1, optimize()).len(), 1);
 }

@@ -140,7 +140,7 @@ fn device_is_drained_before_removal() {
     assert_eq!(expect_error(&mut state, drain("/a")).kind, ApiErrorKind::NotFound);
     let operation = &state.operations()[&1];
     assert_eq!((operation.started_ms, operation.ended_ms), (TIME_MS, Some(TIME_MS)));
-    assert_eq!(operation.failure, None);
+    assert_eq!(operation.state(), OperationState::Done);
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn failed_drain_restores_the_device_state() {
     let events = run(&mut state, [finish(1, Some("the others are full"))]);
     assert_eq!(events, [Event::OperationEnded { operation: 1 }]);
     assert_eq!(state_of(&state, "/a"), Some(DeviceState::Active));
-    assert_eq!(state.operations()[&1].failure.as_deref(), Some("the others are full"));
+    assert_eq!(state.operations()[&1].failure(), Some("the others are full"));
     // A device that fails during a drain is in the failed state afterwards.
     run(&mut state, [drain("/a"), fail("/a")]);
     assert_eq!(state_of(&state, "/a"), Some(DeviceState::Draining));

@@ -10,6 +10,7 @@ mod hosts;
 mod imports;
 mod intents;
 mod layouts;
+mod operations;
 mod ports;
 mod qos;
 mod random;

@@ -214,7 +214,7 @@ fn cluster_actions() -> impl Strategy<Value = Action> {
         1 => host_names().prop_map(|token| Action::RevokeToken { token }),
         1 => groups().prop_map(|group| Action::OptimizeGroup { group }),
         1 => (groups(), groups()).prop_map(|(group, domain)| Action::JoinDedupDomain { group, domain }),
-        2 => (1..3_u64).prop_map(|operation| Action::StopCheck { operation }),
+        2 => (1..3_u64).prop_map(|operation| Action::CancelOperation { operation }),
     ]
 }
 
@@ -284,10 +284,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         Event::IntentEnded { intent, .. } => !state.intents().contains_key(intent),
         Event::TombstoneAdded { node } => state.tombstones_of(*node).next().is_some(),
         Event::TombstonesCleared { node } => state.membership.is_member(*node),
-        Event::OperationReported { operation, node } => {
-            state.operations()[operation].is_running()
-                && !state.operations()[operation].pending.contains(node)
-        }
+        Event::OperationChanged { operation } => state.operations().contains_key(operation),
         Event::Logged => !state.event_log().is_empty(),
         Event::ScheduleChanged { group } => state.groups().contains_key(group),
         Event::ListingConfirmed => state.cluster().is_some(),
@@ -320,7 +317,6 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             }
             _ => false,
         },
-        Event::OptimizationStarted { operation } => state.operations()[operation].is_running(),
         Event::DedupDomainJoined { group } => state.groups()[group].dedup.is_some(),
         Event::RebuildStarted { operation } => {
             state.operations()[operation].kind == OperationKind::RebuildReplicas {}
@@ -361,9 +357,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         Event::BackupsChanged | Event::MirrorChanged | Event::MasterKeysChanged => true,
         Event::ImportChanged { group } => state.import(group).is_some(),
         Event::ImportEnded { group } => state.import(group).is_none(),
-        Event::VolumeCreated { volume } | Event::FlattenChanged { volume } => {
-            state.volumes().contains_key(volume)
-        }
+        Event::VolumeCreated { volume } => state.volumes().contains_key(volume),
         Event::VolumeDeleted { volume, .. } => !state.volumes().contains_key(&volume.id),
         Event::VolumeLost { volume } => {
             matches!(state.volumes()[volume].backing, Backing::Image { .. })

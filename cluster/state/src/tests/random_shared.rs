@@ -202,9 +202,10 @@ impl Bench {
                 ..log_volume(volume.as_str())
             }),
             (2, Some(base), _) => Action::DeleteVolume { volume: base.name.clone() },
-            (3, _, Some(it)) if it.flatten.is_some() => {
-                Action::FinishFlatten { volume: it.id, pending: None }
-            }
+            (3, _, Some(it)) if self.state.flattening_of(it.id).is_some() => Action::FinishOperation {
+                operation: self.state.flattening_of(it.id).unwrap().id,
+                failure: None,
+            },
             (4, ..) => Action::RenameGroup { group, to: name(&format!("g{}", self.pick(3))) },
             _ => Action::FlattenVolume { volume },
         }

@@ -203,7 +203,7 @@ fn failover_ends_intents_and_checks_and_hands_over_tombstones() {
     let finish = result_of(&state, state.next_intent(N1).unwrap());
     state.end_incarnation(N1);
     assert!(state.intents().is_empty() && propose(&mut state, N1, finish).is_err());
-    assert!(state.operations()[&1].failure.as_ref().is_some_and(|cause| cause.contains("repeat the check")));
+    assert!(state.operations()[&1].failure().is_some_and(|cause| cause.contains("repeat the check")));
     let mut expected =
         ["db/old", "db/started"].map(|it| Tombstone::Volume { group: id, volume: VolumeId(id_of(it)) });
     expected.sort();

@@ -305,12 +305,12 @@ fn a_base_outlives_its_snapshot_and_its_group_until_its_last_clone_is_gone() {
     for volume in ["one", "one/copy"] {
         let deletion = delete_base(&state, "base");
         assert_fails(&mut state, deletion, InUse, "one/copy", "flatten");
-        let finish = |pending| Action::FinishFlatten { volume: id(volume), pending };
-        assert_eq!(run(&mut state, [finish(None)]), [], "it was not requested");
         run(&mut state, [Action::FlattenVolume { volume: volume_name(volume) }]);
-        run(&mut state, [finish(Some(Flatten::AwaitingSnapshots))]);
-        assert_eq!((state.unused_bases().count(), state.flattening_volumes().count()), (0, 1));
-        run(&mut state, [finish(None)]);
+        let operation = state.flattening_of(id(volume)).unwrap().id;
+        let report = OperationReport { state: OperationState::Waiting, ..OperationReport::default() };
+        run(&mut state, [Action::ReportOperation { operation, epoch: 1, report }]);
+        assert_eq!((state.unused_bases().count(), state.local_operations().count()), (0, 1));
+        run(&mut state, [Action::FinishOperation { operation, failure: None }]);
     }
     assert_eq!(state.unused_bases().count(), 1);
     let deletion = delete_base(&state, "base");

@@ -54,7 +54,6 @@ fn create_sets_every_field() {
         origin: None,
         parent: None,
         base_of: None,
-        flatten: None,
         limits: QosLimits::default(),
         failure: None,
         identity: DiskIdentity::default(),

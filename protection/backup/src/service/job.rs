@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{
-    Action, ApiErrorKind, BackupAction, BackupJob, BackupOutcome, BackupReport, BackupTask, Group, GroupId,
-    Name, Severity, SnapshotName, VolumeId,
+    Action, ApiErrorKind, BackupAction, BackupJob, BackupTask, Group, GroupId, Name, Operation,
+    OperationKind, OperationReport, OperationState, Severity, SnapshotName, VolumeId,
 };
 use futures_util::FutureExt;
 use uuid::Uuid;
@@ -27,18 +27,22 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 struct Job {
     control: ControlHandle,
     number: u64,
+    epoch: u64,
     record: BackupJob,
     progress: Progress,
 }
 
 /// Gives a job its outcome, or ends one that has it. Is aborted if the job moves to another node.
-pub(super) async fn run(control: ControlHandle, number: u64, record: BackupJob, slots: Rc<Slots>) {
-    let progress = Progress { counters: record.report.progress.into(), ..Progress::default() };
-    let job = Job { control, number, record, progress };
-    if let Some(outcome) = job.record.report.outcome {
+pub(super) async fn run(control: ControlHandle, operation: Operation, slots: Rc<Slots>) {
+    let Operation { id: number, kind: OperationKind::Backup(record), epoch, report, .. } = operation else {
+        return;
+    };
+    let progress = Progress { counters: report.progress.into(), ..Progress::default() };
+    let job = Job { control, number, epoch, record: *record, progress };
+    if report.state.is_outcome() {
         let mut attempts = 0;
-        while let Err(error) = job.end(outcome).await {
-            tracing::warn!(job = number, %error, "cannot end a backup job yet");
+        while let Err(error) = job.end(report.state == OperationState::Done).await {
+            tracing::warn!(operation = number, %error, "cannot end a backup job yet");
             back_off(&mut attempts).await;
         }
         return;
@@ -46,10 +50,10 @@ pub(super) async fn run(control: ControlHandle, number: u64, record: BackupJob, 
     let bug = |_| Err(Error::Refused(ApiErrorKind::Failed, "the job panicked; see the node's log".into()));
     let (outcome, message) =
         match AssertUnwindSafe(Box::pin(job.retry(&slots))).catch_unwind().await.unwrap_or_else(bug) {
-            Ok(remark) => (BackupOutcome::Done, remark),
-            Err(error) => (BackupOutcome::Failed, Some(error.to_string())),
+            Ok(remark) => (OperationState::Done, remark),
+            Err(error) => (OperationState::Failed, Some(error.to_string())),
         };
-    while job.report(Some(outcome), message.clone()).await.is_err() {
+    while job.report(outcome, message.clone()).await.is_err() {
         tokio::time::sleep(REPORT_INTERVAL).await;
     }
 }
@@ -66,14 +70,9 @@ impl Job {
         Ok(())
     }
 
-    async fn report(&self, outcome: Option<BackupOutcome>, message: Option<String>) -> Result<()> {
-        let report = BackupReport { progress: self.progress.get(), outcome, message };
-        self.submit(Action::Backup(BackupAction::Report {
-            job: self.number,
-            node: self.control.state().local_node(),
-            report,
-        }))
-        .await
+    async fn report(&self, state: OperationState, message: Option<String>) -> Result<()> {
+        let report = OperationReport { state, progress: self.progress.get(), message };
+        self.submit(Action::ReportOperation { operation: self.number, epoch: self.epoch, report }).await
     }
 
     /// Reports the progress of an attempt. The previous error stays until the attempt gets further than that one.
@@ -82,7 +81,9 @@ impl Job {
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
             let now = self.progress.get();
-            if now.done_bytes > reported.done_bytes && self.report(None, None).await.is_ok() {
+            if now.done_bytes > reported.done_bytes
+                && self.report(OperationState::Running, None).await.is_ok()
+            {
                 reported = now;
             }
         }
@@ -119,17 +120,15 @@ impl Job {
                 other => return other,
             };
             if attempts == 0 {
-                let message = format!("{} was interrupted, and is retried: {cause}", self.title());
+                let what = self.record.task.describe(&self.record.repository);
+                let message =
+                    format!("operation {} ({what}) was interrupted, and is retried: {cause}", self.number);
                 self.control.log_event(Severity::Warning, "backup_interrupted", message).await;
             }
             // The next attempt reports again.
-            let _ = self.report(None, Some(cause)).await;
+            let _ = self.report(OperationState::Running, Some(cause)).await;
             back_off(&mut attempts).await;
         }
-    }
-
-    fn title(&self) -> String {
-        format!("backup job {} ({})", self.number, self.record.task.describe())
     }
 
     async fn attempt(&self) -> Result<Option<String>> {
@@ -175,11 +174,10 @@ impl Job {
         Ok(Some(remark))
     }
 
-    /// Deletes what `outcome` has made obsolete, and ends the job.
-    async fn end(&self, outcome: BackupOutcome) -> Result<()> {
+    /// Deletes what the outcome has made obsolete, and ends the job.
+    async fn end(&self, is_done: bool) -> Result<()> {
         self.control.read_barrier().await?;
-        let (state, task, is_done) =
-            (self.control.state(), &self.record.task, outcome == BackupOutcome::Done);
+        let (state, task) = (self.control.state(), &self.record.task);
         match task {
             BackupTask::Create { group, snapshot: None, .. } => {
                 self.delete_snapshots(*group, is_done).await?
@@ -216,8 +214,7 @@ impl Job {
             }
             _ => {}
         }
-        self.log(outcome).await;
-        self.submit(Action::Backup(BackupAction::End { job: self.number })).await
+        self.submit(Action::FinishOperation { operation: self.number, failure: None }).await
     }
 
     /// Sends an empty write, which an owner refuses from the moment that it detects a rollback.
@@ -231,25 +228,6 @@ impl Job {
             }
             _ => Ok(()),
         }
-    }
-
-    async fn log(&self, outcome: BackupOutcome) {
-        let message = self.record.report.message.as_ref();
-        let (severity, kind, verb) = match (outcome, &self.record.task) {
-            (BackupOutcome::Failed, _) => (Severity::Error, "backup_failed", "failed"),
-            (BackupOutcome::Done, BackupTask::Create { .. }) if message.is_some() => {
-                (Severity::Warning, "backup_repaired", "is done")
-            }
-            // The cancellation was logged, and routine work would displace other events.
-            (BackupOutcome::Cancelled, _)
-            | (
-                _,
-                BackupTask::Create { scheduled: true, .. } | BackupTask::Prune { scheduled_of: Some(_), .. },
-            ) => return,
-            _ => (Severity::Info, "backup_done", "is done"),
-        };
-        let detail = message.map(|text| format!(": {text}")).unwrap_or_default();
-        self.control.log_event(severity, kind, format!("{} {verb}{detail}", self.title())).await;
     }
 
     /// Deletes the snapshots of earlier jobs after a success, and otherwise that of this job.

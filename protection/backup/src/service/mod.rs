@@ -74,25 +74,23 @@ async fn wait_until_needed(control: &ControlHandle) {
 /// Maintains one task for each job of this node.
 async fn run_jobs(control: &ControlHandle) {
     let slots = Rc::new(Slots { restores: Semaphore::new(2), others: Semaphore::new(3) });
-    // The key includes whether the job has an outcome, so that a cancellation replaces its task.
-    let mut tasks: BTreeMap<(u64, bool), JoinHandle<()>> = BTreeMap::new();
+    // By number, epoch and whether the operation has an outcome, so that a cancellation replaces its task.
+    let mut tasks: BTreeMap<(u64, u64, bool), JoinHandle<()>> = BTreeMap::new();
     loop {
         if tasks.is_empty() {
             wait_until_needed(control).await;
         }
         let state = control.state();
         let mut previous = std::mem::take(&mut tasks);
-        for (number, record) in
-            state.backups().running_jobs().filter(|(_, job)| state.backup_runner(job) == state.local_node())
-        {
-            let key = (number, record.report.outcome.is_some());
+        for operation in state.local_operations().filter(|it| it.kind.backup().is_some()) {
+            let key = (operation.id, operation.epoch, operation.report.state.is_outcome());
             let start =
-                || tokio::task::spawn_local(job::run(control.clone(), number, record.clone(), slots.clone()));
+                || tokio::task::spawn_local(job::run(control.clone(), operation.clone(), slots.clone()));
             tasks.insert(key, previous.remove(&key).filter(|task| !task.is_finished()).unwrap_or_else(start));
         }
         previous.values().for_each(JoinHandle::abort);
-        let changed = control
-            .wait_for_state(|now| (!now.backups().jobs().is_clone_of(state.backups().jobs())).then_some(()));
+        let changed =
+            control.wait_for_state(|now| (!now.operations().is_clone_of(state.operations())).then_some(()));
         let _ = tokio::time::timeout(TICK, changed).await;
     }
 }

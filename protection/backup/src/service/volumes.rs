@@ -179,7 +179,7 @@ impl<'a> ImportSink<'a> {
     pub fn check_session(&self) -> Result<()> {
         self.control.state().check_session(self.group, self.session).map_err(|reason| {
             Error::Unavailable(format!(
-                "{}. Cancel the job to open the group as it is, which may be incomplete",
+                "{}. Cancel the operation to open the group as it is, which may be incomplete",
                 reason.cause
             ))
         })

@@ -2,17 +2,21 @@
 
 use ashlar_state::testing::{N1, N2, log_volume, name, perform, snapshot_name, storage_cluster_of, submit};
 use ashlar_state::{
-    Action, ApiErrorKind, BackupAction, BackupLocation, BackupOutcome, BackupReport, BackupSchedule,
-    BackupTask, ImportAction, NodeId, Retention, State,
+    Action, ApiErrorKind, BackupAction, BackupLocation, BackupSchedule, BackupTask, ImportAction, NodeId,
+    OperationReport, OperationState, Retention, State,
 };
 use uuid::Uuid;
 
 use crate::views::warnings;
 
-const END: BackupAction = BackupAction::End { job: 1 };
+const END: Action = Action::FinishOperation { operation: 1, failure: None };
 
 fn apply(state: &mut State, action: BackupAction) -> Result<(), ApiErrorKind> {
-    let result = submit(state, N1, Action::Backup(action)).map(drop).map_err(|error| error.kind);
+    apply_as(state, N1, Action::Backup(action))
+}
+
+fn apply_as(state: &mut State, node: NodeId, action: Action) -> Result<(), ApiErrorKind> {
+    let result = submit(state, node, action).map(drop).map_err(|error| error.kind);
     assert_eq!(State::decode(&state.encode()).unwrap(), *state);
     result
 }
@@ -30,13 +34,13 @@ fn start(task: BackupTask) -> BackupAction {
     BackupAction::Start { id: Uuid::nil(), repository: name("r"), task }
 }
 
-fn fail(node: NodeId) -> BackupAction {
-    let report = BackupReport {
-        outcome: Some(BackupOutcome::Failed),
+fn fail(epoch: u64) -> Action {
+    let report = OperationReport {
+        state: OperationState::Failed,
         message: Some("denied".into()),
-        ..BackupReport::default()
+        ..OperationReport::default()
     };
-    BackupAction::Report { job: 1, node, report }
+    Action::ReportOperation { operation: 1, epoch, report }
 }
 
 #[test]
@@ -56,9 +60,9 @@ fn scheduled_job_starts_once_holds_its_snapshot_and_fences_its_former_runner() {
         ApiErrorKind::InUse
     );
     state.end_incarnation(N1);
-    assert_eq!(apply(&mut state, fail(N1)), Err(ApiErrorKind::Conflict));
-    assert_eq!(apply(&mut state, END), Err(ApiErrorKind::Conflict));
-    apply(&mut state, fail(N2)).and(apply(&mut state, END)).unwrap();
+    assert_eq!(apply_as(&mut state, N1, fail(1)), Err(ApiErrorKind::Conflict));
+    assert_eq!(apply_as(&mut state, N2, END), Err(ApiErrorKind::Conflict), "it has no outcome");
+    apply_as(&mut state, N2, fail(2)).and(apply_as(&mut state, N2, END)).unwrap();
     assert_eq!(warnings(&state), ["the backup of group vm to r is failing: denied"]);
     assert_eq!(apply(&mut state, create), Err(ApiErrorKind::Conflict));
 }
@@ -77,11 +81,11 @@ fn partial_restore_is_opened_only_after_a_rollback() {
     };
     assert_eq!(apply(&mut state, restore("vm")), Err(ApiErrorKind::Exists));
     apply(&mut state, restore("new")).unwrap();
-    let session = state.backups().jobs()[&1].session;
+    let session = state.operations()[&1].kind.backup().unwrap().session;
     perform(&mut state, N1, Action::CreateVolume(log_volume("new/a")).in_import(session));
-    apply(&mut state, BackupAction::Cancel { job: 1 }).unwrap();
-    assert_eq!(apply(&mut state, END), Err(ApiErrorKind::Conflict));
+    apply_as(&mut state, N2, Action::CancelOperation { operation: 1 }).unwrap();
+    assert_eq!(apply_as(&mut state, N1, END), Err(ApiErrorKind::Conflict));
     perform(&mut state, N1, Action::Import(ImportAction::SuspendAll));
-    apply(&mut state, END).unwrap();
+    apply_as(&mut state, N1, END).unwrap();
     assert!(state.imports().is_empty() && state.groups().contains_key(&name("new")));
 }

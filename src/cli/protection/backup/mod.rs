@@ -1,12 +1,11 @@
 //! `ashlar backup`: backups in S3-compatible storage or in a directory.
 
-mod job;
 mod repository;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ashlar_api::{BackupJobRequest, BackupJobState, BackupList, RepositoryList};
+use ashlar_api::{BackupJobRequest, BackupList, OperationState, RepositoryList};
 use ashlar_backup::{Progress, Repository};
 use ashlar_client::ClientError;
 use ashlar_config::{Bytes, duration};
@@ -16,7 +15,6 @@ use clap::{Args, Subcommand};
 use super::schedule::RetentionArgs;
 use crate::cli::error::{CliError, Exit};
 use crate::cli::{Global, operation, output};
-use job::Wait;
 use repository::{Named, NamedOrUrl, RepositoryCommand, Route};
 
 #[derive(Debug, Subcommand)]
@@ -106,18 +104,20 @@ pub(crate) enum BackupCommand {
     },
     /// Show the schedule and the last backup of each group
     Status,
-    /// List the running and recent jobs
-    Jobs,
-    /// Wait for a job to end
-    Watch {
-        /// The job's number
-        job: u64,
-    },
-    /// Cancel a job; a restore deletes its incomplete group
-    Cancel {
-        /// The job's number
-        job: u64,
-    },
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Wait {
+    /// Return as soon as the cluster has accepted the job
+    #[arg(long)]
+    no_wait: bool,
+}
+
+impl Wait {
+    fn start(&self, repository: &Named, request: &BackupJobRequest, global: &Global) -> Result<(), CliError> {
+        let started = global.client().start_backup_job(&repository.resolve(global)?, request)?;
+        operation::wait_or_show(started, !self.no_wait, global)
+    }
 }
 
 #[derive(Args, Debug)]
@@ -184,13 +184,6 @@ pub(crate) fn run(command: BackupCommand, global: &Global) -> Result<(), CliErro
         BackupCommand::Status => {
             output::show(global.output, &global.client().backup_repositories()?, status_table)
         }
-        BackupCommand::Jobs => output::show(global.output, &global.client().backup_jobs()?, job::list_table),
-        BackupCommand::Watch { job } => {
-            job::follow(global.client().backup_job(job)?, BackupJobState::Done, global)
-        }
-        BackupCommand::Cancel { job } => {
-            job::follow(global.client().cancel_backup_job(job)?, BackupJobState::Cancelled, global)
-        }
     }
 }
 
@@ -248,7 +241,7 @@ fn read_directly(
     bar.finish_and_clear();
     result.map_err(|error| ClientError::from(error.into_api(&request)))?;
     let bytes = progress.get().transferred_bytes;
-    let view = serde_json::json!({"description": request, "state": BackupJobState::Done, "transferred_bytes": bytes});
+    let view = serde_json::json!({"description": request, "state": OperationState::Done, "transferred_bytes": bytes});
     output::show(global.output, &view, |_| format!("{request}: done, {}", Bytes::new(bytes).rounded()))
 }
 

@@ -281,8 +281,10 @@ impl Subject {
         self.cli(&format!("{add} other s3://bucket/db --key-file secret"), false);
         self.cli("backup create db --no-wait", true);
         self.node.wait_until("the backup is denied", || {
-            let jobs = self.node.client.backup_jobs().unwrap().jobs;
-            jobs.iter().all(|job| format!("{job:?}").contains("denied access"))
+            let jobs = self.node.client.operations().unwrap().operations;
+            jobs.iter()
+                .filter(|job| job.kind == "backup")
+                .all(|job| format!("{job:?}").contains("denied access"))
         });
         for (field, secret) in [("key", &key), ("credentials", &secret)] {
             let body = json!({ "name": "other", "location": { "url": "s3://bucket/db", field: null } });

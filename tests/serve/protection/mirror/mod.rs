@@ -51,6 +51,44 @@ fn planned_failover_loses_nothing_and_sends_only_the_difference() {
     assert_eq!(a.warnings(), "");
 }
 
+#[test]
+fn operations_of_all_features_are_in_one_list() {
+    let (_a, b, _) = Site::mirrored_pair();
+    let (spare, vault) = (b.dir.path("spare"), b.dir.path("vault"));
+    for line in [
+        "mirror test vm drill",
+        "volume flatten drill/data --watch",
+        "group optimize drill --watch",
+        "debug check drill",
+        "snapshot create drill@s",
+        &format!("backup repository add r file://{}", vault.display()),
+        "backup create drill@s",
+        "backup verify drill@s",
+        "backup restore drill@s --to copy",
+        "backup delete drill@s -y",
+        &format!("device add {} --size 1GiB", spare.display()),
+        &format!("device remove {} --watch -y", spare.display()),
+    ] {
+        b.run(line);
+    }
+    for (kind, description) in [
+        ("mirror", "receive group vm from remote a"),
+        ("flatten", "flatten volume drill/data"),
+        ("optimize", "optimize group drill"),
+        ("check", "verify group drill"),
+        ("backup", "create backup drill@s"),
+        ("verify_backup", "verify backup drill@s"),
+        ("restore", "restore backup drill@s"),
+        ("prune_backups", "delete backup drill@s"),
+        ("drain_device", "drain device"),
+    ] {
+        let table = b.run(&format!("operation list --kind {kind}"));
+        let rows: Vec<_> = table.lines().skip(1).collect();
+        assert!(matches!(rows[..], [row] if row.contains(description) && row.contains(" done ")), "{table}");
+        assert!(b.node().metrics().contains(&format!("ashlar_operations_running{{kind=\"{kind}\"}} 0")));
+    }
+}
+
 /// Overwrites `data`, and breaks the link when `b` has received more than half of it.
 fn interrupt_transfer(a: &Site, b: &Site, contents: &mut Contents, tag: u8) {
     a.write(contents, "data", 0, 16 * MIB, tag);

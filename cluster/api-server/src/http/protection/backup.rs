@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use ashlar_api::ErrorBody;
 use ashlar_api::{
-    AddRepositoryRequest, BackupJobList, BackupJobRequest, BackupJobView, BackupList, RepositoryList,
-    RepositoryView,
+    AddRepositoryRequest, BackupJobRequest, BackupList, OperationView, RepositoryList, RepositoryView,
 };
 use ashlar_backup::Repository;
-use ashlar_backup::views::{job_view, repository_list, repository_view};
+use ashlar_backup::views::{repository_list, repository_view};
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{
     self as state, Action, ApiError, BackupAction, BackupSchedule, BackupTask, Name, SnapshotName,
@@ -23,7 +22,7 @@ use uuid::Uuid;
 
 use crate::http::error::HttpError;
 use crate::http::extract::{ApiJson, ApiPath, ApiQuery, Caller};
-use crate::http::{optional, parse};
+use crate::http::{operations, optional, parse};
 
 /// Shorter than the timeout of a request, so that the error names the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -35,8 +34,6 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(backups))
         .routes(routes!(set_schedule, remove_schedule))
         .routes(routes!(start_job))
-        .routes(routes!(jobs))
-        .routes(routes!(job, cancel_job))
 }
 
 async fn ask_store<T>(
@@ -59,11 +56,6 @@ async fn open(control: &ControlHandle, name: &Name) -> Result<Repository, ApiErr
 fn show_repository(state: &state::State, name: &Name, what: &str) -> Result<Json<RepositoryView>, ApiError> {
     let record = state.backups().find_repository(name).map_err(|reason| reason.into_error(what))?;
     Ok(Json(repository_view(state, name, record)))
-}
-
-fn show_job(state: &state::State, number: u64) -> Result<Json<BackupJobView>, ApiError> {
-    let record = state.backups().find_job(number).map_err(|reason| reason.into_error("show a backup job"))?;
-    Ok(Json(job_view(state, number, record)))
 }
 
 /// List backup repositories, with the schedules and last backups of their groups
@@ -191,7 +183,7 @@ async fn change_schedule(
     tag = "backup", request_body = BackupJobRequest,
     params(("name" = String, Path, description = "Name of the repository")),
     responses(
-        (status = 202, body = BackupJobView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 202, body = OperationView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
         (status = 409, body = ErrorBody), (status = 503, body = ErrorBody)
     )
 )]
@@ -199,14 +191,13 @@ async fn start_job(
     Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<BackupJobRequest>,
-) -> Result<(StatusCode, Json<BackupJobView>), HttpError> {
+) -> Result<(StatusCode, Json<OperationView>), HttpError> {
     let (state, what) = (control.state(), "start a backup job");
     let repository = parse(Name::parse(&name), what)?;
     let task = resolve(&state, &open(&control, &repository).await?, request, what).await?;
     let id = Uuid::new_v4();
     let state = control.submit(Action::Backup(BackupAction::Start { id, repository, task })).await?.state;
-    let number = state.backups().jobs().iter().rfind(|(_, it)| it.id == id).map_or(0, |(number, _)| *number);
-    Ok((StatusCode::ACCEPTED, show_job(&state, number)?))
+    Ok(operations::started(&control, &state, |kind| kind.backup().is_some_and(|job| job.id == id)).await)
 }
 
 /// Replaces the names in `request` by identities, so that a resumed job cannot act on another object.
@@ -255,44 +246,4 @@ async fn resolve(
             BackupTask::Prune { group: parse(Name::parse(&group), what)?, retention, scheduled_of: None }
         }
     })
-}
-
-/// List the running and the recently ended backup jobs
-#[utoipa::path(
-    get, path = "/v1/backup/jobs", operation_id = "list_backup_jobs",
-    tag = "backup", responses((status = 200, body = BackupJobList))
-)]
-async fn jobs(State(control): State<ControlHandle>) -> Json<BackupJobList> {
-    let state = control.state();
-    Json(BackupJobList {
-        jobs: state.backups().jobs().iter().map(|(number, it)| job_view(&state, *number, it)).collect(),
-    })
-}
-
-/// Get a backup job
-#[utoipa::path(
-    get, path = "/v1/backup/jobs/{number}", operation_id = "get_backup_job",
-    tag = "backup", params(("number" = u64, Path, description = "Number of the job")),
-    responses((status = 200, body = BackupJobView), (status = 404, body = ErrorBody))
-)]
-async fn job(
-    State(control): State<ControlHandle>,
-    ApiPath(number): ApiPath<u64>,
-) -> Result<Json<BackupJobView>, HttpError> {
-    Ok(show_job(&control.state(), number)?)
-}
-
-/// Cancel a backup job
-///
-/// The job ends once it has deleted its snapshot, or the volumes that it was restoring.
-#[utoipa::path(
-    delete, path = "/v1/backup/jobs/{number}", operation_id = "cancel_backup_job",
-    tag = "backup", params(("number" = u64, Path, description = "Number of the job")),
-    responses((status = 200, body = BackupJobView), (status = 404, body = ErrorBody))
-)]
-async fn cancel_job(
-    Caller(control): Caller,
-    ApiPath(number): ApiPath<u64>,
-) -> Result<Json<BackupJobView>, HttpError> {
-    Ok(show_job(&control.submit(Action::Backup(BackupAction::Cancel { job: number })).await?.state, number)?)
 }

@@ -130,7 +130,9 @@ fn held_snapshot_expires_only_after_its_release() {
         submit(BackupAction::Start { id: id_of("job"), repository: name("r"), task }).await;
         sleep_ms(env, INTERVAL_MS).await;
         wait_until(env, "a later one is pruned", || periods(&control) == [first, first + 2, first + 3]).await;
-        submit(BackupAction::Cancel { job: 1 }).await;
+        let operation =
+            control.state().operations().values().rfind(|it| it.kind.backup().is_some()).unwrap().id;
+        control.submit(Action::CancelOperation { operation }).await.unwrap();
         wait_until(env, "it is pruned", || periods(&control) == [first + 2, first + 3]).await;
     });
 }

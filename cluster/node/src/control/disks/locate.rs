@@ -425,7 +425,6 @@ mod tests {
             origin: None,
             parent: None,
             base_of: None,
-            flatten: None,
             limits: QosLimits::default(),
             failure: None,
             identity,

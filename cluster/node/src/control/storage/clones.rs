@@ -12,10 +12,14 @@ use ashlar_control::service::ControlHandle;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
 use ashlar_env::{Clock, Instant, Spawn, units};
-use ashlar_state::{Action, Flatten, Group, State, Tombstone, Volume, VolumeId};
+use ashlar_state::{
+    Action, Group, Operation, OperationKind, OperationReport, OperationState, State, Tombstone, VolumeId,
+};
+use futures_lite::future::or;
 
 use super::GroupLanes;
 use super::dispatch::Dispatcher;
+use super::operations::released;
 use crate::platform::Platform;
 use crate::settings::Planted;
 
@@ -31,6 +35,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// may depend on one that the engine has failed to delete.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 
+const AWAITING_SNAPSHOTS: &str = "copied; its earlier snapshots depend on the origin until they are deleted";
+
 /// The last attempt to flatten a volume.
 #[derive(Clone, Copy)]
 struct Attempt {
@@ -40,13 +46,24 @@ struct Attempt {
     snapshots: Option<(u64, usize)>,
 }
 
+/// Returns the operations that flatten a volume on this node, with that volume and its group.
+fn flattenings(state: &State) -> impl Iterator<Item = (&Operation, VolumeId, &Group)> {
+    state.local_operations().filter_map(|operation| match operation.kind {
+        OperationKind::FlattenVolume { id, .. } => {
+            Some((operation, id, &state.groups()[&state.volumes()[&id].group()]))
+        }
+        _ => None,
+    })
+}
+
 pub(super) struct CloneMonitor<P: Platform> {
     env: P::Env,
     dispatcher: Rc<Dispatcher<P>>,
     control: ControlHandle,
     lanes: Rc<GroupLanes<P>>,
     planted: Planted,
-    attempts: RefCell<BTreeMap<VolumeId, Attempt>>,
+    /// By operation.
+    attempts: RefCell<BTreeMap<u64, Attempt>>,
     is_deleting: Cell<bool>,
 }
 
@@ -65,7 +82,10 @@ impl<P: Platform> CloneMonitor<P> {
     /// Runs for as long as the node does.
     pub async fn run(self: Rc<Self>) {
         loop {
-            self.control.wait_for_state(|state| state.has_clone_work().then_some(())).await;
+            let has_work = |state: &State| {
+                state.catalog().has_bases(state.local_node()) || flattenings(state).next().is_some()
+            };
+            self.control.wait_for_state(|state| has_work(state).then_some(())).await;
             let state = self.control.state();
             if self.control.phase() == Phase::Ready && self.lanes.is_state_trusted() {
                 self.start_flattening(&state);
@@ -90,32 +110,38 @@ impl<P: Platform> CloneMonitor<P> {
 
     fn start_flattening(self: &Rc<Self>, state: &State) {
         let mut attempts = self.attempts.borrow_mut();
-        let is_wanted = |id: &VolumeId| state.volumes().get(id).is_some_and(|it| it.flatten.is_some());
+        let is_wanted =
+            |id: &u64| state.operations().get(id).is_some_and(|it| it.pending.contains(&state.local_node()));
         attempts.retain(|id, attempt| attempt.ended_at.is_none() || is_wanted(id));
         let running = attempts.values().filter(|attempt| attempt.ended_at.is_none()).count();
-        let is_due = |volume: &&Volume| self.is_due(state, volume, attempts.get(&volume.id));
-        let mut due: Vec<_> = state.flattening_volumes().filter(is_due).collect();
+        let mut due: Vec<_> = flattenings(state)
+            .filter(|(it, _, group)| self.is_due(state, it, group, attempts.get(&it.id)))
+            .collect();
         // Volumes whose parents are unreachable must not starve the others.
-        due.sort_by_key(|volume| attempts.get(&volume.id).and_then(|attempt| attempt.ended_at));
-        for volume in due.into_iter().take(RUNNING_MAX.saturating_sub(running)) {
-            attempts.insert(volume.id, Attempt { ended_at: None, snapshots: None });
-            let (this, id, group) = (Rc::clone(self), volume.id, state.groups()[&volume.group()].clone());
+        due.sort_by_key(|(it, ..)| attempts.get(&it.id).and_then(|attempt| attempt.ended_at));
+        for (&Operation { id, epoch, .. }, volume, group) in
+            due.into_iter().take(RUNNING_MAX.saturating_sub(running))
+        {
+            attempts.insert(id, Attempt { ended_at: None, snapshots: None });
+            let (this, group) = (Rc::clone(self), group.clone());
             self.env.spawn(async move {
                 let latest = group.snapshots.last_key_value().map_or(0, |(latest, _)| *latest);
-                let snapshots = this.flatten(id, &group).await.then_some((latest, group.snapshots.len()));
+                let stopped = async {
+                    released(&this.control, id).await;
+                    false
+                };
+                let is_copied = or(stopped, this.flatten(id, epoch, volume, &group)).await;
+                let snapshots = is_copied.then_some((latest, group.snapshots.len()));
                 this.attempts.borrow_mut().insert(id, Attempt { ended_at: Some(this.env.now()), snapshots });
             });
         }
     }
 
-    fn is_due(&self, state: &State, volume: &Volume, last: Option<&Attempt>) -> bool {
-        let group = &state.groups()[&volume.group()];
+    fn is_due(&self, state: &State, operation: &Operation, group: &Group, last: Option<&Attempt>) -> bool {
         // The engine must have seen the deletion of every snapshot that the state no longer lists.
         let is_pending =
             |it: &Tombstone| matches!(it, Tombstone::Snapshot { group: id, .. } if *id == group.id);
-        if matches!(volume.flatten, Some(Flatten::Failed { .. }))
-            || state.tombstones_of(state.local_node()).any(is_pending)
-        {
+        if state.tombstones_of(state.local_node()).any(is_pending) {
             return false;
         }
         let Some(&Attempt { ended_at, snapshots }) = last else { return true };
@@ -123,40 +149,47 @@ impl<P: Platform> CloneMonitor<P> {
         match snapshots {
             None => waited >= RETRY_DELAY,
             Some((latest, count)) => {
-                volume.flatten == Some(Flatten::Copying)
+                operation.state() == OperationState::Running
                     || group.snapshots.range(..=latest).count() < count
                     || waited >= RECHECK_INTERVAL
             }
         }
     }
 
-    /// Flattens a volume, and commits the outcome. Returns false if another attempt is needed.
-    async fn flatten(&self, volume: VolumeId, group: &Group) -> bool {
+    /// Flattens a volume, and commits the outcome. Returns false if another attempt is needed. Dropping the future
+    /// stops the lanes.
+    async fn flatten(&self, operation: u64, epoch: u64, volume: VolumeId, group: &Group) -> bool {
         // The lanes of a group that is not open must not be placed.
         if !group.lanes().all(|lane| self.dispatcher.placement().reactor_of(LaneKey(lane.0)).is_some()) {
             return false;
         }
         let ignores_snapshots = self.planted.release_pin_early();
+        let (_attempt, dropped) = async_channel::bounded::<()>(1);
         let results = self.dispatcher.on_group(group.id, async move |engine, part| {
             let lane = engine.lanes().lane(part.key).ok_or(LaneError::Closed)?;
             let number = lane.number_of(units::VolumeId(volume.0)).ok_or(LaneError::NoVolume)?;
-            lane.flatten(number).await?;
+            or(lane.flatten(number), async { dropped.recv().await.map_err(|_| LaneError::Closed) }).await?;
             // A page that a concurrent checkpoint has freed reads as corrupt, so an error proves nothing.
             let is_independent = lane.is_independent(number).await.map_err(|_| LaneError::Closed)?;
             Ok::<_, LaneError>(is_independent || ignores_snapshots)
         });
         let Ok(results) = results.await else { return false };
-        let pending = match results.into_iter().collect::<Result<Vec<_>, _>>() {
+        let action = match results.into_iter().collect::<Result<Vec<_>, _>>() {
             Ok(lanes) if lanes.len() != usize::from(group.policy.lanes) => return false,
-            Ok(lanes) => lanes.contains(&false).then_some(Flatten::AwaitingSnapshots),
+            Ok(lanes) if lanes.contains(&false) => {
+                let (state, message) = (OperationState::Waiting, Some(AWAITING_SNAPSHOTS.to_owned()));
+                let report = OperationReport { state, message, ..OperationReport::default() };
+                Action::ReportOperation { operation, epoch, report }
+            }
+            Ok(_) => Action::FinishOperation { operation, failure: None },
             Err(error) if error.is_data_error() || error == LaneError::Full => {
-                Some(Flatten::Failed { cause: error.to_string() })
+                Action::FinishOperation { operation, failure: Some(error.to_string()) }
             }
             Err(error) => {
                 tracing::debug!(%volume, "cannot flatten the volume, will retry: {error}");
                 return false;
             }
         };
-        self.control.submit(Action::FinishFlatten { volume, pending }).await.is_ok()
+        self.control.submit(action).await.is_ok()
     }
 }

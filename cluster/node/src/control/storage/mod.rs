@@ -254,7 +254,8 @@ impl<P: Platform> NodeStorage<P> {
                 OperationKind::DrainDevice { device, .. } => self.drainer.start(device, operation.id),
                 OperationKind::RebuildReplicas {} => _ = self.rebuilder.resume(),
                 OperationKind::CheckGroups { .. } => self.checker.fail_interrupted(operation.id),
-                OperationKind::OptimizeGroup { .. } => {}
+                // The runners of the other kinds watch the state.
+                _ => {}
             }
         }
     }
@@ -457,10 +458,6 @@ impl<P: Platform> Storage for NodeStorage<P> {
 
     fn check_groups(&self, operation: u64, group: Option<GroupId>) -> LocalBoxFuture<'_, ()> {
         Box::pin(self.checker.start(operation, group))
-    }
-
-    fn stop_check(&self, operation: u64) -> LocalBoxFuture<'_, ()> {
-        Box::pin(self.checker.cancel(operation))
     }
 
     fn check_result(&self, operation: u64) -> LocalBoxFuture<'_, Option<Vec<CheckedGroup>>> {

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{Compression, Name, RemoteChange, VolumeId, VolumeName};
+use crate::{Compression, Name, OperationProgress, RemoteChange, VolumeId, VolumeName};
 
 /// Maximum number of mirrored groups in a cluster.
 pub const MIRRORS_MAX: usize = 1024;
@@ -152,6 +152,18 @@ impl IncomingPoint {
     /// Returns true if the volumes equal the point, so that only local work remains.
     pub fn is_complete(&self) -> bool {
         self.cursor.is_some_and(|cursor| cursor.volumes >= self.layout.volumes.len())
+    }
+
+    /// Returns the position of the cursor in the address ranges of all volumes.
+    pub(crate) fn progress(&self) -> OperationProgress {
+        let cursor = self.cursor.unwrap_or_default();
+        let sizes = self.layout.volumes.iter().map(|volume| volume.size_bytes);
+        OperationProgress {
+            done_bytes: sizes.clone().take(cursor.volumes).fold(cursor.offset_bytes, u64::saturating_add),
+            total_bytes: sizes.fold(0, u64::saturating_add),
+            transferred_bytes: cursor.received_bytes,
+            steps: 0,
+        }
     }
 }
 

@@ -1,31 +1,14 @@
-//! Clones in other groups than their snapshot's, and flattening.
+//! Clones in other groups than their snapshot's.
 //!
 //! Such a clone inherits from a *base*: a hidden, read-only clone in the snapshot's own group, which all clones
 //! of the same volume and snapshot share. A base is otherwise an ordinary volume, so it keeps its group alive,
 //! and every node has a path to it. [`Volume::parent`] pins it. Its owner deletes it once it is
 //! [unused](crate::State::unused_bases).
 
-use serde::{Deserialize, Serialize};
-
 use crate::{NewClone, SnapshotVolumeName, Volume, VolumeId, VolumeName};
 
 /// Maximum number of bases through which a volume inherits. Each adds a round trip to some reads.
 pub const ANCESTORS_MAX: usize = 16;
-
-/// The progress of a request to make a clone independent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(tag = "state", rename_all = "snake_case", deny_unknown_fields)]
-pub enum Flatten {
-    /// The owner is copying the shared blocks.
-    Copying,
-    /// The blocks have been copied, but earlier snapshots of the clone still depend on its source.
-    AwaitingSnapshots,
-    /// The copy has stopped. The clone is intact, and still depends on its source.
-    Failed {
-        /// Human-readable cause.
-        cause: String,
-    },
-}
 
 impl NewClone {
     /// Returns the request for a base of `from`.

@@ -1,4 +1,4 @@
-//! Stored data: devices, groups, volumes, snapshots and the operations on them.
+//! Stored data: devices, groups, volumes and snapshots.
 
 pub(crate) mod clone;
 pub(crate) mod dedup;
@@ -8,6 +8,5 @@ pub(crate) mod generation;
 pub(crate) mod group;
 pub(crate) mod lane;
 pub(crate) mod location;
-pub(crate) mod operation;
 pub(crate) mod snapshot;
 pub(crate) mod volume;

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::device::is_absolute;
-use crate::{ApiErrorKind, DiskIdentity, Flatten, Name, Origin, QosLimits, Reason, VolumeName};
+use crate::{ApiErrorKind, DiskIdentity, Name, Origin, QosLimits, Reason, VolumeName};
 
 /// Maximum number of volumes in a cluster.
 pub const VOLUMES_MAX: usize = 1_000_000;
@@ -99,9 +99,6 @@ pub struct Volume {
     /// The name of its origin snapshot, if the volume is a [base](Volume::is_base).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base_of: Option<Name>,
-    /// The progress of a request to flatten the clone, until it is independent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub flatten: Option<Flatten>,
     /// QoS limits, shared by all hosts.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,

@@ -8,8 +8,9 @@ use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::VerifyReport;
 use ashlar_env::Spawn;
 use ashlar_state::{GroupId, Name, State, VolumeId};
+use futures_lite::future::{or, pending};
 
-use super::{finish, is_shutting_down};
+use super::{finish, is_shutting_down, released};
 use crate::control::storage::dispatch::Dispatcher;
 use crate::control::storage::placement::GroupLane;
 use crate::data::Stopped;
@@ -40,7 +41,13 @@ impl<P: Platform> Checker<P> {
             .await;
         let checker = Rc::clone(self);
         self.env.spawn(async move {
-            let _ = checker.run(operation, group).await;
+            let cancel = async {
+                released(&checker.control, operation).await;
+                checker.dispatcher.on_all(async move |engine| engine.verifier().cancel(operation)).await?;
+                // The run notices that, and cleans up.
+                pending().await
+            };
+            let _ = or(checker.run(operation, group), cancel).await;
         });
     }
 
@@ -49,10 +56,6 @@ impl<P: Platform> Checker<P> {
         let (env, control) = (self.env.clone(), self.control.clone());
         let failure = Some("it was interrupted by a shutdown of the node".to_owned());
         self.env.spawn(async move { finish(&env, &control, operation, failure).await });
-    }
-
-    pub async fn cancel(&self, operation: u64) {
-        let _ = self.dispatcher.on_all(async move |engine| engine.verifier().cancel(operation)).await;
     }
 
     /// Returns the findings of a check so far, or `None` if they are no longer retained.

@@ -15,7 +15,7 @@ use std::time::Duration;
 use ashlar_api::Phase;
 use ashlar_control::service::ControlHandle;
 use ashlar_env::Env;
-use ashlar_state::Action;
+use ashlar_state::{Action, State};
 
 use crate::data::engine::coordinator::is_transient;
 
@@ -39,6 +39,12 @@ async fn finish(env: &impl Env, control: &ControlHandle, operation: u64, failure
         }
         env.sleep_until(env.now().plus(FINISH_RETRY_INTERVAL)).await;
     }
+}
+
+/// Waits until this node has no part in `operation` any more, because that has ended or has another runner.
+pub(super) async fn released(control: &ControlHandle, operation: u64) {
+    let is_released = |state: &State| state.local_operations().all(|it| it.id != operation);
+    control.wait_for_state(|state| is_released(state).then_some(())).await;
 }
 
 /// Returns true if the node is shutting down. Operations then fail because their lanes are closed, which must

@@ -1,7 +1,7 @@
 //! Optimizes groups on request: runs a round of their dedup domain, and then their lanes' background work.
 //!
-//! The operation reaches the lanes by calls, so it runs on any node and follows a group that moves. Every step
-//! can be repeated, so a startup simply resumes it.
+//! The operation reaches the lanes by calls, so any node can run it. Every step can be repeated, so the next runner
+//! simply starts again.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -16,7 +16,7 @@ use ashlar_env::{Clock, Spawn};
 use ashlar_state::{GroupId, OperationKind, State};
 use futures_lite::future::or;
 
-use super::{finish, is_shutting_down};
+use super::{finish, is_shutting_down, released};
 use crate::control::storage::dispatch::Dispatcher;
 use crate::ownership::lane_keys;
 use crate::platform::Platform;
@@ -57,8 +57,7 @@ impl<P: Platform> Optimizer<P> {
     }
 
     async fn perform(self: Rc<Self>, operation: u64, group: GroupId) {
-        let has_ended = |state: &State| state.local_operations().all(|it| it.id != operation);
-        let ended = || self.control.wait_for_state(|state| has_ended(state).then_some(()));
+        let ended = || released(&self.control, operation);
         let work = async {
             let failure = self.optimize(group).await.err().map(|error| error.to_string());
             if !is_shutting_down(&self.control) {

@@ -1,13 +1,9 @@
-//! Jobs on backup repositories.
-//!
-//! A job first gets its outcome, from its runner or by cancellation. The runner then deletes the snapshots or
-//! volumes that this outcome makes obsolete, and ends the job. A former runner therefore never deletes anything
-//! that its successor needs.
+//! The work of operations on backup repositories.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{GroupId, Name, NodeId, Retention, SnapshotName};
+use crate::{GroupId, Name, Retention, SnapshotName};
 
 /// The task of a job. Backups are named like snapshots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,14 +62,15 @@ pub enum BackupTask {
 }
 
 impl BackupTask {
-    /// Describes the task as a request, such as `verify backup vm@monday`.
-    pub fn describe(&self) -> String {
+    /// Describes the task as a request, such as `verify backup vm@monday in repository vault`.
+    pub fn describe(&self, repository: &Name) -> String {
+        let place = format!("repository {repository}");
         match self {
-            Self::Create { backup, .. } => format!("create backup {backup}"),
-            Self::Restore { backup, to, .. } => format!("restore backup {backup} to group {to}"),
-            Self::Verify { backup, .. } => format!("verify backup {backup}"),
-            Self::Delete { backup, .. } => format!("delete backup {backup}"),
-            Self::Prune { group, .. } => format!("prune the backups of group {group}"),
+            Self::Create { backup, .. } => format!("create backup {backup} in {place}"),
+            Self::Restore { backup, to, .. } => format!("restore backup {backup} from {place} to group {to}"),
+            Self::Verify { backup, .. } => format!("verify backup {backup} in {place}"),
+            Self::Delete { backup, .. } => format!("delete backup {backup} from {place}"),
+            Self::Prune { group, .. } => format!("prune the backups of group {group} in {place}"),
         }
     }
 
@@ -83,45 +80,7 @@ impl BackupTask {
     }
 }
 
-/// The progress of a job.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct BackupProgress {
-    /// The part of `total_bytes` that is done.
-    pub done_bytes: u64,
-    /// The size of the address ranges that the job covers.
-    pub total_bytes: u64,
-    /// The size of the uploaded, downloaded or deleted objects.
-    pub transferred_bytes: u64,
-    /// The number of leading regions that a restore or verification has completed.
-    pub regions: u64,
-}
-
-/// The result of a job.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum BackupOutcome {
-    /// It has succeeded.
-    Done,
-    /// It has failed, and is not retried.
-    Failed,
-    /// An operator has cancelled it.
-    Cancelled,
-}
-
-/// A report from the runner of a job.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct BackupReport {
-    /// The progress.
-    pub progress: BackupProgress,
-    /// The result, which is final once it is set.
-    pub outcome: Option<BackupOutcome>,
-    /// A remark on a success, and otherwise the latest error.
-    pub message: Option<String>,
-}
-
-/// A running or recently ended job.
+/// The work of an [`Operation`](crate::Operation) on a repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupJob {
@@ -131,33 +90,8 @@ pub struct BackupJob {
     pub repository: Name,
     /// Its task.
     pub task: BackupTask,
-    /// The node that started it, or that last reported on it.
-    pub node: NodeId,
     /// The snapshot that a backup reads.
     pub snapshot: Option<Name>,
     /// The import session of a restore, and otherwise 0. All runners share it, because they write the same bytes.
     pub session: u64,
-    /// The latest report.
-    pub report: BackupReport,
-    /// When it started, in milliseconds since 1970 UTC.
-    pub started_ms: u64,
-    /// When it ended, in milliseconds since 1970 UTC.
-    pub ended_ms: Option<u64>,
-}
-
-impl BackupJob {
-    /// Returns a job that `node` is about to start.
-    pub(crate) fn new(id: Uuid, repository: &Name, task: &BackupTask, node: NodeId, time_ms: u64) -> Self {
-        Self {
-            id,
-            repository: repository.clone(),
-            task: task.clone(),
-            node,
-            snapshot: None,
-            session: 0,
-            report: BackupReport::default(),
-            started_ms: time_ms,
-            ended_ms: None,
-        }
-    }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::retention::period_of;
-use crate::{BackupLocation, BackupReport, BackupTask, GroupId, Map, Name, NodeId, Retention};
+use crate::{BackupLocation, BackupTask, GroupId, Map, Name, Retention};
 
 /// After a failure, a schedule tries again within this time.
 const RETRY_SECONDS: u64 = 900;
@@ -65,13 +65,13 @@ pub struct BackupRepository {
 }
 
 impl BackupRepository {
-    /// Returns how the names of the snapshots that its jobs take begin. The job's number follows.
+    /// Returns how the names of the snapshots that its jobs take begin. The operation's number follows.
     pub fn snapshot_prefix(&self) -> String {
         format!("backup-{:08x}-", self.id.as_fields().0)
     }
 }
 
-/// A change of a backup repository, schedule or job.
+/// A change of a backup repository or schedule, or the start of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum BackupAction {
@@ -98,7 +98,7 @@ pub enum BackupAction {
         /// The schedule.
         schedule: Option<BackupSchedule>,
     },
-    /// Start a job.
+    /// Start a job, as an operation.
     Start {
         /// A new UUID.
         id: Uuid,
@@ -106,25 +106,6 @@ pub enum BackupAction {
         repository: Name,
         /// The task of the job.
         task: BackupTask,
-    },
-    /// Record the progress or the outcome of a job.
-    Report {
-        /// The job's number.
-        job: u64,
-        /// Its runner.
-        node: NodeId,
-        /// The report.
-        report: BackupReport,
-    },
-    /// Cancel a job, unless it has an outcome.
-    Cancel {
-        /// The job's number.
-        job: u64,
-    },
-    /// End a job that has an outcome. This opens a restored group to hosts.
-    End {
-        /// The job's number.
-        job: u64,
     },
 }
 
@@ -137,14 +118,7 @@ impl BackupAction {
                 format!("schedule backups of group {group}")
             }
             Self::SetSchedule { group, .. } => format!("remove the backup schedule of group {group}"),
-            Self::Start { task, .. } => task.describe(),
-            Self::Report { job, .. } => format!("record the progress of backup job {job}"),
-            Self::Cancel { job } => format!("cancel backup job {job}"),
-            Self::End { job } => format!("end backup job {job}"),
+            Self::Start { repository, task, .. } => task.describe(repository),
         }
-    }
-
-    pub(crate) fn label(&self) -> &'static str {
-        if matches!(self, Self::Report { .. }) { "report_backup" } else { "backup" }
     }
 }

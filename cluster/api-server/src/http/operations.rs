@@ -1,0 +1,108 @@
+//! `/v1/operations`
+
+use std::sync::Arc;
+
+use ashlar_api::{ErrorBody, OperationList, OperationView};
+use ashlar_control::service::{ControlHandle, Live, Scope, operation_view};
+use ashlar_state::{self as state, Action, ApiError, Operation, OperationKind};
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::error::HttpError;
+use super::extract::{ApiPath, Caller};
+use super::report;
+
+/// The response to a request that continues in the background.
+pub type Accepted = (StatusCode, Json<OperationView>);
+
+pub fn routes() -> OpenApiRouter<ControlHandle> {
+    OpenApiRouter::new().routes(routes!(list_operations)).routes(routes!(show_operation, cancel_operation))
+}
+
+/// Returns true if only the runners know the progress. Asking them takes seconds if a node is unresponsive.
+fn has_live_progress(operation: &Operation) -> bool {
+    use OperationKind::{CheckGroups, DrainDevice, RebuildReplicas};
+    operation.is_running()
+        && matches!(operation.kind, CheckGroups { .. } | DrainDevice { .. } | RebuildReplicas {})
+}
+
+async fn live(control: &ControlHandle, state: &Arc<state::State>, is_needed: bool) -> Live {
+    if is_needed { report(control, state, Scope::NONE).await } else { Live::default() }
+}
+
+async fn view(
+    control: &ControlHandle,
+    state: &Arc<state::State>,
+    operation: &Operation,
+) -> Json<OperationView> {
+    Json(operation_view(state, &live(control, state, has_live_progress(operation)).await, operation))
+}
+
+/// Responds with the newest operation for which `is_this` holds. It may have ended already.
+pub async fn started(
+    control: &ControlHandle,
+    state: &Arc<state::State>,
+    is_this: impl Fn(&OperationKind) -> bool,
+) -> Accepted {
+    let operation = state.operations().values().rfind(|operation| is_this(&operation.kind));
+    let operation = operation.expect("the command's resulting state contains the operation");
+    (StatusCode::ACCEPTED, view(control, state, operation).await)
+}
+
+async fn show(
+    control: &ControlHandle,
+    state: &Arc<state::State>,
+    number: u64,
+) -> Result<Json<OperationView>, ApiError> {
+    let operation =
+        state.find_operation(number).map_err(|it| it.into_error(format!("show operation {number}")))?;
+    Ok(view(control, state, operation).await)
+}
+
+/// List running and recently ended operations
+#[utoipa::path(
+    get, path = "/v1/operations", tag = "operations", responses((status = 200, body = OperationList))
+)]
+async fn list_operations(State(control): State<ControlHandle>) -> Json<OperationList> {
+    let state = control.state();
+    let is_needed = state.running_operations().any(has_live_progress);
+    let live = live(&control, &state, is_needed).await;
+    let operations = state.operations().values().map(|it| operation_view(&state, &live, it)).collect();
+    Json(OperationList { operations })
+}
+
+/// Get an operation
+#[utoipa::path(
+    get, path = "/v1/operations/{number}", tag = "operations",
+    params(("number" = u64, Path, description = "Number of the operation")),
+    responses((status = 200, body = OperationView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
+)]
+async fn show_operation(
+    State(control): State<ControlHandle>,
+    ApiPath(number): ApiPath<u64>,
+) -> Result<Json<OperationView>, HttpError> {
+    Ok(show(&control, &control.state(), number).await?)
+}
+
+/// Cancel an operation
+///
+/// A backup ends once it has deleted its snapshot, and a restore once it has deleted its volumes. Rebuilds, drains of
+/// devices and the transfers of mirrors cannot be cancelled.
+#[utoipa::path(
+    delete, path = "/v1/operations/{number}", tag = "operations",
+    params(("number" = u64, Path, description = "Number of the operation")),
+    responses(
+        (status = 202, body = OperationView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
+async fn cancel_operation(
+    Caller(control): Caller,
+    ApiPath(number): ApiPath<u64>,
+) -> Result<Accepted, HttpError> {
+    let applied = control.submit(Action::CancelOperation { operation: number }).await?;
+    Ok((StatusCode::ACCEPTED, show(&control, &applied.state, number).await?))
+}

@@ -1,0 +1,301 @@
+//! Rules that tie operations to the other domains: who runs them, and what their end changes.
+
+use super::State;
+use crate::error::ensure;
+use crate::model::event::Outcome;
+use crate::operations::Subject;
+use crate::{
+    ApiErrorKind, BackupTask, Event, Group, MirrorRole, Name, NodeId, Operation, OperationKind,
+    OperationProgress, OperationReport, OperationState, Reason, VolumeId, VolumeName,
+};
+
+/// The number of running operations at which no further flattening starts. A failover visits all of them.
+const RUNNING_MAX: usize = 4096;
+
+impl State {
+    /// Returns running and recently ended operations by number.
+    pub fn operations(&self) -> &crate::Map<u64, Operation> {
+        self.operations.all()
+    }
+
+    /// Looks up an operation by number. The error tells the operator how to find an existing one.
+    pub fn find_operation(&self, id: u64) -> Result<&Operation, Reason> {
+        self.operations.find(id)
+    }
+
+    /// Returns the operations that have not ended.
+    pub fn running_operations(&self) -> impl Iterator<Item = &Operation> {
+        self.operations.running()
+    }
+
+    /// Returns the running operations whose part the local node has not finished.
+    pub fn local_operations(&self) -> impl Iterator<Item = &Operation> {
+        self.operations.pending_on(self.local_node())
+    }
+
+    /// Returns the operation that is flattening `volume`.
+    pub fn flattening_of(&self, volume: VolumeId) -> Option<&Operation> {
+        self.operations.of(&Subject::Clone(volume))
+    }
+
+    /// Returns the node that works on the mirror of `group`, and thus runs its transfers.
+    pub fn mirror_runner(&self, group: &Name) -> NodeId {
+        self.key_holder_for(self.portable_runner(self.catalog.groups().get(group), None))
+    }
+
+    /// Returns the node that must run `kind`, which `previous` has submitted or run so far.
+    fn runner_of(&self, kind: &OperationKind, previous: NodeId) -> NodeId {
+        let by_id = |id| self.catalog.group_by_id(id).map(|(_, group)| group);
+        match kind {
+            OperationKind::DrainDevice { .. }
+            | OperationKind::DrainNode { .. }
+            | OperationKind::RebuildReplicas {}
+            | OperationKind::CheckGroups { .. } => previous,
+            OperationKind::FlattenVolume { id, .. } => {
+                self.catalog.volumes().get(id).map_or(previous, |it| self.catalog.groups()[&it.group()].owner)
+            }
+            OperationKind::OptimizeGroup { id, .. } => self.portable_runner(by_id(*id), Some(previous)),
+            OperationKind::Backup(job) => {
+                let group = match &job.task {
+                    BackupTask::Restore { to, .. } => self.catalog.groups().get(to),
+                    task => task.source().and_then(by_id),
+                };
+                self.key_holder_for(self.portable_runner(group, Some(previous)))
+            }
+            OperationKind::MirrorTransfer { group, .. } => self.mirror_runner(group),
+        }
+    }
+
+    /// Returns the first live node among the owner of `group`, the `previous` runner, and all others.
+    fn portable_runner(&self, group: Option<&Group>, previous: Option<NodeId>) -> NodeId {
+        let preferred = group.map(|it| it.owner).into_iter().chain(previous);
+        let members = || {
+            let all = preferred.clone().chain(self.membership.nodes().keys().copied());
+            all.filter(|node| self.membership.check_member(*node).is_ok())
+        };
+        let live = members().find(|node| self.membership.incarnation_of(*node).is_some());
+        live.or_else(|| members().next()).or(previous).unwrap_or(NodeId::FIRST)
+    }
+
+    /// Starts an operation that the local node has submitted, and returns its number.
+    pub(super) fn start_operation(&mut self, kind: OperationKind, time_ms: u64) -> u64 {
+        let runner = self.runner_of(&kind, self.local_node());
+        self.operations.start(kind, [runner].into(), time_ms)
+    }
+
+    /// Settles the operations if `events` may have changed a runner, or the object of an operation.
+    pub(super) fn follow_operations(&mut self, events: &mut Vec<Event>, time_ms: u64) {
+        let is_relevant = |event: &Event| {
+            matches!(
+                event,
+                Event::GroupsReassigned { .. }
+                    | Event::IncarnationChanged { .. }
+                    | Event::MasterKeysChanged
+                    | Event::NodeChanged { .. }
+                    | Event::NodeRemoved { .. }
+                    | Event::VolumeCreated { .. }
+                    | Event::VolumeDeleted { .. }
+            )
+        };
+        if events.iter().any(is_relevant) {
+            events.extend(self.settle_operations(time_ms));
+        }
+    }
+
+    /// Ends the operations that have nothing left to do, and gives each of the others to the node that must run it.
+    pub(super) fn settle_operations(&mut self, time_ms: u64) -> Vec<Event> {
+        let (before, mut events) = (self.operations.clone(), Vec::new());
+        for operation in before.running() {
+            let (id, node) = (operation.id, operation.runner());
+            let end = match &operation.kind {
+                OperationKind::DrainNode { .. } if self.catalog.stored_group_count(node) == 0 => {
+                    Some((OperationState::Done, None))
+                }
+                OperationKind::DrainNode { .. }
+                    if !self.membership.nodes().get(&node).is_some_and(|it| it.draining) =>
+                {
+                    Some((OperationState::Cancelled, None))
+                }
+                OperationKind::FlattenVolume { id, .. } if !self.catalog.volumes().contains_key(id) => {
+                    Some((OperationState::Cancelled, Some("the volume was deleted")))
+                }
+                _ => None,
+            };
+            events.extend(match end {
+                Some((outcome, remark)) => Some(self.operations.end(id, outcome, remark, time_ms)),
+                None => self.operations.assign(id, self.runner_of(&operation.kind, node)),
+            });
+        }
+        events
+    }
+
+    /// Marks a node as draining, which starts an operation, or lets it take replicas again, which cancels that.
+    pub(super) fn drain_node(&mut self, node: NodeId, draining: bool, time_ms: u64) -> Outcome {
+        let mut events = self.membership.change_service(node, |it| it.draining = draining)?;
+        if draining && !events.is_empty() {
+            let kind = OperationKind::DrainNode { name: self.membership.node_name(node) };
+            let (operation, load) =
+                (self.operations.start(kind, [node].into(), time_ms), self.node_load(node));
+            let total_bytes = load.bytes.saturating_add(load.draining_bytes);
+            let progress = OperationProgress { total_bytes, ..OperationProgress::default() };
+            self.operations.record(operation, OperationReport { progress, ..OperationReport::default() });
+            events.push(Event::OperationChanged { operation });
+        }
+        Ok(events)
+    }
+
+    /// Starts to optimize a group, unless that is in progress.
+    pub(super) fn optimize_group(&mut self, name: &Name, time_ms: u64) -> Outcome {
+        let kind =
+            OperationKind::OptimizeGroup { group: name.clone(), id: self.catalog.find_group(name)?.id };
+        self.catalog.require_log_volume(name)?;
+        if self.operations.running().any(|operation| operation.kind == kind) {
+            return Ok(Vec::new());
+        }
+        Ok(vec![Event::OperationChanged { operation: self.start_operation(kind, time_ms) }])
+    }
+
+    /// Starts to flatten a clone. If that is waiting for the deletion of snapshots, has its runner look again.
+    pub(super) fn flatten_volume(&mut self, name: &VolumeName, time_ms: u64) -> Outcome {
+        let volume = self.catalog.find_volume(name)?;
+        if let Some(operation) = self.flattening_of(volume.id).map(|it| it.id) {
+            return Ok(Vec::from_iter(self.operations.set_state(operation, OperationState::Running, None)));
+        }
+        if volume.origin.is_none() && volume.parent.is_none() {
+            return Ok(Vec::new());
+        }
+        if self.operations.running().count() >= RUNNING_MAX {
+            return Err(Reason::new(ApiErrorKind::Limit, format!("{RUNNING_MAX} operations are running"))
+                .hint("wait for some of those in `ashlar operation list --running`, or cancel them"));
+        }
+        let kind = OperationKind::FlattenVolume { volume: name.clone(), id: volume.id };
+        Ok(vec![Event::OperationChanged { operation: self.start_operation(kind, time_ms) }])
+    }
+
+    /// Starts, updates or ends the transfer into `group` after a change of its mirror, whose epoch fences the worker.
+    pub(super) fn follow_transfer(&mut self, group: &Name, time_ms: u64) -> Vec<Event> {
+        let (subject, runner) = (Subject::Mirror(group.clone()), self.mirror_runner(group));
+        let mirror = self.mirrors.all().get(group);
+        let incoming = mirror.and_then(|it| it.progress.incoming.as_ref());
+        let mut events = Vec::new();
+        if let Some(Operation { id, kind: OperationKind::MirrorTransfer { point, .. }, .. }) =
+            self.operations.of(&subject).cloned()
+            && incoming.is_none_or(|it| it.name != point)
+        {
+            let has_arrived = mirror.is_some_and(|it| it.progress.points.iter().any(|it| it.name == point));
+            let outcome = if has_arrived { OperationState::Done } else { OperationState::Cancelled };
+            events.push(self.operations.end(id, outcome, None, time_ms));
+        }
+        let Some((mirror, incoming)) = mirror.zip(incoming) else { return events };
+        let id = self.operations.of(&subject).map(|it| it.id).unwrap_or_else(|| {
+            let (group, remote, point) = (group.clone(), mirror.remote.clone(), incoming.name.clone());
+            self.operations.start(
+                OperationKind::MirrorTransfer { group, remote, point },
+                [runner].into(),
+                time_ms,
+            )
+        });
+        let (state, message) = match mirror.is_paused || mirror.role == MirrorRole::Suspended {
+            true => (OperationState::Waiting, Some("the mirror is paused or suspended".to_owned())),
+            false => (OperationState::Running, mirror.progress.failure.clone()),
+        };
+        events.extend(
+            self.operations.record(id, OperationReport { state, progress: incoming.progress(), message }),
+        );
+        events
+    }
+
+    /// Records the report of the local node, unless it is a former runner or the operation has an outcome.
+    pub(super) fn report_operation(&mut self, id: u64, epoch: u64, report: &OperationReport) -> Outcome {
+        let operation = self.operations.find(id)?;
+        // Only a backup job has a cleanup. The other kinds get their outcome when they finish.
+        let is_expected = match operation.kind {
+            OperationKind::Backup(_) => true,
+            OperationKind::FlattenVolume { .. } => !report.state.is_outcome(),
+            _ => false,
+        };
+        let is_current = operation.runner() == self.local_node() && operation.epoch == epoch;
+        if !is_expected || !is_current || operation.report.state.is_outcome() {
+            return Err(Reason::new(ApiErrorKind::Conflict, "the node no longer runs the operation"));
+        }
+        Ok(Vec::from_iter(self.operations.record(id, report.clone())))
+    }
+
+    /// Records the end of the local node's part of an operation, and applies its result.
+    pub(super) fn finish_operation(&mut self, id: u64, failure: Option<&str>, time_ms: u64) -> Outcome {
+        let (node, operation) = (self.local_node(), self.operations.find(id)?.clone());
+        // These end when the state shows that their work is done.
+        let ends_by_itself = match operation.kind {
+            OperationKind::MirrorTransfer { .. } => true,
+            OperationKind::DrainNode { .. } => failure.is_none(),
+            _ => false,
+        };
+        if ends_by_itself || !operation.nodes.contains(&node) {
+            let cause = format!("the operation does not run on node {}", self.membership.node_name(node));
+            return Err(Reason::new(ApiErrorKind::Conflict, cause));
+        }
+        let mut events = Vec::new();
+        if !operation.pending.contains(&node) {
+            return Ok(events);
+        }
+        match &operation.kind {
+            OperationKind::DrainDevice { device, .. } => {
+                events.extend(self.devices.finish_drain(*device, failure.is_some()));
+                self.rerank(node);
+            }
+            OperationKind::FlattenVolume { id, .. } if failure.is_none() => self.catalog.release_source(*id),
+            OperationKind::Backup(job) => events = self.end_backup_job(&operation, job)?,
+            _ => {}
+        }
+        events.push(self.operations.finish_part(&self.membership, node, id, failure, time_ms));
+        Ok(events)
+    }
+
+    /// Cancels an operation. It ends at once, unless its runner must clean up.
+    pub(super) fn cancel_operation(&mut self, id: u64, time_ms: u64) -> Outcome {
+        let operation = self.operations.find(id)?;
+        let refusal = |cause| Reason::new(ApiErrorKind::Conflict, cause);
+        match &operation.kind {
+            _ if !operation.is_running() => Ok(Vec::new()),
+            OperationKind::DrainDevice { .. } | OperationKind::RebuildReplicas {} => {
+                Err(refusal("rebuilds and drains of devices run to completion"))
+            }
+            OperationKind::MirrorTransfer { group, .. } => Err(refusal("its mirror would start it again")
+                .hint(format!("run `ashlar mirror pause {group}` instead"))),
+            OperationKind::DrainNode { .. } => self.drain_node(operation.runner(), false, time_ms),
+            OperationKind::Backup(_) => {
+                Ok(Vec::from_iter(self.operations.set_state(id, OperationState::Cancelled, None)))
+            }
+            OperationKind::CheckGroups { .. }
+            | OperationKind::OptimizeGroup { .. }
+            | OperationKind::FlattenVolume { .. } => {
+                Ok(vec![self.operations.end(id, OperationState::Cancelled, None, time_ms)])
+            }
+        }
+    }
+
+    /// Checks the operations, and that the objects and the runners of the running ones exist.
+    pub(super) fn check_operations(&self) -> Result<(), String> {
+        self.operations.check()?;
+        for operation in self.operations.running() {
+            let Operation { id, kind, nodes, pending, .. } = operation;
+            let exists = match kind {
+                OperationKind::DrainDevice { device, .. } => {
+                    self.devices.all().get(device).is_some_and(|it| nodes.iter().eq([&it.node]))
+                }
+                OperationKind::FlattenVolume { id, .. } => {
+                    self.catalog.volumes().get(id).is_some_and(|it| !it.is_base())
+                        && self.flattening_of(*id) == Some(operation)
+                }
+                OperationKind::Backup(job) => self.backups.repositories().contains_key(&job.repository),
+                _ => true,
+            };
+            ensure(exists, || format!("operation {id} ({}) has an unknown object", kind.describe()))?;
+            // A state that was restored from a backup has no member until the bootstrap.
+            let has_runners =
+                kind.is_portable() || pending.iter().all(|node| self.membership.is_member(*node));
+            ensure(has_runners, || format!("operation {id} belongs to an unknown node"))?;
+        }
+        Ok(())
+    }
+}
