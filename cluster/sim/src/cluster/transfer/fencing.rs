@@ -177,10 +177,18 @@ pub fn restore_after_host(seed: u64) -> Result<Report, Failure> {
         // This checkpoints the snapshot, so that the second restore has nothing else to wait for.
         let restore = Action::RestoreSnapshot { snapshot, force: true };
         perform(bed, restore.clone()).await;
+        let began = bed.now();
         let next = async |_: &Cell<bool>| {
             while let Err(error) = bed.submit(restore.clone()).await.expect("the node stays up") {
-                ensure(bed, error.cause.contains("earlier writes"), error.to_string()).await;
-                bed.env.marks().hit("fencing: restore timed out");
+                ensure(bed, bed.now().since(began).as_secs() < 120, format!("no restore succeeds: {error}"))
+                    .await;
+                // After 30 s the device is abandoned, and its group stays closed until the write has ended.
+                let is_closed =
+                    error.kind == ApiErrorKind::Unavailable && bed.now().since(began).as_secs() >= 30;
+                let has_timed_out = error.cause.contains("earlier writes");
+                ensure(bed, has_timed_out || is_closed, error.to_string()).await;
+                ashlar_sim::sometimes!(bed.env.marks(), has_timed_out, "fencing: restore timed out");
+                bed.sleep(MOMENT).await;
             }
         };
         stage.detach_during_writes(Duration::from_secs(40), next).await;
