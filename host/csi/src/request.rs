@@ -70,7 +70,9 @@ impl Capability {
             Ok(Mode::SingleNodeReaderOnly) => (Access::Exclusive, true),
             Ok(Mode::MultiNodeReaderOnly) => (Access::Shared, true),
             Ok(Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter) => (Access::Shared, false),
-            Err(_) => return Err(Error::invalid(format!("access mode {mode} is not supported"))),
+            Ok(Mode::Unknown) | Err(_) => {
+                return Err(Error::invalid(format!("access mode {mode} is not supported")));
+            }
         };
         let mount = match (&capability.block, &capability.mount) {
             (Some(_), None) => return Self { access, read_only: false, mount: None }.restrict(read_only),
