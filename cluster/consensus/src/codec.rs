@@ -1,9 +1,9 @@
-//! The primitives of all encodings: little-endian integers and length-prefixed bytes.
+//! The primitives of the stored formats: little-endian integers and length-prefixed bytes.
 
 use crate::ids::{ClusterId, Incarnation, NodeId};
 
 /// Bound on decoded terms, indexes and counters, so that arithmetic on them cannot overflow.
-const NUMBER_MAX: u64 = 1 << 62;
+pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
 /// Bytes that are not a valid encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

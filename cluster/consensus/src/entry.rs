@@ -159,8 +159,12 @@ pub fn encode(entry: &Entry, out: &mut Vec<u8>) {
 
 /// Decodes and validates the entry at `index`.
 pub fn decode(r: &mut Reader<'_>, index: u64) -> Result<Entry> {
-    let mut entry = Entry { index, term: r.number()?, ..Entry::default() };
-    let bytes = Bytes::copy_from_slice(r.bytes(OPERATION_BYTES_MAX)?);
+    from_payload(index, r.number()?, r.bytes(OPERATION_BYTES_MAX)?)
+}
+
+/// Validates an encoded operation, and returns its entry.
+pub fn from_payload(index: u64, term: u64, payload: &[u8]) -> Result<Entry> {
+    let (mut entry, bytes) = (Entry { index, term, ..Entry::default() }, Bytes::copy_from_slice(payload));
     if Operation::decode(&bytes)?.changes_voters() {
         entry.entry_type = EntryType::EntryConfChange;
         entry.context = bytes;

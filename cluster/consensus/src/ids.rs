@@ -3,13 +3,15 @@
 use std::fmt;
 use std::num::NonZeroU64;
 
+use serde::{Deserialize, Serialize};
+
 /// Identifies one Raft group. Every frame carries it. A rebuilt quorum has a new one, which excludes the
 /// former members. Generate it randomly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClusterId(pub u128);
 
 /// Identifies a member. The cluster assigns ids in increasing order and never reuses one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NodeId(NonZeroU64);
 
 impl NodeId {
@@ -34,7 +36,7 @@ impl fmt::Display for NodeId {
 
 /// One period during which a node may hold a lease. It belongs to one process, and never resumes after its
 /// end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Incarnation {
     /// The node.
     pub node: NodeId,

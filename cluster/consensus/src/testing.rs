@@ -6,13 +6,16 @@ use ashlar_env::{Instant, Rng};
 use bytes::Bytes;
 
 use crate::storage::{Change, MemoryStorage, Storage};
-use crate::wire::{self, Frame};
+use crate::wire::{self, Frame, Message};
 use crate::{
     ClusterId, Committed, Config, Input, Node, NodeId, Profile, Request, StateMachine, Stored, Transmit,
     bootstrap, codec, config, prepare_join, rebuild_from_backup,
 };
 
 const CLUSTER: ClusterId = ClusterId(7);
+/// The offset of the message in a frame for a node whose id is below 128. Its first byte is the position of its
+/// variant.
+pub const MESSAGE_OFFSET: usize = 18;
 /// Bound on the frames that one step of a script delivers.
 const DELIVERIES_MAX: usize = 200;
 
@@ -97,7 +100,7 @@ impl Cluster {
 
     fn deliver(&mut self, from: NodeId, to: u64, frame: &[u8]) {
         if let Ok(decoded) = Frame::decode(frame) {
-            assert_eq!(decoded.encode(), frame, "a frame has one encoding");
+            assert_eq!(Frame::decode(&decoded.encode()), Ok(decoded));
         }
         if let Some((node, _)) = self.nodes.get_mut(to as usize - 1) {
             let _ = node.receive(self.now, from, frame);
@@ -145,6 +148,26 @@ impl Cluster {
     }
 }
 
+/// Changes one of the terms, indexes or offsets of a frame by a small amount.
+fn shift_number(bytes: &mut Vec<u8>, position: usize, value: u8) {
+    let Ok(mut frame) = Frame::decode(bytes) else { return };
+    let mut numbers = match &mut frame.message {
+        Message::Raft(m) => {
+            vec![&mut m.term, &mut m.log_term, &mut m.index, &mut m.commit, &mut m.commit_term]
+        }
+        Message::Chunk { id, offset, .. } | Message::ChunkAck { id, received_bytes: offset } => {
+            vec![&mut id.term, &mut id.index, &mut id.size_bytes, offset]
+        }
+        Message::ReadIndex { mark, index } => vec![&mut mark.boot, &mut mark.sequence, index],
+        Message::LeaseGrant { number, commit, commit_term, .. } => vec![number, commit, commit_term],
+        Message::LeaseRequest { number, .. } => vec![number],
+        Message::Forward(_) | Message::ReadRequest(_) | Message::LeaseReport(_) => return,
+    };
+    let number = numbers.swap_remove(position % numbers.len());
+    *number = number.wrapping_add(u64::from(value % 8)).wrapping_sub(3);
+    *bytes = frame.encode();
+}
+
 /// Runs three nodes by a script of 4-byte steps, which deliver, drop, edit and forge frames, complete writes,
 /// restart nodes, and corrupt stores and backups.
 ///
@@ -172,24 +195,20 @@ pub fn fuzz(mut script: &[u8]) {
             4 => cluster.persist(at),
             5 => cluster.deliver_next(|_| {}),
             6 => drop(cluster.frames.pop_front()),
-            // Offset 25 is the first byte of the message. With action 8, the edit changes the low byte of one
-            // of the five numbers of a Raft message by a small amount.
             7 => cluster.deliver_next(|frame| {
-                let offset = 25 + position % (frame.len() - 25);
+                let offset = MESSAGE_OFFSET + position % (frame.len() - MESSAGE_OFFSET);
                 frame[offset] = value;
             }),
             8..=10 => cluster.deliver_next(|frame| {
-                if let Some(byte) = frame.get_mut(27 + position % 5 * 8) {
-                    *byte = byte.wrapping_add(value % 8).wrapping_sub(3);
-                }
-                if action % 16 == 10 && frame[25] == 1 {
-                    frame[26] = which % 9;
+                shift_number(frame, position, value);
+                // The second byte of a Raft message is its type.
+                if action % 16 == 10 && frame[MESSAGE_OFFSET] == 0 {
+                    frame[MESSAGE_OFFSET + 1] = which % 9;
                 }
             }),
             11 => {
                 let (body, rest) = script.split_at(script.len().min(position / 4 * 4));
-                let header =
-                    [&[wire::VERSION][..], &CLUSTER.0.to_le_bytes(), &(at as u64 + 1).to_le_bytes()].concat();
+                let header = [&[wire::VERSION][..], &CLUSTER.0.to_le_bytes(), &[at as u8 + 1]].concat();
                 let body = &body[..body.len().saturating_sub(position % 4)];
                 cluster.deliver(other, at as u64 + 1, &[&header, body].concat());
                 script = rest;

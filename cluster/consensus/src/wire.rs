@@ -1,16 +1,17 @@
 //! The frames that nodes exchange. Decoding checks everything that does not depend on the receiver's state.
 //!
-//! A frame has a version, the cluster id, the receiver's id and one message. The transport provides framing,
-//! integrity and the sender's id.
+//! A frame has a version, the cluster id, the receiver's id and one message, encoded with `postcard`. Its size bounds
+//! the memory that decoding takes. The transport provides framing, integrity and the sender's id.
 
 use std::time::Duration;
 
 use ashlar_env::Instant;
 use bytes::Bytes;
 use raft::eraftpb::{self, MessageType};
+use serde::{Deserialize, Serialize};
 
-use crate::codec::{DecodeError, Put, Reader, Result, require};
-use crate::entry::{self, OPERATION_BYTES_MAX, Operation};
+use crate::codec::{DecodeError, NUMBER_MAX, Result, require};
+use crate::entry::{self, Operation};
 use crate::ids::{ClusterId, Incarnation, NodeId};
 use crate::membership::MEMBERS_MAX;
 
@@ -23,7 +24,7 @@ pub const APPEND_BYTES: u64 = 256 << 10;
 const ENTRIES_MAX: usize = APPEND_BYTES as usize / 4 + 1;
 /// The longest context is the `raft` crate's mark of a leadership transfer.
 const CONTEXT_BYTES_MAX: usize = 16;
-pub const VERSION: u8 = 2;
+pub const VERSION: u8 = 3;
 
 /// The Raft messages that may cross the network. The position is the wire code. Proposals, reads and
 /// snapshots have messages of their own.
@@ -40,7 +41,7 @@ const RAFT_TYPES: [MessageType; 9] = [
 ];
 
 /// Identifies the bytes of a snapshot in transit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferId {
     /// The term of the sending leader.
     pub term: u64,
@@ -50,14 +51,14 @@ pub struct TransferId {
 }
 
 /// Identifies all reads of one process up to a sequence number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReadMark {
     pub boot: u64,
     pub sequence: u64,
 }
 
 /// A voter's view of the leases.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     pub voters_version: u64,
     /// Active incarnations that appear to have lost their lease. Only a hint.
@@ -66,12 +67,12 @@ pub struct Report {
     pub expired: Vec<Incarnation>,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Message {
     /// Without sender and receiver.
-    Raft(Box<eraftpb::Message>),
-    /// An operation for the leader to append.
-    Forward(Operation),
+    Raft(#[serde(with = "raft_message")] Box<eraftpb::Message>),
+    /// An operation for the leader to append, in the format of the log.
+    Forward(#[serde(with = "operation")] Operation),
     ReadRequest(ReadMark),
     ReadIndex {
         mark: ReadMark,
@@ -80,6 +81,7 @@ pub enum Message {
     Chunk {
         id: TransferId,
         offset: u64,
+        #[serde(with = "byte_string")]
         data: Bytes,
     },
     ChunkAck {
@@ -89,11 +91,13 @@ pub enum Message {
     /// `sent` is on the holder's clock. `remaining` is the validity left of its current lease.
     LeaseRequest {
         number: u64,
+        #[serde(with = "InstantFields")]
         sent: Instant,
         remaining: Duration,
     },
     LeaseGrant {
         number: u64,
+        #[serde(with = "InstantFields")]
         sent: Instant,
         commit: u64,
         /// The term of the entry at `commit`.
@@ -101,6 +105,10 @@ pub enum Message {
     },
     LeaseReport(Report),
 }
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Instant")]
+struct InstantFields(u64);
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Frame {
@@ -111,125 +119,154 @@ pub struct Frame {
 
 impl Frame {
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(96);
-        out.u8(VERSION).cluster(self.cluster).node(self.to);
-        match &self.message {
-            Message::Raft(message) => encode_raft(message, out.u8(1)),
-            Message::Forward(operation) => out.u8(2).bytes(&operation.encode()),
-            Message::ReadRequest(mark) => out.u8(3).u64(mark.boot).u64(mark.sequence),
-            Message::ReadIndex { mark, index } => out.u8(4).u64(mark.boot).u64(mark.sequence).u64(*index),
-            Message::Chunk { id, offset, data } => encode_transfer(id, out.u8(5)).u64(*offset).bytes(data),
-            Message::ChunkAck { id, received_bytes } => encode_transfer(id, out.u8(6)).u64(*received_bytes),
-            Message::LeaseRequest { number, sent, remaining } => {
-                out.u8(7).u64(*number).u64(sent.0).u64(remaining.as_nanos() as u64)
-            }
-            Message::LeaseGrant { number, sent, commit, commit_term } => {
-                out.u8(8).u64(*number).u64(sent.0).u64(*commit).u64(*commit_term)
-            }
-            Message::LeaseReport(report) => {
-                out.u8(9).u64(report.voters_version);
-                for list in [&report.suspected, &report.expired] {
-                    list.iter().fold(out.length(list.len()), |out, item| out.incarnation(*item));
-                }
-                &mut out
-            }
-        };
+        let fields = (VERSION, self.cluster.0.to_le_bytes(), self.to, &self.message);
+        let out =
+            postcard::to_extend(&fields, Vec::with_capacity(96)).expect("every list has a known length");
         assert!(out.len() <= FRAME_BYTES_MAX, "a frame of {} bytes", out.len());
         out
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         require(bytes.len() <= FRAME_BYTES_MAX, "frame too large")?;
-        Reader::all(bytes, |r| {
-            require(r.u8()? == VERSION, "unknown protocol version")?;
-            Ok(Self { cluster: r.cluster()?, to: r.node()?, message: decode_message(r)? })
+        let fields = bytes.strip_prefix(&[VERSION]).ok_or(DecodeError("unknown protocol version"))?;
+        let ((cluster, to, message), rest) = postcard::take_from_bytes::<(_, _, Message)>(fields)
+            .map_err(|_| DecodeError("a truncated or invalid message"))?;
+        require(rest.is_empty(), "trailing bytes")?;
+        require(message.is_in_range(), "a number or a length out of range")?;
+        Ok(Self { cluster: ClusterId(u128::from_le_bytes(cluster)), to, message })
+    }
+}
+
+impl Message {
+    /// Checks the numbers that enter arithmetic, and the lengths. The other numbers are only compared.
+    fn is_in_range(&self) -> bool {
+        match self {
+            Self::Chunk { id, offset, data } => {
+                are_numbers(&[id.term, id.index, id.size_bytes, *offset])
+                    && (1..=CHUNK_BYTES_MAX).contains(&data.len())
+                    && offset + data.len() as u64 <= id.size_bytes
+            }
+            Self::ChunkAck { id, received_bytes } => *received_bytes <= id.size_bytes,
+            // The `raft` crate reports term 0 for any index outside the log.
+            Self::LeaseGrant { commit, commit_term, .. } => are_numbers(&[*commit]) && *commit_term > 0,
+            Self::LeaseReport(report) => report.suspected.len().max(report.expired.len()) <= MEMBERS_MAX,
+            // The first two are checked as they are deserialized.
+            Self::Raft(_) | Self::Forward(_) => true,
+            Self::ReadRequest(_) | Self::ReadIndex { .. } | Self::LeaseRequest { .. } => true,
+        }
+    }
+}
+
+fn are_numbers(numbers: &[u64]) -> bool {
+    numbers.iter().all(|number| *number <= NUMBER_MAX)
+}
+
+/// Bytes that are copied as a whole, instead of one by one.
+mod byte_string {
+    use bytes::Bytes;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(bytes: &[u8], out: S) -> Result<S::Ok, S::Error> {
+        out.serialize_bytes(bytes)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Bytes, D::Error> {
+        <&[u8]>::deserialize(input).map(Bytes::copy_from_slice)
+    }
+}
+
+mod operation {
+    use serde::de::Error;
+    use serde::{Deserializer, Serializer};
+
+    use super::{Operation, byte_string};
+
+    pub fn serialize<S: Serializer>(operation: &Operation, out: S) -> Result<S::Ok, S::Error> {
+        out.serialize_bytes(&operation.encode())
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Operation, D::Error> {
+        Operation::decode(&byte_string::deserialize(input)?).map_err(Error::custom)
+    }
+}
+
+mod raft_message {
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::{RaftFields, eraftpb};
+
+    pub fn serialize<S: Serializer>(message: &eraftpb::Message, out: S) -> Result<S::Ok, S::Error> {
+        RaftFields::of(message).serialize(out)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Box<eraftpb::Message>, D::Error> {
+        RaftFields::deserialize(input)?.validate().map(Box::new).map_err(Error::custom)
+    }
+}
+
+/// The fields of a Raft message that peers exchange.
+#[derive(Serialize, Deserialize)]
+struct RaftFields<'a> {
+    /// The position in [`RAFT_TYPES`].
+    code: usize,
+    numbers: [u64; 6],
+    reject: bool,
+    context: &'a [u8],
+    #[serde(borrow)]
+    entries: Vec<EntryFields<'a>>,
+}
+
+/// An entry, whose index follows from its position.
+#[derive(Serialize, Deserialize)]
+struct EntryFields<'a> {
+    term: u64,
+    #[serde(serialize_with = "byte_string::serialize")]
+    payload: &'a [u8],
+}
+
+impl<'a> RaftFields<'a> {
+    fn of(m: &'a eraftpb::Message) -> Self {
+        Self {
+            code: RAFT_TYPES.iter().position(|kind| *kind == m.msg_type).expect("a type that peers exchange"),
+            numbers: [m.term, m.log_term, m.index, m.commit, m.commit_term, m.reject_hint],
+            reject: m.reject,
+            context: &m.context,
+            entries: m
+                .entries
+                .iter()
+                .map(|it| EntryFields { term: it.term, payload: entry::payload(it) })
+                .collect(),
+        }
+    }
+
+    fn validate(self) -> Result<eraftpb::Message> {
+        let Self { code, numbers, reject, context, entries } = self;
+        let [term, log_term, index, commit, commit_term, reject_hint] = numbers;
+        let msg_type = *RAFT_TYPES.get(code).ok_or(DecodeError("unknown Raft message type"))?;
+        let is_append = msg_type == MessageType::MsgAppend;
+        require(are_numbers(&numbers) && context.len() <= CONTEXT_BYTES_MAX, "out of range")?;
+        require(entries.len() <= if is_append { ENTRIES_MAX } else { 0 }, "too many entries")?;
+        // The `raft` crate treats term 0 as the mark of a local message, and reports it for any index outside
+        // the log, so a log term of 0 would match there.
+        require(term > 0 && (log_term > 0 || !is_append), "term 0")?;
+        let terms = [log_term].into_iter().chain(entries.iter().map(|it| it.term)).chain([term]);
+        require(terms.is_sorted(), "terms decrease")?;
+        let entries = (index + 1..).zip(entries).map(|(at, it)| entry::from_payload(at, it.term, it.payload));
+        Ok(eraftpb::Message {
+            msg_type,
+            term,
+            log_term,
+            index,
+            commit,
+            commit_term,
+            reject,
+            reject_hint,
+            context: Bytes::copy_from_slice(context),
+            entries: entries.collect::<Result<Vec<_>>>()?.into(),
+            ..eraftpb::Message::default()
         })
     }
-}
-
-fn decode_message(r: &mut Reader<'_>) -> Result<Message> {
-    let mark = |r: &mut Reader<'_>| Ok(ReadMark { boot: r.number()?, sequence: r.number()? });
-    let list =
-        |r: &mut Reader<'_>| (0..r.length(MEMBERS_MAX)?).map(|_| r.incarnation()).collect::<Result<_>>();
-    Ok(match r.u8()? {
-        1 => Message::Raft(Box::new(decode_raft(r)?)),
-        2 => Message::Forward(Operation::decode(&Bytes::copy_from_slice(r.bytes(OPERATION_BYTES_MAX)?))?),
-        3 => Message::ReadRequest(mark(r)?),
-        4 => Message::ReadIndex { mark: mark(r)?, index: r.number()? },
-        5 => {
-            let (id, offset, data) = (decode_transfer(r)?, r.number()?, r.bytes(CHUNK_BYTES_MAX)?);
-            require(!data.is_empty() && offset + data.len() as u64 <= id.size_bytes, "chunk out of range")?;
-            Message::Chunk { id, offset, data: Bytes::copy_from_slice(data) }
-        }
-        6 => {
-            let (id, received_bytes) = (decode_transfer(r)?, r.number()?);
-            require(received_bytes <= id.size_bytes, "acknowledgement out of range")?;
-            Message::ChunkAck { id, received_bytes }
-        }
-        7 => Message::LeaseRequest {
-            number: r.number()?,
-            sent: Instant(r.u64()?),
-            remaining: Duration::from_nanos(r.u64()?),
-        },
-        8 => {
-            let (number, sent, commit, commit_term) =
-                (r.number()?, Instant(r.u64()?), r.number()?, r.number()?);
-            // The `raft` crate reports term 0 for any index outside the log.
-            require(commit_term > 0, "term 0")?;
-            Message::LeaseGrant { number, sent, commit, commit_term }
-        }
-        9 => Message::LeaseReport(Report {
-            voters_version: r.number()?,
-            suspected: list(r)?,
-            expired: list(r)?,
-        }),
-        _ => return Err(DecodeError("unknown message type")),
-    })
-}
-
-fn encode_transfer<'a>(id: &TransferId, out: &'a mut Vec<u8>) -> &'a mut Vec<u8> {
-    out.u64(id.term).u64(id.index).u64(id.size_bytes).raw(&id.checksum.to_le_bytes())
-}
-
-fn decode_transfer(r: &mut Reader<'_>) -> Result<TransferId> {
-    let (term, index, size_bytes) = (r.number()?, r.number()?, r.number()?);
-    Ok(TransferId { term, index, size_bytes, checksum: u32::from_le_bytes(r.array()?) })
-}
-
-fn encode_raft<'a>(m: &eraftpb::Message, out: &'a mut Vec<u8>) -> &'a mut Vec<u8> {
-    let code = RAFT_TYPES.iter().position(|kind| *kind == m.msg_type).expect("a type that peers exchange");
-    out.u8(code as u8).u64(m.term).u64(m.log_term).u64(m.index).u64(m.commit).u64(m.commit_term);
-    out.flag(m.reject).u64(m.reject_hint).bytes(&m.context).length(m.entries.len());
-    m.entries.iter().for_each(|entry| entry::encode(entry, out));
-    out
-}
-
-fn decode_raft(r: &mut Reader<'_>) -> Result<eraftpb::Message> {
-    let mut m = eraftpb::Message {
-        msg_type: *RAFT_TYPES.get(usize::from(r.u8()?)).ok_or(DecodeError("unknown Raft message type"))?,
-        term: r.number()?,
-        log_term: r.number()?,
-        index: r.number()?,
-        commit: r.number()?,
-        commit_term: r.number()?,
-        reject: r.flag()?,
-        reject_hint: r.number()?,
-        context: Bytes::copy_from_slice(r.bytes(CONTEXT_BYTES_MAX)?),
-        ..eraftpb::Message::default()
-    };
-    // The `raft` crate treats term 0 as the mark of a local message, and reports it for any index outside
-    // the log, so a log term of 0 would match there.
-    let is_append = m.msg_type == MessageType::MsgAppend;
-    require(m.term > 0 && (m.log_term > 0 || !is_append), "term 0")?;
-    let mut previous_term = m.log_term;
-    for offset in 1..=r.length(if is_append { ENTRIES_MAX } else { 0 })? {
-        let entry = entry::decode(r, m.index + offset as u64)?;
-        require(entry.term >= previous_term, "entry terms decrease")?;
-        previous_term = entry.term;
-        m.entries.push(entry);
-    }
-    require(previous_term <= m.term, "a log term above the sender's term")?;
-    Ok(m)
 }
 
 /// A frame to send. The transport may lose, duplicate and reorder frames.

@@ -24,8 +24,8 @@ fn new_node() -> Node<History> {
 
 /// Encodes a Raft message without entries. `numbers` are the term, log term, index and commit index.
 fn raft_frame(cluster: ClusterId, to: u64, code: u8, numbers: [u64; 4]) -> Vec<u8> {
-    let numbers = numbers.map(u64::to_le_bytes).concat();
-    [&[2][..], &cluster.0.to_le_bytes(), &to.to_le_bytes(), &[1, code], &numbers, &[0; 25]].concat()
+    let fields = (3_u8, cluster.0.to_le_bytes(), to, [0, code], numbers, [0_u8; 5]);
+    postcard::to_extend(&fields, Vec::new()).unwrap()
 }
 
 #[test]

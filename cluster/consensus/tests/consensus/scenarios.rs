@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ashlar_consensus::testing::MESSAGE_OFFSET;
 use ashlar_consensus::{Bug, COMMAND_BYTES_MAX, Config, LeaseState, NodeId, Profile, Request};
 use ashlar_env::Instant;
 use ashlar_sim::Rate;
@@ -353,9 +354,9 @@ fn a_voter_reports_an_expiry_only_after_the_revocation_is_durable() -> Verdict {
     for (duration, expected) in [(199 * MS, false), (100 * MS, true)] {
         world.captured = Some(Vec::new());
         world.run(duration)?;
-        // Byte 25 is the type of the message, and 9 is a report.
+        // A report has type 8.
         let has_report =
-            world.captured.iter().flatten().any(|(from, frame)| *from == voter && frame[25] == 9);
+            world.captured.iter().flatten().any(|(from, frame)| *from == voter && frame[MESSAGE_OFFSET] == 8);
         assert_eq!(has_report, expected);
     }
     Ok(())

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_consensus::storage::{Change, Key, MemoryStorage, Storage, StorageError, StorageErrorKind};
+use ashlar_consensus::testing::MESSAGE_OFFSET;
 use ashlar_consensus::{
     ClusterId, Config, Event, FRAME_BYTES_MAX, Incarnation, Job, Lease, LeaseState, Node, NodeId, Outcome,
     Profile, ProposalId, ReadId, ReceiveError, Request, Stored, Write, bootstrap, prepare_join,
@@ -496,9 +497,9 @@ impl World {
         self.check(&mut process)?;
         let status = process.node.status();
         while let Some(transmit) = process.node.poll_transmit() {
-            // A sole voter leads before its term is durable, but must not send anything in that term. Byte 25
-            // is the type of the message.
-            if status.leader == Some(id) && transmit.frame[25] == 1 {
+            // A sole voter leads before its term is durable, but must not send anything in that term. Raft's
+            // messages have type 0.
+            if status.leader == Some(id) && transmit.frame[MESSAGE_OFFSET] == 0 {
                 self.checker.leader(status.term, (id, process.number))?;
             }
             self.send(id, transmit.to, transmit.frame);
