@@ -1,12 +1,12 @@
-//! The requests between a block store and its members, and their replies. Each is a code followed by
-//! little-endian fields.
+//! The requests between a block store and its members, and their replies. They are encoded with `postcard`.
+//! The size of a buffer bounds the memory that decoding takes, and the limits of the lists are checked afterwards.
 
 use ashlar_env::Buf;
 use ashlar_env::buf::MAX_BYTES;
+use serde::{Deserialize, Serialize};
 
-use crate::format::extent_header::{EXTENT_BLOCKS, FINGERPRINT_BYTES, Fingerprint};
+use crate::format::extent_header::{EXTENT_BLOCKS, Fingerprint};
 use crate::format::map_entry::{Address, STORE_BLOCK_END};
-use crate::format::wire::{Reader, Writer};
 use crate::ids::{BLOCK_BYTES, Epoch, LaneKey, SegmentId};
 
 /// Maximum number of blocks in a lookup, an offer or a read.
@@ -25,7 +25,7 @@ pub const RUN_BLOCKS_MAX: u32 = 1 << 12;
 pub type Cursor = (u32, u64);
 
 /// A request to a lane.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
     /// To the store: reads blocks. The reply is their data.
     Read {
@@ -52,7 +52,8 @@ pub enum Request {
     Insert {
         /// The member.
         lane: LaneKey,
-        /// The contents of the blocks.
+        /// The contents of the blocks. They follow the encoded request, so that decoding need not copy them.
+        #[serde(skip, default = "no_data")]
         data: Buf,
     },
     /// To the store: runs a round at full speed, and replies at its end.
@@ -83,7 +84,7 @@ pub enum Request {
 }
 
 /// A private block of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offered {
     /// Its fingerprint.
     pub fingerprint: Fingerprint,
@@ -94,7 +95,7 @@ pub struct Offered {
 }
 
 /// The store's answer for one fingerprint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
     /// No other copy is known.
     Unique,
@@ -105,7 +106,7 @@ pub enum Verdict {
 }
 
 /// Identifies the contents of a member: they are unchanged while its status is.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The epoch of the lane's opening.
     pub epoch: u64,
@@ -122,7 +123,7 @@ impl Status {
 }
 
 /// The reply to any request other than a read.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// The request is complete.
     Done,
@@ -146,11 +147,10 @@ pub enum Reply {
     },
 }
 
-// The longest lists of verdicts and of references fit in `Request::reply_bytes_max`.
-const _: () = assert!(BLOCKS_MAX * 8 < BLOCK_BYTES - 8 && LIST_MAX * 12 < MAX_BYTES - 8);
-
-const UNIQUE: u64 = u64::MAX;
-const DUPLICATE: u64 = u64::MAX - 1;
+// The longest lists of verdicts and of references fit in `Request::reply_bytes_max`: a block number takes at most
+// 7 bytes, and the length of a run 2.
+const _: () = assert!(STORE_BLOCK_END <= 1 << 49 && RUN_BLOCKS_MAX < 1 << 14);
+const _: () = assert!(BLOCKS_MAX * 8 < BLOCK_BYTES - 8 && LIST_MAX * 9 < MAX_BYTES - 8);
 
 impl Request {
     /// Returns the size of the longest possible reply, in bytes.
@@ -167,67 +167,34 @@ impl Request {
     /// and so do the others, which belong to rounds.
     #[must_use]
     pub fn is_block_access(encoded: &[u8]) -> bool {
-        matches!(encoded.first(), Some(1..=4))
+        // The first byte is the position of the variant.
+        matches!(encoded.first(), Some(0..=3))
     }
 
     /// Encodes the request.
     #[must_use]
     pub fn encode(&self) -> Buf {
-        let mut out = Writer::default();
-        match self {
-            Self::Read { first, count } => out.u8(1).u64(*first).u32(*count),
-            Self::Lookup { lane, fingerprints } => {
-                put_list(out.u8(2).u64(lane.0), fingerprints, |out, fingerprint| out.bytes(&fingerprint.0))
-            }
-            Self::Offer { lane, blocks } => put_list(out.u8(3).u64(lane.0), blocks, |out, block| {
-                out.bytes(&block.fingerprint.0).u32(block.address.segment.0).u32(block.address.position);
-                out.u8(block.is_replaceable.into())
-            }),
-            Self::Insert { lane, data } => out.u8(4).u64(lane.0).bytes(data),
-            Self::Round { rescan } => put_list(out.u8(5), rescan, |out, lane| out.u64(lane.0)),
-            Self::Status => out.u8(6),
-            Self::Scan { from, since, revisit } => {
-                put_list(out.u8(7).u32(from.0).u64(from.1).u32(since.0), revisit, |out, id| out.u32(id.0))
-            }
-            Self::References { walk, step } => out.u8(8).u64(*walk).u64(*step),
-            Self::Optimize => out.u8(9),
-        };
-        Buf::from_heap(out.0.into())
+        encode(self, if let Self::Insert { data, .. } = self { data } else { &[] })
     }
 
     /// Decodes a request. Returns `None` if it is invalid.
     #[must_use]
     pub fn decode(bytes: &Buf) -> Option<Self> {
-        let fields = &mut Reader(bytes);
-        let lane = |fields: &mut Reader<'_>| fields.u64().map(LaneKey);
-        let segment = |fields: &mut Reader<'_>| fields.u32().map(SegmentId);
-        let fingerprint = |fields: &mut Reader<'_>| fields.array::<FINGERPRINT_BYTES>().map(Fingerprint);
-        let offered = |fields: &mut Reader<'_>| {
-            let fingerprint = fingerprint(fields)?;
-            let address = Address { segment: segment(fields)?, position: fields.u32()? };
-            Some(Offered { fingerprint, address, is_replaceable: flag(fields)? })
-        };
-        let request = match fields.u8()? {
-            1 => run(fields, BLOCKS_MAX as u32).map(|(first, count)| Self::Read { first, count })?,
-            2 => Self::Lookup { lane: lane(fields)?, fingerprints: list(fields, BLOCKS_MAX, fingerprint)? },
-            3 => Self::Offer { lane: lane(fields)?, blocks: list(fields, BLOCKS_MAX, offered)? },
-            4 => {
-                let (lane, len) = (lane(fields)?, std::mem::take(&mut fields.0).len());
-                let is_valid = len.is_multiple_of(BLOCK_BYTES) && len <= INSERT_BLOCKS_MAX * BLOCK_BYTES;
-                is_valid.then(|| Self::Insert { lane, data: bytes.slice(bytes.len() - len, len) })?
+        let (mut request, mut rest) = postcard::take_from_bytes(bytes).ok()?;
+        let is_valid = match &mut request {
+            Self::Read { first, count } => is_run((*first, *count), BLOCKS_MAX as u32),
+            Self::Lookup { fingerprints, .. } => fingerprints.len() <= BLOCKS_MAX,
+            Self::Offer { blocks, .. } => blocks.len() <= BLOCKS_MAX,
+            Self::Insert { data, .. } => {
+                let len = std::mem::take(&mut rest).len();
+                *data = bytes.slice(bytes.len() - len, len);
+                len.is_multiple_of(BLOCK_BYTES) && len <= INSERT_BLOCKS_MAX * BLOCK_BYTES
             }
-            5 => Self::Round { rescan: list(fields, LIST_MAX, lane)? },
-            6 => Self::Status,
-            7 => Self::Scan {
-                from: (fields.u32()?, fields.u64()?),
-                since: segment(fields)?,
-                revisit: list(fields, LIST_MAX, segment)?,
-            },
-            8 => Self::References { walk: fields.u64()?, step: fields.u64()? },
-            9 => Self::Optimize,
-            _ => return None,
+            Self::Round { rescan } => rescan.len() <= LIST_MAX,
+            Self::Scan { revisit, .. } => revisit.len() <= LIST_MAX,
+            Self::Status | Self::References { .. } | Self::Optimize => true,
         };
-        fields.is_empty().then_some(request)
+        (is_valid && rest.is_empty()).then_some(request)
     }
 }
 
@@ -235,95 +202,60 @@ impl Reply {
     /// Encodes the reply.
     #[must_use]
     pub fn encode(&self) -> Buf {
-        let mut out = Writer::default();
-        match self {
-            Self::Done => out.u8(1),
-            Self::Verdicts(verdicts) => put_list(out.u8(2), verdicts, |out, verdict| {
-                out.u64(match *verdict {
-                    Verdict::Unique => UNIQUE,
-                    Verdict::Duplicate => DUPLICATE,
-                    Verdict::Stored(block) => block,
-                })
-            }),
-            Self::Status(status, segment) => out.u8(3).u64(status.epoch).u64(status.changes).u32(segment.0),
-            Self::Scanned { next: None, replaced } => out.u8(4).u32(*replaced),
-            Self::Scanned { next: Some(next), replaced } => out.u8(5).u32(next.0).u64(next.1).u32(*replaced),
-            Self::References { runs, is_last } => {
-                put_list(out.u8(6), runs, |out, run| out.u64(run.0).u32(run.1)).u8((*is_last).into())
-            }
-        };
-        Buf::from_heap(out.0.into())
+        encode(self, &[])
     }
 
     /// Decodes a reply. Returns `None` if it is invalid.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let fields = &mut Reader(bytes);
-        let verdict = |fields: &mut Reader<'_>| match fields.u64()? {
-            UNIQUE => Some(Verdict::Unique),
-            DUPLICATE => Some(Verdict::Duplicate),
-            block => (block < STORE_BLOCK_END).then_some(Verdict::Stored(block)),
+        let (reply, rest) = postcard::take_from_bytes(bytes).ok()?;
+        let is_valid = match &reply {
+            Self::Verdicts(verdicts) => {
+                let is_outside = |verdict: &Verdict| matches!(verdict, Verdict::Stored(STORE_BLOCK_END..));
+                verdicts.len() <= BLOCKS_MAX && !verdicts.iter().any(is_outside)
+            }
+            Self::References { runs, .. } => {
+                runs.len() <= LIST_MAX && runs.iter().all(|run| is_run(*run, RUN_BLOCKS_MAX))
+            }
+            Self::Done | Self::Status(..) | Self::Scanned { .. } => true,
         };
-        let reply = match fields.u8()? {
-            1 => Self::Done,
-            2 => Self::Verdicts(list(fields, BLOCKS_MAX, verdict)?),
-            3 => Self::Status(
-                Status { epoch: fields.u64()?, changes: fields.u64()? },
-                SegmentId(fields.u32()?),
-            ),
-            4 => Self::Scanned { next: None, replaced: fields.u32()? },
-            5 => Self::Scanned { next: Some((fields.u32()?, fields.u64()?)), replaced: fields.u32()? },
-            6 => Self::References {
-                runs: list(fields, LIST_MAX, |fields| run(fields, RUN_BLOCKS_MAX))?,
-                is_last: flag(fields)?,
-            },
-            _ => return None,
-        };
-        fields.is_empty().then_some(reply)
+        (is_valid && rest.is_empty()).then_some(reply)
     }
 }
 
-fn put_list<'a, T>(
-    out: &'a mut Writer,
-    all: &[T],
-    put: impl for<'b> Fn(&'b mut Writer, &T) -> &'b mut Writer,
-) -> &'a mut Writer {
-    all.iter().fold(out.u32(all.len() as u32), put)
+fn encode(message: &impl Serialize, data: &[u8]) -> Buf {
+    let mut out = postcard::to_extend(message, Vec::new()).expect("every list has a known length");
+    out.extend_from_slice(data);
+    Buf::from_heap(out.into())
 }
 
-fn list<T>(
-    fields: &mut Reader<'_>,
-    count_max: usize,
-    read: impl Fn(&mut Reader<'_>) -> Option<T>,
-) -> Option<Vec<T>> {
-    let count = fields.count(1).filter(|count| *count <= count_max)?;
-    (0..count).map(|_| read(fields)).collect()
+fn no_data() -> Buf {
+    Buf::zeroes(0)
 }
 
-fn flag(fields: &mut Reader<'_>) -> Option<bool> {
-    fields.u8().filter(|byte| *byte <= 1).map(|byte| byte == 1)
+fn is_run((first, count): (u64, u32), count_max: u32) -> bool {
+    first < STORE_BLOCK_END && (1..=count_max).contains(&count)
 }
 
-fn run(fields: &mut Reader<'_>, count_max: u32) -> Option<(u64, u32)> {
-    let (first, count) = (fields.u64()?, fields.u32()?);
-    (first < STORE_BLOCK_END && (1..=count_max).contains(&count)).then_some((first, count))
-}
-
-/// Checks that whatever `bytes` decodes to encodes to the same bytes.
+/// Checks that whatever `bytes` decodes to survives a round trip. The bytes need not, because an integer has
+/// several encodings.
 ///
 /// # Panics
 /// If it does not.
 #[doc(hidden)]
 pub fn fuzz(bytes: &[u8]) {
-    let request = Request::decode(&Buf::from_heap(bytes.into())).map(|request| request.encode());
-    for encoded in request.into_iter().chain(Reply::decode(bytes).map(|reply| reply.encode())) {
-        assert_eq!(&encoded[..], bytes);
+    if let Some(encoded) = Request::decode(&Buf::from_heap(bytes.into())).map(|request| request.encode()) {
+        assert_eq!(Request::decode(&encoded).expect("it was valid").encode()[..], encoded[..]);
+    }
+    if let Some(reply) = Reply::decode(bytes) {
+        assert_eq!(Reply::decode(&reply.encode()), Some(reply));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::format::extent_header::FINGERPRINT_BYTES;
 
     fn samples() -> Vec<Buf> {
         let (lane, fingerprint) = (LaneKey(7), Fingerprint([9; FINGERPRINT_BYTES]));
@@ -348,8 +280,27 @@ mod tests {
             Reply::References { runs: vec![(1, 2)], is_last: true },
         ];
         assert!(requests.iter().all(|request| Request::decode(&request.encode()).is_some()));
+        let is_access = requests.each_ref().map(|request| Request::is_block_access(&request.encode()));
+        assert_eq!(is_access, [true, true, true, true, false, false, false, false, false]);
         assert!(replies.iter().all(|reply| Reply::decode(&reply.encode()).as_ref() == Some(reply)));
         requests.iter().map(Request::encode).chain(replies.iter().map(Reply::encode)).collect()
+    }
+
+    #[test]
+    fn the_longest_replies_fit_and_longer_ones_are_invalid() {
+        let last = STORE_BLOCK_END - 1;
+        let replies = |excess| {
+            let runs = vec![(last, RUN_BLOCKS_MAX); LIST_MAX + excess];
+            [
+                Reply::Verdicts(vec![Verdict::Stored(last); BLOCKS_MAX + excess]),
+                Reply::References { runs, is_last: true },
+            ]
+            .map(|reply| reply.encode())
+        };
+        for (reply, bytes_max) in replies(0).iter().zip([BLOCK_BYTES, MAX_BYTES]) {
+            assert!(reply.len() <= bytes_max && Reply::decode(reply).is_some());
+        }
+        assert!(replies(1).iter().all(|reply| Reply::decode(reply).is_none()));
     }
 
     #[test]

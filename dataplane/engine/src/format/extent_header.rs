@@ -13,7 +13,7 @@ pub const EXTENT_BLOCKS: u64 = (BLOCK_BYTES / FINGERPRINT_BYTES) as u64;
 const MAGIC: [u8; FINGERPRINT_BYTES] = *b"Ashlar dedup extent, version 1\r\n";
 
 /// The keyed BLAKE3 hash of a block. Blocks with the same fingerprint are taken to be identical.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct Fingerprint(pub [u8; FINGERPRINT_BYTES]);
 
 impl Fingerprint {

@@ -20,7 +20,7 @@ const DEDUPLICATED: u32 = REFLINK << 2;
 pub const STORE_BLOCK_END: u64 = 1 << 48;
 
 /// A virtual address: a segment, and a position in it in granules.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Address {
     /// The segment to which the data was first written.
     pub segment: SegmentId,

@@ -25,7 +25,7 @@ pub const CHUNK_GRANULES_MAX: u32 = 1 << 18;
 ///
 /// The first lane of a volume group has the group's random ID as its key; further lanes have the following
 /// numbers. The engine does not know which lanes form a group.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct LaneKey(pub u64);
 
 impl fmt::Debug for LaneKey {
@@ -54,7 +54,9 @@ impl LaneId {
 }
 
 /// A segment's number in its lane, from 1; never reused. At 16 MiB each, 32 bits last for 64 PiB of writes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
+)]
 pub struct SegmentId(pub u32);
 
 /// A writer's epoch. A chunk store rejects appends with an epoch below the group's fence.
