@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
+use ashlar_env::net::CA_NAME_PREFIX;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
-
-/// The start of the name of every cluster's CA.
-const CA_NAME_PREFIX: &[u8] = b"Ashlar cluster ";
 
 /// Returns the TLS primitives of the server and the client.
 #[allow(deprecated, reason = "the provider lacks post-quantum key exchange, as in the peer transport")]
@@ -34,5 +32,5 @@ pub fn client_config(roots: &[&[u8]]) -> TlsConfig {
 
 /// Returns true if the certificate names the CA of some cluster. Verifies nothing.
 fn names_cluster_ca(der: &[u8]) -> bool {
-    der.windows(CA_NAME_PREFIX.len()).any(|bytes| bytes == CA_NAME_PREFIX)
+    der.windows(CA_NAME_PREFIX.len()).any(|bytes| bytes == CA_NAME_PREFIX.as_bytes())
 }

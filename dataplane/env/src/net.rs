@@ -5,6 +5,9 @@ use std::future::Future;
 use std::io::{IoSlice, IoSliceMut};
 use std::task::{Context, Poll};
 
+/// The start of the common name of every cluster's certificate authority, by which clients of the API recognise it.
+pub const CA_NAME_PREFIX: &str = "Ashlar cluster ";
+
 /// Why a network operation failed. The kinds are those a protocol distinguishes; the text is for the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetError {

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ashlar_env::Rng;
+use ashlar_env::net::CA_NAME_PREFIX;
 use crypto::Crypto;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose,
@@ -22,17 +23,14 @@ use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, Error, RootCertStore};
+use rustls::{Error, RootCertStore};
+use x509_cert::der::Decode;
 
 /// The DER encoding of a PKCS #8 Ed25519 key up to its seed (RFC 8410, section 7).
 const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2E, 2, 1, 0, 0x30, 5, 6, 3, 0x2B, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
 /// The suffix of node names. The top-level domain `invalid` is never assigned (RFC 6761, section 6.4).
 const NODE_DOMAIN: &str = ".ashlar.invalid";
-
-/// The start of the common name of every cluster's authority.
-/// Clients of the API recognise the CA of a cluster by this.
-const CA_NAME_PREFIX: &str = "Ashlar cluster ";
 
 /// The latest expiry of a certificate: 9999-12-31, in milliseconds since 1970.
 pub const NO_EXPIRY_MS: u64 = 253_402_214_400_000;
@@ -64,7 +62,8 @@ impl Certificate {
     /// Returns the end of the validity in milliseconds since 1970, or `None` if the certificate is malformed.
     #[must_use]
     pub fn expires_at_ms(&self) -> Option<u64> {
-        expires_at_ms(&self.der())
+        let parsed = x509_cert::Certificate::from_der(&self.0).ok()?;
+        Some(parsed.tbs_certificate().validity().not_after.to_unix_duration().as_secs() * 1000)
     }
 
     pub(crate) fn der(&self) -> CertificateDer<'static> {
@@ -381,18 +380,6 @@ pub(crate) fn random_bytes(rng: &impl Rng) -> [u8; 32] {
         *word = rng.random_u64().to_le_bytes();
     }
     bytes
-}
-
-/// rustls has no accessor for the validity, but reports it when it rejects an expired certificate.
-pub(crate) fn expires_at_ms(certificate: &CertificateDer<'_>) -> Option<u64> {
-    let parsed = ParsedCertificate::try_from(certificate).ok()?;
-    let end_of_time = UnixTime::since_unix_epoch(Duration::MAX);
-    match verify_server_cert_signed_by_trust_anchor(&parsed, &RootCertStore::empty(), &[], end_of_time, &[]) {
-        Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
-            Some(not_after.as_secs() * 1000)
-        }
-        _ => None,
-    }
 }
 
 pub(crate) fn verify_identity(credentials: &Credentials, key: &PrivateKey) -> Result<(), Error> {
