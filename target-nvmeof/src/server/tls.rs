@@ -7,7 +7,6 @@ use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read, Write};
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -16,6 +15,7 @@ use ashlar_env::Env;
 use ashlar_env::clock::Instant;
 use ashlar_env::net::{NetError, Stream};
 use ashlar_env::rejection::Rejection;
+use ashlar_env::timeout::{before, with_deadline};
 use ashlar_target_common::inbox::Inbox;
 use ashlar_tls::{Acceptance, HELLO_FIRST_BYTE, Peer, Session};
 
@@ -239,13 +239,9 @@ async fn until<T>(
     inbox: &Inbox<Reply>,
     future: impl Future<Output = T>,
 ) -> Option<T> {
-    let (mut future, mut timeout) = (pin!(future), pin!(env.sleep_until(deadline)));
-    poll_fn(|cx| {
+    let closed = poll_fn(|cx| {
         inbox.register(cx);
-        if inbox.pop().is_some() || timeout.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(None);
-        }
-        future.as_mut().poll(cx).map(Some)
-    })
-    .await
+        inbox.pop().map_or(Poll::Pending, |_| Poll::Ready(()))
+    });
+    with_deadline(closed, before(env, deadline, future)).await.flatten()
 }
