@@ -6,7 +6,7 @@ use std::ops::Range;
 use crate::diagnostic::Diagnostic;
 
 /// Maximum number of errors reported per file. A file with more is probably not a configuration.
-const ERRORS_MAX: usize = 64;
+pub(crate) const ERRORS_MAX: usize = 64;
 
 /// An error whose byte range has not yet been converted to a line and column.
 struct PendingError {
@@ -51,37 +51,5 @@ impl<'a> Errors<'a> {
         found.sort_by_key(|error| error.span.start);
         found.truncate(ERRORS_MAX);
         found.into_iter().map(|p| Diagnostic::new(self.text, p.span, p.message, p.help)).collect()
-    }
-}
-
-/// Error for an invalid value: the message text after the key's name, and a suggested fix.
-pub(crate) struct ValueError {
-    /// Starts with a space (`" must be a string"`) or a colon (`": ... is not a size"`).
-    pub(crate) message: String,
-    pub(crate) help: Option<String>,
-    /// The invalid part of the value, if the error does not apply to all of it.
-    pub(crate) span: Option<Range<usize>>,
-}
-
-impl ValueError {
-    /// `` `key` must <what> ``
-    pub(crate) fn must(what: impl std::fmt::Display) -> Self {
-        Self { message: format!(" must {what}"), help: None, span: None }
-    }
-
-    /// `` `key`: <why> ``
-    pub(crate) fn because(cause: impl std::fmt::Display) -> Self {
-        Self { message: format!(": {cause}"), help: None, span: None }
-    }
-
-    pub(crate) fn help(mut self, help: impl Into<String>) -> Self {
-        self.help = Some(help.into());
-        self
-    }
-
-    /// Sets the span of the error, unless a more specific one is already set.
-    pub(crate) fn at(mut self, span: Range<usize>) -> Self {
-        self.span.get_or_insert(span);
-        self
     }
 }

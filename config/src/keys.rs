@@ -1,102 +1,117 @@
 //! The valid tables and keys, and diagnostics for unknown ones.
+//!
+//! They are those that [`DEFAULTS`] documents, so a key cannot exist without its documentation.
 
-use toml::de::{DeTable, DeValue};
+use std::ops::Range;
+use std::sync::LazyLock;
 
+use toml::Spanned;
+use toml::de::{DeString, DeTable, DeValue};
+
+use crate::DEFAULTS;
 use crate::errors::Errors;
 use crate::nearest::nearest;
 
-/// A table of the file: its dotted path and its keys. Tables within it are keys too.
-pub(crate) struct Table {
-    pub(crate) path: &'static str,
-    pub(crate) keys: &'static [&'static str],
+/// The dotted path of every table and key, in the order of the documentation. The names of labels are user-defined.
+pub(crate) static PATHS: LazyLock<Vec<String>> = LazyLock::new(|| {
+    let is_name = |name: &&str| name.chars().all(|c| c.is_ascii_lowercase() || matches!(c, '_' | '.'));
+    let (mut paths, mut table) = (Vec::new(), "");
+    // Keys without a default are commented out.
+    for line in DEFAULTS.lines().map(|line| line.strip_prefix("# ").unwrap_or(line)) {
+        let header = line.starts_with('[').then(|| line.trim_matches(['[', ']'])).filter(is_name);
+        table = header.unwrap_or(table);
+        let key = line.split_once(" = ").map(|(key, _)| key).filter(is_name);
+        let path = header.map(str::to_owned).or_else(|| key.map(|key| join(table, key)));
+        if let Some(path) = path.filter(|path| !paths.contains(path)) {
+            paths.push(path);
+        }
+    }
+    paths
+});
+
+/// The only table that repeats.
+pub(crate) const DEVICE: &str = "device";
+
+/// Returns the path of `key` in the table at `path`, which is empty for the root.
+pub(crate) fn join(path: &str, key: &str) -> String {
+    if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
 }
 
-/// The schema, except for `[[device]]`, which repeats, and `node.labels`, whose keys are user-defined.
-pub(crate) const TABLES: [Table; 15] = [
-    Table { path: "node", keys: &["name", "data", "labels", "roles"] },
-    Table { path: "reactors", keys: &["cores", "pin", "numa_node", "spin"] },
-    Table { path: "memory", keys: &["buffers", "map_cache", "dedup_index"] },
-    Table { path: "scrub", keys: &["rate"] },
-    Table { path: "space", keys: &["warn_below"] },
-    Table { path: "nvmeof", keys: &["listen", "discovery", "advertise", "referrals", "limits"] },
-    Table {
-        path: "nvmeof.limits",
-        keys: &[
-            "max_connections",
-            "max_connections_per_host",
-            "max_controllers",
-            "max_handshakes_per_address",
-            "handshake_timeout",
-            "io_queues",
-            "queue_depth",
-            "max_transfer",
-        ],
-    },
-    Table { path: "iscsi", keys: &["listen", "advertise", "limits"] },
-    Table {
-        path: "iscsi.limits",
-        keys: &[
-            "max_connections",
-            "max_sessions",
-            "max_sessions_per_host",
-            "max_logins_per_address",
-            "login_timeout",
-            "queue_depth",
-        ],
-    },
-    Table { path: "api", keys: &["listen", "names", "certificate_file", "key_file"] },
-    Table {
-        path: "cluster",
-        keys: &["listen", "advertise", "encrypt_data", "max_version", "certificate_lifetime"],
-    },
-    Table { path: "repair", keys: &["automatic", "grace", "bandwidth", "device_timeout"] },
-    Table { path: "placement", keys: &["rebalance", "follow_hosts", "follow_after"] },
-    Table { path: "security", keys: &["master_key_file", "master_key_command"] },
-    Table { path: "log", keys: &["format", "level"] },
-];
+/// Returns the keys of the table at `path`. Tables within it are keys too.
+pub(crate) fn keys_of(path: &str) -> Vec<&'static str> {
+    let pairs = PATHS.iter().map(|key| key.rsplit_once('.').unwrap_or(("", key)));
+    pairs.filter(|(table, _)| *table == path).map(|(_, key)| key).collect()
+}
 
-/// Reports every key of `root` and of the known tables below it that is not in the schema.
-pub(crate) fn report_unknown(root: &DeTable<'_>, errors: &Errors<'_>) {
-    let mut top: Vec<&str> =
-        TABLES.iter().map(|table| table.path).filter(|path| !path.contains('.')).collect();
-    top.push("device");
-    for (key, _) in root.iter().filter(|(key, _)| !top.contains(&key.get_ref().as_ref())) {
-        let name = key.get_ref().as_ref();
-        let help = misplaced_key_hint(name)
-            .or_else(|| nearest(name, top.iter().copied()).map(|near| format!("did you mean `{near}`?")))
-            .unwrap_or_else(|| format!("the tables are {}", list(&top)));
-        errors.add(key.span(), format!("unknown table or key `{}`", shown(name)), Some(help));
+/// Returns the span of the value at the dotted `path`, or `None` if the file does not set it.
+pub(crate) fn span(table: &DeTable<'_>, path: &str) -> Option<Range<usize>> {
+    match path.split_once('.') {
+        Some((first, rest)) => span(table.get(first)?.get_ref().as_table()?, rest),
+        None => Some(table.get(path)?.span()),
     }
-    for table in &TABLES {
-        let Some(found) = descend(root, table.path) else { continue };
-        for (key, _) in found.iter().filter(|(key, _)| !table.keys.contains(&key.get_ref().as_ref())) {
-            let name = key.get_ref().as_ref();
-            let help = misplaced_key_hint(name)
-                .or_else(|| {
-                    nearest(name, table.keys.iter().copied()).map(|near| format!("did you mean `{near}`?"))
-                })
-                .unwrap_or_else(|| format!("the keys of [{}] are {}", table.path, list(table.keys)));
-            errors.add(key.span(), format!("unknown key `{}` in [{}]", shown(name), table.path), Some(help));
+}
+
+/// Reports the unknown keys in and below the table at `path`. Reports and removes each value that is in place of a
+/// table, because serde would read a list as the fields of a struct.
+pub(crate) fn check(table: &mut DeTable<'_>, path: &str, errors: &Errors<'_>) {
+    let known = keys_of(path);
+    retain(table, |key, value| {
+        let name: &str = key.get_ref();
+        if !known.contains(&name) {
+            report_unknown(name, key.span(), path, errors);
+            return true;
+        }
+        let path = join(path, name);
+        let (message, help) = match value.get_mut() {
+            _ if path == DEVICE || keys_of(&path).is_empty() => return true,
+            DeValue::Table(inner) => {
+                check(inner, &path, errors);
+                return true;
+            }
+            DeValue::Array(_) => ("a single table, not a list", "once"),
+            _ => ("a table, not a value", "on a line of its own and its keys below"),
+        };
+        errors.add(key.span(), format!("`{path}` must be {message}"), Some(format!("write [{path}] {help}")));
+        false
+    });
+}
+
+/// Removes the entries for which `keep` returns false. The table's own method does not provide the span of a key.
+pub(crate) fn retain<'a>(
+    table: &mut DeTable<'a>,
+    mut keep: impl FnMut(&Spanned<DeString<'a>>, &mut Spanned<DeValue<'a>>) -> bool,
+) {
+    for (key, mut value) in std::mem::take(table) {
+        if keep(&key, &mut value) {
+            table.insert(key, value);
         }
     }
 }
 
-/// Returns the table at a dotted path, if it exists and is a table.
-pub(crate) fn descend<'t, 'i>(root: &'t DeTable<'i>, path: &str) -> Option<&'t DeTable<'i>> {
-    path.split('.').try_fold(root, |table, key| match table.get(key)?.get_ref() {
-        DeValue::Table(inner) => Some(inner),
-        _ => None,
-    })
+fn report_unknown(name: &str, span: Range<usize>, path: &str, errors: &Errors<'_>) {
+    let known = keys_of(path);
+    let (message, choices) = match path {
+        "" => (format!("unknown table or key `{}`", shown(name)), "the tables".to_owned()),
+        _ => (
+            format!("unknown key `{}` in {}", shown(name), header(path)),
+            format!("the keys of {}", header(path)),
+        ),
+    };
+    let help = misplaced_key_hint(name)
+        .or_else(|| nearest(name, known.iter().copied()).map(|near| format!("did you mean `{near}`?")))
+        .unwrap_or_else(|| format!("{choices} are {}", list(&known)));
+    errors.add(span, message, Some(help));
+}
+
+fn header(path: &str) -> String {
+    if path == DEVICE { format!("[[{path}]]") } else { format!("[{path}]") }
 }
 
 /// Returns a hint that names the tables in which `name` is a valid key, if there are any.
 fn misplaced_key_hint(name: &str) -> Option<String> {
-    let tables = TABLES.iter().filter(|table| table.keys.contains(&name));
-    let mut locations: Vec<String> = tables.map(|table| format!("[{}]", table.path)).collect();
-    if DEVICE_KEYS.contains(&name) {
-        locations.push("[[device]]".to_owned());
-    }
-    (!locations.is_empty()).then(|| format!("`{name}` belongs in {}", locations.join(" or ")))
+    let pairs = PATHS.iter().filter_map(|path| path.rsplit_once('.'));
+    let tables: Vec<String> = pairs.filter(|(_, key)| *key == name).map(|(table, _)| header(table)).collect();
+    (!tables.is_empty()).then(|| format!("`{name}` belongs in {}", tables.join(" or ")))
 }
 
 /// Truncates and escapes a user-supplied key for a message.
@@ -110,7 +125,7 @@ pub(crate) fn shown(name: &str) -> String {
 }
 
 /// Formats names as a list: `` `a`, `b` and `c` ``.
-pub(crate) fn list(names: &[&str]) -> String {
+fn list(names: &[&str]) -> String {
     let quoted: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();
     match quoted.as_slice() {
         [] => String::new(),
@@ -119,37 +134,22 @@ pub(crate) fn list(names: &[&str]) -> String {
     }
 }
 
-/// The keys of one device.
-pub(crate) const DEVICE_KEYS: [&str; 5] = ["path", "file", "size", "pci", "backend"];
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Config, DEFAULTS};
+    use crate::Config;
 
-    /// A date is invalid for every key, so a schema key that is never parsed shows up as a missing error.
+    /// A float is invalid for every key, so a key that is never parsed shows up as a missing error.
     #[test]
-    fn every_key_is_read() {
-        for table in &TABLES {
-            for key in table.keys {
-                let text = format!("[{}]\n{key} = 1979-05-27\n", table.path);
-                let error = Config::parse("f", &text).expect_err(&text);
-                assert_eq!(error.diagnostics.len(), 1, "{error}");
-                assert_eq!(error.diagnostics[0].line, 2, "{error}");
-                assert!(error.diagnostics[0].message.contains(&format!("{}.{key}`", table.path)), "{error}");
-            }
-        }
-    }
-
-    #[test]
-    fn every_key_is_explained_in_the_defaults() {
-        for table in &TABLES {
-            let (_, from) = DEFAULTS.split_once(&format!("\n[{}]\n", table.path)).expect(table.path);
-            let section = from.split("\n[").next().unwrap();
-            for key in table.keys.iter().filter(|key| **key != "limits") {
-                let lines = [format!("\n{key} = "), format!("\n# {key} = ")];
-                assert!(lines.iter().any(|line| format!("\n{section}").contains(line)), "{key}");
-            }
+    fn every_documented_key_is_read() {
+        assert!(PATHS.len() > 70, "{PATHS:?}");
+        for (table, key) in PATHS.iter().filter_map(|path| path.rsplit_once('.')) {
+            let text = format!("{}\n{key} = 0.5\n", header(table));
+            let error = Config::parse("f", &text).expect_err(&text);
+            let names_key =
+                |it: &crate::Diagnostic| it.line == 2 && it.message.contains(&format!("{table}.{key}`"));
+            assert!(error.diagnostics.iter().any(names_key), "{error}");
+            assert!(error.diagnostics.len() == 1 || table == DEVICE, "{error}");
         }
     }
 

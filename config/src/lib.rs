@@ -27,10 +27,8 @@ mod nearest;
 mod read;
 mod reload;
 mod schema;
-mod section;
 mod size;
 mod validate;
-mod value;
 
 pub use cores::{Cores, CoresError};
 pub use diagnostic::{ConfigError, Diagnostic};

@@ -71,18 +71,15 @@ fn passthrough_paths(config: &Config) -> BTreeSet<&Path> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keys::TABLES;
+    use crate::keys::{DEVICE, PATHS, keys_of};
 
     #[test]
     fn every_key_is_classified_once() {
         let config = Config::default();
         let compared = [reloadable(&config, &config), fixed(&config, &config)].concat();
-        for table in &TABLES {
-            for key in table.keys.iter().map(|key| format!("{}.{key}", table.path)) {
-                let is_table = TABLES.iter().any(|table| table.path == key);
-                let count = compared.iter().filter(|(name, _)| *name == key).count();
-                assert_eq!(count, usize::from(!is_table), "{key}");
-            }
+        for path in PATHS.iter().filter(|path| !path.starts_with(DEVICE)) {
+            let count = compared.iter().filter(|(name, _)| name == path).count();
+            assert_eq!(count, usize::from(keys_of(path).is_empty()), "{path}");
         }
     }
 }

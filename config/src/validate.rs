@@ -1,49 +1,43 @@
 //! Cross-key constraints.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::Range;
 
+use toml::de::DeTable;
+
 use crate::errors::Errors;
-use crate::section::Section;
-use crate::{Bytes, Config, IscsiLimits, Limits, Role};
+use crate::{Bytes, Config, IscsiLimits, Limits, Role, keys};
 
-/// The tables with cross-key constraints, for locating errors.
-pub(crate) struct Sections<'s, 'a> {
-    pub(crate) node: Section<'s, 'a>,
-    pub(crate) memory: Section<'s, 'a>,
-    pub(crate) nvmeof: Section<'s, 'a>,
-    pub(crate) limits: Section<'s, 'a>,
-    pub(crate) iscsi: Section<'s, 'a>,
-    pub(crate) iscsi_limits: Section<'s, 'a>,
-    pub(crate) api: Section<'s, 'a>,
-    pub(crate) cluster: Section<'s, 'a>,
-}
-
-/// Returns the span of the first of `keys` that the file sets. One must be set, because the defaults are
+/// Returns the span of the first of `paths` that the file sets. One must be set, because the defaults are
 /// consistent.
-fn first_set(keys: &[(&Section<'_, '_>, &str)]) -> Range<usize> {
-    keys.iter().find_map(|(section, key)| section.span(key)).unwrap_or(0..0)
+fn first_set(root: &DeTable<'_>, paths: &[&str]) -> Range<usize> {
+    paths.iter().find_map(|path| keys::span(root, path)).unwrap_or(0..0)
 }
 
 /// Reports every conflict between individually valid keys.
-pub(crate) fn check(config: &Config, sections: &Sections<'_, '_>, errors: &Errors<'_>) {
-    check_limits(&config.nvmeof.limits, &sections.limits, errors);
-    check_sessions(&config.iscsi.limits, &sections.iscsi_limits, errors);
-    check_buffers(config, sections, errors);
-    check_listeners(config, sections, errors);
-    check_cluster(config, &sections.cluster, errors);
-    if config.node.roles.as_ref().is_some_and(|roles| !roles.contains(&Role::Storage))
+pub(crate) fn check(config: &Config, root: &DeTable<'_>, errors: &Errors<'_>) {
+    check_limits(&config.nvmeof.limits, root, errors);
+    check_sessions(&config.iscsi.limits, root, errors);
+    check_buffers(config, root, errors);
+    check_listeners(config, root, errors);
+    check_cluster(config, root, errors);
+    check_secrets(config, root, errors);
+    if config.node.roles.as_ref().is_some_and(BTreeSet::is_empty) {
+        let help = "write one or more roles, such as [\"storage\", \"gateway\", \"control\"]".to_owned();
+        errors.add(first_set(root, &["node.roles"]), "`node.roles` must not be empty".to_owned(), Some(help));
+    } else if config.node.roles.as_ref().is_some_and(|roles| !roles.contains(&Role::Storage))
         && !config.devices.is_empty()
     {
         errors.add(
-            first_set(&[(&sections.node, "roles")]),
+            first_set(root, &["node.roles"]),
             "`node.roles` lacks \"storage\", so the node cannot have devices".to_owned(),
             Some("add the role, or remove the [[device]] tables".to_owned()),
         );
     }
 }
 
-fn check_cluster(config: &Config, section: &Section<'_, '_>, errors: &Errors<'_>) {
+fn check_cluster(config: &Config, root: &DeTable<'_>, errors: &Errors<'_>) {
     let (message, help) = match (config.cluster.listen, config.cluster.advertise) {
         (None, Some(_)) => (
             "`cluster.advertise` is set without `cluster.listen`".to_owned(),
@@ -59,15 +53,15 @@ fn check_cluster(config: &Config, section: &Section<'_, '_>, errors: &Errors<'_>
         ),
         _ => return,
     };
-    let span = first_set(&[(section, "listen"), (section, "advertise")]);
+    let span = first_set(root, &["cluster.listen", "cluster.advertise"]);
     errors.add(span, message, Some(help.to_owned()));
 }
 
-fn check_sessions(limits: &IscsiLimits, section: &Section<'_, '_>, errors: &Errors<'_>) {
+fn check_sessions(limits: &IscsiLimits, root: &DeTable<'_>, errors: &Errors<'_>) {
     let IscsiLimits { max_connections, max_sessions, max_sessions_per_host, .. } = limits;
     if max_sessions_per_host > max_sessions {
         errors.add(
-            first_set(&[(section, "max_sessions_per_host"), (section, "max_sessions")]),
+            first_set(root, &["iscsi.limits.max_sessions_per_host", "iscsi.limits.max_sessions"]),
             format!(
                 "`max_sessions_per_host` ({max_sessions_per_host}) exceeds `max_sessions` ({max_sessions})"
             ),
@@ -76,18 +70,18 @@ fn check_sessions(limits: &IscsiLimits, section: &Section<'_, '_>, errors: &Erro
     }
     if u32::from(*max_sessions) > *max_connections {
         errors.add(
-            first_set(&[(section, "max_sessions"), (section, "max_connections")]),
+            first_set(root, &["iscsi.limits.max_sessions", "iscsi.limits.max_connections"]),
             format!("`max_sessions` ({max_sessions}) exceeds `max_connections` ({max_connections})"),
             Some("raise `max_connections` or lower `max_sessions`".to_owned()),
         );
     }
 }
 
-fn check_limits(limits: &Limits, section: &Section<'_, '_>, errors: &Errors<'_>) {
+fn check_limits(limits: &Limits, root: &DeTable<'_>, errors: &Errors<'_>) {
     let Limits { max_connections, max_connections_per_host, io_queues, max_transfer, .. } = limits;
     if max_connections_per_host > max_connections {
         errors.add(
-            first_set(&[(section, "max_connections_per_host"), (section, "max_connections")]),
+            first_set(root, &["nvmeof.limits.max_connections_per_host", "nvmeof.limits.max_connections"]),
             format!(
                 "`max_connections_per_host` ({max_connections_per_host}) exceeds `max_connections` ({max_connections})"
             ),
@@ -98,7 +92,7 @@ fn check_limits(limits: &Limits, section: &Section<'_, '_>, errors: &Errors<'_>)
     let per_controller = u32::from(*io_queues) + 1;
     if per_controller > *max_connections_per_host {
         errors.add(
-            first_set(&[(section, "io_queues"), (section, "max_connections_per_host")]),
+            first_set(root, &["nvmeof.limits.io_queues", "nvmeof.limits.max_connections_per_host"]),
             format!(
                 "a controller with {io_queues} I/O queues needs {per_controller} connections, but the per-host limit is \
                  {max_connections_per_host}"
@@ -108,48 +102,50 @@ fn check_limits(limits: &Limits, section: &Section<'_, '_>, errors: &Errors<'_>)
     }
     if !max_transfer.get().is_power_of_two() {
         errors.add(
-            first_set(&[(section, "max_transfer")]),
+            first_set(root, &["nvmeof.limits.max_transfer"]),
             format!("`nvmeof.limits.max_transfer` must be a power of two; this is {max_transfer}"),
             Some(format!("{} is the next smaller one", Bytes::new(1 << max_transfer.get().ilog2()))),
         );
     }
 }
 
-fn check_buffers(config: &Config, sections: &Sections<'_, '_>, errors: &Errors<'_>) {
+fn check_buffers(config: &Config, root: &DeTable<'_>, errors: &Errors<'_>) {
     let (min_size, transfer) = (config.nvmeof.limits.buffers_min(), config.nvmeof.limits.max_transfer);
     if let Some(buffers) = config.memory.buffers.filter(|buffers| *buffers < min_size) {
         errors.add(
-            first_set(&[(&sections.memory, "buffers"), (&sections.limits, "max_transfer")]),
+            first_set(root, &["memory.buffers", "nvmeof.limits.max_transfer"]),
             format!("`memory.buffers` of {buffers} is too small for transfers of {transfer}"),
             Some(format!("set it to at least {min_size}, or lower `nvmeof.limits.max_transfer`")),
         );
     }
 }
 
-fn check_listeners(config: &Config, sections: &Sections<'_, '_>, errors: &Errors<'_>) {
+fn check_listeners(config: &Config, root: &DeTable<'_>, errors: &Errors<'_>) {
     if config.nvmeof.listen.is_empty() {
         let help = "specify an address, or remove the key to use the default".to_owned();
-        let span = first_set(&[(&sections.nvmeof, "listen")]);
+        let span = first_set(root, &["nvmeof.listen"]);
         errors.add(span, "`nvmeof.listen` is empty, so no host could connect".to_owned(), Some(help));
     }
-    let keyed = |name, section, key, addresses: &[SocketAddr]| {
-        addresses.iter().map(|address| (name, section, key, *address)).collect::<Vec<_>>()
-    };
-    let nvmeof = &config.nvmeof;
-    let mut listeners = keyed("nvmeof.listen", &sections.nvmeof, "listen", &nvmeof.listen);
-    listeners.extend(keyed("nvmeof.discovery", &sections.nvmeof, "discovery", &nvmeof.discovery));
-    listeners.extend(keyed("iscsi.listen", &sections.iscsi, "listen", &config.iscsi.listen));
-    listeners.extend(keyed("api.listen", &sections.api, "listen", &[config.api.listen]));
-    listeners.extend(keyed("cluster.listen", &sections.cluster, "listen", config.cluster.listen.as_slice()));
-    for (index, (name, section, key, address)) in listeners.iter().enumerate() {
-        let earlier = listeners[..index].iter().find(|(.., other)| overlap(*address, *other));
-        if let Some((other_name, other_section, other_key, other)) = earlier {
+    let keyed: [(&str, &[SocketAddr]); 5] = [
+        ("nvmeof.listen", &config.nvmeof.listen),
+        ("nvmeof.discovery", &config.nvmeof.discovery),
+        ("iscsi.listen", &config.iscsi.listen),
+        ("api.listen", &[config.api.listen]),
+        ("cluster.listen", config.cluster.listen.as_slice()),
+    ];
+    let listeners: Vec<_> =
+        keyed.iter().flat_map(|(key, all)| all.iter().map(|address| (*key, *address))).collect();
+    let by_default = |key| if keys::span(root, key).is_some() { "" } else { " (the default)" };
+    for (index, &(key, address)) in listeners.iter().enumerate() {
+        if let Some(&(other_key, other)) =
+            listeners[..index].iter().find(|(_, other)| overlap(address, *other))
+        {
             errors.add(
-                first_set(&[(section, key), (other_section, other_key)]),
+                first_set(root, &[key, other_key]),
                 format!(
-                    "`{name}` {address}{} and `{other_name}` {other}{} use the same port",
-                    by_default(section, key),
-                    by_default(other_section, other_key)
+                    "`{key}` {address}{} and `{other_key}` {other}{} use the same port",
+                    by_default(key),
+                    by_default(other_key)
                 ),
                 Some("use a different port or address for each".to_owned()),
             );
@@ -157,8 +153,16 @@ fn check_listeners(config: &Config, sections: &Sections<'_, '_>, errors: &Errors
     }
 }
 
-fn by_default(section: &Section<'_, '_>, key: &str) -> &'static str {
-    if section.span(key).is_some() { "" } else { " (the default)" }
+fn check_secrets(Config { api, security, .. }: &Config, root: &DeTable<'_>, errors: &Errors<'_>) {
+    let report = |key, rule| errors.add(first_set(root, &[key]), format!("`{key}` must {rule}"), None);
+    match (&api.certificate_file, &api.key_file) {
+        (Some(_), None) => report("api.certificate_file", "be set together with `key_file`"),
+        (None, Some(_)) => report("api.key_file", "be set together with `certificate_file`"),
+        _ => {}
+    }
+    if security.master_key_file.is_some() && !security.master_key_command.is_empty() {
+        report("security.master_key_command", "not be set together with `master_key_file`");
+    }
 }
 
 /// Returns true if two listeners conflict. Port 0 means any free port, so it never conflicts.

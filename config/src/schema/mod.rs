@@ -1,9 +1,13 @@
 //! The typed and validated configuration of a node.
 
+pub(crate) mod value;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use serde::Deserialize;
 
 use crate::{Bytes, Cores};
 
@@ -18,6 +22,9 @@ pub(crate) const API_PORT: u16 = 7070;
 /// Suggested port for connections between nodes.
 pub(crate) const CLUSTER_PORT: u16 = 7071;
 
+const WEEK_SECONDS: u64 = 7 * 86_400;
+const YEAR_SECONDS: u64 = 365 * 86_400;
+
 /// The file that holds the volumes of an embedded node, in its data directory.
 const EMBEDDED_DISK: &str = "disk0";
 /// Size of the embedded node's file. The node reduces it if there is less free space.
@@ -26,7 +33,9 @@ const EMBEDDED_DISK_SIZE: Bytes = Bytes::from_mib(64 << 10);
 /// The whole configuration of a node.
 ///
 /// [`Default`] corresponds to an empty file. [`Config::embedded`] is used when there is no file.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// Read a file with [`Config::parse`]: deserialization alone omits the devices and the rules that span several keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Config {
     /// `[node]`: the node's name and state directory.
     pub node: Node,
@@ -35,6 +44,7 @@ pub struct Config {
     /// `[memory]`: memory reserved at startup.
     pub memory: Memory,
     /// `[[device]]`: the disks for log-structured volumes.
+    #[serde(skip)]
     pub devices: Vec<Device>,
     /// `[scrub]`: background verification of data at rest, to detect corruption.
     pub scrub: Scrub,
@@ -59,15 +69,20 @@ pub struct Config {
 }
 
 /// `[node]`
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Node {
     /// `name`: the node's name. `None` means the machine's host name.
+    #[serde(deserialize_with = "value::name")]
     pub name: Option<String>,
     /// `data`: the directory of the control state.
+    #[serde(deserialize_with = "value::directory")]
     pub data: PathBuf,
     /// `labels`: user-defined key-value pairs, such as the node's rack.
+    #[serde(deserialize_with = "value::labels")]
     pub labels: BTreeMap<String, String>,
     /// `roles`: not empty. With `None`, a new node gets all roles, and an existing node's are unchanged.
+    #[serde(deserialize_with = "value::roles")]
     pub roles: Option<BTreeSet<Role>>,
 }
 
@@ -83,7 +98,8 @@ pub enum Role {
 }
 
 /// `[reactors]`
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Reactors {
     /// `cores`: which cores get a reactor.
     pub cores: Cores,
@@ -116,13 +132,17 @@ pub enum Spin {
 }
 
 /// `[memory]`. `None` stands for `"auto"`: the node derives the size from the memory it is granted.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Memory {
     /// `buffers`: total size of the node's I/O buffers, divided evenly between its reactors.
+    #[serde(deserialize_with = "value::memory")]
     pub buffers: Option<Bytes>,
     /// `map_cache`: memory for the map leaves of log-structured volumes, divided evenly between the groups.
+    #[serde(deserialize_with = "value::memory")]
     pub map_cache: Option<Bytes>,
     /// `dedup_index`: memory for the index of each dedup domain whose block store the node serves.
+    #[serde(deserialize_with = "value::memory")]
     pub dedup_index: Option<Bytes>,
 }
 
@@ -134,55 +154,73 @@ impl Memory {
 }
 
 /// `[scrub]`
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Scrub {
     /// `rate`: maximum bytes read per second, over all devices. 0 disables scrubbing.
+    #[serde(deserialize_with = "value::rate")]
     pub rate: Bytes,
 }
 
 /// `[space]`
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Space {
     /// `warn_below`: warn when free space drops below this percentage. 0 disables the warning.
+    #[serde(rename = "warn_below", deserialize_with = "value::percent::<_, 50>")]
     pub warn_below_percent: u8,
 }
 
 /// `[nvmeof]`
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Nvmeof {
     /// `listen`: addresses for host I/O, which also serve discovery. Not empty.
+    #[serde(deserialize_with = "value::addresses::<_, NVME_TCP_PORT>")]
     pub listen: Vec<SocketAddr>,
     /// `discovery`: further addresses, for discovery only. May be empty.
+    #[serde(deserialize_with = "value::addresses::<_, DISCOVERY_PORT>")]
     pub discovery: Vec<SocketAddr>,
     /// `advertise`: the addresses in discovery records, as seen by hosts. If empty, the address that the host
     /// connected to is used, with the ports of `listen`.
+    #[serde(deserialize_with = "value::advertised::<_, NVME_TCP_PORT>")]
     pub advertise: Vec<SocketAddr>,
     /// `referrals`: other discovery services that the discovery log names. May be empty.
+    #[serde(deserialize_with = "value::referrals::<_, DISCOVERY_PORT>")]
     pub referrals: Vec<SocketAddr>,
     /// `[nvmeof.limits]`
     pub limits: Limits,
 }
 
 /// `[nvmeof.limits]`: resource limits per node and per host.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Limits {
     /// `max_connections`: concurrent TCP connections of all hosts. Each queue uses one connection.
+    #[serde(deserialize_with = "value::number::<_, _, 2, 65536>")]
     pub max_connections: u32,
     /// `max_connections_per_host`: concurrent TCP connections of one host NQN.
+    #[serde(deserialize_with = "value::number::<_, _, 2, 65536>")]
     pub max_connections_per_host: u32,
     /// `max_controllers`: concurrent controllers of all targets and hosts.
+    #[serde(deserialize_with = "value::number::<_, _, 1, 65519>")]
     pub max_controllers: u16,
     /// `max_handshakes_per_address`: connections from one address whose Connect command has not been accepted
     /// yet.
+    #[serde(deserialize_with = "value::number::<_, _, 1, 65536>")]
     pub max_handshakes_per_address: u32,
     /// `handshake_timeout`: time allowed from the start of a connection until its Connect command is
     /// accepted.
+    #[serde(deserialize_with = "value::seconds::<_, 1, 300>")]
     pub handshake_timeout: Duration,
     /// `io_queues`: I/O queues that one controller grants to its host; hosts ask for one per CPU.
+    #[serde(deserialize_with = "value::number::<_, _, 1, 128>")]
     pub io_queues: u16,
     /// `queue_depth`: commands outstanding in one I/O queue (MQES + 1 in the standard's terms).
+    #[serde(deserialize_with = "value::number::<_, _, 128, 1024>")]
     pub queue_depth: u16,
     /// `max_transfer`: maximum data size of one command (MDTS). A power of two.
+    #[serde(deserialize_with = "value::transfer_size")]
     pub max_transfer: Bytes,
 }
 
@@ -195,63 +233,83 @@ impl Limits {
 }
 
 /// `[iscsi]`
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Iscsi {
     /// `listen`: the portals. Each forms its own portal group, whose tag is unaffected by added portals.
     /// Empty disables iSCSI.
+    #[serde(deserialize_with = "value::addresses::<_, ISCSI_PORT>")]
     pub listen: Vec<SocketAddr>,
     /// `advertise`: the addresses in SendTargets responses, as seen by hosts. If empty, the address that the
     /// host connected to is used, with the ports of `listen`.
+    #[serde(deserialize_with = "value::advertised::<_, ISCSI_PORT>")]
     pub advertise: Vec<SocketAddr>,
     /// `[iscsi.limits]`
     pub limits: IscsiLimits,
 }
 
 /// `[iscsi.limits]`: resource limits per node and per initiator.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct IscsiLimits {
     /// `max_connections`: concurrent TCP connections of all initiators, including those not yet logged in.
+    #[serde(deserialize_with = "value::number::<_, _, 2, 65536>")]
     pub max_connections: u32,
     /// `max_sessions`: concurrent sessions of all initiators. Each has one connection.
+    #[serde(deserialize_with = "value::number::<_, _, 1, 65534>")]
     pub max_sessions: u16,
     /// `max_sessions_per_host`: concurrent sessions of one initiator name, over all targets.
+    #[serde(deserialize_with = "value::number::<_, _, 1, 65534>")]
     pub max_sessions_per_host: u16,
     /// `max_logins_per_address`: connections from one address that have not logged in.
+    #[serde(deserialize_with = "value::number::<_, _, 1, 65536>")]
     pub max_logins_per_address: u32,
     /// `login_timeout`: time allowed from the start of a connection until its login completes.
+    #[serde(deserialize_with = "value::seconds::<_, 1, 300>")]
     pub login_timeout: Duration,
     /// `queue_depth`: commands outstanding in one session (the window from ExpCmdSN to MaxCmdSN).
+    #[serde(deserialize_with = "value::number::<_, _, 32, 1024>")]
     pub queue_depth: u16,
 }
 
 /// `[api]`
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Api {
     /// `listen`: where the API is served.
+    #[serde(deserialize_with = "value::address::<_, _, API_PORT>")]
     pub listen: SocketAddr,
     /// `names`: host names that the API accepts, in addition to IP addresses, `localhost`, the node's name
     /// and the machine's name.
+    #[serde(deserialize_with = "value::host_names")]
     pub names: Vec<String>,
     /// `certificate_file`: an operator's certificate chain. Set if and only if `key_file` is.
+    #[serde(deserialize_with = "value::pem_file")]
     pub certificate_file: Option<PathBuf>,
     /// `key_file`: the key of that certificate.
+    #[serde(deserialize_with = "value::pem_file")]
     pub key_file: Option<PathBuf>,
 }
 
 /// `[cluster]`
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Cluster {
     /// `listen`: the address for connections from other nodes. With `None`, the node opens no such port.
+    #[serde(deserialize_with = "value::address::<_, _, CLUSTER_PORT>")]
     pub listen: Option<SocketAddr>,
     /// `advertise`: the address that other nodes connect to. `None` means `listen`, which is then not a
     /// wildcard address.
+    #[serde(deserialize_with = "value::peer_address::<_, CLUSTER_PORT>")]
     pub advertise: Option<SocketAddr>,
     /// `encrypt_data`: whether volume data is encrypted between nodes. It is sent in the clear only between two
     /// nodes that both disable this.
     pub encrypt_data: bool,
     /// `max_version`: the latest cluster version that the node offers. `None` is the latest of its release.
+    #[serde(deserialize_with = "value::version")]
     pub max_version: Option<u16>,
     /// `certificate_lifetime`: the lifetime of the node's certificates from the cluster's CA.
+    #[serde(deserialize_with = "value::seconds::<_, 10, YEAR_SECONDS>")]
     pub certificate_lifetime: Duration,
 }
 
@@ -268,15 +326,19 @@ impl Default for Cluster {
 }
 
 /// `[repair]`
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Repair {
     /// `automatic`: whether the replicas and the vote of a lost node go to other nodes without an operator.
     pub automatic: bool,
     /// `grace`: how long a node may be down before it counts as lost.
+    #[serde(deserialize_with = "value::seconds::<_, 1, WEEK_SECONDS>")]
     pub grace: Duration,
     /// `bandwidth`: bytes per second that this node copies for the groups that it owns. `None` is unlimited.
+    #[serde(deserialize_with = "value::bandwidth")]
     pub bandwidth: Option<Bytes>,
     /// `device_timeout`: how long a device may complete no I/O before it goes offline.
+    #[serde(deserialize_with = "value::seconds::<_, 1, WEEK_SECONDS>")]
     pub device_timeout: Duration,
 }
 
@@ -292,22 +354,27 @@ impl Default for Repair {
 }
 
 /// `[security]`. At most one source is set.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Security {
     /// `master_key_file`: the file that has the master keys.
+    #[serde(deserialize_with = "value::disk")]
     pub master_key_file: Option<PathBuf>,
     /// `master_key_command`: the program that prints them, and its arguments; empty if there is none.
+    #[serde(deserialize_with = "value::command")]
     pub master_key_command: Vec<String>,
 }
 
 /// `[placement]`
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Placement {
     /// `rebalance`: whether replicas and owners move to even out the nodes.
     pub rebalance: bool,
     /// `follow_hosts`: whether a group moves to the node at which its I/O arrives.
     pub follow_hosts: bool,
     /// `follow_after`: how long the I/O must arrive there first.
+    #[serde(deserialize_with = "value::seconds::<_, 1, WEEK_SECONDS>")]
     pub follow_after: Duration,
 }
 
@@ -318,7 +385,8 @@ impl Default for Placement {
 }
 
 /// `[log]`
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Log {
     /// `format`: text or JSON.
     pub format: LogFormat,
