@@ -67,8 +67,8 @@ fn golden_state_hashes() {
     assert_eq!(
         [sample(), sample_with_chap()].map(|state| state.limited_to(CLUSTER_VERSION).hash().to_string()),
         [
-            "b81802662f9537bbd0f9e8a84998727351ebe426186fd820b8ed2b759a8c4207",
-            "86f590ea38919d1bbbee047ab5a360a0721134fc12ed92ee0bbd361a391b809f",
+            "c0e280bc508963b9c4da84877dc6a5ab1abdcf0e3a14d371530c15cf1a4193f7",
+            "2568bb7b0cdd0c3e2f6ba8a65f725d7a9351bc4472386cb9fb1cc637a6d4db33",
         ]
     );
 }
