@@ -62,8 +62,6 @@ fn an_idle_lane_on_another_node_frees_its_garbage() {
             write(&busy, piece).await.unwrap();
         }
         let slots = cluster.node(2).pool().info().slots;
-        sleep(&cluster.env, ms(30_000)).await;
-        let reports = [0, 1].map(|owner| cluster.node(owner).lanes.reports());
-        assert!(free() >= slots / 16, "{} of {slots} slots are free: {reports:?}", free());
+        cluster.until("the pool has headroom", || free() >= slots / 16).await;
     });
 }

@@ -102,7 +102,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
         assert!(!self.base.state().is_reclaiming_snapshots(), "compaction runs during snapshot reclamation");
         assert!(!self.base.state().is_checkpoint_running(), "compaction runs during a full checkpoint");
         let victims = self.victims.choose_victims(choice).await;
-        if victims.len() < self.base.config.victims_max && !self.space.is_low_on_space() {
+        if victims.len() < self.victims.victims_per_round() && !self.space.is_low_on_space() {
             self.space.mark_stalled();
         }
         if victims.is_empty() {

@@ -130,7 +130,7 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
 
     /// Returns the number of victims of a round. Space is freed only at its end, so it is short when few slots are
     /// free.
-    fn victims_per_round(&self) -> usize {
+    pub(super) fn victims_per_round(&self) -> usize {
         self.base.config.victims_max.min(VICTIMS_MIN.max(self.space.free_slots() as usize))
     }
 
