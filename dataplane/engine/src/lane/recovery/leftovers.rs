@@ -1,8 +1,8 @@
 //! Tells the remains of an interrupted lane creation, which may be deleted, from a lane with data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::chunks::{Chunk, Chunks};
+use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
 use crate::encryption::has_other_key;
 use crate::format::record::{HEADER_BYTES_MAX, decode_header};
 use crate::ids::{ChunkId, SegmentKind};
@@ -12,26 +12,45 @@ use crate::segment::{Segments, heap_buffer};
 /// record and seals at most an empty log segment. A log that was written with another key proves nothing.
 pub(super) async fn may_hold_data<C: Chunks>(segments: &Segments<C>) -> bool {
     let chunks = segments.list();
-    // For each open log segment, whether any replica could be read.
-    let mut readable = BTreeMap::new();
+    // For the first open log segment of each epoch, whether any replica could be read. It would name the next one.
+    let mut first_segments = BTreeMap::new();
     for (replica_index, stat) in &chunks {
-        let is_log = stat.id.kind == SegmentKind::Log;
-        match stat.sealed {
-            Some(seal) if is_log && seal.length == 0 => {}
-            Some(_) => return true,
-            None if is_log || stat.id.kind == SegmentKind::Checkpoint => {
+        let (segment, kind) = (stat.id.segment, stat.id.kind);
+        match (kind, stat.sealed) {
+            (SegmentKind::Log, Some(seal)) if seal.length == 0 => {}
+            (_, Some(_)) | (SegmentKind::Relocated, None) => return true,
+            (SegmentKind::Log | SegmentKind::Checkpoint, None) => {
                 let has_record = has_record(segments, *replica_index, stat.id).await;
                 if has_record == Some(true) {
                     return true;
                 }
-                *readable.entry(stat.id.segment).or_insert(!is_log) |= has_record.is_some();
+                if kind == SegmentKind::Log {
+                    let first = first_segments.entry(stat.epoch).or_insert((segment, false));
+                    if segment <= first.0 {
+                        *first = (segment, has_record.is_some() || *first == (segment, true));
+                    }
+                }
             }
-            None => {}
+            (SegmentKind::Map | SegmentKind::Shard, None) => {}
         }
     }
     // Nothing is logged before the first checkpoint.
-    readable.values().any(|is_readable| !is_readable)
-        && chunks.iter().any(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint)
+    let is_unreadable = first_segments.values().any(|(_, is_readable)| !is_readable)
+        && chunks.iter().any(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
+    is_unreadable || segments.stripes().last_number() > 0
+}
+
+/// Deletes the remains of an interrupted creation. A failed device keeps its chunks and may be unreadable, so their
+/// other log replicas are retained as the proof for the next [`may_hold_data`]. The open lane deletes them.
+pub(super) async fn delete_remains<C: Chunks>(segments: &Segments<C>) -> Result<(), StoreError> {
+    let mut chunks = segments.list();
+    let is_stuck = |(replica_index, stat): &&(u8, ChunkStat)| {
+        let chunk = segments.store(*replica_index).open(stat.id);
+        stat.id.kind == SegmentKind::Log && chunk.is_none_or(|chunk| chunk.is_failing())
+    };
+    let retained: BTreeSet<_> = chunks.iter().filter(is_stuck).map(|(_, stat)| stat.id.segment).collect();
+    chunks.retain(|(_, stat)| !retained.contains(&stat.id.segment));
+    segments.delete_chunks(&chunks, segments.epoch()).await
 }
 
 /// Returns true if chunk `id` starts with a log record or has another key, and `None` if it cannot be read.

@@ -30,7 +30,7 @@ use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
-use self::leftovers::may_hold_data;
+use self::leftovers::{delete_remains, may_hold_data};
 use self::takeover::take_over;
 use crate::chunks::{Chunks, StoreError, timeout_error};
 use crate::format::applied::Event;
@@ -295,7 +295,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 && committed_checkpoint(&*coordinator, id).is_none()
                 && !may_hold_data(&segments).await;
             let opened = if is_unwritten {
-                segments.delete_chunks(&segments.list(), segments.epoch()).await?;
+                delete_remains(&segments).await?;
                 if if_unwritten == IfUnwritten::CleanUp {
                     return Ok(None);
                 }

@@ -164,6 +164,7 @@ fn lane_does_not_open_from_a_stale_device_only() {
         for without in [0, 1, 2] {
             let lane = restart(&world, &[without]).await.unwrap();
             assert_eq!(read(&lane, volume, 0, 4096).await, &filled(4096, 2)[..]);
+            rebuild_all(&env, &lane).await;
         }
     });
 }

@@ -275,6 +275,21 @@ fn a_control_state_from_before_the_first_write_does_not_hide_the_data() {
 }
 
 #[test]
+fn a_restored_control_state_does_not_hide_relocated_data() {
+    run(1, 1, |node| async move {
+        let lane_set = node.format().await;
+        write(&lane_set, KEY).await.unwrap();
+        lane_set.lane(KEY).unwrap().roll().await.unwrap();
+        lane_set.reclaim_space(None).await;
+        assert!(lane_set.pool().list(None).iter().any(|stat| stat.id.kind == SegmentKind::Relocated));
+        drop(lane_set);
+        node.state.is_written.set(false);
+        node.state.logs.take();
+        assert_eq!(node.read(&node.restart().await, 1).await, &filled(4096, 7)[..]);
+    });
+}
+
+#[test]
 fn a_corrupt_lane_with_data_is_not_mistaken_for_an_interrupted_first_write() {
     run(1, 1, |node| async move {
         let lane_set = node.format().await;
