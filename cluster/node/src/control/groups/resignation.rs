@@ -30,8 +30,9 @@ const TIMEOUT_TICKS: u32 = 10;
 const CUT_TICKS: u32 = 4 * TICKS_PER_SECOND;
 const CUT_TIMEOUT_TICKS: u32 = 6 * TICKS_PER_SECOND;
 
-/// The same for the ticks with stalled I/O and slow paths. Each other tick cancels one, because a link that limits its
-/// rate by dropping packets is fast now and then.
+/// The same for the ticks with stalled I/O and slow paths. A tick with fast paths cancels only one, because a link that
+/// limits its rate by dropping packets is fast now and then. A tick without a stall cancels none, because each stand-in
+/// lets a few writes through.
 const SLOW_TICKS: u32 = 6 * TICKS_PER_SECOND;
 const SLOW_TIMEOUT_TICKS: u32 = 8 * TICKS_PER_SECOND;
 
@@ -147,8 +148,8 @@ impl<P: Platform> Groups<P> {
             let is_cut_off = holds_for_most_peers(&state, |peer| routes.has_no_path(peer));
             cut_ticks = if is_cut_off { cut_ticks.saturating_add(1) } else { 0 };
             let are_links_slow = holds_for_most_peers(&state, |peer| routes.is_slow(peer));
-            slow_ticks = match are_links_slow && self.has_stalled_io.get() {
-                true => (slow_ticks + 1).min(SLOW_TIMEOUT_TICKS),
+            slow_ticks = match are_links_slow && !standing.has_resigned {
+                true => (slow_ticks + u32::from(self.has_stalled_io.get())).min(SLOW_TIMEOUT_TICKS),
                 false => slow_ticks.saturating_sub(1),
             };
             let problem = if silent_ticks >= HUNG_TICKS {
