@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::dedup::DedupConfig;
+use ashlar_env::Instant;
 use ashlar_sim::LinkFault;
 use ashlar_sim::conformance::join_all;
 use ashlar_state::{Action, Name, SnapshotName};
@@ -61,11 +62,12 @@ pub enum Links {
     OwnerToReplicas,
 }
 
-/// Breaks the links between `node` and `others`, checks the status and the commands, and repairs them.
+/// Breaks the links between `node` and `others`, and repairs them. With `relays`, checks the status and the commands in
+/// between.
 async fn break_and_repair(
     script: &Script,
     (node, others): (&Machine, &[Rc<Machine>]),
-    fault: Fault,
+    (fault, relays): (Fault, bool),
     meanwhile: impl Future<Output = ()>,
 ) {
     let (bed, control) = (&script.bed, &script.bed.control);
@@ -86,6 +88,23 @@ async fn break_and_repair(
     }
     let deadline = bed.now().plus(WARNING_DELAY_MAX);
     meanwhile.await;
+    if relays {
+        check_relayed(script, (node, others), fault, deadline).await;
+    }
+    control.heal_network();
+    bed.await_health().await;
+    // The connections return after the status does.
+    bed.sleep(Duration::from_millis(500)).await;
+}
+
+/// Checks that the status names the relayed links by `deadline`, and that each node accepts a command.
+async fn check_relayed(
+    script: &Script,
+    (node, others): (&Machine, &[Rc<Machine>]),
+    fault: Fault,
+    deadline: Instant,
+) {
+    let bed = &script.bed;
     loop {
         let problem = bed.problem().await.unwrap_or_default();
         let names = |from: &Machine, to: &Machine| {
@@ -113,10 +132,6 @@ async fn break_and_repair(
             .ensure("command", matches!(result, Some(Ok(()))), format!("{}: {result:?}", machine.name))
             .await;
     }
-    control.heal_network();
-    bed.await_health().await;
-    // The connections return after the status does.
-    bed.sleep(Duration::from_millis(500)).await;
 }
 
 /// Breaks `links` while a host with one path uses each node. None may see an error. Measures the slowest command.
@@ -140,7 +155,7 @@ pub fn bad_links(test: &str, seed: u64, links: Links, relays: bool) -> Measured 
         };
         let probes = script.probes(&script.bed.machines).await;
         let gap = probes
-            .during(break_and_repair(script, (&owner, &others), Fault::of(seed), probes.progress()))
+            .during(break_and_repair(script, (&owner, &others), (Fault::of(seed), relays), probes.progress()))
             .await;
         script.audit().await;
         gap
@@ -209,7 +224,8 @@ pub fn bad_link_to_shared_blocks(test: &str, seed: u64, relays: bool) -> Measure
         };
         let faults = async {
             progress().await;
-            break_and_repair(script, (&reader, &[Rc::clone(&holder)]), Fault::of(seed), progress()).await;
+            break_and_repair(script, (&reader, &[Rc::clone(&holder)]), (Fault::of(seed), relays), progress())
+                .await;
         };
         or(async { drop(hosts.await) }, faults).await;
         longest.get()

@@ -32,7 +32,9 @@ fn bad_link_to_a_base_and_a_block_store() {
 fn bad_link_stops_io_without_relays() {
     let test = "bad_link_stops_io";
     for run in [bad_links(test, 0, Links::GatewayToOwner, false), bad_link_to_shared_blocks(test, 0, false)] {
-        let failure = run.expect_err("the hosts depend on the link");
-        assert_eq!(failure.check, "status", "{failure}");
+        match run {
+            Ok((_, pause)) => assert!(pause > PAUSE_MAX, "the hosts do not depend on the link: {pause:?}"),
+            Err(failure) => assert_eq!(failure.check, "status", "{failure}"),
+        }
     }
 }
