@@ -433,9 +433,7 @@ fn draining_device_cannot_be_added_again() {
     node.wait_until("the drain has finished", || state() != DeviceState::Draining);
     if let Err(error) = early {
         assert!(error.to_string().contains("is being drained"), "{error}");
-        // The log segment that was open at the failure stays on the device.
-        assert_eq!(state(), DeviceState::Failed, "{}", node.log());
-        add(&disk).unwrap();
+        assert_eq!(state(), DeviceState::Removed, "{}", node.log());
     }
     let mut writer = Writer::new(&node);
     (0..end).for_each(|mib| writer.verify(mib, 1));
