@@ -39,6 +39,7 @@ pub mod no_alloc;
 pub mod planted;
 pub mod rng;
 pub mod scenario;
+pub mod selection;
 mod world;
 
 pub use env::SimEnv;

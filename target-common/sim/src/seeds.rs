@@ -2,23 +2,13 @@
 
 use std::time::Duration;
 
-use ashlar_sim::{Failure, Marks, Report, parse_seed};
+pub use ashlar_sim::selection::setting;
+use ashlar_sim::{Failure, Marks, Report};
 
 /// The number of seeds that may follow the default ones, for the marks that depend on a race.
 const EXTRA_SEEDS_MAX: u64 = 16;
 /// The number of arbitrary seeds from which they must reach all marks.
 const COVERAGE_SEEDS: u64 = 200;
-
-/// Returns the number in the environment variable `name`, if it is set.
-///
-/// # Panics
-/// If the variable holds something else.
-#[must_use]
-pub fn setting(name: &str) -> Option<u64> {
-    // architecture: allows std::env, because it selects runs and does not affect them
-    let text = std::env::var(name).ok()?;
-    Some(parse_seed(&text).unwrap_or_else(|| panic!("{name}={text} is not a number")))
-}
 
 /// Runs the selected seeds, by default the first `default_count`.
 ///

@@ -14,10 +14,7 @@ mod world;
 use std::ops::Range;
 
 fn seeds(default: u64) -> Range<u64> {
-    let variable =
-        |name| std::env::var(name).ok().map(|text| ashlar_sim::parse_seed(&text).expect("a number"));
-    let first = variable("ASHLAR_FIRST_SEED").unwrap_or(0);
-    first..first + variable("ASHLAR_SEEDS").unwrap_or(default)
+    ashlar_sim::selection::seeds(0..default)
 }
 
 /// Runs `scenario` for each seed, and names the seed that fails.

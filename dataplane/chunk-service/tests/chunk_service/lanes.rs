@@ -288,9 +288,7 @@ fn a_device_is_drained_while_a_remote_owner_writes() {
 
 #[test]
 fn random_faults_lose_no_write() {
-    let number = |name| std::env::var(name).ok().and_then(|text| parse_seed(&text));
-    let first = number("ASHLAR_FIRST_SEED").unwrap_or(0);
-    for seed in first..first + number("ASHLAR_SEEDS").unwrap_or(2) {
+    for seed in ashlar_sim::selection::seeds(0..2) {
         run(seed, async |cluster| {
             let mut volume = Volume::create(cluster).await;
             for _ in 0..8 {

@@ -1,20 +1,7 @@
 //! Seed selection for simulation tests, and the command that reproduces a failed seed.
 
-use std::ops::Range;
-
-use ashlar_sim::{Sim, parse_seed};
-
-/// Returns the `usual` seeds. `ASHLAR_FIRST_SEED` overrides the first seed and `ASHLAR_SEEDS` the count.
-pub fn seeds(usual: Range<u64>) -> Range<u64> {
-    let first = number("ASHLAR_FIRST_SEED").unwrap_or(usual.start);
-    first..first + number("ASHLAR_SEEDS").unwrap_or(usual.end - usual.start)
-}
-
-/// Parses environment variable `name` as decimal, or as hexadecimal (`0x1f`) as failure reports print it.
-fn number(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    Some(parse_seed(&text).unwrap_or_else(|| panic!("{name}={text} is not a number")))
-}
+use ashlar_sim::Sim;
+pub use ashlar_sim::selection::seeds;
 
 /// Makes a failure of `sim` print the command that reruns the current test with only the failed seed.
 pub fn reproducible(sim: Sim) -> Sim {

@@ -316,9 +316,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), Failure> {
 /// Seed 0x87 found a late write between two sessions of the owner itself, which the rule once exempted.
 #[test]
 fn histories_are_linearizable() {
-    let number = |name| std::env::var(name).ok().map(|text| ashlar_sim::parse_seed(&text).expect("a number"));
-    let first = number("ASHLAR_FIRST_SEED").unwrap_or(0);
-    for seed in (first..first + number("ASHLAR_SEEDS").unwrap_or(60)).chain([0x87]) {
+    for seed in ashlar_sim::selection::seeds(0..60).chain([0x87]) {
         run(seed, None).unwrap_or_else(|failure| panic!("{failure}"));
     }
 }

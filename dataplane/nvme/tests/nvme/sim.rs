@@ -10,7 +10,8 @@ use ashlar_nvme::Planted;
 use ashlar_nvme::testing::{MARKS, run, run_fault_free};
 
 fn seeds(usual: u64) -> std::ops::Range<u64> {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let number =
+        |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a decimal number"));
     let first = number("ASHLAR_FIRST_SEED").unwrap_or(0);
     first..first + number("ASHLAR_SEEDS").unwrap_or(usual)
 }

@@ -216,7 +216,5 @@ pub fn run(test: impl AsyncFnOnce(Cluster, SimEnv) + 'static) {
 }
 
 pub fn seeds(usual: u64) -> std::ops::Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|text| ashlar_sim::parse_seed(&text).expect("a number"));
-    let first = number("ASHLAR_FIRST_SEED").unwrap_or(0);
-    first..first + number("ASHLAR_SEEDS").unwrap_or(usual)
+    ashlar_sim::selection::seeds(0..usual)
 }

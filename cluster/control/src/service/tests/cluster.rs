@@ -387,10 +387,8 @@ async fn inject_faults(cluster: &Cluster) {
 /// `ASHLAR_SEEDS` sets the number of seeds, and `ASHLAR_FIRST_SEED` the first.
 #[test]
 fn answers_hold_and_data_planes_converge_under_random_faults() {
-    let first: u64 = std::env::var("ASHLAR_FIRST_SEED").map_or(0, |text| text.parse().unwrap());
-    let seeds: u64 = std::env::var("ASHLAR_SEEDS").map_or(3, |text| text.parse().unwrap());
-    let acknowledged = Rc::new(Cell::new(0));
-    for seed in first..first + seeds {
+    let (seeds, acknowledged) = (ashlar_sim::selection::seeds(0..3), Rc::new(Cell::new(0)));
+    for seed in seeds.clone() {
         let acknowledged = acknowledged.clone();
         simulate(seed, async move |cluster| {
             cluster
@@ -414,5 +412,5 @@ fn answers_hold_and_data_planes_converge_under_random_faults() {
             }
         });
     }
-    assert!(acknowledged.get() > 10 * seeds, "the cluster made little progress");
+    assert!(acknowledged.get() > 10 * (seeds.end - seeds.start), "the cluster made little progress");
 }
