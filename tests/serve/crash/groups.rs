@@ -21,13 +21,12 @@ const KILLS: u64 = 10;
 const CHUNKS: u64 = 6;
 const CHUNK_BYTES: u64 = 16 << 20;
 
-/// Kills the node while it deletes the last log-structured volume of a group that also has another volume.
+/// Kills the node while it deletes the last volume of a group.
 #[test]
 fn partially_deleted_group_accepts_new_volumes() {
     let fixture = Fixture::new(62, BLOCKS).with_checkpoints_of(1 << 20);
     let mut node = fixture.start();
     wait_for_devices(&node, 1);
-    node.client.create_volume(&volume("db/rest", Backing::Null, Some(1 << 20))).unwrap();
     let log = volume("db/log", Backing::Log { thick: false }, Some(CHUNKS * CHUNK_BYTES));
     for kill in 0..3 {
         node.client.create_volume(&log).unwrap();

@@ -16,10 +16,10 @@ const BLOCKS: u64 = 2048;
 const KILLS: u32 = 6;
 const ADDING_MS: u64 = 60;
 
-/// Returns the number of log entries that each recovered group replayed, according to the node's log.
+/// Returns the number of log entries that each recovered lane replayed, according to the node's log.
 fn replayed(node: &Node) -> Vec<u64> {
     let log = node.log();
-    let lines = log.lines().filter(|line| line.contains("recovered group"));
+    let lines = log.lines().filter(|line| line.contains("recovered lane"));
     let number = |line: &str| line.split_once("replayed=").unwrap().1.trim().parse().unwrap();
     lines.map(number).collect()
 }

@@ -15,7 +15,7 @@ use ashlar_volume::Lease;
 
 use super::admission::Admission;
 use super::stalls::Attempts;
-use crate::control::storage::{CloseMode, NodeStorage};
+use crate::control::storage::{CloseMode, NodeStorage, Status};
 use crate::control::volumes::Volumes;
 use crate::data::Reactors;
 use crate::platform::Platform;
@@ -100,12 +100,12 @@ impl<P: Platform> Host<P> {
         self.changed.wait_until(|| self.have_paths_changed.take()).await;
     }
 
-    /// Records the epoch under which a group is served, or why it is not. Returns the previous record.
-    fn set_status(&self, id: GroupId, status: Option<Result<u64, String>>) -> Option<Result<u64, String>> {
-        let is_offline = matches!(status, Some(Err(_)));
+    /// Records the status of a group, and returns the previous one.
+    fn set_status(&self, id: GroupId, status: Option<Status>) -> Option<Status> {
+        let is_offline = status.as_ref().is_some_and(Status::is_offline);
         let previous = self.storage.lanes().set_status(id, status);
         let state = self.control.state();
-        if is_offline != matches!(previous, Some(Err(_)))
+        if is_offline != previous.as_ref().is_some_and(Status::is_offline)
             && state.group_by_id(id).is_some_and(|(_, group)| !group.can_fail_over())
             && super::is_attached(&state, id)
         {
@@ -204,7 +204,8 @@ impl<P: Platform> Host<P> {
 
     /// Reports why a group cannot be opened, and logs the cause if it is new.
     fn record_outage(&self, id: GroupId, cause: String) {
-        if self.set_status(id, Some(Err(cause.clone()))) != Some(Err(cause.clone())) {
+        let status = Some(Status::Offline(cause.clone()));
+        if self.set_status(id, status.clone()) != status {
             tracing::warn!(group = %describe(self, id), "cannot open group, will retry: {cause}");
         }
     }
@@ -379,7 +380,7 @@ impl Task {
             let is_flapping = open.is_flapping(host.env.now())
                 && self.wanted(host).is_some_and(|it| it.0 == open.ownership);
             tracing::info!(group = %describe(host, id), epoch, ?mode, failure, "closing group");
-            host.set_status(id, failure.map(Err));
+            host.set_status(id, failure.map(Status::Reopening));
             let closed = host.close(id, &open.volumes, mode).await;
             self.open_epoch.set(None);
             // A close for a shutdown, or for a hold that has timed out, proves nothing about the current hold.
@@ -420,7 +421,7 @@ impl Task {
         lanes.serve_calls(id, Some(&open.lease));
         let has_all_volumes = open.update_volumes(host, id).await;
         open.is_clean = open.is_clean || lanes.clean_up(id).await;
-        host.set_status(id, Some(Ok(open.ownership.epoch)));
+        host.set_status(id, Some(Status::Served(open.ownership.epoch)));
         if self.have_replicas_changed.take() {
             let storage = Rc::clone(&host.storage);
             host.env.spawn(async move { storage.lanes().refresh_replicas(id).await });

@@ -37,8 +37,22 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 const OPENING: &str = "its owner is opening it";
 
-/// The epoch under which a group is served, or why it could not be opened.
-type Status = Result<u64, String>;
+/// Whether a group of this node is served.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Status {
+    /// It is served under this epoch.
+    Served(u64),
+    /// Its lanes have failed for this cause. Host I/O waits for the attempt to open them again.
+    Reopening(String),
+    /// The last attempt to open it has failed for this cause.
+    Offline(String),
+}
+
+impl Status {
+    pub fn is_offline(&self) -> bool {
+        matches!(self, Self::Offline(_))
+    }
+}
 
 /// How the lanes of a group are closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,7 +153,11 @@ impl<P: Platform> GroupLanes<P> {
             self.dispatcher.reclaim_space().await?;
         }
         let replayed = replayed.map_err(|error| error.to_string())?;
-        tracing::debug!(group = ?LaneKey(id.0), epoch, ?replayed, "recovered group");
+        let lanes = self.dispatcher.placement().lanes(id);
+        for (lane, replayed) in lanes.iter().zip(replayed) {
+            let reactor = self.dispatcher.placement().reactor_of(lane.key).map(|it| it.0);
+            tracing::info!(lane = ?lane.key, epoch, reactor, replayed, "recovered lane");
+        }
         // A snapshot writes all lanes, so a group with an unwritten one has none to restore.
         if policy.lanes > 1
             && self.on_lanes(id, async |_| ()).await.is_ok_and(|it| it.len() == usize::from(policy.lanes))
@@ -303,8 +321,7 @@ impl<P: Platform> GroupLanes<P> {
         self.dispatcher.publish_lane_counts().await;
     }
 
-    /// Records the epoch under which a group is served, or why it could not be opened. Returns the previous
-    /// record.
+    /// Records the status of a group, and returns the previous one.
     pub fn set_status(&self, id: GroupId, status: Option<Status>) -> Option<Status> {
         let previous = match status {
             Some(status) => self.status.borrow_mut().insert(id, status),
@@ -316,15 +333,18 @@ impl<P: Platform> GroupLanes<P> {
 
     /// Returns the epoch under which a group is served.
     pub(super) fn served_epoch(&self, id: GroupId) -> Option<u64> {
-        self.status.borrow().get(&id)?.as_ref().ok().copied()
+        match self.status.borrow().get(&id)? {
+            Status::Served(epoch) => Some(*epoch),
+            Status::Reopening(_) | Status::Offline(_) => None,
+        }
     }
 
     /// Returns why a group is not served under `epoch` or a later one.
     fn outage(&self, id: GroupId, epoch: u64) -> Option<String> {
         match self.status.borrow().get(&id) {
-            Some(Ok(served)) if *served >= epoch => None,
-            Some(Err(cause)) => Some(cause.clone()),
-            Some(Ok(_)) | None => Some(OPENING.to_owned()),
+            Some(Status::Served(served)) if *served >= epoch => None,
+            Some(Status::Reopening(cause) | Status::Offline(cause)) => Some(cause.clone()),
+            Some(Status::Served(_)) | None => Some(OPENING.to_owned()),
         }
     }
 
@@ -344,7 +364,7 @@ impl<P: Platform> GroupLanes<P> {
         self.status
             .borrow()
             .iter()
-            .filter(|(_, status)| status.is_err())
+            .filter(|(_, status)| status.is_offline())
             .map(|(id, _)| *id)
             .filter(is_alone)
             .collect()
