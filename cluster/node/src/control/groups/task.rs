@@ -15,7 +15,7 @@ use ashlar_volume::Lease;
 
 use super::admission::Admission;
 use super::stalls::Attempts;
-use crate::control::storage::{CloseMode, NodeStorage, Status};
+use crate::control::storage::{CloseMode, LaneFailure, NodeStorage, Status};
 use crate::control::volumes::Volumes;
 use crate::data::Reactors;
 use crate::platform::Platform;
@@ -229,7 +229,7 @@ struct Opening {
     /// The volumes that were opened, or have a fault.
     volumes: BTreeSet<VolumeId>,
     /// Why the lanes must be reopened.
-    failure: Rc<RefCell<Option<String>>>,
+    failure: Rc<RefCell<Option<LaneFailure>>>,
     is_clean: bool,
 }
 
@@ -373,10 +373,16 @@ impl Task {
     /// Makes one pass. Returns false if another is needed even without a change.
     async fn reconcile<P: Platform>(self: &Rc<Self>, host: &Host<P>, opening: &mut Option<Opening>) -> bool {
         let (id, lanes) = (self.id, host.storage.lanes());
+        if let Some(open) = opening.as_ref()
+            && self.cannot_reopen(host, open).await
+        {
+            return false;
+        }
         if let Some(mode) = opening.as_ref().and_then(|open| self.close_mode(host, open))
             && let Some(open) = opening.take()
         {
-            let (epoch, failure) = (open.ownership.epoch, open.failure.borrow().clone());
+            let (epoch, failure) =
+                (open.ownership.epoch, open.failure.borrow().as_ref().map(|it| it.cause.clone()));
             let is_flapping = open.is_flapping(host.env.now())
                 && self.wanted(host).is_some_and(|it| it.0 == open.ownership);
             tracing::info!(group = %describe(host, id), epoch, ?mode, failure, "closing group");
@@ -429,6 +435,18 @@ impl Task {
         has_all_volumes && open.is_clean
     }
 
+    /// Returns true if a lane has failed because the control state is unwritable, and it still is. The group then stays
+    /// open, so that its data can be read.
+    async fn cannot_reopen<P: Platform>(&self, host: &Host<P>, open: &Opening) -> bool {
+        let is_wanted = || self.wanted(host).is_some_and(|(ownership, _)| ownership == open.ownership);
+        let has_failed_commit = open.failure.borrow().as_ref().is_some_and(|it| it.is_of_commit);
+        // A recovery begins with the same commit.
+        has_failed_commit
+            && is_wanted()
+            && host.control.issue_lane_epoch(self.id, 0, 0, open.ownership.epoch).await.is_err()
+            && is_wanted()
+    }
+
     /// Makes one attempt to open the lanes, and records its outcome.
     async fn recover<P: Platform>(&self, host: &Host<P>, ownership: Ownership) -> bool {
         let earlier = self.attempts.get().filter(|(of, _)| *of == ownership);
@@ -467,15 +485,15 @@ impl Task {
     }
 
     /// Returns a cell that receives the first failure of the lanes that are open now.
-    fn watch_lanes<P: Platform>(self: &Rc<Self>, host: &Host<P>) -> Rc<RefCell<Option<String>>> {
-        let first = Rc::<RefCell<Option<String>>>::default();
+    fn watch_lanes<P: Platform>(self: &Rc<Self>, host: &Host<P>) -> Rc<RefCell<Option<LaneFailure>>> {
+        let first = Rc::<RefCell<Option<LaneFailure>>>::default();
         for failure in host.storage.lanes().failures(self.id) {
             let (task, first) = (Rc::clone(self), Rc::downgrade(&first));
             host.env.spawn(async move {
-                if let Some((cause, first)) = failure.await.zip(first.upgrade())
+                if let Some((failure, first)) = failure.await.zip(first.upgrade())
                     && first.borrow().is_none()
                 {
-                    first.replace(Some(cause));
+                    first.replace(Some(failure));
                     task.wake();
                 }
             });

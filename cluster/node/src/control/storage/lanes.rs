@@ -54,6 +54,13 @@ impl Status {
     }
 }
 
+/// Why a lane has stopped accepting writes.
+pub(crate) struct LaneFailure {
+    pub cause: String,
+    /// True if the control state did not accept a change. No recovery can succeed until it does.
+    pub is_of_commit: bool,
+}
+
 /// How the lanes of a group are closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseMode {
@@ -232,7 +239,7 @@ impl<P: Platform> GroupLanes<P> {
 
     /// Returns one future for each lane of an open group. It returns the cause once the lane must be reopened,
     /// and `None` if reopening cannot help. It ends when the lane is closed, at the latest.
-    pub fn failures(&self, id: GroupId) -> Vec<LocalBoxFuture<'static, Option<String>>> {
+    pub fn failures(&self, id: GroupId) -> Vec<LocalBoxFuture<'static, Option<LaneFailure>>> {
         let lanes = self.dispatcher.placement().lanes(id);
         let watch = |key: LaneKey| -> LocalBoxFuture<'static, _> {
             let stopped = self.dispatcher.on_lane(key, async move |engine| {
@@ -243,7 +250,10 @@ impl<P: Platform> GroupLanes<P> {
             Box::pin(async move {
                 // A corrupt lane stays open, so that its intact data can be read.
                 let error = stopped.await.ok().filter(|error| !matches!(error, LaneError::Corrupt(_)))?;
-                Some(error.to_string())
+                Some(LaneFailure {
+                    cause: error.to_string(),
+                    is_of_commit: super::error::is_commit_failure(&error),
+                })
             })
         };
         lanes.iter().map(|lane| watch(lane.key)).collect()
