@@ -164,7 +164,9 @@ fn replication(group: &GroupView) -> String {
     if group.replica_nodes.is_empty() {
         return group.replicas.to_string();
     }
-    let (nodes, domain) = (group.replica_nodes.join(", "), &group.failure_domain);
+    let mut nodes = group.replica_nodes.clone();
+    nodes.dedup();
+    let (nodes, domain) = (nodes.join(", "), &group.failure_domain);
     format!("{} on {nodes}; at least {} for writes, spread by {domain}", group.replicas, group.min_replicas)
 }
 
