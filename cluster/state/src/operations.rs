@@ -246,7 +246,7 @@ impl Operations {
         let check = self.check_covering(node, group);
         // A change of owner has no timestamp.
         let Some((id, time_ms)) = check.map(|check| (check.id, check.started_ms)) else { return Vec::new() };
-        let cause = format!("group {group} changed its owner or its replicas; repeat the check");
+        let cause = format!("group {group} was reopened, after a restart or a move; repeat the check");
         vec![self.finish_part(membership, node, id, Some(&cause), time_ms)]
     }
 

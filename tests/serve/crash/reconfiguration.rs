@@ -69,13 +69,13 @@ fn volume_is_faulted_until_its_missing_device_returns() {
     let mut host = node.connect("else");
     assert_eq!(host.write(1, 0, &vec![7; other_block as usize]), Status::SUCCESS);
     assert_eq!(host.read(1, 0, other_block), vec![7; other_block as usize]);
-    assert!(node.connect(TARGET).controller.namespace(1).is_err());
+    assert_eq!(node.connect(TARGET).flush(1), Status::ANA_INACCESSIBLE);
     assert!(!disk.exists(), "the file was recreated");
     // Adding a volume to the group would require recreating the group.
     for thick in [&[][..], &["--thick"]] {
         let create = [&["volume", "create", "new", "--group", "db", "--size", "8MiB"][..], thick].concat();
         let (code, output) = node.cli(&create);
-        assert!(code != 0 && output.contains("its group is offline"), "{output}");
+        assert!(code != 0 && output.contains("the group is not open"), "{output}");
     }
     drop(host);
     node.assert_running();

@@ -96,7 +96,7 @@ fn missing_replica_is_tolerated_and_its_stale_data_is_ignored() {
     let (first, first_moved) = (fixture.dir.path("disk0"), fixture.dir.path("away"));
     let node = create(&fixture);
     let (code, output) = node.cli(&["group", "show", "db"]);
-    assert!(code == 0 && output.contains("Replicas     2\n"), "{output}");
+    assert!(code == 0 && output.contains("Replicas     2 on test;"), "{output}");
     load_and_kill(&mut fixture, node);
 
     // Without the second device, all data is readable and writes continue.
@@ -260,10 +260,9 @@ fn writes_resume_when_the_control_state_is_writable() {
         || node.client.status().unwrap().warnings.iter().any(|line| line.contains("db rejects writes"));
     assert!(says_so(), "{}", node.log());
     // Existing data stays readable, because the group is not closed until it can be reopened.
-    node.wait_until("the change is retried", || node.log().contains("cannot bring groups back online"));
     let other = (failed + 1) % PIECES;
     assert!(is_there(&mut host, other, held[other as usize]), "{}", node.log());
-    assert!(!node.log().contains("cannot open group"), "{}", node.log());
+    assert!(!node.log().contains("closing group"), "{}", node.log());
 
     set_unwritable(&control, false);
     node.wait_until("writes resume", || write(&mut node.connect(TARGET), failed, 255) == Status::SUCCESS);

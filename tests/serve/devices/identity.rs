@@ -59,7 +59,7 @@ fn create_and_fill(node: &Node) {
 #[track_caller]
 fn assert_filled(node: &Node, count: u32) {
     for nsid in 1..=count {
-        node.wait_until("the volume is online", || node.connect("t").controller.namespace(nsid).is_ok());
+        node.wait_until("the volume is online", || node.connect("t").flush(nsid) == Status::SUCCESS);
         let mut host = node.connect("t");
         let block_bytes = host.controller.namespace(nsid).unwrap().block_bytes;
         assert_eq!(host.read(nsid, 0, block_bytes), vec![nsid as u8; block_bytes as usize]);

@@ -166,7 +166,10 @@ fn check_runs_concurrently_with_writers_and_can_be_cancelled() {
     let node = dir.start();
     let failure = || node.client.operation(last.id).unwrap().failure;
     node.wait_until("it is ended", || failure().is_some());
-    assert_eq!(failure().as_deref(), Some("it was interrupted by a shutdown of the node"));
+    assert_eq!(
+        failure().as_deref(),
+        Some("group db was reopened, after a restart or a move; repeat the check")
+    );
     let (code, output) = node.cli(&["operation", "cancel", &last.id.to_string()]);
     assert_eq!(code, 0, "cancelling a finished check changes nothing: {output}");
     node.stop();

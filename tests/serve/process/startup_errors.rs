@@ -241,8 +241,10 @@ fn corrupt_control_state_exits_1_and_is_not_modified() {
         |bytes| bytes.truncate(bytes.len() / 3),
         |bytes| bytes.clear(),
         |bytes| {
-            let at = bytes.windows(3).position(|window| window == b"ram").expect("the name is in the file");
-            bytes[at..at + 3].iter_mut().for_each(|byte| *byte ^= 1);
+            // Pages that are no longer in use may have the name too.
+            for at in 0..bytes.len() - 2 {
+                bytes[at] ^= u8::from(bytes[at..].starts_with(b"ram"));
+            }
         },
     ];
     for (number, flip) in flips.iter().enumerate() {

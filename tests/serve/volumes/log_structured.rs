@@ -308,27 +308,29 @@ fn configured_devices_are_added_once() {
     wait_until("the device did not rejoin", || node.client.volume("db").unwrap().fault.is_none());
 }
 
-/// The group's old data on the missing device would be mistaken for newer than the data written now.
+/// The old group's data on the missing device must not be mistaken for that of the new one.
 #[test]
-fn group_is_not_recreated_while_a_device_is_missing() {
+fn group_is_recreated_while_a_device_is_missing() {
     let dir = NodeDir::new();
     let node = start(&dir);
-    add(&dir, &node, "disk1");
     create(&node, "vm/log");
-    node.client.create_volume(&volume("vm/ram", Backing::Memory, Some(MIB))).unwrap();
+    node.target("t", &["vm/log"]);
+    node.connect("t").put(1, 7, 0xA7);
+    node.client.detach_volume("t", "vm/log").unwrap();
+    add(&dir, &node, "disk1");
     node.stop();
     let (path, moved) = (dir.path("disk0"), dir.path("away"));
     fs::rename(&path, &moved).unwrap();
     let node = dir.start();
     cli_ok(&node, &["volume", "delete", "vm/log", "--yes"]);
-    let (code, output) = node.cli(&["volume", "create", "vm/new", "--size", "64MiB"]);
-    assert!(code != 0 && output.contains("a missing device may hold older data"), "{code} {output}");
-    create(&node, "other");
+    create(&node, "vm/log");
+    let nsid = attach(&node, "vm/log");
+    node.connect("t").put(nsid, 8, 0xB8);
+    node.stop();
     fs::rename(&moved, &path).unwrap();
-    let path = path.to_str().unwrap();
-    wait_until("the device did not rejoin", || node.client.device(path).unwrap().fault.is_none());
-    create(&node, "vm/new");
-    assert_eq!(node.client.volume("vm/new").unwrap().fault, None);
+    let node = dir.start();
+    node.connect("t").assert_has(nsid, 7, 0);
+    node.connect("t").assert_has(nsid, 8, 0xB8);
 }
 
 /// The remaining data is served immediately, and groups that existed only on the lost device are not
@@ -363,7 +365,7 @@ fn lost_device_can_be_removed_by_force() {
     node.connect("t").assert_has(1, 7, 0xA7);
     assert!(fault("lost/a").is_some());
     let (code, output) = node.cli(&["volume", "create", "lost/b", "--size", "64MiB"]);
-    assert!(code != 0 && output.contains("its group is offline"), "{code} {output}");
+    assert!(code != 0 && output.contains("the group is not open"), "{code} {output}");
     node.stop();
     assert!(dir.start().client.volume("lost/a").unwrap().fault.is_some());
 }

@@ -110,7 +110,7 @@ fn clones_inherit_and_imports_and_drivers_can_encrypt() {
     ] {
         site.refuses(line, "not encrypted");
     }
-    site.refuses("volume create vm/ram --size 1MiB --memory", "only log-structured");
+    site.refuses("volume create vm/ram --size 1MiB --memory", "is for log-structured volumes");
     let image = site.dir.path("image.raw");
     site.run(&format!("volume export vm@s {}", image.display()));
     site.run(&format!("volume import {} imported/data --encrypt", image.display()));
