@@ -246,7 +246,7 @@ impl Collector for Throttles {
 #[derive(Debug)]
 struct Reactors(Vec<Arc<StorageCounters>>);
 
-const REACTORS: [Row<StorageCounters>; 3] = [
+const REACTORS: [Row<StorageCounters>; 6] = [
     ("ashlar_reactor_device_writes", "Writes that a reactor has submitted to devices", None, |c| {
         c.device_writes.load(Ordering::Relaxed)
     }),
@@ -261,6 +261,24 @@ const REACTORS: [Row<StorageCounters>; 3] = [
         "Operations on log-structured volumes that a reactor has executed",
         None,
         |c| c.volume_operations.load(Ordering::Relaxed),
+    ),
+    (
+        "ashlar_reactor_io_requests",
+        "Appends and reads that a reactor has received from other reactors for its devices",
+        None,
+        |c| c.messages.io_requests.load(Ordering::Relaxed),
+    ),
+    (
+        "ashlar_reactor_io_replies",
+        "Replies that a reactor has received for the appends and reads that it sent to other reactors",
+        None,
+        |c| c.messages.io_replies.load(Ordering::Relaxed),
+    ),
+    (
+        "ashlar_reactor_pool_messages",
+        "Messages to or from the pool that a reactor has received from other reactors",
+        None,
+        |c| c.messages.pool_messages.load(Ordering::Relaxed),
     ),
 ];
 

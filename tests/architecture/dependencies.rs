@@ -57,7 +57,7 @@ const TABLE: &[Row] = &[
     row(
         "ashlar-engine",
         &["ashlar-env", "ashlar-codec", "ashlar-crypto", "ashlar-erasure"],
-        &["ashlar-engine", "ashlar-sim"],
+        &["ashlar-chunk-service", "ashlar-engine", "ashlar-peer", "ashlar-sim"],
         true,
     ),
     // TLS draws its own random numbers, but they change no message size and no decision.

@@ -4,6 +4,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ashlar_api::ScrubView;
+use ashlar_engine::store::MessageCounters;
 use ashlar_volume::qos::ThrottleStats;
 
 /// The counters of a node, for its metrics. Clones share them.
@@ -37,6 +38,8 @@ pub struct StorageCounters {
     pub replica_requests: AtomicU64,
     /// The operations on log-structured volumes that it has executed.
     pub volume_operations: Arc<AtomicU64>,
+    /// The messages about chunks that it has received from other reactors.
+    pub messages: Arc<MessageCounters>,
 }
 
 /// The kind of a limited object (`volume` or `host`), its name, and the delays that its limits have caused.

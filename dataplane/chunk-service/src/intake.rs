@@ -1,24 +1,32 @@
-//! The part of the server that runs on the reactor of a connection: admission, decoding and replying.
+//! The server's side of a connection: admission, decoding and replying.
+//!
+//! The reactor that has the connection does the work that grows with the data: TLS, checksums and copies. Its
+//! [`Driver`] passes each request on with its buffers by reference, to the driver of the device or to the pool.
 
+use std::cell::RefCell;
 use std::future::{Future, poll_fn};
-use std::pin::pin;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 
 use ashlar_engine::chunks::StoreError;
-use ashlar_engine::ids::{ChunkId, Epoch};
+use ashlar_engine::protocol::{GONE, IoOperation, IoReply, IoRequest, PoolRequest, one_shot};
+use ashlar_engine::store::Driver;
 use ashlar_env::buf::{MAX_BYTES, PoolPlan};
 use ashlar_env::slots::Slots;
-use ashlar_env::{Buf, BufMut, BufPool, Env, memcpy};
+use ashlar_env::timeout::with_deadline;
+use ashlar_env::{Buf, BufMut, BufPool, Disk, Env, memcpy};
 use ashlar_peer::{COPY_PATH, Endpoint, Payload, Request as Call};
-use smallvec::SmallVec;
 
-use crate::wire::{PADDED_BYTES_MAX, PADDING_END, Reply, Request, Wire};
-use crate::{CHUNKS, GONE};
+use crate::CHUNKS;
+use crate::wire::{
+    Header, IoStatus, PADDED_BYTES_MAX, PADDING_END, Wire, encode_pool_reply, pool_reply_bytes_max,
+};
 
 /// The number of requests, and the bytes that they hold, at which a reactor takes no more. The transport's
 /// windows do not cover requests that were cancelled while a device still works on them.
-pub(crate) const IN_FLIGHT_MAX: usize = 4096;
+const IN_FLIGHT_MAX: usize = 4096;
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
 
 /// The number of requests that start before the reactor yields to other tasks.
@@ -28,44 +36,21 @@ const BATCH_MAX: usize = 128;
 const BUFFER_POOL_BYTES: usize = 32 << 20;
 
 /// A decoded request with its buffers.
-#[derive(Debug)]
-pub(crate) enum Job {
-    Append { id: ChunkId, epoch: Epoch, offset: u32, data: SmallVec<[Buf; 2]> },
-    Read { id: ChunkId, offset: u32, buf: BufMut },
-    Manage(Request),
+enum Job {
+    Io(IoRequest),
+    Pool(PoolRequest),
     Invalid(StoreError),
 }
 
-/// The result of a [`Job`].
-#[derive(Debug)]
-pub(crate) enum Outcome {
-    /// The result of an append, a read or an invalid request, with the data of a read.
-    Io(Result<Option<Buf>, StoreError>),
-    /// Any other reply, and its payload.
-    Managed(Box<(Reply, Option<Buf>)>),
-}
-
-impl Outcome {
-    /// Queues the reply to `call`.
-    pub fn reply_to(self, call: Call) {
-        let (reply, data) = match self {
-            Self::Io(Ok(data)) => (Reply::of(Ok(())), data),
-            Self::Io(Err(error)) => (Reply::of(Err(error)), None),
-            Self::Managed(response) => *response,
-        };
-        call.reply(&reply.encode(), data.as_slice());
-    }
-}
-
-/// Runs `answer` for each request that `endpoint` receives, and counts them in `received`. Its future must
-/// start the job when first polled, and complete only when the job's memory is free. Never completes.
-pub(crate) async fn receive_requests<E: Env, F: Future<Output = ()>>(
+/// Serves the requests that `endpoint` receives on the reactor of `driver`, and counts them in `received`. The endpoint
+/// must offer the [`service`](crate::service). Never completes.
+pub async fn serve<E: Env, D: Disk>(
     env: &E,
     endpoint: &Endpoint<E>,
+    driver: &Driver<E, D>,
     received: &AtomicU64,
-    answer: impl Fn(Call, Job) -> F,
 ) {
-    let (buffers, answer) = (Buffers(env.pool(PoolPlan::for_bytes(BUFFER_POOL_BYTES))), &answer);
+    let buffers = Buffers(env.pool(PoolPlan::for_bytes(BUFFER_POOL_BYTES)));
     let mut next = pin!(endpoint.receive(CHUNKS));
     let (mut in_flight, mut in_flight_bytes) = (Slots::new(IN_FLIGHT_MAX), 0);
     poll_fn(|cx| {
@@ -83,7 +68,11 @@ pub(crate) async fn receive_requests<E: Env, F: Future<Output = ()>>(
                 call.message.payload.iter().map(|buf| buf.len()).sum::<usize>() + call.reply_bytes_max();
             let job = buffers.decode(&mut call);
             let answered = async move {
-                answer(call, job).await;
+                match job {
+                    Job::Io(request) => answer_io(driver, call, request).await,
+                    Job::Pool(request) => answer_pool(driver, call, request).await,
+                    Job::Invalid(error) => reply_io(call, IoReply::error(error)),
+                }
                 bytes
             };
             let id = in_flight.insert(answered).ok().expect("a slot is free");
@@ -98,6 +87,44 @@ pub(crate) async fn receive_requests<E: Env, F: Future<Output = ()>>(
     .await
 }
 
+/// Executes an append or a read, and replies. Returns once its memory is free.
+async fn answer_io<E: Env, D: Disk>(driver: &Driver<E, D>, mut call: Call, request: IoRequest) {
+    let mut execution = pin!(driver.execute(request, Some(call.connection_token().into_flag())));
+    if let Some(reply) = with_deadline(call.cancelled(), execution.as_mut()).await {
+        return reply_io(call, reply);
+    }
+    // Return the credit, so that a hung device does not block the connection's other requests.
+    drop(call);
+    execution.await;
+}
+
+fn reply_io(call: Call, reply: IoReply) {
+    let IoReply { result, is_failing, has_moved } = reply;
+    let (error, data) =
+        result.map_or_else(|error| (Some(error), None), |buf| (None, buf.map(BufMut::freeze)));
+    call.reply(&IoStatus { error, is_failing, has_moved }.encode(), data.as_slice());
+}
+
+/// Passes a request to the pool, and replies. Returns once the pool has completed it.
+async fn answer_pool<E: Env, D: Disk>(driver: &Driver<E, D>, call: Call, request: PoolRequest) {
+    let superseded = call.connection_token().into_flag();
+    let (call, (complete, mut completed)) = (Rc::new(RefCell::new(Some(call))), one_shot());
+    let unanswered = Rc::clone(&call);
+    // The futures of requests are not polled in the order of their wakeups, so they cannot send the reply.
+    driver.call_pool(request, Some(superseded), move |reply| {
+        if let Some(call) = unanswered.take() {
+            let (args, payload) = encode_pool_reply(&reply);
+            call.reply(&args, payload.as_slice());
+        }
+        complete(());
+    });
+    poll_fn(|cx| {
+        call.borrow_mut().take_if(|call| pin!(call.cancelled()).poll(cx).is_ready());
+        Pin::new(&mut completed).poll(cx)
+    })
+    .await;
+}
+
 /// The memory for padded appends and for reads.
 struct Buffers(BufPool);
 
@@ -105,21 +132,29 @@ impl Buffers {
     /// Takes the payload of `call`, and returns its job.
     fn decode(&self, call: &mut Call) -> Job {
         let (payload, reply_bytes) = (std::mem::take(&mut call.message.payload), call.reply_bytes_max());
-        match Request::decode(&call.message.args) {
-            Some(Request::Append { id, epoch, offset, padding_bytes: 0 }) => {
-                Job::Append { id, epoch, offset, data: payload.into_iter().map(BufMut::freeze).collect() }
+        match Header::decode(&call.message.args) {
+            Some(Header::Append { id, place, offset, epoch, padding_bytes }) => {
+                let data = match padding_bytes {
+                    0 => Some(payload.into_iter().map(BufMut::freeze).collect()),
+                    _ => self.pad(&payload, padding_bytes.into()).map(|data| [data].into_iter().collect()),
+                };
+                let Some(data) = data else { return Job::Invalid(StoreError::OutOfRange) };
+                Job::Io(IoRequest { id, place, offset, operation: IoOperation::Append(epoch, data) })
             }
-            Some(Request::Append { id, epoch, offset, padding_bytes }) => {
-                match self.pad(&payload, padding_bytes.into()) {
-                    Some(data) => Job::Append { id, epoch, offset, data: [data].into_iter().collect() },
-                    None => Job::Invalid(StoreError::OutOfRange),
-                }
+            Some(Header::Read { id, place, offset }) if (1..=MAX_BYTES).contains(&reply_bytes) => {
+                Job::Io(IoRequest {
+                    id,
+                    place,
+                    offset,
+                    operation: IoOperation::Read(self.allocate(reply_bytes)),
+                })
             }
-            Some(Request::Read { id, offset }) if (1..=MAX_BYTES).contains(&reply_bytes) => {
-                Job::Read { id, offset, buf: self.allocate(reply_bytes) }
+            // A lane receives GC requests only through the pool of its own node.
+            Some(Header::Pool { request: PoolRequest::ListenForGc { .. } }) => Job::Invalid(GONE),
+            Some(Header::Pool { request }) if reply_bytes >= pool_reply_bytes_max(&request) => {
+                Job::Pool(request)
             }
-            Some(Request::Read { .. }) => Job::Invalid(StoreError::OutOfRange),
-            Some(request) => Job::Manage(request),
+            Some(Header::Read { .. } | Header::Pool { .. }) => Job::Invalid(StoreError::OutOfRange),
             None => Job::Invalid(GONE),
         }
     }

@@ -2,20 +2,19 @@
 //!
 //! Only chunk data and the entries of a listing are payload. Every value has exactly one encoding.
 
-use ashlar_engine::chunks::Indexes;
-use ashlar_engine::chunks::{ChunkStat, Inventory, Seal, StoreError};
-use ashlar_engine::ids::REPLICAS_MAX;
-use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::chunks::{ChunkStat, GcResponse, Indexes, Inventory, Seal, StoreError};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind};
+use ashlar_engine::protocol::{
+    ChunkState, Detail, PAGE_CHUNKS_MAX, Place, PoolReply, PoolRequest, PoolStatus,
+};
 use ashlar_env::disk::DiskError;
-use ashlar_peer::ARGS_BYTES_MAX;
+use ashlar_env::{Buf, ReactorId};
+use ashlar_peer::{ARGS_BYTES_MAX, Message};
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-/// The maximum number of chunks in one page of a listing.
-pub(crate) const PAGE_CHUNKS_MAX: usize = 1024;
-
-/// The maximum payload of one page of a listing, in bytes.
-pub(crate) const PAGE_BYTES_MAX: usize = PAGE_CHUNKS_MAX * 64;
+/// The maximum size of an encoded [`ChunkState`], in bytes.
+const STATE_BYTES_MAX: usize = 72;
 
 /// The offset in an append at which its omitted padding ends, in bytes: the end of a log record's header.
 pub(crate) const PADDING_END: usize = 4096;
@@ -99,121 +98,42 @@ macro_rules! enums {
     )* };
 }
 
-/// A request to a node's pool.
+/// The arguments of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Request {
-    Status,
+pub(crate) enum Header {
     /// The payload is the data, without the `padding_bytes` zeros before [`PADDING_END`].
     Append {
         id: ChunkId,
-        epoch: Epoch,
+        place: Place,
         offset: u32,
+        epoch: Epoch,
         padding_bytes: u16,
     },
     /// The length is the call's reply space.
     Read {
         id: ChunkId,
+        place: Place,
         offset: u32,
     },
-    Create {
-        id: ChunkId,
-        epoch: Epoch,
-        from_reserve: bool,
-        indexes: Indexes,
-    },
-    Seal {
-        id: ChunkId,
-        epoch: Epoch,
-        seal: Seal,
-    },
-    Delete {
-        id: ChunkId,
-        epoch: Epoch,
-    },
-    Fence {
-        key: LaneKey,
-        epoch: Epoch,
-        indexes: Indexes,
-    },
-    /// Requests the page of the lane's chunks that follows `after`.
-    List {
-        lane: LaneId,
-        after: Option<ChunkId>,
-    },
-    Slot {
-        id: ChunkId,
-    },
-    Reserve {
-        lane: LaneId,
-        epoch: Epoch,
-        segments: u32,
-        force: bool,
-        indexes: Indexes,
-    },
-    Gc {
-        lane: LaneId,
+    Pool {
+        request: PoolRequest,
     },
 }
 
-/// The reply to any request. That to an append or a read has only an error.
+/// The arguments of the reply to an append, a read or an invalid request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Reply {
+pub(crate) struct IoStatus {
     pub error: Option<StoreError>,
-    /// `None` also if the node has not opened its devices yet.
-    pub status: Option<PoolStatus>,
-    pub detail: Detail,
-}
-
-/// The state of a pool when it replied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PoolStatus {
-    /// Increases with every reply, which orders the updates of a cached listing.
-    pub sequence: u64,
-    /// Changes when the server restarts, and when chunks change other than by a request.
-    pub generation: u64,
-    pub chunk_bytes: u32,
-    pub align_bytes: u32,
-    /// The slots and the free slots, in segments with 1 to [`REPLICAS_MAX`] replicas in this pool.
-    pub slots: [u32; REPLICAS_MAX],
-    pub free: [u32; REPLICAS_MAX],
-    pub writable_devices: u8,
-    pub inventory: Inventory,
-}
-
-/// The part of a reply that depends on the request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Detail {
-    None,
-    /// The chunk after a create, seal or delete, whether or not that succeeded.
-    Chunk {
-        state: Option<ChunkState>,
-    },
-    /// The payload lists the chunks up to `last`, or all remaining ones.
-    Page {
-        fence: Epoch,
-        last: Option<ChunkId>,
-        /// That of the lane, to which a device may be invisible.
-        inventory: Inventory,
-    },
-    Slot {
-        device: Uuid,
-        slot: u32,
-    },
-    /// A reservation was refused. At most `segments` would fit.
-    Refused {
-        segments: u32,
-    },
-    Reclaimed,
-}
-
-/// An entry of a listing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ChunkState {
-    pub stat: ChunkStat,
-    pub device: Uuid,
     pub is_failing: bool,
-    /// True if the chunk is open or unreadable, and its device is being drained.
-    pub blocks_drain: bool,
+    pub has_moved: bool,
+}
+
+/// The arguments of a [`PoolReply`]. The payload has its chunks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct PoolArgs {
+    error: Option<StoreError>,
+    status: Option<PoolStatus>,
+    detail: Detail,
 }
 
 integers!(u8 u16 u32 u64 u128);
@@ -225,33 +145,43 @@ structs! {
     LaneId { key, index }
     Seal { length, next }
     ChunkStat { id, epoch, sealed }
-    ChunkState { stat, device, is_failing, blocks_drain }
-    PoolStatus { sequence, generation, chunk_bytes, align_bytes, slots, free, writable_devices, inventory }
+    ReactorId { 0 }
+    Place { device, driver, slot }
+    ChunkState { stat, place, device_offset, is_failing, blocks_drain }
+    PoolStatus { sequence, generation, chunk_bytes, align_bytes, slots, free, writable_devices, has_failed, inventory }
     Indexes { active, draining }
-    Reply { error, status, detail }
+    IoStatus { error, is_failing, has_moved }
+    PoolArgs { error, status, detail }
 }
 
 enums! {
-    Request {
+    Header {
+        1 => Append { id, place, offset, epoch, padding_bytes },
+        2 => Read { id, place, offset },
+        3 => Pool { request },
+    }
+    PoolRequest {
         1 => Status {},
-        2 => Append { id, epoch, offset, padding_bytes },
-        3 => Read { id, offset },
-        4 => Create { id, epoch, from_reserve, indexes },
-        5 => Seal { id, epoch, seal },
-        6 => Delete { id, epoch },
-        7 => Fence { key, epoch, indexes },
-        8 => List { lane, after },
-        9 => Slot { id },
-        10 => Reserve { lane, epoch, segments, force, indexes },
-        11 => Gc { lane },
+        2 => Create { id, epoch, from_reserve, indexes },
+        3 => Seal { id, epoch, seal },
+        4 => Delete { id, epoch },
+        5 => Locate { id },
+        6 => Fence { key, epoch, indexes },
+        7 => List { lane, after },
+        8 => Reserve { lane, epoch, segments, force, indexes },
+        9 => Gc { lane },
+        10 => ListenForGc { lane, response },
     }
     Detail {
         0 => None {},
-        1 => Chunk { state },
-        2 => Page { fence, last, inventory },
-        3 => Slot { device, slot },
-        4 => Refused { segments },
-        5 => Reclaimed {},
+        1 => Page { fence, last, inventory },
+        2 => Refused { segments },
+        3 => Reclaimed {},
+    }
+    GcResponse {
+        1 => Reclaimed {},
+        2 => NoProgress {},
+        3 => Closed {},
     }
     Inventory {
         1 => Complete {},
@@ -367,20 +297,41 @@ impl Wire for StoreError {
     }
 }
 
-impl Reply {
-    /// Returns a reply with only a result.
-    pub fn of(result: Result<(), StoreError>) -> Self {
-        Self { error: result.err(), status: None, detail: Detail::None }
+/// Returns the largest payload of the reply to `request`, in bytes.
+pub(crate) fn pool_reply_bytes_max(request: &PoolRequest) -> usize {
+    match request {
+        PoolRequest::List { .. } => PAGE_CHUNKS_MAX * STATE_BYTES_MAX,
+        PoolRequest::Locate { .. } => STATE_BYTES_MAX,
+        _ => request.changed_chunk().map_or(0, |_| STATE_BYTES_MAX),
     }
+}
 
-    pub fn result(&self) -> Result<(), StoreError> {
-        self.error.clone().map_or(Ok(()), Err)
-    }
+/// Returns the arguments and the payload of `reply`.
+pub(crate) fn encode_pool_reply(reply: &PoolReply) -> (Bytes, Option<Buf>) {
+    let mut chunks = Bytes::new();
+    reply.chunks.iter().for_each(|state| state.put(&mut chunks));
+    let args = PoolArgs { error: reply.error.clone(), status: reply.status, detail: reply.detail };
+    (args.encode(), (!chunks.is_empty()).then(|| Buf::from_heap(chunks[..].into())))
+}
+
+/// Decodes the reply to `request`. Returns `None` if it has chunks that the request did not ask for.
+pub(crate) fn decode_pool_reply(request: &PoolRequest, message: &Message) -> Option<PoolReply> {
+    let PoolArgs { error, status, detail } = PoolArgs::decode(&message.args)?;
+    let payload: &[u8] = message.payload.first().map_or(&[], |buf| buf);
+    let chunks = match (*request, detail) {
+        (PoolRequest::List { lane, after }, Detail::Page { last, .. }) => {
+            decode_page(payload, lane, after, last)?
+        }
+        _ if payload.is_empty() => Vec::new(),
+        (PoolRequest::Locate { id }, _) => vec![ChunkState::decode(payload).filter(|it| it.stat.id == id)?],
+        _ => vec![ChunkState::decode(payload).filter(|it| Some(it.stat.id) == request.changed_chunk())?],
+    };
+    Some(PoolReply { error, status, detail, chunks })
 }
 
 /// Decodes the payload of a page. Returns `None` unless its chunks belong to `lane` and ascend from `after`,
 /// exclusive, to `last`, and unless the listing makes progress.
-pub(crate) fn decode_page(
+fn decode_page(
     mut payload: &[u8],
     lane: LaneId,
     after: Option<ChunkId>,
@@ -408,12 +359,13 @@ pub(crate) fn decode_page(
 /// # Panics
 /// If one does not.
 pub fn fuzz(data: &[u8]) {
-    if let Some(request) = Request::decode(data) {
-        assert_eq!(request.encode()[..], *data);
-    }
-    if let Some(reply) = Reply::decode(data) {
-        assert!(data.len() <= ARGS_BYTES_MAX);
-        assert_eq!(reply.encode()[..], *data);
+    let encodings = [
+        Header::decode(data).map(|header| header.encode()),
+        IoStatus::decode(data).map(|status| status.encode()),
+        PoolArgs::decode(data).map(|args| args.encode()),
+    ];
+    for encoded in encodings.into_iter().flatten() {
+        assert!(encoded[..] == *data && data.len() <= ARGS_BYTES_MAX);
     }
     let lane = LaneId::take(&mut &*data);
     if let Some(chunks) = lane.and_then(|lane| decode_page(data, lane, None, None)) {
@@ -432,17 +384,19 @@ mod tests {
             ChunkId { lane: LANE, segment: SegmentId(segment), kind: SegmentKind::Map, replica_index: 5 };
         let sealed = Some(Seal { length: 4096, next: Some(SegmentId(9)) });
         let stat = ChunkStat { id, epoch: Epoch(3), sealed };
-        ChunkState { stat, device: Uuid::max(), is_failing: true, blocks_drain: false }
+        let place = Place { device: Uuid::max(), driver: ReactorId(6), slot: 7 };
+        ChunkState { stat, place, device_offset: 8, is_failing: true, blocks_drain: false }
     }
 
     #[test]
     fn the_layout_of_an_append_is_stable() {
-        let append =
-            Request::Append { id: state(11).stat.id, epoch: Epoch(3), offset: 8192, padding_bytes: 64 };
+        let ChunkState { stat, place, .. } = state(11);
+        let append = Header::Append { id: stat.id, place, offset: 8192, epoch: Epoch(3), padding_bytes: 64 };
         let id = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 0, 0, 0, 2, 5];
-        let bytes = [&[2], &id[..], &[3, 0, 0, 0, 0, 0, 0, 0], &[0, 32, 0, 0], &[64, 0]].concat();
+        let place = [&[255; 16][..], &[6, 0], &[7, 0, 0, 0]].concat();
+        let bytes = [&[1], &id[..], &place, &[0, 32, 0, 0], &[3, 0, 0, 0, 0, 0, 0, 0], &[64, 0]].concat();
         assert_eq!(append.encode()[..], bytes);
-        assert_eq!(Request::decode(&bytes), Some(append));
+        assert_eq!(Header::decode(&bytes), Some(append));
     }
 
     #[test]
@@ -455,14 +409,17 @@ mod tests {
             slots: [5; REPLICAS_MAX],
             free: [6; REPLICAS_MAX],
             writable_devices: 1,
+            has_failed: false,
             inventory: Inventory::Partial,
         };
         let error = Some(StoreError::Fenced { fence: 7 });
-        let reply = Reply { error, status: Some(status), detail: Detail::Chunk { state: Some(state(1)) } };
+        let detail =
+            Detail::Page { fence: Epoch(8), last: Some(state(1).stat.id), inventory: Inventory::Partial };
+        let reply = PoolArgs { error, status: Some(status), detail };
         let bytes = reply.encode();
-        assert!(bytes.len() <= ARGS_BYTES_MAX && state(1).encode().len() * PAGE_CHUNKS_MAX <= PAGE_BYTES_MAX);
-        assert_eq!(Reply::decode(&bytes), Some(reply));
-        assert!((0..bytes.len()).all(|len| Reply::decode(&bytes[..len]).is_none()));
+        assert!(bytes.len() <= ARGS_BYTES_MAX && state(1).encode().len() <= STATE_BYTES_MAX);
+        assert_eq!(PoolArgs::decode(&bytes), Some(reply));
+        assert!((0..bytes.len()).all(|len| PoolArgs::decode(&bytes[..len]).is_none()));
         for bit in 0..8 * bytes.len() {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);

@@ -11,7 +11,7 @@
 //! * [`map`] is the copy-on-write tree from a volume's block numbers to the addresses of their data.
 //! * [`lane`] combines them: volume reads and writes, checkpoints, recovery, snapshots and compaction.
 //! * [`dedup`] stores the blocks that several lanes have in common only once.
-//! * [`remote`] lets lanes run on reactors other than the one that has the pool.
+//! * [`remote`] lets lanes use the pool of another reactor or node, through the chunk [`protocol`].
 //! * [`lane_set`] manages the lanes of one reactor over a local or remote pool of devices.
 //! * [`format`](mod@format) defines the on-disk structures.
 //! * [`debug`] verifies a stopped store and dumps its on-disk structures.
@@ -30,6 +30,7 @@ pub mod lane_set;
 pub mod log;
 pub mod map;
 mod planted;
+pub mod protocol;
 pub mod remote;
 mod rw_lock;
 mod salvage;

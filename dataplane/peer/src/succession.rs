@@ -17,6 +17,12 @@ impl ConnectionToken {
     pub fn is_superseded(&self) -> bool {
         self.0.load(Ordering::Acquire)
     }
+
+    /// Returns the flag behind [`Self::is_superseded`], for code that does not know the transport.
+    #[must_use]
+    pub fn into_flag(self) -> Arc<AtomicBool> {
+        self.0
+    }
 }
 
 /// A node, and the id of one of its clients.

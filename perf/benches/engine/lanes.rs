@@ -11,13 +11,13 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use ashlar_engine::ids::LaneKey;
+use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_engine::lane::{Compression, LaneConfig, VolumeDisk};
 use ashlar_engine::lane_set::LanePlacement;
 use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::log::LocalCoordinator;
-use ashlar_engine::remote::{AnyStore, PoolServer, RemotePool, StoreMessage};
-use ashlar_engine::store::{ChunkStore, FormatOptions};
+use ashlar_engine::remote::{AnyPool, AnyStore, PoolServer};
+use ashlar_engine::store::{ChunkStore, Driver, FormatOptions, Pool, StoreMessage};
 use ashlar_env::disk::Durability;
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::reservation::HostId;
@@ -83,6 +83,7 @@ struct ReactorState {
     groups: LaneSet<ReactorEnv, Device>,
     exchange: Exchange<MeshEnd<Message>, Message, Any>,
     parts: Rc<RefCell<Vec<BlockVolume<ReactorEnv, LogDisk>>>>,
+    _server: Option<Rc<PoolServer<ReactorEnv, Device>>>,
 }
 
 thread_local! {
@@ -136,32 +137,25 @@ pub fn main(mut arguments: Arguments) {
 /// Sets up one reactor's engine. The first reactor owns the devices.
 async fn set_up(env: ReactorEnv, mesh: MeshEnd<Message>, device: Option<Device>, size_bytes: u64) {
     let exchange = Exchange::new(mesh.clone());
-    let receive: Box<dyn Fn(ReactorId, StoreMessage)>;
-    let groups = if mesh.local_id() == ReactorId(0) {
-        let groups = LaneSet::new(env.clone(), uuid::Uuid::nil(), LaneConfig::default());
+    let driver = Driver::new(&env, &mesh, ReactorId(0));
+    let (groups, server) = if mesh.local_id() == ReactorId(0) {
+        let pool = Pool::with_driver(Rc::clone(&driver), uuid::Uuid::nil());
+        let groups = LaneSet::with_pool(env.clone(), AnyPool::Local(pool.clone()), LaneConfig::default());
         let options = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
         let device = device.unwrap_or_else(|| Device::memory(size_bytes));
         let store = ChunkStore::format(env.clone(), device, options).await.expect("an empty device");
         groups.add(store).await.expect("the first one");
-        let server = PoolServer::start(&env, &mesh, groups.pool().clone());
-        receive = Box::new(move |from, message| server.handle_message(from, message));
-        groups
+        (groups, Some(PoolServer::start(&env, pool, |_| Some(Epoch(0)))))
     } else {
-        let pool = RemotePool::new(&env, &mesh, ReactorId(0));
-        let receiver = pool.clone();
-        receive = Box::new(move |_, message| receiver.handle_message(message));
-        let groups = LaneSet::remote(env.clone(), pool, LaneConfig::default());
-        if let (Some(near), Some(device)) = (groups.read_handles(), device) {
-            near.insert(uuid::Uuid::from_u128(1), device);
-        }
-        groups
+        driver.set_read_handle(uuid::Uuid::from_u128(1), device);
+        (LaneSet::with_pool(env.clone(), AnyPool::remote(&env, &driver), LaneConfig::default()), None)
     };
     env.spawn(exchange.clone().run(move |event| {
-        if let Event::Other(from, Message::Store(message)) = event {
-            receive(from, message);
+        if let Event::Other(_, Message::Store(message)) = event {
+            driver.handle_message(message);
         }
     }));
-    REACTOR_STATE.set(Some(ReactorState { groups, exchange, parts: Rc::default() }));
+    REACTOR_STATE.set(Some(ReactorState { groups, exchange, parts: Rc::default(), _server: server }));
 }
 
 /// Creates a volume with parts on the reactors `on` and returns its kIOPS per case under load from `all`.

@@ -11,14 +11,14 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use ashlar_engine::ids::{LaneId, LaneKey};
+use ashlar_engine::ids::{Epoch, LaneId, LaneKey};
 use ashlar_engine::lane::{Compression, Lane, LaneConfig};
 use ashlar_engine::lane_set::LanePlacement;
 use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::log::LocalCoordinator;
-use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
+use ashlar_engine::remote::{AnyPool, PoolServer};
 use ashlar_engine::store::pool::ReplicaStore;
-use ashlar_engine::store::{ChunkStore, FormatOptions};
+use ashlar_engine::store::{ChunkStore, Driver, FormatOptions, Pool, StoreMessage};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::units::VolumeId;
@@ -42,6 +42,7 @@ type ReactorState = LaneSet<ReactorEnv, Device>;
 
 thread_local! {
     static REACTOR_STATE: RefCell<Option<ReactorState>> = const { RefCell::new(None) };
+    static SERVER: RefCell<Option<Rc<PoolServer<ReactorEnv, Device>>>> = const { RefCell::new(None) };
 }
 
 #[derive(Clone, Copy)]
@@ -73,18 +74,13 @@ pub fn main(mut arguments: Arguments) {
 
 /// Creates the pool and returns the kIOPS per case of a lane that uses it directly.
 async fn begin(env: ReactorEnv, mesh: MeshEnd<StoreMessage>, size: Size) -> Vec<f64> {
-    let groups = ReactorState::new(env.clone(), uuid::Uuid::nil(), LaneConfig::default());
+    let pool = Pool::with_driver(start_driver(&env, &mesh), uuid::Uuid::nil());
+    let groups = ReactorState::with_pool(env.clone(), AnyPool::Local(pool.clone()), LaneConfig::default());
     let options = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
     let device = Device::memory(size.volume_bytes * 8 + (2 << 30));
     let store = ChunkStore::format(env.clone(), device, options).await.expect("an empty device");
     groups.add(store).await.expect("the first one");
-    let server = PoolServer::start(&env, &mesh, groups.pool().clone());
-    env.spawn(async move {
-        loop {
-            let (from, message) = poll_fn(|cx| mesh.poll_recv(cx)).await;
-            server.handle_message(from, message);
-        }
-    });
+    SERVER.set(Some(PoolServer::start(&env, pool, |_| Some(Epoch(0)))));
     let stores = ReplicaStore::all(groups.pool(), 1);
     REACTOR_STATE.set(Some(groups));
     let id = LaneId { key: LaneKey(6), index: 0 };
@@ -97,14 +93,19 @@ async fn begin(env: ReactorEnv, mesh: MeshEnd<StoreMessage>, size: Size) -> Vec<
 
 /// Connects another reactor to the pool.
 fn join(env: &ReactorEnv, mesh: &MeshEnd<StoreMessage>) {
-    let pool = RemotePool::new(env, mesh, ReactorId(0));
-    let (receiver, mesh) = (pool.clone(), mesh.clone());
+    let pool = AnyPool::remote(env, &start_driver(env, mesh));
+    REACTOR_STATE.set(Some(ReactorState::with_pool(env.clone(), pool, LaneConfig::default())));
+}
+
+fn start_driver(env: &ReactorEnv, mesh: &MeshEnd<StoreMessage>) -> Rc<Driver<ReactorEnv, Device>> {
+    let driver = Driver::new(env, mesh, ReactorId(0));
+    let (receiver, mesh) = (Rc::clone(&driver), mesh.clone());
     env.spawn(async move {
         loop {
             receiver.handle_message(poll_fn(|cx| mesh.poll_recv(cx)).await.1);
         }
     });
-    REACTOR_STATE.set(Some(ReactorState::remote(env.clone(), pool, LaneConfig::default())));
+    driver
 }
 
 /// Creates a group on `reactor` and returns its kIOPS per case.

@@ -4,10 +4,12 @@
 //! Each tick wakes the pending operations, and those that are still pending report their age. An operation that
 //! is not polled, and that may have completed long ago, therefore says nothing about its device.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -18,6 +20,7 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, BufMut, Disk, DiskInfo, Env, Spawn};
 
 use super::either::Either;
+use crate::counters::StorageCounters;
 
 /// How much longer a device may hang if it has data that no other node can serve. Giving up on it can turn a pause
 /// into errors.
@@ -80,6 +83,8 @@ pub(crate) struct HangWatch {
     /// An abandoned operation moves to a task, so its future must be on the heap.
     reads: PooledDetacher,
     writes: PooledDetacher,
+    /// Set for a device of the pool.
+    counters: OnceCell<Arc<StorageCounters>>,
 }
 
 impl HangWatch {
@@ -98,7 +103,13 @@ impl HangWatch {
             free,
             reads,
             writes,
+            counters: OnceCell::new(),
         })
+    }
+
+    /// Counts the device's writes in `counters`.
+    pub fn count_writes(&self, counters: &Arc<StorageCounters>) {
+        self.counters.get_or_init(|| Arc::clone(counters));
     }
 
     /// Advances the time, and updates [`Self::stalled_ticks`].
@@ -281,6 +292,9 @@ fn pooled_read<F: Future + 'static>(watch: &HangWatch, read: F) -> PooledOperati
 }
 
 fn pooled_write<F: Future + 'static>(watch: &HangWatch, write: F) -> PooledOperation<F> {
+    if let Some(counters) = watch.counters.get() {
+        counters.device_writes.fetch_add(1, Ordering::Relaxed);
+    }
     watch.writes.start(&watch.spawner, write, false)
 }
 

@@ -231,13 +231,7 @@ impl<P: Platform> Reactor<P> {
         env.spawn(reactor.volumes.exchange().run(move |event| match event {
             remote::Event::Other(_, Message::Nvme(message)) => receiver.nvme.deliver(message),
             remote::Event::Other(_, Message::Iscsi(message)) => receiver.iscsi.deliver(message),
-            remote::Event::Other(from, Message::Store(message)) => receiver.engine.receive(from, message),
-            remote::Event::Other(from, Message::Relay(message)) => {
-                receiver.engine.receive_relayed(from, message)
-            }
-            remote::Event::Other(from, Message::Device(message)) => {
-                receiver.engine.receive_device(from, message)
-            }
+            remote::Event::Other(_, Message::Store(message)) => receiver.engine.receive(message),
             _ => {}
         }));
         env.spawn(inbox.run(reactor));

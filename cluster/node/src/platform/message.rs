@@ -1,12 +1,9 @@
 //! The messages between the data reactors of a node.
 
-use ashlar_chunk_service::RelayMessage;
-use ashlar_engine::remote::StoreMessage;
+use ashlar_engine::store::StoreMessage;
 use ashlar_iscsi::server::message::Message as IscsiMessage;
 use ashlar_nvmeof::server::message::Message as NvmeMessage;
 use ashlar_volume::remote::VolumeMessage;
-
-use super::device_message::DeviceMessage;
 
 /// A message between two data reactors. `A` is the platform's type of an accepted connection.
 pub enum Message<A> {
@@ -16,24 +13,8 @@ pub enum Message<A> {
     Nvme(NvmeMessage<A>),
     /// A message of the iSCSI target.
     Iscsi(IscsiMessage<A>),
-    /// A lane's request to the pool's reactor, or its response.
+    /// A request to the pool or to the driver of a device, or its reply.
     Store(StoreMessage),
-    /// Another node's request to the pool's reactor, or its response.
-    Relay(RelayMessage),
-    /// The pool's request to the reactor that drives a device, or its response.
-    Device(DeviceMessage),
-}
-
-impl<A> From<RelayMessage> for Message<A> {
-    fn from(message: RelayMessage) -> Self {
-        Self::Relay(message)
-    }
-}
-
-impl<A> From<DeviceMessage> for Message<A> {
-    fn from(message: DeviceMessage) -> Self {
-        Self::Device(message)
-    }
 }
 
 impl<A> From<StoreMessage> for Message<A> {

@@ -1,6 +1,5 @@
 //! The interface between a node and the machine that it runs on.
 
-pub(crate) mod device_message;
 mod disks;
 pub(crate) mod message;
 

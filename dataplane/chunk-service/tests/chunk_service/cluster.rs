@@ -1,35 +1,36 @@
 //! Three nodes that each serve a pool of two devices, and have clients for the others. Reactor 0 has the pool and
-//! the clients. Any reactor may receive a connection.
+//! the clients. Any reactor may receive a connection. Node 1 drives its devices on reactors 1 and 2, and the other nodes
+//! drive one of theirs on reactor 0.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use ashlar_chunk_service::{Clients, Relay, RelayMessage, RelayServer, Server, service};
-use ashlar_engine::chunks::Inventory;
+use ashlar_chunk_service::{Clients, serve, service};
+use ashlar_engine::chunks::{Chunks, Inventory};
 use ashlar_engine::format::store::SLOT_HEADERS_BYTES;
 use ashlar_engine::ids::Epoch;
 use ashlar_engine::lane::LaneConfig;
 use ashlar_engine::lane_set::LaneSet;
-use ashlar_engine::store::pool::Pool;
-use ashlar_engine::store::{ChunkStore, FormatOptions};
+use ashlar_engine::remote::{AnyPool, PoolServer};
+use ashlar_engine::store::{ChunkStore, Driver, FormatOptions, Pool, StoreMessage, reserve_slots};
+use ashlar_env::timeout::within;
 use ashlar_env::{Clock, Listener, Mesh, Net, ReactorId, Rng, Spawn};
 use ashlar_peer::{
     Client, ClusterCa, ClusterId, Config, Encryption, Endpoint, Identity, JoinFuture, JoinRequest,
     Membership, NodeId, PrivateKey, Refusal,
 };
 use ashlar_sim::conformance::sleep;
-use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, Profile, Sim, SimDisk, SimEnv};
-use futures_lite::future::or;
+use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, Profile, Sim, SimDisk, SimEnv, SimMesh};
 use uuid::Uuid;
 
 pub const NODES: usize = 3;
 pub const SLOT_BYTES: u32 = 128 << 10;
 pub const CHUNK_BYTES: u32 = SLOT_BYTES - SLOT_HEADERS_BYTES;
-const REACTORS: u16 = 3;
+pub const REACTORS: u16 = 4;
 const PORT: u16 = 7000;
 
 pub fn ms(ms: u64) -> Duration {
@@ -86,6 +87,9 @@ pub struct Node {
     /// The newest epoch that the node's control state knows of. `None` makes it refuse all lanes.
     pub epoch_min: Rc<Cell<Option<Epoch>>>,
     pub routing: Rc<Routing>,
+    /// Indexed by reactor.
+    pub drivers: Vec<Rc<Driver<SimEnv, SimDisk>>>,
+    _server: Rc<PoolServer<SimEnv, SimDisk>>,
 }
 
 /// The way of a node's incoming requests.
@@ -93,13 +97,18 @@ pub struct Node {
 pub struct Routing {
     /// The reactor for new connections. By default it is random.
     pub reactor: Cell<Option<u16>>,
-    /// While set, relayed requests do not reach the pool's reactor.
-    pub is_delayed: Cell<bool>,
+    /// The links between reactors, as source and destination, on which no message arrives for now.
+    pub held_links: RefCell<BTreeSet<(u16, u16)>>,
 }
 
 impl Node {
     pub fn pool(&self) -> &Pool<SimEnv, SimDisk> {
         self.lanes.pool()
+    }
+
+    /// Returns the stores of all reactors.
+    pub fn stores(&self) -> Vec<ChunkStore<SimEnv, SimDisk>> {
+        self.drivers.iter().flat_map(|driver| driver.stores()).collect()
     }
 }
 
@@ -116,6 +125,11 @@ pub struct Cluster {
 /// Returns the UUID of a device.
 pub fn device(node: usize, index: usize) -> Uuid {
     Uuid::from_u64_pair(node as u64 + 1, index as u64)
+}
+
+/// Returns the reactor that drives a device.
+pub fn driver_of(node: usize, index: usize) -> u16 {
+    (node + index) as u16 % 3
 }
 
 /// Runs `test` on a cluster whose devices are open.
@@ -143,8 +157,9 @@ pub fn run_with_slots(seed: u64, slots: u64, test: impl AsyncFnOnce(&Cluster) + 
             for (at, disk) in cluster.disks[index].iter().enumerate() {
                 let options = FormatOptions::new(device(index, at), Uuid::nil());
                 let options = FormatOptions { slot_bytes: SLOT_BYTES, ..options };
-                let store = ChunkStore::format(node.env.clone(), node.env.open_disk(*disk), options).await;
-                node.lanes.add(store.unwrap()).await.unwrap();
+                let env = cluster.control.env(cluster.machines[index], driver_of(index, at));
+                let store = ChunkStore::format(env.clone(), env.open_disk(*disk), options).await;
+                cluster.add(index, at, store.unwrap()).await;
             }
             node.inventory.set(Some(Inventory::Complete));
         }
@@ -170,63 +185,39 @@ impl Cluster {
             ..Config::default()
         };
         let identity = Identity::new(credentials, key(index)).unwrap();
-        let endpoint = Endpoint::new(env.clone(), &identity, Rc::new(Everyone), config.clone());
-        let view =
-            View { local, machines: self.machines, endpoint: endpoint.clone(), down: Rc::clone(&self.down) };
-        let lanes = LaneSet::new(
-            env.clone(),
-            Uuid::nil(),
-            LaneConfig { scrub_bytes_per_second: 0, ..LaneConfig::default() },
-        );
+        let (meshes, routing) =
+            (self.control.mesh::<StoreMessage>(self.machines[index]), Rc::<Routing>::default());
+        let (mut endpoints, mut drivers) = (Vec::new(), Vec::new());
+        for mesh in meshes {
+            let env = self.control.env(self.machines[index], mesh.local_id().0);
+            let endpoint = Endpoint::new(env.clone(), &identity, Rc::new(Everyone), config.clone());
+            let driver = Driver::new(&env, &mesh, ReactorId(0));
+            endpoints.push((env.clone(), endpoint.clone()));
+            drivers.push(Rc::clone(&driver));
+            env.spawn(receive(env.clone(), mesh, Rc::clone(&driver), Rc::clone(&routing)));
+            env.clone().spawn(async move { serve(&env, &endpoint, &driver, &AtomicU64::new(0)).await });
+        }
+        let view = View {
+            local,
+            machines: self.machines,
+            endpoint: endpoints[0].1.clone(),
+            down: Rc::clone(&self.down),
+        };
+        let pool = Pool::with_driver(Rc::clone(&drivers[0]), Uuid::nil());
+        let config = LaneConfig { scrub_bytes_per_second: 0, ..LaneConfig::default() };
+        let lanes = LaneSet::with_pool(env.clone(), AnyPool::Local(pool.clone()), config);
         let clients = Rc::new(Clients::new(env.clone(), CHUNK_BYTES, view.clone()));
         lanes.set_peer_pools(clients.clone());
         let (inventory, epoch_min) = (Rc::new(Cell::new(None)), Rc::new(Cell::new(Some(Epoch(0)))));
-        let (pool, source, min) = (lanes.pool().clone(), Rc::clone(&inventory), Rc::clone(&epoch_min));
+        let (source, min) = (Rc::clone(&inventory), Rc::clone(&epoch_min));
         pool.set_inventory_source(move || source.get());
-        let (server, routing) = (Server::new(&env, pool, move |_| min.get()), Rc::default());
-        let relay = |reactor| {
-            let env = self.control.env(self.machines[index], reactor);
-            (env.clone(), Endpoint::new(env, &identity, Rc::new(Everyone), config.clone()))
-        };
-        let reactors = [(env.clone(), endpoint)].into_iter().chain((1..REACTORS).map(relay)).collect();
-        self.serve(index, Rc::new(server), reactors, Rc::clone(&routing));
-        Rc::new(Node { env, view, lanes, clients, inventory, epoch_min, routing })
+        let server = PoolServer::start(&env, pool, move |_| min.get());
+        Self::distribute(endpoints, Rc::clone(&routing));
+        Rc::new(Node { env, view, lanes, clients, inventory, epoch_min, routing, drivers, _server: server })
     }
 
-    /// Runs the server and the relays of a node, and distributes its connections.
-    fn serve(
-        &self,
-        index: usize,
-        server: Rc<Server<SimEnv, SimDisk>>,
-        reactors: Vec<(SimEnv, Endpoint<SimEnv>)>,
-        routing: Rc<Routing>,
-    ) {
-        let mut meshes = self.control.mesh_of::<RelayMessage>(self.machines[index], REACTORS);
-        for ((env, endpoint), mesh) in reactors[1..].iter().cloned().zip(meshes.split_off(1)) {
-            env.clone().spawn(async move {
-                let relay = Relay::new(&env, &mesh, ReactorId(0));
-                let receive = async {
-                    loop {
-                        relay.handle_message(poll_fn(|cx| mesh.poll_recv(cx)).await.1);
-                    }
-                };
-                or(relay.serve(&env, &endpoint, &AtomicU64::new(0)), receive).await;
-            });
-        }
-        let ((env, endpoint), mesh) = (reactors[0].clone(), meshes.remove(0));
-        let (relayed, own_routing) = (RelayServer::start(&env, &mesh, &server), Rc::clone(&routing));
-        env.clone().spawn(async move {
-            let receive = async {
-                loop {
-                    let (from, message) = poll_fn(|cx| mesh.poll_recv(cx)).await;
-                    while own_routing.is_delayed.get() {
-                        sleep(&env, ms(5)).await;
-                    }
-                    relayed.handle_message(from, message);
-                }
-            };
-            or(server.serve(&endpoint, &AtomicU64::new(0)), receive).await;
-        });
+    /// Passes the connections of a node to its reactors.
+    fn distribute(reactors: Vec<(SimEnv, Endpoint<SimEnv>)>, routing: Rc<Routing>) {
         let env = reactors[0].0.clone();
         let listener = env.listen(([0, 0, 0, 0], PORT).into()).unwrap();
         env.clone().spawn(async move {
@@ -253,13 +244,20 @@ impl Cluster {
     /// Opens a device and adds it to its node's pool. The inventory is complete once both are there.
     pub async fn open_device(&self, index: usize, at: usize) {
         let node = self.node(index);
-        let store = ChunkStore::open(node.env.clone(), node.env.open_disk(self.disks[index][at])).await;
-        node.lanes.add(store.unwrap()).await.unwrap();
-        node.inventory.set(Some(if node.pool().stores().len() == 2 {
+        let env = self.control.env(self.machines[index], driver_of(index, at));
+        let store = ChunkStore::open(env.clone(), env.open_disk(self.disks[index][at])).await;
+        self.add(index, at, store.unwrap()).await;
+        node.inventory.set(Some(if node.pool().devices().len() == 2 {
             Inventory::Complete
         } else {
             Inventory::Partial
         }));
+    }
+
+    async fn add(&self, index: usize, at: usize, store: ChunkStore<SimEnv, SimDisk>) {
+        let node = self.node(index);
+        store.set_reserve(reserve_slots(store.info().slots));
+        node.pool().adopt(node.drivers[usize::from(driver_of(index, at))].attach(store)).await.unwrap();
     }
 
     /// Removes a device from its node's pool, as after a hot removal.
@@ -283,6 +281,32 @@ impl Cluster {
         while !condition() {
             assert!(self.env.now() < deadline, "timed out waiting until {what}");
             sleep(&self.env, ms(5)).await;
+        }
+    }
+}
+
+/// Passes the messages of a reactor to its driver, in the order of each link, unless that link is held.
+async fn receive(
+    env: SimEnv,
+    mesh: SimMesh<StoreMessage>,
+    driver: Rc<Driver<SimEnv, SimDisk>>,
+    routing: Rc<Routing>,
+) {
+    let mut links: [VecDeque<StoreMessage>; REACTORS as usize] = Default::default();
+    loop {
+        let next = poll_fn(|cx| mesh.poll_recv(cx));
+        let received = if links.iter().all(VecDeque::is_empty) {
+            Some(next.await)
+        } else {
+            within(&env, ms(5), next).await
+        };
+        if let Some((from, message)) = received {
+            links[usize::from(from.0)].push_back(message);
+        }
+        for (from, link) in (0..).zip(&mut links) {
+            if !routing.held_links.borrow().contains(&(from, mesh.local_id().0)) {
+                link.drain(..).for_each(|message| driver.handle_message(message));
+            }
         }
     }
 }

@@ -12,7 +12,6 @@ use ashlar_env::disk::{DiskError, Durability};
 use ashlar_env::units::VolumeId;
 use ashlar_env::{BufMut, BufPool, Disk, Rng};
 use ashlar_sim::conformance::sleep;
-use ashlar_sim::parse_seed;
 
 use crate::cluster::{Cluster, NODES, device, ms, run};
 
@@ -203,7 +202,7 @@ fn a_replica_moves_to_the_new_owner() {
 
 /// Returns the number of segments of which a device of `node` has several chunks.
 fn colocated_segments(cluster: &Cluster, node: usize) -> usize {
-    let chunks = cluster.node(node).pool().stores().into_iter().map(|store| store.list(None));
+    let chunks = cluster.node(node).stores().into_iter().map(|store| store.list(None));
     chunks.map(|all| all.windows(2).filter(|two| two[0].id.segment == two[1].id.segment).count()).sum()
 }
 

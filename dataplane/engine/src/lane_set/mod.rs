@@ -1,6 +1,6 @@
 //! The lanes of one reactor, indexed by [`LaneKey`], over a pool of devices.
 //!
-//! One reactor of a node owns the pool. Lanes may run on that reactor or on others ([`LaneSet::remote`]), and
+//! One reactor of a node owns the pool. Lanes may run on that reactor or on others ([`AnyPool::remote`]), and
 //! other reactors access their volumes by message. A volume group that spans several reactors has one lane on
 //! each.
 
@@ -27,7 +27,7 @@ use crate::lane::{
     ScrubProgress, VolumeDisk,
 };
 use crate::log::LogError;
-use crate::remote::{AnyPool, AnyStore, PeerPools, ReadHandles, RemotePool};
+use crate::remote::{AnyPool, AnyStore, PeerPools};
 use crate::segment::ReplicaError;
 use crate::store::pool::{Added, Pool, PoolError};
 use crate::store::{ChunkStore, reserve_slots};
@@ -87,13 +87,9 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         Self::with_pool(env, pool, config)
     }
 
-    /// Creates an empty set of lanes over a pool on another reactor.
+    /// Creates an empty set of lanes over `pool`.
     #[must_use]
-    pub fn remote(env: E, pool: RemotePool, config: LaneConfig) -> Self {
-        Self::with_pool(env, AnyPool::Remote(pool, ReadHandles::default()), config)
-    }
-
-    fn with_pool(env: E, pool: AnyPool<E, D>, config: LaneConfig) -> Self {
+    pub fn with_pool(env: E, pool: AnyPool<E, D>, config: LaneConfig) -> Self {
         let (lanes, unwritten, remote_lane_count) = (RefCell::default(), RefCell::default(), Cell::new(0));
         let (placements, peer_pools, domains) = Default::default();
         let inner = Rc::new(Inner {
@@ -124,19 +120,6 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.pool().add(store).await
     }
 
-    /// Calls [`ChunkStore::refresh`] for a store of the pool, and scales its reserve if it has grown.
-    ///
-    /// # Errors
-    /// See [`ChunkStore::refresh`].
-    pub async fn refresh(&self, store: &ChunkStore<E, D>, size_bytes_min: u64) -> Result<(), StoreError> {
-        let slots = store.info().slots;
-        let refreshed = store.refresh(size_bytes_min).await;
-        if store.info().slots != slots {
-            store.set_reserve(reserve_slots(store.info().slots));
-        }
-        refreshed
-    }
-
     /// Returns the pool.
     ///
     /// # Panics
@@ -146,15 +129,6 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         match &self.inner.pool {
             AnyPool::Local(pool) => pool,
             AnyPool::Remote(..) => panic!("the devices are on another reactor"),
-        }
-    }
-
-    /// Returns this reactor's shared read handles, if the pool is on another reactor.
-    #[must_use]
-    pub fn read_handles(&self) -> Option<&ReadHandles<D>> {
-        match &self.inner.pool {
-            AnyPool::Local(_) => None,
-            AnyPool::Remote(_, read_handles) => Some(read_handles),
         }
     }
 

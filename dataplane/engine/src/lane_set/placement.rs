@@ -142,7 +142,6 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// Reverts [`Self::declare`] for a lane that is closed.
     pub fn forget(&self, key: LaneKey) {
         self.inner.placements.borrow_mut().remove(&key);
-        self.inner.pool.unregister_lane(key);
     }
 
     /// Returns the space that an open lane occupies on each of its nodes, in bytes, as far as it is known.
@@ -223,7 +222,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         });
         let peer = |index| {
             let store = pools.as_ref()?.store(node, lane, index, indexes, Rc::clone(&unblock))?;
-            Some((index, AnyStore::Peer(store)))
+            Some((index, store.into()))
         };
         if let Some(peers) = wanted.clone().map(peer).collect() {
             return peers;

@@ -1,55 +1,53 @@
-//! Pool, store and chunk handles that are local, on another reactor, or on another node.
+//! Pool, store and chunk handles that are on this reactor, on another reactor, or on another node.
 
-use std::future::{Future, pending};
+use std::future::Future;
 use std::rc::Rc;
 
 use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::{PeerChunk, PeerFuture, PeerStore, ReadHandles, RemoteChunk, RemotePool, RemoteStore};
+use super::{Link, RemoteChunk, RemoteStore};
 use crate::chunks::{
     Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, Seal, StoreError, StoreInfo,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX};
+use crate::protocol::{BoxedFuture, ChunkState};
 use crate::span::SpanStore;
 use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
+use crate::store::{Driver, LocalChunk};
 
-/// A local or remote pool. Clones refer to the same pool.
+/// The pool of this node. Clones refer to the same pool.
 pub enum AnyPool<E, D> {
     /// On this reactor.
     Local(Pool<E, D>),
-    /// On another reactor. Some of its devices can be read directly from this one.
-    Remote(RemotePool, ReadHandles<D>),
+    /// On another reactor: the link to it, and the driver of this one.
+    Remote(Rc<Link>, Rc<Driver<E, D>>),
 }
 
-/// The store of one replica index in a local or remote pool.
+/// The store of one replica index.
 pub enum AnyStore<E, D> {
-    /// On this reactor.
+    /// In the pool of this reactor.
     Local(ReplicaStore<E, D>),
-    /// On another reactor.
-    Remote(RemoteStore, ReadHandles<D>),
-    /// On another node.
-    Peer(Rc<dyn PeerStore>),
+    /// In the pool of another node, or else of another reactor. Then this reactor's driver may have some of its chunks.
+    Remote(RemoteStore, Option<Rc<Driver<E, D>>>),
     /// On several nodes.
     Span(SpanStore<Self>),
 }
 
-/// A handle to a chunk in a local or remote pool.
+/// A handle to a chunk of an [`AnyStore`].
 pub enum AnyChunk<E, D> {
-    /// On this reactor.
+    /// In the pool of this reactor.
     Local(PoolChunk<E, D>),
-    /// On another reactor.
-    Remote(RemoteChunk, ReadHandles<D>),
-    /// On another node.
-    Peer(Rc<dyn PeerChunk>),
+    /// In the pool of another reactor or node.
+    Remote(RemoteChunk, Option<Rc<Driver<E, D>>>),
 }
 
 /// One of three futures with the same output.
 enum Either<A, B, C> {
     Local(A),
     Remote(B),
-    Peer(C),
+    Other(C),
 }
 
 impl<A: Future, B: Future<Output = A::Output>, C: Future<Output = A::Output>> Either<A, B, C> {
@@ -57,73 +55,69 @@ impl<A: Future, B: Future<Output = A::Output>, C: Future<Output = A::Output>> Ei
         match self {
             Self::Local(future) => future.await,
             Self::Remote(future) => future.await,
-            Self::Peer(future) => future.await,
+            Self::Other(future) => future.await,
         }
     }
 }
 
 macro_rules! clones {
-    ($($kind:ident $(+ $peer:ident)*),*) => { $(
+    ($($kind:ident $(+ $span:ident)?),*) => { $(
         impl<E, D> Clone for $kind<E, D> {
             fn clone(&self) -> Self {
                 match self {
-                    Self::Local(remote) => Self::Local(remote.clone()),
-                    Self::Remote(remote, read_handles) => Self::Remote(remote.clone(), read_handles.clone()),
-                    $(Self::$peer(peer) => Self::$peer(Clone::clone(peer)),)*
+                    Self::Local(local) => Self::Local(local.clone()),
+                    Self::Remote(remote, driver) => Self::Remote(Clone::clone(remote), Clone::clone(driver)),
+                    $(Self::$span(span) => Self::$span(span.clone()),)?
                 }
             }
         }
     )* };
 }
 
-clones!(AnyPool, AnyStore + Peer + Span, AnyChunk + Peer);
+clones!(AnyPool, AnyStore + Span, AnyChunk);
 
-/// Starts an operation on any variant and returns its future. A store has a second expression for another node.
-macro_rules! begin {
-    ($self:expr, $remote:ident => $operation:expr) => {
+/// Evaluates an expression for any variant of a store.
+macro_rules! query {
+    ($self:expr, $store:ident => $expression:expr) => {
         match $self {
-            Self::Local($remote) => Either::Local($operation),
-            Self::Remote($remote, _) => Either::Remote($operation),
-            Self::Peer($remote) => Either::Peer($operation),
+            Self::Local($store) => $expression,
+            Self::Remote($store, _) => $expression,
+            Self::Span($store) => $expression,
         }
-        .resolve()
-    };
-    ($self:expr, $remote:ident => $operation:expr, $on_peer:expr) => {
-        match $self {
-            Self::Local($remote) => Either::Local($operation),
-            Self::Remote($remote, _) => Either::Remote($operation),
-            Self::Peer($remote) => Either::Peer($on_peer),
-            Self::Span($remote) => Either::Peer(Box::pin($operation) as PeerFuture<_>),
-        }
-        .resolve()
     };
 }
 
-/// Starts creating a chunk in any variant and returns its future. The last expression is for another node.
+/// Starts an operation that is off the I/O path on any variant of a store, and returns its future.
+macro_rules! begin {
+    ($self:expr, $store:ident => $operation:expr) => {
+        query!($self, $store => Box::pin($operation) as BoxedFuture<_>)
+    };
+}
+
+/// Starts creating a chunk in any variant of a store, and returns its future.
 macro_rules! make {
-    ($self:expr, $remote:ident => $operation:expr, $on_peer:expr) => {
+    ($self:expr, $store:ident => $operation:expr) => {
         match $self {
-            Self::Peer($remote) => {
-                let created = $on_peer;
-                Either::Peer(Box::pin(async move { created.await.map(AnyChunk::Peer) }) as PeerFuture<_>)
-            }
-            Self::Span($remote) => Either::Peer(Box::pin($operation) as PeerFuture<_>),
-            Self::Local($remote) => {
+            Self::Local($store) => {
                 let created = $operation;
-                Either::Local(async move { created.await.map(AnyChunk::Local) })
+                Box::pin(async move { created.await.map(AnyChunk::Local) }) as BoxedFuture<_>
             }
-            Self::Remote($remote, read_handles) => {
-                let (created, read_handles) = ($operation, read_handles.clone());
-                Either::Remote(
-                    async move { created.await.map(|chunk| AnyChunk::Remote(chunk, read_handles)) },
-                )
+            Self::Remote($store, driver) => {
+                let (created, driver) = ($operation, driver.clone());
+                Box::pin(async move { created.await.map(|chunk| AnyChunk::Remote(chunk, driver)) })
             }
+            Self::Span($store) => Box::pin($operation),
         }
-        .resolve()
     };
 }
 
 impl<E: Env, D: Disk> AnyPool<E, D> {
+    /// Returns the pool as the reactor of `driver` reaches it, which must not be the pool's own.
+    #[must_use]
+    pub fn remote(env: &E, driver: &Rc<Driver<E, D>>) -> Self {
+        Self::Remote(Link::start(env, Rc::<Driver<E, D>>::clone(driver)), Rc::clone(driver))
+    }
+
     /// Returns the stores of a lane that is about to be created or opened, by replica index, up to the highest of its
     /// `indexes` in this pool. Shards use the first store. See [`ReplicaStore::new`] for `chunk_bytes`.
     pub async fn register_lane(
@@ -132,30 +126,34 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
         indexes: Indexes,
         chunk_bytes: Option<u32>,
     ) -> Vec<AnyStore<E, D>> {
-        let all = 0..(u32::BITS - indexes.held().leading_zeros()).min(REPLICAS_MAX as u32) as u8;
-        match self {
-            Self::Local(pool) => all
-                .map(|index| AnyStore::Local(ReplicaStore::new(pool, index, indexes, chunk_bytes)))
-                .collect(),
-            Self::Remote(pool, read_handles) => {
-                let store = pool.register_lane(lane, indexes, chunk_bytes).await;
-                all.map(|index| AnyStore::Remote(store.with_index(index), read_handles.clone())).collect()
-            }
+        let mut stores = Vec::new();
+        for index in 0..(u32::BITS - indexes.held().leading_zeros()).min(REPLICAS_MAX as u32) as u8 {
+            stores.push(match self {
+                Self::Local(pool) => AnyStore::Local(ReplicaStore::new(pool, index, indexes, chunk_bytes)),
+                Self::Remote(link, driver) => {
+                    // The node tells its own lanes of a drain.
+                    let store = RemoteStore::new(link, lane, index, indexes, chunk_bytes, Rc::new(|_| ()));
+                    // After an error the link's task repeats it.
+                    let _ = store.refresh_listing(lane.key).await;
+                    AnyStore::Remote(store, Some(Rc::clone(driver)))
+                }
+            });
         }
-    }
-
-    /// Ends the updates of the cached listings of a closed lane.
-    pub fn unregister_lane(&self, key: LaneKey) {
-        if let Self::Remote(pool, _) = self {
-            pool.unregister_lane(key);
-        }
+        stores
     }
 
     /// Refreshes the cached state of a remote pool.
     pub async fn refresh(&self) {
-        if let Self::Remote(pool, _) = self {
-            pool.refresh().await;
+        if let Self::Remote(link, _) = self {
+            link.refresh().await;
         }
+    }
+}
+
+impl<E, D> From<RemoteStore> for AnyStore<E, D> {
+    /// Wraps a store on another node.
+    fn from(store: RemoteStore) -> Self {
+        Self::Remote(store, None)
     }
 }
 
@@ -163,29 +161,15 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
     type Chunk = AnyChunk<E, D>;
 
     fn info(&self) -> StoreInfo {
-        match self {
-            Self::Local(store) => store.info(),
-            Self::Remote(store, _) => store.info(),
-            Self::Peer(store) => store.info(),
-            Self::Span(store) => store.info(),
-        }
+        query!(self, store => store.info())
     }
 
     fn is_local(&self) -> bool {
-        match self {
-            Self::Local(_) | Self::Remote(..) => true,
-            Self::Peer(_) => false,
-            Self::Span(store) => store.is_local(),
-        }
+        query!(self, store => store.is_local())
     }
 
     fn can_hold(&self, existing: u32) -> bool {
-        match self {
-            Self::Local(store) => store.can_hold(existing),
-            Self::Remote(store, _) => store.can_hold(existing),
-            Self::Peer(store) => store.can_hold(existing),
-            Self::Span(store) => store.can_hold(existing),
-        }
+        query!(self, store => store.can_hold(existing))
     }
 
     fn reserve_space(
@@ -194,29 +178,15 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        begin!(self, store => store.reserve_space(lane, reservation, force), store.reserve_space(reservation.segments, force))
+        begin!(self, store => store.reserve_space(lane, reservation, force))
     }
 
     fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
-        begin!(self, store => store.request_gc(lane), store.request_gc())
+        begin!(self, store => store.request_gc(lane))
     }
 
-    fn next_gc_request(&self, lane: LaneId, gc_response: GcResponse) -> impl Future<Output = ()> + 'static {
-        // A lane receives requests through the pool of its own node.
-        let never = async move {
-            if gc_response != GcResponse::Closed {
-                pending::<()>().await;
-            }
-        };
-        match self {
-            Self::Local(store) => Either::Local(store.next_gc_request(lane, gc_response)),
-            Self::Remote(store, _) => Either::Remote(store.next_gc_request(lane, gc_response)),
-            Self::Peer(_) => Either::Peer(Box::pin(never) as PeerFuture<_>),
-            Self::Span(store) => {
-                Either::Peer(Box::pin(store.next_gc_request(lane, gc_response)) as PeerFuture<_>)
-            }
-        }
-        .resolve()
+    fn next_gc_request(&self, lane: LaneId, response: GcResponse) -> impl Future<Output = ()> + 'static {
+        begin!(self, store => store.next_gc_request(lane, response))
     }
 
     fn create(
@@ -224,7 +194,7 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         id: ChunkId,
         epoch: Epoch,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        make!(self, store => store.create(id, epoch), store.create(id, epoch, false))
+        make!(self, store => store.create(id, epoch))
     }
 
     fn create_reserved(
@@ -232,7 +202,7 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         id: ChunkId,
         epoch: Epoch,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        make!(self, store => store.create_reserved(id, epoch), store.create(id, epoch, true))
+        make!(self, store => store.create_reserved(id, epoch))
     }
 
     fn create_colocated(
@@ -241,72 +211,60 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         old: ChunkId,
         epoch: Epoch,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        make!(self, store => store.create_colocated(id, old, epoch), store.create(id, epoch, true))
+        make!(self, store => store.create_colocated(id, old, epoch))
     }
 
     fn open(&self, id: ChunkId) -> Option<Self::Chunk> {
         match self {
-            Self::Span(store) => store.open(id),
             Self::Local(store) => store.open(id).map(AnyChunk::Local),
-            Self::Peer(store) => store.open(id).map(AnyChunk::Peer),
-            Self::Remote(store, read_handles) => {
-                store.open(id).map(|chunk| AnyChunk::Remote(chunk, read_handles.clone()))
+            Self::Remote(store, driver) => {
+                store.open(id).map(|chunk| AnyChunk::Remote(chunk, driver.clone()))
             }
+            Self::Span(store) => store.open(id),
         }
     }
 
     fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
-        match self {
-            Self::Local(store) => store.stat(id),
-            Self::Remote(store, _) => store.stat(id),
-            Self::Peer(store) => store.stat(id),
-            Self::Span(store) => store.stat(id),
-        }
+        query!(self, store => store.stat(id))
     }
 
     fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
-        match self {
-            Self::Local(store) => store.list(key),
-            Self::Remote(store, _) => store.list(key),
-            Self::Span(store) => store.list(key),
-            Self::Peer(store) => {
-                let mut all = store.list();
-                all.retain(|stat| key.is_none_or(|key| stat.id.lane.key == key));
-                all
-            }
-        }
+        query!(self, store => store.list(key))
     }
 
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        begin!(self, store => store.delete(id, epoch), store.delete(id, epoch))
+        begin!(self, store => store.delete(id, epoch))
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        begin!(self, store => store.fence(key, epoch), store.fence(epoch))
+        begin!(self, store => store.fence(key, epoch))
     }
 
     fn refresh_listing(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
-        begin!(self, store => store.refresh_listing(key), store.refresh_listing())
+        begin!(self, store => store.refresh_listing(key))
     }
 
     fn has_draining_members(&self) -> bool {
-        matches!(self, Self::Span(store) if store.has_draining_members())
+        query!(self, store => store.has_draining_members())
     }
 
     fn has_unlisted_members(&self) -> bool {
-        matches!(self, Self::Span(store) if store.has_unlisted_members())
+        query!(self, store => store.has_unlisted_members())
     }
 
     fn is_draining(&self, id: ChunkId) -> bool {
-        matches!(self, Self::Span(store) if store.is_draining(id))
+        query!(self, store => store.is_draining(id))
     }
 
     fn list_draining(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
-        begin!(self, store => store.list_draining(key), {
-            let _ = store;
-            Box::pin(std::future::ready(Ok(Inventory::Complete))) as PeerFuture<_>
-        })
+        begin!(self, store => store.list_draining(key))
     }
+}
+
+/// Returns the chunk behind `chunk`, if this reactor drives its device.
+fn driven<E: Env, D: Disk>(chunk: &RemoteChunk, driver: Option<&Driver<E, D>>) -> Option<LocalChunk<E, D>> {
+    let ChunkState { stat, place, .. } = chunk.state();
+    driver?.chunk(stat.id, place)
 }
 
 impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
@@ -316,18 +274,43 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
         offset: u32,
         data: &[Buf],
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        begin!(self, chunk => chunk.append(epoch, offset, data))
+        match self {
+            Self::Local(chunk) => Either::Local(chunk.append(epoch, offset, data)),
+            Self::Remote(chunk, driver) => {
+                let ChunkState { stat, place, .. } = chunk.state();
+                match driver.as_ref().and_then(|driver| driver.chunk_for_append(stat.id, place)) {
+                    None => Either::Remote(chunk.append(epoch, offset, data)),
+                    Some(local) => {
+                        let (started, chunk) = (local.append_now(epoch, offset, data), chunk.clone());
+                        Either::Other(async move {
+                            started.await.inspect_err(|_| chunk.note_error(local.is_failing()))
+                        })
+                    }
+                }
+            }
+        }
+        .resolve()
     }
 
-    /// Reads like a pool chunk, but inlines the local case to avoid a nested future.
+    /// Has one path for all chunks that this reactor drives, which keeps the future small.
     fn read(&self, offset: u32, buf: BufMut) -> impl Future<Output = Result<BufMut, StoreError>> + 'static {
-        let chunk = self.clone();
+        let this = self.clone();
         async move {
-            match chunk {
-                Self::Local(chunk) => chunk.local()?.read(offset, buf).await,
-                Self::Remote(chunk, _) => chunk.read(offset, buf).await,
-                Self::Peer(chunk) => chunk.read(offset, buf).await,
+            let local = match &this {
+                Self::Local(chunk) => match chunk.local() {
+                    Some(local) => local,
+                    None => return chunk.read_elsewhere(offset, buf).await,
+                },
+                Self::Remote(chunk, driver) => match driven(chunk, driver.as_deref()) {
+                    Some(local) => local,
+                    None => return chunk.read(offset, buf).await,
+                },
+            };
+            let read = local.read(offset, buf).await;
+            if let (Err(_), Self::Remote(chunk, _)) = (&read, &this) {
+                chunk.note_error(local.is_failing());
             }
+            read
         }
     }
 
@@ -336,15 +319,27 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
         offset: u32,
         buf: BufMut,
     ) -> Result<impl Future<Output = Result<BufMut, StoreError>> + 'static, BufMut> {
-        let Self::Remote(chunk, read_handles) = self else { return Err(buf) };
-        let Some((device, start)) = chunk.device_offset() else { return Err(buf) };
-        read_handles.read(device, start + u64::from(offset), buf)
+        match self {
+            Self::Local(chunk) => match chunk.remote_offset() {
+                Some((device, start)) => {
+                    device.driver().read_direct(device.device(), start + u64::from(offset), buf)
+                }
+                None => Err(buf),
+            },
+            Self::Remote(chunk, Some(driver)) => {
+                let ChunkState { place, device_offset, .. } = chunk.state();
+                driver.read_direct(place.device, device_offset + u64::from(offset), buf)
+            }
+            Self::Remote(_, None) => Err(buf),
+        }
     }
 
     fn read_now(&self, offset: u32, out: &mut [u8]) -> bool {
         match self {
             Self::Local(chunk) => chunk.read_now(offset, out),
-            Self::Remote(..) | Self::Peer(_) => false,
+            Self::Remote(chunk, driver) => {
+                driven(chunk, driver.as_deref()).is_some_and(|it| it.read_now(offset, out))
+            }
         }
     }
 
@@ -352,27 +347,31 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
         match self {
             Self::Local(chunk) => chunk.is_failing(),
             Self::Remote(chunk, _) => chunk.is_failing(),
-            Self::Peer(chunk) => chunk.is_failing(),
         }
     }
 
     fn is_local(&self) -> bool {
-        !matches!(self, Self::Peer(_))
+        !matches!(self, Self::Remote(_, None))
     }
 
     fn device(&self) -> Option<Uuid> {
         match self {
             Self::Local(chunk) => Some(chunk.device()),
             Self::Remote(chunk, _) => chunk.device(),
-            Self::Peer(chunk) => Some(chunk.device()),
         }
     }
 
     fn device_slot(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {
-        begin!(self, chunk => chunk.device_slot())
+        match self {
+            Self::Local(chunk) => Box::pin(chunk.device_slot()) as BoxedFuture<_>,
+            Self::Remote(chunk, _) => Box::pin(chunk.device_slot()),
+        }
     }
 
     fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        begin!(self, chunk => chunk.seal(epoch, seal))
+        match self {
+            Self::Local(chunk) => Box::pin(chunk.seal(epoch, seal)) as BoxedFuture<_>,
+            Self::Remote(chunk, _) => Box::pin(chunk.seal(epoch, seal)),
+        }
     }
 }

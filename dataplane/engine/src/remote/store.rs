@@ -1,58 +1,126 @@
-//! A lane's stores and chunks in a pool on another reactor.
+//! One replica index of one lane in the pool of another reactor or node, with a cached listing of its chunks.
+//!
+//! Only the lane's owner changes its chunks, so the replies to its own requests keep the cache current. It is
+//! reloaded when the pool's generation changes, and after a change with an unknown outcome.
 
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::future::{Future, pending};
+use std::ops::Bound;
 use std::rc::Rc;
 
 use ashlar_env::buf::{Buf, BufMut};
+use ashlar_env::sync::{Call, WaitList};
 use uuid::Uuid;
 
-use super::client::{CachedChunk, ChunkCache, Client, into_status};
-use super::{Request, Response};
+use super::{Link, UnblockDrain};
 use crate::chunks::{
     Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, Seal, StoreError, StoreInfo,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
+use crate::protocol::{
+    ChunkState, Detail, FailedAt, GONE, IoOperation, IoReply, IoRequest, NoReply, PoolReply, PoolRequest,
+    PoolStatus,
+};
 
-/// The store of one replica index of a lane. Clones refer to the same store.
+/// The number of times that a listing starts, if the node's devices keep changing between its pages.
+const LISTING_ATTEMPTS_MAX: usize = 3;
+
+/// The store of one replica index of a lane, on a [`Link`]. Clones refer to the same store.
 #[derive(Clone)]
-pub struct RemoteStore {
-    client: Rc<Client>,
-    cache: Rc<ChunkCache>,
+pub struct RemoteStore(Rc<Store>);
+
+pub(super) struct Store {
+    link: Rc<Link>,
     lane: LaneId,
     replica_index: u8,
+    /// All indexes of the lane in the pool.
     indexes: Indexes,
-    /// See [`ReplicaStore::new`](crate::store::pool::ReplicaStore::new).
     chunk_bytes: Option<u32>,
+    unblock: UnblockDrain,
+    chunks: RefCell<BTreeMap<ChunkId, Rc<Entry>>>,
+    /// The epoch of the last fence that succeeded.
+    epoch: Cell<Epoch>,
+    listing: Cell<Listing>,
+    /// The granted space reservation, which another node forgets when it restarts.
+    reserved_segments: Cell<u32>,
+    gc: SharedGc,
 }
 
-/// A handle to a chunk in a remote pool.
-#[derive(Clone)]
-pub struct RemoteChunk {
-    client: Rc<Client>,
-    cached: Rc<CachedChunk>,
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Listing {
+    /// The lane has not asked for one.
+    Unused,
+    Outdated,
+    /// A listing has started, and has not completed.
+    Loading,
+    AsOf {
+        generation: u64,
+    },
 }
+
+/// The GC request in flight to another node, which all writers that wait for space share.
+#[derive(Default)]
+struct SharedGc {
+    is_running: Cell<bool>,
+    /// The number of completed requests, and the result of the last one.
+    completed: Cell<(u64, bool)>,
+    ended: WaitList,
+}
+
+/// A cached chunk.
+struct Entry {
+    state: Cell<ChunkState>,
+    /// True while its deletion is in flight, and after it has left the cache.
+    is_deleted: Cell<bool>,
+    /// True while the pool is being asked for its new place.
+    is_locating: Cell<bool>,
+    failed_at: FailedAt,
+}
+
+/// A page of a listing that has been applied to the cache.
+struct Page {
+    generation: u64,
+    inventory: Inventory,
+    fence: Epoch,
+    last: Option<ChunkId>,
+    /// The chunks that block a drain.
+    blocking: Vec<ChunkStat>,
+}
+
+/// The reply of a pool that suits the lane, and its status.
+type Response = Result<(PoolReply, PoolStatus), NoReply>;
 
 impl RemoteStore {
-    pub(super) fn new(
-        client: &Rc<Client>,
-        cache: &Rc<ChunkCache>,
+    /// Creates the store of `replica_index`, which is one of the `indexes` of `lane` in the pool behind `link`. It lists
+    /// no chunk before [`Chunks::refresh_listing`]. See [`ReplicaStore::new`](crate::store::pool::ReplicaStore::new) for
+    /// `chunk_bytes`.
+    ///
+    /// The store calls `unblock` when the pool drains a device that has open or unreadable chunks of the lane.
+    #[must_use]
+    pub fn new(
+        link: &Rc<Link>,
         lane: LaneId,
+        replica_index: u8,
         indexes: Indexes,
         chunk_bytes: Option<u32>,
+        unblock: UnblockDrain,
     ) -> Self {
-        Self {
-            client: Rc::clone(client),
-            cache: Rc::clone(cache),
+        let store = Rc::new(Store {
+            link: Rc::clone(link),
             lane,
-            replica_index: 0,
+            replica_index,
             indexes,
             chunk_bytes,
-        }
-    }
-
-    /// Returns the store of another replica index of the same lane.
-    pub(super) fn with_index(&self, replica_index: u8) -> Self {
-        Self { replica_index, ..self.clone() }
+            unblock,
+            chunks: RefCell::default(),
+            epoch: Cell::new(Epoch(0)),
+            listing: Cell::new(Listing::Unused),
+            reserved_segments: Cell::new(0),
+            gc: SharedGc::default(),
+        });
+        link.register(&store);
+        Self(store)
     }
 
     fn begin_create(
@@ -60,13 +128,217 @@ impl RemoteStore {
         id: ChunkId,
         epoch: Epoch,
         from_reserve: bool,
-    ) -> impl Future<Output = Result<RemoteChunk, StoreError>> + 'static {
-        let call = self.client.request(Request::Create { id, epoch, from_reserve });
-        let store = self.clone();
-        async move {
-            into_status(call.await)?;
-            store.open(id).ok_or(StoreError::NotFound)
+    ) -> Call<Result<RemoteChunk, StoreError>> {
+        let request = PoolRequest::Create { id, epoch, from_reserve, indexes: self.0.indexes };
+        self.0.request(request, move |store, response| {
+            if response.as_ref().is_ok_and(|(reply, _)| reply.error.is_none()) {
+                // The cache may retain a chunk of this ID that is on a missing device.
+                store.remove(id);
+            }
+            store.apply_change(id, response)?;
+            store.open(id).ok_or(GONE)
+        })
+    }
+}
+
+impl Store {
+    /// Reloads the listing unless it is of `generation`, and restores what the node may have forgotten.
+    pub async fn synchronize(self: &Rc<Self>, generation: u64) {
+        if [Listing::Unused, Listing::AsOf { generation }].contains(&self.listing.get()) {
+            return;
         }
+        let Ok(Page { fence, .. }) = self.list().await else { return };
+        if self.link.is_local() {
+            return;
+        }
+        // The fence is lost if all devices that had it were replaced.
+        let mut is_restored = fence >= self.epoch.get() || self.fence(self.epoch.get()).await.is_ok();
+        if self.reserved_segments.get() > 0 && fence <= self.epoch.get() {
+            is_restored &= self.reserve(self.reserved_segments.get(), true).await.is_ok();
+        }
+        if !is_restored {
+            self.listing.set(Listing::Outdated);
+        }
+    }
+
+    /// Returns the info of a pool with `status`, in its own geometry. One that is unreachable has failed and has no slots.
+    fn info_of(&self, status: Option<PoolStatus>) -> StoreInfo {
+        let at = self.indexes.replicas() - 1;
+        // The lane of another node has no use for a pool that takes no chunks.
+        let is_usable = |it: PoolStatus| !it.has_failed && (it.writable_devices > 0 || self.link.is_local());
+        StoreInfo {
+            device: Uuid::nil(),
+            chunk_bytes: status.map_or(0, |status| status.chunk_bytes),
+            align_bytes: status.map_or(0, |status| status.align_bytes),
+            slots: status.map_or(0, |status| status.slots[at]),
+            free: status.map_or(0, |status| status.free[at]),
+            failed: !status.is_some_and(is_usable),
+        }
+    }
+
+    fn suits(&self, status: &PoolStatus) -> bool {
+        self.chunk_bytes.map_or(status.chunk_bytes > 0, |bytes| self.info_of(Some(*status)).suits(bytes))
+    }
+
+    /// Returns the status of the pool, if it is reachable and suits the lane.
+    fn status(&self) -> Option<PoolStatus> {
+        self.link.status().filter(|status| self.suits(status))
+    }
+
+    /// Sends a request like [`Link::request`].
+    fn request<T: 'static>(
+        self: &Rc<Self>,
+        request: PoolRequest,
+        apply: impl FnOnce(&Rc<Self>, Response) -> T + 'static,
+    ) -> Call<T> {
+        let store = Rc::clone(self);
+        self.link.request(request, move |reply| {
+            let response = reply.and_then(|reply| {
+                let status = reply.status.filter(|status| store.suits(status));
+                Ok((reply, status.ok_or(NoReply::OutcomeUnknown)?))
+            });
+            apply(&store, response)
+        })
+    }
+
+    /// Reloads the cache. Returns the last page.
+    async fn list(self: &Rc<Self>) -> Result<Page, StoreError> {
+        for _ in 0..LISTING_ATTEMPTS_MAX {
+            // A change with an unknown outcome during the listing outdates it again.
+            self.listing.set(Listing::Loading);
+            let mut page = self.page(None).await?;
+            let (generation, mut blocking) = (page.generation, std::mem::take(&mut page.blocking));
+            while page.last.is_some() && page.generation == generation {
+                page = self.page(page.last).await?;
+                blocking.append(&mut page.blocking);
+            }
+            if page.generation == generation {
+                if self.listing.get() != Listing::Outdated {
+                    self.listing.set(Listing::AsOf { generation });
+                }
+                if !blocking.is_empty() {
+                    (self.unblock)(&blocking);
+                }
+                return Ok(page);
+            }
+        }
+        Err(GONE)
+    }
+
+    fn page(self: &Rc<Self>, after: Option<ChunkId>) -> Call<Result<Page, StoreError>> {
+        self.request(PoolRequest::List { lane: self.lane, after }, move |store, response| {
+            let Ok((PoolReply { detail: Detail::Page { fence, last, inventory }, mut chunks, .. }, status)) =
+                response
+            else {
+                // A pool of this node that no longer suits the lane has lost its last device.
+                if store.link.is_local() && store.link.status().is_some() {
+                    store.apply_page(after, None, &[], Inventory::Partial);
+                }
+                return Err(GONE);
+            };
+            chunks.retain(|state| state.stat.id.store_index() == store.replica_index);
+            store.apply_page(after, last, &chunks, inventory);
+            let blocking = chunks.iter().filter(|state| state.blocks_drain).map(|state| state.stat).collect();
+            Ok(Page { generation: status.generation, inventory, fence, last, blocking })
+        })
+    }
+
+    /// Replaces the cached chunks after `after`, and up to `last`, with those that are `listed`.
+    fn apply_page(
+        &self,
+        after: Option<ChunkId>,
+        last: Option<ChunkId>,
+        listed: &[ChunkState],
+        inventory: Inventory,
+    ) {
+        let range =
+            (after.map_or(Bound::Unbounded, Bound::Excluded), last.map_or(Bound::Unbounded, Bound::Included));
+        let is_unlisted = |id: &ChunkId| listed.binary_search_by_key(id, |state| state.stat.id).is_err();
+        let unlisted: Vec<_> =
+            self.chunks.borrow().range(range).map(|(id, _)| *id).filter(is_unlisted).collect();
+        unlisted.into_iter().for_each(|id| self.note_absent(id, inventory));
+        listed.iter().for_each(|state| self.note_present(*state));
+    }
+
+    fn note_present(&self, state: ChunkState) {
+        let entry = self.chunks.borrow().get(&state.stat.id).cloned();
+        // A returning device may have an older chunk of this ID, which the existing handles must not pass for.
+        let is_same = |old: ChunkStat| old == state.stat || old == ChunkStat { sealed: None, ..state.stat };
+        if let Some(entry) = entry.filter(|entry| is_same(entry.state.get().stat)) {
+            return entry.state.set(state);
+        }
+        self.remove(state.stat.id);
+        let (is_deleted, is_locating, failed_at) = Default::default();
+        let entry = Entry { state: Cell::new(state), is_deleted, is_locating, failed_at };
+        self.chunks.borrow_mut().insert(state.stat.id, Rc::new(entry));
+    }
+
+    /// Records that the pool does not list chunk `id`. While a device of another node is missing the chunk stays, as a
+    /// failing one: a recovery that saw a complete inventory would otherwise take it for lost. The lane's own node
+    /// removes no device during a recovery.
+    fn note_absent(&self, id: ChunkId, inventory: Inventory) {
+        if inventory == Inventory::Complete || self.link.is_local() {
+            self.remove(id);
+        } else if let Some(entry) = self.chunks.borrow().get(&id) {
+            entry.state.update(|state| ChunkState { is_failing: true, ..state });
+        }
+    }
+
+    fn remove(&self, id: ChunkId) {
+        if let Some(entry) = self.chunks.borrow_mut().remove(&id) {
+            entry.is_deleted.set(true);
+        }
+    }
+
+    fn find(&self, id: ChunkId) -> Option<Rc<Entry>> {
+        self.chunks.borrow().get(&id).filter(|entry| !entry.is_deleted.get()).cloned()
+    }
+
+    fn open(self: &Rc<Self>, id: ChunkId) -> Option<RemoteChunk> {
+        Some(RemoteChunk { store: Rc::clone(self), entry: self.find(id)? })
+    }
+
+    /// Applies the response to a create, seal or delete of chunk `id`, and returns its result.
+    fn apply_change(&self, id: ChunkId, response: Response) -> Result<(), StoreError> {
+        match response {
+            Ok((reply, status)) => {
+                match reply.chunks.first() {
+                    Some(state) => self.note_present(*state),
+                    None => self.note_absent(id, status.inventory),
+                }
+                reply.error.map_or(Ok(()), Err)
+            }
+            Err(NoReply::NotSent) => Err(GONE),
+            Err(NoReply::OutcomeUnknown) => {
+                self.listing.set(Listing::Outdated);
+                self.link.request_update();
+                Err(GONE)
+            }
+        }
+    }
+
+    fn fence(self: &Rc<Self>, epoch: Epoch) -> Call<Result<(), StoreError>> {
+        let request = PoolRequest::Fence { key: self.lane.key, epoch, indexes: self.indexes };
+        self.request(request, move |store, response| {
+            response.map_err(|_| GONE)?.0.error.map_or(Ok(()), Err).inspect(|()| store.epoch.set(epoch))
+        })
+    }
+
+    fn reserve(self: &Rc<Self>, segments: u32, force: bool) -> Call<Result<(), u32>> {
+        if force || segments < self.reserved_segments.get() {
+            // It cannot be refused, so an unreachable node receives it when it returns.
+            self.reserved_segments.set(segments);
+        }
+        let (lane, epoch, indexes) = (self.lane, self.epoch.get(), self.indexes);
+        let request = PoolRequest::Reserve { lane, epoch, segments, force, indexes };
+        self.request(request, move |store, response| match response.map_err(|_| 0_u32)?.0 {
+            PoolReply { detail: Detail::Refused { segments }, .. } => Err(segments),
+            PoolReply { error: None, .. } => {
+                store.reserved_segments.set(segments);
+                Ok(())
+            }
+            PoolReply { .. } => Err(0),
+        })
     }
 }
 
@@ -74,41 +346,60 @@ impl Chunks for RemoteStore {
     type Chunk = RemoteChunk;
 
     fn info(&self) -> StoreInfo {
-        let info = self.client.pool_state().infos[self.indexes.replicas() - 1];
-        self.chunk_bytes.map_or(info, |bytes| info.for_lane(bytes))
+        let info = self.0.info_of(self.0.status());
+        self.0.chunk_bytes.map_or(info, |bytes| info.for_lane(bytes))
+    }
+
+    fn is_local(&self) -> bool {
+        self.0.link.is_local()
     }
 
     fn can_hold(&self, existing: u32) -> bool {
-        self.indexes.has_device(self.client.pool_state().writable_devices, existing) && !self.info().failed
+        self.0
+            .status()
+            .is_some_and(|status| self.0.indexes.has_device(status.writable_devices.into(), existing))
     }
 
     fn reserve_space(
         &self,
-        lane: LaneId,
+        _: LaneId,
         reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        let call = self.client.request(Request::ReserveSpace { lane, reservation, force });
-        async move {
-            match call.await {
-                Response::Reserved(reserved) => reserved,
-                _ => Err(0),
-            }
-        }
+        self.0.reserve(reservation.segments, force)
     }
 
     fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
-        let call = self.client.request(Request::ReclaimSpace { lane });
-        async move { matches!(call.await, Response::Gc(true)) }
+        let (store, (before, _)) = (Rc::clone(&self.0), self.0.gc.completed.get());
+        let has_reclaimed =
+            |response: Response| response.is_ok_and(|(reply, _)| reply.detail == Detail::Reclaimed);
+        let own =
+            self.is_local().then(|| store.request(PoolRequest::Gc { lane }, move |_, it| has_reclaimed(it)));
+        if own.is_none() && !store.gc.is_running.replace(true) {
+            drop(store.request(PoolRequest::Gc { lane }, move |store, response| {
+                store.gc.completed.set((before + 1, has_reclaimed(response)));
+                store.gc.is_running.set(false);
+                store.gc.ended.notify();
+            }));
+        }
+        async move {
+            if let Some(own) = own {
+                return own.await;
+            }
+            store.gc.ended.wait_until(|| store.gc.completed.get().0 > before).await;
+            store.gc.completed.get().1
+        }
     }
 
-    fn next_gc_request(&self, lane: LaneId, gc_response: GcResponse) -> impl Future<Output = ()> + 'static {
-        let receives = self.indexes.receives_gc_requests(self.replica_index);
-        let call = receives.then(|| self.client.request(Request::ListenForGc { lane, gc_response }));
+    fn next_gc_request(&self, lane: LaneId, response: GcResponse) -> impl Future<Output = ()> + 'static {
+        // A lane receives requests through the pool of its own node.
+        let receives = self.is_local() && self.0.indexes.receives_gc_requests(self.0.replica_index);
+        let request =
+            receives.then(|| self.0.link.request(PoolRequest::ListenForGc { lane, response }, drop));
         async move {
-            match call {
-                Some(call) => drop(call.await),
-                None if gc_response == GcResponse::Closed => {}
+            match request {
+                Some(request) => request.await,
+                None if response == GcResponse::Closed => {}
                 None => pending().await,
             }
         }
@@ -131,53 +422,98 @@ impl Chunks for RemoteStore {
     }
 
     fn open(&self, id: ChunkId) -> Option<RemoteChunk> {
-        let cached = self.cache.find(id)?;
-        Some(RemoteChunk { client: Rc::clone(&self.client), cached })
+        self.0.open(id)
     }
 
     fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
-        self.cache.stat(id)
+        self.0.find(id).map(|entry| entry.state.get().stat)
     }
 
     /// Lists only the lane's own chunks, because no others are cached.
     fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
-        if key.is_some_and(|key| key != self.lane.key) {
+        if key.is_some_and(|key| key != self.0.lane.key) {
             return Vec::new();
         }
-        let mut all = self.cache.list();
-        all.retain(|stat| stat.id.store_index() == self.replica_index);
-        all
+        let chunks = self.0.chunks.borrow();
+        chunks.values().filter(|entry| !entry.is_deleted.get()).map(|entry| entry.state.get().stat).collect()
     }
 
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        self.cache.hide(id);
-        let call = self.client.request(Request::Delete { id, epoch });
-        async move { into_status(call.await) }
+        if let Some(entry) = self.0.find(id) {
+            entry.is_deleted.set(true);
+        }
+        self.0.request(PoolRequest::Delete { id, epoch }, move |store, response| {
+            let result = store.apply_change(id, response);
+            if matches!(result, Ok(()) | Err(StoreError::NotFound)) {
+                // If it is on a missing device, it is listed again when that returns.
+                store.remove(id);
+            } else if let Some(entry) = store.chunks.borrow().get(&id) {
+                entry.is_deleted.set(false);
+            }
+            result
+        })
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let call = self.client.request(Request::Fence { lane: self.lane, key, epoch });
-        async move { into_status(call.await) }
+        assert_eq!(key, self.0.lane.key, "a store belongs to one lane");
+        self.0.fence(epoch)
     }
 
-    fn refresh_listing(
-        &self,
-        _key: LaneKey,
-    ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
-        let call = self.client.request(Request::List { lane: self.lane });
-        async move {
-            match call.await {
-                Response::Listed(inventory) => inventory,
-                other => unreachable!("unexpected response: {other:?}"),
+    fn refresh_listing(&self, _: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        let store = Rc::clone(&self.0);
+        Box::pin(async move {
+            let inventory = store.list().await?.inventory;
+            // This listing hides a restart of the node from `synchronize`.
+            if store.reserved_segments.get() > 0 && !store.link.is_local() {
+                drop(store.reserve(store.reserved_segments.get(), true));
             }
-        }
+            Ok(inventory)
+        })
     }
 }
 
+/// A handle to a chunk of a [`RemoteStore`]. It outlives connections, and follows the chunk when that moves.
+#[derive(Clone)]
+pub struct RemoteChunk {
+    store: Rc<Store>,
+    entry: Rc<Entry>,
+}
+
 impl RemoteChunk {
-    /// Returns the chunk's last known device and the device offset of its data, in bytes.
-    pub(super) fn device_offset(&self) -> Option<(Uuid, u64)> {
-        self.cached.device_offset()
+    /// Returns the chunk's last known state.
+    pub(super) fn state(&self) -> ChunkState {
+        self.entry.state.get()
+    }
+
+    /// Records that an append or a read has failed. The cause may be a device that has failed or left.
+    pub(super) fn note_error(&self, is_failing: bool) {
+        self.entry.state.update(|state| ChunkState { is_failing: state.is_failing || is_failing, ..state });
+        self.store.link.request_update();
+    }
+
+    fn request(&self, offset: u32, operation: IoOperation) -> IoRequest {
+        let state = self.state();
+        IoRequest { id: state.stat.id, place: state.place, offset, operation }
+    }
+
+    fn conclude(&self, reply: IoReply) -> Result<Option<BufMut>, StoreError> {
+        if reply.has_moved && !self.entry.is_locating.replace(true) {
+            drop(self.locate());
+        }
+        reply.result.inspect_err(|_| self.note_error(reply.is_failing))
+    }
+
+    /// Asks the pool for the chunk's state, and caches it.
+    fn locate(&self) -> Call<Option<ChunkState>> {
+        let entry = Rc::clone(&self.entry);
+        self.store.request(PoolRequest::Locate { id: self.state().stat.id }, move |_, response| {
+            entry.is_locating.set(false);
+            let state = *response.ok()?.0.chunks.first()?;
+            if state.stat == entry.state.get().stat {
+                entry.state.set(state);
+            }
+            Some(state)
+        })
     }
 }
 
@@ -188,41 +524,40 @@ impl Chunk for RemoteChunk {
         offset: u32,
         data: &[Buf],
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let data = data.iter().cloned().collect();
-        let call = self.client.request(Request::Append { id: self.cached.id(), epoch, offset, data });
-        async move { into_status(call.await) }
+        let request = self.request(offset, IoOperation::Append(epoch, data.iter().cloned().collect()));
+        let (reply, chunk) = (self.store.link.append(request, &self.entry.failed_at), self.clone());
+        async move { chunk.conclude(reply.await).map(drop) }
     }
 
     fn read(&self, offset: u32, buf: BufMut) -> impl Future<Output = Result<BufMut, StoreError>> + 'static {
-        let call = self.client.request(Request::Read { id: self.cached.id(), offset, buf });
-        async move {
-            match call.await {
-                Response::Read(result) => result,
-                other => unreachable!("unexpected response: {other:?}"),
-            }
-        }
+        let (reply, chunk) =
+            (self.store.link.read(self.request(offset, IoOperation::Read(buf))), self.clone());
+        async move { chunk.conclude(reply.await)?.ok_or(GONE) }
     }
 
     fn is_failing(&self) -> bool {
-        self.cached.is_failing()
+        self.entry.is_deleted.get() || self.state().is_failing || self.store.link.status().is_none()
+    }
+
+    fn is_local(&self) -> bool {
+        self.store.link.is_local()
     }
 
     fn device(&self) -> Option<Uuid> {
-        self.device_offset().map(|(device, _)| device)
+        Some(self.state().place.device)
     }
 
     fn device_slot(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {
-        let call = self.client.request(Request::Slot { id: self.cached.id() });
-        async move {
-            match call.await {
-                Response::Slot(place) => place,
-                other => unreachable!("unexpected response: {other:?}"),
-            }
-        }
+        let located = self.locate();
+        async move { located.await.map(|state| (state.place.device, state.place.slot)) }
     }
 
     fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let call = self.client.request(Request::Seal { id: self.cached.id(), epoch, seal });
-        async move { into_status(call.await) }
+        // A node that has restarted no longer knows where the chunk ends, and would accept any length.
+        let is_written = self.entry.failed_at.get().is_none_or(|failed| failed >= seal.length);
+        let id = self.state().stat.id;
+        let apply = move |store: &Rc<Store>, response| store.apply_change(id, response);
+        let sealed = is_written.then(|| self.store.request(PoolRequest::Seal { id, epoch, seal }, apply));
+        async move { sealed.ok_or(GONE)?.await }
     }
 }

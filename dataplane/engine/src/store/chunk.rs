@@ -26,6 +26,7 @@ use ashlar_env::{Disk, Env};
 use smallvec::SmallVec;
 
 use super::device::Side;
+use super::status::ChunkRecord;
 use super::{ChunkStore, StoreInner};
 use crate::chunks::{Chunk, ChunkStat, Seal, StoreError};
 use crate::format::store::{Content, Label, SlotHeader};
@@ -110,6 +111,10 @@ impl ChunkEntry {
             _ => None,
         };
         ChunkStat { id: self.label.id, epoch: self.label.epoch, sealed }
+    }
+
+    pub(super) fn record(&self) -> ChunkRecord {
+        ChunkRecord { stat: self.stat(), slot: self.slot, device_offset: self.data_start }
     }
 
     pub fn is_appending(&self) -> bool {
@@ -251,9 +256,8 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         self.entry.is_visible()
     }
 
-    /// Returns the device UUID and the device offset of the chunk's data, in bytes.
-    pub(crate) fn device_offset(&self) -> (uuid::Uuid, u64) {
-        (self.store.superblock.get().device, self.entry.data_start)
+    pub(super) fn record(&self) -> ChunkRecord {
+        self.entry.record()
     }
 
     pub(crate) fn align_bytes(&self) -> u32 {
@@ -408,7 +412,7 @@ impl<E: Env, D: Disk> Chunk for LocalChunk<E, D> {
     }
 
     fn device(&self) -> Option<uuid::Uuid> {
-        Some(self.device_offset().0)
+        Some(self.store.superblock.get().device)
     }
 
     fn device_slot(&self) -> impl Future<Output = Option<(uuid::Uuid, u32)>> + 'static {

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 
 use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
 use ashlar_env::disk::{DiskError, Durability};
+use ashlar_env::sync::WaitList;
 use ashlar_env::{Disk, Env};
 
 use crate::chunks::StoreError;
@@ -46,6 +47,8 @@ pub(crate) struct Device<D> {
     gone: Cell<bool>,
     is_probing: Cell<bool>,
     pages: BufPool,
+    /// Notified when the device is latched, and when its store leaves the pool.
+    pub changed: WaitList,
 }
 
 impl<D: Disk> Device<D> {
@@ -54,8 +57,8 @@ impl<D: Disk> Device<D> {
         let durability = if info.volatile_cache { Durability::Fua } else { Durability::Cached };
         let failed = info.read_only.then(|| DiskError::ReadOnly.to_string());
         let pages = env.pool(PoolPlan { limits: [PAGES, 0, 0, 0, 0] });
-        let (gone, is_probing) = Default::default();
-        Self { disk, durability, failed: RefCell::new(failed), gone, is_probing, pages }
+        let (gone, is_probing, changed) = Default::default();
+        Self { disk, durability, failed: RefCell::new(failed), gone, is_probing, pages, changed }
     }
 
     pub fn is_failed(&self) -> bool {
@@ -70,6 +73,7 @@ impl<D: Disk> Device<D> {
     /// Latches the device so that it rejects all further writes. The first reason is retained.
     pub fn latch(&self, why: impl ToString) {
         self.failed.borrow_mut().get_or_insert_with(|| why.to_string());
+        self.changed.notify();
     }
 
     /// Returns true if the device was hot-removed. Its contents are then still valid.

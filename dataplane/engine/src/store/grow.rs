@@ -41,12 +41,6 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             refreshed
         })
     }
-
-    /// Returns true while [`Self::refresh`] runs.
-    #[must_use]
-    pub fn is_refreshing(&self) -> bool {
-        self.inner.refreshing.get()
-    }
 }
 
 impl<E: Env, D: Disk> StoreInner<E, D> {

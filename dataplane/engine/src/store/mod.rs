@@ -1,4 +1,5 @@
-//! The chunk store of one device. A [`pool`] combines several stores.
+//! The chunk store of one device. It lives on the reactor that drives the device ([`Driver`]). A [`pool`] combines
+//! several stores.
 //!
 //! The store holds all data of a storage node. It deals in chunks, not volumes. [`crate::format::store`]
 //! defines the device layout. Fences and slot headers are the only metadata, and there is no journal: the
@@ -45,7 +46,9 @@
 
 mod backing;
 mod chunk;
+mod copy;
 mod device;
+mod driver;
 mod error;
 mod fences;
 mod grow;
@@ -53,14 +56,13 @@ mod mkfs;
 mod open;
 pub mod pool;
 mod reserve;
+mod status;
 mod table;
 mod trim;
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
-use std::pin::pin;
 use std::rc::Rc;
-use std::time::Duration;
 
 use ashlar_env::buf::BufMut;
 use ashlar_env::sync::{DetachOnDrop, Detacher, WaitList};
@@ -72,25 +74,20 @@ pub use self::reserve::reserve_slots;
 use crate::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
 use crate::format::store::{Content, FenceEntry, Label, SlotHeader, Superblock};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentKind};
-use crate::timeout::pause_tolerant_sleep;
-use ashlar_env::timeout::with_deadline;
 pub use backing::BackingReport;
 use backing::{Backing, Priority};
 pub use chunk::LocalChunk;
 use chunk::{ChunkEntry, State};
 use device::{Device, Side};
+pub(crate) use driver::PoolService;
+pub use driver::{Attachment, Driver, MessageCounters, StoreMessage, Superseded};
 pub use error::{FormatError, OpenError};
 use fences::Fences;
 pub use mkfs::FormatOptions;
 pub use open::{OpenOptions, OpenReport};
 pub use pool::Pool;
+pub use status::StoreStatus;
 use table::{Allocation, Table};
-
-/// Timeout for creating a chunk, after which new chunks are placed on other devices.
-const CREATION_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The duration of a creation from which any other device is preferred. It is less than a lane waits for a replica.
-const CREATION_LAG: Duration = Duration::from_millis(500);
 
 /// A chunk store on a disk. Clones refer to the same store.
 pub struct ChunkStore<E, D> {
@@ -119,8 +116,8 @@ pub(crate) struct StoreInner<E, D> {
     /// Slots that compaction has borrowed and not yet returned. They count towards the reserve, so that other
     /// writers keep the free space they had.
     borrowed_slots: Cell<u32>,
-    /// Number of chunk creations in flight that have exceeded `CREATION_TIMEOUT`.
-    timed_out_creations: Cell<u32>,
+    /// Number of chunk creations that were requested since the store was opened.
+    creations: Cell<u64>,
     /// Sequence number of the last header written.
     sequence: Cell<u64>,
     table: RefCell<Table>,
@@ -236,20 +233,17 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         self.inner.fences.get(key)
     }
 
-    /// Returns true while a chunk is being created. On an unresponsive device this stays true.
-    pub(crate) fn is_creating(&self) -> bool {
-        !self.inner.table.borrow().creating.is_empty()
+    /// Returns chunk `id` if it is in `slot`, in constant time.
+    pub(crate) fn chunk_at(&self, slot: u32, id: ChunkId) -> Option<LocalChunk<E, D>> {
+        let entry = self.inner.table.borrow().in_slot(slot)?;
+        (entry.label.id == id && entry.is_visible()).then(|| LocalChunk::new(&self.inner, &entry))
     }
 
-    /// Returns true if a chunk creation in flight has taken longer than [`CREATION_LAG`].
-    pub(crate) fn is_lagging(&self) -> bool {
+    /// Returns the chunk that [`Self::begin_copy`] has created.
+    fn copy_target(&self, id: ChunkId) -> Option<LocalChunk<E, D>> {
         let table = self.inner.table.borrow();
-        table.creating.values().any(|(_, began)| self.inner.env.now().since(*began) >= CREATION_LAG)
-    }
-
-    /// Returns true if a chunk creation in flight has timed out, which suggests that the device hangs.
-    pub(crate) fn is_unresponsive(&self) -> bool {
-        self.inner.timed_out_creations.get() > 0
+        let entry = table.chunks.get(&id).filter(|entry| entry.state.get() == State::Copying)?;
+        Some(LocalChunk::new(&self.inner, entry))
     }
 
     /// Sets the number of slots reserved for [`Chunks::create_reserved`].
@@ -351,12 +345,12 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         reserve: u32,
         priority: Priority,
     ) -> DetachOnDrop<Result<LocalChunk<E, D>, StoreError>> {
+        self.inner.creations.update(|count| count + 1);
         let claimed = self.claim(label, state);
         let inner = Rc::clone(&self.inner);
         self.inner.detacher.run(async move {
             claimed?;
-            let created =
-                with_creation_timeout(&inner, create(&inner, label, state, reserve, priority)).await;
+            let created = create(&inner, label, state, reserve, priority).await;
             inner.table.borrow_mut().creating.remove(&label.id);
             inner.released.notify();
             let created = created?;
@@ -378,26 +372,9 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         if table.chunks.contains_key(&label.id) || table.creating.contains_key(&label.id) {
             return Err(StoreError::Exists);
         }
-        table.creating.insert(label.id, (label.epoch, self.inner.env.now()));
+        table.creating.insert(label.id, label.epoch);
         Ok(())
     }
-}
-
-/// Awaits `creation`. If it exceeds `CREATION_TIMEOUT`, marks the store unresponsive until it completes.
-async fn with_creation_timeout<E: Env, D, T>(
-    inner: &StoreInner<E, D>,
-    creation: impl Future<Output = T>,
-) -> T {
-    let mut creation = pin!(creation);
-    if let Some(created) =
-        with_deadline(pause_tolerant_sleep(inner.env.clone(), CREATION_TIMEOUT), creation.as_mut()).await
-    {
-        return created;
-    }
-    inner.timed_out_creations.set(inner.timed_out_creations.get() + 1);
-    let created = creation.await;
-    inner.timed_out_creations.set(inner.timed_out_creations.get() - 1);
-    created
 }
 
 /// Allocates a slot and writes its header.
@@ -422,7 +399,7 @@ async fn create<E: Env, D: Disk>(
     let fence = if state == State::Copying { Epoch(0) } else { inner.fences.get(label.id.lane.key) };
     let data_start = inner.superblock.get().geometry.data_start(slot);
     let entry = Rc::new(ChunkEntry::new(label, slot, data_start, state, fence, Some(0)));
-    inner.table.borrow_mut().chunks.insert(label.id, Rc::clone(&entry));
+    inner.table.borrow_mut().insert(Rc::clone(&entry));
     Ok(entry)
 }
 
@@ -566,8 +543,22 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         })
     }
 
+    /// Raises each fence that is lower than its entry in `fences`, at once. The future makes them durable.
+    fn merge_fences(&self, fences: &[FenceEntry]) -> DetachOnDrop<Result<(), StoreError>> {
+        let higher = fences.iter().filter(|fence| self.fence_of(fence.key) < fence.epoch);
+        let raised: Vec<_> = higher.map(|fence| self.raise(fence.key, fence.epoch)).collect();
+        let inner = Rc::clone(&self.inner);
+        self.inner.detacher.run(async move {
+            for at in raised.iter().flatten().flatten() {
+                inner.write_fence(*at).await?;
+            }
+            raised.into_iter().try_for_each(|raised| raised.map(drop))
+        })
+    }
+
     /// Returns true if the store has a chunk of lane `key`, or is creating one.
-    pub(crate) fn has_lane(&self, key: LaneKey) -> bool {
+    #[must_use]
+    pub fn has_lane(&self, key: LaneKey) -> bool {
         let table = self.inner.table.borrow();
         table.lane_chunks(Some(key)).next().is_some() || table.is_creating(key, Epoch(u64::MAX))
     }

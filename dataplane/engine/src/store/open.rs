@@ -305,7 +305,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             reserve_slots: Cell::new(options.reserve_slots),
             reserve_slots_target: Cell::new(options.reserve_slots),
             borrowed_slots: Cell::new(0),
-            timed_out_creations: Cell::new(0),
+            creations: Cell::new(0),
             sequence: Cell::new(sequence.saturating_add(SEQUENCE_GAP)),
             table: RefCell::new(table),
             fences,
@@ -434,7 +434,7 @@ fn register_chunk(table: &mut Table, report: &mut OpenReport, sequences: &[u64],
     let id = entry.label.id;
     let loser = match table.chunks.get(&id) {
         Some(other) if rank(other) > rank(&entry) => Some(entry),
-        _ => table.chunks.insert(id, entry),
+        _ => table.insert(entry),
     };
     if let Some(loser) = loser {
         mark_lost(table, report, loser.slot, format!("duplicate of chunk {id:?}"));

@@ -2,9 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
-use std::rc::Rc;
-
-use ashlar_env::Instant;
+use std::rc::{Rc, Weak};
 
 use super::chunk::ChunkEntry;
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
@@ -21,8 +19,10 @@ pub(crate) enum Allocation {
 #[derive(Default)]
 pub(crate) struct Table {
     pub chunks: BTreeMap<ChunkId, Rc<ChunkEntry>>,
+    /// The last chunk of each slot, up to the highest slot that has had one.
+    by_slot: Vec<Weak<ChunkEntry>>,
     /// Chunks whose first header is being written, or that wait for a slot.
-    pub creating: BTreeMap<ChunkId, (Epoch, Instant)>,
+    pub creating: BTreeMap<ChunkId, Epoch>,
     pub free: BinaryHeap<Reverse<u32>>,
     /// Free slots that were not discarded. They are allocated first, most recently freed first.
     pub undiscarded: Vec<u32>,
@@ -36,6 +36,19 @@ pub(crate) struct Table {
 }
 
 impl Table {
+    /// Adds a chunk. Returns the one with the same ID that it replaces.
+    pub fn insert(&mut self, entry: Rc<ChunkEntry>) -> Option<Rc<ChunkEntry>> {
+        let slot = entry.slot as usize;
+        self.by_slot.resize(self.by_slot.len().max(slot + 1), Weak::new());
+        self.by_slot[slot] = Rc::downgrade(&entry);
+        self.chunks.insert(entry.label.id, entry)
+    }
+
+    /// Returns the last chunk of `slot`, which may have been deleted.
+    pub fn in_slot(&self, slot: u32) -> Option<Rc<ChunkEntry>> {
+        self.by_slot.get(slot as usize)?.upgrade()
+    }
+
     /// Returns the number of free slots, including those being discarded.
     pub fn available(&self) -> usize {
         self.free.len() + self.undiscarded.len() + self.discarding.len()
@@ -63,7 +76,7 @@ impl Table {
     /// Returns true if a writer with an epoch below `epoch` is creating a chunk of lane `key`.
     pub fn is_creating(&self, key: LaneKey, epoch: Epoch) -> bool {
         let mut creating = self.creating.range(first_of(key)..).take_while(|(id, _)| id.lane.key == key);
-        creating.any(|(_, &(writer, _))| writer < epoch)
+        creating.any(|(_, &writer)| writer < epoch)
     }
 }
 

@@ -8,7 +8,7 @@ use super::Disks;
 use super::locate::RecordedDisk;
 use super::probe::{Contents, Probe};
 use crate::control::storage::NodeStorage;
-use crate::data::engine::pool::check_not_member;
+use crate::data::engine::drivers::check_not_member;
 use crate::platform::{Platform, is_pci_path};
 
 /// Checks the disk that `action` names, if any, for conflicts that the control state cannot detect.

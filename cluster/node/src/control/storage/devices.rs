@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, DiskContents};
-use ashlar_engine::store::OpenError;
-use ashlar_env::{Clock, ReactorId};
+use ashlar_engine::store::{Attachment, OpenError};
+use ashlar_env::Clock;
 use ashlar_state::{
     Action, ApiErrorKind, Device, DeviceState, DiskIdentity, Group, GroupId, NewDevice, Reason, State,
 };
@@ -19,6 +19,9 @@ use super::lanes::GroupLanes;
 use super::placement::DevicePlacement;
 use crate::control::disks::{Disks, POLL_INTERVAL, Wait};
 use crate::data::Stopped;
+use crate::data::engine::DeviceDisk;
+use crate::data::engine::drivers::DrivenDevices;
+use crate::data::engine::generation::KnownHistory;
 use crate::data::hangs::LOCAL_DATA_FACTOR;
 use crate::ownership;
 use crate::ownership::lane_keys;
@@ -96,24 +99,28 @@ impl<P: Platform> Devices<P> {
     pub async fn watch_hangs(&self, clock: &impl Clock, timeout: Duration) -> Result<(), Stopped> {
         loop {
             clock.sleep_until(clock.now().plus(POLL_INTERVAL)).await;
-            // A reactor that hangs may be the driver of a healthy device.
-            if self.control.fitness().is_hung || ownership::devices(&self.control.state()).next().is_none() {
-                continue;
+            let (drivers, mut stalled, mut hung) =
+                (self.placement.borrow().drivers(), Vec::new(), BTreeSet::new());
+            for driver in drivers {
+                let polled = self.dispatcher.on_engine(driver, async |engine| {
+                    engine.devices().tick();
+                    (engine.devices().stalled_devices(), engine.devices().hung_devices())
+                });
+                let polled = polled.await?;
+                stalled.extend(polled.0.into_iter().map(|(id, ticks)| (driver, id, ticks)));
+                hung.extend(polled.1);
             }
-            let polled = self.dispatcher.on_pool(async |pool| {
-                pool.tick();
-                (pool.stalled_devices(), pool.hung_devices())
-            });
-            let (stalled, hung) = polled.await?;
             self.hung.replace(hung);
-            for (id, ticks) in stalled {
+            for (driver, id, ticks) in stalled {
                 let time = POLL_INTERVAL * ticks as u32;
                 if time >= timeout * LOCAL_DATA_FACTOR
                     || (time >= timeout && !self.may_have_local_data(id).await?)
                 {
                     tracing::error!(device = %id, "device has made no progress for {time:?}; failing its I/O");
                     self.hung.borrow_mut().insert(id);
-                    self.dispatcher.on_pool(async move |pool| pool.abandon(id)).await?;
+                    self.dispatcher
+                        .on_engine(driver, async move |engine| engine.devices().abandon(id))
+                        .await?;
                 }
             }
         }
@@ -122,7 +129,7 @@ impl<P: Platform> Devices<P> {
     /// Returns true if a device has data of a group that has no replica on another node, or is still being opened.
     async fn may_have_local_data(&self, id: Uuid) -> Result<bool, Stopped> {
         let lanes = self.dispatcher.on_pool(async move |pool| {
-            pool.stores().iter().any(|store| store.device() == id).then(|| pool.chunks().lanes_on(id))
+            pool.devices().iter().any(|store| store.device() == id).then(|| pool.chunks().lanes_on(id))
         });
         let Some(lanes) = lanes.await? else { return Ok(true) };
         let state = self.control.state();
@@ -155,11 +162,8 @@ impl<P: Platform> Devices<P> {
         let disk = self.disks.open_device(&device.path, Wait::ForPredecessor).await;
         let disk = disk.map_err(|error| error.to_string())?;
         self.disks.register(id, &disk);
-        let (handle, driver) = (disk.clone(), self.driver_of(id, &disk));
-        let opened = self.dispatcher.on_pool(async move |pool| pool.open(disk, driver, id, has_failed).await);
-        opened.await??;
-        self.share_read_handle(id, handle).await;
-        Ok(())
+        let opened = self.on_driver(id, &disk, async move |devices, disk| devices.open(disk, id, None).await);
+        self.join_pool(id, disk.clone(), opened.await??, has_failed).await
     }
 
     /// Lets failed devices take writes if there are otherwise fewer devices than replicas. The cause, such as
@@ -181,24 +185,29 @@ impl<P: Platform> Devices<P> {
     /// Opens or creates the disk of `new`, and formats it. `after` is the state that includes the device.
     pub async fn add(&self, after: &State, new: &mut NewDevice) -> Result<(), Reason> {
         let (disk, is_new_file) = self.disks.open_new_device(new).await?;
-        let (id, force, after) = (new.id, new.force, after.clone());
+        let id = new.id;
         self.disks.register(id, &disk);
-        let (handle, driver) = (disk.clone(), self.driver_of(id, &disk));
-        let formatted =
-            self.dispatcher.on_pool(async move |pool| pool.format(disk, driver, id, force, &after).await);
-        let formatted = formatted.await.unwrap_or_else(|stopped| Err(stopped.into()));
-        if formatted.is_ok() {
-            self.share_read_handle(id, handle).await;
-        } else {
-            drop(handle);
+        let formatted = self.format(disk, id, new.force, after.clone()).await;
+        if formatted.is_err() {
             self.placement.borrow_mut().remove(id);
-            let _ = self.dispatcher.on_pool(async |pool| pool.wait_for_release().await).await;
             self.disks.unregister(id);
             if is_new_file {
                 self.disks.remove_file(&new.path).await;
             }
         }
         formatted
+    }
+
+    async fn format(&self, disk: P::OpenDisk, id: Uuid, force: bool, after: State) -> Result<(), Reason> {
+        let failed = |cause| Reason::new(ApiErrorKind::Failed, cause);
+        // A small device must not lower the node's limit on lanes.
+        let fences_min = self.dispatcher.on_pool(async |pool| pool.fences_max()).await?;
+        let formatted = self.on_driver(id, &disk, async move |devices, disk| {
+            devices.format(disk, id, force, fences_min, &after).await
+        });
+        let attachment = formatted.await.map_err(failed)??;
+        // A restart would not find its chunks before `after` is committed.
+        self.join_pool(id, disk, attachment, true).await.map_err(failed)
     }
 
     /// Lets a device take new chunks. Returns false if it has failed since it was opened.
@@ -273,17 +282,21 @@ impl<P: Platform> Devices<P> {
         }
         let disk = self.disks.open_device(&device.path, Wait::ForClose).await?;
         self.disks.register(id, &disk);
-        let (handle, driver) = (disk.clone(), self.driver_of(id, &disk));
         let open = self.dispatcher.on_all(async |engine| engine.lanes().open_lanes()).await?;
         let open: BTreeSet<_> = open.into_iter().flatten().collect();
-        let reopened =
-            self.dispatcher.on_pool(async move |pool| pool.reopen(disk, driver, id, has_failed, &open).await);
-        if let Err(cause) = reopened.await? {
+        let history =
+            self.dispatcher.on_pool(async move |pool| KnownHistory::read(pool.chunks(), &open)).await?;
+        let reopened = async {
+            let opened = self.on_driver(id, &disk, async move |devices, disk| {
+                devices.open(disk, id, Some(&history)).await
+            });
+            self.join_pool(id, disk.clone(), opened.await??, has_failed).await
+        };
+        if let Err(cause) = reopened.await {
             self.missing.insert(id, cause.clone());
             return Err(Reason::new(ApiErrorKind::Conflict, cause)
                 .hint("check that this is the right disk, and see `ashlar status`"));
         }
-        self.share_read_handle(id, handle).await;
         self.missing.remove(id);
         Ok(())
     }
@@ -308,7 +321,11 @@ impl<P: Platform> Devices<P> {
         }
         // An NVMe controller can be read only by attaching it to a reactor.
         let disk = self.disks.open_device(&path, Wait::ForClose).await.ok()?;
-        match self.dispatcher.on_pool(async move |pool| pool.read_device_id(disk).await).await.ok()?? {
+        let reactor = self.dispatcher.device_reactor();
+        let read = self
+            .dispatcher
+            .on_engine(reactor, async move |engine| engine.devices().read_device_id(disk).await);
+        match read.await.ok()?? {
             Ok(device) => Some(DiskContents::Device { device, path, identity: DiskIdentity::default() }),
             Err(OpenError::NotFormatted | OpenError::Foreign) => Some(DiskContents::Other),
             Err(_) => None,
@@ -322,24 +339,55 @@ impl<P: Platform> Devices<P> {
         Ok(groups.filter(|group| lane_keys(group).any(|key| lanes.contains(&key))).collect())
     }
 
-    /// Returns the reactor that is to drive device `id`.
-    fn driver_of(&self, id: Uuid, disk: &P::OpenDisk) -> ReactorId {
+    /// Attaches `disk` to the reactor that is to drive device `id`, and runs `task` there. If that reactor cannot take
+    /// the disk, the pool's does.
+    async fn on_driver<T: Send + 'static>(
+        &self,
+        id: Uuid,
+        disk: &P::OpenDisk,
+        task: impl AsyncFnOnce(&DrivenDevices<P>, DeviceDisk<P>) -> T + Clone + Send + 'static,
+    ) -> Result<T, String> {
+        let pool_reactor = self.dispatcher.device_reactor();
         // The controller's other namespaces may be pass-through volumes, which run on the pool's reactor.
-        let required = disk.shares_controller().then(|| self.dispatcher.device_reactor());
-        self.placement.borrow_mut().place(id, required)
+        let mut required = disk.shares_controller().then_some(pool_reactor);
+        loop {
+            let (driver, disk, task) =
+                (self.placement.borrow_mut().place(id, required), disk.clone(), task.clone());
+            let outcome =
+                self.dispatcher.on_engine(driver, async move |engine| -> std::io::Result<Option<T>> {
+                    let devices = engine.devices();
+                    if devices.hung_devices().contains(&id) {
+                        return Ok(None);
+                    }
+                    Ok(Some(task(devices, devices.attach(disk, id)?).await))
+                });
+            match outcome.await? {
+                Ok(output) => {
+                    return output.ok_or_else(|| "the disk has not completed its outstanding I/O yet".into());
+                }
+                Err(error) if driver == pool_reactor => return Err(error.to_string()),
+                Err(error) => tracing::warn!(reactor = driver.0, "reactor cannot drive a device: {error}"),
+            }
+            required = Some(pool_reactor);
+        }
     }
 
-    async fn share_read_handle(&self, id: Uuid, disk: P::OpenDisk) {
-        let _ = self.dispatcher.on_all(async move |engine| engine.add_read_handle(id, disk)).await;
+    /// Adds a device that its driver has opened to the pool, and lets the other reactors read its `disk`.
+    async fn join_pool(
+        &self,
+        id: Uuid,
+        disk: P::OpenDisk,
+        opened: Attachment,
+        is_closed: bool,
+    ) -> Result<(), String> {
+        self.dispatcher.on_pool(async move |pool| pool.add(opened, id, is_closed).await).await??;
+        let _ = self.dispatcher.on_all(async move |engine| engine.devices().add_read_handle(id, disk)).await;
+        Ok(())
     }
 
     /// Drops all reactors' references to a device, which releases its disk.
     async fn detach(&self, id: Uuid) -> Result<(), Stopped> {
-        let _ = self.dispatcher.on_all(async move |engine| engine.remove_read_handle(id)).await;
-        let removed = self.dispatcher.on_pool(async move |pool| {
-            pool.remove(id);
-            pool.wait_for_release().await;
-        });
-        removed.await
+        let _ = self.dispatcher.on_all(async move |engine| engine.devices().remove_read_handle(id)).await;
+        self.dispatcher.on_pool(async move |pool| pool.remove(id).await).await
     }
 }

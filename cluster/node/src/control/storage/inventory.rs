@@ -86,7 +86,7 @@ impl<P: Platform> PoolInventory<P> {
         let key = |index: &u8| GroupLane::new(group.id, (*index).into(), group.policy.lanes.into()).key;
         let keys: Vec<LaneKey> = group.unwritten_lanes.iter().map(key).collect();
         let is_unfenced = self.dispatcher.on_pool(async move |pool| {
-            !pool.stores().is_empty() && keys.iter().all(|key| pool.chunks().fence_of(*key) == Epoch(0))
+            !pool.devices().is_empty() && keys.iter().all(|key| pool.chunks().fence_of(*key) == Epoch(0))
         });
         if is_unfenced.await? {
             Ok(())
@@ -97,7 +97,10 @@ impl<P: Platform> PoolInventory<P> {
 
     async fn take(&self, state: &State) -> Inventory {
         let lost_slots = self.dispatcher.on_pool(async |pool| {
-            pool.stores().iter().map(|store| (store.device(), store.lost().len())).collect::<BTreeMap<_, _>>()
+            pool.devices()
+                .iter()
+                .map(|store| (store.device(), store.status().lost_slots))
+                .collect::<BTreeMap<_, _>>()
         });
         let Ok(lost_slots) = lost_slots.await else { return Inventory::Partial };
         if ownership::devices(state).any(|device| device.is_open() && !lost_slots.contains_key(&device.id)) {

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_engine::chunks::Chunks;
+use ashlar_engine::store::StoreStatus;
 use ashlar_engine::store::pool::Capacity;
 use ashlar_env::Clock;
 use ashlar_iscsi::scsi::space::Space;
@@ -45,18 +45,19 @@ struct PoolStatus {
 
 impl PoolStatus {
     fn read<P: Platform>(pool: &DevicePool<P>, counts: &ReplicaCounts) -> Self {
-        let (stores, pool) = (pool.stores(), pool.chunks());
+        let (stores, pool) = (pool.devices(), pool.chunks());
         let devices = stores.iter().map(|store| {
+            let StoreStatus { size_bytes, failure, is_gone, .. } = store.status();
             let status = DeviceStatus {
-                size_bytes: store.size_bytes(),
-                failure: store.failure(),
-                is_gone: store.is_gone(),
+                size_bytes,
+                failure,
+                is_gone,
                 accepts_chunks: pool.accepts_chunks(store.device()),
             };
             (store.device(), status)
         });
         let generations =
-            stores.iter().map(|store| u64::from(store.info().slots) + store.backing().recoveries);
+            stores.iter().map(|store| u64::from(store.info().slots) + store.status().backing.recoveries);
         Self {
             devices: devices.collect(),
             writable_devices: pool.writable_devices(),

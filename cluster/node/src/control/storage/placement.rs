@@ -5,7 +5,7 @@
 //! Recovery places lanes in the order of their creation, so a restart reproduces the placement unless groups
 //! were deleted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_engine::ids::{BLOCK_BYTES, LaneKey};
 use ashlar_env::ReactorId;
@@ -180,6 +180,11 @@ impl DevicePlacement {
         let driver = driver.expect("a node has a reactor");
         self.driver_of.insert(device, driver);
         driver
+    }
+
+    /// Returns the reactors that drive devices.
+    pub fn drivers(&self) -> BTreeSet<ReactorId> {
+        self.driver_of.values().copied().collect()
     }
 
     pub fn remove(&mut self, device: Uuid) {

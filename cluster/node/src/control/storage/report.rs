@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_api::{DeviceSpaceView, ScrubView, SpaceView};
 use ashlar_control::service::{LiveStorage, Progress};
-use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{LaneReport, ReplicationStatus, ScrubProgress, VolumeReport};
+use ashlar_engine::store::StoreStatus;
 use ashlar_env::{Clock, Instant};
 use ashlar_state::{GroupId, VolumeId};
 use uuid::Uuid;
@@ -69,9 +69,9 @@ impl EngineStatus {
         {
             engine.shared_space().refresh(engine.env(), engine.lanes());
         }
-        let stores = engine.local_pool().map(|pool| pool.stores()).unwrap_or_default();
+        let stores = engine.local_pool().map(|pool| pool.devices()).unwrap_or_default();
         let devices = stores.iter().map(|store| {
-            let (info, used) = (store.info(), store.used_slots());
+            let StoreStatus { info, used_slots: used, failure, .. } = store.status();
             let bytes = |slots: u32| Some(u64::from(slots) * u64::from(info.chunk_bytes));
             // The reserve for checkpoints and compaction is neither used nor free for hosts.
             let space = DeviceSpaceView {
@@ -79,7 +79,7 @@ impl EngineStatus {
                 reserved_bytes: bytes((info.slots - used).saturating_sub(info.free)),
                 free_bytes: bytes(info.free),
             };
-            DeviceStatus { id: info.device, space, failure: store.failure() }
+            DeviceStatus { id: info.device, space, failure }
         });
         Self { lanes, devices: devices.collect(), operations: engine.progress().all() }
     }

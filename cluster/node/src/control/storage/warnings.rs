@@ -41,16 +41,16 @@ enum Finding {
 fn findings<P: Platform>(engine: &Engine<P>) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(pool) = engine.local_pool() {
-        for store in pool.stores() {
-            if let slots @ 1.. = store.lost().len() {
+        for store in pool.devices() {
+            if let slots @ 1.. = store.status().lost_slots {
                 findings.push(Finding::LostSlots { device: store.device(), slots });
             }
         }
-        let stalled = pool.stalled_devices().into_iter().filter(|(_, polls)| *polls >= STALL_POLLS);
-        findings.extend(stalled.map(|(device, polls)| Finding::Stall { device, polls }));
         let backing = pool.backing_warnings().into_iter();
         findings.extend(backing.map(|(device, warning)| Finding::Backing { device, warning }));
     }
+    let stalled = engine.devices().stalled_devices().into_iter().filter(|(_, polls)| *polls >= STALL_POLLS);
+    findings.extend(stalled.map(|(device, polls)| Finding::Stall { device, polls }));
     for (lane, report) in engine.lanes().reports() {
         let unlisted = report.scrub.corruptions.len().saturating_sub(CORRUPTIONS_LISTED_MAX);
         let listed = report.scrub.corruptions.into_iter().take(CORRUPTIONS_LISTED_MAX);

@@ -1,343 +1,270 @@
-//! Devices that a reactor other than the pool's drives.
-//!
-//! The pool sees every device as a [`PoolDisk`]. If another reactor is the device's *driver*, operations travel
-//! there over the mesh, with their buffers by reference. The driver knows nothing of chunks or fences: a
-//! [`Disk`] promises no order between operations in flight, so to the pool the hop is only latency.
-//!
-//! Every operation holds a buffer of a bounded pool, or is one of the few that a store issues at a time.
+//! The devices that one reactor drives: formatting and opening their stores, and watching them for hangs.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
-use std::future::Future;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use ashlar_api::DeviceBackend;
+use ashlar_engine::chunks::Chunks;
 use ashlar_engine::debug::{ControlState, StoreCheck, check_overlays};
-use ashlar_engine::remote::{RequestQueue, Sender, spawn_sender};
-use ashlar_env::disk::{DiskError, DiskProbe, Durability};
+use ashlar_engine::store::{
+    Attachment, ChunkStore, Driver, FormatError, FormatOptions, OpenError, OpenOptions, reserve_slots,
+};
 use ashlar_env::overlay::Overlaid;
-use ashlar_env::sync::{Call, CallId, CallTable};
-use ashlar_env::units::ByteRange;
-use ashlar_env::{Buf, BufMut, Disk, DiskInfo, Mesh, ReactorId, Spawn};
+use ashlar_env::{Disk, Env, Spawn};
+use ashlar_state::{ApiErrorKind, Device, Map, Reason, State};
+use uuid::Uuid;
 
+use super::DeviceDisk;
+use super::generation::KnownHistory;
 use crate::counters::StorageCounters;
-use crate::data::either::Either;
-use crate::data::hangs::WatchedDisk;
-use crate::platform::device_message::{DeviceMessage, DiskNumber, Message, Operation, Output};
+use crate::data::hangs::{HangWatch, WatchedDisk};
 use crate::platform::{OpenDisk, Platform};
 
-/// The number of operations that run on one device at once. Further ones are queued.
-const IN_FLIGHT_MAX: usize = 4096;
+/// Maximum size of a new fence table, which then takes 4 MiB of the device.
+const FENCES_MAX: u64 = 128 << 10;
 
-type Calls = CallTable<Result<Output, DiskError>>;
+/// Device bytes per entry of a new fence table. A device needs a fence for every lane of the pool, also for
+/// those whose chunks are all on other devices.
+const BYTES_PER_FENCE: u64 = 1 << 20;
 
-/// A disk that this reactor drives, and its operations.
-struct Driven<D> {
-    disk: D,
-    queue: Rc<RequestQueue<(CallId, D, Operation)>>,
-}
+/// Response timeout for a disk that is opened while the node runs. Other control-plane changes queue behind
+/// the attempt.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One reactor's part in driving the pool's devices.
-pub(crate) struct Drivers<P: Platform> {
+/// The devices that this reactor drives.
+pub(crate) struct DrivenDevices<P: Platform> {
     env: P::Env,
-    local_id: ReactorId,
-    /// Indexed by reactor.
-    senders: Vec<Rc<dyn Sender<DeviceMessage>>>,
-    calls: Rc<Calls>,
-    last_number: Cell<DiskNumber>,
-    /// The disks that this reactor drives for the pool's.
-    driven: RefCell<BTreeMap<DiskNumber, Driven<P::Disk>>>,
+    driver: Rc<Driver<P::Env, DeviceDisk<P>>>,
+    /// The slot size of devices that are formatted from now on.
+    slot_bytes: u32,
+    /// The latest attachment of each device, for as long as it has a handle or an operation.
+    watches: RefCell<BTreeMap<Uuid, Rc<HangWatch>>>,
     counters: Arc<StorageCounters>,
 }
 
-impl<P: Platform> Drivers<P> {
-    pub fn new(env: &P::Env, mesh: &P::Mesh, counters: Arc<StorageCounters>) -> Self {
-        Self {
-            env: env.clone(),
-            local_id: mesh.local_id(),
-            senders: (0..mesh.reactors()).map(|to| spawn_sender(env, mesh, ReactorId(to))).collect(),
-            calls: Rc::default(),
-            last_number: Cell::new(0),
-            driven: RefCell::default(),
-            counters,
-        }
+impl<P: Platform> DrivenDevices<P> {
+    pub(super) fn new(
+        env: P::Env,
+        driver: Rc<Driver<P::Env, DeviceDisk<P>>>,
+        slot_bytes: u32,
+        counters: Arc<StorageCounters>,
+    ) -> Self {
+        Self { env, driver, slot_bytes, watches: RefCell::default(), counters }
     }
 
-    /// Returns the handle for a disk that is attached to this reactor.
-    pub fn local(&self, disk: P::Disk) -> PoolDisk<P::Disk> {
-        PoolDisk(Kind::Local(disk, Arc::clone(&self.counters)))
+    /// Attaches the disk of device `id` to this reactor, and watches it for hangs. It must not be among the
+    /// [`Self::hung_devices`] of any reactor.
+    pub fn attach(&self, disk: P::OpenDisk, id: Uuid) -> std::io::Result<DeviceDisk<P>> {
+        let (disk, watch) = (disk.attach(&self.env)?, HangWatch::new(self.env.clone()));
+        watch.count_writes(&self.counters);
+        self.watches.borrow_mut().insert(id, Rc::clone(&watch));
+        Ok(WatchedDisk::new(disk, &watch))
     }
 
-    /// Attaches `disk` to reactor `driver`, and returns a handle for this reactor. If `driver` cannot take the
-    /// disk, this reactor drives it.
-    pub async fn attach(&self, disk: P::OpenDisk, driver: ReactorId) -> std::io::Result<PoolDisk<P::Disk>> {
-        if driver != self.local_id {
-            match self.attach_to(disk.clone(), driver).await {
-                Ok(disk) => return Ok(disk),
-                Err(error) => tracing::warn!(reactor = driver.0, "reactor cannot drive a device: {error}"),
+    /// Counts one tick for [`Self::stalled_devices`].
+    pub fn tick(&self) {
+        let mut watches = self.watches.borrow_mut();
+        watches.retain(|_, watch| Rc::strong_count(watch) > 1);
+        watches.values().for_each(|watch| watch.tick());
+        // A store that had failed before its hang stays in the pool, and its drain must be able to read it.
+        for store in self.driver.stores().iter().filter(|store| store.failure().is_some() && !store.is_gone())
+        {
+            if let Some(watch) = watches.get(&store.device()) {
+                watch.resume_reads();
             }
         }
-        Ok(self.local(disk.attach(&self.env)?))
     }
 
-    async fn attach_to(&self, disk: P::OpenDisk, driver: ReactorId) -> Result<PoolDisk<P::Disk>, DiskError> {
-        self.last_number.update(|number| number + 1);
-        // A read queue of an NVMe controller fails reads during a reset, which the pool would take for a
-        // fault of the device.
-        let is_shareable = disk.backend().backend != DeviceBackend::Vfio;
-        let remote = Remote {
-            number: self.last_number.get(),
-            sender: Rc::clone(&self.senders[usize::from(driver.0)]),
-            calls: Rc::clone(&self.calls),
-            info: Cell::new(disk.info()),
-            reader: is_shareable.then(|| disk.clone().attach_read_only(&self.env).ok()).flatten(),
+    /// Returns the devices that make no progress, each with the number of ticks for which that has lasted.
+    pub fn stalled_devices(&self) -> Vec<(Uuid, u64)> {
+        let watches = self.watches.borrow();
+        watches.iter().map(|(id, it)| (*id, it.stalled_ticks())).filter(|(_, ticks)| *ticks > 0).collect()
+    }
+
+    /// Fails the I/O of `device`, which then counts as hot-removed.
+    pub fn abandon(&self, device: Uuid) {
+        if let Some(watch) = self.watches.borrow().get(&device) {
+            watch.abandon();
+        }
+        // The store ignores the errors of some operations.
+        self.driver.stores().iter().for_each(|store| self.env.spawn(store.probe()));
+    }
+
+    /// Returns the abandoned devices on which I/O may still take effect.
+    pub fn hung_devices(&self) -> BTreeSet<Uuid> {
+        self.watches.borrow().iter().filter(|(_, watch)| watch.is_hung()).map(|(id, _)| *id).collect()
+    }
+
+    /// Formats `disk` as device `id`, with at least `fences_min` fences. `state` is the control state that includes it.
+    pub async fn format(
+        &self,
+        disk: DeviceDisk<P>,
+        id: Uuid,
+        force: bool,
+        fences_min: usize,
+        state: &State,
+    ) -> Result<Attachment, Reason> {
+        if force {
+            match self.read_superblock_id(disk.clone()).await {
+                Ok(found) if found != id => check_not_member(state.devices(), found)?,
+                Err(error @ OpenError::Unresponsive) => return Err(failed(error)),
+                _ => {}
+            }
+        }
+        // A standalone node is a cluster of its own.
+        let cluster = state.node().expect("a node has its identity before it accepts changes").id;
+        let lanes_max = disk.info().size_bytes / BYTES_PER_FENCE;
+        let options = FormatOptions {
+            overwrite: force || self.is_interrupted_add(&disk, id, cluster, state).await,
+            // All devices use the same alignment, so that any device can join the pool later.
+            align_bytes_min: 4096,
+            fence_entries: (lanes_max.min(FENCES_MAX) as u32).max(fences_min as u32),
+            slot_bytes: self.slot_bytes,
+            ..FormatOptions::new(id, cluster)
         };
-        let call = self.calls.call();
-        remote.sender.send(DeviceMessage(Message::Attach(call.id(), remote.number, Box::new(disk))));
-        remote.apply(call.await?);
-        Ok(PoolDisk(Kind::Remote(Rc::new(remote))))
+        let store = ChunkStore::format(self.env.clone(), disk, options).await;
+        Ok(self.take_over(store.map_err(|error| format_reason(&error, state))?))
     }
 
-    /// Waits until the drivers have released the idle disks whose handles were dropped before.
-    pub async fn wait_for_release(&self) {
-        if self.last_number.get() == 0 {
+    /// Returns true if this node formatted `disk` but stopped before committing the device, which is then
+    /// empty. A disk that another node formatted may be in use there. The interrupted command may have
+    /// been the one that is now adding device `id`.
+    async fn is_interrupted_add(&self, disk: &DeviceDisk<P>, id: Uuid, cluster: Uuid, state: &State) -> bool {
+        let options = OpenOptions {
+            cluster: Some(cluster),
+            response_timeout: Some(REOPEN_TIMEOUT),
+            ..OpenOptions::default()
+        };
+        let store = ChunkStore::open_with(self.env.clone(), disk.clone(), options).await;
+        let is_committed = |device| device != id && state.devices().contains_key(&device);
+        store.is_ok_and(|store| !is_committed(store.device()) && store.list(None).is_empty())
+    }
+
+    /// Reads the device id in the superblock of `disk`, without writing to it. Returns `None` if the disk
+    /// cannot be attached.
+    pub async fn read_device_id(&self, disk: P::OpenDisk) -> Option<Result<Uuid, OpenError>> {
+        let disk = disk.attach(&self.env).ok()?;
+        Some(self.read_superblock_id(WatchedDisk::unwatched(disk)).await)
+    }
+
+    async fn read_superblock_id(&self, disk: DeviceDisk<P>) -> Result<Uuid, OpenError> {
+        // No device has the nil id, so opening stops right after the superblock.
+        let options = OpenOptions { device: Some(Uuid::nil()), ..OpenOptions::default() };
+        match ChunkStore::open_with(self.env.clone(), disk, options).await {
+            Ok(store) => Ok(store.device()),
+            Err(OpenError::OtherDevice { found, .. }) => Ok(found),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Opens device `id` at startup, or else a device that has been missing while the pool had `history`.
+    pub async fn open(
+        &self,
+        disk: DeviceDisk<P>,
+        id: Uuid,
+        history: Option<&KnownHistory>,
+    ) -> Result<Attachment, String> {
+        let options =
+            OpenOptions { response_timeout: history.map(|_| REOPEN_TIMEOUT), ..OpenOptions::default() };
+        let store = ChunkStore::open_with(self.env.clone(), disk, options).await;
+        let store = store.map_err(|error| error.to_string())?;
+        if store.device() != id {
+            return Err(format!(
+                "a different disk is now at its path (device {}, not {id}). Nothing was changed; `ashlar \
+                 device add PATH` brings each disk back online with its data",
+                store.device()
+            ));
+        }
+        if history.is_some_and(|history| history.is_behind(&store)) {
+            return Err(
+                "it holds newer data than the open groups, probably because the control state was restored \
+                 from a backup. Stop the node, and restore the latest control state"
+                    .into(),
+            );
+        }
+        Ok(self.take_over(store))
+    }
+
+    fn take_over(&self, store: ChunkStore<P::Env, DeviceDisk<P>>) -> Attachment {
+        store.set_reserve(reserve_slots(store.info().slots));
+        self.driver.attach(store)
+    }
+
+    /// Lets this reactor read directly from a device, if another reactor drives it. If the disk cannot be shared, reads
+    /// go through its driver.
+    pub fn add_read_handle(&self, device: Uuid, disk: P::OpenDisk) {
+        if self.driver.stores().iter().any(|store| store.device() == device) {
             return;
         }
-        for sender in &self.senders {
-            let call = self.calls.call();
-            sender.send(DeviceMessage(Message::Ping(call.id())));
-            let _ = call.await;
+        match disk.attach_read_only(&self.env) {
+            Ok(disk) => self.driver.set_read_handle(device, Some(WatchedDisk::unwatched(disk))),
+            Err(error) => tracing::debug!(
+                %device,
+                "cannot share a read handle; only the device's own reactor will read it: {error}"
+            ),
         }
     }
 
-    /// Handles a message from reactor `from`.
-    pub fn handle_message(&self, from: ReactorId, message: DeviceMessage) {
-        let sender = &self.senders[usize::from(from.0)];
-        let respond = |call, result| sender.send(DeviceMessage(Message::Response(call, result)));
-        match message.0 {
-            Message::Attach(call, number, disk) => {
-                let disk = *disk.downcast().expect("all reactors have the same platform");
-                respond(call, self.drive(number, disk, Rc::clone(sender)));
-            }
-            Message::Execute(call, number, operation) => {
-                let Driven { disk, queue } = &self.driven.borrow()[&number];
-                if matches!(operation, Operation::Write(..)) {
-                    self.counters.device_writes.fetch_add(1, Ordering::Relaxed);
-                }
-                queue.push((call, disk.clone(), operation));
-            }
-            Message::Detach(number) => {
-                if let Some(driven) = self.driven.borrow_mut().remove(&number) {
-                    driven.queue.close();
-                }
-            }
-            Message::Ping(call) => respond(call, Ok(Output::Done)),
-            Message::Response(call, result) => {
-                assert!(self.calls.complete(call, result), "{call:?} received two responses");
-            }
-        }
+    /// Drops the handle that [`Self::add_read_handle`] added, if any.
+    pub fn remove_read_handle(&self, device: Uuid) {
+        self.driver.set_read_handle(device, None);
     }
-
-    /// Attaches `disk` to this reactor. Each disk has its own task, so that a hung one delays no other.
-    fn drive(
-        &self,
-        number: DiskNumber,
-        disk: P::OpenDisk,
-        sender: Rc<dyn Sender<DeviceMessage>>,
-    ) -> Result<Output, DiskError> {
-        let disk = disk.attach(&self.env).map_err(|error| DiskError::Medium(error.to_string()))?;
-        let (info, queue) = (disk.info(), Rc::default());
-        self.driven.borrow_mut().insert(number, Driven { disk, queue: Rc::clone(&queue) });
-        self.env.spawn(async move {
-            let sender = &sender;
-            let answer = |(call, disk, operation)| async move {
-                let result = execute(disk, operation).await;
-                sender.send(DeviceMessage(Message::Response(call, result)));
-            };
-            queue.run(IN_FLIGHT_MAX, answer).await;
-        });
-        Ok(Output::Changed(info))
-    }
-}
-
-async fn execute(disk: impl Disk, operation: Operation) -> Result<Output, DiskError> {
-    match operation {
-        Operation::Read(start, buf) => return disk.read(start, buf).await.map(Output::Read),
-        Operation::Write(start, data, durability) => disk.write(start, data, durability).await?,
-        Operation::Flush => Box::pin(disk.flush()).await?,
-        Operation::Discard(range) => Box::pin(disk.discard(range)).await?,
-        Operation::WriteZeroes(range, free, durability) => {
-            Box::pin(disk.write_zeroes(range, free, durability)).await?;
-        }
-        Operation::Preallocate(range) => Box::pin(disk.preallocate(range)).await?,
-        Operation::Probe => return Box::pin(disk.probe()).await.map(|it| Output::Probed(disk.info(), it)),
-        Operation::Resize(size_bytes) => {
-            return Box::pin(disk.resize(size_bytes)).await.map(|()| Output::Changed(disk.info()));
-        }
-    }
-    Ok(Output::Done)
-}
-
-/// A device of the pool, whichever reactor drives it. Clones refer to the same device.
-#[derive(Clone)]
-pub(crate) struct PoolDisk<D>(Kind<D>);
-
-#[derive(Clone)]
-enum Kind<D> {
-    Local(D, Arc<StorageCounters>),
-    Remote(Rc<Remote<D>>),
 }
 
 /// Verifies the store of a stopped node on `disks`, each given with a display name, without modifying them.
 ///
 /// Uses the disk type of a running node, so that a program with both compiles the engine once.
-pub async fn check_offline<E: ashlar_env::Env, D: Overlaid>(
+pub async fn check_offline<E: Env, D: Overlaid>(
     env: &E,
     disks: Vec<(String, D)>,
     known: ControlState,
 ) -> StoreCheck {
-    let overlay = |(name, disk): (String, D)| {
-        (name, WatchedDisk::unwatched(PoolDisk(Kind::Local(disk.overlaid(), Arc::default()))))
-    };
+    let overlay = |(name, disk): (String, D)| (name, WatchedDisk::unwatched(disk.overlaid()));
     check_overlays(env, disks.into_iter().map(overlay).collect(), known).await
 }
 
-/// A disk that another reactor drives.
-struct Remote<D> {
-    number: DiskNumber,
-    sender: Rc<dyn Sender<DeviceMessage>>,
-    calls: Rc<Calls>,
-    /// The properties that the driver last reported.
-    info: Cell<DiskInfo>,
-    /// This reactor's own handle, with which reads need no messages.
-    reader: Option<D>,
+fn failed(error: impl Display) -> Reason {
+    Reason::new(ApiErrorKind::Failed, error.to_string())
 }
 
-impl<D> Remote<D> {
-    fn send(&self, operation: Operation) -> Call<Result<Output, DiskError>> {
-        let call = self.calls.call();
-        self.sender.send(DeviceMessage(Message::Execute(call.id(), self.number, operation)));
-        call
-    }
-
-    /// Sends an operation that returns no data.
-    fn run(self: &Rc<Self>, operation: Operation) -> impl Future<Output = Result<(), DiskError>> + use<D> {
-        let (call, this) = (self.send(operation), Rc::clone(self));
-        async move { call.await.map(|output| this.apply(output)) }
-    }
-
-    fn apply(&self, output: Output) {
-        if let Output::Changed(info) = output {
-            self.info.set(info);
+/// Explains why a disk was not formatted. `--force` is mentioned last, and not at all if the data is likely
+/// to be needed.
+fn format_reason(error: &FormatError, state: &State) -> Reason {
+    let hint = match error {
+        FormatError::AlreadyFormatted { device, .. } => match check_not_member(state.devices(), *device) {
+            Err(reason) => return reason,
+            Ok(()) => {
+                "its volumes belong to the node whose data directory (control.redb) it was used with; check \
+                 that the right directory is mounted and configured. If none of them is needed, --force \
+                 erases the disk"
+            }
+        },
+        FormatError::Occupied(OpenError::Foreign) => {
+            "check that this is the right disk (`lsblk -f`), because device names can change between boots. \
+             If nothing on it is needed, --force erases it"
         }
-    }
-}
-
-impl<D> Drop for Remote<D> {
-    fn drop(&mut self) {
-        self.sender.send(DeviceMessage(Message::Detach(self.number)));
-    }
-}
-
-/// Runs `$local` on a disk of this reactor, and sends `$operation` to any other.
-macro_rules! route {
-    ($this:expr, $disk:ident => $local:expr, $operation:expr) => {
-        match &$this.0 {
-            Kind::Local($disk, _) => Either::Left { future: $local },
-            Kind::Remote(remote) => Either::Right { future: remote.run($operation) },
+        FormatError::Occupied(OpenError::Older { found }) => {
+            let cause = format!("the device has format version {found}, which this release no longer reads");
+            return Reason::new(ApiErrorKind::Invalid, cause).hint(
+                "back up its volumes with the build that wrote it (`ashlar backup create`), and restore them \
+                 into this cluster. Once nothing on it is needed, --force erases it",
+            );
         }
+        FormatError::Unresponsive => return failed(error),
+        _ => "",
     };
+    Reason::new(ApiErrorKind::Invalid, error.to_string()).hint(hint)
 }
 
-impl<D: Disk> Disk for PoolDisk<D> {
-    fn info(&self) -> DiskInfo {
-        match &self.0 {
-            Kind::Local(disk, _) => disk.info(),
-            Kind::Remote(remote) => remote.info.get(),
-        }
-    }
-
-    fn read(&self, start: u64, buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
-        let call = match self.reader() {
-            Ok(disk) => return Either::Left { future: disk.read(start, buf) },
-            Err(remote) => remote.send(Operation::Read(start, buf)),
-        };
-        let future = async move {
-            let Output::Read(buf) = call.await? else { unreachable!("a read returns its buffer") };
-            Ok(buf)
-        };
-        Either::Right { future }
-    }
-
-    fn is_memory(&self) -> bool {
-        self.reader().is_ok_and(Disk::is_memory)
-    }
-
-    fn read_now(&self, start: u64, out: &mut [u8]) -> bool {
-        self.reader().is_ok_and(|disk| disk.read_now(start, out))
-    }
-
-    fn write(
-        &self,
-        start: u64,
-        data: Buf,
-        durability: Durability,
-    ) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        if let Kind::Local(_, counters) = &self.0 {
-            counters.device_writes.fetch_add(1, Ordering::Relaxed);
-        }
-        route!(self, disk => disk.write(start, data, durability), Operation::Write(start, data, durability))
-    }
-
-    fn flush(&self) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        route!(self, disk => disk.flush(), Operation::Flush)
-    }
-
-    fn discard(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        route!(self, disk => disk.discard(range), Operation::Discard(range))
-    }
-
-    fn write_zeroes(
-        &self,
-        range: ByteRange,
-        free: bool,
-        durability: Durability,
-    ) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        route!(self, it => it.write_zeroes(range, free, durability), Operation::WriteZeroes(range, free, durability))
-    }
-
-    fn preallocate(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        route!(self, disk => disk.preallocate(range), Operation::Preallocate(range))
-    }
-
-    fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
-        let remote = match &self.0 {
-            Kind::Local(disk, _) => return Either::Left { future: disk.probe() },
-            Kind::Remote(remote) => Rc::clone(remote),
-        };
-        let future = async move {
-            let Output::Probed(info, probe) = remote.send(Operation::Probe).await? else {
-                unreachable!("a probe returns its result")
-            };
-            remote.info.set(info);
-            Ok(probe)
-        };
-        Either::Right { future }
-    }
-
-    fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        route!(self, disk => disk.resize(size_bytes), Operation::Resize(size_bytes))
-    }
-}
-
-impl<D> PoolDisk<D> {
-    /// Returns the handle with which this reactor reads, or else the way to the driver.
-    fn reader(&self) -> Result<&D, &Remote<D>> {
-        match &self.0 {
-            Kind::Local(disk, _) => Ok(disk),
-            Kind::Remote(remote) => remote.reader.as_ref().ok_or(remote),
-        }
-    }
+/// Refuses to overwrite a disk with the superblock of device `id`, if that is in use among `devices`.
+pub(crate) fn check_not_member(devices: &Map<Uuid, Device>, id: Uuid) -> Result<(), Reason> {
+    let Some(device) = devices.get(&id).filter(|device| device.is_open()) else { return Ok(()) };
+    let cause = format!("it is device {id} of this node, recorded at {}, or a copy of it", device.path);
+    Err(Reason::new(ApiErrorKind::InUse, cause).hint(
+        "Ashlar never overwrites such a disk; `ashlar device add PATH` brings a missing device back online \
+         with its data, and `ashlar device list` shows the devices in use",
+    ))
 }

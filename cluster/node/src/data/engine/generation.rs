@@ -1,6 +1,6 @@
 //! The generation of the control state that the devices record, in fences of reserved keys.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{Epoch, LaneKey};
@@ -22,8 +22,7 @@ pub(crate) fn is_generation_key(key: LaneKey) -> bool {
 
 /// Returns the newest generation that a device of `pool` records.
 pub(crate) fn read_generation<E: Env, D: Disk>(pool: &Pool<E, D>) -> StateGeneration {
-    let stores = pool.stores();
-    let highest = |key| stores.iter().map(|store| store.fence_of(key).0).max().unwrap_or(0);
+    let highest = |key| pool.fence_of(key).0;
     StateGeneration { current: highest(CURRENT_KEY), at_last_device: highest(LAST_DEVICE_KEY) }
 }
 
@@ -36,7 +35,7 @@ pub(crate) async fn write_generation<E: Env, D: Disk>(pool: &Pool<E, D>, generat
         (CURRENT_KEY, recorded.current, generation.current),
     ] {
         if new > old
-            && !pool.stores().is_empty()
+            && !pool.devices().is_empty()
             && let Err(error) = pool.fence(key, Epoch(new)).await
         {
             tracing::warn!("cannot record the control state generation on the devices: {error}");
@@ -44,16 +43,28 @@ pub(crate) async fn write_generation<E: Env, D: Disk>(pool: &Pool<E, D>, generat
     }
 }
 
-/// Returns true if the returning `store` has chunks of `open_lanes` and has seen changes that `pool` has not.
-/// Its chunks are then not obsolete, and only a restart may reconcile them.
-pub(crate) fn has_newer_history<E: Env, D: Disk>(
-    pool: &Pool<E, D>,
-    store: &ChunkStore<E, D>,
-    open_lanes: &BTreeSet<LaneKey>,
-) -> bool {
-    let stores = pool.stores();
-    let is_ahead = |key: LaneKey| stores.iter().all(|other| other.fence_of(key) < store.fence_of(key));
-    let on_store: BTreeSet<_> = store.list(None).iter().map(|stat| stat.id.lane.key).collect();
-    // A pool without devices has seen nothing, although the lanes of its node stay open on their other replicas.
-    !stores.is_empty() && on_store.intersection(open_lanes).any(|key| is_ahead(CURRENT_KEY) || is_ahead(*key))
+/// The history of the control state and of the open lanes that the pool has seen.
+#[derive(Clone)]
+pub(crate) struct KnownHistory {
+    current: Epoch,
+    open_lanes: BTreeMap<LaneKey, Epoch>,
+}
+
+impl KnownHistory {
+    pub fn read<E: Env, D: Disk>(pool: &Pool<E, D>, open_lanes: &BTreeSet<LaneKey>) -> Self {
+        // A pool without devices has seen nothing, although the lanes of its node stay open on their other replicas.
+        let known = (!pool.devices().is_empty()).then_some(open_lanes).into_iter().flatten();
+        Self {
+            current: pool.fence_of(CURRENT_KEY),
+            open_lanes: known.map(|key| (*key, pool.fence_of(*key))).collect(),
+        }
+    }
+
+    /// Returns true if the returning `store` has chunks of the open lanes and has seen changes that the pool has not.
+    /// Its chunks are then not obsolete, and only a restart may reconcile them.
+    pub fn is_behind<E: Env, D: Disk>(&self, store: &ChunkStore<E, D>) -> bool {
+        let has_newer_state = store.fence_of(CURRENT_KEY) > self.current;
+        let mut on_store = self.open_lanes.iter().filter(|(key, _)| store.has_lane(**key));
+        on_store.any(|(key, fence)| has_newer_state || store.fence_of(*key) > *fence)
+    }
 }

@@ -2,7 +2,7 @@
 
 mod backing;
 pub(crate) mod coordinator;
-mod drivers;
+pub(crate) mod drivers;
 mod exclusive_space;
 pub(crate) mod generation;
 mod lane_calls;
@@ -18,20 +18,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_chunk_service::{Clients, RelayMessage};
+use ashlar_chunk_service::Clients;
 use ashlar_control::service::{ControlHandle, Progress};
 use ashlar_engine::format::store::SLOT_HEADERS_BYTES;
 use ashlar_engine::ids::SnapshotNumber;
 use ashlar_engine::lane::{Compression, LaneConfig};
 use ashlar_engine::lane_set::{LaneSet, PoolLane};
-use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
-use ashlar_env::{Mesh, ReactorId};
+use ashlar_engine::remote::AnyPool;
+use ashlar_engine::store::{Driver, Pool, StoreMessage};
+use ashlar_env::{Mesh, ReactorId, Spawn};
 use uuid::Uuid;
 
-use super::engine::drivers::{Drivers, PoolDisk};
+use super::engine::drivers::DrivenDevices;
 use super::engine::exclusive_space::ExclusiveSpace;
 use super::engine::lane_calls::LaneCalls;
-use super::engine::peers::{ChunkService, ControlCluster};
+use super::engine::peers::ControlCluster;
 use super::engine::served::ServedDisks;
 use super::engine::shared_space::SharedSpace;
 use super::engine::verifier::Verifier;
@@ -43,8 +44,7 @@ pub use crate::data::engine::drivers::check_offline;
 pub(crate) use crate::data::engine::lane_calls::LaneDirectory;
 pub(crate) use crate::data::engine::lane_calls::lane_call_services;
 pub(crate) use crate::data::engine::pool::{DevicePool, FENCES_MIN};
-use crate::platform::device_message::DeviceMessage;
-use crate::platform::{DiskAccess, OpenDisk, Platform};
+use crate::platform::{DiskAccess, Platform};
 use crate::settings::Settings;
 
 /// Minimum latency at which a replicated lane continues without a device. Rebuilding the device's
@@ -52,7 +52,7 @@ use crate::settings::Settings;
 const SLOW_DEVICE_LATENCY: Duration = Duration::from_secs(2);
 
 /// The disk of a device, as the engine sees it.
-pub(crate) type DeviceDisk<P> = WatchedDisk<PoolDisk<<P as DiskAccess>::Disk>>;
+pub(crate) type DeviceDisk<P> = WatchedDisk<<P as DiskAccess>::Disk>;
 pub(crate) type Lanes<P> = LaneSet<<P as DiskAccess>::Env, DeviceDisk<P>>;
 pub(crate) type Lane<P> = PoolLane<<P as DiskAccess>::Env, DeviceDisk<P>>;
 
@@ -113,10 +113,10 @@ impl<P: Platform> EngineSetup<P> {
 pub(crate) struct Engine<P: Platform> {
     env: P::Env,
     lanes: Lanes<P>,
-    pool: PoolAccess<P>,
-    drivers: Rc<Drivers<P>>,
-    /// `None` if the node has no peer port.
-    chunk_service: Option<ChunkService>,
+    driver: Rc<Driver<P::Env, DeviceDisk<P>>>,
+    devices: DrivenDevices<P>,
+    /// `None` if another reactor has the pool.
+    pool: Option<DevicePool<P>>,
     counters: Arc<StorageCounters>,
     clients: Rc<Clients<P::Env>>,
     lane_calls: LaneCalls<P>,
@@ -126,13 +126,6 @@ pub(crate) struct Engine<P: Platform> {
     verifier: Verifier<P>,
     exclusive_space: ExclusiveSpace,
     shared_space: SharedSpace,
-}
-
-enum PoolAccess<P: Platform> {
-    /// This reactor has the pool and serves the other reactors' requests.
-    Local(DevicePool<P>, PoolServer<P::Env, DeviceDisk<P>>),
-    /// Another reactor has the pool.
-    Remote(RemotePool),
 }
 
 impl<P: Platform> Engine<P> {
@@ -148,34 +141,26 @@ impl<P: Platform> Engine<P> {
             directory,
             reactors,
         } = setup;
-        let counters = Arc::<StorageCounters>::default();
-        let drivers = Rc::new(Drivers::new(env, mesh, Arc::clone(&counters)));
-        let chunk_service;
-        let (lanes, pool) = if mesh.local_id() == device_reactor {
-            let lanes = LaneSet::new(env.clone(), Uuid::nil(), config);
-            let source = inventory.clone();
-            lanes.pool().set_inventory_source(move || source.known());
-            chunk_service = peers.endpoint().map(|endpoint| {
-                let server =
-                    peers::new_server(env, lanes.pool().clone(), control.clone(), config.log.planted);
-                ChunkService::serve::<P>(env, mesh, endpoint, server, Arc::clone(&counters))
-            });
-            let server = PoolServer::start(env, mesh, lanes.pool().clone());
-            let pool = DevicePool::new(
-                env.clone(),
-                lanes.clone(),
-                Rc::clone(&drivers),
-                slot_bytes,
-                warn_below_percent,
-            );
-            (lanes, PoolAccess::Local(pool, server))
-        } else {
-            chunk_service = peers.endpoint().map(|endpoint| {
-                ChunkService::relay::<P>(env, mesh, endpoint, device_reactor, Arc::clone(&counters))
-            });
-            let pool = RemotePool::new(env, mesh, device_reactor);
-            (LaneSet::remote(env.clone(), pool.clone(), config), PoolAccess::Remote(pool))
+        let driver = Driver::new(env, mesh, device_reactor);
+        let counters =
+            Arc::new(StorageCounters { messages: driver.counters(), ..StorageCounters::default() });
+        let pool = (mesh.local_id() == device_reactor).then(|| {
+            let (pool, source) = (Pool::with_driver(Rc::clone(&driver), Uuid::nil()), inventory.clone());
+            pool.set_inventory_source(move || source.known());
+            let server = peers::start_server(env, pool.clone(), control.clone(), config.log.planted);
+            DevicePool::<P>::new(env.clone(), pool, server, warn_below_percent)
+        });
+        let access = match &pool {
+            Some(pool) => AnyPool::Local(pool.chunks().clone()),
+            None => AnyPool::remote(env, &driver),
         };
+        let lanes = LaneSet::with_pool(env.clone(), access, config);
+        if let Some(endpoint) = peers.endpoint().cloned() {
+            let (own_env, driver, counters) = (env.clone(), Rc::clone(&driver), Arc::clone(&counters));
+            env.spawn(async move {
+                ashlar_chunk_service::serve(&own_env, &endpoint, &driver, &counters.replica_requests).await;
+            });
+        }
         let cluster = ControlCluster::new(control.clone(), Rc::clone(peers));
         let clients = Rc::new(Clients::new(env.clone(), slot_bytes - SLOT_HEADERS_BYTES, cluster));
         lanes.set_peer_pools(clients.clone());
@@ -185,8 +170,8 @@ impl<P: Platform> Engine<P> {
         Rc::new(Self {
             env: env.clone(),
             pool,
-            drivers,
-            chunk_service,
+            devices: DrivenDevices::new(env.clone(), Rc::clone(&driver), slot_bytes, Arc::clone(&counters)),
+            driver,
             counters,
             clients,
             lane_calls,
@@ -201,21 +186,8 @@ impl<P: Platform> Engine<P> {
     }
 
     /// Handles a message from the engine of another reactor.
-    pub fn receive(&self, from: ReactorId, message: StoreMessage) {
-        match &self.pool {
-            PoolAccess::Local(_, server) => server.handle_message(from, message),
-            PoolAccess::Remote(pool) => pool.handle_message(message),
-        }
-    }
-
-    /// Handles a request of another node that reactor `from` has relayed, or its response.
-    pub fn receive_relayed(&self, from: ReactorId, message: RelayMessage) {
-        self.chunk_service.as_ref().expect("all reactors have an endpoint").handle_message(from, message);
-    }
-
-    /// Handles an operation on a device that this reactor drives, or a response of the driver `from`.
-    pub fn receive_device(&self, from: ReactorId, message: DeviceMessage) {
-        self.drivers.handle_message(from, message);
+    pub fn receive(&self, message: StoreMessage) {
+        self.driver.handle_message(message);
     }
 
     pub fn counters(&self) -> Arc<StorageCounters> {
@@ -240,15 +212,17 @@ impl<P: Platform> Engine<P> {
         &self.lane_calls
     }
 
-    /// Returns the devices, if this reactor has the pool.
-    pub(crate) fn local_pool(&self) -> Option<&DevicePool<P>> {
-        match &self.pool {
-            PoolAccess::Local(pool, _) => Some(pool),
-            PoolAccess::Remote(_) => None,
-        }
+    /// Returns the devices that this reactor drives.
+    pub(crate) fn devices(&self) -> &DrivenDevices<P> {
+        &self.devices
     }
 
-    /// Returns the devices.
+    /// Returns the pool, if this reactor has it.
+    pub(crate) fn local_pool(&self) -> Option<&DevicePool<P>> {
+        self.pool.as_ref()
+    }
+
+    /// Returns the pool.
     ///
     /// # Panics
     /// If another reactor has the pool.
@@ -278,26 +252,6 @@ impl<P: Platform> Engine<P> {
 
     pub(crate) fn shared_space(&self) -> &SharedSpace {
         &self.shared_space
-    }
-
-    /// Lets this reactor read directly from a device that another reactor owns. If the disk cannot be
-    /// shared, reads go through its owner.
-    pub(crate) fn add_read_handle(&self, device: Uuid, disk: P::OpenDisk) {
-        let Some(handles) = self.lanes.read_handles() else { return };
-        match disk.attach_read_only(&self.env) {
-            Ok(disk) => handles.insert(device, WatchedDisk::unwatched(self.drivers.local(disk))),
-            Err(error) => tracing::debug!(
-                %device,
-                "cannot share a read handle; only the device's own reactor will read it: {error}"
-            ),
-        }
-    }
-
-    /// Drops the handle that [`Self::add_read_handle`] added, if any.
-    pub(crate) fn remove_read_handle(&self, device: Uuid) {
-        if let Some(handles) = self.lanes.read_handles() {
-            handles.remove(device);
-        }
     }
 }
 

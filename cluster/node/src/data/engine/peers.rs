@@ -1,22 +1,19 @@
-//! The engine's part in the chunk service: the clients and the server of each reactor.
+//! The engine's part in the chunk service: what its clients and its server know of the cluster.
 
 use std::rc::Rc;
-use std::sync::Arc;
 
-use ashlar_chunk_service::{Cluster, Relay, RelayMessage, RelayServer, Server};
+use ashlar_chunk_service::Cluster;
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_engine::log::Planted;
+use ashlar_engine::remote::PoolServer;
 use ashlar_engine::store::pool::Pool;
-use ashlar_env::{Disk, Env, ReactorId, Spawn};
-use ashlar_peer::{Client, Destination, Endpoint};
+use ashlar_env::{Disk, Env};
+use ashlar_peer::{Client, Destination};
 use ashlar_state::{GroupId, NodeId, State};
 
-use super::DeviceDisk;
 use super::generation::is_generation_key;
-use crate::counters::StorageCounters;
 use crate::data::Peers;
-use crate::platform::Platform;
 
 /// The cluster as the control state describes it.
 pub(super) struct ControlCluster<E> {
@@ -45,61 +42,16 @@ impl<E: Env> Cluster<E> for ControlCluster<E> {
     }
 }
 
-/// One reactor's part in serving the pool to other nodes.
-pub(super) enum ChunkService {
-    /// This reactor has the pool.
-    Server(RelayServer),
-    /// Another reactor has the pool.
-    Relay(Rc<Relay>),
-}
-
-impl ChunkService {
-    /// Executes the requests of `endpoint`, and those that other reactors relay.
-    pub fn serve<P: Platform>(
-        env: &P::Env,
-        mesh: &P::Mesh,
-        endpoint: &Endpoint<P::Env>,
-        server: Server<P::Env, DeviceDisk<P>>,
-        counters: Arc<StorageCounters>,
-    ) -> Self {
-        let (server, endpoint) = (Rc::new(server), endpoint.clone());
-        let relayed = RelayServer::start(env, mesh, &server);
-        env.spawn(async move { server.serve(&endpoint, &counters.replica_requests).await });
-        Self::Server(relayed)
-    }
-
-    /// Relays the requests of `endpoint` to the pool's reactor, `to`.
-    pub fn relay<P: Platform>(
-        env: &P::Env,
-        mesh: &P::Mesh,
-        endpoint: &Endpoint<P::Env>,
-        to: ReactorId,
-        counters: Arc<StorageCounters>,
-    ) -> Self {
-        let relay = Rc::new(Relay::new(env, mesh, to));
-        let (task, endpoint, own_env) = (Rc::clone(&relay), endpoint.clone(), env.clone());
-        env.spawn(async move { task.serve(&own_env, &endpoint, &counters.replica_requests).await });
-        Self::Relay(relay)
-    }
-
-    pub fn handle_message(&self, from: ReactorId, message: RelayMessage) {
-        match self {
-            Self::Server(server) => server.handle_message(from, message),
-            Self::Relay(relay) => relay.handle_message(message),
-        }
-    }
-}
-
-/// Returns the server of `pool`, which admits the epochs that the control state allows.
-pub(super) fn new_server<E: Env, D: Disk>(
+/// Starts the server of `pool`, which admits the epochs that the control state allows.
+pub(super) fn start_server<E: Env, D: Disk>(
     env: &E,
     pool: Pool<E, D>,
     control: ControlHandle,
     planted: Planted,
-) -> Server<E, D> {
+) -> Rc<PoolServer<E, D>> {
     // A state that is current acts as a second fence, which would hide the planted bug.
     let issued = move |epoch| if planted.list_before_fence() { Epoch(0) } else { epoch };
-    Server::new(env, pool, move |key| epoch_min(&control.state(), key).map(issued))
+    PoolServer::start(env, pool, move |key| epoch_min(&control.state(), key).map(issued))
 }
 
 /// Returns the last epoch that was issued for lane `key`, or `None` if only this node may change the lane. An

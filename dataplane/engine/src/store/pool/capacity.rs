@@ -7,7 +7,6 @@ use uuid::Uuid;
 
 use super::Pool;
 use super::reservation::{max_additional_segments, max_segments};
-use crate::chunks::Chunks;
 use crate::ids::{LaneId, LaneKey};
 
 /// The capacity of a pool for one replica count, in raw device bytes (all replicas counted). It excludes the
@@ -27,7 +26,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     pub fn capacity(&self, replicas: u8, reclaimable_bytes: &BTreeMap<Uuid, u64>) -> Capacity {
         let members = self.inner.members.borrow();
         let open = members.iter().filter(|member| member.is_open());
-        let infos: Vec<_> = open.map(|member| member.store.info()).collect();
+        let infos: Vec<_> = open.map(|member| member.info()).collect();
         let Some(chunk_bytes) = infos.first().map(|info| u64::from(info.chunk_bytes)) else {
             return Capacity::default();
         };
@@ -56,7 +55,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             let lane = LaneId { index: 0, ..id.lane };
             let count = |lane| locations.chunk_count(lane, u32::MAX);
             let share = bytes.div_ceil((count(lane) + count(lane.shards())).into());
-            *bytes_by_device.entry(location.device.get()).or_default() += share;
+            *bytes_by_device.entry(location.device()).or_default() += share;
         }
         bytes_by_device
     }

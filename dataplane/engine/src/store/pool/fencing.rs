@@ -8,7 +8,7 @@
 //! lane the device is missing, until it has completed the fence.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -19,11 +19,11 @@ use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::{Pool, PoolInner};
-use crate::chunks::{Chunks, StoreError};
+use super::timeouts::DeviceTimeouts;
+use super::{Pool, PoolInner, first_of};
+use crate::chunks::StoreError;
 use crate::format::store::FenceEntry;
 use crate::ids::{Epoch, LaneKey};
-use crate::store::ChunkStore;
 use crate::timeout::pause_tolerant_sleep;
 
 /// Time to wait for the remaining devices once a fence is durable on one. Much shorter than recovery's
@@ -34,7 +34,7 @@ const GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// the lane may be unable to open without it.
 const SLOW_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// The fences that were requested since the pool was created. They outlive the devices that store them.
+/// The highest fences that were requested, or found on any device. They outlive the devices that store them.
 #[derive(Default)]
 pub(super) struct LaneFences {
     lanes: RefCell<BTreeMap<LaneKey, LaneFence>>,
@@ -52,7 +52,12 @@ struct LaneFence {
 }
 
 impl LaneFences {
-    pub fn all(&self) -> Vec<FenceEntry> {
+    /// Returns the fence of lane `key`, or epoch 0 if it has none.
+    pub fn epoch_of(&self, key: LaneKey) -> Epoch {
+        self.lanes.borrow().get(&key).map_or(Epoch(0), |fence| fence.epoch)
+    }
+
+    fn all(&self) -> Vec<FenceEntry> {
         self.lanes.borrow().iter().map(|(&key, fence)| FenceEntry { key, epoch: fence.epoch }).collect()
     }
 
@@ -121,12 +126,41 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns the highest fence of lane `key`, or epoch 0 if it has none.
     #[must_use]
     pub fn fence_of(&self, key: LaneKey) -> Epoch {
-        let known = self.inner.fences.lanes.borrow().get(&key).map_or(Epoch(0), |fence| fence.epoch);
-        self.inner.members.borrow().iter().map(|member| member.store.fence_of(key)).fold(known, Epoch::max)
+        self.inner.fences.epoch_of(key)
     }
 }
 
 impl<E: Env, D: Disk> PoolInner<E, D> {
+    /// Adds the fences of a new device to the pool's, and raises those on all writable stores. An unresponsive store
+    /// enforces them before any later job, and persists them when it responds.
+    pub(super) async fn share_fences(&self, found: &[FenceEntry]) -> Result<(), StoreError> {
+        for fence in found {
+            // It fails if the pool has a higher one.
+            let _ = self.fences.raise(fence.key, fence.epoch);
+        }
+        let (members, mut timeouts) = (self.members.borrow().clone(), DeviceTimeouts::new(&self.env));
+        let merges: Vec<_> = members.iter().map(|member| member.merge_fences(self.fences.all())).collect();
+        for (member, merge) in members.iter().zip(merges) {
+            match timeouts.wait(member.device(), merge).await {
+                None | Some(Ok(())) => {}
+                Some(Err(StoreError::Disk(_))) if member.info().failed => {}
+                Some(Err(error)) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the devices that have chunks of lane `key`, or are creating one.
+    fn devices_of(&self, key: LaneKey) -> BTreeSet<Uuid> {
+        let (locations, shadowed) = (self.locations.borrow(), self.shadowed.borrow());
+        let chunks = locations.range(first_of(key)..).take_while(|(id, _)| id.lane.key == key);
+        let used = chunks.flat_map(|(_, location)| [Some(location.device()), location.pending_device.get()]);
+        let mut devices = BTreeSet::new();
+        devices.extend(used.flatten());
+        devices.extend(shadowed.iter().filter(|(_, id)| id.lane.key == key).map(|(device, _)| *device));
+        devices
+    }
+
     /// Fences lane `key`, and leaves up to `spare` unresponsive devices behind. Repeating a complete fence waits
     /// for no device.
     pub(super) async fn fence(
@@ -140,12 +174,13 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             return Ok(());
         }
         self.persist_fence(key, epoch).await?;
-        let mut stores: Vec<_> = self.members.borrow().iter().map(|member| member.store.clone()).collect();
-        stores.retain(|store| store.has_lane(key));
-        let pending = RefCell::new(stores.iter().map(ChunkStore::device).collect::<Vec<_>>());
+        // Any other device receives the fence before the lane's next chunk, because its jobs start in order.
+        let (mut stores, used) = (self.members.borrow().clone(), self.devices_of(key));
+        stores.retain(|store| used.contains(&store.device()));
+        let pending = RefCell::new(stores.iter().map(|store| store.device()).collect::<Vec<_>>());
         let progressed = WaitList::default();
         let all = join(stores.iter().map(async |store| {
-            let completed = complete_fence(store, key, epoch).await;
+            let completed = store.complete_fence(key, epoch).await;
             pending.borrow_mut().retain(|device| *device != store.device());
             progressed.notify();
             completed
@@ -156,7 +191,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             progressed.wait_until(|| (1..=spare).contains(&pending.borrow().len())).await;
         };
         with_deadline(can_leave, all).await.into_iter().flatten().collect::<Result<(), _>>()?;
-        // A device that has left the pool meanwhile accepts no changes.
+        // A device that has left the pool meanwhile accepts no changes, once its driver knows that.
+        self.wait_for_removals().await;
         let mut behind = pending.take();
         behind.retain(|device| self.member(*device).is_ok());
         self.fences.complete(key, epoch, &behind)?;
@@ -164,7 +200,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             let pool = Rc::clone(&self);
             self.env.spawn(async move {
                 // After an error, the device has failed or a later fence has taken over.
-                let _ = complete_fence(&store, key, epoch).await;
+                let _ = store.complete_fence(key, epoch).await;
                 pool.fences.catch_up(key, epoch, store.device());
                 pool.note_change();
             });
@@ -172,13 +208,13 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         Ok(())
     }
 
-    /// Raises a fence on every writable store. All stores reject older writers immediately, so it suffices
+    /// Raises a fence on every writable store. A store rejects older writers as soon as its driver has the request, so it suffices
     /// that one persists the fence. The others then get [`GRACE_PERIOD`]; a slower store persists it when it
     /// responds.
     async fn persist_fence(&self, key: LaneKey, epoch: Epoch) -> Result<(), StoreError> {
-        let stores: Vec<_> = self.members.borrow().iter().map(|member| member.store.clone()).collect();
+        let stores = self.members.borrow().clone();
         // Start the fence on every store before waiting for any.
-        let started: Vec<_> = stores.iter().map(|store| store.begin_fence(key, epoch)).collect();
+        let started: Vec<_> = stores.iter().map(|store| store.fence(key, epoch)).collect();
         let (is_raised, raised) = (&Cell::new(false), &WaitList::default());
         let fences = started.into_iter().map(|fence| async move {
             let outcome = fence.await;
@@ -206,19 +242,4 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         // A pool without devices is unavailable, as it was while its last one was being removed.
         if is_raised.get() { Ok(()) } else { failure.and(Err(DiskError::Gone.into())) }
     }
-}
-
-/// Waits until the fence of lane `key` is complete on `store`.
-async fn complete_fence<E: Env, D: Disk>(
-    store: &ChunkStore<E, D>,
-    key: LaneKey,
-    epoch: Epoch,
-) -> Result<(), StoreError> {
-    match store.begin_fence(key, epoch).await {
-        // A failed store accepts no further changes.
-        Err(StoreError::Disk(_)) if store.info().failed => {}
-        fenced => fenced?,
-    }
-    store.wait_for_changes(key, epoch).await;
-    Ok(())
 }

@@ -41,18 +41,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
     pub fn generation(&self) -> u64 {
         let mut hasher = FxHasher::default();
         self.inner.changes.get().hash(&mut hasher);
-        self.inner.members.borrow().iter().for_each(|member| member.store.info().failed.hash(&mut hasher));
+        self.inner.members.borrow().iter().for_each(|member| member.info().failed.hash(&mut hasher));
         hasher.finish()
-    }
-
-    /// Returns true if chunk `id` is open or unreadable, and on a device that is being drained, so that only its
-    /// writer can move it.
-    #[must_use]
-    pub fn blocks_drain(&self, id: ChunkId) -> bool {
-        let is_closed = |device| self.inner.member(device).is_ok_and(|member| member.closed.get());
-        let is_open = self.stat(id).is_some_and(|stat| stat.sealed.is_none());
-        self.open(id)
-            .is_some_and(|chunk| (is_open || chunk.location.is_unreadable.get()) && is_closed(chunk.device()))
     }
 
     /// Returns up to `count` IDs of the chunks of `lane` that follow `after`, in ascending order. Some may be
@@ -76,7 +66,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         let is_in_use = || self.fence_of(key) > last_epoch;
         let unfinished = || StoreError::Disk(DiskError::Medium("the lane still has chunks".into()));
         self.delete_matching(key, last_epoch, |_| true, &mut timeouts).await?;
-        for store in self.stores().into_iter().filter(|store| !store.info().failed) {
+        for store in self.devices().into_iter().filter(|store| !store.info().failed) {
             if is_in_use() {
                 return Ok(());
             }
@@ -124,7 +114,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             match timeouts.wait(chunk.device(), self.delete(stat.id, last_epoch)).await {
                 None | Some(Ok(()) | Err(StoreError::NotFound | StoreError::Fenced { .. })) => {}
                 // A failed device keeps its chunks until it is drained or returns.
-                Some(Err(_)) if chunk.local().is_ok_and(|local| local.store().info().failed) => {}
+                Some(Err(_)) if chunk.is_failing() => {}
                 Some(Err(error)) => return Err(error),
             }
         }
@@ -140,10 +130,9 @@ impl<E: Env, D: Disk> Pool<E, D> {
         };
         let superseded: Vec<_> = self.inner.shadowed.borrow_mut().extract_if(.., is_superseded).collect();
         for (device, id) in superseded {
-            let Ok(member) = self.inner.member(device) else { continue };
-            let deletion = member.store.evict(id);
-            // An error means that the store has failed. The chunk is found when it is added again.
-            self.inner.env.spawn(async move { _ = deletion.await });
+            if let Ok(member) = self.inner.member(device) {
+                drop(member.evict(id));
+            }
         }
     }
 
@@ -161,8 +150,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let duplicates: Vec<_> =
             self.shadowed.borrow_mut().extract_if(.., |(_, other)| *other == id).collect();
         for member in duplicates.into_iter().filter_map(|(device, _)| self.member(device).ok()) {
-            // An error means that the store has failed. The chunk is found when it is added again.
-            let _ = member.store.evict(id).await;
+            member.evict(id).await;
         }
     }
 }

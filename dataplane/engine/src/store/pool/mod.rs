@@ -1,7 +1,8 @@
 //! A pool: the chunk stores of one node, presented as a single store.
 //!
 //! A new chunk goes to a store that has no other replica of the same segment (`placement.rs`); without such a
-//! store, creation fails. A chunk handle references its store, so reads and appends go there directly. Fences
+//! store, creation fails. The pool only decides and records: each store lives on the reactor that drives it
+//! (`device.rs`), and reads and appends go there directly. Fences
 //! are raised on every store, wherever a writer's chunks are. A store that joins the pool merges its fences
 //! with the pool's before it receives a chunk.
 //!
@@ -13,6 +14,8 @@
 //! the other lanes with [`Chunks::request_gc`].
 
 mod capacity;
+mod chunk;
+mod device;
 mod drain;
 mod error;
 mod fencing;
@@ -26,24 +29,24 @@ mod timeouts;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, ready};
-use std::ops::ControlFlow;
 use std::rc::Rc;
 
-use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
 use ashlar_env::sync::{DetachOnDrop, Detacher, WaitList};
 use ashlar_env::{Disk, Env};
 use smallvec::SmallVec;
 use uuid::Uuid;
 
+use super::status::ChunkRecord;
 use super::table::first_of;
-use super::{ChunkStore, LocalChunk};
-use crate::chunks::{
-    Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, Seal, StoreError, StoreInfo,
-};
-use crate::format::store::FenceEntry;
+use super::{Attachment, ChunkStore, Driver};
+use crate::chunks::{ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, ReplicaSet};
-
+use crate::protocol::PAGE_CHUNKS_MAX;
 pub use capacity::Capacity;
+use chunk::ChunkLocation;
+pub use chunk::PoolChunk;
+use device::Creation;
+pub use device::PoolDevice;
 pub use drain::{Drained, Progress};
 pub use error::PoolError;
 use fencing::LaneFences;
@@ -69,7 +72,11 @@ type InventorySource = Box<dyn Fn() -> Option<Inventory>>;
 struct PoolInner<E, D> {
     env: E,
     id: Uuid,
-    members: RefCell<Vec<Rc<Member<E, D>>>>,
+    driver: Rc<Driver<E, D>>,
+    members: RefCell<Vec<Rc<PoolDevice<E, D>>>>,
+    /// The number of removed devices whose drivers may still start requests on them.
+    detaching: Cell<u32>,
+    detached: WaitList,
     locations: RefCell<ChunkLocations<E, D>>,
     reservations: RefCell<Reservations>,
     gc_requests: Rc<GcRequests>,
@@ -84,22 +91,6 @@ struct PoolInner<E, D> {
     detacher: Rc<Detacher>,
     /// Notified when a move or delete of a chunk completes.
     chunk_idle: WaitList,
-    /// Buffers for copying chunks, one I/O at a time.
-    scratch: BufPool,
-}
-
-/// A store of the pool.
-struct Member<E, D> {
-    store: ChunkStore<E, D>,
-    /// True if the store is closed to new chunks.
-    closed: Cell<bool>,
-}
-
-impl<E: Env, D: Disk> Member<E, D> {
-    /// Returns true if the store is neither closed nor failed. It may still be unresponsive.
-    fn is_open(&self) -> bool {
-        !self.closed.get() && !self.store.info().failed
-    }
 }
 
 /// Constraints on the device of a new chunk.
@@ -113,42 +104,6 @@ struct PlacementHint {
     avoid: SmallVec<[Uuid; 4]>,
 }
 
-/// The location of a chunk.
-struct ChunkLocation<E, D> {
-    id: ChunkId,
-    /// `None` until the chunk has been created.
-    chunk: RefCell<Option<LocalChunk<E, D>>>,
-    /// The device that holds the chunk; nil until the chunk has been created.
-    device: Cell<Uuid>,
-    /// The device that the chunk is being created on.
-    pending_device: Cell<Option<Uuid>>,
-    /// True while the chunk is being moved or deleted.
-    busy: Cell<bool>,
-    /// True if deletion failed because the device rejects writes. The chunk ID may then be reused.
-    is_abandoned: Cell<bool>,
-    /// True if the last attempt to move the chunk could not read it.
-    is_unreadable: Cell<bool>,
-}
-
-impl<E, D> ChunkLocation<E, D> {
-    fn new(id: ChunkId, chunk: Option<LocalChunk<E, D>>, device: Uuid) -> Self {
-        let (pending_device, busy, is_abandoned) = (Cell::new(None), Cell::new(false), Cell::new(false));
-        Self {
-            id,
-            chunk: RefCell::new(chunk),
-            device: Cell::new(device),
-            pending_device,
-            busy,
-            is_abandoned,
-            is_unreadable: Cell::new(false),
-        }
-    }
-
-    fn chunk(&self) -> Option<LocalChunk<E, D>> {
-        self.chunk.borrow().clone()
-    }
-}
-
 /// The result of adding a store to a pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Added {
@@ -160,82 +115,22 @@ pub struct Added {
     pub differing: Vec<ChunkId>,
 }
 
-/// A handle to a chunk of a pool. It remains valid when the chunk moves to another store.
-pub struct PoolChunk<E, D> {
-    location: Rc<ChunkLocation<E, D>>,
-}
-
-impl<E, D> Clone for PoolChunk<E, D> {
-    fn clone(&self) -> Self {
-        Self { location: Rc::clone(&self.location) }
-    }
-}
-
-impl<E: Env, D: Disk> PoolChunk<E, D> {
-    /// Returns the device that currently holds the chunk.
-    #[must_use]
-    pub fn device(&self) -> Uuid {
-        self.location.device.get()
-    }
-
-    /// Returns the chunk's current device and the device offset of its data, in bytes.
-    pub(crate) fn device_offset(&self) -> Option<(Uuid, u64)> {
-        self.location.chunk.borrow().as_ref().map(LocalChunk::device_offset)
-    }
-
-    /// Returns the chunk on its current store. A move waits for reads in flight before it deletes the source.
-    pub(crate) fn local(&self) -> Result<LocalChunk<E, D>, StoreError> {
-        self.location.chunk().ok_or(StoreError::NotFound)
-    }
-}
-
-impl<E: Env, D: Disk> Chunk for PoolChunk<E, D> {
-    fn append(
-        &self,
-        epoch: Epoch,
-        offset: u32,
-        data: &[Buf],
-    ) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let started = self.location.chunk().map(|chunk| chunk.append_now(epoch, offset, data));
-        async move { started.ok_or(StoreError::NotFound)?.await }
-    }
-
-    fn read(&self, offset: u32, buf: BufMut) -> impl Future<Output = Result<BufMut, StoreError>> + 'static {
-        let chunk = self.clone();
-        async move { chunk.local()?.read(offset, buf).await }
-    }
-
-    fn read_now(&self, offset: u32, out: &mut [u8]) -> bool {
-        self.location.chunk.borrow().as_ref().is_some_and(|chunk| chunk.read_now(offset, out))
-    }
-
-    fn is_failing(&self) -> bool {
-        self.location.chunk.borrow().as_ref().is_none_or(Chunk::is_failing)
-    }
-
-    fn device(&self) -> Option<Uuid> {
-        Some(self.location.device.get())
-    }
-
-    fn device_slot(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {
-        let chunk = self.location.chunk();
-        async move { chunk?.device_slot().await }
-    }
-
-    fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let started = self.location.chunk().map(|chunk| chunk.begin_seal(epoch, seal));
-        async move { started.ok_or(StoreError::NotFound)?.await }
-    }
-}
-
 impl<E: Env, D: Disk> Pool<E, D> {
-    /// Creates an empty pool.
+    /// Creates an empty pool that only the calling reactor uses.
     #[must_use]
     pub fn new(env: &E, id: Uuid) -> Self {
+        Self::with_driver(Driver::alone(env), id)
+    }
+
+    /// Creates an empty pool on the reactor of `driver`.
+    #[must_use]
+    pub fn with_driver(driver: Rc<Driver<E, D>>, id: Uuid) -> Self {
         let inner = PoolInner {
-            env: env.clone(),
+            env: driver.env().clone(),
             id,
             members: RefCell::default(),
+            detaching: Cell::new(0),
+            detached: WaitList::default(),
             locations: RefCell::default(),
             reservations: RefCell::default(),
             gc_requests: Rc::default(),
@@ -244,17 +139,32 @@ impl<E: Env, D: Disk> Pool<E, D> {
             indexes: RefCell::default(),
             inventory: RefCell::default(),
             changes: Cell::default(),
-            detacher: Detacher::start(env),
+            detacher: Detacher::start(driver.env()),
             chunk_idle: WaitList::default(),
-            scratch: env.pool(PoolPlan { limits: [1, 0, 0, 1, 0] }),
+            driver,
         };
         Self { inner: Rc::new(inner) }
     }
 
-    /// Returns the stores, in the order in which they were added.
+    /// Returns the driver of the pool's reactor.
+    #[must_use]
+    pub fn driver(&self) -> &Rc<Driver<E, D>> {
+        &self.inner.driver
+    }
+
+    /// Returns the devices, in the order in which they were added.
+    #[must_use]
+    pub fn devices(&self) -> Vec<Rc<PoolDevice<E, D>>> {
+        self.inner.members.borrow().clone()
+    }
+
+    /// Returns the stores of [`Self::devices`], for tools that run on one reactor.
+    ///
+    /// # Panics
+    /// If another reactor drives one of them.
     #[must_use]
     pub fn stores(&self) -> Vec<ChunkStore<E, D>> {
-        self.inner.members.borrow().iter().map(|member| member.store.clone()).collect()
+        self.devices().iter().map(|device| device.local().expect("this reactor drives the device")).collect()
     }
 
     /// Returns the number of devices that accept new chunks, whether or not they have free space.
@@ -264,7 +174,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         let unresponsive_devices = self.inner.unresponsive_devices();
         members
             .iter()
-            .filter(|member| member.is_open() && !unresponsive_devices.contains(&member.store.device()))
+            .filter(|member| member.is_open() && !unresponsive_devices.contains(&member.device()))
             .count()
     }
 
@@ -287,63 +197,54 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// # Errors
     /// [`PoolError::Unknown`]
     pub fn close(&self, device: Uuid) -> Result<(), PoolError> {
-        self.inner.member(device)?.closed.set(true);
+        self.inner.member(device)?.set_closed(true);
         Ok(())
     }
 
-    /// Adds a store and its chunks to the pool.
+    /// Adds a store of the pool's own reactor, and its chunks.
     ///
     /// # Errors
     /// [`PoolError`]; the pool is then unchanged.
     pub async fn add(&self, store: ChunkStore<E, D>) -> Result<Added, PoolError> {
-        let info = store.info();
-        self.inner.fits(&info)?;
-        let member = Rc::new(Member { store, closed: Cell::new(true) });
-        // From here on the store receives every new fence, but no chunks yet.
-        self.inner.members.borrow_mut().push(Rc::clone(&member));
-        if let Err(error) = self.share_fences().await {
-            self.inner.members.borrow_mut().retain(|other| !Rc::ptr_eq(other, &member));
-            return Err(PoolError::Fences { device: info.device, error });
-        }
-        let mut added = Added::default();
-        for stat in member.store.list(None) {
-            self.inner.register_chunk(&member, stat, &mut added);
-        }
-        let mut timeouts = DeviceTimeouts::new(&self.inner.env);
-        for &(unused, id) in &added.deleted {
-            if let Ok(unused) = self.inner.member(unused) {
-                // An error means that the store has failed. The duplicate is found when it is added again.
-                let _ = timeouts.wait(unused.store.device(), unused.store.evict(id)).await;
-            }
-        }
-        member.closed.set(false);
-        self.inner.note_change();
-        Ok(added)
+        self.adopt(self.inner.driver.attach(store)).await
     }
 
-    /// Raises each lane's fence on all writable stores to the highest one on any store. An unresponsive
-    /// store enforces the fence immediately and persists it when it responds.
-    async fn share_fences(&self) -> Result<(), StoreError> {
-        let stores = self.stores();
-        let mut highest: BTreeMap<LaneKey, Epoch> = BTreeMap::new();
-        for FenceEntry { key, epoch } in
-            stores.iter().flat_map(ChunkStore::fences).chain(self.inner.fences.all())
-        {
-            let fence = highest.entry(key).or_insert(epoch);
-            *fence = epoch.max(*fence);
+    /// Adds a store of any reactor, and its chunks. Several stores may be added at once.
+    ///
+    /// # Errors
+    /// [`PoolError`]; the pool is then unchanged, and the store is released.
+    pub async fn adopt(&self, mut attachment: Attachment) -> Result<Added, PoolError> {
+        let (inner, fences) = (&self.inner, std::mem::take(&mut attachment.fences));
+        let member = PoolDevice::new(&inner.driver, &inner.detacher, attachment);
+        let device = member.device();
+        inner.fits(&member.info()).inspect_err(|_| inner.detach(&member))?;
+        // From here on the store receives every new fence, but no chunks yet.
+        inner.members.borrow_mut().push(Rc::clone(&member));
+        if let Err(error) = inner.share_fences(&fences).await {
+            inner.detach(&member);
+            return Err(PoolError::Fences { device, error });
         }
-        let mut timeouts = DeviceTimeouts::new(&self.inner.env);
-        for (key, epoch) in highest {
-            for store in stores.iter().filter(|store| store.fence_of(key) < epoch) {
-                match timeouts.wait(store.device(), store.begin_fence(key, epoch)).await {
-                    // A concurrent call may have raised the fence further.
-                    None | Some(Ok(()) | Err(StoreError::Fenced { .. })) => {}
-                    Some(Err(StoreError::Disk(_))) if store.info().failed => {}
-                    Some(Err(error)) => return Err(error),
-                }
+        member.start_serving();
+        let (mut added, mut after) = (Added::default(), None);
+        loop {
+            let page = member.page(after).await.ok().filter(|_| !member.is_removed());
+            let page = page.ok_or(PoolError::Unknown { device })?;
+            page.iter().for_each(|record| inner.register_chunk(&member, *record, &mut added));
+            let Some(last) = page.get(PAGE_CHUNKS_MAX - 1) else { break };
+            after = Some(last.stat.id);
+        }
+        let mut timeouts = DeviceTimeouts::new(&inner.env);
+        for &(unused, id) in &added.deleted {
+            // The device with the other chunk may have left meanwhile.
+            let is_duplicate =
+                inner.locations.borrow().get(&id).is_some_and(|other| other.device() != unused);
+            if let (true, Ok(member)) = (is_duplicate, inner.member(unused)) {
+                timeouts.wait(unused, member.evict(id)).await;
             }
         }
-        Ok(())
+        member.set_closed(false);
+        inner.note_change();
+        Ok(added)
     }
 
     /// Returns the lanes that have chunks, including chunks being created. Does not iterate over the chunks.
@@ -365,26 +266,31 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// [`PoolError`]; the pool is then unchanged.
     pub fn remove(&self, device: Uuid, force: bool) -> Result<Vec<ChunkId>, PoolError> {
         let inner = &self.inner;
-        inner.member(device)?;
+        let member = inner.member(device)?;
         let mut left = inner.on(device);
         if !force && !left.is_empty() {
             return Err(PoolError::NotEmpty { device, chunks: left.len() });
         }
         // Keep chunks that are only being created or copied there: that operation picks another store, or
         // leaves the chunk at its source.
-        left.retain(|location| location.device.get() == device);
-        inner.members.borrow_mut().retain(|member| member.store.device() != device);
+        left.retain(|location| location.device() == device);
+        inner.detach(&member);
         // If the device returns, its chunks may be the only ones.
         inner.shadowed.borrow_mut().retain(|(other, _)| *other != device);
         let mut locations = inner.locations.borrow_mut();
         let removed: Vec<_> = left.iter().filter_map(|location| locations.remove(&location.id)).collect();
         drop(locations);
         for location in removed {
-            location.chunk.take();
+            location.clear();
         }
         inner.fences.forget_device(device);
         inner.note_change();
         Ok(left.iter().map(|location| location.id).collect())
+    }
+
+    /// Waits until the drivers of the removed devices start no further request on them, and have released the idle ones.
+    pub async fn wait_for_removals(&self) {
+        self.inner.wait_for_removals().await;
     }
 
     fn begin_create(
@@ -398,10 +304,10 @@ impl<E: Env, D: Disk> Pool<E, D> {
         let inner = Rc::clone(&self.inner);
         self.inner.detacher.run(async move {
             let location = location?;
-            match inner.create(&location, epoch, from_reserve, &hint).await {
-                Ok(chunk) => {
-                    location.device.set(chunk.store().device());
-                    *location.chunk.borrow_mut() = Some(chunk);
+            let from_reserve = from_reserve || inner.is_reserved(id);
+            match inner.try_stores(&location, Creation::Chunk { id, epoch, from_reserve }, &hint).await {
+                Ok((device, record)) => {
+                    location.set(&device, record);
                     location.pending_device.set(None);
                     Ok(PoolChunk { location })
                 }
@@ -419,7 +325,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     fn fits(&self, new: &StoreInfo) -> Result<(), PoolError> {
         let members = self.members.borrow();
         for member in members.iter() {
-            let old = member.store.info();
+            let old = member.info();
             if old.device == new.device {
                 return Err(PoolError::Present { device: new.device });
             }
@@ -428,7 +334,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
                 return Err(PoolError::ChunkSize { device, chunk_bytes: new.chunk_bytes, pool });
             }
         }
-        let align = members.iter().map(|member| member.store.info().align_bytes).max();
+        let align = members.iter().map(|member| member.info().align_bytes).max();
         match align {
             Some(pool) if new.align_bytes > pool => {
                 Err(PoolError::Alignment { device: new.device, align_bytes: new.align_bytes, pool })
@@ -437,9 +343,26 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         }
     }
 
-    fn member(&self, device: Uuid) -> Result<Rc<Member<E, D>>, PoolError> {
+    /// Takes `member` out of the pool, and releases its store.
+    fn detach(self: &Rc<Self>, member: &Rc<PoolDevice<E, D>>) {
+        self.members.borrow_mut().retain(|other| !Rc::ptr_eq(other, member));
+        let Some(detached) = member.detach() else { return };
+        self.detaching.update(|count| count + 1);
+        let pool = Rc::clone(self);
+        self.env.spawn(async move {
+            detached.await;
+            pool.detaching.update(|count| count - 1);
+            pool.detached.notify();
+        });
+    }
+
+    async fn wait_for_removals(&self) {
+        self.detached.wait_until(|| self.detaching.get() == 0).await;
+    }
+
+    fn member(&self, device: Uuid) -> Result<Rc<PoolDevice<E, D>>, PoolError> {
         let members = self.members.borrow();
-        let found = members.iter().find(|member| member.store.device() == device);
+        let found = members.iter().find(|member| member.device() == device);
         found.map(Rc::clone).ok_or(PoolError::Unknown { device })
     }
 
@@ -457,25 +380,26 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// responsive. They are avoided until that operation completes.
     fn unresponsive_devices(&self) -> SmallVec<[Uuid; 4]> {
         let members = self.members.borrow();
-        let open = || members.iter().filter(|member| member.is_open()).map(|member| &member.store);
-        let hangs =
-            |store: &ChunkStore<E, D>| store.is_unresponsive() || self.fences.is_behind(store.device());
+        let open = || members.iter().filter(|member| member.is_open());
+        let hangs = |member: &Rc<PoolDevice<E, D>>| {
+            member.is_unresponsive() || self.fences.is_behind(member.device())
+        };
         if open().all(hangs) {
             return SmallVec::new();
         }
-        open().filter(|store| hangs(store)).map(ChunkStore::device).collect()
+        open().filter(|member| hangs(member)).map(|member| member.device()).collect()
     }
 
     /// Returns the chunk at `location`, unless it is being created or deleted, or is invisible to its lane.
     fn visible_stat(&self, location: &ChunkLocation<E, D>) -> Option<ChunkStat> {
-        Self::stat(location).filter(|_| !self.fences.hides(location.id.lane.key, location.device.get()))
+        location.stat().filter(|_| !self.fences.hides(location.id.lane.key, location.device()))
     }
 
     /// Returns the chunks on `device`, including those being created there.
     fn on(&self, device: Uuid) -> Vec<Rc<ChunkLocation<E, D>>> {
         let locations = self.locations.borrow();
         let is_on = |location: &&Rc<ChunkLocation<E, D>>| {
-            location.device.get() == device || location.pending_device.get() == Some(device)
+            location.device() == device || location.pending_device.get() == Some(device)
         };
         locations.values().filter(is_on).map(Rc::clone).collect()
     }
@@ -484,26 +408,26 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// this order: the sealed one (an open one was left by a failed writer); the one of the later epoch (it
     /// replaced the other while that device was missing); the one on a writable device (the other was moved
     /// off a failed device); the one that was registered first.
-    fn register_chunk(&self, member: &Rc<Member<E, D>>, stat: ChunkStat, added: &mut Added) {
-        let Some(chunk) = member.store.open(stat.id) else { return };
+    fn register_chunk(&self, member: &Rc<PoolDevice<E, D>>, record: ChunkRecord, added: &mut Added) {
+        let (stat, device) = (record.stat, member.device());
         let mut locations = self.locations.borrow_mut();
-        let device = member.store.device();
         let Some(location) = locations.get(&stat.id) else {
-            locations.insert(stat.id, Rc::new(ChunkLocation::new(stat.id, Some(chunk), device)));
-            return;
+            let location = ChunkLocation::new(stat.id);
+            location.set(member, record);
+            return locations.insert(stat.id, location);
         };
-        let other = location.chunk().map(|other| other.stat());
+        let other = location.get().map(|(_, other)| other.stat);
         let is_equal = stat.sealed.is_some() && other == Some(stat);
         let is_other_sealed = other.is_some_and(|other| other.sealed.is_some());
-        let is_other_writable = self.member(location.device.get()).is_ok_and(|member| member.is_open());
+        let is_other_writable = self.member(location.device()).is_ok_and(|member| member.is_open());
         // The new store stays closed until all its chunks are registered, so `is_open` does not apply.
-        let is_writable = !member.store.info().failed;
+        let is_writable = !member.info().failed;
         let other_epoch = other.map_or(Epoch(0), |other| other.epoch);
         let is_better = (stat.sealed.is_some(), stat.epoch, is_writable)
             > (is_other_sealed, other_epoch, is_other_writable);
-        let unused = if is_better { location.device.replace(device) } else { device };
+        let unused = if is_better { location.device() } else { device };
         if is_better {
-            *location.chunk.borrow_mut() = Some(chunk);
+            location.set(member, record);
         }
         if is_equal {
             added.deleted.push((unused, stat.id));
@@ -519,22 +443,9 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         if locations.get(&id).is_some_and(|location| !location.is_abandoned.get()) {
             return Err(StoreError::Exists);
         }
-        let location = Rc::new(ChunkLocation::new(id, None, Uuid::nil()));
+        let location = ChunkLocation::new(id);
         locations.insert(id, Rc::clone(&location));
         Ok(location)
-    }
-
-    /// Creates the chunk on the best store that accepts it.
-    async fn create(
-        &self,
-        location: &ChunkLocation<E, D>,
-        epoch: Epoch,
-        from_reserve: bool,
-        hint: &PlacementHint,
-    ) -> Result<LocalChunk<E, D>, StoreError> {
-        let from_reserve = from_reserve || self.is_reserved(location.id);
-        let begin = |store: ChunkStore<E, D>| store.begin_create(location.id, epoch, from_reserve);
-        self.try_stores(location, None, from_reserve, hint, begin).await
     }
 
     /// Tries the stores, best first, until one accepts the chunk or returns an error that every store would
@@ -543,38 +454,31 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// A device that fails during creation may still hold the chunk, open and empty, and recovery could not
     /// distinguish it from the real one. The ID of a new chunk is therefore not retried but reported as
     /// existing. A rebuilt replica is retried, because it is valid only once sealed.
-    async fn try_stores<F>(
+    async fn try_stores(
         &self,
         location: &ChunkLocation<E, D>,
-        except: Option<Uuid>,
-        from_reserve: bool,
+        creation: Creation,
         hint: &PlacementHint,
-        begin: impl Fn(ChunkStore<E, D>) -> F,
-    ) -> Result<LocalChunk<E, D>, StoreError>
-    where
-        F: Future<Output = Result<LocalChunk<E, D>, StoreError>>,
-    {
-        let mut tried: Vec<Uuid> = except.into_iter().collect();
+    ) -> Result<(Rc<PoolDevice<E, D>>, ChunkRecord), StoreError> {
+        let (mut tried, from_reserve) = match creation {
+            Creation::Chunk { from_reserve, .. } => (Vec::new(), from_reserve),
+            Creation::Copy(_) => (vec![location.device()], false),
+        };
         let mut last = if self.has_no_eligible_device(location.id, &tried, hint) {
             StoreError::NoDevice
         } else {
             StoreError::Full
         };
-        loop {
-            let Some(store) = self.best(location.id, &tried, from_reserve, hint) else { break };
+        while let Some(store) = self.best(location.id, &tried, from_reserve, hint) {
             if matches!(last, StoreError::Disk(_)) && !self.is_rebuild(location.id) {
                 return Err(StoreError::Exists);
             }
             tried.push(store.device());
             // Publish the device, so that concurrently created replicas of the segment avoid it.
             location.pending_device.set(Some(store.device()));
-            match retry(begin(store).await) {
-                ControlFlow::Break(Ok(chunk)) => return Ok(chunk),
-                ControlFlow::Break(Err(error)) => {
-                    last = error;
-                    break;
-                }
-                ControlFlow::Continue(error) => last = error,
+            match store.create(creation).await {
+                Err(error @ (StoreError::Full | StoreError::Disk(_))) => last = error,
+                created => return created.map(|record| (store, record)),
             }
         }
         Err(last)
@@ -586,8 +490,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let (mut excluded, pins) = (self.siblings(id, self.active_indexes(id.lane)), self.pins(id, hint));
         excluded.extend(hint.avoid.iter().chain(except));
         excluded.extend(pins.iter().filter(|pin| pin.replica != id.replica_index).map(|pin| pin.device));
-        let is_eligible = |member: &Rc<Member<E, D>>| {
-            let device = member.store.device();
+        let is_eligible = |member: &Rc<PoolDevice<E, D>>| {
+            let device = member.device();
             member.is_open() && !excluded.contains(&device) && !self.fences.hides(id.lane.key, device)
         };
         !self.members.borrow().iter().any(is_eligible)
@@ -600,11 +504,10 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         tried: &[Uuid],
         from_reserve: bool,
         hint: &PlacementHint,
-    ) -> Option<ChunkStore<E, D>> {
-        let candidate = |member: &Rc<Member<E, D>>| {
-            let (store, device) = (&member.store, member.store.device());
-            let for_hosts = store.info().free;
-            let for_chunk = if from_reserve { store.free_with_reserve() } else { for_hosts };
+    ) -> Option<Rc<PoolDevice<E, D>>> {
+        let candidate = |member: &Rc<PoolDevice<E, D>>| {
+            let (device, for_hosts) = (member.device(), member.info().free);
+            let for_chunk = if from_reserve { member.free_with_reserve() } else { for_hosts };
             let is_usable =
                 member.is_open() && !hint.avoid.contains(&device) && !self.fences.hides(id.lane.key, device);
             let has_slot = for_chunk > 0 && (from_reserve || self.can_spare(device));
@@ -612,8 +515,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             (is_usable && has_slot).then(|| Candidate {
                 device,
                 free,
-                is_busy: store.is_creating(),
-                is_lagging: store.is_lagging(),
+                is_busy: member.is_creating(),
+                is_lagging: member.is_lagging(),
             })
         };
         let candidates: Vec<_> = self.members.borrow().iter().filter_map(candidate).collect();
@@ -633,7 +536,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         };
         // The policy counts on an index that is not active here only where it is moving to.
         let device = apart_from(u32::MAX).or_else(|| apart_from(self.active_indexes(id.lane)))?;
-        self.member(device).ok().map(|member| member.store.clone())
+        self.member(device).ok()
     }
 
     /// Returns the open log chunks that constrain the placement of chunk `id`, newest first.
@@ -649,43 +552,39 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let indexes = indexes & !(1 << id.position());
         let others = locations.range(replica_set).filter(|(other, _)| indexes >> other.position() & 1 == 1);
         others
-            .flat_map(|(_, location)| [Some(location.device.get()), location.pending_device.get()])
+            .flat_map(|(_, location)| [Some(location.device()), location.pending_device.get()])
             .flatten()
             .collect()
     }
 
     async fn delete(&self, location: &Rc<ChunkLocation<E, D>>, epoch: Epoch) -> Result<(), StoreError> {
         self.detacher.wait_until(&self.chunk_idle, || !location.busy.replace(true)).await;
-        let outcome = match location.chunk() {
-            Some(chunk) => chunk.store().begin_delete(location.id, epoch).await,
-            None => Err(StoreError::NotFound),
-        };
+        let outcome = self.delete_on_device(location, epoch).await;
         if outcome.is_ok() {
             self.delete_duplicates(location.id).await;
-            location.chunk.take();
+            location.clear();
             let mut locations = self.locations.borrow_mut();
             if locations.get(&location.id).is_some_and(|present| Rc::ptr_eq(present, location)) {
                 locations.remove(&location.id);
             }
         }
         if matches!(outcome, Err(StoreError::Disk(_))) {
-            location.is_abandoned.set(location.chunk().is_some_and(|chunk| chunk.is_failing()));
+            location.is_abandoned.set(location.get().is_some_and(|(device, _)| device.info().failed));
         }
         location.busy.set(false);
         self.chunk_idle.notify();
         outcome
     }
 
-    fn stat(location: &ChunkLocation<E, D>) -> Option<ChunkStat> {
-        location.chunk().filter(LocalChunk::is_visible).map(|chunk| chunk.stat())
-    }
-}
-
-/// Returns `Continue` if `outcome` is an error after which another store should be tried.
-fn retry<T>(outcome: Result<T, StoreError>) -> ControlFlow<Result<T, StoreError>, StoreError> {
-    match outcome {
-        Err(error @ (StoreError::Full | StoreError::Disk(_))) => ControlFlow::Continue(error),
-        decided => ControlFlow::Break(decided),
+    async fn delete_on_device(&self, location: &ChunkLocation<E, D>, epoch: Epoch) -> Result<(), StoreError> {
+        let (device, record) = location.get().ok_or(StoreError::NotFound)?;
+        // The device checks this too, but a deposed owner must not hide a chunk from a listing even for a moment.
+        let epoch_min = record.stat.epoch.max(self.fences.epoch_of(location.id.lane.key));
+        if epoch < epoch_min {
+            return Err(StoreError::Fenced { fence: epoch_min.0 });
+        }
+        location.is_deleting.set(true);
+        device.delete(location.id, epoch).await.inspect_err(|_| location.is_deleting.set(false))
     }
 }
 
@@ -696,7 +595,7 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
     /// accept new chunks, and `device` is the pool's ID.
     fn info(&self) -> StoreInfo {
         let members = self.inner.members.borrow();
-        let infos = || members.iter().map(|member| (member.store.info(), member.closed.get()));
+        let infos = || members.iter().map(|member| (member.info(), member.is_closed()));
         let unresponsive_devices = self.inner.unresponsive_devices();
         let open = infos()
             .filter(|(info, closed)| !closed && !info.failed && !unresponsive_devices.contains(&info.device));
@@ -762,8 +661,7 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
 
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let location = self.inner.locations.borrow().get(&id).map(Rc::clone);
-        let location =
-            location.filter(|location| !self.inner.fences.hides(id.lane.key, location.device.get()));
+        let location = location.filter(|location| !self.inner.fences.hides(id.lane.key, location.device()));
         let inner = Rc::clone(&self.inner);
         self.inner
             .detacher

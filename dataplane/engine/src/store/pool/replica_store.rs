@@ -11,7 +11,6 @@ use std::rc::Rc;
 
 use ashlar_env::{Disk, DiskError, Env};
 
-use super::drain::is_sealed;
 use super::placement::Pin;
 use super::reservation::max_segments;
 use super::{PlacementHint, Pool, PoolChunk, PoolInner};
@@ -45,7 +44,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         }
         let segments = |slots: Vec<u64>| max_segments(replicas.min(slots.len()), slots) as u32;
         let members = self.inner.members.borrow();
-        let slots = members.iter().map(|member| member.store.info().slots.into());
+        let slots = members.iter().map(|member| member.info().slots.into());
         StoreInfo { slots: segments(slots.collect()), free: segments(self.inner.free(None)), ..all }
     }
 }
@@ -57,7 +56,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     pub(super) fn is_rebuild(&self, id: ChunkId) -> bool {
         let ids = ChunkId { replica_index: 0, ..id }..=ChunkId { replica_index: u8::MAX, ..id };
         let locations = self.locations.borrow();
-        id.replica_index != id.position() || locations.range(ids).any(|(_, location)| is_sealed(location))
+        id.replica_index != id.position() || locations.range(ids).any(|(_, location)| location.is_sealed())
     }
 
     /// Returns the log chunks, other than `new`, that the writer of `epoch` may still append to, newest
@@ -71,12 +70,11 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             if id.kind != SegmentKind::Log || *id == new {
                 continue;
             }
-            if is_sealed(location) {
+            if location.is_sealed() {
                 open.retain(|pin| pin.segment > id.segment);
                 break;
             }
-            let written =
-                Self::stat(location).filter(|stat| stat.epoch == epoch).map(|_| location.device.get());
+            let written = location.stat().filter(|stat| stat.epoch == epoch).map(|_| location.device());
             if let Some(device) = written
                 .or(location.pending_device.get())
                 .filter(|_| usize::from(id.replica_index) < REPLICAS_MAX)
@@ -131,7 +129,7 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
     ///
     /// # Errors
     /// [`DiskError::Gone`] if the devices are not open yet, or none suits the lane.
-    pub(crate) fn inventory(&self, key: LaneKey) -> Result<Inventory, StoreError> {
+    fn inventory(&self, key: LaneKey) -> Result<Inventory, StoreError> {
         let info = self.pool.info();
         let suits = self.chunk_bytes.map_or(info.chunk_bytes > 0, |bytes| info.suits(bytes));
         self.pool.inventory_of(key).filter(|_| suits).ok_or(DiskError::Gone.into())

@@ -19,7 +19,7 @@ use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
 use super::{ChunkLocation, PoolInner};
-use crate::chunks::{Chunks, Reservation};
+use crate::chunks::Reservation;
 use crate::ids::{ChunkId, LaneId, REPLICAS_MAX};
 
 /// The locations of all chunks, and the number of chunks per lane and replica index.
@@ -141,8 +141,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Returns the free slots of each device that accepts chunks, with one slot deducted for `taken`.
     pub fn free(&self, taken: Option<Uuid>) -> Vec<u64> {
         let members = self.members.borrow();
-        let writable = members.iter().filter(|member| !member.closed.get());
-        let infos = writable.map(|member| member.store.info()).filter(|info| !info.failed);
+        let writable = members.iter().filter(|member| !member.is_closed());
+        let infos = writable.map(|member| member.info()).filter(|info| !info.failed);
         infos.map(|info| u64::from(info.free.saturating_sub(u32::from(taken == Some(info.device))))).collect()
     }
 

@@ -14,10 +14,10 @@ use ashlar_engine::log::{
     CheckpointMin, Commit, Coordinator, Decision, Inventory, LocalCoordinator, LogConfig,
 };
 use ashlar_engine::map::Shape;
-use ashlar_engine::remote::{AnyPool, AnyStore, PoolServer, ReadHandles, RemotePool, StoreMessage};
+use ashlar_engine::remote::{AnyPool, AnyStore, PoolServer};
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::store::reserve_slots;
-use ashlar_engine::store::{ChunkStore, FormatOptions};
+use ashlar_engine::store::{ChunkStore, Driver, FormatOptions, OpenError, StoreMessage};
 use ashlar_engine::stripe::{Code, SHARDS_MAX, ShardStore};
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::{Clock, Rng, Spawn};
@@ -29,7 +29,7 @@ use crate::harness::faulty_disk::{DiskState, FaultSchedule, TestDisk};
 pub type Store = AnyStore<SimEnv, TestDisk>;
 pub type SimLane = Lane<SimEnv, Store>;
 
-/// Number of reactors per node. Reactor 0 owns the disks.
+/// Number of reactors per node. Reactor 0 has the pool.
 pub const REACTORS: u16 = 3;
 
 thread_local! {
@@ -188,8 +188,18 @@ pub struct World {
     pub next_writer: Rc<Cell<u32>>,
     /// The reactor that runs lanes and hosts.
     pub reactor: u16,
-    /// The remote pool handle of each reactor other than 0, once the pool is shared.
-    remotes: Rc<RefCell<Vec<RemotePool>>>,
+    /// True if the disks are spread over all reactors although the lanes of this view are on reactor 0. They always
+    /// are if the lanes are on another one.
+    pub is_spread: bool,
+    /// Each reactor's part in the last pool, if its disks are spread.
+    reactors: Rc<RefCell<Vec<Reactor>>>,
+}
+
+struct Reactor {
+    driver: Rc<Driver<SimEnv, TestDisk>>,
+    pool: AnyPool<SimEnv, TestDisk>,
+    /// Disk `at` has the driver of the reactor whose `turn` is `at` modulo their number.
+    turn: usize,
 }
 
 impl World {
@@ -221,7 +231,8 @@ impl World {
             branches: false,
             next_writer: Rc::default(),
             reactor: LANE_REACTOR.get(),
-            remotes: Rc::default(),
+            is_spread: false,
+            reactors: Rc::default(),
         }
     }
 
@@ -257,7 +268,7 @@ impl World {
         self.control.env(self.node, self.reactor)
     }
 
-    /// Returns the environment of the reactor that owns the disks.
+    /// Returns the environment of the reactor that has the pool.
     fn disk_env(&self) -> SimEnv {
         self.control.env(self.node, 0)
     }
@@ -271,7 +282,8 @@ impl World {
         self.disk_on(at, self.disk_env())
     }
 
-    fn disk_on(&self, at: usize, env: SimEnv) -> TestDisk {
+    /// Opens disk `at` on the reactor of `env`.
+    pub fn disk_on(&self, at: usize, env: SimEnv) -> TestDisk {
         let (control, fault_schedule, disk_state) =
             (self.control.clone(), Rc::clone(&self.fault_schedule), Rc::clone(&self.disk_states[at]));
         TestDisk {
@@ -300,46 +312,48 @@ impl World {
 
     /// Returns the stores of [`LANE`] in `pool`, local or remote depending on the lane's reactor.
     pub async fn lane_stores(&self, pool: Pool<SimEnv, TestDisk>) -> Vec<Store> {
-        self.remotes.borrow_mut().clear();
-        if self.reactor == 0 {
-            return AnyPool::Local(pool).register_lane(LANE, Indexes::first(self.replicas), None).await;
-        }
-        self.share(pool);
-        self.register_remote(LANE).await
+        let pool = if self.reactor == 0 { AnyPool::Local(pool) } else { self.remote() };
+        pool.register_lane(LANE, Indexes::first(self.replicas), None).await
     }
 
-    /// Makes the pool accessible from the node's other reactors.
-    pub fn share(&self, pool: Pool<SimEnv, TestDisk>) {
-        let ends = self.control.mesh::<StoreMessage>(self.node);
-        let server = PoolServer::start(&self.disk_env(), &ends[0], pool);
-        let end = ends[0].clone();
-        self.disk_env().spawn(async move {
-            loop {
-                let (from, message) = std::future::poll_fn(|cx| end.poll_recv(cx)).await;
-                server.handle_message(from, message);
-            }
-        });
-        let remote = |at: u16| {
-            let (env, end) = (self.control.env(self.node, at), ends[usize::from(at)].clone());
-            let remote = RemotePool::new(&env, &end, ReactorId(0));
-            let receiver = remote.clone();
+    /// Creates an empty pool. If its disks are to be spread, connects the node's reactors to it.
+    fn new_pool(&self) -> Pool<SimEnv, TestDisk> {
+        self.reactors.take();
+        if self.reactor == 0 && !self.is_spread {
+            return Pool::new(&self.disk_env(), CLUSTER);
+        }
+        let (mut pool, first_turn) = (None, self.disk_env().random_below(REACTORS.into()) as usize);
+        for (at, end) in (0..).zip(self.control.mesh::<StoreMessage>(self.node)) {
+            let env = self.control.env(self.node, at);
+            let driver = Driver::new(&env, &end, ReactorId(0));
+            let own_pool = (at == 0).then(|| Pool::with_driver(Rc::clone(&driver), CLUSTER));
+            let server = own_pool.clone().map(|pool| PoolServer::start(&env, pool, |_| Some(Epoch(0))));
+            pool = pool.or(own_pool.clone());
+            self.reactors.borrow_mut().push(Reactor {
+                driver: Rc::clone(&driver),
+                pool: own_pool.map_or_else(|| AnyPool::remote(&env, &driver), AnyPool::Local),
+                turn: (first_turn + usize::from(at)) % usize::from(REACTORS),
+            });
             env.spawn(async move {
+                let _server = server;
                 loop {
-                    receiver.handle_message(std::future::poll_fn(|cx| end.poll_recv(cx)).await.1);
+                    driver.handle_message(std::future::poll_fn(|cx| end.poll_recv(cx)).await.1);
                 }
             });
-            remote
-        };
-        *self.remotes.borrow_mut() = (1..REACTORS).map(remote).collect();
+        }
+        pool.expect("there is a reactor")
     }
 
-    /// Returns the pool handle for lanes on a different reactor than the disks.
+    /// Returns the reactor that drives disk `at`, and its environment.
+    fn driver_of(&self, at: usize) -> (usize, SimEnv) {
+        let reactors = self.reactors.borrow();
+        let reactor = reactors.iter().position(|it| it.turn == at % reactors.len()).unwrap_or(0);
+        (reactor, self.control.env(self.node, reactor as u16))
+    }
+
+    /// Returns the last pool, whose disks must be spread, as the lanes' reactor reaches it.
     pub fn remote(&self) -> AnyPool<SimEnv, TestDisk> {
-        let read_handles = ReadHandles::default();
-        for at in (0..self.disks.len()).filter(|at| !self.absent.borrow().contains(at)) {
-            read_handles.insert(self.devices.borrow()[at], self.disk_on(at, self.env()));
-        }
-        AnyPool::Remote(self.remotes.borrow()[usize::from(self.reactor) - 1].clone(), read_handles)
+        self.reactors.borrow()[usize::from(self.reactor)].pool.clone()
     }
 
     async fn register_remote(&self, lane: LaneId) -> Vec<Store> {
@@ -370,9 +384,9 @@ impl World {
     }
 
     pub async fn format_pool(&self) -> Pool<SimEnv, TestDisk> {
-        let pool = Pool::new(&self.disk_env(), CLUSTER);
+        let pool = self.new_pool();
         for at in 0..self.disks.len() {
-            self.add(&pool, self.format_disk(at).await).await;
+            self.add(&pool, at, self.format_disk(at).await).await;
         }
         pool
     }
@@ -384,7 +398,8 @@ impl World {
             fence_entries: 4,
             ..FormatOptions::new(device, CLUSTER)
         };
-        let store = ChunkStore::format(self.disk_env(), self.disk(at), options).await;
+        let (_, env) = self.driver_of(at);
+        let store = ChunkStore::format(env.clone(), self.disk_on(at, env), options).await;
         store.expect("the disk is blank")
     }
 
@@ -396,9 +411,24 @@ impl World {
         devices[at] = Uuid::from_u128(devices[at].as_u128() + 1000);
     }
 
-    async fn add(&self, pool: &Pool<SimEnv, TestDisk>, store: ChunkStore<SimEnv, TestDisk>) {
+    async fn open_disk(&self, at: usize) -> Result<ChunkStore<SimEnv, TestDisk>, OpenError> {
+        let (_, env) = self.driver_of(at);
+        ChunkStore::open(env.clone(), self.disk_on(at, env)).await
+    }
+
+    /// Adds the store of disk `at` to the last pool, and lets the other reactors read that disk.
+    async fn add(&self, pool: &Pool<SimEnv, TestDisk>, at: usize, store: ChunkStore<SimEnv, TestDisk>) {
         store.set_reserve(reserve_slots(store.info().slots));
-        pool.add(store).await.expect("the disks have the same geometry");
+        let (mut driver, (own, _)) = (Rc::clone(pool.driver()), self.driver_of(at));
+        for (number, reactor) in self.reactors.borrow().iter().enumerate() {
+            if number == own {
+                driver = Rc::clone(&reactor.driver);
+            } else {
+                let disk = self.disk_on(at, self.control.env(self.node, number as u16));
+                reactor.driver.set_read_handle(store.device(), Some(disk));
+            }
+        }
+        pool.adopt(driver.attach(store)).await.expect("the disks have the same geometry");
     }
 
     pub async fn create(&self, stores: &[Store]) -> SimLane {
@@ -428,13 +458,13 @@ impl World {
     }
 
     pub async fn open_pool(&self) -> Pool<SimEnv, TestDisk> {
-        let pool = Pool::new(&self.disk_env(), CLUSTER);
+        let pool = self.new_pool();
         for at in 0..self.disks.len() {
             if self.blank.borrow_mut().remove(&at) {
-                self.add(&pool, self.format_disk(at).await).await;
+                self.add(&pool, at, self.format_disk(at).await).await;
             } else if !self.absent.borrow().contains(&at) {
-                match ChunkStore::open(self.disk_env(), self.disk(at)).await {
-                    Ok(store) => self.add(&pool, store).await,
+                match self.open_disk(at).await {
+                    Ok(store) => self.add(&pool, at, store).await,
                     Err(_) if self.may_be_unreadable => self.control.marks().hit("a store was unreadable"),
                     Err(error) => panic!("the store was formatted: {error}"),
                 }
@@ -446,7 +476,7 @@ impl World {
 
     /// Tells `pool` whether it has all devices, as a node does whenever they change.
     pub fn take_inventory(&self, pool: &Pool<SimEnv, TestDisk>) {
-        let is_partial = pool.stores().len() < self.disks.len();
+        let is_partial = pool.devices().len() < self.disks.len();
         pool.set_inventory_source(move || {
             Some(if is_partial { Inventory::Partial } else { Inventory::Complete })
         });
@@ -455,8 +485,8 @@ impl World {
     /// Returns disk `at`, which was absent, to `pool` while [`LANE`] is open.
     pub async fn rejoin(&self, pool: &Pool<SimEnv, TestDisk>, at: usize) {
         self.absent.borrow_mut().remove(&at);
-        let store = ChunkStore::open(self.disk_env(), self.disk(at)).await.expect("the store was formatted");
-        self.add(pool, store).await;
+        let store = self.open_disk(at).await.expect("the store was formatted");
+        self.add(pool, at, store).await;
         self.take_inventory(pool);
     }
 

@@ -1,4 +1,4 @@
-//! Lanes on a different reactor than their disks. They must give the same guarantees as local lanes, also
+//! Lanes on a different reactor than their pool. They must give the same guarantees as local lanes, also
 //! when several share a pool through crashes and device faults.
 
 use std::cell::Cell;
@@ -24,7 +24,7 @@ use crate::space::thick;
 use crate::workload::random;
 use crate::workload::random::{Operations, Stats};
 
-/// The reactor of each lane: one is local to the disks, and three are on two other reactors.
+/// The reactor of each lane: one is that of the pool, and three are on two other reactors.
 const LANE_REACTORS: [u16; 4] = [0, 1, 2, 1];
 const WRITERS: u32 = 2;
 const ROUNDS: u32 = 4;
@@ -99,7 +99,6 @@ impl TestLane {
 
 async fn live(world: World, env: SimEnv) {
     let pool = world.format_pool().await;
-    world.share(pool.clone());
     let mut test_lanes: Vec<_> = (0..LANE_REACTORS.len()).map(|at| TestLane::new(&world, at)).collect();
     for test_lane in &mut test_lanes {
         test_lane.create(&pool).await;
@@ -133,7 +132,6 @@ async fn live(world: World, env: SimEnv) {
         }
         world.restart(if env.random_below(2) == 0 { Crash::Power } else { Crash::Process });
         let pool = world.open_pool().await;
-        world.share(pool.clone());
         for test_lane in &mut test_lanes {
             test_lane.host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
             test_lane.open(&pool).await;
@@ -186,7 +184,8 @@ fn run(seed: u64, marks: &mut Marks) -> Result<(), Failure> {
         volatile_cache: !seed.is_multiple_of(3),
         ..DiskGeometry::of_bytes(((220 * 64) << 10) + (64 << 10))
     };
-    let world = World::new(&control, tiny(seed), geometry);
+    let mut world = World::new(&control, tiny(seed), geometry);
+    world.is_spread = true;
     let chaos = control.node("chaos", 1);
     control.goal_on(chaos, 0, |env| live(world, env));
     sim.run()?;

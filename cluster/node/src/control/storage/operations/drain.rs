@@ -246,7 +246,7 @@ fn check_capacity<E: Env, D: Disk>(
     replicas: usize,
     usage: &[LaneUsage],
 ) -> Result<(), Reason> {
-    if !pool.stores().iter().any(|store| store.device() == device) {
+    if !pool.devices().iter().any(|store| store.device() == device) {
         let cause = "the device is missing, so its data cannot be moved";
         return Err(Reason::new(ApiErrorKind::NotFound, cause).hint(
             "reconnect it at any path; `ashlar device add PATH` brings it back online with its data. If it \
@@ -259,7 +259,7 @@ fn check_capacity<E: Env, D: Disk>(
         return Err(Reason::new(ApiErrorKind::Conflict, cause)
             .hint("add another device first: ashlar device add PATH"));
     }
-    let others = pool.stores().into_iter().map(|store| store.info());
+    let others = pool.devices().into_iter().map(|store| store.info());
     let others: Vec<_> = others.filter(|info| info.device != device && !info.failed).collect();
     let capacity: u64 =
         others.iter().map(|info| u64::from(info.slots.saturating_sub(reserve_slots(info.slots)))).sum();
@@ -285,9 +285,9 @@ const fn compacted_chunks(live_bytes: u64, chunk_bytes: u64) -> u64 {
 
 /// Returns how many chunks of `device` do not fit into the unreserved free slots of the other devices.
 fn shortfall<E: Env, D: Disk>(pool: &Pool<E, D>, device: Uuid) -> u64 {
-    let stores = pool.stores();
+    let stores = pool.devices();
     let Some(drained) = stores.iter().find(|store| store.device() == device) else { return 0 };
     let others = stores.iter().map(|store| store.info()).filter(|info| info.device != device && !info.failed);
     let free: u64 = others.map(|info| u64::from(info.free)).sum();
-    u64::from(drained.used_slots()).saturating_sub(free.saturating_sub(pool.reserved_chunks()))
+    u64::from(drained.status().used_slots).saturating_sub(free.saturating_sub(pool.reserved_chunks()))
 }

@@ -41,18 +41,21 @@ fn plain(replicas: usize) -> Vec<Members> {
 }
 
 impl Cluster {
-    fn spans(&self, layout: &[Members], stores: &[RemoteStore]) -> Vec<SpanStore<RemoteStore>> {
-        let of = |nodes: &[usize]| nodes.iter().map(|at| stores[*at].clone()).collect();
-        layout.iter().map(|it| SpanStore::new(self.world.env(), of(&it.active), of(&it.draining))).collect()
+    fn spans(&self, layout: &[Members]) -> Vec<SpanStore<RemoteStore>> {
+        let span = |(index, members): (usize, &Members)| {
+            let of = |nodes: &[usize]| nodes.iter().map(|at| self.store(*at, index)).collect();
+            SpanStore::new(self.world.env(), of(&members.active), of(&members.draining))
+        };
+        layout.iter().enumerate().map(span).collect()
     }
 
     async fn create_spans(&self, layout: &[Members]) -> SpanLane {
-        self.create_from(|stores| self.spans(layout, stores)).await
+        self.create_from(|_| self.spans(layout)).await
     }
 
     /// Opens the lane with the nodes that the owner can reach now.
     async fn open_spans(&self, layout: &[Members]) -> Result<SpanLane, LaneError> {
-        let (stores, coordinator) = (self.spans(layout, &self.clients()), self.coordinator(self.owner));
+        let (stores, coordinator) = (self.spans(layout), self.coordinator(self.owner));
         let opened = Lane::open_with(self.world.env(), stores, LANE, coordinator, self.world.config).await;
         opened.map(|(lane, _)| lane)
     }
@@ -358,9 +361,8 @@ fn a_failed_copy_spares_the_chunk_of_a_draining_member_that_has_returned() {
             }
             cluster.sleep(SHORT).await;
             cluster.restart(2);
-            let store = cluster.stores(None).await.remove(2);
-            store.refresh_listing(LANE.key).await.unwrap();
-            let sealed = store.list(None).into_iter().filter(|stat| stat.sealed.is_some());
+            cluster.stores(None).await;
+            let sealed = cluster.chunks_on(2).into_iter().filter(|stat| stat.sealed.is_some());
             let before = sealed.map(|stat| stat.id.segment).collect();
             lane.refresh_replicas().await;
             cluster.crash(1);

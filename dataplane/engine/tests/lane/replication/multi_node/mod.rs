@@ -1,5 +1,5 @@
-//! A lane on one of three nodes, with a replica of each segment on every node. Each node has a chunk store on
-//! its own disk, reached over the simulated network.
+//! A lane on one of three nodes, with a replica of each segment on every node. Each node has a pool of one
+//! disk, which the others reach through the chunk service.
 //!
 //! One node at a time crashes, is partitioned, pauses or has disk errors, and hosts see only added latency.
 //! If the lane's own node crashes, any node recovers all acknowledged writes, even with one node offline. The
@@ -7,11 +7,12 @@
 
 mod coordinator;
 mod deposed_owner;
+mod faults;
 mod latency;
 mod members;
 mod min_replicas;
+mod process;
 mod rebuild;
-mod remote_store;
 mod replica_count;
 mod sites;
 mod takeover;
@@ -22,9 +23,11 @@ use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::chunks::{Chunks, StoreInfo};
+use ashlar_engine::chunks::{ChunkStat, Chunks, StoreInfo};
+use ashlar_engine::ids::REPLICAS_MAX;
 use ashlar_engine::lane::{Lane, LaneConfig, LaneError};
 use ashlar_engine::log::Planted;
+use ashlar_engine::remote::{Link, RemoteStore};
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::units::VolumeId;
@@ -33,7 +36,8 @@ use ashlar_sim::{Crash, DiskFaults, DiskGeometry, Failure, Marks, NodeId, Prng, 
 use uuid::Uuid;
 
 use self::coordinator::{Client, ControlState};
-use self::remote_store::{RemoteStore, Wire, serve};
+use self::faults::Wire;
+use self::process::Process;
 use crate::devices::faults::seeds;
 use crate::harness::helpers::filled;
 use crate::harness::host::{Host, Tolerance};
@@ -71,8 +75,8 @@ struct Cluster {
     /// Index in `nodes` of the lane's owner.
     owner: usize,
     hosts: Vec<Host>,
-    /// The clients of each node, until it crashes.
-    clients: RefCell<Vec<Option<Vec<RemoteStore>>>>,
+    /// The latest process of each node.
+    processes: RefCell<Vec<Option<Rc<Process>>>>,
     wire: Rc<Wire>,
     control_state: Rc<ControlState>,
     info: Cell<Option<StoreInfo>>,
@@ -110,10 +114,19 @@ impl Cluster {
         self.info.set(Some(store.info()));
     }
 
-    /// Starts the store server on a freshly started node.
+    /// Starts the process of a freshly started node.
     fn start(&self, at: usize) {
-        let (wire, disk) = (Rc::clone(&self.wire), self.world.disks[at]);
-        self.world.control.spawn_on(self.nodes[at], 0, |env| serve(env, wire, disk));
+        let env = self.world.control.env(self.nodes[at], 0);
+        self.processes.borrow_mut()[at] = Some(Process::start(env.clone(), at, self.world.disk_on(at, env)));
+    }
+
+    fn process(&self, at: usize) -> Rc<Process> {
+        self.processes.borrow()[at].clone().expect("it has started")
+    }
+
+    /// Returns the chunks that node `at` has.
+    fn chunks_on(&self, at: usize) -> Vec<ChunkStat> {
+        self.process(at).pool.list(None)
     }
 
     fn crash(&self, at: usize) {
@@ -122,24 +135,30 @@ impl Cluster {
     }
 
     fn restart(&self, at: usize) {
-        self.clients.borrow_mut()[at] = None;
         self.world.control.restart(self.nodes[at]);
         self.start(at);
     }
 
-    /// Returns the clients through which the lane's node reaches the stores.
-    fn clients(&self) -> Vec<RemoteStore> {
-        let (env, info) = (self.world.env(), self.info.get().expect("they are formatted"));
-        let client =
-            |node: &NodeId| RemoteStore::new(&env, &self.wire, *node, *node == self.world.node, info);
-        let connect = || self.nodes.iter().map(client).collect();
-        self.clients.borrow_mut()[self.owner].get_or_insert_with(connect).clone()
+    /// Returns the link of the lane's node to the pool of node `at`.
+    fn link(&self, at: usize) -> Rc<Link> {
+        self.process(self.owner).link(&self.nodes, at, &self.wire)
     }
 
-    /// Connects the lane's node to all stores, and waits until all except `offline` are up.
+    /// Returns the store through which the lane's node reaches `replica_index` on node `at`.
+    fn store(&self, at: usize, replica_index: usize) -> RemoteStore {
+        let chunk_bytes = self.info.get().expect("they are formatted").chunk_bytes;
+        self.process(self.owner).store(&self.link(at), at, replica_index as u8, chunk_bytes)
+    }
+
+    /// Connects the lane's node to all nodes. Returns a store on each, with replica index i on node i.
+    fn clients(&self) -> Vec<RemoteStore> {
+        (0..self.nodes.len()).map(|at| self.store(at, at % REPLICAS_MAX)).collect()
+    }
+
+    /// Returns [`Self::clients`] once all nodes except `offline` are reachable.
     async fn stores(&self, offline: Option<usize>) -> Vec<RemoteStore> {
         let stores = self.clients();
-        while (0..stores.len()).any(|at| Some(at) != offline && !stores[at].is_up()) {
+        while (0..stores.len()).any(|at| Some(at) != offline && self.link(at).status().is_none()) {
             self.pause(Duration::from_millis(10)).await;
         }
         stores
@@ -203,15 +222,10 @@ impl Cluster {
         self.env.sleep_until(self.env.now().plus(time)).await;
     }
 
-    /// Lets the owner notice the connections that crashes have broken, and reconnect. After a power loss, an idle
-    /// connection fails only when it is used, and these clients send no heartbeats.
+    /// Lets the owner notice the connections that crashes have broken, and reconnect.
     async fn notice_crashes(&self) {
-        let stores = self.clients();
+        self.clients();
         self.sleep(FAULT_DURATION_MAX).await;
-        for store in stores {
-            let _ = store.refresh_listing(LANE.key).await;
-        }
-        self.sleep(SHORT).await;
     }
 
     /// Waits until `condition` holds.
@@ -577,7 +591,7 @@ fn simulate_on<F: Future<Output = ()> + 'static>(
             nodes,
             owner: 0,
             hosts,
-            clients: RefCell::new(vec![None; size.nodes]),
+            processes: RefCell::new(vec![None; size.nodes]),
             wire,
             control_state,
             info,

@@ -9,7 +9,6 @@ impl Cluster {
     pub async fn replace_node(&self, at: usize) {
         self.crash(at);
         self.world.control.replace_disk(self.world.disks[at]);
-        self.clients.borrow_mut()[at] = None;
         self.world.control.restart(self.nodes[at]);
         self.format_node(at).await;
         self.start(at);

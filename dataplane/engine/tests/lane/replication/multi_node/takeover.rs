@@ -22,9 +22,8 @@ pub async fn read(lane: &Lane<SimEnv, impl Chunks>, block: u64) -> Result<u8, Di
 impl Cluster {
     /// Returns the segments of which node `at` has a chunk.
     pub async fn segments_on(&self, at: usize) -> BTreeSet<SegmentId> {
-        let store = self.stores(None).await.remove(at);
-        store.refresh_listing(LANE.key).await.unwrap();
-        store.list(None).iter().map(|stat| stat.id.segment).collect()
+        self.stores(None).await;
+        self.chunks_on(at).iter().map(|stat| stat.id.segment).collect()
     }
 }
 

@@ -11,7 +11,7 @@ use ashlar_env::slots::Slots;
 const BATCH_MAX: usize = 128;
 
 /// Requests that start in arrival order, and then run concurrently. Their senders must bound their number.
-pub struct RequestQueue<T> {
+pub(super) struct RequestQueue<T> {
     requests: RefCell<VecDeque<T>>,
     is_closed: Cell<bool>,
     /// Wakes the task in [`Self::run`].

@@ -10,7 +10,7 @@ use ashlar_env::Spawn;
 use ashlar_env::mesh::{Mesh, ReactorId};
 
 /// A sender to one reactor, independent of the link's message type.
-pub trait Sender<T> {
+pub(super) trait Sender<T> {
     /// Sends `message`, or queues it if the link is full. Preserves order in both cases.
     fn send(&self, message: T);
 }
@@ -25,7 +25,7 @@ struct Outbox<X, M> {
 }
 
 /// Creates a sender to reactor `to` and spawns its task.
-pub fn spawn_sender<T, X, M>(spawn: &impl Spawn, mesh: &X, to: ReactorId) -> Rc<dyn Sender<T>>
+pub(super) fn spawn_sender<T, X, M>(spawn: &impl Spawn, mesh: &X, to: ReactorId) -> Rc<dyn Sender<T>>
 where
     X: Mesh<M>,
     M: From<T> + Send + 'static,

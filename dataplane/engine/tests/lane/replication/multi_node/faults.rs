@@ -1,0 +1,154 @@
+//! Faults and counters between the real client of the chunk protocol and its real transports.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_engine::ids::{ChunkId, Epoch, SegmentId};
+use ashlar_engine::protocol::{
+    BoxedFuture, Detail, GONE, IoCompletion, IoOperation, IoReply, IoRequest, NoReply, PoolCompletion,
+    PoolReply, PoolRequest, Reachability, Transport,
+};
+use ashlar_env::disk::DiskError;
+use ashlar_env::{Clock, Rng, Spawn};
+use ashlar_sim::conformance::sleep;
+use ashlar_sim::{NodeId, SimEnv};
+
+/// The deadline of a request to another node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The faults and counters of all links.
+#[derive(Default)]
+pub struct Wire {
+    /// The epoch that first tried to create each segment.
+    pub creators: RefCell<BTreeMap<SegmentId, Epoch>>,
+    /// The longest delay of a fence request.
+    pub fence_delay_max: Cell<Duration>,
+    /// While set, fence requests are held back. It counts them.
+    pub held_fences: Cell<Option<u32>>,
+    /// The number of reads so far, and the reads, by that count, that find their store unreachable.
+    pub reads: Cell<u32>,
+    pub lost_reads: RefCell<Range<u32>>,
+    /// The number of reads from another node's store so far.
+    pub remote_reads: Cell<u32>,
+    /// The bytes that were sent to each node in appends.
+    pub appended: RefCell<BTreeMap<NodeId, u64>>,
+    /// The nodes that fence and list, but on which no operation on a chunk ever completes.
+    pub hung: RefCell<BTreeSet<NodeId>>,
+    /// The chunks that can be neither sealed nor deleted, as if one of their node's devices had failed.
+    pub read_only: RefCell<BTreeSet<ChunkId>>,
+    /// The segments reserved on each node, and the most that a node grants unless it is forced to.
+    pub reserved: RefCell<BTreeMap<NodeId, u32>>,
+    pub reservable: RefCell<BTreeMap<NodeId, u32>>,
+}
+
+/// The transport to the pool of `node`, with the faults of `wire`.
+#[derive(Clone)]
+pub struct Faulty {
+    pub env: SimEnv,
+    pub wire: Rc<Wire>,
+    pub node: NodeId,
+    pub inner: Rc<dyn Transport>,
+}
+
+impl Faulty {
+    fn is_local(&self) -> bool {
+        self.inner.reachability() == Reachability::Local
+    }
+
+    fn is_hung(&self) -> bool {
+        self.wire.hung.borrow().contains(&self.node)
+    }
+
+    /// Calls `fail` when the node no longer hangs, or at the deadline of the request.
+    fn stall(&self, fail: impl FnOnce() + 'static) {
+        let (this, deadline) = (self.clone(), self.env.now().plus(REQUEST_TIMEOUT));
+        self.env.spawn(async move {
+            while this.is_hung() && (this.is_local() || this.env.now() < deadline) {
+                sleep(&this.env, Duration::from_millis(100)).await;
+            }
+            fail();
+        });
+    }
+
+    async fn delay_fence(self, request: PoolRequest, completion: PoolCompletion) {
+        let delay_max = self.wire.fence_delay_max.get().as_nanos() as u64;
+        sleep(&self.env, Duration::from_nanos(self.env.random_below(delay_max + 1))).await;
+        let held = &self.wire.held_fences;
+        held.set(held.get().map(|count| count + 1));
+        while held.get().is_some() {
+            sleep(&self.env, Duration::from_millis(1)).await;
+        }
+        self.inner.send(request, completion);
+    }
+
+    /// Sends `request`, and passes the reply through `change`.
+    fn alter(
+        &self,
+        request: PoolRequest,
+        completion: PoolCompletion,
+        change: impl FnOnce(&mut PoolReply) + 'static,
+    ) {
+        let altered = move |mut reply: Result<PoolReply, NoReply>| {
+            if let Ok(reply) = &mut reply {
+                change(reply);
+            }
+            completion(reply);
+        };
+        self.inner.send(request, Box::new(altered));
+    }
+}
+
+impl Transport for Faulty {
+    fn reachability(&self) -> Reachability {
+        self.inner.reachability()
+    }
+
+    fn connected(&self) -> BoxedFuture<()> {
+        self.inner.connected()
+    }
+
+    fn send_io(&self, request: IoRequest, completion: IoCompletion) {
+        let (wire, mut is_lost) = (&self.wire, false);
+        if let IoOperation::Append(_, data) = &request.operation {
+            *wire.appended.borrow_mut().entry(self.node).or_default() +=
+                data.iter().map(|buf| buf.len() as u64).sum::<u64>();
+        } else {
+            is_lost = wire.lost_reads.borrow().contains(&wire.reads.replace(wire.reads.get() + 1));
+            wire.remote_reads.update(|reads| reads + u32::from(!self.is_local()));
+        }
+        if self.is_hung() || is_lost {
+            self.stall(move || completion.complete(IoReply::error(GONE)));
+        } else {
+            self.inner.send_io(request, completion);
+        }
+    }
+
+    fn send(&self, request: PoolRequest, completion: PoolCompletion) {
+        let (wire, node) = (Rc::clone(&self.wire), self.node);
+        if let PoolRequest::Create { id, epoch, .. } = request {
+            wire.creators.borrow_mut().entry(id.segment).or_insert(epoch);
+        }
+        let limit = wire.reservable.borrow().get(&node).copied().unwrap_or(u32::MAX);
+        match (request, request.changed_chunk()) {
+            (_, Some(_)) if self.is_hung() => self.stall(move || completion(Err(NoReply::OutcomeUnknown))),
+            (_, Some(id)) if wire.read_only.borrow().contains(&id) => {
+                let error = DiskError::Medium("injected".into()).into();
+                self.alter(PoolRequest::Locate { id }, completion, |reply| reply.error = Some(error));
+            }
+            (PoolRequest::Fence { .. }, _) => self.env.spawn(self.clone().delay_fence(request, completion)),
+            (PoolRequest::Reserve { segments, force: false, .. }, _) if segments > limit => {
+                let detail = Detail::Refused { segments: limit };
+                self.alter(PoolRequest::Status, completion, move |reply| reply.detail = detail);
+            }
+            (PoolRequest::Reserve { segments, .. }, _) => self.alter(request, completion, move |reply| {
+                if reply.error.is_none() && reply.detail == Detail::None {
+                    wire.reserved.borrow_mut().insert(node, segments);
+                }
+            }),
+            _ => self.inner.send(request, completion),
+        }
+    }
+}

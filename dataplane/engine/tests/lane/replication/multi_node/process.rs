@@ -1,0 +1,120 @@
+//! The process of one node: a pool of one device, the chunk service, and the links of its lanes to all pools.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use ashlar_chunk_service::{Connection, serve, service};
+use ashlar_engine::chunks::{Chunks, Indexes, Inventory};
+use ashlar_engine::ids::Epoch;
+use ashlar_engine::protocol::Transport;
+use ashlar_engine::remote::{Link, PoolServer, RemoteStore};
+use ashlar_engine::store::{ChunkStore, Pool, reserve_slots};
+use ashlar_env::{Net, Spawn};
+use ashlar_peer::{
+    ClusterCa, ClusterId, Config, Encryption, Endpoint, Identity, JoinFuture, JoinRequest, Membership,
+    PrivateKey, PublicKey, Refusal,
+};
+use ashlar_sim::{NodeId, SimEnv};
+use uuid::Uuid;
+
+use super::faults::{Faulty, Wire};
+use crate::harness::faulty_disk::TestDisk;
+use crate::harness::world::LANE;
+
+const PORT: u16 = 4421;
+
+struct Everyone;
+
+impl Membership for Everyone {
+    fn is_member(&self, _: ashlar_peer::NodeId) -> bool {
+        true
+    }
+
+    fn is_key_of(&self, _: ashlar_peer::NodeId, _: &PublicKey) -> bool {
+        true
+    }
+
+    fn join(&self, _: JoinRequest) -> JoinFuture<'_> {
+        Box::pin(async { Err(Refusal::UnknownToken) })
+    }
+}
+
+/// One run of a node's process.
+pub struct Process {
+    pub pool: Pool<SimEnv, TestDisk>,
+    env: SimEnv,
+    /// Its index among the nodes.
+    at: usize,
+    endpoint: Endpoint<SimEnv>,
+    /// By the index of the node, from the first use.
+    links: RefCell<BTreeMap<usize, Rc<Link>>>,
+    /// By the index of the node and the replica index. A test sees the same listing as the lane.
+    stores: RefCell<BTreeMap<(usize, u8), RemoteStore>>,
+}
+
+impl Process {
+    /// Starts node `at`, which serves the store on `disk` until it crashes.
+    pub fn start(env: SimEnv, at: usize, disk: TestDisk) -> Rc<Self> {
+        let key = |number: usize| PrivateKey::from_secret_bytes([number as u8 + 1; 32]);
+        let credentials = ClusterCa::create(ClusterId(1), key(99)).issue(peer_id(at), &key(at).public_key());
+        let identity = Identity::new(credentials, key(at)).expect("the key is that of the certificate");
+        let backoff = Duration::from_millis(5)..=Duration::from_millis(20);
+        let config = Config { services: vec![service(Encryption::Optional)], backoff, ..Config::default() };
+        let endpoint = Endpoint::new(env.clone(), &identity, Rc::new(Everyone), config);
+
+        let (pool, inventory) = (Pool::new(&env, Uuid::nil()), Rc::new(Cell::new(None)));
+        let (source, server) =
+            (Rc::clone(&inventory), PoolServer::start(&env, pool.clone(), |_| Some(Epoch(0))));
+        pool.set_inventory_source(move || source.get());
+        let (links, stores) = Default::default();
+        let process = Rc::new(Self { pool, env, at, endpoint, links, stores });
+        let this = Rc::clone(&process);
+        process.env.spawn(async move {
+            let (Self { pool, env, endpoint, .. }, _server) = (&*this, server);
+            let store = ChunkStore::open(env.clone(), disk).await.expect("it was formatted");
+            store.set_reserve(reserve_slots(store.info().slots));
+            pool.add(store).await.expect("the pool is empty");
+            inventory.set(Some(Inventory::Complete));
+            let listener = env.listen(([0, 0, 0, 0], PORT).into()).expect("a fresh node has its ports free");
+            let acceptor = endpoint.clone();
+            env.spawn(async move { acceptor.serve(listener).await });
+            serve(env, endpoint, pool.driver(), &AtomicU64::new(0)).await;
+        });
+        process
+    }
+
+    /// Returns the link to the pool of `nodes[to]`.
+    pub fn link(&self, nodes: &[NodeId], to: usize, wire: &Rc<Wire>) -> Rc<Link> {
+        let start = |inner: Rc<dyn Transport>| {
+            let faulty = Faulty { env: self.env.clone(), wire: Rc::clone(wire), node: nodes[to], inner };
+            Link::start(&self.env, Rc::new(faulty))
+        };
+        let connect = || {
+            if to == self.at {
+                return start(self.pool.driver().clone());
+            }
+            let client =
+                self.endpoint.client(peer_id(to), &[(nodes[to].ip(0), PORT).into()], Encryption::Optional);
+            let connection = Connection::start(&self.env, Some(Rc::new(client)));
+            let link = start(connection.clone());
+            connection.report_to(&link);
+            link
+        };
+        Rc::clone(self.links.borrow_mut().entry(to).or_insert_with(connect))
+    }
+
+    /// Returns the store of `replica_index` on node `to`, whose pool is behind `link`.
+    pub fn store(&self, link: &Rc<Link>, to: usize, replica_index: u8, chunk_bytes: u32) -> RemoteStore {
+        let indexes = Indexes { active: 1 << replica_index, draining: 0 };
+        let create =
+            || RemoteStore::new(link, LANE, replica_index, indexes, Some(chunk_bytes), Rc::new(|_| ()));
+        self.stores.borrow_mut().entry((to, replica_index)).or_insert_with(create).clone()
+    }
+}
+
+fn peer_id(at: usize) -> ashlar_peer::NodeId {
+    ashlar_peer::NodeId(at as u64 + 1)
+}
