@@ -25,6 +25,7 @@ pub mod layouts;
 pub mod lifecycle;
 pub mod many_groups;
 pub mod members;
+pub mod messages;
 pub(crate) mod nemesis;
 pub mod partial;
 pub mod paths;

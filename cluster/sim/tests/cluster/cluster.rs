@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use ashlar_cluster_sim::cluster::directed::{self, Loss, Measured, Victim};
 use ashlar_cluster_sim::cluster::healing::regressions::{self, Case};
-use ashlar_cluster_sim::cluster::{MARKS, paths, races, run, run_with_frozen_clocks, run_without_faults};
+use ashlar_cluster_sim::cluster::{
+    MARKS, messages, paths, races, run, run_with_frozen_clocks, run_without_faults,
+};
 use ashlar_cluster_sim::nodes::Planted;
 use ashlar_sim::{Failure, Report};
 
@@ -213,6 +215,12 @@ fn planted_deletion_on_a_lagging_state_is_found() {
 fn each_lane_of_a_volume_receives_its_operations_directly() {
     let test = "each_lane_of_a_volume_receives_its_operations_directly";
     assert_within(Duration::MAX, |seed| paths::lanes(test, seed));
+}
+
+#[test]
+fn no_append_or_read_passes_through_the_reactor_of_the_pool() {
+    let test = "no_append_or_read_passes_through_the_reactor_of_the_pool";
+    crate::run_seeds(2, &[], |seed| Ok(messages::shared_nothing(test, seed)?.0));
 }
 
 #[test]
