@@ -75,6 +75,10 @@ pub use model::intent::proposal::{Change, Proposal};
 pub use model::intent::queue::{INTENTS_PER_NODE_MAX, Intent};
 pub use model::intent::routing::Placement;
 pub use model::intent::tombstone::{CLEARED_TOMBSTONES_MAX, TOMBSTONES_PER_NODE_MAX, Tombstone};
+pub use model::layout::dependencies::Dependency;
+pub use model::layout::domain::FailureDomain;
+pub use model::layout::members::{MEMBERS_MAX, Member, MemberRole, MoveCause};
+pub use model::layout::usage::{FULL_PERCENT, GroupUsage, NodeLoad, USAGE_REPORTS_MAX, UsageReport};
 pub use model::operation::{
     OPERATIONS_ENDED_MAX, Operation, OperationKind, OperationProgress, OperationReport, OperationState,
 };
@@ -98,10 +102,6 @@ pub use model::security::data_key::DataKey;
 pub use model::security::holders::{Rewrap, SecretHolder};
 pub use model::security::master_key::{KeyAction, REWRAPS_MAX};
 pub use model::security::nvme::{Dhchap, DhchapPair, NvmeKeyChange, NvmeSecurityAction, Rotating};
-pub use model::shared::dependencies::Dependency;
-pub use model::shared::domain::FailureDomain;
-pub use model::shared::members::{MEMBERS_MAX, Member, MemberRole, MoveCause};
-pub use model::shared::usage::{FULL_PERCENT, GroupUsage, NodeLoad, USAGE_REPORTS_MAX, UsageReport};
 pub use model::storage::clone::ANCESTORS_MAX;
 pub use model::storage::dedup::{BLOCK_STORE_BYTES, DedupRole};
 pub use model::storage::device::{DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, is_same_disk};

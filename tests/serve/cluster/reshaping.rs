@@ -1,4 +1,4 @@
-//! Shared groups while nodes join, are replaced, or are lost together with the quorum.
+//! Groups while nodes join, are replaced, or are lost together with the quorum.
 
 use super::failover::{name_of, replicated, run_eventually};
 use super::*;

@@ -245,8 +245,8 @@ impl ControlHandle {
         self.submit_job(action, node, None).await
     }
 
-    /// Submits a lane update or a reservation save of a writer that opened its group under `epoch`. A shared
-    /// group accepts them in no other way.
+    /// Submits a lane update or a reservation save of a writer that opened its group under `epoch`. They
+    /// are accepted in no other way.
     ///
     /// # Errors
     ///

@@ -59,7 +59,7 @@ impl<E: Env> ReservationStores<E> {
         ControlReservationStore {
             env: self.env.clone(),
             control: self.control.clone(),
-            epoch: spec.shared_epoch,
+            epoch: spec.group_epoch,
             opening,
         }
     }

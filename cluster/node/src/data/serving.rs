@@ -53,8 +53,8 @@ impl<P: Platform> Reactors<P> {
         self.run_on_all(|it| it.volumes().routing().awaited_volumes()).await.concat()
     }
 
-    /// Sets whether the node is cut off from its cluster. Operations on shared groups, and on those of other
-    /// nodes, then fail at once.
+    /// Sets whether the node is cut off from its cluster. Operations on log-structured volumes, and on
+    /// those of other nodes, then fail at once.
     pub async fn set_isolated(&self, is_isolated: bool) {
         join(self.ids().map(|id| self.run(id, move |it| it.volumes().routing().set_isolated(is_isolated))))
             .await;

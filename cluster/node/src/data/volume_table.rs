@@ -73,7 +73,7 @@ pub(crate) struct VolumeSpec {
     /// Shared by all parts of a striped volume.
     pub reservations: SharedReservations,
     /// The epoch of its group, if that has lanes.
-    pub shared_epoch: Option<u64>,
+    pub group_epoch: Option<u64>,
     /// The base from which it may inherit blocks.
     pub parent: Option<VolumeId>,
     /// True if it is a base itself.
@@ -96,7 +96,7 @@ impl VolumeSpec {
                 id,
                 restore(volume.reservation.as_ref(), group.has_lanes())?,
             ),
-            shared_epoch: group.has_lanes().then_some(group.epoch),
+            group_epoch: group.has_lanes().then_some(group.epoch),
             parent: volume.parent.map(|base| VolumeId(base.0)),
             is_base: volume.is_base(),
         })

@@ -80,7 +80,7 @@ fn is_disk_error(error: &ApiError) -> bool {
 pub enum Site {
     /// One node, with groups on its own devices.
     Node(Rc<Machine>),
-    /// Any node, with groups that are shared between nodes. Commands must be submitted one at a time, because
+    /// Any node, with groups that span nodes. Commands must be submitted one at a time, because
     /// a node's state is known to be current only up to the command that it has answered.
     Cluster(Vec<Rc<Machine>>),
 }
@@ -121,8 +121,8 @@ impl Operator {
         }
     }
 
-    /// Returns true if the operator's groups are shared between nodes.
-    pub fn is_shared(&self) -> bool {
+    /// Returns true if the operator sends commands to any node, and spreads groups over nodes.
+    pub fn uses_any_node(&self) -> bool {
         matches!(self.site, Site::Cluster(_))
     }
 
@@ -182,12 +182,12 @@ impl Operator {
         self.pending.borrow_mut().extend(effects.iter().cloned());
         let mut pause = Duration::from_millis(10);
         let machine = loop {
-            let (machine, submitted, is_shared) = (self.machine(), action.clone(), self.is_shared());
+            let (machine, submitted, uses_any_node) = (self.machine(), action.clone(), self.uses_any_node());
             self.commands.increment();
             machine.log(action.describe());
             let (generation, source) = (self.fault_generation(), source.clone());
             let reply = machine.call(async move |control| {
-                let node = (!is_shared).then(|| control.state().local_node());
+                let node = (!uses_any_node).then(|| control.state().local_node());
                 match (submitted, source) {
                     (Action::CreateVolume(new), Some(from)) => {
                         // As for any request to the API.
@@ -205,7 +205,7 @@ impl Operator {
             error.iter().for_each(|error| machine.log(format_args!("failed: {}", error.cause)));
             let had_disk_fault = generation.is_none() || generation != self.fault_generation();
             // An earlier attempt may have gone through another node.
-            if is_shared
+            if uses_any_node
                 && machine.call(async |control| control.read_barrier().await.is_ok()).await != Some(true)
             {
                 error = None;

@@ -140,7 +140,7 @@ pub struct GroupPlan {
     pub min_replicas: u8,
     /// The initial erasure code, which `replicas` must suit.
     pub erasure_code: Option<ErasureCode>,
-    /// The label that is the failure domain of a shared group. By default, that is the node.
+    /// The label that is the failure domain of a group that spans nodes. By default, that is the node.
     pub label: Option<&'static str>,
     pub lanes: u8,
     /// Whether all volumes are thin.

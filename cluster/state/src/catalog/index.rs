@@ -5,7 +5,7 @@
 
 use crate::devices::Devices;
 use crate::map::{MultiMap, Numbers, Set, count};
-use crate::model::shared::usage::saturate;
+use crate::model::layout::usage::saturate;
 use crate::model::storage::device::disk_key;
 use crate::{Backing, DedupRole, Group, GroupId, Map, Name, NodeId, Volume, VolumeId, VolumeName};
 

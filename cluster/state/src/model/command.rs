@@ -51,8 +51,8 @@ pub struct NewVolume {
     /// Erasure code of the group, in place of a replica count. Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub erasure_code: Option<ErasureCode>,
-    /// Minimum replica count of the group; by default that of the existing group, otherwise 2 for a shared
-    /// group with 3 replicas and 1 for any other.
+    /// Minimum replica count of the group; by default that of the existing group, otherwise 2 for a group
+    /// with 3 replicas on several nodes, and 1 for any other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_replicas: Option<u8>,
     /// Failure domain of the group; by default that of the existing group. See
@@ -569,7 +569,7 @@ pub enum Action {
         group: Name,
         /// Compression of future writes.
         compression: Option<Compression>,
-        /// The replica count. A higher one makes a group shared if several nodes have devices. It converts an
+        /// The replica count. A higher one spreads a group over nodes if several nodes have devices. It converts an
         /// erasure-coded group to replicas.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replicas: Option<u8>,

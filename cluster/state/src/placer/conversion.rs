@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Placer;
-use crate::model::shared::usage::saturate;
+use crate::model::layout::usage::saturate;
 use crate::{
     ApiErrorKind, ErasureCode, FULL_PERCENT, FailureDomain, Group, NodeId, NodeLoad, Policy, Reason,
 };

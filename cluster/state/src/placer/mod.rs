@@ -17,7 +17,7 @@ use crate::intents::Intents;
 use crate::lanes::Lanes;
 use crate::master_keys::MasterKeys;
 use crate::membership::Membership;
-use crate::model::shared::usage::saturate;
+use crate::model::layout::usage::saturate;
 use crate::tombstones::Tombstones;
 use crate::{Group, NodeId, NodeLoad, Tombstone};
 

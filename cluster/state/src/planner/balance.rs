@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use super::destination::{Part, Request, Search};
 use super::pass::{NodeView, POINT, Pass, level};
 use super::repair::order_by_fit;
-use crate::model::shared::usage::saturate;
+use crate::model::layout::usage::saturate;
 use crate::{FULL_PERCENT, MoveCause, NodeId, NodeLoad};
 
 /// The difference in utilisation above which two nodes are out of balance.

@@ -2,10 +2,10 @@
 
 mod cluster;
 mod credentials;
+mod groups;
 mod healing;
 mod model;
 mod schedules;
-mod shared;
 mod single_node;
 mod upgrade;
 

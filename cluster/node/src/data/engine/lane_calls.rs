@@ -1,6 +1,6 @@
 //! Calls between the lanes of a dedup domain, on whichever nodes and reactors they are open.
 //!
-//! The control state names the lane's node, and that node's [`LaneDirectory`] its reactor. A reply of a shared
+//! The control state names the lane's node, and that node's [`LaneDirectory`] its reactor. The reply of a
 //! lane is released only under the lease of its owner, like the result of a host's read.
 
 use std::cell::{Cell, RefCell};

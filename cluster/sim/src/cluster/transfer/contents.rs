@@ -77,14 +77,14 @@ struct Version {
 /// Returns the first checker failure.
 pub fn run(seed: u64) -> Result<Report, Failure> {
     let rng = &mut Prng::split(seed, "plan", 0);
-    let is_shared = !seed.is_multiple_of(4);
+    let is_cluster = !seed.is_multiple_of(4);
     let mut node = NodePlan::without_groups(rng, 2);
     node.lanes.dedup = DedupConfig {
         index_bytes: 1 << 20,
         interval: Duration::from_millis(300),
         shares_unique_blocks: true,
     };
-    let nodes = vec![node; if is_shared { 3 } else { 1 }];
+    let nodes = vec![node; if is_cluster { 3 } else { 1 }];
     simulate("exports_equal", seed, &Profile::fault_free(), nodes, Planted::default(), async move |bed| {
         bed.form().await;
         let request = |name: &str| {
@@ -95,7 +95,7 @@ pub fn run(seed: u64) -> Result<Report, Failure> {
         let first = |name: &str| NewVolume {
             size_bytes: Some(6 * MIB),
             lanes: Some(1 + bed.env.random_below(2) as u8),
-            failure_domain: is_shared.then_some(FailureDomain::Node),
+            failure_domain: is_cluster.then_some(FailureDomain::Node),
             compression: bed.choose(Compression::ALL),
             erasure_code: (seed % 4 == 2).then(|| ErasureCode::parse("2+1").expect("a valid code")),
             dedup: (seed % 4 == 3).then(|| DedupRole::Member(Name::parse("all").expect("a valid name"))),

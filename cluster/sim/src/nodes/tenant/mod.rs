@@ -28,7 +28,7 @@ use crate::host::{self, Disruptions, Export, Host, Multipath, Path, Protocol, To
 const HOSTS_MAX: usize = 4;
 const VOLUMES_MAX: usize = 3;
 const SNAPSHOTS_MAX: usize = 2;
-/// The timeout of a host of a shared group that must make progress. It is longer than a failover.
+/// The timeout of a host of a cluster that must make progress. It is longer than a failover.
 pub const HOST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The machines on which hosts run.
@@ -287,7 +287,7 @@ impl Tenant {
             let allow = Action::AllowHost { target: self.name.clone(), host: name.clone() };
             self.operator.create(Object::Access(self.name.clone(), name), allow).await;
         }
-        let timeout = self.operator.is_shared().then_some(HOST_TIMEOUT);
+        let timeout = self.operator.uses_any_node().then_some(HOST_TIMEOUT);
         Host::new(env, protocol, number, Rc::clone(volume))
             .with(Multipath { timeout, ..Multipath::default() })
     }
@@ -325,7 +325,7 @@ impl Tenant {
         for _ in 0..free.min(1 + self.random_below(2) as usize) {
             let env = self.choose(&self.clients.envs).expect("there are clients");
             let mut host = self.new_host_on(env.clone(), self.any_protocol(), volume).await;
-            if self.operator.is_shared() {
+            if self.operator.uses_any_node() {
                 host = host.with(self.any_multipath(volume));
                 if self.random_below(4) == 0 {
                     self.env().marks().hit("tenant: host with two sessions");
@@ -344,7 +344,7 @@ impl Tenant {
         }
         within(self.env(), Duration::from_secs(3), volume.commands.wait(1 + self.random_below(10))).await;
         // A failover takes seconds, and the tenant's work should span several.
-        if self.operator.is_shared() && self.random_below(2) == 0 {
+        if self.operator.uses_any_node() && self.random_below(2) == 0 {
             sleep(self.env(), Duration::from_millis(self.random_below(3_000))).await;
         }
     }
@@ -355,7 +355,7 @@ impl Tenant {
         let is_first = self.volumes.keys().all(|other| other.group() != name.group());
         let domain = match self.plan.label {
             Some(label) => FailureDomain::parse(label).expect("a valid name"),
-            None if self.operator.is_shared() => FailureDomain::Node,
+            None if self.operator.uses_any_node() => FailureDomain::Node,
             None => FailureDomain::Device,
         };
         NewVolume {
@@ -425,8 +425,8 @@ impl Tenant {
         model.disruptions = Rc::clone(&self.clients.disruptions);
         let model = Rc::new(model);
         model.tolerance.set(self.tolerance);
-        // The other replicas of a shared group may be on nodes that are down.
-        let replicas = if self.operator.is_shared() { 1 } else { self.plan.replicas };
+        // The other replicas may be on nodes that are down.
+        let replicas = if self.operator.uses_any_node() { 1 } else { self.plan.replicas };
         machines.iter().for_each(|machine| machine.register(Rc::clone(&model), replicas));
         model
     }

@@ -6,7 +6,7 @@ use ashlar_env::stripes::{PARTS_MAX, STRIPE_BYTES};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::model::shared::usage::is_default;
+use crate::model::layout::usage::is_default;
 use crate::{
     ApiErrorKind, Backing, DataKey, DedupRole, ErasureCode, FailureDomain, GroupUsage, Map, Member, NodeId,
     Reason, Schedule, Secret, Snapshot, VolumeId,

@@ -167,7 +167,7 @@ async fn settle(bed: &Testbed, observers: &[Observer<'_>]) {
     bed.in_time("serving all hosts without faults", await_progress(bed, &hosts)).await;
     await_repair(bed).await;
     for (name, group) in bed.state().expect("the cluster is healthy").groups() {
-        let to = *bed.choose(&group.replica_nodes).expect("the group is shared");
+        let to = *bed.choose(&group.replica_nodes).expect("the group has replicas");
         // The planner may have changed the group meanwhile.
         let _ = bed.submit(Action::MoveGroup { group: name.clone(), to }).await;
     }

@@ -1,4 +1,4 @@
-//! The parts of a group whose replicas are on several nodes.
+//! The layout of a group: the nodes of its replicas and shards, their failure domains, and its usage.
 
 pub(crate) mod dependencies;
 pub(crate) mod domain;

@@ -1,4 +1,4 @@
-//! Shared groups in a cluster of 3 nodes.
+//! Groups that span a cluster of 3 nodes.
 
 use std::time::Duration;
 
