@@ -28,6 +28,40 @@ fn the_volume_of_a_single_node_is_replicated_and_outlives_that_node() {
 }
 
 #[test]
+fn a_mirrored_node_grows_into_a_cluster_and_back_under_load() {
+    let dirs = ["a", "b", "c"].map(member);
+    let a = dirs[0].start();
+    let add_second_device = |name: &str, dir: &NodeDir| {
+        run(&a, &format!("device add {} --size 1GiB --node {name}", dir.path("second").display()));
+    };
+    add_device(&a, "a", &dirs[0]);
+    add_second_device("a", &dirs[0]);
+    for line in
+        ["volume create db --size 16MiB --replicas 2", "target create db --any-host", "target attach db db"]
+    {
+        run(&a, line);
+    }
+    let load = start_load(&[&a], "db", 9);
+    load.wait_for_hosts(50, TIMEOUT).unwrap();
+    let (b, _c) = (join(&dirs[1], &a), join(&dirs[2], &a));
+    add_device(&a, "b", &dirs[1]);
+    add_device(&a, "c", &dirs[2]);
+    let reach = |line: &str, nodes: &[&str]| {
+        run_eventually(&b, line);
+        load.wait_for_hosts(20, TIMEOUT).unwrap();
+        b.wait_until("the replicas have moved", || b.client.group("db").unwrap().replica_nodes == nodes);
+        wait_until_rebuilt(&b, &load);
+        load.verify_all(TIMEOUT).unwrap();
+    };
+    reach("group set db --replicas 3 --failure-domain node", &["a", "b", "c"]);
+    reach("group move db --to b", &["a", "b", "c"]);
+    // The data must leave the node through which the hosts read it.
+    add_second_device("b", &dirs[1]);
+    reach("group set db --replicas 2 --failure-domain device --yes", &["b", "b"]);
+    assert_replicas_are_valid(&b, "db");
+}
+
+#[test]
 fn a_new_node_takes_the_place_of_a_lost_one() {
     let (_dirs, [lost, second, third]) = replicated();
     write_block(&lost, "db", 0xb1);
