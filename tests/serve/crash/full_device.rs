@@ -376,6 +376,7 @@ fn failed_device_is_reused_after_it_recovers() {
     let (code, output) = node.cli(&["device", "add", disk.to_str().unwrap()]);
     assert_eq!(code, 0, "{output}\n{}", node.log());
     assert_eq!(node.client.devices().unwrap().devices[0].state, DeviceState::Active);
+    node.wait_until("the group is open", || node.client.volume("db").unwrap().fault.is_none());
     let mut writer = Writer::new(&node);
     (0..end).for_each(|mib| writer.verify(mib, 1));
     assert_eq!(writer.write(end, 1), Status::SUCCESS, "{}", node.log());

@@ -163,7 +163,7 @@ impl<P: Platform> GroupLanes<P> {
         let lanes = self.dispatcher.placement().lanes(id);
         for (lane, replayed) in lanes.iter().zip(replayed) {
             let reactor = self.dispatcher.placement().reactor_of(lane.key).map(|it| it.0);
-            tracing::info!(lane = ?lane.key, epoch, reactor, replayed, "recovered lane");
+            tracing::info!(group = ?LaneKey(id.0), lane = lane.index, epoch, reactor, replayed, "recovered lane");
         }
         // A snapshot writes all lanes, so a group with an unwritten one has none to restore.
         if policy.lanes > 1
