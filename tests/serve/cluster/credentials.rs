@@ -42,6 +42,18 @@ fn create_token(node: &Node, dir: &NodeDir, name: &str, lifetime: &str) -> (Stri
 }
 
 #[test]
+fn only_an_admin_cancels_the_drain_of_a_node() {
+    let dirs = ["a", "b"].map(member);
+    let a = dirs[0].start();
+    let _b = join(&dirs[1], &a);
+    run(&a, "node drain b");
+    let operations = a.client.operations().unwrap().operations;
+    let number = operations.iter().find(|it| it.description.contains("drain")).unwrap().id;
+    let (_, operator) = create_token(&a, &dirs[0], "operator", "1h");
+    assert_fails(&a, &format!("operation cancel {number} {operator}"), 4, "only the admin role");
+}
+
+#[test]
 fn tokens_expire_on_every_node_and_a_revocation_names_silent_nodes() {
     let dirs = ["a", "b"].map(member);
     let a = dirs[0].start();

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use ashlar_api::{ErrorBody, OperationList, OperationView};
+use ashlar_api::{ErrorBody, OperationList, OperationView, Role};
 use ashlar_control::service::{ControlHandle, Live, Scope, operation_view};
-use ashlar_state::{self as state, Action, ApiError, Operation, OperationKind};
-use axum::Json;
+use ashlar_state::{self as state, Action, ApiError, ApiErrorKind, Operation, OperationKind};
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -101,8 +101,20 @@ async fn show_operation(
 )]
 async fn cancel_operation(
     Caller(control): Caller,
+    role: Option<Extension<Role>>,
     ApiPath(number): ApiPath<u64>,
 ) -> Result<Accepted, HttpError> {
+    if !matches!(role, Some(Extension(Role::Admin))) {
+        // An unknown number is refused too, because this node may not have applied the start of a drain yet.
+        let (state, what) = (control.state(), format!("cancel operation {number}"));
+        let operation = state.find_operation(number).map_err(|reason| reason.into_error(what.clone()))?;
+        if matches!(operation.kind, OperationKind::DrainNode { .. }) {
+            let cause = "only the admin role may cancel the drain of a node";
+            return Err(ApiError::new(ApiErrorKind::Forbidden, what, cause)
+                .hint("use an admin token")
+                .into());
+        }
+    }
     let applied = control.submit(Action::CancelOperation { operation: number }).await?;
     Ok((StatusCode::ACCEPTED, show(&control, &applied.state, number).await?))
 }
