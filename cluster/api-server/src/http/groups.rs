@@ -147,8 +147,9 @@ async fn optimize(
 ) -> Result<(StatusCode, Json<OperationView>), HttpError> {
     let name = parse(Name::parse(&name), &format!("optimize group {name}"))?;
     let applied = control.submit(Action::OptimizeGroup { group: name.clone() }).await?;
+    let group = applied.state.groups()[&name].id;
     let is_this =
-        |kind: &OperationKind| matches!(kind, OperationKind::OptimizeGroup { group, .. } if *group == name);
+        |kind: &OperationKind| matches!(kind, OperationKind::OptimizeGroup { id, .. } if *id == group);
     Ok(super::operations::started(&control, &applied.state, is_this).await)
 }
 

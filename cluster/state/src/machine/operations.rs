@@ -146,12 +146,15 @@ impl State {
 
     /// Starts to optimize a group, unless that is in progress.
     pub(super) fn optimize_group(&mut self, name: &Name, time_ms: u64) -> Outcome {
-        let kind =
-            OperationKind::OptimizeGroup { group: name.clone(), id: self.catalog.find_group(name)?.id };
+        let id = self.catalog.find_group(name)?.id;
         self.catalog.require_log_volume(name)?;
-        if self.operations.running().any(|operation| operation.kind == kind) {
+        // The group may have been renamed.
+        let is_its =
+            |it: &Operation| matches!(it.kind, OperationKind::OptimizeGroup { id: of, .. } if of == id);
+        if self.operations.running().any(is_its) {
             return Ok(Vec::new());
         }
+        let kind = OperationKind::OptimizeGroup { group: name.clone(), id };
         Ok(vec![Event::OperationChanged { operation: self.start_operation(kind, time_ms) }])
     }
 

@@ -187,6 +187,22 @@ fn operations_end_with_their_objects() {
 }
 
 #[test]
+fn a_renamed_group_is_optimized_once() {
+    let mut state = storage_cluster_of(3);
+    let (group, to) = (name("db"), name("other"));
+    for action in [
+        Action::CreateVolume(log_volume("db")),
+        Action::OptimizeGroup { group: group.clone() },
+        Action::RenameGroup { group, to: to.clone() },
+        Action::OptimizeGroup { group: to },
+    ] {
+        perform(&mut state, N1, action);
+    }
+    let is_optimization = |it: &&Operation| matches!(it.kind, OperationKind::OptimizeGroup { .. });
+    assert_eq!(state.operations().values().filter(is_optimization).count(), 1);
+}
+
+#[test]
 fn transfer_follows_its_mirror() {
     let mut state = busy_cluster();
     let first = newest(&state, "mirror").clone();
