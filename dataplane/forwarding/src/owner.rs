@@ -429,7 +429,8 @@ impl<E: Env, V: Volume> Shared<E, V> {
                 None
             };
             let vote = or(async { Some(ballot.vote().await) }, cancelled).await;
-            if vote == Some(false) {
+            // A gateway without a lease would let each queued command wait for the timeout, with the range locked.
+            if vote == Some(false) || (vote.is_some() && self.suspended.borrow().contains(&node)) {
                 unanswered.set(Some(call));
             } else if vote == Some(true)
                 && let Some((decision, is_confirmed)) = self.ask_gateway(call).await
