@@ -380,6 +380,35 @@ fn is_older(node: &Node) -> bool {
 }
 
 #[test]
+fn shards_unknown_to_an_older_control_state_are_retained() {
+    let dir = NodeDir::new();
+    let node = start(&dir);
+    add(&dir, &node, "disk1");
+    add(&dir, &node, "disk2");
+    cli_ok(&node, &["volume", "create", "db", "--size", "64MiB", "--replicas", "2"]);
+    node.target("t", &["db"]);
+    node.connect("t").put(1, 0, 0xA0);
+    node.stop();
+    copy_state(&dir, "control.redb", "backup");
+
+    let node = dir.start();
+    cli_ok(&node, &["group", "set", "db", "--ec", "2+1"]);
+    cli_ok(&node, &["group", "optimize", "db", "--watch"]);
+    node.stop();
+    copy_state(&dir, "control.redb", "newest");
+
+    copy_state(&dir, "backup", "control.redb");
+    let node = dir.start();
+    assert!(is_older(&node) && node.log().contains("older than a change"), "{}", node.log());
+    node.stop();
+
+    copy_state(&dir, "newest", "control.redb");
+    let node = dir.start();
+    assert!(!is_older(&node));
+    node.connect("t").assert_has(1, 0, 0xA0);
+}
+
+#[test]
 fn data_unknown_to_an_older_control_state_is_retained() {
     let dir = NodeDir::new();
     let node = start(&dir);

@@ -232,7 +232,7 @@ impl State {
                 Tombstone::of_shards(&after),
             ));
         }
-        for node in after.nodes().filter(|node| !before.is_stored_on(*node)) {
+        for node in after.nodes_with_more_than(&before) {
             self.generations.advance(self.applied, node);
         }
         let group = self.start_epoch(name, |group| *group = after, &mut events);

@@ -269,7 +269,7 @@ impl State {
             let started = self.intents.next_of(after.owner).map(|intent| intent.id);
             events.extend(self.fail_group_intents(&name, started, "a replica of its group was replaced"));
             let Some(group) = self.catalog.groups().get(&name).cloned() else { continue };
-            for node in after.nodes().filter(|node| !group.is_stored_on(*node)) {
+            for node in after.nodes_with_more_than(&group) {
                 self.generations.advance(self.applied, node);
             }
             let vacated = group.replica_indexes(lost) & !after.replica_indexes(lost);

@@ -40,6 +40,16 @@ fn refusal(state: &mut State, action: Action) -> String {
 }
 
 #[test]
+fn a_node_that_gains_an_index_gets_a_new_generation() {
+    for (from, to) in [("1", "2"), ("2", "2+1")] {
+        let mut state = cluster(from);
+        let before = state.generation();
+        perform(&mut state, N1, set("device", to));
+        assert!(state.generation().current > before.current, "{from} to {to}");
+    }
+}
+
+#[test]
 fn mirrored_group_spreads_and_its_node_deletes_only_the_index_that_left() {
     let mut state = cluster("2");
     assert_eq!((&db(&state).replica_nodes[..], db(&state).can_fail_over()), (&[N1, N1][..], false));

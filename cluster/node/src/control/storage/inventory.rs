@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_engine::ids::{Epoch, LaneKey};
+use ashlar_engine::chunks::Chunks;
+use ashlar_engine::ids::{ChunkId, Epoch, LaneKey};
+use ashlar_engine::lane_set::lane_of;
 use ashlar_engine::log::Inventory;
 use ashlar_state::{Group, GroupId, State};
 
@@ -14,6 +16,19 @@ use super::rollback::RollbackDetector;
 use crate::data::engine::SharedInventory;
 use crate::ownership;
 use crate::platform::Platform;
+
+/// Returns a predicate for the chunks of a lane that do not belong on this node, if others do. The owner does not
+/// list the indexes that the node has had before.
+pub(super) fn lost_part(state: &State, key: LaneKey) -> Option<impl Fn(ChunkId) -> bool + Send + use<>> {
+    let (_, group) = state.group_of_lane(GroupId(key.0))?;
+    let replicas = u32::from(group.replica_indexes(state.local_node()));
+    let shards = group.shard_indexes(state.local_node());
+    let is_lost = move |id: ChunkId| {
+        let lacks = |mask: u32| mask.checked_shr(id.position().into()).is_none_or(|rest| rest & 1 == 0);
+        (id.lane == lane_of(key) && lacks(replicas)) || (id.lane == lane_of(key).shards() && lacks(shards))
+    };
+    (replicas | shards != 0).then_some(is_lost)
+}
 
 /// Tells the pool, and through it the owners of its lanes, how complete its listings are.
 pub(super) struct PoolInventory<P: Platform> {
@@ -60,17 +75,39 @@ impl<P: Platform> PoolInventory<P> {
         self.published.set(inventory);
     }
 
-    /// Checks that this node may open groups.
+    /// Checks that this node may open `group`. That takes no commit, so a refused group can be retried cheaply.
     ///
     /// # Errors
-    /// The cause, if the replicas that the control state knows may have been superseded by those on a missing device.
-    pub fn check_may_open(&self) -> Result<(), String> {
+    /// The cause, if the replicas that the control state knows may have been superseded by others.
+    pub async fn check_may_open(&self, group: &Group) -> Result<(), String> {
+        let state = self.control.state();
         if self.rollback.is_rolled_back() && !self.has_all_devices() {
             return Err("the control state is older than the data on the devices, and a device is missing from it or \
                  from the node; no data was changed"
                 .to_owned());
         }
+        if self.rollback.is_rolled_back() && self.has_unlisted_indexes(&state, group).await? {
+            return Err(
+                "the control state is older than a change of its replicas or its erasure code; no data was \
+                 changed. Restore the latest control state"
+                    .to_owned(),
+            );
+        }
+        let is_written = group.unwritten_lanes.len() < group.policy.lanes.into();
+        if is_written && group.replica_nodes == [state.local_node()] && !self.has_all_devices() {
+            return Err("it has 1 replica, and a device is missing; no data was changed".to_owned());
+        }
         Ok(())
+    }
+
+    /// Returns true if the pool has chunks of `group` with an index that `state` does not assign to this node.
+    async fn has_unlisted_indexes(&self, state: &State, group: &Group) -> Result<bool, String> {
+        let keys = (0..u64::from(group.policy.lanes)).map(|index| LaneKey(group.id.0 + index));
+        let parts: Vec<_> = keys.filter_map(|key| Some((key, lost_part(state, key)?))).collect();
+        let has_any = self.dispatcher.on_pool(async move |pool| {
+            parts.iter().any(|(key, is_lost)| pool.chunks().list(Some(*key)).iter().any(|it| is_lost(it.id)))
+        });
+        Ok(has_any.await?)
     }
 
     /// Checks that the lanes which the control state records as unwritten in `group` are not on a missing device. A state

@@ -12,14 +12,13 @@ use std::time::Duration;
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{ChunkId, Epoch, LaneKey};
-use ashlar_engine::lane_set::lane_of;
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
 use ashlar_state::{GroupId, State};
 use futures_lite::future::or;
 
 use super::dispatch::Dispatcher;
-use super::inventory::PoolInventory;
+use super::inventory::{PoolInventory, lost_part};
 use super::rollback::RollbackDetector;
 use crate::platform::Platform;
 use crate::settings::Planted;
@@ -32,19 +31,6 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of consecutive attempts to delete a part of a lane.
 const PART_ATTEMPTS: usize = 4;
-
-/// Returns a predicate for the chunks of a lane that do not belong on this node, if others do. The owner does not
-/// list the indexes that the node has had before.
-fn lost_part(state: &State, key: LaneKey) -> Option<impl Fn(ChunkId) -> bool + Send + use<>> {
-    let (_, group) = state.group_of_lane(GroupId(key.0))?;
-    let replicas = u32::from(group.replica_indexes(state.local_node()));
-    let shards = group.shard_indexes(state.local_node());
-    let is_lost = move |id: ChunkId| {
-        let lacks = |mask: u32| mask.checked_shr(id.position().into()).is_none_or(|rest| rest & 1 == 0);
-        (id.lane == lane_of(key) && lacks(replicas)) || (id.lane == lane_of(key).shards() && lacks(shards))
-    };
-    (replicas | shards != 0).then_some(is_lost)
-}
 
 /// Deletes the chunks that no longer belong on this node.
 pub(super) struct StoredReplicas<P: Platform> {

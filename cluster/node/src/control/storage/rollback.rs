@@ -32,7 +32,7 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 const ROLLBACK_WARNING: &str = "the control state is older than the data on the devices, probably because \
      it was restored from a backup, or rebuilt from a node that had missed changes. \
-     Newer volumes and snapshots are retained but offline. Stop the node and \
+     Newer volumes, snapshots, replicas and shards are retained but offline. Stop the node and \
      restore the latest control.redb; if it is lost, start the node once with `ashlar serve --drop-newer`, \
      which deletes them";
 

@@ -101,6 +101,15 @@ impl Group {
             .fold(0, |mask, (_, index)| mask | 1 << index)
     }
 
+    /// Returns the nodes that have a replica or shard index which they lack in `earlier`. A control state from before
+    /// such a change would take their new chunks for garbage.
+    pub(crate) fn nodes_with_more_than(&self, earlier: &Self) -> impl Iterator<Item = NodeId> {
+        self.nodes().filter(|node| {
+            self.replica_indexes(*node) & !earlier.replica_indexes(*node) != 0
+                || self.shard_indexes(*node) & !earlier.shard_indexes(*node) != 0
+        })
+    }
+
     /// Returns the number of replica indexes of which `node` takes new chunks. Each needs its own device.
     pub fn writable_count(&self, node: NodeId) -> usize {
         let takes = |index: &usize| self.writable_nodes(*index).any(|other| other == node);
