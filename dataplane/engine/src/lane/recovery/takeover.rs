@@ -12,9 +12,12 @@ use crate::encryption::LaneCipher;
 use crate::ids::{Epoch, LaneId};
 use crate::lane::integrity::stores::fence_deadline;
 use crate::lane::{LaneConfig, LaneError};
-use crate::log::{Coordinator, Remedy, fencing};
+use crate::log::{Coordinator, Inventory, Remedy, fencing};
 use crate::segment::{FenceMode, Fencing, Listings, Segments};
 use crate::timeout::pause_tolerant_sleep;
+
+/// The number of consecutive segments that a lane is assumed to have written to missing devices only: 64 GiB.
+const UNSEEN_SEGMENTS_MAX: u32 = 4096;
 
 /// The first invalid epoch. An epoch is the upper half of its checkpoints' numbers.
 pub(super) const EPOCH_END: u64 = 1 << 31;
@@ -107,6 +110,10 @@ async fn fence_and_list<E: Env, C: Chunks>(
             return Err(StoreError::Fenced { fence: stat.epoch.0 }.into());
         }
         segments.skip_to(stat.id.segment.0);
+    }
+    // The control state of a single node may be an old copy, which does not know the numbers on a missing device.
+    if listings.inventory != Inventory::Complete && segments.stores().iter().all(C::is_local) {
+        segments.skip_to(segments.next_number().saturating_add(UNSEEN_SEGMENTS_MAX));
     }
     Ok(listings)
 }
