@@ -138,6 +138,35 @@ fn group_with_corrupt_map_is_reported_and_others_are_served() {
 }
 
 #[test]
+fn corrupt_group_is_reopened_when_a_device_returns() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    let [first, second, away] = ["disk0", "disk1", "away"].map(|name| dir.path(name));
+    for disk in [&first, &second] {
+        cli_ok(&node, &["device", "add", disk.to_str().unwrap(), "--size", "1GiB"]);
+    }
+    let request = volume("db", Backing::Log { thick: false }, Some(1 << 20));
+    let request =
+        ashlar_api::CreateVolumeRequest { block_size_bytes: Some(4096), replicas: Some(2), ..request };
+    let id = node.client.create_volume(&request).unwrap().id;
+    node.target("vm", &["db"]);
+    assert_eq!(node.connect("vm").write(1, 0, &[7; 4096]), Status::SUCCESS);
+    node.stop();
+    erase_segments(&first, id);
+    std::fs::rename(&second, &away).unwrap();
+
+    let node = dir.start();
+    assert_eq!(node.connect("vm").write(1, 0, &[8; 4096]), Status::SUCCESS);
+    cli_ok(&node, &["snapshot", "create", "db@a"]);
+    let (_, output) = node.cli(&["volume", "clone", "db@a", "copy"]);
+    assert!(output.contains("stored data is corrupt: "), "{output}");
+    let openings = || node.log().matches("opened group group=db").count();
+    let before = openings();
+    std::fs::rename(&away, &second).unwrap();
+    node.wait_until("the group is reopened", || openings() > before);
+}
+
+#[test]
 fn scrub_finds_corruption_and_status_reports_it() {
     let dir = NodeDir::new();
     let node = dir.start();

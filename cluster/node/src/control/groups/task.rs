@@ -15,7 +15,7 @@ use ashlar_volume::Lease;
 
 use super::admission::Admission;
 use super::stalls::Attempts;
-use crate::control::storage::{CloseMode, LaneFailure, NodeStorage, Status};
+use crate::control::storage::{CloseMode, NodeStorage, Status};
 use crate::control::volumes::Volumes;
 use crate::data::Reactors;
 use crate::platform::Platform;
@@ -229,7 +229,7 @@ struct Opening {
     /// The volumes that were opened, or have a fault.
     volumes: BTreeSet<VolumeId>,
     /// Why the lanes must be reopened.
-    failure: Rc<RefCell<Option<LaneFailure>>>,
+    failure: Rc<RefCell<Option<String>>>,
     is_clean: bool,
 }
 
@@ -381,8 +381,7 @@ impl Task {
         if let Some(mode) = opening.as_ref().and_then(|open| self.close_mode(host, open))
             && let Some(open) = opening.take()
         {
-            let (epoch, failure) =
-                (open.ownership.epoch, open.failure.borrow().as_ref().map(|it| it.cause.clone()));
+            let (epoch, failure) = (open.ownership.epoch, open.failure.borrow().clone());
             let is_flapping = open.is_flapping(host.env.now())
                 && self.wanted(host).is_some_and(|it| it.0 == open.ownership);
             tracing::info!(group = %describe(host, id), epoch, ?mode, failure, "closing group");
@@ -435,15 +434,13 @@ impl Task {
         has_all_volumes && open.is_clean
     }
 
-    /// Returns true if a lane has failed because the control state is unwritable, and it still is. The group then stays
-    /// open, so that its data can be read.
+    /// Returns true if a lane has failed, and closing the group would only make its data unreadable.
     async fn cannot_reopen<P: Platform>(&self, host: &Host<P>, open: &Opening) -> bool {
         let is_wanted = || self.wanted(host).is_some_and(|(ownership, _)| ownership == open.ownership);
-        let has_failed_commit = open.failure.borrow().as_ref().is_some_and(|it| it.is_of_commit);
-        // A recovery begins with the same commit.
-        has_failed_commit
+        let has_failed = open.failure.borrow().is_some();
+        has_failed
             && is_wanted()
-            && host.control.issue_lane_epoch(self.id, 0, 0, open.ownership.epoch).await.is_err()
+            && host.storage.lanes().must_stay_open(self.id, open.ownership.epoch).await
             && is_wanted()
     }
 
@@ -485,8 +482,8 @@ impl Task {
     }
 
     /// Returns a cell that receives the first failure of the lanes that are open now.
-    fn watch_lanes<P: Platform>(self: &Rc<Self>, host: &Host<P>) -> Rc<RefCell<Option<LaneFailure>>> {
-        let first = Rc::<RefCell<Option<LaneFailure>>>::default();
+    fn watch_lanes<P: Platform>(self: &Rc<Self>, host: &Host<P>) -> Rc<RefCell<Option<String>>> {
+        let first = Rc::<RefCell<Option<String>>>::default();
         for failure in host.storage.lanes().failures(self.id) {
             let (task, first) = (Rc::clone(self), Rc::downgrade(&first));
             host.env.spawn(async move {

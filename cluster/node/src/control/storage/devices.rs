@@ -6,6 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, DiskContents};
+use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane::LaneError;
 use ashlar_engine::store::{Attachment, OpenError};
 use ashlar_env::Clock;
 use ashlar_state::{
@@ -250,6 +252,7 @@ impl<P: Platform> Devices<P> {
         let device = &state.devices()[&id];
         if self.missing.contains(id) {
             self.rejoin(device).await?;
+            self.close_corrupt().await?;
         } else if device.state == DeviceState::Draining {
             // Reopening would close the device while it still holds data that has not been moved.
             return Err(Reason::new(ApiErrorKind::Conflict, "it is being drained")
@@ -267,6 +270,21 @@ impl<P: Platform> Devices<P> {
     /// one would fail their reads.
     async fn close_unreachable(&self) -> Result<(), Stopped> {
         let lanes = self.dispatcher.on_all(async |engine| engine.lanes().with_unreachable_data().await);
+        for key in lanes.await?.concat() {
+            let group = self.dispatcher.placement().lane(key).group;
+            self.dispatcher.abandon(group).await;
+        }
+        Ok(())
+    }
+
+    /// Closes the groups that have found corrupt data, so that they are opened again. A device that has returned may have
+    /// an intact replica.
+    async fn close_corrupt(&self) -> Result<(), Stopped> {
+        let lanes = self.dispatcher.on_all(async |engine| {
+            let failure = |key: &LaneKey| engine.lanes().lane(*key)?.failure();
+            let lanes = engine.lanes().open_lanes().into_iter();
+            lanes.filter(|key| matches!(failure(key), Some(LaneError::Corrupt(_)))).collect::<Vec<_>>()
+        });
         for key in lanes.await?.concat() {
             let group = self.dispatcher.placement().lane(key).group;
             self.dispatcher.abandon(group).await;

@@ -85,5 +85,10 @@ pub(super) fn first_error(results: Result<Vec<Result<(), LaneError>>, Stopped>) 
 
 /// Returns true if a lane failed because its coordinator could not write the control state.
 pub(super) fn is_commit_failure(error: &LaneError) -> bool {
-    matches!(error, LaneError::Log(LogError::Commit(_)))
+    match error {
+        LaneError::Log(LogError::Commit(_)) => true,
+        LaneError::Store(cause) => *cause == StoreError::NoSegmentNumber,
+        LaneError::Log(LogError::Failed(failed)) => failed.error == StoreError::NoSegmentNumber,
+        _ => false,
+    }
 }

@@ -54,13 +54,6 @@ impl Status {
     }
 }
 
-/// Why a lane has stopped accepting writes.
-pub(crate) struct LaneFailure {
-    pub cause: String,
-    /// True if the control state did not accept a change. No recovery can succeed until it does.
-    pub is_of_commit: bool,
-}
-
 /// How the lanes of a group are closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseMode {
@@ -144,8 +137,8 @@ impl<P: Platform> GroupLanes<P> {
     }
 
     async fn recover(&self, id: GroupId, epoch: u64) -> Result<(), String> {
-        self.inventory.check_may_open()?;
         let group = self.declare(id, epoch).await.map_err(|reason| reason.cause)?;
+        self.inventory.check_may_open(&group).await?;
         self.inventory.check_unwritten(&group).await?;
         let (policy, control) = (group.policy, self.control.clone());
         let opened = self.dispatcher.on_group(id, async move |engine, lane| {
@@ -239,24 +232,39 @@ impl<P: Platform> GroupLanes<P> {
 
     /// Returns one future for each lane of an open group. It returns the cause once the lane must be reopened,
     /// and `None` if reopening cannot help. It ends when the lane is closed, at the latest.
-    pub fn failures(&self, id: GroupId) -> Vec<LocalBoxFuture<'static, Option<LaneFailure>>> {
+    pub fn failures(&self, id: GroupId) -> Vec<LocalBoxFuture<'static, Option<String>>> {
         let lanes = self.dispatcher.placement().lanes(id);
         let watch = |key: LaneKey| -> LocalBoxFuture<'static, _> {
             let stopped = self.dispatcher.on_lane(key, async move |engine| {
                 let Some(lane) = engine.lanes().written(key).await else { return LaneError::Closed };
                 lane.stopped().await;
-                lane.failure().unwrap_or(LaneError::Closed)
+                match lane.failure() {
+                    // A corrupt lane stays open, so that its intact data can be read.
+                    Some(LaneError::Corrupt(_)) => {
+                        lane.closed().await;
+                        LaneError::Closed
+                    }
+                    failure => failure.unwrap_or(LaneError::Closed),
+                }
             });
-            Box::pin(async move {
-                // A corrupt lane stays open, so that its intact data can be read.
-                let error = stopped.await.ok().filter(|error| !matches!(error, LaneError::Corrupt(_)))?;
-                Some(LaneFailure {
-                    cause: error.to_string(),
-                    is_of_commit: super::error::is_commit_failure(&error),
-                })
-            })
+            Box::pin(async move { Some(stopped.await.ok()?.to_string()) })
         };
         lanes.iter().map(|lane| watch(lane.key)).collect()
+    }
+
+    /// Returns true if the failed lanes of a group still serve reads, and could not be opened again under `epoch`.
+    pub async fn must_stay_open(&self, id: GroupId, epoch: u64) -> bool {
+        let Ok(failures) = self.on_lanes(id, async |lane| lane.failure()).await else { return false };
+        let Some(failures) = failures.into_iter().collect::<Option<Vec<_>>>() else { return false };
+        let state = self.control.state();
+        let Some((_, group)) = state.group_by_id(id) else { return false };
+        // Elsewhere it might open, but only a closed group is handed over.
+        if !group.can_fail_over() && self.inventory.check_may_open(group).await.is_err() {
+            return true;
+        }
+        // A recovery begins with the same commit.
+        failures.iter().flatten().any(super::error::is_commit_failure)
+            && self.control.issue_lane_epoch(id, 0, 0, epoch).await.is_err()
     }
 
     /// Has the lanes of an open group list their stores again, after a device of a replica node has changed.

@@ -78,7 +78,7 @@ use super::storage::rollback::RollbackDetector;
 use super::storage::snapshots::Snapshots;
 use super::storage::transfer::LaneTransfers;
 use super::storage::volumes::LogVolumes;
-pub(crate) use crate::control::storage::lanes::{CloseMode, GroupLanes, LaneFailure, Status};
+pub(crate) use crate::control::storage::lanes::{CloseMode, GroupLanes, Status};
 use crate::counters::EngineCounters;
 use crate::data::engine::{EngineSetup, SharedInventory};
 use crate::data::{Part, Reactors, VolumeSpec};

@@ -61,7 +61,7 @@ impl KnownHistory {
     }
 
     /// Returns true if the returning `store` has chunks of the open lanes and has seen changes that the pool has not.
-    /// Its chunks are then not obsolete, and only a restart may reconcile them.
+    /// Its chunks are then not obsolete, and the latest control state must be restored.
     pub fn is_behind<E: Env, D: Disk>(&self, store: &ChunkStore<E, D>) -> bool {
         let has_newer_state = store.fence_of(CURRENT_KEY) > self.current;
         let mut on_store = self.open_lanes.iter().filter(|(key, _)| store.has_lane(**key));

@@ -105,6 +105,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
     }
 
+    /// Waits until the lane is closed.
+    pub async fn closed(&self) {
+        let base = &self.0.base;
+        base.wait_until(|| base.is_closed()).await;
+    }
+
     /// Returns true if the lane has failed to write to the devices of this node, and would fail again.
     fn is_read_only(&self) -> bool {
         let cause = match self.failure() {
