@@ -44,8 +44,8 @@ impl State {
             DeviceState::Active | DeviceState::Failed => {}
         }
         let others = self.devices.active(self.local_node()).filter(|other| other.id != id).count();
-        let volumes = self.catalog.stored_volumes(self.local_node());
-        if others == 0 && volumes > 0 {
+        if others == 0 && self.catalog.stored_group_count(self.local_node()) > 0 {
+            let volumes = self.catalog.stored_volumes(self.local_node());
             let cause =
                 format!("there is no other device to move its data to (log-structured volumes: {volumes})");
             let hint = "add another device first: ashlar device add PATH";
@@ -67,13 +67,12 @@ impl State {
     /// Deletes the record of a drained or failed device. Neither counts towards the rank of its node.
     pub(super) fn remove_device(&mut self, id: Uuid, force: bool) -> Outcome {
         let state = self.devices.find(id)?.state;
-        let volumes = self.catalog.stored_volumes(self.local_node());
         match state {
             DeviceState::Removed => {
                 self.devices.remove(id);
                 Ok(vec![Event::DeviceRemoved { device: id }])
             }
-            DeviceState::Failed if force || volumes == 0 => {
+            DeviceState::Failed if force || self.catalog.stored_group_count(self.local_node()) == 0 => {
                 self.devices.remove(id);
                 Ok(vec![Event::DeviceClosed { device: id }, Event::DeviceRemoved { device: id }])
             }

@@ -157,6 +157,15 @@ impl Bench {
             9 => Action::RestoreSnapshot { snapshot, force: true },
             10 => Action::RenameVolume { volume, to: volume_name(&format!("g{}/0", self.pick(3))) },
             11 => Action::MoveGroup { group, to: node },
+            // The nodes have too few devices for more replicas.
+            12 if self.pick(3) == 0 => Action::SetGroupPolicy {
+                group,
+                compression: None,
+                replicas: Some(1),
+                erasure_code: None,
+                min_replicas: Some(1),
+                failure_domain: Some(FailureDomain::Device),
+            },
             12 | 13 => Action::SetGroupPolicy {
                 group,
                 compression: None,

@@ -104,6 +104,13 @@ impl Storage for FakeStorage {
         self.act(move |engine| assert!(engine.volumes.remove(&(group, volume))))
     }
 
+    fn delete_replicas(&self, group: GroupId, _: u8) -> LocalBoxFuture<'_, ()> {
+        self.act(move |engine| {
+            engine.volumes.retain(|(of, _)| *of != group);
+            engine.snapshots.retain(|(of, _)| *of != group);
+        })
+    }
+
     fn set_policy(&self, group: GroupId, policy: Policy) -> LocalBoxFuture<'_, ()> {
         self.act(move |engine| assert!(engine.policies.insert(group, policy).is_some()))
     }
