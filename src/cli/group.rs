@@ -173,10 +173,9 @@ fn replication(group: &GroupView) -> String {
 /// Formats the erasure code, if there is one, and the placement of the shards.
 fn erasure_code(group: &GroupView) -> Option<String> {
     let code = group.erasure_code.as_ref()?;
-    Some(match group.shard_nodes.is_empty() {
-        true => format!("{code} across devices"),
-        false => format!("{code} on {}", group.shard_nodes.join(", ")),
-    })
+    let mut nodes = group.shard_nodes.clone();
+    nodes.dedup();
+    Some(format!("{code} on {}", nodes.join(", ")))
 }
 
 fn list_table(list: &GroupList) -> String {

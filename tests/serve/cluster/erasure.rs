@@ -89,7 +89,7 @@ fn a_single_node_encodes_across_its_devices() {
     assert_fails(bed.api(), "volume create v0 --size 1GiB --ec 2+4", 2, "1 to 3 parity shards");
     bed.fill_with(1, 44 << 20, "--ec 2+1");
     run(bed.api(), "group optimize v0 --watch");
-    assert!(run(bed.api(), "group show v0").contains("2+1 across devices"));
+    assert!(run(bed.api(), "group show v0").contains("2+1 on a\n"));
     let node = bed.stop("a");
     std::fs::rename(&disks[0], dir.path("away")).unwrap();
     bed.restart("a", node);
