@@ -164,11 +164,12 @@ impl LanePlacement {
 pub(super) struct DevicePlacement {
     reactor_count: u16,
     driver_of: BTreeMap<Uuid, ReactorId>,
+    used: BTreeSet<ReactorId>,
 }
 
 impl DevicePlacement {
     pub fn new(reactor_count: u16) -> Self {
-        Self { reactor_count, driver_of: BTreeMap::new() }
+        Self { reactor_count, driver_of: BTreeMap::new(), used: BTreeSet::new() }
     }
 
     /// Returns the driver of `device`: the `required` one, or else its previous one, or else the reactor with
@@ -179,12 +180,13 @@ impl DevicePlacement {
         let driver = required.or(self.driver_of.get(&device).copied()).or_else(least_loaded);
         let driver = driver.expect("a node has a reactor");
         self.driver_of.insert(device, driver);
+        self.used.insert(driver);
         driver
     }
 
-    /// Returns the reactors that drive devices.
+    /// Returns the reactors that drive devices, or have done so. The I/O of a removed device may still hang.
     pub fn drivers(&self) -> BTreeSet<ReactorId> {
-        self.driver_of.values().copied().collect()
+        self.used.clone()
     }
 
     pub fn remove(&mut self, device: Uuid) {
@@ -214,6 +216,7 @@ mod tests {
         let placed = [0, 1, 2, 3, 1].map(|device| placement.place(Uuid::from_u128(device), None).0);
         assert_eq!(placed, [2, 1, 0, 2, 1]);
         placement.remove(Uuid::from_u128(2));
+        assert!(placement.drivers().contains(&ReactorId(0)));
         assert_eq!(placement.place(Uuid::from_u128(4), Some(ReactorId(2))), ReactorId(2));
         assert_eq!(placement.place(Uuid::from_u128(5), None), ReactorId(0));
     }
