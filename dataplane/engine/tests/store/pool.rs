@@ -678,6 +678,21 @@ async fn shadow_a_chunk(env: &SimEnv, pool: &TestPool, id: ChunkId) -> Store {
 }
 
 #[test]
+fn an_open_chunk_on_a_closed_device_is_not_displaced_by_a_duplicate() {
+    with(&[geometry(), geometry()], |env, pool, _| async move {
+        let id = chunk_id(1, 0);
+        write(&env, &pool, id, 4096, None).await.unwrap();
+        let first = pool.stores().into_iter().find(|store| store.stat(id).is_some()).unwrap();
+        pool.remove(first.device(), true).unwrap();
+        write(&env, &pool, id, 8192, None).await.unwrap();
+        let second = pool.open(id).unwrap().device();
+        pool.close(second).unwrap();
+        pool.add(first).await.unwrap();
+        assert_eq!(pool.open(id).unwrap().device(), second);
+    });
+}
+
+#[test]
 fn a_shadowed_chunk_is_swept_once_its_replacement_is_sealed() {
     with(&[geometry(), geometry()], |env, pool, _| async move {
         let id = chunk_id(1, 0);

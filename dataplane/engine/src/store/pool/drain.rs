@@ -85,6 +85,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
                 MoveResult::Skipped => {}
                 MoveResult::Unreadable => drained.unreadable.push(location.id),
                 MoveResult::NoTarget(error) => {
+                    self.inner.note_change();
                     return Err(PoolError::NoTarget { device, left: sealed.len() - index, error });
                 }
             }

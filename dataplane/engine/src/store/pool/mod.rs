@@ -204,7 +204,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// Adds a store of the pool's own reactor, and its chunks.
     ///
     /// # Errors
-    /// [`PoolError`]; the pool is then unchanged.
+    /// As [`Self::adopt`].
     pub async fn add(&self, store: ChunkStore<E, D>) -> Result<Added, PoolError> {
         self.adopt(self.inner.driver.attach(store)).await
     }
@@ -212,7 +212,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// Adds a store of any reactor, and its chunks. Several stores may be added at once.
     ///
     /// # Errors
-    /// [`PoolError`]; the pool is then unchanged, and the store is released.
+    /// [`PoolError`]; the store is then released. The pool may have adopted its fences, but none of its chunks.
     pub async fn adopt(&self, mut attachment: Attachment) -> Result<Added, PoolError> {
         let (inner, fences) = (&self.inner, std::mem::take(&mut attachment.fences));
         let member = PoolDevice::new(&inner.driver, &inner.detacher, attachment);
@@ -419,7 +419,10 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let other = location.get().map(|(_, other)| other.stat);
         let is_equal = stat.sealed.is_some() && other == Some(stat);
         let is_other_sealed = other.is_some_and(|other| other.sealed.is_some());
-        let is_other_writable = self.member(location.device()).is_ok_and(|member| member.is_open());
+        // An open chunk may have a writer, whose appends name its place. It keeps that while its device is drained.
+        let is_other_writable = self
+            .member(location.device())
+            .is_ok_and(|other| if is_other_sealed { other.is_open() } else { !other.info().failed });
         // The new store stays closed until all its chunks are registered, so `is_open` does not apply.
         let is_writable = !member.info().failed;
         let other_epoch = other.map_or(Epoch(0), |other| other.epoch);
