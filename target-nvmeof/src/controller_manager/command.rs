@@ -5,6 +5,8 @@ use ashlar_env::clock::Instant;
 use crate::wire::sqe::{Fuse, admin, fabrics};
 use crate::wire::{Cqe, Sqe, Status};
 
+use super::identify::reports_usage;
+use super::property::Change;
 use super::response::{Outcome, Reply, Response};
 use super::transfer::{QueueKind, data_transfer};
 use super::{ConnectionId, ControllerManager, Effect, Queue};
@@ -24,6 +26,16 @@ impl ControllerManager {
         if let Some(queue) = self.queues.get(&connection) {
             self.deliver_events(queue.cntlid);
         }
+    }
+
+    /// Returns the subsystem NQN and NSID if `sqe` is an Identify that reports the NUSE of a thin namespace.
+    /// The caller measures that namespace and calls [`Self::set_allocated_blocks`] before [`Self::command`].
+    #[must_use]
+    pub fn needs_usage(&self, connection: ConnectionId, sqe: &Sqe) -> Option<(&str, u32)> {
+        let (cntlid, nsid) =
+            (self.queues.get(&connection).filter(|_| reports_usage(sqe))?.cntlid, sqe.nsid.get());
+        let is_thin = self.active_namespace(cntlid, nsid).ok()?.volume.thin;
+        is_thin.then_some((self.controller(cntlid).subsystem.as_str(), nsid))
     }
 
     pub(super) fn complete(
@@ -69,21 +81,46 @@ impl ControllerManager {
             fabrics::CONNECT => Err(Status::COMMAND_SEQUENCE_ERROR),
             // Property Get and Property Set are valid only on the admin queue.
             _ if qid != 0 => Err(Status::INVALID_OPCODE),
-            fabrics::PROPERTY_GET => self.property_get(cntlid, sqe),
+            fabrics::PROPERTY_GET => {
+                let controller = self.controller(cntlid);
+                let is_draining = self.draining.values().any(|admin| *admin == controller.admin);
+                controller.properties.get(sqe, &self.config.limits, is_draining)
+            }
             fabrics::PROPERTY_SET => self.property_set(cntlid, sqe, now),
             // OFCS does not advertise Disconnect.
             _ => Err(Status::INVALID_OPCODE),
         }
     }
 
+    fn property_set(&mut self, cntlid: u16, sqe: &Sqe, now: Instant) -> Outcome {
+        let controller = self.controller_mut(cntlid);
+        match controller.properties.set(sqe)? {
+            Change::None => {}
+            Change::Enabled => controller.set_ready(true),
+            Change::ShutDown => controller.set_ready(false),
+            Change::Reset => {
+                // Commands of the old queues may still be in flight, so the reset starts a new session.
+                let session = self.new_session();
+                self.controller_mut(cntlid).reset(session, now);
+                self.close_io_queues(cntlid);
+            }
+        }
+        self.restart_keep_alive(cntlid, now);
+        Ok(Response::DONE.into())
+    }
+
     fn admin(&mut self, cntlid: u16, sqe: &Sqe, data: &[u8], now: Instant) -> Outcome {
         match sqe.opcode {
-            admin::IDENTIFY => self.identify(cntlid, sqe),
+            admin::IDENTIFY => {
+                let controller = self.controllers.get_mut(&cntlid).expect("every queue has a controller");
+                let subsystem = controller.subsystem_in(&self.targets);
+                self.identify.execute(&self.config, controller, subsystem, sqe)
+            }
             admin::GET_LOG_PAGE => self.get_log_page(cntlid, sqe, now),
             admin::GET_FEATURES => self.get_features(cntlid, sqe, now),
             admin::SET_FEATURES => self.set_features(cntlid, sqe, data, now),
             admin::ASYNC_EVENT => self.async_event_request(cntlid, sqe.cid.get()),
-            admin::KEEP_ALIVE if self.controller(cntlid).keep_alive.timeout_ms == 0 => {
+            admin::KEEP_ALIVE if self.controller(cntlid).keep_alive_ms == 0 => {
                 Err(Status::KEEP_ALIVE_INVALID)
             }
             admin::KEEP_ALIVE => Ok(Response::DONE.into()),

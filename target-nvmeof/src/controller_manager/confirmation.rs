@@ -10,13 +10,10 @@
 //! Linux reuses its one CID, so it needs one round trip. No host needs more than [`AERS_MAX`].
 
 use std::collections::VecDeque;
-use std::sync::atomic::Ordering;
 
 use ashlar_env::clock::Instant;
 use ashlar_target_common::confirmation::{Confirmation, ProbeHistory};
 
-use super::ControllerManager;
-use super::controller::Controller;
 use crate::limits::AERS_MAX;
 
 /// DW0 of a probe: a One-Shot event (type 4h), which has no log page and is not masked, with event information
@@ -24,12 +21,12 @@ use crate::limits::AERS_MAX;
 /// read a log page, and each of the other types would make it send a uevent.
 pub(super) const PROBE_RESULT: u32 = 0x00_FF_04;
 
-/// A requested confirmation; see [`ControllerManager::confirm`].
+/// A requested confirmation; see [`ControllerManager::confirm`](super::ControllerManager::confirm).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
-    cntlid: u16,
-    session: u64,
-    number: u64,
+    pub(super) cntlid: u16,
+    pub(super) session: u64,
+    pub(super) number: u64,
 }
 
 /// The confirmations of one controller. They are numbered from 1 in the order of their requests.
@@ -47,6 +44,26 @@ pub(super) struct Probes {
 }
 
 impl Probes {
+    /// Starts a confirmation, and returns its number. `last_traffic` is the time of the host's latest command.
+    pub fn request(&mut self, now: Instant, last_traffic: Instant) -> u64 {
+        self.history.record_request(now, last_traffic);
+        (self.requested, self.is_due) = (self.requested + 1, true);
+        self.requested
+    }
+
+    /// Returns the state of confirmation `number`.
+    pub fn state(&self, number: u64, has_enabled_events: bool) -> Confirmation {
+        // Linux enables events before it starts I/O, but its first write may overtake its first request.
+        let uses_events = self.has_had_request || has_enabled_events;
+        if self.proven >= number {
+            Confirmation::Proven
+        } else if !uses_events || self.history.ignores_probes() {
+            Confirmation::Unprovable
+        } else {
+            Confirmation::Pending
+        }
+    }
+
     pub fn is_due(&self) -> bool {
         self.is_due
     }
@@ -69,52 +86,5 @@ impl Probes {
             self.history.record_answer();
         }
         self.is_due = self.proven < self.requested;
-    }
-}
-
-impl ControllerManager {
-    fn controller_of(&self, session: u64) -> Option<&Controller> {
-        self.controllers.values().find(|controller| controller.session == session)
-    }
-
-    /// Starts a confirmation of `session`. Returns `None` if the session has ended. Concurrent confirmations
-    /// share round trips.
-    pub fn confirm(&mut self, session: u64, now: Instant) -> Option<Ticket> {
-        let cntlid = self.controller_of(session)?.cntlid;
-        let controller = self.controller_mut(cntlid);
-        let last_traffic = Instant(controller.shared.last_traffic_ns.load(Ordering::Relaxed));
-        let probes = &mut controller.events.probes;
-        probes.history.record_request(now, last_traffic);
-        probes.requested += 1;
-        probes.is_due = true;
-        let ticket = Ticket { cntlid, session, number: probes.requested };
-        self.deliver_events(cntlid);
-        Some(ticket)
-    }
-
-    /// Returns the state of a confirmation. Any other call may change it.
-    #[must_use]
-    pub fn confirmation(&self, ticket: Ticket) -> Confirmation {
-        let controller = self.controllers.get(&ticket.cntlid);
-        let Some(controller) = controller.filter(|controller| controller.session == ticket.session) else {
-            return Confirmation::Ended;
-        };
-        let probes = &controller.events.probes;
-        // Linux enables events before it starts I/O, but its first write may overtake its first request.
-        let uses_events = probes.has_had_request || controller.events.configuration != 0;
-        if probes.proven >= ticket.number {
-            Confirmation::Proven
-        } else if !uses_events || probes.history.ignores_probes() {
-            Confirmation::Unprovable
-        } else {
-            Confirmation::Pending
-        }
-    }
-
-    /// Terminates the controller of `session`, if it still exists.
-    pub fn end_session(&mut self, session: u64) {
-        if let Some(cntlid) = self.controller_of(session).map(|controller| controller.cntlid) {
-            self.terminate_controller(cntlid);
-        }
     }
 }

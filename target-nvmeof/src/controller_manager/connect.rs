@@ -21,7 +21,7 @@ use super::controller::Controller;
 use super::error_log::ErrorLog;
 use super::events::Events;
 use super::features::Features;
-use super::keep_alive::KeepAlive;
+use super::keep_alive::round_timeout;
 use super::property::Properties;
 use super::reservation::Notifications;
 use super::{
@@ -344,7 +344,7 @@ impl ControllerManager {
             events: Events::new(discovery),
             errors: ErrorLog::default(),
             notifications: Notifications::default(),
-            keep_alive: KeepAlive::new(request.command.keep_alive_ms.get()),
+            keep_alive_ms: round_timeout(request.command.keep_alive_ms.get()),
             pending_reservations: BTreeMap::new(),
             identified: false,
         };

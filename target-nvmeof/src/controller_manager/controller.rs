@@ -8,12 +8,11 @@ use std::sync::atomic::Ordering;
 use ashlar_env::clock::Instant;
 use ashlar_env::reservation::HostId;
 
-use crate::view::TlsPeer;
+use crate::view::{Subsystem, Targets, TlsPeer};
 
 use super::error_log::ErrorLog;
 use super::events::Events;
 use super::features::Features;
-use super::keep_alive::KeepAlive;
 use super::property::Properties;
 use super::reservation::Notifications;
 use super::{ConnectionId, ControllerShared};
@@ -49,7 +48,8 @@ pub(super) struct Controller {
     pub events: Events,
     pub errors: ErrorLog,
     pub notifications: Notifications,
-    pub keep_alive: KeepAlive,
+    /// Effective KATO in milliseconds; 0 if disabled.
+    pub keep_alive_ms: u32,
     /// True if the host has read Identify Controller since it enabled the controller.
     pub identified: bool,
     /// Outstanding Get and Set Features commands forwarded to a volume ([`super::Effect::Reserve`]), by CID.
@@ -57,6 +57,11 @@ pub(super) struct Controller {
 }
 
 impl Controller {
+    /// Returns the controller's subsystem, or `None` for a discovery controller.
+    pub fn subsystem_in<'a>(&self, targets: &'a Targets) -> Option<&'a Subsystem> {
+        if self.discovery { None } else { targets.subsystems.get(&self.subsystem) }
+    }
+
     /// Clears the state that a Controller Level Reset clears (Base, section 3.7.2).
     pub fn reset(&mut self, session: u64, now: Instant) {
         self.session = session;

@@ -2,13 +2,10 @@
 
 use std::collections::VecDeque;
 
-use ashlar_env::clock::Instant;
 use zerocopy::{FromZeros, IntoBytes};
 
 use crate::wire::Status;
 use crate::wire::log::ErrorEntry;
-
-use super::{ConnectionId, ControllerManager};
 
 /// Number of most recent entries retained (ELPE + 1).
 pub(super) const ERROR_ENTRIES_MAX: usize = 64;
@@ -43,7 +40,7 @@ pub(super) struct ErrorLog {
 }
 
 impl ErrorLog {
-    fn add(&mut self, error: &IoError) {
+    pub fn add(&mut self, error: &IoError) {
         self.count += 1;
         if matches!(error.status, Status::WRITE_FAULT | Status::UNRECOVERED_READ) {
             self.media += 1;
@@ -67,15 +64,5 @@ impl ErrorLog {
         let mut page: Vec<u8> = self.entries.iter().flat_map(|entry| entry.as_bytes()).copied().collect();
         page.resize(ERROR_ENTRIES_MAX * size_of::<ErrorEntry>(), 0);
         page
-    }
-}
-
-impl ControllerManager {
-    /// Records a failed I/O command in the error log of the connection's controller.
-    pub fn io_error(&mut self, connection: ConnectionId, entry: IoError, _now: Instant) {
-        if let Some(queue) = self.queues.get(&connection) {
-            let cntlid = queue.cntlid;
-            self.controller_mut(cntlid).errors.add(&entry);
-        }
     }
 }

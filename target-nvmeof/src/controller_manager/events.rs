@@ -6,12 +6,16 @@
 //! already included the change.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::atomic::Ordering;
+
+use ashlar_env::clock::Instant;
+use ashlar_target_common::confirmation::Confirmation;
 
 use crate::limits::AERS_MAX;
 use crate::wire::Status;
 use crate::wire::log::lid;
 
-use super::confirmation::{PROBE_RESULT, Probes};
+use super::confirmation::{PROBE_RESULT, Probes, Ticket};
 use super::response::{Outcome, Reply};
 use super::{ConnectionId, ControllerManager, Queue};
 
@@ -87,7 +91,7 @@ pub(super) struct Events {
     requests: VecDeque<u16>,
     slots: [Slot; KINDS.len()],
     pub changed: ChangedNamespaces,
-    pub probes: Probes,
+    probes: Probes,
 }
 
 impl Events {
@@ -210,6 +214,26 @@ impl ControllerManager {
         if let Some(&Queue { cntlid, qid: 0 }) = self.queues.get(&connection) {
             self.controller_mut(cntlid).events.requests.retain(|request| *request != cid);
         }
+    }
+
+    /// Starts a confirmation of `session`. Returns `None` if the session has ended. Concurrent confirmations
+    /// share round trips.
+    pub fn confirm(&mut self, session: u64, now: Instant) -> Option<Ticket> {
+        let cntlid = self.cntlid_of(session)?;
+        let controller = self.controller_mut(cntlid);
+        let last_traffic = Instant(controller.shared.last_traffic_ns.load(Ordering::Relaxed));
+        let number = controller.events.probes.request(now, last_traffic);
+        self.deliver_events(cntlid);
+        Some(Ticket { cntlid, session, number })
+    }
+
+    /// Returns the state of a confirmation. Any other call may change it.
+    #[must_use]
+    pub fn confirmation(&self, ticket: Ticket) -> Confirmation {
+        let controller = self.controllers.get(&ticket.cntlid).filter(|it| it.session == ticket.session);
+        controller.map_or(Confirmation::Ended, |it| {
+            it.events.probes.state(ticket.number, it.events.configuration != 0)
+        })
     }
 
     /// Completes outstanding Asynchronous Event Requests with pending events.

@@ -7,7 +7,7 @@ use crate::wire::feature::{HOST_BEHAVIOR_BYTES, HOST_ID_BYTES, Select, TIMESTAMP
 use crate::wire::{Sqe, Status};
 
 use super::ControllerManager;
-use super::keep_alive::KeepAlive;
+use super::keep_alive::round_timeout;
 use super::reservation::Persistence;
 use super::response::{Outcome, Response};
 
@@ -154,7 +154,7 @@ impl ControllerManager {
             fid::QUEUES => queues(controller.io_queues_allocated),
             fid::WRITE_ATOMICITY => features.write_atomicity,
             fid::ASYNC_EVENTS => controller.events.configuration,
-            fid::KEEP_ALIVE => controller.keep_alive.timeout_ms,
+            fid::KEEP_ALIVE => controller.keep_alive_ms,
             fid::TIMESTAMP => {
                 return Ok(Response::data(features.timestamp.read(now).as_bytes(), TIMESTAMP_BYTES).into());
             }
@@ -199,7 +199,7 @@ impl ControllerManager {
         match feature {
             fid::QUEUES => return self.set_queues(cntlid, value),
             fid::KEEP_ALIVE => {
-                self.controller_mut(cntlid).keep_alive.timeout_ms = KeepAlive::round(value);
+                self.controller_mut(cntlid).keep_alive_ms = round_timeout(value);
                 self.restart_keep_alive(cntlid, now);
             }
             fid::ASYNC_EVENTS => self.controller_mut(cntlid).events.configure(value)?,

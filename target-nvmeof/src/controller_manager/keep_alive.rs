@@ -4,13 +4,13 @@
 //! expires, so a controller is terminated between 1x and 2x KATO after its last command. This is safe for
 //! hosts that wait 3x KATO before retrying commands, as traffic-based keep-alive requires.
 
-use std::time::Duration;
-
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use ashlar_env::clock::Instant;
 
-use super::ControllerManager;
+use super::controller::Controller;
 
 /// Timer granularity in units of 100 ms (KAS): 1 s.
 pub(super) const KAS: u16 = 10;
@@ -23,97 +23,92 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A timer that fires this late indicates that the node itself was paused, so the host is not at fault.
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// The timer of one controller.
-#[derive(Debug)]
-pub(super) struct KeepAlive {
-    /// Effective KATO in milliseconds; 0 if disabled.
-    pub timeout_ms: u32,
-    /// When the timer expires.
+/// Rounds a KATO up to the timer granularity and clamps it to the maximum.
+pub(super) fn round_timeout(requested_ms: u32) -> u32 {
+    let rounded = u64::from(requested_ms).next_multiple_of(GRANULARITY_MS);
+    rounded.min(TIMEOUT_MAX_MS) as u32
+}
+
+/// A running timer.
+#[derive(Clone, Copy, Debug)]
+struct Timer {
     deadline: Instant,
-    /// The controller's entry in the controller manager's timers.
-    pub armed: Option<Instant>,
+    /// Its time in the queue, which is no later than the deadline.
+    check_at: Instant,
     /// True if the timer was extended once because the node was paused, and no command has arrived since.
-    extended: bool,
+    is_extended: bool,
 }
 
-impl KeepAlive {
-    pub fn new(requested_ms: u32) -> Self {
-        Self {
-            timeout_ms: Self::round(requested_ms),
-            deadline: Instant::FAR_FUTURE,
-            armed: None,
-            extended: false,
-        }
-    }
-
-    /// Rounds a KATO up to the timer granularity and clamps it to the maximum.
-    pub fn round(requested_ms: u32) -> u32 {
-        let rounded = u64::from(requested_ms).next_multiple_of(GRANULARITY_MS);
-        rounded.min(TIMEOUT_MAX_MS) as u32
-    }
+/// The running timers of all controllers, by CNTLID.
+#[derive(Debug, Default)]
+pub(super) struct KeepAliveTimers {
+    timers: BTreeMap<u16, Timer>,
+    /// One entry per timer. A restart that only postpones the deadline leaves it in place.
+    queue: BTreeSet<(Instant, u16)>,
 }
 
-impl ControllerManager {
-    /// Returns when to call [`Self::tick`]. Any other call may change the deadline.
-    #[must_use]
+impl KeepAliveTimers {
+    /// Returns when to call [`Self::expire`].
     pub fn next_deadline(&self) -> Instant {
-        self.timers.first().map_or(Instant::FAR_FUTURE, |&(at, _)| at)
+        self.queue.first().map_or(Instant::FAR_FUTURE, |&(at, _)| at)
     }
 
-    /// Terminates the controllers whose timers have expired.
-    pub fn tick(&mut self, now: Instant) {
-        let paused = now.since(self.next_deadline()) > PAUSE_THRESHOLD;
-        // The loop terminates: each entry is either re-armed in the future or removed.
-        while let Some(&(at, cntlid)) = self.timers.first() {
-            if at > now {
-                return;
-            }
-            self.timers.remove(&(at, cntlid));
-            let controller = self.controller_mut(cntlid);
-            controller.keep_alive.armed = None;
-            if controller.keep_alive.deadline > now {
-                self.arm(cntlid);
-            } else if controller.shared.traffic.swap(false, Ordering::Relaxed) {
-                self.restart_keep_alive(cntlid, now);
-            } else if paused && !controller.keep_alive.extended {
-                self.restart_keep_alive(cntlid, now);
-                self.controller_mut(cntlid).keep_alive.extended = true;
-            } else {
-                self.terminate_controller(cntlid);
-            }
-        }
-    }
-
-    /// Restarts the timer after host activity.
-    pub(super) fn restart_keep_alive(&mut self, cntlid: u16, now: Instant) {
-        let controller = self.controller_mut(cntlid);
-        let timeout_ms = controller.keep_alive.timeout_ms;
-        controller.shared.keep_alive_ms.store(timeout_ms, Ordering::Relaxed);
-        let cannot_do_io = controller.discovery || !controller.shared.is_ready();
-        let timeout = match timeout_ms {
-            0 if cannot_do_io => Some(IDLE_TIMEOUT),
-            0 => None,
-            ms => Some(Duration::from_millis(u64::from(ms))),
+    /// Restarts the timer of a controller after host activity, or stops it if the controller needs none.
+    pub fn restart(&mut self, controller: &Controller, now: Instant) {
+        controller.shared.keep_alive_ms.store(controller.keep_alive_ms, Ordering::Relaxed);
+        let timeout = match controller.keep_alive_ms {
+            0 if controller.discovery || !controller.shared.is_ready() => IDLE_TIMEOUT,
+            0 => return self.stop(controller.cntlid),
+            ms => Duration::from_millis(u64::from(ms)),
         };
-        controller.keep_alive.extended = false;
-        controller.keep_alive.deadline = timeout.map_or(Instant::FAR_FUTURE, |timeout| now.plus(timeout));
-        self.arm(cntlid);
+        let deadline = now.plus(timeout);
+        match self.timers.get_mut(&controller.cntlid) {
+            Some(timer) if timer.check_at <= deadline => {
+                (timer.deadline, timer.is_extended) = (deadline, false)
+            }
+            _ => self.start(controller.cntlid, deadline, false),
+        }
     }
 
-    /// Ensures that the controller manager has a timer entry for the controller no later than its deadline.
-    fn arm(&mut self, cntlid: u16) {
-        let keep_alive = &mut self.controllers.get_mut(&cntlid).expect("the controller exists").keep_alive;
-        let deadline = keep_alive.deadline;
-        match keep_alive.armed {
-            Some(at) if at <= deadline => return,
-            Some(at) => {
-                self.timers.remove(&(at, cntlid));
+    fn start(&mut self, cntlid: u16, deadline: Instant, is_extended: bool) {
+        self.stop(cntlid);
+        self.timers.insert(cntlid, Timer { deadline, check_at: deadline, is_extended });
+        self.queue.insert((deadline, cntlid));
+    }
+
+    pub fn stop(&mut self, cntlid: u16) {
+        if let Some(timer) = self.timers.remove(&cntlid) {
+            self.queue.remove(&(timer.check_at, cntlid));
+        }
+    }
+
+    /// Stops the timers that have expired, and returns their CNTLIDs.
+    pub fn expire(&mut self, controllers: &BTreeMap<u16, Controller>, now: Instant) -> Vec<u16> {
+        let was_paused = now.since(self.next_deadline()) > PAUSE_THRESHOLD;
+        let mut expired = Vec::new();
+        // The loop terminates: each timer is either queued for the future or stopped.
+        while let Some(&(_, cntlid)) = self.queue.first().filter(|(at, _)| *at <= now) {
+            let (controller, Timer { deadline, is_extended, .. }) =
+                (&controllers[&cntlid], self.timers[&cntlid]);
+            self.stop(cntlid);
+            if deadline > now {
+                self.start(cntlid, deadline, is_extended);
+            } else if controller.shared.traffic.swap(false, Ordering::Relaxed) {
+                self.restart(controller, now);
+            } else if was_paused && !is_extended {
+                self.restart(controller, now);
+                self.timers.entry(cntlid).and_modify(|timer| timer.is_extended = true);
+            } else {
+                expired.push(cntlid);
             }
-            None => {}
         }
-        keep_alive.armed = (deadline != Instant::FAR_FUTURE).then_some(deadline);
-        if keep_alive.armed.is_some() {
-            self.timers.insert((deadline, cntlid));
-        }
+        expired
+    }
+
+    /// Returns the number of running timers.
+    #[cfg(test)]
+    pub fn count(&self) -> usize {
+        assert_eq!(self.timers.len(), self.queue.len());
+        self.timers.len()
     }
 }

@@ -40,7 +40,7 @@ mod transfer;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -52,7 +52,7 @@ use ashlar_env::volume::Issuer;
 pub use ashlar_target_common::dispatcher::ConnectionId;
 
 use crate::limits::Limits;
-use crate::view::Targets;
+use crate::view::{Namespace, Subsystem, Targets};
 use crate::wire::authentication::AUTHENTICATION_REQUIRED;
 use crate::wire::{Cqe, Status};
 
@@ -61,6 +61,8 @@ use config::SubsystemState;
 pub use confirmation::Ticket;
 pub use connect::{Endpoints, parse_nqns};
 use controller::Controller;
+use identify::Identify;
+use keep_alive::KeepAliveTimers;
 
 pub use error_log::IoError;
 pub use report::ControllerReport;
@@ -218,14 +220,12 @@ pub struct ControllerManager {
     authentications: Authentications,
     /// The I/O queues that a reset has closed and that may still have operations in flight, with their admin queues.
     draining: BTreeMap<ConnectionId, ConnectionId>,
-    /// One entry per controller with a running timer: the time to check it, no later than its deadline.
-    timers: BTreeSet<(Instant, u16)>,
+    timers: KeepAliveTimers,
     effects: VecDeque<Effect>,
     cntlid_next: u16,
     session_next: u64,
     discovery_generation: u64,
-    /// The latest measurement of each thin volume that a host has identified (NUSE).
-    allocated_blocks: BTreeMap<VolumeId, u64>,
+    identify: Identify,
 }
 
 impl ControllerManager {
@@ -246,12 +246,12 @@ impl ControllerManager {
             queues: BTreeMap::new(),
             authentications: Authentications::default(),
             draining: BTreeMap::new(),
-            timers: BTreeSet::new(),
+            timers: KeepAliveTimers::default(),
             effects: VecDeque::new(),
             cntlid_next: config.cntlid_min,
             session_next: config.first_session,
             discovery_generation: config.first_session.max(1),
-            allocated_blocks: BTreeMap::new(),
+            identify: Identify::default(),
             config,
         }
     }
@@ -287,6 +287,72 @@ impl ControllerManager {
         self.effects.pop_front()
     }
 
+    /// Returns when to call [`Self::tick`]. Any other call may change the deadline.
+    #[must_use]
+    pub fn next_deadline(&self) -> Instant {
+        self.timers.next_deadline()
+    }
+
+    /// Terminates the controllers whose timers have expired.
+    pub fn tick(&mut self, now: Instant) {
+        for cntlid in self.timers.expire(&self.controllers, now) {
+            self.terminate_controller(cntlid);
+        }
+    }
+
+    /// Terminates the controller of `session`, if it still exists.
+    pub fn end_session(&mut self, session: u64) {
+        if let Some(cntlid) = self.cntlid_of(session) {
+            self.terminate_controller(cntlid);
+        }
+    }
+
+    /// Records a failed I/O command in the error log of the connection's controller.
+    pub fn io_error(&mut self, connection: ConnectionId, entry: IoError, _now: Instant) {
+        if let Some(queue) = self.queues.get(&connection) {
+            let cntlid = queue.cntlid;
+            self.controller_mut(cntlid).errors.add(&entry);
+        }
+    }
+
+    /// Sets the NUSE of `volume`, in its logical blocks, until the next call.
+    pub fn set_allocated_blocks(&mut self, volume: VolumeId, blocks: u64) {
+        self.identify.set_allocated_blocks(volume, Some(blocks));
+    }
+
+    /// Drops the NUSE of a deleted volume.
+    pub fn forget_volume(&mut self, volume: VolumeId) {
+        self.identify.set_allocated_blocks(volume, None);
+    }
+
+    /// Returns the status of all controllers, ordered by CNTLID.
+    #[must_use]
+    pub fn report(&self) -> Vec<ControllerReport> {
+        self.controllers
+            .values()
+            .map(|it| ControllerReport::of(it, &self.authentications, &self.targets))
+            .collect()
+    }
+
+    fn restart_keep_alive(&mut self, cntlid: u16, now: Instant) {
+        self.timers.restart(&self.controllers[&cntlid], now);
+    }
+
+    fn cntlid_of(&self, session: u64) -> Option<u16> {
+        self.controllers.values().find(|it| it.session == session).map(|it| it.cntlid)
+    }
+
+    fn subsystem_of(&self, cntlid: u16) -> Option<&Subsystem> {
+        self.controller(cntlid).subsystem_in(&self.targets)
+    }
+
+    /// Returns an active namespace of the controller's subsystem. Fails with Invalid Namespace or Format for
+    /// any other NSID, and with Invalid Field in Command on a discovery controller.
+    fn active_namespace(&self, cntlid: u16, nsid: u32) -> Result<&Namespace, Status> {
+        let subsystem = self.subsystem_of(cntlid).ok_or(Status::INVALID_FIELD)?;
+        identify::find(subsystem, nsid)?.ok_or(Status::INVALID_NAMESPACE)
+    }
+
     fn close(&mut self, connection: ConnectionId) {
         self.authentications.remove(connection);
         self.effects.push_back(Effect::Close { connection });
@@ -304,9 +370,7 @@ impl ControllerManager {
     fn terminate_controller(&mut self, cntlid: u16) {
         let Some(controller) = self.controllers.remove(&cntlid) else { return };
         controller.shared.terminate();
-        if let Some(at) = controller.keep_alive.armed {
-            self.timers.remove(&(at, cntlid));
-        }
+        self.timers.stop(cntlid);
         for &connection in controller.io.values().chain([&controller.admin]) {
             // A connection that has already disconnected is no longer in the map.
             if self.queues.remove(&connection).is_some() {

@@ -10,13 +10,10 @@
 //!
 //! Setting SHN together with EN = 0 also shuts the controller down.
 
-use ashlar_env::clock::Instant;
-
 use crate::limits::Limits;
 use crate::wire::fabrics::property;
 use crate::wire::{Sqe, Status};
 
-use super::ControllerManager;
 use super::response::{Outcome, Response};
 
 /// VS: 1.4.
@@ -71,8 +68,31 @@ impl Properties {
         Self { configuration: 0, state: State::Disabled, discovery }
     }
 
+    /// Executes Property Get (Base, section 6.5). `is_draining` is true while commands from before a reset may
+    /// still take effect, which RDY = 0 would deny.
+    pub fn get(&self, sqe: &Sqe, limits: &Limits, is_draining: bool) -> Outcome {
+        let command = sqe.as_property();
+        let value = match (command.attributes & 7, command.offset.get()) {
+            (1, property::CAPABILITIES) => capabilities(limits),
+            (0, property::VERSION) => u64::from(VERSION),
+            (0, property::CONFIGURATION) => u64::from(self.configuration),
+            (0, property::STATUS) => u64::from(self.status() | if is_draining { csts::READY } else { 0 }),
+            _ => return Err(Status::INVALID_FIELD),
+        };
+        Ok(Response { dw0: value as u32, dw1: (value >> 32) as u32, data: None }.into())
+    }
+
+    /// Executes Property Set (Base, section 6.6). Only CC is writable.
+    pub fn set(&mut self, sqe: &Sqe) -> Result<Change, Status> {
+        let command = sqe.as_property();
+        if command.attributes & 7 != 0 || command.offset.get() != property::CONFIGURATION {
+            return Err(Status::INVALID_FIELD);
+        }
+        Ok(self.configure(command.value.get() as u32))
+    }
+
     /// Returns CSTS. Unused bits are always zero, so the value never looks like a removed device (all ones).
-    pub fn status(&self) -> u32 {
+    fn status(&self) -> u32 {
         match self.state {
             State::Disabled => 0,
             State::Ready => csts::READY,
@@ -82,7 +102,7 @@ impl Properties {
     }
 
     /// Writes CC.
-    pub fn configure(&mut self, value: u32) -> Change {
+    fn configure(&mut self, value: u32) -> Change {
         self.configuration = value;
         let enable = value & cc::ENABLE != 0;
         let shutdown = value & cc::SHUTDOWN != 0;
@@ -121,47 +141,4 @@ fn capabilities(limits: &Limits) -> u64 {
     let timeout_500_ms = 15 << 24;
     let nvm_command_set = 1 << 37;
     mqes | contiguous_queues | timeout_500_ms | nvm_command_set
-}
-
-impl ControllerManager {
-    /// Executes Property Get (Base, section 6.5).
-    pub(super) fn property_get(&self, cntlid: u16, sqe: &Sqe) -> Outcome {
-        let command = sqe.as_property();
-        let controller = self.controller(cntlid);
-        let properties = &controller.properties;
-        let value = match (command.attributes & 7, command.offset.get()) {
-            (1, property::CAPABILITIES) => capabilities(&self.config.limits),
-            (0, property::VERSION) => u64::from(VERSION),
-            (0, property::CONFIGURATION) => u64::from(properties.configuration),
-            (0, property::STATUS) => {
-                // RDY = 0 tells the host that no command from before the reset can still take effect.
-                let is_draining = self.draining.values().any(|admin| *admin == controller.admin);
-                u64::from(properties.status() | if is_draining { csts::READY } else { 0 })
-            }
-            _ => return Err(Status::INVALID_FIELD),
-        };
-        Ok(Response { dw0: value as u32, dw1: (value >> 32) as u32, data: None }.into())
-    }
-
-    /// Executes Property Set (Base, section 6.6). Only CC is writable.
-    pub(super) fn property_set(&mut self, cntlid: u16, sqe: &Sqe, now: Instant) -> Outcome {
-        let command = sqe.as_property();
-        if command.attributes & 7 != 0 || command.offset.get() != property::CONFIGURATION {
-            return Err(Status::INVALID_FIELD);
-        }
-        let controller = self.controller_mut(cntlid);
-        match controller.properties.configure(command.value.get() as u32) {
-            Change::None => {}
-            Change::Enabled => controller.set_ready(true),
-            Change::ShutDown => controller.set_ready(false),
-            Change::Reset => {
-                // Commands of the old queues may still be in flight, so the reset starts a new session.
-                let session = self.new_session();
-                self.controller_mut(cntlid).reset(session, now);
-                self.close_io_queues(cntlid);
-            }
-        }
-        self.restart_keep_alive(cntlid, now);
-        Ok(Response::DONE.into())
-    }
 }

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use ashlar_env::clock::Instant;
 use ashlar_env::reservation::HostId;
 
-use super::{ControllerManager, ControllerShared};
+use super::ControllerShared;
+use super::authentication::Authentications;
+use super::controller::Controller;
+use crate::view::Targets;
 
 /// Status of one controller.
 #[derive(Clone, Debug)]
@@ -41,33 +44,26 @@ pub struct ControllerReport {
     pub shared: Arc<ControllerShared>,
 }
 
-impl ControllerManager {
-    /// Returns the status of all controllers, ordered by CNTLID.
-    #[must_use]
-    pub fn report(&self) -> Vec<ControllerReport> {
-        (self.controllers.values())
-            .map(|controller| ControllerReport {
-                subsystem: controller.subsystem.clone(),
-                host_nqn: controller.host_nqn.clone(),
-                host: controller.host,
-                cntlid: controller.cntlid,
-                session: controller.session,
-                discovery: controller.discovery,
-                authenticated: self.authentications.contains(controller.admin),
-                uses_previous_key: self.targets.dhchap(&controller.host_nqn).is_some_and(|settings| {
-                    self.authentications
-                        .proven_keys(controller)
-                        .flatten()
-                        .any(|key| *key != settings.current.host)
-                }),
-                tls: controller.tls.is_some(),
-                uses_previous_tls_key: (controller.tls.as_ref())
-                    .is_some_and(|peer| self.targets.tls_keys(&peer.host_nqn).first() != Some(&peer.key)),
-                io_queues: controller.io.len() as u16,
-                keep_alive_ms: controller.keep_alive.timeout_ms,
-                connected: controller.connected,
-                shared: Arc::clone(&controller.shared),
-            })
-            .collect()
+impl ControllerReport {
+    pub(super) fn of(controller: &Controller, authentications: &Authentications, targets: &Targets) -> Self {
+        Self {
+            subsystem: controller.subsystem.clone(),
+            host_nqn: controller.host_nqn.clone(),
+            host: controller.host,
+            cntlid: controller.cntlid,
+            session: controller.session,
+            discovery: controller.discovery,
+            authenticated: authentications.contains(controller.admin),
+            uses_previous_key: targets.dhchap(&controller.host_nqn).is_some_and(|settings| {
+                authentications.proven_keys(controller).flatten().any(|key| *key != settings.current.host)
+            }),
+            tls: controller.tls.is_some(),
+            uses_previous_tls_key: (controller.tls.as_ref())
+                .is_some_and(|peer| targets.tls_keys(&peer.host_nqn).first() != Some(&peer.key)),
+            io_queues: controller.io.len() as u16,
+            keep_alive_ms: controller.keep_alive_ms,
+            connected: controller.connected,
+            shared: Arc::clone(&controller.shared),
+        }
     }
 }

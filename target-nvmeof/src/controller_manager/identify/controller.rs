@@ -7,7 +7,7 @@ use crate::controller_manager::error_log::ERROR_ENTRIES_MAX;
 use crate::controller_manager::events::{OAES_DISCOVERY, OAES_IO};
 use crate::controller_manager::keep_alive::KAS;
 use crate::controller_manager::property::VERSION;
-use crate::controller_manager::{ANA_GROUPS_MAX, ControllerManager, NAMESPACES_MAX};
+use crate::controller_manager::{ANA_GROUPS_MAX, ManagerConfig, NAMESPACES_MAX};
 use crate::limits::{ABORTS_MAX, ADMIN_QUEUE_ENTRIES_MAX, AERS_MAX, DSM_BLOCKS_ADVISED, IN_CAPSULE_BYTES};
 use crate::view::Subsystem;
 use crate::wire::identify::{IdentifyController, IdentifyControllerNvm};
@@ -43,72 +43,73 @@ const FRMW_ONE_READ_ONLY_SLOT: u8 = 1 << 0 | 1 << 1;
 const CNTRLTYPE_IO: u8 = 1;
 const CNTRLTYPE_DISCOVERY: u8 = 2;
 
-impl ControllerManager {
-    /// Builds the Identify Controller data structure.
-    pub(super) fn identify_controller(&self, controller: &Controller) -> IdentifyController {
-        let config = &self.config;
-        let mut identify = IdentifyController {
-            vid: VENDOR.into(),
-            ssvid: VENDOR.into(),
-            serial: padded(DISCOVERY_SERIAL),
-            model: padded(&config.model),
-            firmware: padded(&config.firmware),
-            ieee: OUI,
-            mdts: (config.limits.max_transfer_bytes / 4096).ilog2() as u8,
-            cntlid: controller.cntlid.into(),
-            ver: VERSION.into(),
-            acl: ABORTS_MAX - 1,
-            aerl: AERS_MAX - 1,
-            lpa: LPA_EXTENDED_DATA,
-            elpe: (ERROR_ENTRIES_MAX - 1) as u8,
-            frmw: FRMW_ONE_READ_ONLY_SLOT,
-            kas: KAS.into(),
-            ctratt: CTRATT.into(),
-            sgls: SGLS.into(),
-            ..IdentifyController::new_zeroed()
-        };
-        let name = controller.subsystem.as_bytes();
-        identify.subnqn[..name.len()].copy_from_slice(name);
-        match self.subsystem_of(controller.cntlid) {
-            Some(subsystem) => self.io(&mut identify, subsystem),
-            None => {
-                identify.cntrltype = CNTRLTYPE_DISCOVERY;
-                identify.oaes = OAES_DISCOVERY.into();
-                identify.maxcmd = ADMIN_QUEUE_ENTRIES_MAX.into();
-            }
+/// Builds the Identify Controller data structure.
+pub(super) fn identify(
+    config: &ManagerConfig,
+    controller: &Controller,
+    subsystem: Option<&Subsystem>,
+) -> IdentifyController {
+    let mut identify = IdentifyController {
+        vid: VENDOR.into(),
+        ssvid: VENDOR.into(),
+        serial: padded(DISCOVERY_SERIAL),
+        model: padded(&config.model),
+        firmware: padded(&config.firmware),
+        ieee: OUI,
+        mdts: (config.limits.max_transfer_bytes / 4096).ilog2() as u8,
+        cntlid: controller.cntlid.into(),
+        ver: VERSION.into(),
+        acl: ABORTS_MAX - 1,
+        aerl: AERS_MAX - 1,
+        lpa: LPA_EXTENDED_DATA,
+        elpe: (ERROR_ENTRIES_MAX - 1) as u8,
+        frmw: FRMW_ONE_READ_ONLY_SLOT,
+        kas: KAS.into(),
+        ctratt: CTRATT.into(),
+        sgls: SGLS.into(),
+        ..IdentifyController::new_zeroed()
+    };
+    let name = controller.subsystem.as_bytes();
+    identify.subnqn[..name.len()].copy_from_slice(name);
+    match subsystem {
+        Some(subsystem) => fill_io_fields(&mut identify, config, subsystem),
+        None => {
+            identify.cntrltype = CNTRLTYPE_DISCOVERY;
+            identify.oaes = OAES_DISCOVERY.into();
+            identify.maxcmd = ADMIN_QUEUE_ENTRIES_MAX.into();
         }
-        identify
     }
+    identify
+}
 
-    /// Fills in the fields specific to I/O controllers.
-    ///
-    /// AWUN, AWUPF and ACWU stay 0 (one block), because hosts read them once and would apply them to
-    /// namespaces attached later. Each namespace reports its own values.
-    fn io(&self, identify: &mut IdentifyController, subsystem: &Subsystem) {
-        identify.serial = padded(&subsystem.serial);
-        identify.cmic = CMIC;
-        identify.lpa |= LPA_EFFECTS;
-        identify.oaes = OAES_IO.into();
-        identify.cntrltype = CNTRLTYPE_IO;
-        identify.anatt = ANA_TRANSITION_S;
-        identify.anacap = ANA_STATES;
-        identify.anagrpmax = ANA_GROUPS_MAX.into();
-        identify.nanagrpid = ANA_GROUPS_MAX.into();
-        identify.nn = NAMESPACES_MAX.into();
-        identify.mnan = NAMESPACES_MAX.into();
-        identify.sqes = 0x66;
-        identify.cqes = 0x44;
-        identify.maxcmd = self.config.limits.io_queue_entries_max.into();
-        identify.oncs = ONCS.into();
-        identify.fuses = FUSES_COMPARE_AND_WRITE.into();
-        identify.copy_formats = COPY_FORMAT_0.into();
-        identify.ioccsz = ((64 + IN_CAPSULE_BYTES) / 16).into();
-        identify.iorcsz = 1.into();
-        identify.msdbd = 1;
-        identify.vwc = VWC_NO_FLUSH_ALL;
-        if subsystem.volatile_cache {
-            identify.vwc |= VWC_PRESENT;
-        }
+/// Fills in the fields specific to I/O controllers.
+///
+/// AWUN, AWUPF and ACWU stay 0 (one block), because hosts read them once and would apply them to
+/// namespaces attached later. Each namespace reports its own values.
+fn fill_io_fields(identify: &mut IdentifyController, config: &ManagerConfig, subsystem: &Subsystem) {
+    identify.serial = padded(&subsystem.serial);
+    identify.cmic = CMIC;
+    identify.lpa |= LPA_EFFECTS;
+    identify.oaes = OAES_IO.into();
+    identify.cntrltype = CNTRLTYPE_IO;
+    identify.anatt = ANA_TRANSITION_S;
+    identify.anacap = ANA_STATES;
+    identify.anagrpmax = ANA_GROUPS_MAX.into();
+    identify.nanagrpid = ANA_GROUPS_MAX.into();
+    identify.nn = NAMESPACES_MAX.into();
+    identify.mnan = NAMESPACES_MAX.into();
+    identify.sqes = 0x66;
+    identify.cqes = 0x44;
+    identify.maxcmd = config.limits.io_queue_entries_max.into();
+    identify.oncs = ONCS.into();
+    identify.fuses = FUSES_COMPARE_AND_WRITE.into();
+    identify.copy_formats = COPY_FORMAT_0.into();
+    identify.ioccsz = ((64 + IN_CAPSULE_BYTES) / 16).into();
+    identify.iorcsz = 1.into();
+    identify.msdbd = 1;
+    identify.vwc = VWC_NO_FLUSH_ALL;
+    if subsystem.volatile_cache {
+        identify.vwc |= VWC_PRESENT;
     }
 }
 

@@ -3,6 +3,8 @@
 mod controller;
 mod namespace;
 
+use std::collections::BTreeMap;
+
 use ashlar_env::units::VolumeId;
 use zerocopy::IntoBytes;
 
@@ -15,21 +17,33 @@ use super::reservation::NSID_ALL;
 use super::response::{Outcome, Response};
 pub(super) use controller::padded;
 
-use super::{ConnectionId, ControllerManager, NAMESPACES_MAX, ana};
+use super::controller::Controller;
+use super::{ManagerConfig, NAMESPACES_MAX, ana};
 
-impl ControllerManager {
-    /// Executes Identify.
-    pub(super) fn identify(&mut self, cntlid: u16, sqe: &Sqe) -> Outcome {
+/// Answers Identify commands.
+#[derive(Debug, Default)]
+pub(super) struct Identify {
+    /// The latest measurement of each thin volume that a host has identified (NUSE).
+    allocated_blocks: BTreeMap<VolumeId, u64>,
+}
+
+impl Identify {
+    /// Executes Identify. A discovery controller has no `subsystem`.
+    pub fn execute(
+        &self,
+        config: &ManagerConfig,
+        controller: &mut Controller,
+        subsystem: Option<&Subsystem>,
+        sqe: &Sqe,
+    ) -> Outcome {
         let which = sqe.cdw10.get() as u8;
         let csi = (sqe.cdw11.get() >> 24) as u8;
         let nsid = sqe.nsid.get();
         if which == cns::CONTROLLER {
-            let has_cache = self.subsystem_of(cntlid).is_some_and(|subsystem| subsystem.volatile_cache);
-            self.controller_mut(cntlid).record_identify(has_cache);
-            return response(self.identify_controller(self.controller(cntlid)).as_bytes());
+            controller.record_identify(subsystem.is_some_and(|subsystem| subsystem.volatile_cache));
+            return response(controller::identify(config, controller, subsystem).as_bytes());
         }
-        // A discovery controller has no namespaces.
-        let subsystem = self.subsystem_of(cntlid).ok_or(Status::INVALID_FIELD)?;
+        let subsystem = subsystem.ok_or(Status::INVALID_FIELD)?;
         let identify_nvm_command_set = matches!(
             which,
             cns::NAMESPACE_OF_COMMAND_SET
@@ -59,45 +73,23 @@ impl ControllerManager {
                 let namespace = find(subsystem, nsid)?.ok_or(Status::INVALID_NAMESPACE)?;
                 response(&descriptors(namespace))
             }
-            cns::COMMAND_SETS => command_sets(cntlid, (sqe.cdw10.get() >> 16) as u16),
+            cns::COMMAND_SETS => command_sets(controller.cntlid, (sqe.cdw10.get() >> 16) as u16),
             _ => Err(Status::INVALID_FIELD),
         }
     }
 
-    /// Returns the subsystem NQN and NSID if `sqe` is an Identify that reports the NUSE of a thin namespace.
-    /// The caller measures that namespace and calls [`Self::set_allocated_blocks`] before [`Self::command`].
-    #[must_use]
-    pub fn needs_usage(&self, connection: ConnectionId, sqe: &Sqe) -> Option<(&str, u32)> {
-        if sqe.opcode != admin::IDENTIFY || sqe.cdw10.get() as u8 != cns::NAMESPACE {
-            return None;
-        }
-        let (cntlid, nsid) = (self.queues.get(&connection)?.cntlid, sqe.nsid.get());
-        let is_thin = self.active_namespace(cntlid, nsid).ok()?.volume.thin;
-        is_thin.then_some((self.controller(cntlid).subsystem.as_str(), nsid))
+    /// Sets the NUSE of `volume` in its logical blocks, or forgets it.
+    pub fn set_allocated_blocks(&mut self, volume: VolumeId, blocks: Option<u64>) {
+        match blocks {
+            Some(blocks) => self.allocated_blocks.insert(volume, blocks),
+            None => self.allocated_blocks.remove(&volume),
+        };
     }
+}
 
-    /// Sets the NUSE of `volume`, in its logical blocks, until the next call.
-    pub fn set_allocated_blocks(&mut self, volume: VolumeId, blocks: u64) {
-        self.allocated_blocks.insert(volume, blocks);
-    }
-
-    /// Drops the NUSE of a deleted volume.
-    pub fn forget_volume(&mut self, volume: VolumeId) {
-        self.allocated_blocks.remove(&volume);
-    }
-
-    /// Returns the controller's subsystem, or `None` for a discovery controller.
-    pub(super) fn subsystem_of(&self, cntlid: u16) -> Option<&Subsystem> {
-        let controller = self.controller(cntlid);
-        if controller.discovery { None } else { self.targets.subsystems.get(&controller.subsystem) }
-    }
-
-    /// Returns an active namespace of the controller's subsystem. Fails with Invalid Namespace or Format for
-    /// any other NSID, and with Invalid Field in Command on a discovery controller.
-    pub(super) fn active_namespace(&self, cntlid: u16, nsid: u32) -> Result<&Namespace, Status> {
-        let subsystem = self.subsystem_of(cntlid).ok_or(Status::INVALID_FIELD)?;
-        find(subsystem, nsid)?.ok_or(Status::INVALID_NAMESPACE)
-    }
+/// Returns true if the response to `sqe` has a NUSE.
+pub(super) fn reports_usage(sqe: &Sqe) -> bool {
+    sqe.opcode == admin::IDENTIFY && sqe.cdw10.get() as u8 == cns::NAMESPACE
 }
 
 fn response(bytes: &[u8]) -> Outcome {
@@ -105,7 +97,7 @@ fn response(bytes: &[u8]) -> Outcome {
 }
 
 /// Returns the namespace, or `None` if `nsid` is inactive. Fails if `nsid` is invalid.
-fn find(subsystem: &Subsystem, nsid: u32) -> Result<Option<&Namespace>, Status> {
+pub(super) fn find(subsystem: &Subsystem, nsid: u32) -> Result<Option<&Namespace>, Status> {
     if nsid == 0 || nsid > NAMESPACES_MAX {
         return Err(Status::INVALID_NAMESPACE);
     }

@@ -153,7 +153,7 @@ fn event_requests_and_disconnects_leak_no_state() {
     assert!(
         fixture.manager.controllers.is_empty()
             && fixture.manager.queues.is_empty()
-            && fixture.manager.timers.is_empty()
+            && fixture.manager.timers.count() == 0
     );
 }
 

@@ -178,7 +178,7 @@ impl Model {
         let manager = &self.fixture.manager;
         assert!(manager.controllers.len() <= 64 * 4);
         assert_eq!(manager.queues.len(), self.peers.len());
-        assert!(manager.timers.len() <= manager.controllers.len());
+        assert!(manager.timers.count() <= manager.controllers.len());
         let queues: usize = manager.controllers.values().map(|controller| 1 + controller.io.len()).sum();
         assert_eq!(queues, manager.queues.len(), "queues and controllers must reference each other");
         for (connection, peer) in &self.peers {
@@ -310,7 +310,7 @@ proptest! {
             assert!(model.closed.contains(&connection));
         }
         prop_assert!(model.fixture.manager.controllers.is_empty());
-        prop_assert!(model.fixture.manager.timers.is_empty());
+        prop_assert_eq!(model.fixture.manager.timers.count(), 0);
         prop_assert!(model.fixture.manager.queues.is_empty());
     }
 }
