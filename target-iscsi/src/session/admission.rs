@@ -28,6 +28,13 @@ pub enum Admission {
     Waiting,
 }
 
+/// The bytes that a dormant command's received data still charges to the session's budgets.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Held {
+    bytes: usize,
+    unsolicited_bytes: usize,
+}
+
 impl Session {
     /// Admits a newly arrived command and starts receiving the `wanted` bytes of Data-Out that it needs.
     ///
@@ -52,7 +59,7 @@ impl Session {
         let incoming = Incoming::new(DataOutBuffer::None, take, immediate, unsolicited, first_end);
         task.state = State::Incoming(incoming);
         if first_end == 0 {
-            self.wait_for_r2t(id);
+            self.waiting.insert(id, &self.tasks);
             self.send_r2ts(now);
         } else {
             self.allocate_first_burst(id, now);
@@ -63,7 +70,7 @@ impl Session {
     /// Allocates buffers for a command's immediate and unsolicited data, and resumes receiving.
     fn allocate_first_burst(&mut self, id: TaskId, now: Instant) {
         let (others, unsolicited_bytes) = (self.incoming_bytes, self.unsolicited_bytes);
-        let may_pause = others == 0 && !self.awaits_probe_response();
+        let may_pause = others == 0 && !self.probes.awaits_response();
         let is_enabled = self.is_enabled(id, self.task_order());
         let Some(incoming) = self.tasks.incoming(id) else { return };
         let (take, first) = (incoming.take as usize, incoming.take.min(incoming.burst_end) as usize);
@@ -141,7 +148,7 @@ impl Session {
             // An older command in the queue may be waiting for this command's buffers.
             return self.send_first_r2t(id, now);
         }
-        self.wait_for_r2t(id);
+        self.waiting.insert(id, &self.tasks);
         self.send_r2ts(now);
     }
 
@@ -151,9 +158,20 @@ impl Session {
             unreachable!("only a command that is receiving can complete its Data-Out")
         };
         task.r2ts = incoming.r2t_sn;
-        self.data_received(id, incoming.buffer.len(), incoming.unsolicited_bytes);
+        // The buffers stay charged to the session while the command is dormant.
+        task.held = Held { bytes: incoming.buffer.len(), unsolicited_bytes: incoming.unsolicited_bytes };
+        if self.is_enabled(id, self.task_order()) {
+            self.uncharge(id);
+        }
         self.events.push_back(Event::Data(id, incoming.buffer.freeze()));
         self.send_r2ts(now);
+    }
+
+    /// Uncharges a command's buffers from the session's budgets, when it starts or is dropped.
+    pub(super) fn uncharge(&mut self, id: TaskId) {
+        let held = std::mem::take(&mut self.tasks.get_mut(id).held);
+        self.incoming_bytes -= held.bytes;
+        self.unsolicited_bytes -= held.unsolicited_bytes;
     }
 
     /// Fails a command that is still receiving Data-Out. Any further data for it is discarded.
@@ -177,17 +195,10 @@ impl Session {
         }
     }
 
-    /// Returns the oldest enabled command that waits for an R2T.
-    fn oldest_waiting(&self) -> Option<TaskId> {
-        self.waiting.front()?;
-        let order = self.task_order();
-        self.waiting.iter().copied().find(|id| self.is_enabled(*id, order))
-    }
-
     /// Returns the command that gets the next R2T, unless other commands have used up the memory budget.
     fn next_waiting(&self) -> Option<TaskId> {
         // The data would be behind the paused command, and could take the buffer that this is waiting for.
-        let id = self.oldest_waiting().filter(|_| self.awaiting_buffer.is_none())?;
+        let id = self.waiting.oldest_enabled(&self.tasks).filter(|_| self.awaiting_buffer.is_none())?;
         let State::Incoming(incoming) = &self.tasks.get(id).state else {
             unreachable!("a command that waits for an R2T is in state Incoming")
         };
@@ -217,8 +228,8 @@ impl Session {
 
     /// Dequeues the waiting command `id`, and solicits its data (RFC 7143, section 11.8).
     fn send_r2t(&mut self, id: TaskId, now: Instant) {
-        let at = self.waiting.iter().position(|other| *other == id).expect("the command is waiting");
-        self.waiting.remove(at);
+        let was_waiting = self.waiting.remove(id);
+        assert!(was_waiting, "only a queued command gets its R2T here");
         self.timeouts.awaiting_buffer_since = None;
         self.send_first_r2t(id, now);
     }
@@ -302,7 +313,7 @@ impl Session {
     /// memory to commands that are closer to completion.
     pub(super) fn time_out_buffer_wait(&mut self, now: Instant) {
         self.timeouts.awaiting_buffer_since = None;
-        if let Some(id) = self.oldest_waiting() {
+        if let Some(id) = self.waiting.oldest_enabled(&self.tasks) {
             self.fail(id, Completion { status: Status::Busy, sense: None, data: Data::None }, now);
         }
     }

@@ -3,7 +3,7 @@
 use ashlar_env::clock::Instant;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::order::Held;
+use super::admission::Held;
 use super::tasks::{State, Task};
 use super::{Event, Receive, Session};
 use crate::limits::IMMEDIATE_COMMANDS_MAX;

@@ -5,10 +5,6 @@ use std::time::Duration;
 use ashlar_env::clock::Instant;
 use ashlar_target_common::confirmation::ProbeHistory;
 
-use super::reply::Reply;
-use super::{Event, Phase, Session};
-use crate::wire::NO_TAG;
-
 /// The upper half of the target transfer tags of probes. The lower half counts them.
 const PROBE_TAGS: u32 = 0xFFFD_0000;
 
@@ -19,6 +15,8 @@ const RESEND_AFTER: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Probes {
     requested: u64,
+    /// True if a confirmation was requested after the latest probe.
+    is_due: bool,
     outstanding: Option<Probe>,
     count: u16,
     history: ProbeHistory,
@@ -31,46 +29,36 @@ struct Probe {
     sent: Instant,
 }
 
-impl Session {
-    /// Starts confirmation `number`. [`Event::Confirmed`] or [`Event::IgnoresPings`] follows, unless the
-    /// initiator stays silent. Concurrent confirmations share round trips.
-    pub fn confirm(&mut self, number: u64, now: Instant) {
-        self.probes.requested = number;
-        self.probes.history.record_request(now, self.timeouts.last_received.unwrap_or(now));
-        if self.probes.history.ignores_probes() {
-            self.probes.outstanding = None;
-            self.events.push_back(Event::IgnoresPings);
-        } else if self.probes.outstanding.as_ref().is_none_or(|probe| now.since(probe.sent) >= RESEND_AFTER) {
-            self.send_probe(now);
-        }
+impl Probes {
+    /// Starts confirmation `number`. Returns false if the initiator ignores pings, and so cannot prove it.
+    pub fn request(&mut self, number: u64, now: Instant, last_received: Instant) -> bool {
+        (self.requested, self.is_due) = (number, true);
+        self.history.record_request(now, last_received);
+        let is_provable = !self.history.ignores_probes();
+        self.outstanding.take_if(|probe| !is_provable || now.since(probe.sent) >= RESEND_AFTER);
+        is_provable
     }
 
     /// Returns true if receiving must not wait for buffers: the writes that hold them may be waiting for a
     /// response that is further back in the stream.
-    pub(super) fn awaits_probe_response(&self) -> bool {
-        self.probes.outstanding.is_some()
+    pub fn awaits_response(&self) -> bool {
+        self.outstanding.is_some()
     }
 
-    fn send_probe(&mut self, now: Instant) {
-        if !matches!(self.phase, Phase::Full | Phase::LoggingOut { .. }) {
-            return;
+    /// Returns the target transfer tag of a new probe, if one is due and no other probe is outstanding.
+    pub fn poll_probe(&mut self, now: Instant) -> Option<u32> {
+        if self.outstanding.is_some() || !self.is_due {
+            return None;
         }
-        self.probes.count = self.probes.count.wrapping_add(1);
-        let ttt = PROBE_TAGS | u32::from(self.probes.count);
-        self.probes.outstanding = Some(Probe { ttt, number: self.probes.requested, sent: now });
-        self.push(Reply::Nop { tag: NO_TAG, ttt, data: Box::default() }, now);
-        self.stop_waiting_for_buffer(now);
+        (self.count, self.is_due) = (self.count.wrapping_add(1), false);
+        let ttt = PROBE_TAGS | u32::from(self.count);
+        self.outstanding = Some(Probe { ttt, number: self.requested, sent: now });
+        Some(ttt)
     }
 
-    /// Handles a NOP-Out that responds to the ping with target transfer tag `ttt`.
-    pub(super) fn ping_response(&mut self, ttt: u32, now: Instant) {
-        self.timeouts.ping_answered = true;
-        self.probes.history.record_answer();
-        if let Some(Probe { number, .. }) = self.probes.outstanding.take_if(|probe| probe.ttt == ttt) {
-            self.events.push_back(Event::Confirmed(number));
-            if number < self.probes.requested {
-                self.send_probe(now);
-            }
-        }
+    /// Records the response to any ping. Returns the latest confirmation that it proves, if it answers the probe.
+    pub fn record_response(&mut self, ttt: u32) -> Option<u64> {
+        self.history.record_answer();
+        self.outstanding.take_if(|probe| probe.ttt == ttt).map(|probe| probe.number)
     }
 }

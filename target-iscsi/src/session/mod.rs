@@ -75,6 +75,7 @@ use crate::wire::response::RejectReason;
 pub use admission::Admission;
 use confirmation::Probes;
 use login_phase::LoginState;
+use order::R2tQueue;
 pub use order::TaskOrder;
 use receive::Receive;
 use reply::{Done, Reply, Residual};
@@ -207,8 +208,7 @@ pub struct Session {
     texts: Texts,
     window: Window,
     tasks: Tasks,
-    /// Commands that wait for a buffer before their R2T, oldest first.
-    waiting: VecDeque<TaskId>,
+    waiting: R2tQueue,
     /// The command that is waiting for a buffer for its unsolicited data.
     awaiting_buffer: Option<TaskId>,
     /// Buffer bytes of commands that are receiving Data-Out or are dormant.
@@ -260,7 +260,7 @@ impl Session {
             texts: Texts::new(targets, local),
             window: Window::new(0, depth),
             tasks: Tasks::new(usize::from(depth + IMMEDIATE_COMMANDS_MAX)),
-            waiting: VecDeque::new(),
+            waiting: R2tQueue::default(),
             awaiting_buffer: None,
             incoming_bytes: 0,
             unsolicited_bytes: 0,
@@ -283,6 +283,18 @@ impl Session {
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.tasks.len()
+    }
+
+    /// Returns the current ordering state, for use with [`Self::is_enabled`].
+    #[must_use]
+    pub fn task_order(&self) -> TaskOrder {
+        TaskOrder::of(&self.tasks)
+    }
+
+    /// Returns true if the task attributes of the outstanding commands allow command `id` to start.
+    #[must_use]
+    pub fn is_enabled(&self, id: TaskId, task_order: TaskOrder) -> bool {
+        task_order.enables(self.tasks.get(id))
     }
 
     /// Applies a new configuration.
@@ -367,7 +379,7 @@ impl Session {
         if let State::Incoming(incoming) = self.tasks.release(id) {
             self.incoming_bytes -= incoming.buffer.len();
             self.unsolicited_bytes -= incoming.unsolicited_bytes;
-            self.waiting.retain(|waiting| *waiting != id);
+            self.waiting.remove(id);
         }
     }
 

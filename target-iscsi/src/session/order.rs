@@ -6,8 +6,10 @@
 //! commands are ready. To guarantee progress, older commands get their R2Ts first, dormant commands get none,
 //! and their first bursts count against the same budget as data in flight.
 
-use super::tasks::Task;
-use super::{Session, TaskId};
+use std::collections::VecDeque;
+
+use super::TaskId;
+use super::tasks::{Task, Tasks};
 use crate::scsi::Attribute;
 
 /// The arrival numbers that determine which commands are enabled. Valid until a command completes.
@@ -18,7 +20,21 @@ pub struct TaskOrder {
 }
 
 impl TaskOrder {
-    fn enables(self, task: &Task) -> bool {
+    pub(super) fn of(tasks: &Tasks) -> Self {
+        let mut order = Self { oldest: u64::MAX, oldest_ordered: u64::MAX };
+        if tasks.ordered() == 0 {
+            return order;
+        }
+        for (_, task) in tasks.iter() {
+            order.oldest = order.oldest.min(task.number);
+            if task.request.attribute == Attribute::Ordered {
+                order.oldest_ordered = order.oldest_ordered.min(task.number);
+            }
+        }
+        order
+    }
+
+    pub(super) fn enables(self, task: &Task) -> bool {
         match task.request.attribute {
             Attribute::HeadOfQueue => true,
             Attribute::Ordered => task.number <= self.oldest,
@@ -27,56 +43,30 @@ impl TaskOrder {
     }
 }
 
-impl Session {
-    /// Returns the current ordering state, for use with [`Self::is_enabled`].
-    #[must_use]
-    pub fn task_order(&self) -> TaskOrder {
-        let mut task_order = TaskOrder { oldest: u64::MAX, oldest_ordered: u64::MAX };
-        if self.tasks.ordered() == 0 {
-            return task_order;
-        }
-        for (_, task) in self.tasks.iter() {
-            task_order.oldest = task_order.oldest.min(task.number);
-            if task.request.attribute == Attribute::Ordered {
-                task_order.oldest_ordered = task_order.oldest_ordered.min(task.number);
-            }
-        }
-        task_order
+/// The commands that wait for a buffer before their R2T, oldest first.
+#[derive(Default)]
+pub(super) struct R2tQueue(VecDeque<TaskId>);
+
+impl R2tQueue {
+    pub fn insert(&mut self, id: TaskId, tasks: &Tasks) {
+        let number = tasks.get(id).number;
+        let at = self.0.partition_point(|other| tasks.get(*other).number < number);
+        self.0.insert(at, id);
     }
 
-    /// Returns true if the task attributes of the outstanding commands allow command `id` to start.
-    #[must_use]
-    pub fn is_enabled(&self, id: TaskId, task_order: TaskOrder) -> bool {
-        task_order.enables(self.tasks.get(id))
+    /// Removes a command. Returns false if it was not waiting.
+    pub fn remove(&mut self, id: TaskId) -> bool {
+        self.0.iter().position(|other| *other == id).and_then(|at| self.0.remove(at)).is_some()
     }
 
-    /// Queues a command for its R2T, in arrival order.
-    pub(super) fn wait_for_r2t(&mut self, id: TaskId) {
-        let number = self.tasks.get(id).number;
-        let at = self.waiting.partition_point(|other| self.tasks.get(*other).number < number);
-        self.waiting.insert(at, id);
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
-    /// Records that a command's Data-Out is complete. Its buffers stay charged to the session while it is
-    /// dormant.
-    pub(super) fn data_received(&mut self, id: TaskId, bytes: usize, unsolicited_bytes: usize) {
-        self.tasks.get_mut(id).held = Held { bytes, unsolicited_bytes };
-        if self.is_enabled(id, self.task_order()) {
-            self.uncharge(id);
-        }
+    /// Returns the oldest command that is not dormant.
+    pub fn oldest_enabled(&self, tasks: &Tasks) -> Option<TaskId> {
+        self.0.front()?;
+        let order = TaskOrder::of(tasks);
+        self.0.iter().copied().find(|id| order.enables(tasks.get(*id)))
     }
-
-    /// Uncharges a command's buffers from the session's budgets, when it starts or is dropped.
-    pub(super) fn uncharge(&mut self, id: TaskId) {
-        let held = std::mem::take(&mut self.tasks.get_mut(id).held);
-        self.incoming_bytes -= held.bytes;
-        self.unsolicited_bytes -= held.unsolicited_bytes;
-    }
-}
-
-/// The bytes that a dormant command's received data still charges to the session's budgets.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Held {
-    bytes: usize,
-    unsolicited_bytes: usize,
 }

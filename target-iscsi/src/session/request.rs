@@ -1,4 +1,4 @@
-//! Dispatches PDUs in full feature phase, and handles NOP-Out and Logout.
+//! Dispatches PDUs in full feature phase, and handles NOP-Out, Text and Logout.
 
 use ashlar_env::clock::Instant;
 use zerocopy::{FromBytes, IntoBytes};
@@ -7,7 +7,7 @@ use super::reply::Reply;
 use super::{Closed, Phase, Receive, Session};
 use crate::limits::{PING_BYTES_MAX, TEXT_BYTES_MAX};
 use crate::wire::bhs::FINAL;
-use crate::wire::request::{Logout, NopOut};
+use crate::wire::request::{Logout, NopOut, Text};
 use crate::wire::response::RejectReason;
 use crate::wire::{NO_TAG, opcode};
 
@@ -88,6 +88,20 @@ impl Session {
         let limit = PING_BYTES_MAX.min(self.parameters.send_segment_bytes as usize);
         let data = data[..data.len().min(limit)].into();
         self.push(Reply::Nop { tag: pdu.itt.get(), ttt: NO_TAG, data }, now);
+    }
+
+    /// Handles a complete Text Request.
+    fn text(&mut self, data: &[u8], now: Instant) {
+        let pdu = Text::read_from_bytes(self.current.as_bytes()).expect("every BHS is 48 bytes");
+        if !self.in_window(pdu.cmd_sn.get()) {
+            return;
+        }
+        match self.texts.take(&pdu, data) {
+            Ok((ttt, flags, text)) => {
+                self.push(Reply::Text { tag: pdu.itt.get(), ttt, flags, text }, now);
+            }
+            Err(reason) => self.reject_numbered(pdu.cmd_sn.get(), reason, now),
+        }
     }
 
     /// Handles a Logout Request (RFC 7143, section 11.14). The session closes once its tasks have completed.

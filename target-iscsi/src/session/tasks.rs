@@ -1,8 +1,8 @@
 //! The task table of a session, indexed by slot.
 
 use super::TaskId;
+use super::admission::Held;
 use super::incoming::Incoming;
-use super::order::Held;
 use crate::scsi::{Attribute, Request};
 use crate::wire::NO_TAG;
 

@@ -4,11 +4,6 @@ use std::net::SocketAddr;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use ashlar_env::clock::Instant;
-use zerocopy::{FromBytes, IntoBytes};
-
-use super::Session;
-use super::reply::Reply;
 use crate::limits::{LONG_TEXT_BYTES_MAX, TEXT_BYTES_MAX};
 use crate::login::Established;
 use crate::view::{Targets, canonical};
@@ -84,7 +79,7 @@ impl Texts {
 
     /// Processes a Text Request. Returns the response's target transfer tag, flags and text, or a reject
     /// reason.
-    fn take(&mut self, pdu: &Text, data: &[u8]) -> Result<(u32, u8, Vec<u8>), RejectReason> {
+    pub fn take(&mut self, pdu: &Text, data: &[u8]) -> Result<(u32, u8, Vec<u8>), RejectReason> {
         let (tag, ttt) = (pdu.itt.get(), pdu.ttt.get());
         let (ends, continues) = (pdu.flags & FINAL != 0, pdu.flags & CONTINUE != 0);
         if tag == NO_TAG || ends && continues || continues && data.is_empty() {
@@ -188,21 +183,5 @@ impl Response {
             }
         }
         Ok(response)
-    }
-}
-
-impl Session {
-    /// Handles a complete Text Request.
-    pub(super) fn text(&mut self, data: &[u8], now: Instant) {
-        let pdu = Text::read_from_bytes(self.current.as_bytes()).expect("every BHS is 48 bytes");
-        if !self.in_window(pdu.cmd_sn.get()) {
-            return;
-        }
-        match self.texts.take(&pdu, data) {
-            Ok((ttt, flags, text)) => {
-                self.push(Reply::Text { tag: pdu.itt.get(), ttt, flags, text }, now);
-            }
-            Err(reason) => self.reject_numbered(pdu.cmd_sn.get(), reason, now),
-        }
     }
 }

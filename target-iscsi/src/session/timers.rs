@@ -1,4 +1,4 @@
-//! Session timeouts and keep-alive.
+//! Session timeouts, and the pings for keep-alive and for confirmations.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use ashlar_env::clock::Instant;
 
 use super::reply::Reply;
 use super::tasks::State;
-use super::{Closed, Phase, Session};
+use super::{Closed, Event, Phase, Session};
 use crate::wire::NO_TAG;
 
 /// Timeout for receiving the rest of a PDU, for Data-Out after an R2T, and for an initiator that does not
@@ -158,6 +158,34 @@ impl Session {
     pub fn ping(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.timeouts.pinged, true) && self.phase == Phase::Full {
             self.push(Reply::Nop { tag: NO_TAG, ttt: PING_TAG, data: Box::default() }, now);
+        }
+    }
+
+    /// Starts confirmation `number`. [`Event::Confirmed`] or [`Event::IgnoresPings`] follows, unless the
+    /// initiator stays silent. Concurrent confirmations share round trips.
+    pub fn confirm(&mut self, number: u64, now: Instant) {
+        if self.probes.request(number, now, self.timeouts.last_received.unwrap_or(now)) {
+            self.send_probe(now);
+        } else {
+            self.events.push_back(Event::IgnoresPings);
+        }
+    }
+
+    fn send_probe(&mut self, now: Instant) {
+        if matches!(self.phase, Phase::Full | Phase::LoggingOut { .. })
+            && let Some(ttt) = self.probes.poll_probe(now)
+        {
+            self.push(Reply::Nop { tag: NO_TAG, ttt, data: Box::default() }, now);
+            self.stop_waiting_for_buffer(now);
+        }
+    }
+
+    /// Handles a NOP-Out that responds to the ping with target transfer tag `ttt`.
+    pub(super) fn ping_response(&mut self, ttt: u32, now: Instant) {
+        self.timeouts.ping_answered = true;
+        if let Some(number) = self.probes.record_response(ttt) {
+            self.events.push_back(Event::Confirmed(number));
+            self.send_probe(now);
         }
     }
 
