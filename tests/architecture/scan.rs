@@ -159,7 +159,8 @@ pub fn without_tests(code: &str) -> String {
     String::from_utf8(bytes).expect("ASCII only")
 }
 
-fn block_end(bytes: &[u8], open: usize) -> usize {
+/// Returns the offset after the block whose opening brace is at `open`.
+pub fn block_end(bytes: &[u8], open: usize) -> usize {
     let mut depth = 0;
     for (at, byte) in bytes.iter().enumerate().skip(open) {
         match byte {
