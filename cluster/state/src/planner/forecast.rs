@@ -1,4 +1,5 @@
-//! The planner run to its end on a copy of the state, and the checks of an operator's requests that build on it.
+//! One pass of the planner, its run to the end on a copy of the state, and the checks of an operator's requests
+//! that build on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -77,6 +78,12 @@ fn risk(name: &Name, replicas_left: u8, reason: &str) -> (Name, Risk) {
 }
 
 impl State {
+    /// Returns the next moves, most urgent first. They are independent of each other, and none repeats a move that
+    /// is in flight. Without work to do, takes time in proportion to the number of nodes.
+    pub fn plan(&self, seen: &Observations, settings: &PlannerSettings) -> Vec<Move> {
+        Pass::run(self, seen, settings).moves
+    }
+
     /// Returns what the planner would do in `scenario` with the default settings.
     ///
     /// # Errors

@@ -170,20 +170,6 @@ pub struct Move {
     pub reason: String,
 }
 
-impl State {
-    /// Returns the next moves, most urgent first. They are independent of each other, and none repeats a move that
-    /// is in flight. Without work to do, takes time in proportion to the number of nodes.
-    pub fn plan(&self, seen: &Observations, settings: &PlannerSettings) -> Vec<Move> {
-        pass::Pass::run(self, seen, settings).moves
-    }
-
-    /// Returns the move that gives one of the replica indexes in the bit mask `lacking` to another node, if there is
-    /// one in a suitable failure domain with enough space. The owner cannot write to these indexes, but to another.
-    pub fn stand_in(&self, name: &Name, lacking: u8) -> Option<Move> {
-        stand_in::choose(self, name, lacking)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
