@@ -238,7 +238,8 @@ fn corrupt_control_state_exits_1_and_is_not_modified() {
     let good = fs::read(&file).unwrap();
     let flips: [Corruption; 4] = [
         |bytes| bytes[3] ^= 0x40,
-        |bytes| bytes.truncate(bytes.len() / 3),
+        // The file never shrinks, so its end may be unused.
+        |bytes| bytes.truncate(32 << 10),
         |bytes| bytes.clear(),
         |bytes| {
             // Pages that are no longer in use may have the name too.

@@ -385,7 +385,7 @@ fn shards_unknown_to_an_older_control_state_are_retained() {
     let node = start(&dir);
     add(&dir, &node, "disk1");
     add(&dir, &node, "disk2");
-    cli_ok(&node, &["volume", "create", "db", "--size", "64MiB", "--replicas", "2"]);
+    cli_ok(&node, &["volume", "create", "db", "--size", "64MiB", "--replicas", "2", "--block-size", "4096"]);
     node.target("t", &["db"]);
     node.connect("t").put(1, 0, 0xA0);
     node.stop();
