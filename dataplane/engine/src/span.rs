@@ -27,6 +27,10 @@ use crate::segment::probe;
 /// that the index does not become absent.
 const DRAINING_DELETE_TIMEOUT: Duration = Duration::from_millis(75);
 
+/// The time after such a timeout in which no deletion waits for that member. A checkpoint deletes its segments in
+/// sequence, and writes may be waiting for it.
+const DRAINING_DELETE_BACKOFF: Duration = Duration::from_secs(1);
+
 /// The primary is short of space when less than its slots divided by this are free. The remainder is left
 /// to lanes that have no extension.
 const SHORT_DIVISOR: u32 = 8;
@@ -47,7 +51,6 @@ struct Inner<C> {
     members: Vec<Member<C>>,
     /// The epoch of the last fence that was requested.
     epoch: Cell<Epoch>,
-    delete_timer: Box<dyn Fn() -> Boxed<()>>,
 }
 
 struct Member<C> {
@@ -57,6 +60,22 @@ struct Member<C> {
     listed_under: Cell<Option<Epoch>>,
     /// The result of the last listing of a draining member.
     inventory: Cell<Inventory>,
+    delete_timer: Box<dyn Fn() -> Boxed<()>>,
+}
+
+/// Returns the source of the deadlines for the deletions on one draining member.
+fn delete_timer(clock: impl Clock + 'static) -> Box<dyn Fn() -> Boxed<()>> {
+    let shared = Rc::new((clock, Cell::new(None)));
+    Box::new(move || {
+        let shared = Rc::clone(&shared);
+        boxed(async move {
+            let (clock, expired_at) = &*shared;
+            if expired_at.get().is_none_or(|at| clock.now().since(at) >= DRAINING_DELETE_BACKOFF) {
+                clock.sleep_until(clock.now().plus(DRAINING_DELETE_TIMEOUT)).await;
+                expired_at.set(Some(clock.now()));
+            }
+        })
+    })
 }
 
 impl<C: Chunks> Member<C> {
@@ -73,20 +92,16 @@ impl<C: Chunks> SpanStore<C> {
     /// If there is no active member.
     pub fn new(clock: impl Clock + Clone + 'static, active: Vec<C>, draining: Vec<C>) -> Self {
         assert!(!active.is_empty(), "a replica index has a primary");
-        let member = |is_draining| {
-            move |store| Member {
-                store,
-                is_draining,
-                listed_under: Cell::new(None),
-                inventory: Cell::default(),
-            }
-        };
-        let members = active.into_iter().map(member(false)).chain(draining.into_iter().map(member(true)));
-        let delete_timer = Box::new(move || {
-            let clock = clock.clone();
-            boxed(async move { clock.sleep_until(clock.now().plus(DRAINING_DELETE_TIMEOUT)).await })
+        let stores =
+            active.into_iter().map(|it| (it, false)).chain(draining.into_iter().map(|it| (it, true)));
+        let members = stores.map(move |(store, is_draining)| Member {
+            store,
+            is_draining,
+            listed_under: Cell::new(None),
+            inventory: Cell::default(),
+            delete_timer: delete_timer(clock.clone()),
         });
-        Self(Rc::new(Inner { members: members.collect(), epoch: Cell::new(Epoch(0)), delete_timer }))
+        Self(Rc::new(Inner { members: members.collect(), epoch: Cell::new(Epoch(0)) }))
     }
 
     /// Returns the number of chunks of lane `key` on each member, in the order of [`Self::new`]. An invisible
@@ -294,7 +309,7 @@ impl<C: Chunks> Chunks for SpanStore<C> {
             if !member.is_draining {
                 return deleted;
             }
-            let deadline = (self.0.delete_timer)();
+            let deadline = (member.delete_timer)();
             boxed(async move {
                 match with_deadline(deadline, deleted).await {
                     Some(Err(fenced @ StoreError::Fenced { .. })) => Err(fenced),
