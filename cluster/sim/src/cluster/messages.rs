@@ -84,7 +84,9 @@ pub fn shared_nothing(test: &str, seed: u64) -> Measured {
             let mut hosts = Vec::new();
             for number in 0..16 {
                 let plan = GroupPlan { is_thin: true, ..group_plan(2, 2, 1) };
-                let mut tenant = bed.tenant(&format!("g{number}"), plan, Tolerance::default());
+                // The write of a smaller block is preceded by a read.
+                let mut tenant =
+                    bed.tenant(&format!("g{number}"), plan, Tolerance::default()).with_block_bytes(4096);
                 let volume = bed.in_time("creating the group", tenant.set_up()).await;
                 let host = tenant.new_host_on(bed.env.clone(), Protocol::Nvme, &volume).await;
                 hosts.push((

@@ -72,6 +72,8 @@ pub struct Tenant {
     is_tour: bool,
     dedup: Option<DedupRole>,
     encrypts: bool,
+    /// The block size of new volumes. By default it is random.
+    block_bytes: Option<u32>,
     /// The name of both the first group and the target.
     name: Name,
     /// Numbers the volumes and snapshots. A volume's number is its namespace ID.
@@ -99,6 +101,7 @@ impl Tenant {
             is_tour: false,
             dedup: None,
             encrypts: false,
+            block_bytes: None,
             name: Name::parse(name).expect("a valid name"),
             last_number: 0,
             volumes: BTreeMap::new(),
@@ -118,6 +121,12 @@ impl Tenant {
     #[must_use]
     pub fn with_encryption(self, encrypts: bool) -> Self {
         Self { encrypts, ..self }
+    }
+
+    /// Sets the block size of all new volumes.
+    #[must_use]
+    pub fn with_block_bytes(self, bytes: u32) -> Self {
+        Self { block_bytes: Some(bytes), ..self }
     }
 
     /// Sets whether the tenant makes each kind of change once, instead of random ones.
@@ -377,7 +386,8 @@ impl Tenant {
 
     async fn create_volume(&mut self) -> Rc<Volume> {
         let name = self.new_volume_name(&self.name.clone());
-        let block_bytes: u32 = if self.random_below(2) == 0 { 512 } else { 4096 };
+        let block_bytes =
+            self.block_bytes.unwrap_or_else(|| if self.random_below(2) == 0 { 512 } else { 4096 });
         let size_bytes = self.initial_size_bytes();
         let wants_thick = if self.is_tour { !self.volumes.is_empty() } else { self.random_below(3) == 0 };
         let thick = wants_thick && !self.plan.is_thin;
