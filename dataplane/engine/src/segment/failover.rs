@@ -206,6 +206,17 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
+    /// Runs the watchdog of a lane that has stopped until its direct reads have ended. Nothing else would end them if
+    /// their device hangs.
+    pub(crate) async fn finish_watchdog(&self) {
+        for _ in 0..DIRECT_TICKS_MAX {
+            if !self.inner.watchdog.has_pending_reads() {
+                return;
+            }
+            self.tick_later().await;
+        }
+    }
+
     /// Waits for one interval and ticks. A read times out within the lag timeout, or else the store timeout.
     async fn tick_later(&self) {
         let divisor = TIMEOUT_TICKS as u32;

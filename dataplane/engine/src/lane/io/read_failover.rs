@@ -23,6 +23,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
                 self.base.env.spawn(Rc::clone(self).probe_device(chunk));
             }
         }
+        self.base.segments.finish_watchdog().await;
     }
 
     /// Probes an unresponsive device with a small read. Once that completes, the device is used for reads
