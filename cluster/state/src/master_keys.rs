@@ -80,7 +80,8 @@ impl MasterKeys {
         self.has_key(node, self.current().filter(|_| new.encrypt))
     }
 
-    /// Returns true if the node that replaces the member `from` of `group` should have the group's master key.
+    /// Returns true if the node that replaces the holder `from` of `group` should have the group's master
+    /// key.
     pub(crate) fn needs_key_holder(&self, group: &Group, from: NodeId) -> bool {
         let others = group.replica_nodes.iter().filter(|node| **node != from && self.can_open(**node, group));
         group.is_encrypted() && group.replica_nodes.contains(&from) && others.count() < KEY_HOLDERS_MIN

@@ -371,26 +371,27 @@ pub trait Chunks: Clone + 'static {
     }
 
     /// Returns true if the store [spans](crate::span) nodes whose chunks must be rebuilt on its other nodes.
-    fn has_draining_members(&self) -> bool {
+    fn has_draining_holders(&self) -> bool {
         false
     }
 
-    /// Returns true if a draining member may have chunks that are not listed: it is invisible, or lacks a device.
-    fn has_unlisted_members(&self) -> bool {
+    /// Returns true if a draining holder may have chunks that are not listed: it is invisible, or lacks a
+    /// device.
+    fn has_unlisted_holders(&self) -> bool {
         false
     }
 
-    /// Returns true if chunk `id` is on a draining member.
+    /// Returns true if chunk `id` is on a draining holder.
     fn is_draining(&self, id: ChunkId) -> bool {
         let _ = id;
         false
     }
 
-    /// Fences the draining members under the epoch of the last [`Self::fence`], and then lists them, which
-    /// makes their chunks visible. No member becomes visible after the future is dropped.
+    /// Fences the draining holders under the epoch of the last [`Self::fence`], and then lists them, which
+    /// makes their chunks visible. No holder becomes visible after the future is dropped.
     ///
     /// # Errors
-    /// The error of a member. The others are visible nevertheless.
+    /// The error of a holder. The others are visible nevertheless.
     fn list_draining(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
         let _ = key;
         ready(Ok(Inventory::Complete))

@@ -21,7 +21,7 @@ ashlar_env::planted_bugs! {
         unlock_early,
         /// Makes a checkpoint record a log position beyond the operations that it includes.
         position_ahead,
-        /// Reports a replica as complete without its draining members before it has been rebuilt.
+        /// Reports a replica as complete without its draining holders before it has been rebuilt.
         release_early,
         /// Deletes the replicas of encoded segments although their parity shards are not sealed.
         free_before_parity,

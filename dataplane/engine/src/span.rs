@@ -1,11 +1,11 @@
 //! The store of a replica index that spans several nodes.
 //!
-//! The *active* members, a primary and its extensions, take new chunks, and the index is present only if all
-//! of them are reachable. A *draining* member only retains its chunks until the lane has rebuilt them on the
+//! The *active* holders, a primary and its extensions, take new chunks, and the index is present only if all
+//! of them are reachable. A *draining* holder only retains its chunks until the lane has rebuilt them on the
 //! active ones. Like a missing device, it is invisible until it has been fenced and listed, and its failure
 //! is not a failure of the index. `docs/design/replication.md` has the safety argument.
 //!
-//! Chunk handles are those of the members, so reads and appends do not pass through this store.
+//! Chunk handles are those of the holders, so reads and appends do not pass through this store.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -23,11 +23,11 @@ use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Inventory, Reservation
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::segment::probe;
 
-/// The time for which a deletion waits for a draining member. Half of the lag timeout of a lane, so
+/// The time for which a deletion waits for a draining holder. Half of the lag timeout of a lane, so
 /// that the index does not become absent.
 const DRAINING_DELETE_TIMEOUT: Duration = Duration::from_millis(75);
 
-/// The time after such a timeout in which no deletion waits for that member. A checkpoint deletes its segments in
+/// The time after such a timeout in which no deletion waits for that holder. A checkpoint deletes its segments in
 /// sequence, and writes may be waiting for it.
 const DRAINING_DELETE_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -35,7 +35,7 @@ const DRAINING_DELETE_BACKOFF: Duration = Duration::from_secs(1);
 /// to lanes that have no extension.
 const SHORT_DIVISOR: u32 = 8;
 
-/// The futures are boxed because the type of a member may itself have a variant for this store.
+/// The futures are boxed because the type of a holder may itself have a variant for this store.
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
 fn boxed<T>(future: impl Future<Output = T> + 'static) -> Boxed<T> {
@@ -47,23 +47,23 @@ fn boxed<T>(future: impl Future<Output = T> + 'static) -> Boxed<T> {
 pub struct SpanStore<C>(Rc<Inner<C>>);
 
 struct Inner<C> {
-    /// The primary, the extensions, and then the draining members.
-    members: Vec<Member<C>>,
+    /// The primary, the extensions, and then the draining holders.
+    holders: Vec<Holder<C>>,
     /// The epoch of the last fence that was requested.
     epoch: Cell<Epoch>,
 }
 
-struct Member<C> {
+struct Holder<C> {
     store: C,
     is_draining: bool,
-    /// The epoch under which a draining member was fenced and then listed.
+    /// The epoch under which a draining holder was fenced and then listed.
     listed_under: Cell<Option<Epoch>>,
-    /// The result of the last listing of a draining member.
+    /// The result of the last listing of a draining holder.
     inventory: Cell<Inventory>,
     delete_timer: Box<dyn Fn() -> Boxed<()>>,
 }
 
-/// Returns the source of the deadlines for the deletions on one draining member.
+/// Returns the source of the deadlines for the deletions on one draining holder.
 fn delete_timer(clock: impl Clock + 'static) -> Box<dyn Fn() -> Boxed<()>> {
     let shared = Rc::new((clock, Cell::new(None)));
     Box::new(move || {
@@ -78,73 +78,73 @@ fn delete_timer(clock: impl Clock + 'static) -> Box<dyn Fn() -> Boxed<()>> {
     })
 }
 
-impl<C: Chunks> Member<C> {
+impl<C: Chunks> Holder<C> {
     fn is_failing(&self, id: ChunkId) -> bool {
         self.store.open(id).is_none_or(|chunk| chunk.is_failing())
     }
 }
 
 impl<C: Chunks> SpanStore<C> {
-    /// Creates the store from its `active` members, of which the first is the primary, and its `draining`
+    /// Creates the store from its `active` holders, of which the first is the primary, and its `draining`
     /// ones.
     ///
     /// # Panics
-    /// If there is no active member.
+    /// If there is no active holder.
     pub fn new(clock: impl Clock + Clone + 'static, active: Vec<C>, draining: Vec<C>) -> Self {
         assert!(!active.is_empty(), "a replica index has a primary");
         let stores =
             active.into_iter().map(|it| (it, false)).chain(draining.into_iter().map(|it| (it, true)));
-        let members = stores.map(move |(store, is_draining)| Member {
+        let holders = stores.map(move |(store, is_draining)| Holder {
             store,
             is_draining,
             listed_under: Cell::new(None),
             inventory: Cell::default(),
             delete_timer: delete_timer(clock.clone()),
         });
-        Self(Rc::new(Inner { members: members.collect(), epoch: Cell::new(Epoch(0)) }))
+        Self(Rc::new(Inner { holders: holders.collect(), epoch: Cell::new(Epoch(0)) }))
     }
 
-    /// Returns the number of chunks of lane `key` on each member, in the order of [`Self::new`]. An invisible
-    /// member has none.
+    /// Returns the number of chunks of lane `key` on each holder, in the order of [`Self::new`]. An invisible
+    /// holder has none.
     #[must_use]
     pub fn chunk_counts(&self, key: LaneKey) -> Vec<usize> {
-        let count = |member| if self.is_visible(member) { member.store.list(Some(key)).len() } else { 0 };
-        self.0.members.iter().map(count).collect()
+        let count = |holder| if self.is_visible(holder) { holder.store.list(Some(key)).len() } else { 0 };
+        self.0.holders.iter().map(count).collect()
     }
 
     fn primary(&self) -> &C {
-        &self.0.members[0].store
+        &self.0.holders[0].store
     }
 
     fn active(&self) -> impl Iterator<Item = &C> {
-        self.0.members.iter().filter(|member| !member.is_draining).map(|member| &member.store)
+        self.0.holders.iter().filter(|holder| !holder.is_draining).map(|holder| &holder.store)
     }
 
-    fn is_visible(&self, member: &Member<C>) -> bool {
-        !member.is_draining || member.listed_under.get() == Some(self.0.epoch.get())
+    fn is_visible(&self, holder: &Holder<C>) -> bool {
+        !holder.is_draining || holder.listed_under.get() == Some(self.0.epoch.get())
     }
 
-    /// Returns the visible members that have chunk `id`.
-    fn holders(&self, id: ChunkId) -> impl Iterator<Item = (&Member<C>, ChunkStat)> {
-        let visible = self.0.members.iter().filter(|member| self.is_visible(member));
-        visible.filter_map(move |member| Some((member, member.store.stat(id)?)))
+    /// Returns the visible holders that have chunk `id`.
+    fn holders_of(&self, id: ChunkId) -> impl Iterator<Item = (&Holder<C>, ChunkStat)> {
+        let visible = self.0.holders.iter().filter(|holder| self.is_visible(holder));
+        visible.filter_map(move |holder| Some((holder, holder.store.stat(id)?)))
     }
 
-    /// Returns the member whose chunk stands for `id`. A duplicate arises when the lane rebuilds a chunk of an
-    /// invisible member.
-    fn holder(&self, id: ChunkId) -> Option<(&Member<C>, ChunkStat)> {
-        self.holders(id).reduce(|best, other| {
+    /// Returns the holder whose chunk stands for `id`. A duplicate arises when the lane rebuilds a chunk of
+    /// an invisible holder.
+    fn holder_of(&self, id: ChunkId) -> Option<(&Holder<C>, ChunkStat)> {
+        self.holders_of(id).reduce(|best, other| {
             // If the seals differ, a deposed owner has sealed the original, and the later copy is valid.
             let differs = best.1.sealed != other.1.sealed;
-            let rank = |(member, stat): (&Member<C>, ChunkStat)| {
+            let rank = |(holder, stat): (&Holder<C>, ChunkStat)| {
                 let epoch = differs.then_some(stat.epoch);
-                (stat.sealed.is_some(), epoch, !member.is_failing(id), !member.is_draining)
+                (stat.sealed.is_some(), epoch, !holder.is_failing(id), !holder.is_draining)
             };
             if rank(other) > rank(best) { other } else { best }
         })
     }
 
-    /// Creates a chunk on the primary, or on the member with the most free slots if the primary is short of
+    /// Creates a chunk on the primary, or on the holder with the most free slots if the primary is short of
     /// space. Tries the others if that one is full: a space reservation may be on any of them.
     fn place(&self, id: ChunkId, epoch: Epoch, reserved: bool) -> Boxed<Result<C::Chunk, StoreError>> {
         let mut order: Vec<C> = self.active().cloned().collect();
@@ -166,18 +166,18 @@ impl<C: Chunks> SpanStore<C> {
         })
     }
 
-    /// Lists a draining member, after fencing it unless it is visible already.
-    async fn list_member(&self, member: &Member<C>, key: LaneKey) -> Result<Inventory, StoreError> {
+    /// Lists a draining holder, after fencing it unless it is visible already.
+    async fn list_holder(&self, holder: &Holder<C>, key: LaneKey) -> Result<Inventory, StoreError> {
         let epoch = self.0.epoch.get();
-        if self.is_visible(member) {
-            return member.store.refresh_listing(key).await.inspect(|it| member.inventory.set(*it));
+        if self.is_visible(holder) {
+            return holder.store.refresh_listing(key).await.inspect(|it| holder.inventory.set(*it));
         }
-        member.store.fence(key, epoch).await?;
-        let inventory = member.store.refresh_listing(key).await?;
+        holder.store.fence(key, epoch).await?;
+        let inventory = holder.store.refresh_listing(key).await?;
         // Recovery would wait for a hung device.
-        probe(&member.store, key).await?;
-        member.listed_under.set(member.listed_under.get().max(Some(epoch)));
-        member.inventory.set(inventory);
+        probe(&holder.store, key).await?;
+        holder.listed_under.set(holder.listed_under.get().max(Some(epoch)));
+        holder.inventory.set(inventory);
         Ok(inventory)
     }
 }
@@ -212,8 +212,8 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         self.active().all(|store| store.can_hold(existing))
     }
 
-    /// Divides the reservation among the active members. Any division guarantees the total, because a chunk
-    /// is created on whichever member has space. After a refusal, the caller must repeat its previous
+    /// Divides the reservation among the active holders. Any division guarantees the total, because a chunk
+    /// is created on whichever holder has space. After a refusal, the caller must repeat its previous
     /// reservation.
     fn reserve_space(
         &self,
@@ -221,15 +221,15 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        let members: Vec<C> = self.active().cloned().collect();
+        let holders: Vec<C> = self.active().cloned().collect();
         boxed(async move {
-            let held: Vec<_> = members.iter().map(|store| store.list(Some(lane.key)).len() as u32).collect();
+            let held: Vec<_> = holders.iter().map(|store| store.list(Some(lane.key)).len() as u32).collect();
             let mut granted = 0u32;
-            for (at, store) in members.iter().enumerate() {
+            for (at, store) in holders.iter().enumerate() {
                 let reserve = |segments, force| {
                     store.reserve_space(lane, Reservation { segments, ..reservation }, force)
                 };
-                let is_last = at + 1 == members.len();
+                let is_last = at + 1 == holders.len();
                 let wanted = (reservation.segments - granted).saturating_sub(held[at + 1..].iter().sum());
                 granted += match reserve(wanted, force && is_last).await {
                     Ok(()) => wanted,
@@ -242,9 +242,9 @@ impl<C: Chunks> Chunks for SpanStore<C> {
     }
 
     fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
-        let members: Vec<C> = self.active().cloned().collect();
+        let holders: Vec<C> = self.active().cloned().collect();
         boxed(async move {
-            for store in members {
+            for store in holders {
                 if store.request_gc(lane).await {
                     return true;
                 }
@@ -255,7 +255,7 @@ impl<C: Chunks> Chunks for SpanStore<C> {
 
     fn next_gc_request(&self, lane: LaneId, response: GcResponse) -> impl Future<Output = ()> + 'static {
         // A lane receives requests through the pool of its own node.
-        let local = self.0.members.iter().map(|member| &member.store).find(|store| store.is_local());
+        let local = self.0.holders.iter().map(|holder| &holder.store).find(|store| store.is_local());
         boxed(local.unwrap_or(self.primary()).next_gc_request(lane, response))
     }
 
@@ -281,35 +281,35 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         old: ChunkId,
         epoch: Epoch,
     ) -> impl Future<Output = Result<C::Chunk, StoreError>> + 'static {
-        match self.holder(old) {
-            Some((member, _)) => boxed(member.store.create_reserved(id, epoch)),
+        match self.holder_of(old) {
+            Some((holder, _)) => boxed(holder.store.create_reserved(id, epoch)),
             None => self.place(id, epoch, true),
         }
     }
 
     fn open(&self, id: ChunkId) -> Option<C::Chunk> {
-        self.holder(id)?.0.store.open(id)
+        self.holder_of(id)?.0.store.open(id)
     }
 
     fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
-        self.holder(id).map(|(_, stat)| stat)
+        self.holder_of(id).map(|(_, stat)| stat)
     }
 
     fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
-        let visible = self.0.members.iter().filter(|member| self.is_visible(member));
+        let visible = self.0.holders.iter().filter(|holder| self.is_visible(holder));
         let ids: BTreeSet<_> =
-            visible.flat_map(|member| member.store.list(key)).map(|stat| stat.id).collect();
+            visible.flat_map(|holder| holder.store.list(key)).map(|stat| stat.id).collect();
         ids.into_iter().filter_map(|id| self.stat(id)).collect()
     }
 
-    /// Deletes the chunk on every visible member that has it. It may remain on a draining member.
+    /// Deletes the chunk on every visible holder that has it. It may remain on a draining holder.
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let delete = |(member, _): (&Member<C>, _)| {
-            let deleted = boxed(member.store.delete(id, epoch));
-            if !member.is_draining {
+        let delete = |(holder, _): (&Holder<C>, _)| {
+            let deleted = boxed(holder.store.delete(id, epoch));
+            if !holder.is_draining {
                 return deleted;
             }
-            let deadline = (member.delete_timer)();
+            let deadline = (holder.delete_timer)();
             boxed(async move {
                 match with_deadline(deadline, deleted).await {
                     Some(Err(fenced @ StoreError::Fenced { .. })) => Err(fenced),
@@ -317,7 +317,7 @@ impl<C: Chunks> Chunks for SpanStore<C> {
                 }
             })
         };
-        let deletes: Vec<_> = self.holders(id).map(delete).collect();
+        let deletes: Vec<_> = self.holders_of(id).map(delete).collect();
         boxed(async move {
             let mut results = join(deletes).await;
             results.retain(|result| *result != Err(StoreError::NotFound));
@@ -325,7 +325,7 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         })
     }
 
-    /// Fences the active members. A new epoch hides the draining ones until [`Chunks::list_draining`].
+    /// Fences the active holders. A new epoch hides the draining ones until [`Chunks::list_draining`].
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         self.0.epoch.set(epoch);
         let fences: Vec<_> = self.active().map(|store| store.fence(key, epoch)).collect();
@@ -337,26 +337,26 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         boxed(async move { all_ok(join(listings).await).map(least_complete) })
     }
 
-    fn has_draining_members(&self) -> bool {
-        self.0.members.iter().any(|member| member.is_draining)
+    fn has_draining_holders(&self) -> bool {
+        self.0.holders.iter().any(|holder| holder.is_draining)
     }
 
-    fn has_unlisted_members(&self) -> bool {
+    fn has_unlisted_holders(&self) -> bool {
         self.0
-            .members
+            .holders
             .iter()
-            .any(|member| !self.is_visible(member) || member.inventory.get() == Inventory::Partial)
+            .any(|holder| !self.is_visible(holder) || holder.inventory.get() == Inventory::Partial)
     }
 
     fn is_draining(&self, id: ChunkId) -> bool {
-        self.holder(id).is_some_and(|(member, _)| member.is_draining)
+        self.holder_of(id).is_some_and(|(holder, _)| holder.is_draining)
     }
 
     fn list_draining(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
         let span = self.clone();
         boxed(async move {
-            let draining = span.0.members.iter().filter(|member| member.is_draining);
-            all_ok(join(draining.map(|member| span.list_member(member, key))).await).map(least_complete)
+            let draining = span.0.holders.iter().filter(|holder| holder.is_draining);
+            all_ok(join(draining.map(|holder| span.list_holder(holder, key))).await).map(least_complete)
         })
     }
 }

@@ -425,7 +425,7 @@ impl ControlHandle {
         let mut refusal = None;
         for from in sources.into_iter().filter(|_| !current.replica_nodes.contains(&to)) {
             let replace =
-                Action::ReplaceMember { group: group.clone(), from, to, cause: MoveCause::Locality };
+                Action::ReplaceHolder { group: group.clone(), from, to, cause: MoveCause::Locality };
             match self.submit(replace).await {
                 Ok(_) => return self.submit(action).await,
                 Err(error) if error.kind == ApiErrorKind::Unavailable => return Err(error),

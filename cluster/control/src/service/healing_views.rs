@@ -12,7 +12,7 @@ use ashlar_api::{
     RiskView,
 };
 use ashlar_state::{
-    Action, ApiErrorKind, FailureDomain, Group, MemberRole, MoveCause, Name, NodeId, OperationKind,
+    Action, ApiErrorKind, FailureDomain, Group, HolderRole, MoveCause, Name, NodeId, OperationKind,
     PlannerSettings, Reason, Scenario, State, Volume,
 };
 
@@ -27,9 +27,9 @@ pub fn rebuild_view(state: &State, live: &Live, now_ms: u64) -> Option<RebuildVi
     for (_, group) in state.catalog().moving_groups() {
         groups.insert(group.id);
         left_bytes += bytes_left(live, group);
-        let draining = group.members.iter().filter(|member| member.role == MemberRole::Draining);
-        for member in draining.chain(&group.draining_shards) {
-            causes.extend((!causes.contains(&member.cause)).then_some(member.cause));
+        let draining = group.holders.iter().filter(|holder| holder.role == HolderRole::Draining);
+        for holder in draining.chain(&group.draining_shards) {
+            causes.extend((!causes.contains(&holder.cause)).then_some(holder.cause));
         }
     }
     let elapsed_ms = leader.and_then(|leader| leader.elapsed_ms);
@@ -156,7 +156,7 @@ pub fn plan_view(
     let forecast = state.forecast_with(scenario, &settings)?;
     let name_of =
         |node: NodeId| if forecast.added == Some(node) { name.to_string() } else { state.node_name(node) };
-    let copies = |it: &Action| matches!(it, Action::ReplaceMember { .. } | Action::ExtendReplica { .. });
+    let copies = |it: &Action| matches!(it, Action::ReplaceHolder { .. } | Action::ExtendReplica { .. });
     let moves = forecast.moves.iter().filter(|planned| copies(&planned.action)).filter_map(|planned| {
         Some(MoveView {
             group: planned.group.as_ref()?.to_string(),
@@ -266,9 +266,9 @@ fn replica_views(
 ) -> Vec<ReplicaView> {
     let primaries =
         (0_u8..).zip(&group.replica_nodes).map(|(index, node)| (index, *node, ReplicaRole::Primary));
-    let others = group.members.iter().map(|member| match member.role {
-        MemberRole::Extension => (member.index, member.node, ReplicaRole::Extension),
-        MemberRole::Draining => (member.index, member.node, ReplicaRole::Draining),
+    let others = group.holders.iter().map(|holder| match holder.role {
+        HolderRole::Extension => (holder.index, holder.node, ReplicaRole::Extension),
+        HolderRole::Draining => (holder.index, holder.node, ReplicaRole::Draining),
     });
     let views = primaries.chain(others).map(|(index, node, role)| {
         let node = &state.nodes()[&node];
@@ -276,7 +276,7 @@ fn replica_views(
             FailureDomain::Label(label) => node.profile.labels.get(label).cloned(),
             FailureDomain::Device | FailureDomain::Node => None,
         };
-        // New data is only on the primary, and old data may be only on the draining members.
+        // New data is only on the primary, and old data may be only on the draining holders.
         let is_moving = group.draining_indexes() >> index & 1 == 1;
         let complete = redundancy.is_complete(index.into()) && !is_moving && !node.abandoned;
         ReplicaView {
@@ -333,8 +333,8 @@ fn shard_reasons(state: &State, group: &Group, intact: usize) -> Vec<String> {
              reads need {needed}"
         )
     });
-    let moves = group.draining_shards.iter().map(|member| {
-        let (index, from, cause) = (member.index, state.node_name(member.node), cause_text(member.cause));
+    let moves = group.draining_shards.iter().map(|holder| {
+        let (index, from, cause) = (holder.index, state.node_name(holder.node), cause_text(holder.cause));
         format!("shard {index} leaves node {from}, because {cause}")
     });
     placement.into_iter().chain(moves).collect()
@@ -355,12 +355,12 @@ fn cause_text(cause: MoveCause) -> &'static str {
 /// Explains why a node of a group gives up its data or cannot be used, if that is so.
 fn node_reason(state: &State, live: &Live, group: &Group, node: NodeId) -> Option<String> {
     let (record, name) = (&state.nodes()[&node], state.node_name(node));
-    let member = group.members.iter().find(|member| member.node == node);
+    let holder = group.holders.iter().find(|holder| holder.node == node);
     let is_down = state.incarnation_of(node).is_none();
-    if let Some(member) = member.filter(|member| member.role == MemberRole::Draining) {
-        let cause = cause_text(member.cause);
-        let to = state.node_name(group.replica_nodes[usize::from(member.index)]);
-        Some(format!("replica {} moves from node {name} to node {to}, because {cause}", member.index))
+    if let Some(holder) = holder.filter(|holder| holder.role == HolderRole::Draining) {
+        let cause = cause_text(holder.cause);
+        let to = state.node_name(group.replica_nodes[usize::from(holder.index)]);
+        Some(format!("replica {} moves from node {name} to node {to}, because {cause}", holder.index))
     } else if is_down {
         Some(format!("node {name} is down; {}", live.outlook(node)))
     } else if record.draining {
@@ -368,8 +368,8 @@ fn node_reason(state: &State, live: &Live, group: &Group, node: NodeId) -> Optio
     } else if record.maintenance_until_ms.is_some() {
         Some(format!("node {name} is in maintenance, and may be stopped"))
     } else {
-        member.map(|member| {
-            format!("replica {} has outgrown its primary, and continues on node {name}", member.index)
+        holder.map(|holder| {
+            format!("replica {} has outgrown its primary, and continues on node {name}", holder.index)
         })
     }
 }

@@ -317,7 +317,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
         let is_remedy = matches!(
             intent.action,
             Action::MoveGroup { .. }
-                | Action::ReplaceMember { .. }
+                | Action::ReplaceHolder { .. }
                 | Action::ReplaceShard { .. }
                 | Action::SetGroupPolicy { .. }
         );

@@ -163,7 +163,7 @@ pub struct LiveStorage {
     pub low_space_percent: Option<u8>,
     /// The space of the pool with the smallest free share.
     pub tightest_pool: Option<PoolSpace>,
-    /// Bytes that have all their replicas, but one of them on a draining member, by group.
+    /// Bytes that have all their replicas, but one of them on a draining holder, by group.
     pub moving: BTreeMap<GroupId, u64>,
     /// Stripes that await conversion to the group's erasure code or to replicas, by group.
     pub outdated_stripes: BTreeMap<GroupId, u64>,

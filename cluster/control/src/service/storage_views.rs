@@ -3,7 +3,7 @@
 use super::health::{group_health, warnings_of_group};
 use super::{Live, SnapshotSpace};
 use ashlar_api::{DeviceView, GroupView, OperationView, SnapshotView, SnapshotVolumeView};
-use ashlar_state::{Device, Group, MemberRole, Name, Operation, OperationKind, Snapshot, State, Volume};
+use ashlar_state::{Device, Group, HolderRole, Name, Operation, OperationKind, Snapshot, State, Volume};
 
 /// Returns the view of one device.
 pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
@@ -28,8 +28,8 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
 pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> GroupView {
     let volumes: Vec<_> = state.volumes_of(name).filter(|it| state.is_listed(it)).collect();
     let clones = state.volumes_of(name).flat_map(|base| state.catalog().children_of(base.id));
-    let members =
-        |role| group.members.iter().filter(|it| it.role == role).map(|it| state.node_name(it.node)).collect();
+    let holders =
+        |role| group.holders.iter().filter(|it| it.role == role).map(|it| state.node_name(it.node)).collect();
     GroupView {
         name: name.to_string(),
         owner: state.node_name(group.owner),
@@ -39,8 +39,8 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         min_replicas: group.policy.min_replicas,
         failure_domain: group.failure_domain.to_string(),
         replica_nodes: group.replica_nodes.iter().map(|node| state.node_name(*node)).collect(),
-        extension_nodes: members(MemberRole::Extension),
-        draining_nodes: members(MemberRole::Draining),
+        extension_nodes: holders(HolderRole::Extension),
+        draining_nodes: holders(HolderRole::Draining),
         shard_nodes: group.shard_nodes.iter().map(|node| state.node_name(*node)).collect(),
         draining_shard_nodes: group.draining_shards.iter().map(|it| state.node_name(it.node)).collect(),
         outdated_stripes: live.storage.outdated_stripes.get(&group.id).copied().unwrap_or(0),

@@ -9,8 +9,8 @@
 //!    nodes lose power, and as many as the groups tolerate never return. The others must serve all data.
 //!
 //! [`directed`] has scripted runs that measure how long a fault interrupts I/O, and [`races`] has others that
-//! force rare interleavings. [`lifecycle`] and [`members`] cover planned changes, and [`healing`] changes of the
-//! nodes. [`clones`] adds clones in any group, and [`dedup`] a dedup domain. [`sites`] has two clusters.
+//! force rare interleavings. [`lifecycle`] and [`holders`] cover planned changes, and [`healing`] changes of
+//! the nodes. [`clones`] adds clones in any group, and [`dedup`] a dedup domain. [`sites`] has two clusters.
 //! [`encryption`] adds encrypted groups and faults of the master keys.
 //! [`damage`] corrupts the disks in all runs with faults.
 
@@ -21,10 +21,10 @@ pub mod dedup;
 pub mod directed;
 pub mod encryption;
 pub mod healing;
+pub mod holders;
 pub mod layouts;
 pub mod lifecycle;
 pub mod many_groups;
-pub mod members;
 pub mod messages;
 pub(crate) mod nemesis;
 pub mod partial;

@@ -170,7 +170,7 @@ impl<'a> Nemesis<'a> {
         state.groups().values().filter(|group| state.node_name(group.owner) == machine.name.as_str()).count()
     }
 
-    /// Returns the members of the groups that have a draining member.
+    /// Returns the holders of the groups that have a draining holder.
     fn moving_nodes(&self) -> Vec<NodeId> {
         let Some(state) = self.bed.state() else { return Vec::new() };
         let nodes = state.catalog().moving_groups().flat_map(|(_, group)| group.nodes());
@@ -217,7 +217,7 @@ impl<'a> Nemesis<'a> {
             self.hit("nemesis: leader hit");
         }
         if self.moving_nodes().contains(&victim.id) {
-            self.hit("nemesis: member of a moving group hit");
+            self.hit("nemesis: holder of a moving group hit");
         }
         taken.insert(victim.id, self.bed.disrupt());
         Some(victim)

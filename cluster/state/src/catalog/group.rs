@@ -97,7 +97,7 @@ impl Catalog {
             epoch: FIRST_EPOCH,
             failure_domain: FailureDomain::Device,
             replica_nodes: Vec::new(),
-            members: Vec::new(),
+            holders: Vec::new(),
             shard_nodes: Vec::new(),
             draining_shards: Vec::new(),
             pinned: None,

@@ -74,7 +74,7 @@ pub(super) struct Index {
     pub loads: Map<NodeId, Load>,
     /// The size of the thick volumes of each group, in bytes.
     pub thick_bytes: Map<GroupId, u128>,
-    /// The groups that have a draining member.
+    /// The groups that have a draining holder.
     pub moving_groups: Set<Name>,
     /// The groups whose owner is not the preferred one.
     pub displaced_groups: Set<Name>,
@@ -197,9 +197,9 @@ impl Index {
         for node in &group.shard_nodes {
             self.loads.update(*node, |load| count(&mut load.bytes, shard_bytes, present));
         }
-        for member in &group.draining_shards {
+        for holder in &group.draining_shards {
             self.loads
-                .update(member.node, |load| count(&mut load.draining_bytes, member.bytes.into(), present));
+                .update(holder.node, |load| count(&mut load.draining_bytes, holder.bytes.into(), present));
         }
         for (node, index) in group.replica_places() {
             let bytes = u128::from(group.part_bytes(replica_bytes, node, index));

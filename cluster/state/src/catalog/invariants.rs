@@ -9,7 +9,7 @@ use crate::membership::Membership;
 use crate::model::qos::check_limits;
 use crate::model::storage::group::check_stripes;
 use crate::model::storage::volume::{check_backing, check_geometry};
-use crate::{Group, LANES_MAX, MEMBERS_MAX, Name, REPLICAS_MAX, Snapshot};
+use crate::{Group, HOLDERS_MAX, LANES_MAX, Name, REPLICAS_MAX, Snapshot};
 
 impl Catalog {
     /// Checks that the volumes are stored under their ids.
@@ -135,8 +135,8 @@ impl Catalog {
             nodes.len() == usize::from(group.policy.replicas)
                 && nodes.contains(&group.owner)
                 && is_placed
-                && group.members.len() <= MEMBERS_MAX
-                && group.members.iter().all(|member| member.index < group.policy.replicas)
+                && group.holders.len() <= HOLDERS_MAX
+                && group.holders.iter().all(|holder| holder.index < group.policy.replicas)
                 && places.clone().collect::<BTreeSet<_>>().len() == places.clone().count()
         };
         let is_valid = match group.has_lanes() {

@@ -145,7 +145,7 @@ impl Catalog {
             | Action::ReleaseDraining { group, .. }
             | Action::RenameGroup { group, .. }
             | Action::ReleaseShards { group, .. }
-            | Action::ReplaceMember { group, .. }
+            | Action::ReplaceHolder { group, .. }
             | Action::ReplaceShard { group, .. }
             | Action::SetGroupPolicy { group, .. } => Some(group.clone()),
             Action::LoseVolume { volume, .. }

@@ -6,7 +6,7 @@ use crate::devices::Devices;
 use crate::error::{conflict, ensure, unavailable};
 use crate::membership::Membership;
 use crate::model::event::Outcome;
-use crate::{ApiErrorKind, Event, Group, GroupId, GroupUsage, Member, Name, Node, NodeId, Reason};
+use crate::{ApiErrorKind, Event, Group, GroupId, GroupUsage, Holder, Name, Node, NodeId, Reason};
 
 impl Catalog {
     /// Returns the groups that have a replica or shards on `node`, ordered by name.
@@ -46,7 +46,7 @@ impl Catalog {
         format!("it has the only replica of data of these groups: {}{more}", named.join(", "))
     }
 
-    /// Returns the groups that have a draining member, ordered by name.
+    /// Returns the groups that have a draining holder, ordered by name.
     pub fn moving_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
         self.index.moving_groups.iter().map(|name| (name, &self.groups[name]))
     }
@@ -56,7 +56,7 @@ impl Catalog {
         self.index.displaced_groups.iter()
     }
 
-    /// Returns the group `name` if its members may change now.
+    /// Returns the group `name` if its holders may change now.
     pub(crate) fn changeable_group(&self, membership: &Membership, name: &Name) -> Result<&Group, Reason> {
         let group = self.find_group(name)?;
         self.check_created(name)?;
@@ -87,7 +87,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Applies a `change` of its owner, members or replica counts to a group, and increments its epoch.
+    /// Applies a `change` of its owner, holders or replica counts to a group, and increments its epoch.
     pub(crate) fn advance_epoch(&mut self, name: &Name, change: impl FnOnce(&mut Group)) {
         self.reindex_group(name, |group| {
             let before = (group.id, group.epoch);
@@ -146,12 +146,12 @@ impl Catalog {
         self.groups = self.groups.map_values(|it| Group {
             owner: one(it.owner),
             replica_nodes: it.replica_nodes.iter().copied().map(one).collect(),
-            members: it.members.iter().map(|member| Member { node: one(member.node), ..*member }).collect(),
+            holders: it.holders.iter().map(|holder| Holder { node: one(holder.node), ..*holder }).collect(),
             shard_nodes: it.shard_nodes.iter().copied().map(one).collect(),
             draining_shards: it
                 .draining_shards
                 .iter()
-                .map(|it| Member { node: one(it.node), ..*it })
+                .map(|it| Holder { node: one(it.node), ..*it })
                 .collect(),
             pinned: it.pinned.map(one),
             follows: it.follows.map(one),

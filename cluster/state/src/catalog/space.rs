@@ -2,7 +2,7 @@
 
 use super::Catalog;
 use super::index::Load;
-use crate::{Group, MemberRole, Name, NodeId, UsageReport};
+use crate::{Group, HolderRole, Name, NodeId, UsageReport};
 
 impl Catalog {
     /// Returns true if `group` has a thick volume.
@@ -48,7 +48,7 @@ impl Catalog {
         let (name, group) = self.group_by_id(report.group).filter(is_current)?;
         let mut usage = report.usage.clone();
         let is_extension =
-            |node| group.members.iter().any(|it| it.node == node && it.role == MemberRole::Extension);
+            |node| group.holders.iter().any(|it| it.node == node && it.role == HolderRole::Extension);
         usage.extension_bytes.retain(|node, _| is_extension(*node));
         // An extension that is being rebuilt is about to get the data that was assigned to it.
         for (node, assigned) in group.usage.extension_bytes.iter().filter(|_| report.usage.rebuild_bytes > 0)
@@ -64,8 +64,8 @@ impl Catalog {
         self.groups.get(&name)
     }
 
-    /// Moves `bytes` of the estimated data of a replica from its member `from` to the extension `to`, or else to its
-    /// primary. Only for the copy on which a forecast runs.
+    /// Moves `bytes` of the estimated data of a replica from its holder `from` to the extension `to`, or else
+    /// to its primary. Only for the copy on which a forecast runs.
     pub(crate) fn shift_usage(&mut self, name: &Name, from: NodeId, to: Option<NodeId>, bytes: u64) {
         self.update_group(name, |group| {
             let assigned = &mut group.usage.extension_bytes;

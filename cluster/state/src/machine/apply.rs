@@ -257,8 +257,8 @@ impl State {
                     .catalog
                     .set_preference(&self.membership, &self.devices, group, *node, |it| &mut it.pinned),
             },
-            Action::ReplaceMember { group, from, to, cause } => {
-                self.replace_member(group, *from, *to, *cause)
+            Action::ReplaceHolder { group, from, to, cause } => {
+                self.replace_holder(group, *from, *to, *cause)
             }
             Action::ExtendReplica { group, index, node } => self.extend_replica(group, *index, *node),
             Action::ReleaseDraining { group, index } => self.release_draining(group, *index),

@@ -56,7 +56,7 @@ impl<'a> Audit<'a> {
             | Action::UpdateNode { node, .. } => text.replace(&node.to_string(), &state.node_name(*node)),
             Action::MoveGroup { to, .. }
             | Action::PinGroup { node: Some(to), .. }
-            | Action::ReplaceMember { to, .. } => {
+            | Action::ReplaceHolder { to, .. } => {
                 format!("{text} to node {}", state.node_name(*to))
             }
             Action::DrainDevice { device }

@@ -8,7 +8,7 @@ use crate::model::storage::group::FIRST_EPOCH;
 use crate::placer::new_group::Plan;
 use crate::placer::policy::PolicyChange;
 use crate::{
-    Action, ApiErrorKind, Compression, ErasureCode, Event, FailureDomain, Group, GroupId, MemberRole,
+    Action, ApiErrorKind, Compression, ErasureCode, Event, FailureDomain, Group, GroupId, HolderRole,
     MoveCause, Name, NewVolume, NodeId, Reason, Tombstone, VolumeId,
 };
 
@@ -85,7 +85,7 @@ impl State {
         Ok(events)
     }
 
-    /// Changes the policy of a group, in a new epoch if its members or replica counts change.
+    /// Changes the policy of a group, in a new epoch if its holders or replica counts change.
     pub(super) fn set_group_policy(
         &mut self,
         name: &Name,
@@ -113,7 +113,7 @@ impl State {
             Some(PolicyChange::NewEpoch(after)) => *after,
         };
         let added = self.catalog.groups()[name].replica_nodes.len()..after.replica_nodes.len();
-        let mut events = self.commit_members(name, after.clone(), is_intent)?;
+        let mut events = self.commit_holders(name, after.clone(), is_intent)?;
         added.for_each(|index| self.lanes.mark_stale(&after, index));
         events.push(changed);
         Ok(events)
@@ -136,7 +136,7 @@ impl State {
         Ok(events)
     }
 
-    pub(super) fn replace_member(
+    pub(super) fn replace_holder(
         &mut self,
         name: &Name,
         from: NodeId,
@@ -145,7 +145,7 @@ impl State {
     ) -> Outcome {
         let group = self.catalog.changeable_group(&self.membership, name)?;
         let after = self.placer().with_replacement(group, from, to, cause)?;
-        self.commit_members(name, after, group.needs_handover(from, cause))
+        self.commit_holders(name, after, group.needs_handover(from, cause))
     }
 
     pub(super) fn extend_replica(&mut self, name: &Name, index: u8, node: NodeId) -> Outcome {
@@ -154,18 +154,19 @@ impl State {
             index.into(),
             node,
         )?;
-        self.commit_members(name, after, false)
+        self.commit_holders(name, after, false)
     }
 
-    /// Drops the draining members of a replica. It is an intent, so the owner has verified that they are not needed.
+    /// Drops the draining holders of a replica. It is an intent, so the owner has verified that they are not
+    /// needed.
     pub(super) fn release_draining(&mut self, name: &Name, index: u8) -> Outcome {
         let mut after = self.catalog.changeable_group(&self.membership, name)?.clone();
-        if !after.remove_members(|it| it.index == index && it.role == MemberRole::Draining) {
+        if !after.remove_holders(|it| it.index == index && it.role == HolderRole::Draining) {
             return Ok(Vec::new());
         }
         after.usage.incomplete &= !(1 << index);
         after.settle_usage();
-        self.commit_members(name, after, true)
+        self.commit_holders(name, after, true)
     }
 
     pub(super) fn replace_shard(
@@ -181,7 +182,7 @@ impl State {
             to,
             cause,
         )?;
-        self.commit_members(name, after, !cause.is_urgent())
+        self.commit_holders(name, after, !cause.is_urgent())
     }
 
     /// Drops the draining nodes of the shards in the bit mask `indexes`. It is an intent, so the owner has verified
@@ -191,14 +192,14 @@ impl State {
         if after.draining_shard_indexes() & indexes == 0 {
             return Ok(Vec::new());
         }
-        after.draining_shards.retain(|member| indexes >> member.index & 1 == 0);
+        after.draining_shards.retain(|holder| indexes >> holder.index & 1 == 0);
         after.usage.incomplete_shards &= !indexes;
         after.settle_usage();
-        self.commit_members(name, after, true)
+        self.commit_holders(name, after, true)
     }
 
     /// Starts an epoch in which the group `name` is `after`. `is_intent` is true if its owner has closed it.
-    fn commit_members(&mut self, name: &Name, after: Group, is_intent: bool) -> Outcome {
+    fn commit_holders(&mut self, name: &Name, after: Group, is_intent: bool) -> Outcome {
         const CAUSE: &str = "the mirror of its group has changed";
         let before = self.catalog.groups()[name].clone();
         let started = self.intents.next_of(before.owner).filter(|intent| intent.group.as_ref() == Some(name));

@@ -82,7 +82,7 @@ impl State {
     /// An action that could invalidate an intent of its group waits behind it. Otherwise a restore, which
     /// cannot be undone, could be performed and then refused.
     pub(super) fn must_queue(&self, action: &Action) -> bool {
-        if let Action::ReplaceMember { group, from, cause, .. } = action {
+        if let Action::ReplaceHolder { group, from, cause, .. } = action {
             return self.catalog.groups().get(group).is_some_and(|group| group.needs_handover(*from, *cause));
         }
         if let Action::ReplaceShard { cause, .. } = action {

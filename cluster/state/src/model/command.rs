@@ -590,13 +590,13 @@ pub enum Action {
         /// The new owner.
         to: NodeId,
     },
-    /// Give the place of a primary or extension to another node. The former becomes a draining member.
-    ReplaceMember {
+    /// Give the place of a primary or extension to another node. The former becomes a draining holder.
+    ReplaceHolder {
         /// The group.
         group: Name,
         /// The primary or extension.
         from: NodeId,
-        /// A node outside the group, or another member of the same replica index.
+        /// A node outside the group, or another holder of the same replica index.
         to: NodeId,
         /// Why it moves. With [`MoveCause::Locality`], a new primary becomes the owner.
         cause: MoveCause,
@@ -610,7 +610,7 @@ pub enum Action {
         /// The new extension.
         node: NodeId,
     },
-    /// Drop the draining members of a replica, once the owner has verified that the others have all data.
+    /// Drop the draining holders of a replica, once the owner has verified that the others have all data.
     ReleaseDraining {
         /// The group.
         group: Name,

@@ -93,7 +93,7 @@ impl Action {
             Action::SetChap { host, .. } => format!("set the CHAP secrets of host {host}"),
             Action::SetGroupPolicy { group, .. } => format!("change group {group}"),
             Action::MoveGroup { group, .. } => format!("move group {group}"),
-            Action::ReplaceMember { group, .. } => format!("move a replica of group {group}"),
+            Action::ReplaceHolder { group, .. } => format!("move a replica of group {group}"),
             Action::ExtendReplica { group, .. } => format!("extend a replica of group {group}"),
             Action::ReleaseDraining { group, .. } => {
                 format!("complete the move of a replica of group {group}")
@@ -187,7 +187,7 @@ impl Action {
             Action::SetChap { .. } => "set_chap",
             Action::SetGroupPolicy { .. } => "set_group_policy",
             Action::MoveGroup { .. } => "move_group",
-            Action::ReplaceMember { .. } => "replace_member",
+            Action::ReplaceHolder { .. } => "replace_member",
             Action::ExtendReplica { .. } => "extend_replica",
             Action::ReleaseDraining { .. } => "release_draining",
             Action::ReplaceShard { .. } => "replace_shard",

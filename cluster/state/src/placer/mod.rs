@@ -5,7 +5,7 @@
 //! `docs/design/placement.md` has the safety arguments.
 
 pub(crate) mod conversion;
-mod members;
+mod holders;
 pub(crate) mod new_group;
 pub(crate) mod policy;
 mod routing;

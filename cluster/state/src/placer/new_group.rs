@@ -8,7 +8,7 @@ use crate::model::security::data_key::KEY_HOLDERS_MIN;
 use crate::model::storage::erasure::requested_replicas;
 use crate::model::storage::group::{avoids_single_copy, check_replica_counts, default_min_replicas};
 use crate::{
-    Action, ApiErrorKind, FailureDomain, Group, MemberRole, NewVolume, NodeId, Placement, Policy, Reason,
+    Action, ApiErrorKind, FailureDomain, Group, HolderRole, NewVolume, NodeId, Placement, Policy, Reason,
     Tombstone,
 };
 
@@ -179,7 +179,7 @@ impl Placer<'_> {
         is_up: impl Fn(NodeId) -> bool,
     ) -> Result<(), Reason> {
         let pending_bytes = self.pending_bytes();
-        let members = group.map_or(&[][..], |group| &group.members);
+        let holders = group.map_or(&[][..], |group| &group.holders);
         // The node would delete its new replica together with its former one.
         let is_deleting = |node: &NodeId| {
             group.is_some_and(|group| self.tombstones.contains(node, &Tombstone::of_replicas(group)))
@@ -187,7 +187,7 @@ impl Placer<'_> {
         let limit = domain.replicas_per_domain(replicas);
         while nodes.len() < usize::from(replicas) {
             // The extensions of a replica in a site are in the site of its primary.
-            let extensions = members.iter().filter(|it| it.role == MemberRole::Extension && limit == 1);
+            let extensions = holders.iter().filter(|it| it.role == HolderRole::Extension && limit == 1);
             let used =
                 nodes.iter().chain(extensions.map(|it| &it.node)).map(|node| &self.membership.nodes()[node]);
             let taken: Vec<_> =
@@ -201,7 +201,7 @@ impl Placer<'_> {
                 let own =
                     self.membership.nodes().get(&node).filter(|it| !it.removed).and_then(|it| domain.of(it));
                 let sharing = own.map_or(limit, |own| taken.iter().filter(|it| **it == own).count());
-                if sharing >= limit || nodes.contains(&node) || members.iter().any(|it| it.node == node) {
+                if sharing >= limit || nodes.contains(&node) || holders.iter().any(|it| it.node == node) {
                     continue;
                 }
                 if is_deleting(&node) {
@@ -235,7 +235,7 @@ impl Placer<'_> {
             if let Action::CreateVolume(new) = &intent.action
                 && let Some(group) = self.catalog.groups().get(&new.name.group())
             {
-                for node in group.nodes().filter(|node| group.members.iter().all(|it| it.node != *node)) {
+                for node in group.nodes().filter(|node| group.holders.iter().all(|it| it.node != *node)) {
                     *bytes.entry(node).or_default() += u128::from(new.size_bytes.unwrap_or(0));
                 }
             }

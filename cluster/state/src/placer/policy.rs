@@ -5,13 +5,13 @@ use crate::error::unavailable;
 use crate::model::storage::erasure::{requested_replicas, thick_conflict};
 use crate::model::storage::group::{avoids_single_copy, check_replica_counts, default_min_replicas};
 use crate::{ApiErrorKind, Compression, ErasureCode, FailureDomain, Group, Name, Policy, Reason};
-use crate::{Member, MoveCause, NodeId, Tombstone};
+use crate::{Holder, MoveCause, NodeId, Tombstone};
 
 /// How a group gets another policy.
 pub(crate) enum PolicyChange {
     /// Only future writes are affected, so the epoch continues.
     InPlace(Policy),
-    /// The members or the replica counts change, and the group becomes this one.
+    /// The holders or the replica counts change, and the group becomes this one.
     NewEpoch(Box<Group>),
 }
 
@@ -51,7 +51,7 @@ impl Placer<'_> {
         }
         check_replica_counts(replicas, min_replicas)?;
         let mut after = Group { failure_domain: domain, policy, ..group.clone() };
-        after.remove_members(|member| member.index >= replicas);
+        after.remove_holders(|holder| holder.index >= replicas);
         self.assign_replica_nodes(group, &mut after)?;
         if !after.replica_nodes.contains(&after.owner) {
             after.owner = self
@@ -143,9 +143,9 @@ impl Placer<'_> {
             // The nodes that are about to drain are no candidates either.
             let mut leaving = after.clone();
             for index in (0..kept).filter(|index| !staying.contains(index)) {
-                leaving.remove_members(|member| usize::from(member.index) == index);
-                let draining = |node| Member::draining(node, index, MoveCause::Convert, 0);
-                leaving.members.extend(after.writable_nodes(index).map(draining));
+                leaving.remove_holders(|holder| usize::from(holder.index) == index);
+                let draining = |node| Holder::draining(node, index, MoveCause::Convert, 0);
+                leaving.holders.extend(after.writable_nodes(index).map(draining));
             }
             self.add_replica_nodes(&mut nodes, replicas, &after.failure_domain, Some(&leaving), is_up)?;
         } else {
@@ -167,7 +167,7 @@ impl Placer<'_> {
                 false => after.replica_nodes.push(node),
             }
         }
-        self.check_members(after)
+        self.check_holders(after)
     }
 
     /// Returns the node that stores all of `group` under the failure domain `device`.
@@ -185,13 +185,13 @@ impl Placer<'_> {
         }
         indexes.sort_by_key(|index| group.replica_nodes[*index] != group.owner);
         // The rules are those for a group that has only the indexes accepted so far.
-        let mut accepted = Group { replica_nodes: Vec::new(), members: Vec::new(), ..group.clone() };
+        let mut accepted = Group { replica_nodes: Vec::new(), holders: Vec::new(), ..group.clone() };
         indexes.retain(|index| {
             let (mut with, position) = (accepted.clone(), accepted.replica_nodes.len());
             let is_taken = group.writable_nodes(*index).any(|node| with.replica_index(node).is_some());
             with.replica_nodes.push(group.replica_nodes[*index]);
-            with.members.extend(
-                group.extensions(*index).map(|node| Member::extension(node, position, MoveCause::Full)),
+            with.holders.extend(
+                group.extensions(*index).map(|node| Holder::extension(node, position, MoveCause::Full)),
             );
             let fits = !is_taken && with.check_domains(|node| &self.membership.nodes()[&node]).is_ok();
             if fits {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::Placer;
 use crate::error::{conflict, unavailable};
 use crate::{
-    ApiErrorKind, ErasureCode, FailureDomain, Group, MEMBERS_MAX, MoveCause, NodeId, Reason, SHARDS_MAX,
+    ApiErrorKind, ErasureCode, FailureDomain, Group, HOLDERS_MAX, MoveCause, NodeId, Reason, SHARDS_MAX,
     Tombstone,
 };
 
@@ -44,7 +44,7 @@ impl Placer<'_> {
             }
             group.set_shard_home(index, home, MoveCause::Convert);
         }
-        if group.draining_shards.len() > MEMBERS_MAX {
+        if group.draining_shards.len() > HOLDERS_MAX {
             return Err(unavailable("too many of its shards are still being moved"));
         }
         Ok(())
@@ -121,7 +121,7 @@ impl Placer<'_> {
         after.set_shard_home(index, to, cause);
         after.usage.rebuild_bytes = after.usage.rebuild_bytes.saturating_add(group.usage.shard_bytes);
         after.usage.incomplete_shards |= u32::from(!self.is_working(from)) << index;
-        if after.draining_shards.len() > MEMBERS_MAX + usize::from(SHARDS_MAX) - after.shard_nodes.len() {
+        if after.draining_shards.len() > HOLDERS_MAX + usize::from(SHARDS_MAX) - after.shard_nodes.len() {
             return Err(Reason::new(ApiErrorKind::Limit, "too many of its shards are still being moved"));
         }
         let checked = after.check_shard_domains(|node| &self.membership.nodes()[&node]);
@@ -143,7 +143,7 @@ impl Placer<'_> {
             after.set_shard_home(index, home, MoveCause::Heal);
             after.usage.incomplete_shards |= 1 << index;
         }
-        after.draining_shards.retain(|member| member.node != lost);
+        after.draining_shards.retain(|holder| holder.node != lost);
         Some(after)
     }
 }

@@ -67,7 +67,7 @@ impl Pass<'_> {
         for (part, (bytes, name, group)) in shards.chain(replicas.into_iter().map(|it| (Part::Replica, it))) {
             let after = level(&source.load, source.load.bytes.saturating_sub(bytes));
             // The primary of an extended replica is meant to be full.
-            let is_extended = !group.members.is_empty();
+            let is_extended = !group.holders.is_empty();
             let must_stay = part == Part::Replica && (is_extended || group.preferred_owner() == Some(node));
             if bytes == 0 || (is_direct && after < floor) || must_stay {
                 continue;

@@ -3,7 +3,7 @@
 use super::pass::{NodeView, POINT, Pass};
 use crate::{FailureDomain, Group, MoveCause, Name, NodeId};
 
-/// The failure domains in which a new member of a replica may be.
+/// The failure domains in which a new holder of a replica may be.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Domains<'a> {
     /// `None` if every node is its own domain.
@@ -26,7 +26,7 @@ pub(super) enum Part {
 pub(super) struct Request<'a> {
     pub group: &'a Group,
     pub part: Part,
-    /// The member that is replaced or, with `extends`, relieved.
+    /// The holder that is replaced or, with `extends`, relieved.
     pub from: NodeId,
     pub extends: bool,
     pub cause: MoveCause,
@@ -43,13 +43,13 @@ pub(super) struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// Returns the part of the data that `node` still has as a draining member, in bytes.
+    /// Returns the part of the data that `node` still has as a draining holder, in bytes.
     pub fn kept_bytes(&self, node: NodeId) -> u64 {
-        let members = match self.part {
-            Part::Replica => &self.group.members,
+        let holders = match self.part {
+            Part::Replica => &self.group.holders,
             Part::Shard => &self.group.draining_shards,
         };
-        members.iter().find(|member| member.node == node).map_or(0, |member| member.bytes)
+        holders.iter().find(|holder| holder.node == node).map_or(0, |holder| holder.bytes)
     }
 }
 
@@ -67,7 +67,7 @@ pub(super) enum Search {
 const EXCESS_LEVEL_MAX: u64 = 4 * POINT;
 
 impl<'a> Pass<'a> {
-    /// Returns a request to replace the member `from` of `group`.
+    /// Returns a request to replace the holder `from` of `group`.
     pub fn request(&self, group: &'a Group, from: NodeId, cause: MoveCause, percent_max: u64) -> Request<'a> {
         let bytes = self.state.catalog().share_bytes(group, from);
         Request {
@@ -159,7 +159,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Returns false for the members of the group, apart from those of the same replica that can take its data.
+    /// Returns false for the holders of the group, apart from those of the same replica that can take its
+    /// data.
     fn may_join(&self, request: Request<'_>, node: NodeId) -> bool {
         let Request { group, from, extends, cause, .. } = request;
         if request.part == Part::Shard {

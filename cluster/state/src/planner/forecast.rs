@@ -232,7 +232,7 @@ impl State {
         BTreeMap::new()
     }
 
-    /// Does what the owners would: fills the new members, and releases the draining ones. Returns false if no
+    /// Does what the owners would: fills the new holders, and releases the draining ones. Returns false if no
     /// move can be completed.
     pub(crate) fn complete_rebuilds(&mut self) -> bool {
         let mut has_changed = false;
@@ -256,7 +256,7 @@ impl State {
         has_changed
     }
 
-    /// Assigns the data that does not fit on a member of a replica to its other extensions.
+    /// Assigns the data that does not fit on a holder of a replica to its other extensions.
     fn spill(&mut self, name: &Name, index: usize) {
         let nodes: Vec<_> = self.catalog.groups()[name].writable_nodes(index).collect();
         for (from, to) in nodes.iter().flat_map(|from| nodes.iter().map(move |to| (*from, *to))) {

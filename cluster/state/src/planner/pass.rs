@@ -169,24 +169,24 @@ impl<'a> Pass<'a> {
         let state = self.state;
         for (_, group) in state.catalog().moving_groups() {
             for index in 0..group.replica_nodes.len() {
-                let causes = group.draining_nodes(index).filter_map(|node| group.member(node, index));
+                let causes = group.draining_nodes(index).filter_map(|node| group.holder(node, index));
                 // A move to a node that is down makes no progress, and must not hold up others.
-                if let Some(cause) = causes.map(|member| member.cause).min()
+                if let Some(cause) = causes.map(|holder| holder.cause).min()
                     && self.is_present(group, index)
                 {
                     self.count_move(group.owner, group.replica_nodes[index], cause);
                 }
             }
-            for member in &group.draining_shards {
-                let home = group.shard_nodes.get(usize::from(member.index));
+            for holder in &group.draining_shards {
+                let home = group.shard_nodes.get(usize::from(holder.index));
                 if let Some(&home) = home.filter(|home| self.node(**home).is_working) {
-                    self.count_move(group.owner, home, member.cause);
+                    self.count_move(group.owner, home, holder.cause);
                 }
             }
         }
         for intent in state.intents().values() {
             match (&intent.action, state.group_of(&intent.action)) {
-                (&Action::ReplaceMember { from, to, cause, .. }, Some(group)) => {
+                (&Action::ReplaceHolder { from, to, cause, .. }, Some(group)) => {
                     self.count_replacement(self.request(group, from, cause, 0), to);
                 }
                 (&Action::ReplaceShard { from, to, cause, .. }, Some(group)) => {
@@ -303,7 +303,7 @@ impl<'a> Pass<'a> {
         let bytes = request.bytes.saturating_sub(request.kept_bytes(to));
         self.count_replacement(request, to);
         let action = match request.part {
-            Part::Replica => Action::ReplaceMember { group, from, to, cause },
+            Part::Replica => Action::ReplaceHolder { group, from, to, cause },
             Part::Shard => Action::ReplaceShard { group, from, to, cause },
         };
         self.push(

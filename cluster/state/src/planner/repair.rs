@@ -39,7 +39,7 @@ impl<'a> Pass<'a> {
                 continue;
             }
             let is_queued =
-                |intent: &Intent| matches!(intent.action, Action::ReplaceMember { from, .. } if from == node);
+                |intent: &Intent| matches!(intent.action, Action::ReplaceHolder { from, .. } if from == node);
             if !self.may_change(name) || state.intents.of_group(name).any(is_queued) {
                 continue;
             }
@@ -77,8 +77,8 @@ impl<'a> Pass<'a> {
     /// Finds a place for a replica that must leave its node.
     pub fn evacuate(&mut self, name: &'a Name, request: Request<'a>, reason: String) {
         let Request { group, from, cause, .. } = request;
-        let index = group.replica_index(from).expect("the node is a member");
-        // A former member still has most of the data.
+        let index = group.replica_index(from).expect("the node is a holder");
+        // A former holder still has most of the data.
         let former = group.draining_nodes(index).find(|node| self.can_take_back(request, *node));
         let needs_key = self.state.master_keys.needs_key_holder(group, from);
         let mut search =
@@ -112,8 +112,9 @@ impl<'a> Pass<'a> {
         let state = self.state;
         for (name, group) in state.catalog().moving_groups() {
             for (index, &from) in group.replica_nodes.iter().enumerate() {
-                let mut draining = group.draining_nodes(index).filter_map(|node| group.member(node, index));
-                // A second draining member means that the replica has moved twice, so the first may have little.
+                let mut draining = group.draining_nodes(index).filter_map(|node| group.holder(node, index));
+                // A second draining holder means that the replica has moved twice, so the first may have
+                // little.
                 let (Some(former), None) = (draining.next(), draining.next()) else { continue };
                 let request = self.request(group, from, MoveCause::Return, FULL_PERCENT);
                 if former.cause == MoveCause::Heal
@@ -257,10 +258,10 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Extends the replica on the full `node`, unless its other members have space for new chunks and for the data
-    /// that does not fit on `node`.
+    /// Extends the replica on the full `node`, unless its other holders have space for new chunks and for the
+    /// data that does not fit on `node`.
     fn extend_if_needed(&mut self, name: &'a Name, group: &'a Group, node: NodeId, reason: &str) {
-        let index = group.replica_index(node).expect("the node is a member");
+        let index = group.replica_index(node).expect("the node is a holder");
         let load = self.node(node).load;
         let percent_max = extension_percent(load.percent());
         let others = group.writable_nodes(index).filter(|other| *other != node);

@@ -43,7 +43,7 @@ impl State {
                 proposed.moves.pop()
             };
             // A node that did not respond may have recovered, and is still better than a single copy.
-            let unresponsive = group.members.iter().filter(|it| self.membership.is_unresponsive(it));
+            let unresponsive = group.holders.iter().filter(|it| self.membership.is_unresponsive(it));
             search(unresponsive.map(|it| it.node).collect()).or_else(|| search(Default::default()))
         })
     }

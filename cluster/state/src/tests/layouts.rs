@@ -31,8 +31,8 @@ fn db(state: &State) -> &Group {
     &state.groups()[&name("db")]
 }
 
-fn draining(members: &[Member]) -> Vec<(NodeId, u8)> {
-    members.iter().filter(|it| it.role == MemberRole::Draining).map(|it| (it.node, it.index)).collect()
+fn draining(holders: &[Holder]) -> Vec<(NodeId, u8)> {
+    holders.iter().filter(|it| it.role == HolderRole::Draining).map(|it| (it.node, it.index)).collect()
 }
 
 fn refusal(state: &mut State, action: Action) -> String {
@@ -55,7 +55,7 @@ fn mirrored_group_spreads_and_its_node_deletes_only_the_index_that_left() {
     assert_eq!((&db(&state).replica_nodes[..], db(&state).can_fail_over()), (&[N1, N1][..], false));
     perform(&mut state, N1, set("node", "3"));
     let group = db(&state);
-    assert_eq!((&group.replica_nodes[..], draining(&group.members)), (&[N1, N2, N3][..], vec![(N1, 1)]));
+    assert_eq!((&group.replica_nodes[..], draining(&group.holders)), (&[N1, N2, N3][..], vec![(N1, 1)]));
     assert!(group.is_spreading() && group.policy.min_replicas == 2 && group.replica_indexes(N1) == 0b11);
 
     perform(&mut state, N1, Action::ReleaseDraining { group: name("db"), index: 1 });
@@ -67,11 +67,11 @@ fn mirrored_group_spreads_and_its_node_deletes_only_the_index_that_left() {
 fn replacing_a_node_keeps_the_other_index_that_it_drains() {
     let mut state = cluster("2");
     perform(&mut state, N1, set("node", ""));
-    let replace = |to| Action::ReplaceMember { group: name("db"), from: N1, to, cause: MoveCause::Drain };
+    let replace = |to| Action::ReplaceHolder { group: name("db"), from: N1, to, cause: MoveCause::Drain };
     perform(&mut state, N1, replace(N4));
-    assert_eq!(draining(&db(&state).members), [(N1, 1), (N1, 0)]);
+    assert_eq!(draining(&db(&state).holders), [(N1, 1), (N1, 0)]);
     perform(&mut state, N1, Action::ReleaseDraining { group: name("db"), index: 0 });
-    assert_eq!(draining(&db(&state).members), [(N1, 1)]);
+    assert_eq!(draining(&db(&state).holders), [(N1, 1)]);
 }
 
 #[test]
@@ -80,10 +80,10 @@ fn group_gathers_on_its_owner_and_then_stays_there() {
     perform(&mut state, N1, set("node", "3"));
     perform(&mut state, N1, set("device", ""));
     let group = db(&state);
-    assert_eq!((&group.replica_nodes[..], draining(&group.members)), (&[N1; 3][..], vec![(N2, 1), (N3, 2)]));
+    assert_eq!((&group.replica_nodes[..], draining(&group.holders)), (&[N1; 3][..], vec![(N2, 1), (N3, 2)]));
     assert_eq!(group.policy.min_replicas, 1);
     assert!(refusal(&mut state, set("node", "")).contains("an earlier move has not ended"));
-    let replace = Action::ReplaceMember { group: name("db"), from: N1, to: N4, cause: MoveCause::Balance };
+    let replace = Action::ReplaceHolder { group: name("db"), from: N1, to: N4, cause: MoveCause::Balance };
     assert!(refusal(&mut state, replace).contains("all its data is on node n1"));
 
     assert!(state.complete_rebuilds() && db(&state).nodes().eq([N1]));
@@ -137,7 +137,7 @@ fn replicas_leave_the_nodes_that_a_label_excludes() {
     }
     perform(&mut state, N1, set("rack", ""));
     let group = db(&state);
-    assert_eq!((&group.replica_nodes[..], draining(&group.members)), (&[N1, N4, N3][..], vec![(N2, 1)]));
+    assert_eq!((&group.replica_nodes[..], draining(&group.holders)), (&[N1, N4, N3][..], vec![(N2, 1)]));
 }
 
 #[test]

@@ -13,7 +13,7 @@ use crate::*;
 const NODES: u64 = 5;
 
 /// The owner of a group, its incarnation, and the replica nodes.
-type Ownership = (NodeId, Option<u64>, Vec<NodeId>, Vec<Member>);
+type Ownership = (NodeId, Option<u64>, Vec<NodeId>, Vec<Holder>);
 
 struct Bench {
     state: State,
@@ -71,7 +71,7 @@ impl Bench {
                 group.owner,
                 state.incarnation_of(group.owner),
                 group.replica_nodes.clone(),
-                group.members.clone(),
+                group.holders.clone(),
             );
             assert_eq!(
                 *self.ownerships.entry((group.id, group.epoch)).or_insert(ownership.clone()),
@@ -180,7 +180,7 @@ impl Bench {
             }
             15..=18 => {
                 let cause = [MoveCause::Heal, MoveCause::Locality, MoveCause::Balance][usize::from(index)];
-                Action::ReplaceMember { group, from: other, to: node, cause }
+                Action::ReplaceHolder { group, from: other, to: node, cause }
             }
             19 => Action::ExtendReplica { group, index, node },
             20 | 21 => Action::ReleaseDraining { group, index },

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::Compression;
-use ashlar_engine::lane_set::{LanePlacement, ReplicaMember, UnwrittenLane};
+use ashlar_engine::lane_set::{LanePlacement, ReplicaHolder, UnwrittenLane};
 use ashlar_engine::log::LocalCoordinator;
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::disk::{DiskError, Durability};
@@ -29,7 +29,7 @@ struct Volume<'a> {
     coordinator: LocalCoordinator,
     owner: usize,
     nodes: Vec<u64>,
-    members: Vec<ReplicaMember>,
+    holders: Vec<ReplicaHolder>,
     values: [u8; BLOCKS],
 }
 
@@ -40,7 +40,7 @@ impl<'a> Volume<'a> {
 
     fn on(cluster: &'a Cluster, nodes: Vec<u64>) -> Self {
         let coordinator = LocalCoordinator::default();
-        let volume = Self { cluster, coordinator, owner: 0, nodes, members: Vec::new(), values: [0; BLOCKS] };
+        let volume = Self { cluster, coordinator, owner: 0, nodes, holders: Vec::new(), values: [0; BLOCKS] };
         volume.declare();
         volume
     }
@@ -56,12 +56,12 @@ impl<'a> Volume<'a> {
     }
 
     fn declare(&self) {
-        let (nodes, members) = (self.nodes.clone(), self.members.clone());
+        let (nodes, holders) = (self.nodes.clone(), self.holders.clone());
         let coordinator = Rc::new(self.coordinator.clone());
         self.cluster
             .node(self.owner)
             .lanes
-            .declare(KEY, LanePlacement { nodes, members, shards: Vec::new(), min_replicas: 2, coordinator });
+            .declare(KEY, LanePlacement { nodes, holders, shards: Vec::new(), min_replicas: 2, coordinator });
     }
 
     fn disk(&self) -> impl Disk + use<> {
@@ -179,20 +179,20 @@ fn a_replica_moves_to_the_new_owner() {
             volume.write(100).await;
             cluster.set_down(0, is_source_down);
             volume.nodes[0] = 2;
-            volume.members.push(ReplicaMember { node: 0, replica_index: 0, is_draining: true });
+            volume.holders.push(ReplicaHolder { node: 0, replica_index: 0, is_draining: true });
             volume.take_over(2).await;
             volume.write(10).await;
             let lanes = cluster.node(2).lanes.clone();
             let lane = lanes.lane(KEY).unwrap();
             assert_eq!(lane.replication_status().degraded_segments > 0, is_source_down);
-            assert_eq!(lanes.member_bytes(KEY)[&0] == 0, is_source_down);
+            assert_eq!(lanes.holder_bytes(KEY)[&0] == 0, is_source_down);
             assert!(lane.verify_release(0).await.is_err());
             // Without the source, the takeover has already copied the log.
             assert!(volume.rebuild().await > 5 || is_source_down);
             lane.verify_release(0).await.unwrap();
 
             cluster.set_down(0, true);
-            volume.members.clear();
+            volume.holders.clear();
             volume.take_over(2).await;
             volume.verify().await;
             assert_eq!(lanes.lane(KEY).unwrap().replication_status().degraded_segments, 0);
@@ -225,7 +225,7 @@ fn two_replicas_on_one_node_survive_the_loss_of_either_device() {
 fn a_thick_volume_reserves_space_for_each_active_index_of_a_node() {
     run(1, async |cluster| {
         let mut volume = Volume::on(cluster, vec![1, 1, 2]);
-        volume.members.push(ReplicaMember { node: 2, replica_index: 0, is_draining: true });
+        volume.holders.push(ReplicaHolder { node: 2, replica_index: 0, is_draining: true });
         volume.declare();
         cluster.node(0).lanes.create_thick_volume(KEY, VOLUME, 2 << 20, Compression::None).await.unwrap();
         let reserved = |index| cluster.node(index).pool().reserved_chunks();
@@ -241,13 +241,13 @@ fn replicas_move_from_devices_to_nodes_and_back() {
             for (from, to) in [(0, 1), (1, 0)] {
                 volume.write(60).await;
                 volume.nodes[1] = to;
-                volume.members = vec![ReplicaMember { node: from, replica_index: 1, is_draining: true }];
+                volume.holders = vec![ReplicaHolder { node: from, replica_index: 1, is_draining: true }];
                 volume.take_over(owner).await;
                 volume.write(60).await;
                 assert!(volume.rebuild().await > 0);
                 cluster.node(owner).lanes.lane(KEY).unwrap().verify_release(1).await.unwrap();
 
-                volume.members.clear();
+                volume.holders.clear();
                 volume.take_over(owner).await;
                 let pool = cluster.node(from as usize).pool().clone();
                 let released = pool.discard_part(KEY, pool.fence_of(KEY), |id| id.store_index() == 1);

@@ -25,7 +25,7 @@ async fn create(cluster: &Cluster, owner: usize) -> impl Disk + use<> {
         key,
         LanePlacement {
             nodes: vec![2],
-            members: Vec::new(),
+            holders: Vec::new(),
             shards: Vec::new(),
             min_replicas: 1,
             coordinator,

@@ -32,7 +32,7 @@ use crate::segment::ReplicaError;
 use crate::store::pool::{Added, Pool, PoolError};
 use crate::store::{ChunkStore, reserve_slots};
 use crate::stripe::Code;
-pub use placement::{LanePlacement, ReplicaMember, ShardNode, ShardRole};
+pub use placement::{LanePlacement, ReplicaHolder, ShardNode, ShardRole};
 use unwritten::Unwritten;
 pub use unwritten::{UnwrittenDisk, UnwrittenLane};
 

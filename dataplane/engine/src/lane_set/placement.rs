@@ -28,8 +28,8 @@ const STAND_IN_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct LanePlacement {
     /// The primary node of each replica index. The local node need not be among them.
     pub nodes: Vec<u64>,
-    /// The further members of the replica indexes.
-    pub members: Vec<ReplicaMember>,
+    /// The further holders of the replica indexes.
+    pub holders: Vec<ReplicaHolder>,
     /// The nodes that store its shards.
     pub shards: Vec<ShardNode>,
     /// The number of replicas below which writes wait.
@@ -40,12 +40,12 @@ pub struct LanePlacement {
 
 /// A node that holds chunks of a replica index besides its primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReplicaMember {
+pub struct ReplicaHolder {
     /// The node.
     pub node: u64,
     /// The replica index.
     pub replica_index: u8,
-    /// True if its chunks are to be rebuilt on the other members; false if it takes new chunks too.
+    /// True if its chunks are to be rebuilt on the other holders; false if it takes new chunks too.
     pub is_draining: bool,
 }
 
@@ -73,13 +73,13 @@ impl LanePlacement {
     pub fn in_one_pool(replicas: usize, coordinator: Rc<dyn Coordinator>) -> Self {
         let shards = 0..if replicas > 1 { SHARDS_MAX as u8 } else { 0 };
         let shards = shards.map(|index| ShardNode { node: 0, role: ShardRole::Home(index) }).collect();
-        Self { nodes: vec![0; replicas], members: Vec::new(), shards, min_replicas: 1, coordinator }
+        Self { nodes: vec![0; replicas], holders: Vec::new(), shards, min_replicas: 1, coordinator }
     }
 
     /// Returns the replica indexes of each node.
     fn replica_indexes(&self) -> BTreeMap<u64, Indexes> {
         let primaries = (0..).zip(&self.nodes).map(|(index, node)| (*node, index, false));
-        by_node(primaries.chain(self.members.iter().map(|it| (it.node, it.replica_index, it.is_draining))))
+        by_node(primaries.chain(self.holders.iter().map(|it| (it.node, it.replica_index, it.is_draining))))
     }
 
     /// Returns the shard indexes of each node.
@@ -92,8 +92,8 @@ impl LanePlacement {
     /// Returns the active nodes of a replica index, the primary first, and its draining nodes.
     fn nodes_of(&self, replica_index: u8) -> (Vec<u64>, Vec<u64>) {
         let nodes = |is_draining| {
-            let members = self.members.iter();
-            members
+            let holders = self.holders.iter();
+            holders
                 .filter(move |it| it.replica_index == replica_index && it.is_draining == is_draining)
                 .map(|it| it.node)
         };
@@ -146,7 +146,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
 
     /// Returns the space that an open lane occupies on each of its nodes, in bytes, as far as it is known.
     #[must_use]
-    pub fn member_bytes(&self, key: LaneKey) -> BTreeMap<u64, u64> {
+    pub fn holder_bytes(&self, key: LaneKey) -> BTreeMap<u64, u64> {
         let mut bytes = BTreeMap::new();
         let Some((placement, lane)) = self.placement(key).ok().zip(self.lane(key)) else { return bytes };
         for (replica_index, store) in (0..placement.nodes.len() as u8).zip(lane.stores()) {
@@ -170,21 +170,21 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// Connects to the stores of a declared lane, and derives its configuration from their places.
     pub(super) async fn prepare(&self, key: LaneKey) -> Result<Opening<E, D>, LaneError> {
         let (placement, lane) = (self.placement(key)?, lane_of(key));
-        let mut by_member = BTreeMap::new();
+        let mut by_holder = BTreeMap::new();
         for (node, indexes) in placement.replica_indexes() {
             let held = (0..placement.nodes.len() as u8).filter(|index| indexes.held() >> index & 1 == 1);
             let stores = self.stores_on(node, lane, indexes, held).await;
-            by_member.extend(stores.into_iter().map(|(index, store)| ((node, index), store)));
+            by_holder.extend(stores.into_iter().map(|(index, store)| ((node, index), store)));
         }
         let mut config = self.inner.config;
-        if (0..).zip(&placement.nodes).any(|(index, node)| !by_member[&(*node, index)].is_local()) {
+        if (0..).zip(&placement.nodes).any(|(index, node)| !by_holder[&(*node, index)].is_local()) {
             config = config.across_nodes();
             config.log.stand_in_timeout = (placement.min_replicas > 1).then_some(STAND_IN_TIMEOUT);
         }
         config.log.min_replicas = placement.min_replicas.min(LANE_REPLICAS_MAX) as u8;
         let store = |index| {
             let stores = |nodes: Vec<u64>| -> Vec<_> {
-                nodes.into_iter().map(|node| by_member[&(node, index)].clone()).collect()
+                nodes.into_iter().map(|node| by_holder[&(node, index)].clone()).collect()
             };
             let (active, draining) = placement.nodes_of(index);
             match (stores(active), stores(draining)) {

@@ -244,12 +244,12 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         begin!(self, store => store.refresh_listing(key))
     }
 
-    fn has_draining_members(&self) -> bool {
-        query!(self, store => store.has_draining_members())
+    fn has_draining_holders(&self) -> bool {
+        query!(self, store => store.has_draining_holders())
     }
 
-    fn has_unlisted_members(&self) -> bool {
-        query!(self, store => store.has_unlisted_members())
+    fn has_unlisted_holders(&self) -> bool {
+        query!(self, store => store.has_unlisted_holders())
     }
 
     fn is_draining(&self, id: ChunkId) -> bool {

@@ -170,8 +170,8 @@ impl<C: Chunks> Segments<C> {
         Ok(listings)
     }
 
-    /// Fences and lists the draining members of those `stores` that are in use, and adds the outcome to
-    /// `listings`. A member that fails, or has not responded when a `timer` completes, is like a missing
+    /// Fences and lists the draining holders of those `stores` that are in use, and adds the outcome to
+    /// `listings`. A holder that fails, or has not responded when a `timer` completes, is like a missing
     /// device: its store remains in use.
     ///
     /// # Errors
@@ -182,7 +182,7 @@ impl<C: Chunks> Segments<C> {
         timer: impl Fn() -> T,
         listings: &mut Listings,
     ) -> Result<(), StoreError> {
-        let stores = stores.and(self.with_draining_members()).without(self.absent());
+        let stores = stores.and(self.with_draining_holders()).without(self.absent());
         if stores.is_empty() {
             return Ok(());
         }

@@ -85,7 +85,7 @@ struct Inner<C: Chunks> {
     lane: LaneId,
     cipher: LaneCipher,
     stores: Vec<C>,
-    /// The stores that have draining members.
+    /// The stores that have draining holders.
     draining: ReplicaSet,
     /// The stores in the pool of this node, if there are several.
     colocated: ReplicaSet,
@@ -201,7 +201,7 @@ impl<C: Chunks> Segments<C> {
         let local: ReplicaSet =
             (0..).zip(&stores).filter(|(_, store)| store.is_local()).map(|(at, _)| at).collect();
         let draining =
-            (0..).zip(&stores).filter(|(_, store)| store.has_draining_members()).map(|(at, _)| at).collect();
+            (0..).zip(&stores).filter(|(_, store)| store.has_draining_holders()).map(|(at, _)| at).collect();
         let inner = Inner {
             lane,
             cipher,
@@ -371,8 +371,8 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Returns the chunk ID under which store `replica_index` holds its replica, if it has one. If both IDs
-    /// are sealed the alternate wins, unless it is on a failed device or a draining member: the primary ID may
-    /// then have been reused.
+    /// are sealed the alternate wins, unless it is on a failed device or a draining holder: the primary ID
+    /// may then have been reused.
     #[must_use]
     pub fn find(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> ChunkId {
         let (first, alternate) =
@@ -389,12 +389,12 @@ impl<C: Chunks> Segments<C> {
         if is_rebuilt && !has_moved() { alternate } else { first }
     }
 
-    /// Returns the stores that have draining members.
-    pub(crate) fn with_draining_members(&self) -> ReplicaSet {
+    /// Returns the stores that have draining holders.
+    pub(crate) fn with_draining_holders(&self) -> ReplicaSet {
         self.inner.draining
     }
 
-    /// Returns the stores whose replica of the segment is on a draining member.
+    /// Returns the stores whose replica of the segment is on a draining holder.
     pub(crate) fn draining_replicas(&self, segment: SegmentId) -> ReplicaSet {
         let Some(kind) = self.inner.registry.borrow().get(&segment).map(|entry| entry.kind) else {
             return ReplicaSet::EMPTY;
@@ -599,7 +599,7 @@ impl<C: Chunks> Segments<C> {
     /// is another sealed chunk on a working device of the same store. An interrupted rebuild leaves such a chunk.
     pub(crate) fn is_garbage(&self, replica_index: u8, id: ChunkId) -> bool {
         let seal_of = |id| self.store(replica_index).stat(id).and_then(|stat| stat.sealed);
-        // A draining member keeps its chunks for the reads in flight.
+        // A draining holder keeps its chunks for the reads in flight.
         let is_second_copy = || {
             let names = [Self::chunk_id, Self::alternate_id]
                 .map(|name| name(self, id.segment, id.kind, replica_index));

@@ -27,7 +27,7 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Returns the stores whose replica of `segment` needs no rebuild: it is healthy, and not on a draining
-    /// member.
+    /// holder.
     pub(crate) fn placed_replicas(&self, segment: SegmentId) -> ReplicaSet {
         self.healthy_replicas(segment).without(self.draining_replicas(segment))
     }
@@ -43,7 +43,7 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns false if the lane has only 1 replica, and that one stays where it is.
     pub(crate) fn may_need_rebuild(&self) -> bool {
-        self.is_replicated() || !self.with_draining_members().is_empty()
+        self.is_replicated() || !self.with_draining_holders().is_empty()
     }
 
     /// Returns the length in bytes at which a replica was sealed, or `None` if it is not sealed.

@@ -60,7 +60,7 @@ impl<'a> Redundancy<'a> {
         self.stale >> index & 1 == 1
     }
 
-    /// Returns true unless the replica `index`, together with its draining members, is known to lack data.
+    /// Returns true unless the replica `index`, together with its draining holders, is known to lack data.
     pub fn is_complete(&self, index: usize) -> bool {
         self.lacking >> index & 1 == 0
     }
@@ -87,7 +87,7 @@ impl<'a> Redundancy<'a> {
     /// Returns the nodes that store the shards with `index`.
     pub fn shard_nodes(&self, index: usize) -> impl Iterator<Item = NodeId> {
         let draining = self.group.draining_shards.iter().filter(move |it| usize::from(it.index) == index);
-        draining.map(|member| member.node).chain([self.group.shard_nodes[index]])
+        draining.map(|holder| holder.node).chain([self.group.shard_nodes[index]])
     }
 
     /// Returns the number of shards that a read needs, if the group has stripes.
@@ -109,7 +109,7 @@ impl<'a> Redundancy<'a> {
         let may_lack_data = is_below_minimum || !self.is_open && usable < self.group.replica_nodes.len();
         let has_node = |index: &usize| self.shard_nodes(*index).any(|node| self.can_use(node));
         let shards = (0..self.group.shard_nodes.len()).filter(has_node).count();
-        // A replica that is being rebuilt counts as incomplete, although its draining members have the rest.
+        // A replica that is being rebuilt counts as incomplete, although its draining holders have the rest.
         let is_moving = |index: usize| {
             let mut draining = self.group.draining_nodes(index).peekable();
             !self.is_stale(index) && draining.peek().is_some() && draining.all(|node| self.can_use(node))

@@ -50,14 +50,14 @@ impl<P: Platform> Groups<P> {
         let lanes = self.host.storage.lanes();
         let released = match action {
             Action::ReleaseDraining { index, .. } => {
-                self.release_members(group, lanes.verify_release(group.id, *index)).await
+                self.release_holders(group, lanes.verify_release(group.id, *index)).await
             }
             Action::ReleaseShards { indexes, .. } => {
-                self.release_members(group, lanes.verify_shard_release(group.id, *indexes)).await
+                self.release_holders(group, lanes.verify_shard_release(group.id, *indexes)).await
             }
-            Action::ReplaceMember { cause: MoveCause::Heal | MoveCause::Full, .. } => {
+            Action::ReplaceHolder { cause: MoveCause::Heal | MoveCause::Full, .. } => {
                 let is_unresponsive =
-                    after.members.iter().any(|it| it.node == group.owner && it.unresponsive_in.is_some());
+                    after.holders.iter().any(|it| it.node == group.owner && it.unresponsive_in.is_some());
                 self.release_impaired(group, is_unresponsive).await
             }
             _ if after.policy.replicas < group.policy.replicas => {
@@ -96,7 +96,7 @@ impl<P: Platform> Groups<P> {
     }
 
     /// Closes a group, once `verified` has shown that it no longer needs the draining nodes to be released.
-    async fn release_members(
+    async fn release_holders(
         &self,
         group: &Group,
         verified: impl Future<Output = Result<(), Reason>>,
@@ -105,7 +105,7 @@ impl<P: Platform> Groups<P> {
         let opening = task.opening(group.epoch).ok_or_else(|| unavailable(NOT_OPEN))?;
         let verified = within(&self.host.env, RELEASE_TIMEOUT, verified).await;
         verified.ok_or_else(|| unavailable("the group was not verified in time"))??;
-        // A recovery may write to the draining members again. The hold prevents any later one in this epoch.
+        // A recovery may write to the draining holders again. The hold prevents any later one in this epoch.
         if task.opening(group.epoch) != Some(opening) {
             return Err(unavailable("the group was reopened while it was being verified"));
         }

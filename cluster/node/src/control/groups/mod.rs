@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `task` | the task of one group: opening, serving, retrying and closing |
 //! | `admission` | the order in which groups are recovered |
-//! | `handover` | planned moves, changes of the replicas and members, and the evacuation at shutdown |
+//! | `handover` | planned moves, changes of the replicas and holders, and the evacuation at shutdown |
 //! | `locality` | following a host to the node at which its I/O arrives |
 //! | `stalls` | handing over the groups that this node cannot open, or whose I/O is stuck |
 //! | `resignation` | giving up the lease if a reactor hangs, the node is cut off, or no handover completes |
@@ -204,7 +204,8 @@ impl<P: Platform> Groups<P> {
         }
     }
 
-    /// Has the groups with draining members look for those that have returned, which count as redundancy again.
+    /// Has the groups with draining holders look for those that have returned, which count as redundancy
+    /// again.
     fn refresh_draining(&self, state: &State) {
         let moving = state.log_groups().filter(|(_, group)| group.is_moving());
         moving.filter_map(|(_, group)| self.wake(group.id)).for_each(|task| task.notify_replicas_changed());

@@ -118,7 +118,7 @@ impl<P: Platform> Host<P> {
         self.lease.borrow().as_ref().is_some_and(|(_, lease)| lease.is_valid(&self.env))
     }
 
-    /// Returns true if this node may propose to move its groups or to change their members.
+    /// Returns true if this node may propose to move its groups or to change their holders.
     pub fn may_reassign(&self) -> bool {
         self.control.phase() == Phase::Ready
             && self.has_valid_lease()
@@ -192,7 +192,7 @@ impl<P: Platform> Host<P> {
         let nodes = (0..total).flat_map(|index| group.writable_nodes(index));
         let down = nodes.filter(|node| state.incarnation_of(*node).is_none());
         let down: Vec<_> = down.map(|node| state.node_name(node)).collect();
-        // The draining members of a replica have what it lacks.
+        // The draining holders of a replica have what it lacks.
         let lacking = state.stale_replicas(group) | (group.usage.incomplete & !group.draining_indexes());
         let remedy = match state.membership().live_replicas(group) & !lacking {
             0 => "No replica that is up has all its data, so one of these must return",

@@ -10,12 +10,12 @@ use std::time::Duration;
 use ashlar_control::service::{ControlHandle, LocalBoxFuture};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
-use ashlar_engine::lane_set::{LanePlacement, ReplicaMember, ShardNode, ShardRole, UnwrittenLane};
+use ashlar_engine::lane_set::{LanePlacement, ReplicaHolder, ShardNode, ShardRole, UnwrittenLane};
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
 use ashlar_env::units;
 use ashlar_state::{
-    Action, ApiErrorKind, Group, GroupId, Intent, Member, MemberRole, Name, Reason, State, Volume, VolumeId,
+    Action, ApiErrorKind, Group, GroupId, Holder, HolderRole, Intent, Name, Reason, State, Volume, VolumeId,
 };
 use ashlar_state::{Backing, Policy};
 use futures_lite::future::or;
@@ -97,12 +97,12 @@ impl<P: Platform> GroupLanes<P> {
         };
         self.dispatcher.set_lane_count(id, group.policy.lanes);
         let nodes: Vec<_> = group.replica_nodes.iter().map(|node| node.0).collect();
-        let member = |it: &Member| ReplicaMember {
+        let holder = |it: &Holder| ReplicaHolder {
             node: it.node.0,
             replica_index: it.index,
-            is_draining: it.role == MemberRole::Draining,
+            is_draining: it.role == HolderRole::Draining,
         };
-        let members: Vec<_> = group.members.iter().map(member).collect();
+        let holders: Vec<_> = group.holders.iter().map(holder).collect();
         let homes = (0..).zip(&group.shard_nodes).map(|(index, node)| (node, ShardRole::Home(index)));
         let draining = group.draining_shards.iter().map(|it| (&it.node, ShardRole::Draining(it.index)));
         let shards: Vec<_> =
@@ -113,7 +113,7 @@ impl<P: Platform> GroupLanes<P> {
             let coordinator = ControlCoordinator::new(engine.env().clone(), control, epoch);
             engine.lanes().declare(
                 lane.key,
-                LanePlacement { nodes, members, shards, min_replicas, coordinator: Rc::new(coordinator) },
+                LanePlacement { nodes, holders, shards, min_replicas, coordinator: Rc::new(coordinator) },
             );
         });
         declared.await?;
@@ -301,8 +301,8 @@ impl<P: Platform> GroupLanes<P> {
         if verified.contains(&None) { Err(incomplete()) } else { Ok(()) }
     }
 
-    /// Verifies that no lane of an open group needs the draining members of replica `index`. That holds until the
-    /// group is opened again.
+    /// Verifies that no lane of an open group needs the draining holders of replica `index`. That holds until
+    /// the group is opened again.
     pub async fn verify_release(&self, id: GroupId, index: u8) -> Result<(), Reason> {
         all_verified(self.on_lanes(id, async move |lane| lane.verify_release(index).await).await?)
     }

@@ -20,7 +20,7 @@
 //! | `clones` | flattening clones, and deleting unused bases |
 //! | `operations` | drains, rebuilds, checks and optimizations |
 //! | `monitor` | polling for device failures |
-//! | `healing` | polling for replicas to rebuild, members to release and usage to report |
+//! | `healing` | polling for replicas to rebuild, holders to release and usage to report |
 //! | `report`, `warnings`, `free_space`, `counters` | status and metrics |
 
 mod clones;
@@ -265,7 +265,7 @@ impl<P: Platform> NodeStorage<P> {
         self.rebuilder.reset_delays(|_| true);
     }
 
-    /// Lets a delayed rebuild of `group` start, because its members may have changed.
+    /// Lets a delayed rebuild of `group` start, because its holders may have changed.
     pub fn retry_rebuild_of(&self, group: &Group) {
         self.rebuilder.reset_delays(|key| ownership::lane_keys(group).any(|lane| lane == key));
     }

@@ -94,7 +94,7 @@ struct LaneStatus {
     scrub: Option<ScrubView>,
     /// The bytes that lack replicas, if any segment does.
     degraded_bytes: Option<u64>,
-    /// The bytes that have all replicas, but one of them on a draining member.
+    /// The bytes that have all replicas, but one of them on a draining holder.
     moving_bytes: u64,
     outdated_stripes: u64,
     undersized_stripes: u64,

@@ -286,7 +286,7 @@ impl<'a> Admin<'a> {
             let mut groups = state.groups().values();
             groups.any(|group| {
                 (0..group.replica_nodes.len()).any(|it| group.draining_nodes(it).any(|it| it == node))
-                    || group.draining_shards.iter().any(|member| member.node == node)
+                    || group.draining_shards.iter().any(|holder| holder.node == node)
             })
         };
         let replaced = self.await_state(|state| is_draining(state).then_some(()));

@@ -46,7 +46,7 @@ pub async fn await_repair(bed: &Testbed) {
     await_solution(bed, "healing", async || repair_problem(bed).await).await;
 }
 
-/// Waits until, in addition, no group has changed its owner or its members for [`QUIET_TIME`].
+/// Waits until, in addition, no group has changed its owner or its holders for [`QUIET_TIME`].
 pub async fn await_quiet(bed: &Testbed) {
     await_repair(bed).await;
     let (mut epochs, mut since) = (BTreeMap::new(), bed.now());
@@ -78,9 +78,9 @@ async fn repair_problem(bed: &Testbed) -> Option<String> {
     }
     for (name, group) in state.groups().iter() {
         if let Some(problem) = placement_problem(bed, &state, group) {
-            let Group { owner, replica_nodes, members, shard_nodes, draining_shards, usage, .. } = group;
+            let Group { owner, replica_nodes, holders, shard_nodes, draining_shards, usage, .. } = group;
             return Some(format!(
-                "group {name} {problem}: {owner}, {replica_nodes:?}, {members:?}, {shard_nodes:?}, \
+                "group {name} {problem}: {owner}, {replica_nodes:?}, {holders:?}, {shard_nodes:?}, \
                  {draining_shards:?}, {usage:?}"
             ));
         }
@@ -101,7 +101,7 @@ fn placement_problem(bed: &Testbed, state: &State, group: &Group) -> Option<&'st
         return Some("has the wrong number of replicas");
     }
     if group.is_moving() {
-        return Some("has a draining member");
+        return Some("has a draining holder");
     }
     if group.nodes().collect::<BTreeSet<_>>().len() < group.nodes().count() {
         return Some("lists a node twice");
@@ -145,7 +145,7 @@ pub async fn redundancy_problem(bed: &Testbed) -> Option<String> {
             || storage.degraded.contains_key(&group.id)
             || storage.unavailable.contains_key(&group.id)
     })?;
-    Some(format!("group {name} is not known to be healthy: {:?}, {:?}", group.replica_nodes, group.members))
+    Some(format!("group {name} is not known to be healthy: {:?}, {:?}", group.replica_nodes, group.holders))
 }
 
 /// Lists the chunks in the durable contents of the machine's `disks`, with the data of each sealed shard.

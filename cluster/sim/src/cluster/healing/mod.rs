@@ -120,20 +120,20 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
     join_all(filler.iter().map(Filler::verify)).await;
 }
 
-/// Records the cause of each change of a group's members as a mark. Never returns.
+/// Records the cause of each change of a group's holders as a mark. Never returns.
 async fn mark_moves(bed: &Testbed) {
     let mut previous = Vec::new();
     loop {
         bed.sleep(Duration::from_millis(200)).await;
         let Some(state) = bed.state() else { continue };
         let groups = state.groups().values();
-        let members = groups.flat_map(|group| {
+        let holders = groups.flat_map(|group| {
             let shards = group.draining_shards.iter().map(|it| ("shard", it));
-            let all = group.members.iter().map(|it| ("move", it)).chain(shards);
+            let all = group.holders.iter().map(|it| ("move", it)).chain(shards);
             all.map(|(kind, it)| (group.id, it.node, kind, it.cause))
         });
-        let current: Vec<_> = members.collect();
-        for (.., kind, cause) in current.iter().filter(|member| !previous.contains(*member)) {
+        let current: Vec<_> = holders.collect();
+        for (.., kind, cause) in current.iter().filter(|holder| !previous.contains(*holder)) {
             bed.env.marks().hit(&format!("{kind}: {cause:?}"));
         }
         previous = current;

@@ -34,7 +34,7 @@ pub const MARKS: &[&str] = &[
     "move: Drain",
     "move: Heal",
     "move: Locality",
-    "nemesis: member of a moving group hit",
+    "nemesis: holder of a moving group hit",
 ];
 
 /// The events with which the first seeds begin. The seed also selects the layout.

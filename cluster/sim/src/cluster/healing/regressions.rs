@@ -150,7 +150,7 @@ async fn return_with_other_index(script: &Script) {
     script.fill(&script.owner(), 10).await;
     bed.wait_until(|| machine.bays.stale_handles() == 0).await;
     await_repair(bed).await;
-    script.submit(Action::ReplaceMember { group: group.clone(), from, to, cause: MoveCause::Balance }).await;
+    script.submit(Action::ReplaceHolder { group: group.clone(), from, to, cause: MoveCause::Balance }).await;
     let has_left =
         |state: &State| state.stored_group_count(from) == 0 && state.tombstones_of(from).next().is_none();
     bed.wait_until(|| bed.machines.iter().all(|it| it.state().is_some_and(|state| has_left(&state)))).await;

@@ -60,7 +60,7 @@ impl Script {
         self.bed.state().and_then(|state| id_in(&state, machine)).expect("the node is in the cluster")
     }
 
-    /// Returns a storage node that is not a member of the group.
+    /// Returns a storage node that is not a holder of the group.
     pub(super) fn outsider(&self) -> Rc<Machine> {
         let mut nodes = self.bed.with_role(NodeRole::Storage).into_iter();
         nodes.find(|it| self.group().replica_index(self.id_of(it)).is_none()).expect("a node is left")

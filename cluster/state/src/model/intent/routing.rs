@@ -64,7 +64,7 @@ impl Action {
                 | Self::ReleaseShards { .. }
                 | Self::ReopenDevice { .. }
                 | Self::ReopenVolume { .. }
-                | Self::ReplaceMember { .. }
+                | Self::ReplaceHolder { .. }
                 | Self::ReplaceShard { .. }
                 | Self::ResizeVolume { .. }
                 | Self::RestoreSnapshot { .. }
@@ -81,7 +81,7 @@ impl Action {
             Self::MoveGroup { group, .. }
             | Self::ReleaseDraining { group, .. }
             | Self::ReleaseShards { group, .. }
-            | Self::ReplaceMember { group, .. }
+            | Self::ReplaceHolder { group, .. }
             | Self::ReplaceShard { group, .. }
             | Self::SetGroupPolicy { group, .. } => Some(group),
             _ => None,

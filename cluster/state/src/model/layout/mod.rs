@@ -2,6 +2,6 @@
 
 pub(crate) mod dependencies;
 pub(crate) mod domain;
-pub(crate) mod members;
+pub(crate) mod holders;
 pub(crate) mod shards;
 pub(crate) mod usage;

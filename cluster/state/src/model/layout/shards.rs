@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use super::members::distinct;
-use crate::{ErasureCode, Group, MEMBERS_MAX, Member, MemberRole, MoveCause, Node, NodeId, SHARDS_MAX};
+use super::holders::distinct;
+use crate::{ErasureCode, Group, HOLDERS_MAX, Holder, HolderRole, MoveCause, Node, NodeId, SHARDS_MAX};
 
 impl Group {
     /// Returns each node that stores shards once: the homes by index, then the draining ones.
@@ -42,7 +42,7 @@ impl Group {
 
     /// Returns every pair of a node and a shard index that it stores, those of the homes first.
     fn shard_places(&self) -> impl Iterator<Item = (NodeId, usize)> + Clone {
-        let draining = self.draining_shards.iter().map(|member| (member.node, member.index.into()));
+        let draining = self.draining_shards.iter().map(|holder| (holder.node, holder.index.into()));
         self.shard_nodes.iter().copied().zip(0..).chain(draining)
     }
 
@@ -58,7 +58,7 @@ impl Group {
 
     /// Records that `node`, which was the home of shard `index`, is draining.
     pub(crate) fn drain_shard(&mut self, node: NodeId, index: usize, cause: MoveCause) {
-        self.draining_shards.push(Member::draining(node, index, cause, self.usage.shard_bytes));
+        self.draining_shards.push(Holder::draining(node, index, cause, self.usage.shard_bytes));
     }
 
     /// Returns true if the shard nodes suit the policy.
@@ -69,8 +69,8 @@ impl Group {
         };
         self.shard_nodes.len() == usize::from(self.policy.erasure_code.map_or(0, ErasureCode::shards))
             && is_placed
-            && self.draining_shards.len() <= MEMBERS_MAX + usize::from(SHARDS_MAX)
-            && self.draining_shards.iter().all(|it| it.index < SHARDS_MAX && it.role == MemberRole::Draining)
+            && self.draining_shards.len() <= HOLDERS_MAX + usize::from(SHARDS_MAX)
+            && self.draining_shards.iter().all(|it| it.index < SHARDS_MAX && it.role == HolderRole::Draining)
             && distinct(self.shard_places()).count() == self.shard_places().count()
     }
 

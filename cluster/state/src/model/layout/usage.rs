@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Group, GroupId, MemberRole, NodeId};
+use crate::{Group, GroupId, HolderRole, NodeId};
 
 /// Maximum number of groups in one [`Action::ReportUsage`](crate::Action::ReportUsage).
 pub const USAGE_REPORTS_MAX: usize = 1024;
@@ -21,7 +21,7 @@ const CHANGE_BYTES_MIN: u64 = 256 << 10;
 pub struct GroupUsage {
     /// The space that one replica needs after compaction, in bytes.
     pub bytes: u64,
-    /// Bit mask of the replica indexes that lack data. Chunks on a reachable draining member are not lacking.
+    /// Bit mask of the replica indexes that lack data. Chunks on a reachable draining holder are not lacking.
     #[serde(skip_serializing_if = "is_default")]
     pub incomplete: u8,
     /// The data that has yet to be copied, over all replicas, in bytes.
@@ -83,7 +83,7 @@ pub struct NodeLoad {
     pub capacity_bytes: u64,
     /// The live data that it has once the moves in flight have ended, in bytes. Thick volumes count in full.
     pub bytes: u64,
-    /// The data that it still has as a draining member, in bytes.
+    /// The data that it still has as a draining holder, in bytes.
     pub draining_bytes: u64,
 }
 
@@ -116,11 +116,11 @@ impl Group {
         }
     }
 
-    /// Returns the part of the replica `index`, which has `replica_bytes`, that is on its member `node`.
+    /// Returns the part of the replica `index`, which has `replica_bytes`, that is on its holder `node`.
     pub(crate) fn part_bytes(&self, replica_bytes: u64, node: NodeId, index: usize) -> u64 {
         let on = |node: NodeId| self.usage.extension_bytes.get(&node).copied().unwrap_or(0);
-        match self.member(node, index) {
-            Some(member) if member.role == MemberRole::Draining => member.bytes,
+        match self.holder(node, index) {
+            Some(holder) if holder.role == HolderRole::Draining => holder.bytes,
             Some(_) => on(node),
             None => self.extensions(index).map(on).fold(replica_bytes, u64::saturating_sub),
         }

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use crate::model::layout::usage::is_default;
 use crate::{
-    ApiErrorKind, Backing, DataKey, DedupRole, ErasureCode, FailureDomain, GroupUsage, Map, Member, NodeId,
+    ApiErrorKind, Backing, DataKey, DedupRole, ErasureCode, FailureDomain, GroupUsage, Holder, Map, NodeId,
     Reason, Schedule, Secret, Snapshot, VolumeId,
 };
 
@@ -184,15 +184,15 @@ pub struct Group {
     /// the owner. Empty unless the group [has lanes](Self::has_lanes).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replica_nodes: Vec<NodeId>,
-    /// The further nodes that store its chunks; at most [`MEMBERS_MAX`](crate::MEMBERS_MAX).
+    /// The further nodes that store its chunks; at most [`HOLDERS_MAX`](crate::HOLDERS_MAX).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub members: Vec<Member>,
+    pub holders: Vec<Holder>,
     /// The home of each shard index. Empty unless the group is erasure-coded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shard_nodes: Vec<NodeId>,
     /// The former homes, whose shards have yet to be moved or converted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub draining_shards: Vec<Member>,
+    pub draining_shards: Vec<Holder>,
     /// The node that an operator wants to own it. It may have left the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned: Option<NodeId>,

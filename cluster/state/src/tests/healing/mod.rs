@@ -1,7 +1,7 @@
-//! Tests of the members of groups, and of the planner.
+//! Tests of the holders of groups, and of the planner.
 
+mod holders;
 mod master_keys;
-mod members;
 mod planner;
 mod shards;
 mod stand_ins;

@@ -169,7 +169,7 @@ proptest! {
         prop_assert!(world.state.groups_of(new).count() >= 5, "ownership follows");
         let mut left = BTreeSet::new();
         for step in &world.moves[start..] {
-            if let Action::ReplaceMember { group, from, to, .. } = &step.action {
+            if let Action::ReplaceHolder { group, from, to, .. } = &step.action {
                 left.insert((group, from));
                 prop_assert!(!left.contains(&(group, to)), "{step:?} undoes a move");
             }
@@ -272,7 +272,7 @@ fn returning_node_gets_its_replica_back_only_if_little_was_rebuilt() {
         world.report("db", GroupUsage { bytes: 10 * GIB, rebuild_bytes, ..GroupUsage::default() });
         world.state.begin_incarnation(N2, 2);
         assert_eq!(world.settle(), 0);
-        assert_eq!((world.group("db").replica_nodes[1], &world.group("db").members), (primary, &vec![]));
+        assert_eq!((world.group("db").replica_nodes[1], &world.group("db").holders), (primary, &vec![]));
     }
 }
 

@@ -176,7 +176,7 @@ fn shards_leave_full_and_uneven_nodes() {
 }
 
 #[test]
-fn an_abandoned_node_is_replaced_without_a_draining_member() {
+fn an_abandoned_node_is_replaced_without_a_draining_holder() {
     let mut world = filled(&[100; 7]);
     let lost = world.group("db").shard_nodes[2];
     world.state.remove_node(lost, TIME_MS);

@@ -64,10 +64,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.rebuild_within(&RebuildBudget::default(), progress).await
     }
 
-    /// Rebuilds every replica and shard that is missing, has failed or is on a draining member, if a device is available
-    /// for it. Starts with the data that survives the fewest failures. Calls `progress` with the bytes copied
-    /// and their expected total, which shrinks when a replica is skipped. Returns the number of replicas rebuilt.
-    /// The future may be dropped at any time.
+    /// Rebuilds every replica and shard that is missing, has failed or is on a draining holder, if a device
+    /// is available for it. Starts with the data that survives the fewest failures. Calls `progress` with the
+    /// bytes copied and their expected total, which shrinks when a replica is skipped. Returns the number of
+    /// replicas rebuilt. The future may be dropped at any time.
     ///
     /// # Errors
     /// [`LaneError::Full`], or any error from a store. Completed replicas are kept, and the next call
@@ -86,10 +86,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.rebuilder.unblock_drain(chunks);
     }
 
-    /// Verifies that the lane does not depend on the draining members of `replica_index`, whether or not they
-    /// are reachable: the other members have a valid replica of every segment, and recovery replays only log
+    /// Verifies that the lane does not depend on the draining holders of `replica_index`, whether or not they
+    /// are reachable: the other holders have a valid replica of every segment, and recovery replays only log
     /// segments that were created on them. That holds until the lane is opened again, so the caller may commit
-    /// the release of those members under the lane's present ownership.
+    /// the release of those holders under the lane's present ownership.
     ///
     /// # Errors
     /// [`LaneError::Unavailable`] if the rebuild is not finished, or the error of a checkpoint.

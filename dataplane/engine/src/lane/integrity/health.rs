@@ -37,17 +37,18 @@ pub struct ReplicationStatus {
     pub degraded_bytes: u64,
     /// The stores that are absent or lack a healthy replica of some segment.
     pub incomplete: ReplicaSet,
-    /// The lowest number of healthy replicas of any segment. Those on draining members count.
+    /// The lowest number of healthy replicas of any segment. Those on draining holders count.
     pub replicas_min: usize,
     /// The space that one complete replica occupies, in bytes.
     pub replica_bytes: u64,
     /// The part of `replica_bytes` that compaction cannot free: live data, metadata and open segments.
     pub compacted_bytes: u64,
-    /// The size of the replicas that are missing, have failed or are on draining members, in bytes.
+    /// The size of the replicas that are missing, have failed or are on draining holders, in bytes.
     pub rebuild_bytes: u64,
-    /// The part of `rebuild_bytes` that is healthy on draining members.
+    /// The part of `rebuild_bytes` that is healthy on draining holders.
     pub moving_bytes: u64,
-    /// The stores that appear complete without their draining members: see [`crate::lane::Lane::verify_release`].
+    /// The stores that appear complete without their draining holders: see
+    /// [`crate::lane::Lane::verify_release`].
     pub releasable: ReplicaSet,
     /// The segments that the rebuild can copy now, because a device is available.
     pub rebuildable_segments: u64,
@@ -170,7 +171,7 @@ impl<E: Env, C: Chunks> Health<E, C> {
                 self.rebuilder.has_under_replicated_stream()
                     || self.rebuilder.has_obsolete_degraded_segment(),
             );
-        let draining = segments.with_draining_members().iter();
+        let draining = segments.with_draining_holders().iter();
         status.releasable = draining.filter(|at| self.rebuilder.is_complete_without_draining(*at)).collect();
         self.add_shard_status(&mut status);
         status.rebuildable_segments *= u64::from(!self.minimum.postpones_rebuild());

@@ -109,6 +109,6 @@ impl<E: Env, C: Chunks> ReplicaMinimum<E, C> {
 
     /// Returns true if a rebuild has nowhere to copy to, and its checkpoints would make the absent replica stale.
     pub(super) fn postpones_rebuild(&self) -> bool {
-        self.spares_absent_replica() && self.base.segments.with_draining_members().is_empty()
+        self.spares_absent_replica() && self.base.segments.with_draining_holders().is_empty()
     }
 }

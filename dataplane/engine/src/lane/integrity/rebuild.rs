@@ -1,4 +1,4 @@
-//! The rebuild: copies every replica that is missing, has failed or is on a draining member.
+//! The rebuild: copies every replica that is missing, has failed or is on a draining holder.
 //!
 //! It has no persistent state. Each call derives its work from the chunks that exist, so it resumes after any
 //! crash. A replica is streamed from the nearest healthy one in large reads, and verified before it is sealed.
@@ -108,7 +108,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         }
     }
 
-    /// Rebuilds every replica and shard that is missing, has failed or is on a draining member, if a device
+    /// Rebuilds every replica and shard that is missing, has failed or is on a draining holder, if a device
     /// is available for it. See [`crate::lane::Lane::rebuild_within`].
     pub(crate) async fn rebuild_within(
         &self,
@@ -194,8 +194,8 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         }
     }
 
-    /// Verifies that the lane does not depend on the draining members of `replica_index`, whether or not they
-    /// are reachable: the other members have a valid replica of every segment, and recovery replays only log
+    /// Verifies that the lane does not depend on the draining holders of `replica_index`, whether or not they
+    /// are reachable: the other holders have a valid replica of every segment, and recovery replays only log
     /// segments that were created on them. See [`crate::lane::Lane::verify_release`].
     pub(crate) async fn verify_release(&self, replica_index: u8) -> Result<(), LaneError> {
         let current = self.base.log().segment();
@@ -212,7 +212,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         Err(LaneError::Unavailable(format!("replica {replica_index} of the group is not complete yet")))
     }
 
-    /// Returns true if the active members of `replica_index` have a valid replica of every segment, including
+    /// Returns true if the active holders of `replica_index` have a valid replica of every segment, including
     /// the open ones and those with checkpoints.
     pub(super) fn is_complete_without_draining(&self, replica_index: u8) -> bool {
         if self.base.config.planted.release_early() {
@@ -224,10 +224,11 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             segments.placed_replicas(id).contains(replica_index)
                 && self.base.sealed_at(id).is_none_or(is_complete)
         };
-        // The log's next segment is empty and on active members. It is never rebuilt, and an idle log keeps it.
+        // The log's next segment is empty and on active holders. It is never rebuilt, and an idle log keeps
+        // it.
         let current = self.base.log().segment();
         let is_preallocated = |id| id > current && segments.kind(id) == Some(SegmentKind::Log);
-        // A segment without any replica is dead or lost: the lane would not have opened without a member
+        // A segment without any replica is dead or lost: the lane would not have opened without a holder
         // that may have its live data.
         let is_needed = |id: &SegmentId| !segments.replica_set(*id).is_empty() && !is_preallocated(*id);
         segments.all().without(segments.absent()).iter().any(|present| present == replica_index)

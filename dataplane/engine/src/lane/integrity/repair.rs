@@ -188,12 +188,13 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         if needs_contents || (is_replayed && name == first) {
             return Ok(false);
         }
-        // Reads in flight may use it, and have no other replica to retry on. It is deleted with its member.
+        // Reads in flight may use it, and have no other replica to retry on. It is deleted with its holder.
         let keeps_old = store.is_draining(old) && seal_under(old) == Some(seal);
         let chunk = match self.write_replica(what, name, source, seal).await {
             Ok(Some(chunk)) => chunk,
             Ok(None) => {
-                // A draining member may have returned with a valid chunk of that name, which would be deleted too.
+                // A draining holder may have returned with a valid chunk of that name, which would be deleted
+                // too.
                 if seal_under(name).is_none() {
                     let _ = segments.with_timeout(store.delete(name, self.base.epoch)).await;
                 }

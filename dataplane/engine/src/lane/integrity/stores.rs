@@ -137,7 +137,7 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
         true
     }
 
-    /// Makes the draining members of `stores` visible if they respond promptly.
+    /// Makes the draining holders of `stores` visible if they respond promptly.
     pub(super) async fn list_draining(&self, stores: ReplicaSet) {
         let lag = || pause_tolerant_sleep(self.base.env.clone(), self.base.config.log.fence_timeout);
         if let Err(fenced) = self.base.segments.list_draining(stores, lag, &mut Listings::default()).await {
@@ -162,11 +162,11 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
                 if stat.is_none() && used.len() > 1 {
                     segments.drop_replicas(segment, ReplicaSet::single(replica_index));
                 }
-                // A handle does not survive the removal of its device. Another may be on a draining member, if an
-                // interrupted rebuild has sealed its copy.
+                // A handle does not survive the removal of its device. Another may be on a draining holder,
+                // if an interrupted rebuild has sealed its copy.
                 let is_failing = used.without(segments.healthy_replicas(segment)).contains(replica_index);
                 let may_differ =
-                    !used.contains(replica_index) || segments.with_draining_members().contains(replica_index);
+                    !used.contains(replica_index) || segments.with_draining_holders().contains(replica_index);
                 if (is_failing || may_differ)
                     && !is_replayed
                     && stat.and_then(|stat| stat.sealed).is_some_and(|seal| seal.length == length)

@@ -88,7 +88,7 @@ fn segments_of<E: Env, C: Chunks>(
     segments
 }
 
-/// Fences and lists the stores of the replicas, their draining members, and the stores for shards.
+/// Fences and lists the stores of the replicas, their draining holders, and the stores for shards.
 async fn fence_and_list<E: Env, C: Chunks>(
     env: &E,
     segments: &Segments<C>,
@@ -96,7 +96,7 @@ async fn fence_and_list<E: Env, C: Chunks>(
     config: &LaneConfig,
 ) -> Result<Listings, LaneError> {
     let mut listings = fence_enough(env, segments, coordinator, config).await?;
-    // A lane with 1 replica cannot do without its draining members.
+    // A lane with 1 replica cannot do without its draining holders.
     let timeout =
         if segments.is_replicated() { config.log.fence_timeout } else { config.log.response_timeout };
     segments

@@ -239,12 +239,12 @@ impl<C: Chunks> Recovery<'_, C> {
     /// Commits, oldest first, the end and the excluded replicas of each segment that has a lost or missing
     /// replica, or whose successor has a different replica set.
     async fn commit(&self, walked: &[WalkedSegment]) -> Result<(), RecoverError> {
-        // An invisible draining member may have a copy that an earlier recovery has sealed without a commit.
-        let has_draining_members = !self.segments.with_draining_members().is_empty();
+        // An invisible draining holder may have a copy that an earlier recovery has sealed without a commit.
+        let has_draining_holders = !self.segments.with_draining_holders().is_empty();
         for visited in walked {
             let next_replica_set = visited.next.map(|(_, replica_set)| replica_set);
             if !visited.lost.with(visited.spared).is_empty()
-                || has_draining_members
+                || has_draining_holders
                 || visited.is_provisional_end
                 || next_replica_set != Some(visited.replica_set)
             {

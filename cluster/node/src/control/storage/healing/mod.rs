@@ -6,7 +6,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `exclusions` | logging excluded and readmitted replicas |
-//! | `release` | proposing the release of draining members |
+//! | `release` | proposing the release of draining holders |
 //! | `usage` | reporting the usage of groups and the node's capacity, for the planner |
 
 mod exclusions;

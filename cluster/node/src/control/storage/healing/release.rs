@@ -1,4 +1,4 @@
-//! Proposes the release of draining members whose data has been rebuilt.
+//! Proposes the release of draining holders whose data has been rebuilt.
 //!
 //! The status only suggests that an index is complete. The intent verifies it (`control/groups/handover.rs`).
 

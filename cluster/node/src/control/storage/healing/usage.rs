@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::{Clock, Instant};
-use ashlar_state::{Action, Group, GroupUsage, MemberRole, NodeId, USAGE_REPORTS_MAX, UsageReport};
+use ashlar_state::{Action, Group, GroupUsage, HolderRole, NodeId, USAGE_REPORTS_MAX, UsageReport};
 
 use super::{Singleton, Survey};
 use crate::control::storage::dispatch::Dispatcher;
@@ -89,24 +89,24 @@ async fn measure<P: Platform>(
         ..GroupUsage::default()
     };
     let mut extensions =
-        group.members.iter().filter(|member| member.role == MemberRole::Extension).peekable();
+        group.holders.iter().filter(|holder| holder.role == HolderRole::Extension).peekable();
     if extensions.peek().is_none() {
         return Ok(Some(usage));
     }
     let mut stored = BTreeMap::<NodeId, u64>::new();
     for key in lane_keys(group) {
         let Some(reactor) = dispatcher.placement().reactor_of(key) else { return Ok(None) };
-        let members = dispatcher.on_engine(reactor, async move |engine| engine.lanes().member_bytes(key));
-        for (node, bytes) in members.await? {
+        let holders = dispatcher.on_engine(reactor, async move |engine| engine.lanes().holder_bytes(key));
+        for (node, bytes) in holders.await? {
             *stored.entry(NodeId(node)).or_default() += bytes;
         }
     }
     // Chunks also hold garbage, so each extension gets its share of the compacted size.
     let stored_on = |node| u128::from(stored.get(&node).copied().unwrap_or(0));
-    for member in extensions {
-        let total: u128 = group.writable_nodes(member.index.into()).map(stored_on).sum();
-        let bytes = u128::from(usage.bytes) * stored_on(member.node) / total.max(1);
-        usage.extension_bytes.insert(member.node, bytes as u64);
+    for holder in extensions {
+        let total: u128 = group.writable_nodes(holder.index.into()).map(stored_on).sum();
+        let bytes = u128::from(usage.bytes) * stored_on(holder.node) / total.max(1);
+        usage.extension_bytes.insert(holder.node, bytes as u64);
     }
     Ok(Some(usage))
 }

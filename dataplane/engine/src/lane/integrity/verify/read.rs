@@ -219,7 +219,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         if let Some(place) = place.filter(|place| self.verifier.has_no_copy(place.segment)) {
             let segments = &self.verifier.base.segments;
             if !segments.absent().is_empty()
-                || segments.all().iter().any(|index| segments.store(index).has_unlisted_members())
+                || segments.all().iter().any(|index| segments.store(index).has_unlisted_holders())
             {
                 return Err(LaneError::Unavailable("no replica of a segment is reachable".into()));
             }

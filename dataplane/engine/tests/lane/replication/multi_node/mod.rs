@@ -8,8 +8,8 @@
 mod coordinator;
 mod deposed_owner;
 mod faults;
+mod holders;
 mod latency;
-mod members;
 mod min_replicas;
 mod process;
 mod rebuild;

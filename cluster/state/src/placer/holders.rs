@@ -1,12 +1,12 @@
-//! Changes of the owner and of the members of a group.
+//! Changes of the owner and of the holders of a group.
 
 use super::Placer;
 use crate::error::{conflict, unavailable};
 use crate::{
-    ApiErrorKind, Group, MEMBERS_MAX, Member, MemberRole, MoveCause, Name, NodeId, Reason, Tombstone,
+    ApiErrorKind, Group, HOLDERS_MAX, Holder, HolderRole, MoveCause, Name, NodeId, Reason, Tombstone,
 };
 
-/// Maximum number of extensions of a group. The rest of [`MEMBERS_MAX`] keeps replacements possible.
+/// Maximum number of extensions of a group. The rest of [`HOLDERS_MAX`] keeps replacements possible.
 const EXTENSIONS_MAX: usize = 24;
 
 impl Placer<'_> {
@@ -68,11 +68,11 @@ impl Placer<'_> {
         Ok(())
     }
 
-    pub(super) fn check_members(&self, group: &Group) -> Result<(), Reason> {
-        let extensions = group.members.iter().filter(|member| member.role == MemberRole::Extension);
-        if group.members.len() > MEMBERS_MAX || extensions.count() > EXTENSIONS_MAX {
+    pub(super) fn check_holders(&self, group: &Group) -> Result<(), Reason> {
+        let extensions = group.holders.iter().filter(|holder| holder.role == HolderRole::Extension);
+        if group.holders.len() > HOLDERS_MAX || extensions.count() > EXTENSIONS_MAX {
             let cause = format!(
-                "a group has at most {MEMBERS_MAX} further members, of which {EXTENSIONS_MAX} are extensions"
+                "a group has at most {HOLDERS_MAX} further holders, of which {EXTENSIONS_MAX} are extensions"
             );
             return Err(Reason::new(ApiErrorKind::Limit, cause));
         }
@@ -81,7 +81,7 @@ impl Placer<'_> {
         })
     }
 
-    /// Returns `group` as it would be after [`Action::ReplaceMember`](crate::Action::ReplaceMember).
+    /// Returns `group` as it would be after [`Action::ReplaceHolder`](crate::Action::ReplaceHolder).
     pub(crate) fn with_replacement(
         &self,
         group: &Group,
@@ -103,12 +103,12 @@ impl Placer<'_> {
         }
         self.check_newcomer(group, index, to)?;
         let (bytes, mut after) = (self.catalog.share_bytes(group, from), group.clone());
-        let returned_bytes = group.member(to, index).map_or(0, |member| member.bytes);
+        let returned_bytes = group.holder(to, index).map_or(0, |holder| holder.bytes);
         after.substitute(index, from, to, bytes);
-        after.members.push(Member {
+        after.holders.push(Holder {
             node: from,
             index: index as u8,
-            role: MemberRole::Draining,
+            role: HolderRole::Draining,
             cause,
             bytes,
             unresponsive_in: self
@@ -121,7 +121,7 @@ impl Placer<'_> {
         if self.membership.incarnation_of(from).is_none() {
             after.usage.incomplete |= 1 << index;
         }
-        self.check_members(&after)?;
+        self.check_holders(&after)?;
         if cause == MoveCause::Locality && after.replica_nodes[index] == to {
             after.owner = to;
         } else if from == group.owner {
@@ -152,29 +152,29 @@ impl Placer<'_> {
         }
         self.check_newcomer(group, index, node)?;
         let mut after = group.clone();
-        after.members.push(Member::extension(node, index, MoveCause::Full));
-        self.check_members(&after)?;
+        after.holders.push(Holder::extension(node, index, MoveCause::Full));
+        self.check_holders(&after)?;
         Ok(after)
     }
 
     /// Returns true if too few replicas of a group are up, not counting those that are moving. It then gets no
-    /// replica without a draining member, because an empty one must not be the reason that it opens.
+    /// replica without a draining holder, because an empty one must not be the reason that it opens.
     pub(super) fn lacks_minimum(&self, group: &Group) -> bool {
         let counts = self.membership.live_replicas(group) & !group.draining_indexes();
         counts.count_ones() < u32::from(group.policy.min_replicas)
     }
 
     /// Returns `group` without the abandoned node `lost`, unless the group lacks its minimum, or no live node can take
-    /// the place of a primary. Unlike a draining member, `lost` is not waited for: its chunks count as lost.
+    /// the place of a primary. Unlike a draining holder, `lost` is not waited for: its chunks count as lost.
     pub(crate) fn without_abandoned(&self, group: &Group, lost: NodeId) -> Option<Group> {
         let is_up = |node| self.membership.incarnation_of(node).is_some();
         if self.lacks_minimum(group) {
             return None;
         }
         let mut after = group.clone();
-        let was_member = after.remove_members(|member| member.node == lost);
+        let was_holder = after.remove_holders(|holder| holder.node == lost);
         let Some(index) = group.replica_nodes.iter().position(|node| *node == lost) else {
-            return was_member.then_some(after);
+            return was_holder.then_some(after);
         };
         let node = group.extensions(index).find(|node| is_up(*node)).or_else(|| {
             let mut nodes: Vec<_> =

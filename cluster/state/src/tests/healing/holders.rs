@@ -1,4 +1,4 @@
-//! The transitions of a group's members, and the usage records.
+//! The transitions of a group's holders, and the usage records.
 
 use super::planner::{GIB, World};
 use crate::testing::*;
@@ -15,7 +15,7 @@ fn world() -> World {
 }
 
 fn replace(from: NodeId, to: NodeId, cause: MoveCause) -> Action {
-    Action::ReplaceMember { group: name("db"), from, to, cause }
+    Action::ReplaceHolder { group: name("db"), from, to, cause }
 }
 
 fn release(index: u8) -> Action {
@@ -63,7 +63,7 @@ fn owner_closes_the_group_before_it_is_replaced() {
     assert_eq!(world.group("db").owner, N2, "the new primary has no data yet");
     [N2, N3, N4, N1].iter().for_each(|node| world.stop(*node, 0));
     world.state.begin_incarnation(N1, 2);
-    assert!(!world.state.has_live_owner(world.group("db")), "a draining member cannot own the group");
+    assert!(!world.state.has_live_owner(world.group("db")), "a draining holder cannot own the group");
 }
 
 #[test]
@@ -71,11 +71,11 @@ fn move_in_the_background_does_not_fail_a_waiting_request() {
     let mut world = world();
     submit(&mut world.state, N1, replace(N2, N4, MoveCause::Balance)).unwrap();
     world.run(Action::CreateSnapshot { snapshot: snapshot_name("db@a"), id: None });
-    assert_eq!((world.group("db").snapshots.len(), world.group("db").members.len()), (1, 1));
+    assert_eq!((world.group("db").snapshots.len(), world.group("db").holders.len()), (1, 1));
 }
 
 #[test]
-fn unsuitable_members_are_refused() {
+fn unsuitable_holders_are_refused() {
     let mut world = World::of(&[100, 100, 100, 100, 0, 100]);
     world.label("abaabb");
     world.create(N1, "db", ("site", 2), GIB);
@@ -93,15 +93,15 @@ fn unsuitable_members_are_refused() {
 }
 
 #[test]
-fn abandoned_member_is_dropped_without_letting_an_empty_replica_count() {
+fn abandoned_holder_is_dropped_without_letting_an_empty_replica_count() {
     let mut world = world();
     [N2, N3].iter().for_each(|node| world.stop(*node, 0));
     world.run(replace(N2, N4, MoveCause::Heal));
     world.state.remove_node(N2, TIME_MS);
     world.run(Action::ReplaceNode { node: N2 });
-    assert_eq!(world.group("db").members.len(), 1);
+    assert_eq!(world.group("db").holders.len(), 1);
     world.state.begin_incarnation(N3, 2);
-    assert!(world.group("db").members.is_empty() && !world.state.nodes().contains_key(&N2));
+    assert!(world.group("db").holders.is_empty() && !world.state.nodes().contains_key(&N2));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Scripted runs for the owner's side of self-healing: changes of a group's members, and following a host.
+//! Scripted runs for the owner's side of self-healing: changes of a group's holders, and following a host.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -23,22 +23,22 @@ fn node_of(machine: &Machine) -> NodeId {
     machine.state().expect("the node is up").local_node()
 }
 
-/// Returns the nodes that are not members of the group.
+/// Returns the nodes that are not holders of the group.
 fn spares(script: &Script) -> Vec<Rc<Machine>> {
-    let members: Vec<_> = script.group().nodes().filter_map(|node| script.bed.machine_of(node)).collect();
-    script.all_but(&members)
+    let holders: Vec<_> = script.group().nodes().filter_map(|node| script.bed.machine_of(node)).collect();
+    script.all_but(&holders)
 }
 
 fn replacement(script: &Script, from: NodeId, to: &Machine, cause: MoveCause) -> Action {
-    Action::ReplaceMember { group: script.tenant.name().clone(), from, to: node_of(to), cause }
+    Action::ReplaceHolder { group: script.tenant.name().clone(), from, to: node_of(to), cause }
 }
 
 async fn await_release(script: &Script) {
     let released = script.bed.wait_until(|| script.group().draining_indexes() == 0);
-    script.bed.in_time("releasing the draining members", released).await;
+    script.bed.in_time("releasing the draining holders", released).await;
 }
 
-/// Replaces `from`, and waits until it has deleted its chunks and may become a member again.
+/// Replaces `from`, and waits until it has deleted its chunks and may become a holder again.
 async fn replace(script: &Script, from: &Machine, to: &Machine, cause: MoveCause) {
     let node = node_of(from);
     script.submit(replacement(script, node, to, cause)).await;
@@ -92,7 +92,7 @@ pub fn moves(test: &str, seed: u64) -> Measured {
             script
                 .ensure("command", script.owner().id == spares[1].id, "the new node is not the owner")
                 .await;
-            let index = script.group().replica_index(node_of(&spares[0])).expect("it is a member") as u8;
+            let index = script.group().replica_index(node_of(&spares[0])).expect("it is a holder") as u8;
             let (group, node) = (script.tenant.name().clone(), node_of(&replica));
             script.submit(Action::ExtendReplica { group, index, node }).await;
         };

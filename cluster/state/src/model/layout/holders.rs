@@ -1,19 +1,19 @@
-//! The further members of a group. `docs/design/placement.md` has the safety arguments.
+//! The further holders of a group. `docs/design/placement.md` has the safety arguments.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Group, NodeId};
 
-/// Maximum number of further members of a group.
-pub const MEMBERS_MAX: usize = 32;
+/// Maximum number of further holders of a group.
+pub const HOLDERS_MAX: usize = 32;
 
-/// The function of a further member.
+/// The function of a further holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum MemberRole {
+pub enum HolderRole {
     /// It also takes new chunks, because the replica has outgrown its primary.
     Extension,
-    /// It takes no new chunks. Its chunks stay readable until they have been rebuilt on the other members.
+    /// It takes no new chunks. Its chunks stay readable until they have been rebuilt on the other holders.
     Draining,
 }
 
@@ -60,13 +60,13 @@ impl MoveCause {
 /// A node that stores chunks of a replica, but is not its primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Member {
+pub struct Holder {
     /// The node.
     pub node: NodeId,
     /// The replica index.
     pub index: u8,
     /// Its function.
-    pub role: MemberRole,
+    pub role: HolderRole,
     /// Why it has that role.
     pub cause: MoveCause,
     /// The estimated size of its data when it began to drain, in bytes; 0 for an extension.
@@ -82,7 +82,7 @@ impl Group {
         self.replica_holders().chain(self.shard_holders().filter(|node| self.replica_index(*node).is_none()))
     }
 
-    /// Returns each node that stores replicas once: the primaries, then the further members.
+    /// Returns each node that stores replicas once: the primaries, then the further holders.
     pub fn replica_holders(&self) -> impl Iterator<Item = NodeId> {
         distinct(self.replica_places().map(|(node, _)| node))
     }
@@ -93,8 +93,9 @@ impl Group {
         self.replica_places().find(|(other, _)| *other == node).map(|(_, index)| index)
     }
 
-    /// Returns the bit mask of the replica indexes that `node` stores, as a primary or as a further member. It has
-    /// several if the failure domain is `device`, and until they have left it after a change of the failure domain.
+    /// Returns the bit mask of the replica indexes that `node` stores, as a primary or as a further holder.
+    /// It has several if the failure domain is `device`, and until they have left it after a change of the
+    /// failure domain.
     pub fn replica_indexes(&self, node: NodeId) -> u8 {
         self.replica_places()
             .filter(|(other, _)| *other == node)
@@ -119,15 +120,15 @@ impl Group {
     /// Returns true until the data has left the places that the group's new failure domain does not allow. One failure
     /// may cost several replicas or shards meanwhile.
     pub fn is_spreading(&self) -> bool {
-        let has_home = |it: &&Member| usize::from(it.index) < self.shard_nodes.len();
-        let mut draining = self.members.iter().chain(self.draining_shards.iter().filter(has_home));
+        let has_home = |it: &&Holder| usize::from(it.index) < self.shard_nodes.len();
+        let mut draining = self.holders.iter().chain(self.draining_shards.iter().filter(has_home));
         self.spans_nodes() && draining.any(|it| it.cause == MoveCause::Convert)
     }
 
     /// Returns every pair of a node and a replica index that it stores, those of the primaries first.
     pub(crate) fn replica_places(&self) -> impl Iterator<Item = (NodeId, usize)> + Clone {
-        let members = self.members.iter().map(|member| (member.node, member.index.into()));
-        self.replica_nodes.iter().copied().zip(0..).chain(members)
+        let holders = self.holders.iter().map(|holder| (holder.node, holder.index.into()));
+        self.replica_nodes.iter().copied().zip(0..).chain(holders)
     }
 
     /// Returns true if `node` is one of the [`Group::nodes`].
@@ -140,15 +141,15 @@ impl Group {
         self.replica_nodes.get(index).copied().into_iter().chain(self.extensions(index))
     }
 
-    /// Returns the draining members of the replica `index`.
+    /// Returns the draining holders of the replica `index`.
     pub fn draining_nodes(&self, index: usize) -> impl Iterator<Item = NodeId> {
-        self.members_with(index, MemberRole::Draining)
+        self.holders_with(index, HolderRole::Draining)
     }
 
-    /// Returns the bit mask of the replica indexes that have a draining member.
+    /// Returns the bit mask of the replica indexes that have a draining holder.
     pub fn draining_indexes(&self) -> u8 {
-        let draining = self.members.iter().filter(|member| member.role == MemberRole::Draining);
-        draining.fold(0, |mask, member| mask | 1_u8.checked_shl(member.index.into()).unwrap_or(0))
+        let draining = self.holders.iter().filter(|holder| holder.role == HolderRole::Draining);
+        draining.fold(0, |mask, holder| mask | 1_u8.checked_shl(holder.index.into()).unwrap_or(0))
     }
 
     /// Returns the node that should own the group: the one that it is pinned to, or else that of its host.
@@ -156,9 +157,9 @@ impl Group {
         self.pinned.or(self.follows)
     }
 
-    /// Returns the record of `node` as a further member of the replica `index`.
-    pub(crate) fn member(&self, node: NodeId, index: usize) -> Option<&Member> {
-        self.members.iter().find(|member| member.node == node && usize::from(member.index) == index)
+    /// Returns the record of `node` as a further holder of the replica `index`.
+    pub(crate) fn holder(&self, node: NodeId, index: usize) -> Option<&Holder> {
+        self.holders.iter().find(|holder| holder.node == node && usize::from(holder.index) == index)
     }
 
     /// Returns the first replica index of which `node` takes new chunks.
@@ -167,12 +168,12 @@ impl Group {
     }
 
     pub(crate) fn extensions(&self, index: usize) -> impl Iterator<Item = NodeId> {
-        self.members_with(index, MemberRole::Extension)
+        self.holders_with(index, HolderRole::Extension)
     }
 
-    fn members_with(&self, index: usize, role: MemberRole) -> impl Iterator<Item = NodeId> {
-        let matches = move |member: &&Member| usize::from(member.index) == index && member.role == role;
-        self.members.iter().filter(matches).map(|member| member.node)
+    fn holders_with(&self, index: usize, role: HolderRole) -> impl Iterator<Item = NodeId> {
+        let matches = move |holder: &&Holder| usize::from(holder.index) == index && holder.role == role;
+        self.holders.iter().filter(matches).map(|holder| holder.node)
     }
 
     /// Returns true if the owner must close the group before `from` is replaced. An urgent replacement of another
@@ -181,26 +182,27 @@ impl Group {
         from == self.owner || !cause.is_urgent()
     }
 
-    /// Removes the further members that match. Returns false if there are none.
-    pub(crate) fn remove_members(&mut self, matches: impl Fn(&Member) -> bool) -> bool {
-        let count = self.members.len();
-        self.members.retain(|member| !matches(member));
+    /// Removes the further holders that match. Returns false if there are none.
+    pub(crate) fn remove_holders(&mut self, matches: impl Fn(&Holder) -> bool) -> bool {
+        let count = self.holders.len();
+        self.holders.retain(|holder| !matches(holder));
         let is_extension = |node: &NodeId| {
-            self.members.iter().any(|it| it.node == *node && it.role == MemberRole::Extension)
+            self.holders.iter().any(|it| it.node == *node && it.role == HolderRole::Extension)
         };
         self.usage.extension_bytes.retain(|node, _| is_extension(node));
-        self.members.len() < count
+        self.holders.len() < count
     }
 
-    /// Gives the place of the writable member `from` of `index`, with its `bytes`, to `to`. `from` leaves the index.
+    /// Gives the place of the writable holder `from` of `index`, with its `bytes`, to `to`. `from` leaves the
+    /// index.
     pub(crate) fn substitute(&mut self, index: usize, from: NodeId, to: NodeId, bytes: u64) {
-        let cause = self.member(from, index).map_or(MoveCause::Full, |member| member.cause);
+        let cause = self.holder(from, index).map_or(MoveCause::Full, |holder| holder.cause);
         let own_bytes = self.usage.extension_bytes.get(&to).copied().unwrap_or(0);
-        self.remove_members(|it| usize::from(it.index) == index && (it.node == from || it.node == to));
+        self.remove_holders(|it| usize::from(it.index) == index && (it.node == from || it.node == to));
         if self.replica_nodes[index] == from {
             self.replica_nodes[index] = to;
         } else if self.replica_nodes[index] != to {
-            self.members.push(Member::extension(to, index, cause));
+            self.holders.push(Holder::extension(to, index, cause));
             self.usage.extension_bytes.insert(to, own_bytes.saturating_add(bytes));
         }
     }
@@ -209,26 +211,26 @@ impl Group {
     pub(crate) fn relocate(&mut self, index: usize, to: NodeId, replica_bytes: u64) {
         let leaving = self.writable_nodes(index).filter(|node| *node != to);
         let draining = |node| {
-            Member::draining(node, index, MoveCause::Convert, self.part_bytes(replica_bytes, node, index))
+            Holder::draining(node, index, MoveCause::Convert, self.part_bytes(replica_bytes, node, index))
         };
         let leaving: Vec<_> = leaving.map(draining).collect();
-        self.remove_members(|it| {
-            usize::from(it.index) == index && (it.node == to || it.role == MemberRole::Extension)
+        self.remove_holders(|it| {
+            usize::from(it.index) == index && (it.node == to || it.role == HolderRole::Extension)
         });
         self.replica_nodes[index] = to;
         self.usage.rebuild_bytes =
             leaving.iter().fold(self.usage.rebuild_bytes, |sum, it| sum.saturating_add(it.bytes));
-        self.members.extend(leaving);
+        self.holders.extend(leaving);
     }
 }
 
-impl Member {
+impl Holder {
     pub(crate) fn draining(node: NodeId, index: usize, cause: MoveCause, bytes: u64) -> Self {
-        Self { role: MemberRole::Draining, bytes, ..Self::extension(node, index, cause) }
+        Self { role: HolderRole::Draining, bytes, ..Self::extension(node, index, cause) }
     }
 
     pub(crate) fn extension(node: NodeId, index: usize, cause: MoveCause) -> Self {
-        Self { node, index: index as u8, role: MemberRole::Extension, cause, bytes: 0, unresponsive_in: None }
+        Self { node, index: index as u8, role: HolderRole::Extension, cause, bytes: 0, unresponsive_in: None }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Replica indexes that span several nodes: members are replaced, added, swapped back and released.
+//! Replica indexes that span several nodes: holders are replaced, added, swapped back and released.
 
 use std::collections::BTreeSet;
 
@@ -20,12 +20,12 @@ const CHANGES: u32 = 5;
 
 /// The nodes of a replica index. The first active one is the primary.
 #[derive(Clone, Debug)]
-struct Members {
+struct Holders {
     active: Vec<usize>,
     draining: Vec<usize>,
 }
 
-impl Members {
+impl Holders {
     fn new(active: &[usize], draining: &[usize]) -> Self {
         Self { active: active.to_vec(), draining: draining.to_vec() }
     }
@@ -36,37 +36,37 @@ impl Members {
 }
 
 /// Returns a layout with replica index i on node i.
-fn plain(replicas: usize) -> Vec<Members> {
-    (0..replicas).map(|node| Members::new(&[node], &[])).collect()
+fn plain(replicas: usize) -> Vec<Holders> {
+    (0..replicas).map(|node| Holders::new(&[node], &[])).collect()
 }
 
 impl Cluster {
-    fn spans(&self, layout: &[Members]) -> Vec<SpanStore<RemoteStore>> {
-        let span = |(index, members): (usize, &Members)| {
+    fn spans(&self, layout: &[Holders]) -> Vec<SpanStore<RemoteStore>> {
+        let span = |(index, holders): (usize, &Holders)| {
             let of = |nodes: &[usize]| nodes.iter().map(|at| self.store(*at, index)).collect();
-            SpanStore::new(self.world.env(), of(&members.active), of(&members.draining))
+            SpanStore::new(self.world.env(), of(&holders.active), of(&holders.draining))
         };
         layout.iter().enumerate().map(span).collect()
     }
 
-    async fn create_spans(&self, layout: &[Members]) -> SpanLane {
+    async fn create_spans(&self, layout: &[Holders]) -> SpanLane {
         self.create_from(|_| self.spans(layout)).await
     }
 
     /// Opens the lane with the nodes that the owner can reach now.
-    async fn open_spans(&self, layout: &[Members]) -> Result<SpanLane, LaneError> {
+    async fn open_spans(&self, layout: &[Holders]) -> Result<SpanLane, LaneError> {
         let (stores, coordinator) = (self.spans(layout), self.coordinator(self.owner));
         let opened = Lane::open_with(self.world.env(), stores, LANE, coordinator, self.world.config).await;
         opened.map(|(lane, _)| lane)
     }
 
     /// Opens the lane once the owner's connections reflect which nodes are up.
-    async fn reopen(&self, layout: &[Members]) -> SpanLane {
+    async fn reopen(&self, layout: &[Holders]) -> SpanLane {
         self.notice_crashes().await;
         self.open_spans(layout).await.unwrap_or_else(|error| panic!("open with {layout:?}: {error}"))
     }
 
-    /// Rebuilds until the draining members of `index` may be released. Returns the number of rebuilds.
+    /// Rebuilds until the draining holders of `index` may be released. Returns the number of rebuilds.
     async fn rebuild_for_release(&self, lane: &SpanLane, index: usize) -> u32 {
         for rebuilds in 0..50 {
             if lane.verify_release(index as u8).await.is_ok() {
@@ -78,8 +78,8 @@ impl Cluster {
         panic!("replica {index} does not become complete: {:?}", lane.replication_status());
     }
 
-    /// Closes the lane without a checkpoint, and erases the draining members of `index`.
-    async fn release(&self, lane: SpanLane, layout: &mut [Members], index: usize) {
+    /// Closes the lane without a checkpoint, and erases the draining holders of `index`.
+    async fn release(&self, lane: SpanLane, layout: &mut [Holders], index: usize) {
         lane.abandon().await;
         for node in std::mem::take(&mut layout[index].draining) {
             self.replace_node(node).await;
@@ -87,9 +87,9 @@ impl Cluster {
     }
 
     /// Checks that replica `index` alone has all data, by opening the lane while the other indexes are down.
-    async fn audit_alone(&mut self, layout: &[Members], index: usize) {
+    async fn audit_alone(&mut self, layout: &[Holders], index: usize) {
         let others = layout.iter().enumerate().filter(|(at, _)| *at != index);
-        let others: Vec<_> = others.flat_map(|(_, members)| members.all()).collect();
+        let others: Vec<_> = others.flat_map(|(_, holders)| holders.all()).collect();
         others.iter().for_each(|node| self.crash(*node));
         self.set_owner(layout[index].active[0]);
         let min_replicas = std::mem::replace(&mut self.world.config.log.min_replicas, 1);
@@ -101,33 +101,33 @@ impl Cluster {
     }
 
     /// Applies a random change to a random replica index.
-    fn change_members(&self, layout: &mut [Members]) {
+    fn change_holders(&self, layout: &mut [Holders]) {
         let pick = |count: usize| self.env.random_below(count as u64) as usize;
-        let is_free = |node: &usize| layout.iter().flat_map(Members::all).all(|member| member != *node);
+        let is_free = |node: &usize| layout.iter().flat_map(Holders::all).all(|holder| holder != *node);
         let free: Vec<_> = (0..self.nodes.len()).filter(is_free).collect();
         let index = pick(layout.len());
-        let Members { active, draining } = &mut layout[index];
+        let Holders { active, draining } = &mut layout[index];
         let at = pick(active.len());
         if !draining.is_empty() && (free.is_empty() || pick(2) == 0) {
-            self.mark("a member was swapped back");
+            self.mark("a holder was swapped back");
             std::mem::swap(&mut active[at], &mut draining[0]);
         } else if free.len() > 1 && pick(4) == 0 {
             self.mark("an index was extended");
             active.push(free[pick(free.len())]);
         } else if !free.is_empty() {
-            self.mark("a member was replaced");
+            self.mark("a holder was replaced");
             draining.push(std::mem::replace(&mut active[at], free[pick(free.len())]));
         }
     }
 
-    /// Changes the members, and has another node open the lane under faults. The old owner keeps writing,
-    /// compacting and rebuilding with the old members.
-    async fn depose_with_change(&mut self, old: &SpanLane, layout: &mut [Members]) -> SpanLane {
+    /// Changes the holders, and has another node open the lane under faults. The old owner keeps writing,
+    /// compacting and rebuilding with the old holders.
+    async fn depose_with_change(&mut self, old: &SpanLane, layout: &mut [Holders]) -> SpanLane {
         let (load, old_owner) = (Rc::new(Load::default()), self.owner);
         load.start(old, &self.hosts, WRITERS);
         self.pause(Duration::from_millis(100)).await;
         self.set_owner(self.random_node_except(Some(old_owner)));
-        self.change_members(layout);
+        self.change_holders(layout);
         for (from, to) in [self.owner, old_owner].into_iter().flat_map(|at| (0..6).map(move |to| (at, to))) {
             if from != to && self.env.random_below(6) == 0 {
                 self.world.control.set_partition(self.nodes[from], self.nodes[to], true);
@@ -173,7 +173,7 @@ impl Cluster {
     }
 
     /// Crashes the owner while hosts write and the rebuild runs.
-    async fn crash_during_rebuild(&self, lane: SpanLane, layout: &[Members]) -> SpanLane {
+    async fn crash_during_rebuild(&self, lane: SpanLane, layout: &[Holders]) -> SpanLane {
         let _interrupted = self.work(&lane);
         self.world.control.spawn_on(self.world.node, 0, |_| async move {
             let _ = lane.rebuild(|_, _| {}).await;
@@ -185,33 +185,33 @@ impl Cluster {
         self.reopen(layout).await
     }
 
-    /// Rebuilds replica `index`, releases its draining members, and checks that it has all data without them.
-    async fn finish_move(&mut self, lane: SpanLane, layout: &mut [Members], index: usize) -> SpanLane {
+    /// Rebuilds replica `index`, releases its draining holders, and checks that it has all data without them.
+    async fn finish_move(&mut self, lane: SpanLane, layout: &mut [Holders], index: usize) -> SpanLane {
         let busy = self.work(&lane);
         self.rebuild_for_release(&lane, index).await;
         self.wait_idle(&busy).await;
         self.release(lane, layout, index).await;
-        self.mark("a member was released");
+        self.mark("a holder was released");
         self.audit_alone(layout, index).await;
         self.reopen(layout).await
     }
 
     /// Checks that every index has chunks of exactly the lane's segments.
-    async fn check_no_orphans(&self, lane: &SpanLane, layout: &[Members]) {
+    async fn check_no_orphans(&self, lane: &SpanLane, layout: &[Holders]) {
         self.rebuild_all(lane).await;
         self.sleep(SHORT).await;
         let chunk_bytes = u64::from(self.info.get().unwrap().chunk_bytes);
-        for members in layout {
+        for holders in layout {
             let mut segments = BTreeSet::new();
-            for node in members.all() {
+            for node in holders.all() {
                 segments.extend(self.segments_on(node).await);
             }
             let bytes = segments.len() as u64 * chunk_bytes;
-            assert_eq!(bytes, lane.replication_status().replica_bytes, "{members:?} have {segments:?}");
+            assert_eq!(bytes, lane.replication_status().replica_bytes, "{holders:?} have {segments:?}");
         }
     }
 
-    async fn change_members_randomly(mut self, replicas: usize) {
+    async fn change_holders_randomly(mut self, replicas: usize) {
         let mut layout = plain(replicas);
         let mut lane = self.create_spans(&layout).await;
         for _ in 0..CHANGES {
@@ -224,7 +224,7 @@ impl Cluster {
                 _ => lane,
             };
         }
-        while let Some(index) = layout.iter().position(|members| !members.draining.is_empty()) {
+        while let Some(index) = layout.iter().position(|holders| !holders.draining.is_empty()) {
             lane = self.finish_move(lane, &mut layout, index).await;
         }
         self.audit(&lane).await;
@@ -234,7 +234,7 @@ impl Cluster {
 }
 
 #[test]
-fn member_changes_lose_nothing() {
+fn holder_changes_lose_nothing() {
     let seeds = crate::seeds::seeds(0..6);
     let (_, marks) = scenario::all(seeds.clone(), |seed, marks| {
         let configure = |config: &mut LaneConfig| {
@@ -242,13 +242,13 @@ fn member_changes_lose_nothing() {
             config.log.min_replicas = 1 + (seed % 2) as u8;
             config.log.replica_wait_max = SHORT;
         };
-        let body = |cluster: Cluster| cluster.change_members_randomly(1 + (seed / 2 % 3) as usize);
+        let body = |cluster: Cluster| cluster.change_holders_randomly(1 + (seed / 2 % 3) as usize);
         simulate_on(SIX_NODES, seed, Profile::fault_free(), marks, configure, body)
     });
     let required = [
-        "a member was replaced",
-        "a member was swapped back",
-        "a member was released",
+        "a holder was replaced",
+        "a holder was swapped back",
+        "a holder was released",
         "an index was extended",
         "a lane was opened under faults",
     ];
@@ -258,14 +258,14 @@ fn member_changes_lose_nothing() {
 }
 
 #[test]
-fn a_lost_member_delays_nothing_and_is_healed_under_continuous_writes() {
+fn a_lost_holder_delays_nothing_and_is_healed_under_continuous_writes() {
     for (loss, is_lost_before_opening) in LOSSES.into_iter().flat_map(|loss| [(loss, true), (loss, false)]) {
         script_on(SIX_NODES, 1, as_on_a_node, move |mut cluster| async move {
             let mut layout = plain(3);
             let lane = cluster.create_spans(&layout).await;
             cluster.worst_latency(&lane, 60).await;
             lane.abandon().await;
-            layout[2] = Members::new(&[3], &[2]);
+            layout[2] = Holders::new(&[3], &[2]);
             if is_lost_before_opening {
                 cluster.set_lost(2, loss, true);
             }
@@ -303,13 +303,13 @@ fn a_lost_member_delays_nothing_and_is_healed_under_continuous_writes() {
 }
 
 #[test]
-fn a_draining_member_that_returns_counts_again() {
+fn a_draining_holder_that_returns_counts_again() {
     script_on(SIX_NODES, 2, as_on_a_node, |cluster| async move {
         let lane = cluster.create_spans(&plain(3)).await;
         cluster.worst_latency(&lane, 40).await;
         lane.close().await.unwrap();
         cluster.crash(2);
-        let lane = cluster.reopen(&[&plain(2)[..], &[Members::new(&[3], &[2])]].concat()).await;
+        let lane = cluster.reopen(&[&plain(2)[..], &[Holders::new(&[3], &[2])]].concat()).await;
         let without = lane.replication_status();
         assert_eq!((without.replicas_min, without.moving_bytes), (2, 0));
         cluster.restart(2);
@@ -322,7 +322,7 @@ fn a_draining_member_that_returns_counts_again() {
 }
 
 #[test]
-fn corruption_is_a_medium_error_once_every_draining_member_is_listed() {
+fn corruption_is_a_medium_error_once_every_draining_holder_is_listed() {
     script_on(LARGE_SEGMENTS, 2, with_default_sizes, |mut cluster| async move {
         cluster.world.config.log.min_replicas = 1;
         let lane = cluster.create_spans(&plain(2)).await;
@@ -331,7 +331,7 @@ fn corruption_is_a_medium_error_once_every_draining_member_is_listed() {
         lane.close().await.unwrap();
         cluster.replace_node(1).await;
         cluster.crash(2);
-        let lane = cluster.reopen(&[Members::new(&[0], &[]), Members::new(&[1], &[2])]).await;
+        let lane = cluster.reopen(&[Holders::new(&[0], &[]), Holders::new(&[1], &[2])]).await;
         cluster.wait_for("both stores are present", || lane.replication_status().absent.is_empty()).await;
         cluster.corrupt(0, &unique(3)).await;
         assert_eq!(read(&lane, 0).await, Err(DiskError::Gone));
@@ -344,15 +344,15 @@ fn corruption_is_a_medium_error_once_every_draining_member_is_listed() {
 }
 
 #[test]
-fn a_failed_copy_spares_the_chunk_of_a_draining_member_that_has_returned() {
+fn a_failed_copy_spares_the_chunk_of_a_draining_holder_that_has_returned() {
     script_on(SIX_NODES, 2, as_on_a_node, |mut cluster| async move {
-        let lane = cluster.create_spans(&[Members::new(&[1], &[]), Members::new(&[2], &[])]).await;
+        let lane = cluster.create_spans(&[Holders::new(&[1], &[]), Holders::new(&[2], &[])]).await;
         cluster.worst_latency(&lane, 40).await;
         lane.roll().await.unwrap();
         lane.close().await.unwrap();
         cluster.crash(2);
         cluster.world.config.log.min_replicas = 1;
-        let lane = cluster.reopen(&[Members::new(&[1], &[]), Members::new(&[3], &[2])]).await;
+        let lane = cluster.reopen(&[Holders::new(&[1], &[]), Holders::new(&[3], &[2])]).await;
         // The copies create their chunks, and then wait for the budget while their source is replaced.
         let steps = [true, false].map(async |is_rebuild| {
             if is_rebuild {
@@ -381,7 +381,7 @@ fn the_only_replica_moves_but_never_opens_without_its_source() {
         let lane = cluster.create_spans(&plain(1)).await;
         cluster.wait_idle(&cluster.work(&lane)).await;
         lane.abandon().await;
-        let mut layout = [Members::new(&[1], &[0])];
+        let mut layout = [Holders::new(&[1], &[0])];
         cluster.set_owner(1);
         cluster.crash(0);
         cluster.stores(Some(0)).await;
@@ -410,7 +410,7 @@ fn a_lane_outgrows_every_node() {
         config.log.record_bytes_max = 48 << 10;
     };
     script_on(SIZE, 4, configure, |cluster| async move {
-        let mut layout = [Members::new(&[0, 1, 2, 3, 4], &[])];
+        let mut layout = [Holders::new(&[0, 1, 2, 3, 4], &[])];
         let lane = cluster.create_spans(&layout).await;
         let volume = lane.create_volume(VolumeId(Uuid::from_u128(9)), BYTES).await.unwrap();
         let pieces = || (0..BYTES).step_by(PIECE_BYTES).zip(1..);
@@ -418,7 +418,7 @@ fn a_lane_outgrows_every_node() {
             lane.disk(volume, 4096).write(at, filled(PIECE_BYTES, with), Durability::Fua).await.unwrap();
         }
         lane.abandon().await;
-        layout[0] = Members::new(&[0, 5, 2, 3, 4], &[1]);
+        layout[0] = Holders::new(&[0, 5, 2, 3, 4], &[1]);
         let lane = cluster.reopen(&layout).await;
         assert!(cluster.rebuild_for_release(&lane, 0).await > 0);
         cluster.release(lane, &mut layout, 0).await;
@@ -435,9 +435,9 @@ fn a_lane_outgrows_every_node() {
 }
 
 #[test]
-fn a_reservation_is_divided_among_the_members() {
+fn a_reservation_is_divided_among_the_holders() {
     script_on(SIX_NODES, 5, as_on_a_node, |cluster| async move {
-        let lane = cluster.create_spans(&[Members::new(&[0], &[]), Members::new(&[1, 2], &[3])]).await;
+        let lane = cluster.create_spans(&[Holders::new(&[0], &[]), Holders::new(&[1, 2], &[3])]).await;
         let reserved =
             |at: usize| cluster.wire.reserved.borrow().get(&cluster.nodes[at]).copied().unwrap_or(0);
         let create = || lane.create_thick_volume(VolumeId(Uuid::from_u128(9)), 1 << 20);
