@@ -383,8 +383,8 @@ fn segment_text(segment: &SegmentRecord) -> String {
         format!(", relocated to {}", if targets.is_empty() { "none".into() } else { targets.join(", ") })
     });
     let (id, kind, live) = (segment.id.0, kind(segment.kind), segment.live);
-    let stripe = segment.stripe.as_ref().map_or(String::new(), |member| {
-        format!(", shard {} of stripe {} ({})", member.index, member.stripe.number.0, member.stripe.code)
+    let stripe = segment.stripe.as_ref().map_or(String::new(), |source| {
+        format!(", shard {} of stripe {} ({})", source.index, source.stripe.number.0, source.stripe.code)
     });
     format!("segment {id} ({kind}), {length}, {live} granules live, birth {}{target}{stripe}", segment.birth)
 }

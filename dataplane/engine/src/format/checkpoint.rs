@@ -15,7 +15,7 @@ use super::applied::Position;
 use super::compression::Compression;
 use super::lineage::Lineage;
 use super::map_entry::{Address, Entry};
-use super::stripe::StripeMember;
+use super::stripe::StripeSource;
 use super::wire::{Reader, Writer};
 use crate::ids::{Birth, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKind, SnapshotNumber};
 
@@ -194,7 +194,7 @@ pub struct SegmentRecord {
     /// The relocation targets, if the segment no longer has chunks of its own.
     pub targets: Option<Vec<SegmentId>>,
     /// The stripe that stores the segment instead of replicas. A relocated segment has none.
-    pub stripe: Option<StripeMember>,
+    pub stripe: Option<StripeSource>,
     /// The length in bytes, once the segment is sealed.
     pub sealed: Option<u32>,
     /// The birth of the first data written to the segment.
@@ -230,7 +230,7 @@ impl SegmentRecord {
     pub fn bytes(&self) -> usize {
         SEGMENT_BYTES
             + self.targets.as_ref().map_or(0, |targets| 4 + 4 * targets.len())
-            + self.stripe.as_ref().map_or(0, StripeMember::bytes)
+            + self.stripe.as_ref().map_or(0, StripeSource::bytes)
     }
 }
 
@@ -285,8 +285,8 @@ impl Checkpoint {
             out.u32(segment.id.0).u8(segment.kind as u8);
             if let Some(targets) = &segment.targets {
                 targets.iter().fold(out.u8(1).u32(targets.len() as u32), |out, target| out.u32(target.0));
-            } else if let Some(member) = &segment.stripe {
-                member.encode(out.u8(ENCODED));
+            } else if let Some(source) = &segment.stripe {
+                source.encode(out.u8(ENCODED));
             } else {
                 out.u8(0);
             }
@@ -529,7 +529,7 @@ fn segment(fields: &mut Reader<'_>) -> Option<SegmentRecord> {
     let targets = match fields.u8()? {
         0 => None,
         ENCODED => {
-            stripe = Some(StripeMember::decode(fields)?);
+            stripe = Some(StripeSource::decode(fields)?);
             None
         }
         _ => Some(list(fields, 4, target)?),
@@ -700,11 +700,11 @@ pub(crate) mod tests {
             length: 8192,
             checksums: vec![1, 2, 3],
         };
-        let member = StripeMember { stripe: stripe.into(), index: 1 };
+        let source = StripeSource { stripe: stripe.into(), index: 1 };
         let mut record = sample();
-        record.segments[1].stripe = Some(member.clone());
+        record.segments[1].stripe = Some(source.clone());
         assert_eq!(Checkpoint::decode(&record.encode()), Some(record.clone()));
-        record.segments[1].stripe = Some(StripeMember { index: 2, ..member });
+        record.segments[1].stripe = Some(StripeSource { index: 2, ..source });
         assert_eq!(Checkpoint::decode(&record.encode()), None, "a parity shard stores no segment");
     }
 

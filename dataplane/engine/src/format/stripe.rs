@@ -1,4 +1,4 @@
-//! The description of a stripe, which a checkpoint stores with each of its member segments.
+//! The description of a stripe, which a checkpoint stores with each of its source segments.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::ids::{CHUNK_GRANULES_MAX, GRANULE_BYTES, SegmentId};
 /// Maximum number of parity shards. The log of a lane has one replica more.
 pub const PARITY_MAX: usize = crate::ids::REPLICAS_MAX - 1;
 
-/// Encoded size of a [`StripeMember`] without its checksums, in bytes.
+/// Encoded size of a [`StripeSource`] without its checksums, in bytes.
 const FIXED_BYTES: usize = 11;
 
 /// A stripe: k segments, each stored in a data shard, and m parity shards. It never changes.
@@ -28,14 +28,14 @@ pub struct StripeRecord {
 
 /// The position of a segment in a stripe.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StripeMember {
+pub struct StripeSource {
     /// The stripe.
     pub stripe: Arc<StripeRecord>,
     /// The index of the data shard that stores the segment.
     pub index: u8,
 }
 
-impl StripeMember {
+impl StripeSource {
     /// Returns the encoded size, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {

@@ -1,7 +1,7 @@
 //! Stripes: the erasure-coded form of sealed segments.
 //!
-//! A stripe stores k segments, its *members*, in k data shards, and adds m parity shards. Each shard is a chunk.
-//! A member keeps its number and its offsets, so no map changes when it is encoded.
+//! A stripe stores k segments, its *sources*, in k data shards, and adds m parity shards. Each shard is a
+//! chunk. A source keeps its number and its offsets, so no map changes when it is encoded.
 //!
 //! `Stripes` knows the stripes of a lane and where their shards are. [`crate::segment`] reads through them, and the
 //! lane decides when to write them. `docs/design/erasure-coding.md` has the design.
@@ -22,7 +22,7 @@ use ashlar_env::timeout::with_deadline;
 use rustc_hash::FxHashMap;
 
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError, StoreInfo};
-use crate::format::stripe::{StripeMember, StripeRecord};
+use crate::format::stripe::{StripeRecord, StripeSource};
 use crate::ids::{ChunkId, Epoch, LaneId, SegmentId};
 pub use ashlar_erasure::{Code, SHARDS_MAX};
 pub use status::ShardStatus;
@@ -55,8 +55,8 @@ impl<K: Chunk> Shard<K> {
 /// A stripe and the current location of its shards.
 pub(crate) struct Stripe<K> {
     record: Arc<StripeRecord>,
-    /// The members that have not been freed.
-    members: RefCell<Vec<SegmentId>>,
+    /// The sources that have not been freed.
+    sources: RefCell<Vec<SegmentId>>,
     shards: RefCell<Vec<Option<Shard<K>>>>,
     /// True if it was written since the lane was opened. A shard that it lacks has then never existed.
     is_new: bool,
@@ -64,16 +64,16 @@ pub(crate) struct Stripe<K> {
 
 impl<K: Chunk> Stripe<K> {
     fn new(record: Arc<StripeRecord>, shards: Vec<Option<Shard<K>>>, is_new: bool) -> Rc<Self> {
-        Rc::new(Self { record, members: RefCell::default(), shards: RefCell::new(shards), is_new })
+        Rc::new(Self { record, sources: RefCell::default(), shards: RefCell::new(shards), is_new })
     }
 
     pub fn record(&self) -> &StripeRecord {
         &self.record
     }
 
-    /// Returns the members that have not been freed. The stripe is deleted with the last one.
-    pub fn members(&self) -> Ref<'_, [SegmentId]> {
-        Ref::map(self.members.borrow(), Vec::as_slice)
+    /// Returns the sources that have not been freed. The stripe is deleted with the last one.
+    pub fn sources(&self) -> Ref<'_, [SegmentId]> {
+        Ref::map(self.sources.borrow(), Vec::as_slice)
     }
 
     /// Returns the indexes of all shards.
@@ -114,7 +114,7 @@ pub(crate) struct Stripes<C: Chunks> {
     lane: LaneId,
     stores: Vec<TrackedStore<C>>,
     all: RefCell<BTreeMap<SegmentId, Rc<Stripe<C::Chunk>>>>,
-    by_member: RefCell<FxHashMap<SegmentId, ShardRef<C::Chunk>>>,
+    by_source: RefCell<FxHashMap<SegmentId, ShardRef<C::Chunk>>>,
     /// The shards that are being written, by stripe number and index. None of their chunks is garbage.
     claimed: RefCell<BTreeSet<(SegmentId, u8)>>,
     /// The stripes that have returned corrupt data or a read error, and await verification.
@@ -126,9 +126,9 @@ pub(crate) struct Stripes<C: Chunks> {
 impl<C: Chunks> Stripes<C> {
     /// Creates the empty set of the stripes of `lane`. No store is visible yet.
     pub fn new(lane: LaneId, stores: Vec<ShardStore<C>>) -> Self {
-        let (all, by_member, claimed, suspects, work) = Default::default();
+        let (all, by_source, claimed, suspects, work) = Default::default();
         let stores = stores.into_iter().map(TrackedStore::new).collect();
-        Self { lane: lane.shards(), stores, all, by_member, claimed, suspects, work }
+        Self { lane: lane.shards(), stores, all, by_source, claimed, suspects, work }
     }
 
     /// Returns true if the lane has stores for shards.
@@ -230,34 +230,34 @@ impl<C: Chunks> Stripes<C> {
 
     /// Returns the data shard that stores `segment`, if it is encoded.
     pub fn of(&self, segment: SegmentId) -> Option<ShardRef<C::Chunk>> {
-        self.by_member.borrow().get(&segment).cloned()
+        self.by_source.borrow().get(&segment).cloned()
     }
 
     /// Returns the checkpoint's description of `segment`, if it is encoded.
-    pub fn member(&self, segment: SegmentId) -> Option<StripeMember> {
-        self.of(segment).map(|(stripe, index)| StripeMember { stripe: Arc::clone(&stripe.record), index })
+    pub fn source(&self, segment: SegmentId) -> Option<StripeSource> {
+        self.of(segment).map(|(stripe, index)| StripeSource { stripe: Arc::clone(&stripe.record), index })
     }
 
-    /// Registers a member that a checkpoint lists, and locates the shards of its stripe. Returns false if it
-    /// contradicts another member.
-    pub fn restore(&self, segment: SegmentId, member: &StripeMember) -> bool {
-        let stripe = self.get(member.stripe.number).unwrap_or_else(|| {
+    /// Registers a source that a checkpoint lists, and locates the shards of its stripe. Returns false if it
+    /// contradicts another source.
+    pub fn restore(&self, segment: SegmentId, source: &StripeSource) -> bool {
+        let stripe = self.get(source.stripe.number).unwrap_or_else(|| {
             let stripe =
-                Stripe::new(Arc::clone(&member.stripe), vec![None; member.stripe.code.shards()], false);
+                Stripe::new(Arc::clone(&source.stripe), vec![None; source.stripe.code.shards()], false);
             self.locate(&stripe);
             stripe
         });
-        let is_consistent = stripe.record == member.stripe && self.of(segment).is_none();
+        let is_consistent = stripe.record == source.stripe && self.of(segment).is_none();
         if is_consistent {
-            self.add_member(&stripe, member.index, segment);
+            self.add_source(&stripe, source.index, segment);
         }
         is_consistent
     }
 
-    fn add_member(&self, stripe: &Rc<Stripe<C::Chunk>>, index: u8, segment: SegmentId) {
-        stripe.members.borrow_mut().push(segment);
+    fn add_source(&self, stripe: &Rc<Stripe<C::Chunk>>, index: u8, segment: SegmentId) {
+        stripe.sources.borrow_mut().push(segment);
         self.all.borrow_mut().insert(stripe.record.number, Rc::clone(stripe));
-        let previous = self.by_member.borrow_mut().insert(segment, (Rc::clone(stripe), index));
+        let previous = self.by_source.borrow_mut().insert(segment, (Rc::clone(stripe), index));
         assert!(previous.is_none(), "segment {} is encoded twice", segment.0);
     }
 

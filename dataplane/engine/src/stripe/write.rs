@@ -54,7 +54,7 @@ impl<C: Chunks> Claim<'_, C> {
     /// Makes the sealed `chunk` the shard of `stripe`, in place of any other.
     pub fn replace(mut self, stripe: &Stripe<C::Chunk>, chunk: C::Chunk) {
         let old = stripe.shards.borrow_mut()[usize::from(self.id.position())].replace(self.shard(chunk));
-        self.leaves_garbage = old.is_some_and(|old| old.store == self.store) || stripe.members().is_empty();
+        self.leaves_garbage = old.is_some_and(|old| old.store == self.store) || stripe.sources().is_empty();
     }
 
     fn shard(&self, chunk: C::Chunk) -> Shard<C::Chunk> {
@@ -75,26 +75,26 @@ impl<C: Chunks> Stripes<C> {
         is_free.then(|| Claim { stripes: self, id, store, leaves_garbage: true })
     }
 
-    /// Registers a new stripe with at least k `shards`, which are all sealed. `members` are its segments that still exist, each with
-    /// the index of its data shard.
+    /// Registers a new stripe with at least k `shards`, which are all sealed. `sources` are its segments that
+    /// still exist, each with the index of its data shard.
     pub fn insert(
         &self,
         record: StripeRecord,
         shards: Vec<(Claim<'_, C>, C::Chunk)>,
-        members: &[(u8, SegmentId)],
+        sources: &[(u8, SegmentId)],
     ) {
         assert!(shards.len() >= record.code.data(), "stripe {} cannot be decoded", record.number.0);
         let mut by_index = vec![None; record.code.shards()];
         for (mut claim, chunk) in shards {
-            claim.leaves_garbage = members.is_empty();
+            claim.leaves_garbage = sources.is_empty();
             by_index[usize::from(claim.id.position())] = Some(claim.shard(chunk));
         }
         let stripe = Stripe::new(Arc::new(record), by_index, true);
-        members.iter().for_each(|(index, segment)| self.add_member(&stripe, *index, *segment));
+        sources.iter().for_each(|(index, segment)| self.add_source(&stripe, *index, *segment));
     }
 
     /// Frees the encoded ones of `segments`, which no valid checkpoint may need, and deletes the stripes that have no
-    /// member left. Waits for an unresponsive store until a `timer` completes.
+    /// source left. Waits for an unresponsive store until a `timer` completes.
     ///
     /// # Errors
     /// [`StoreError::Fenced`] if a newer writer has taken over.
@@ -106,9 +106,9 @@ impl<C: Chunks> Stripes<C> {
     ) -> Result<(), StoreError> {
         let mut chunks = Vec::new();
         for segment in segments {
-            let Some((stripe, _)) = self.by_member.borrow_mut().remove(segment) else { continue };
-            stripe.members.borrow_mut().retain(|member| member != segment);
-            if !stripe.members().is_empty() {
+            let Some((stripe, _)) = self.by_source.borrow_mut().remove(segment) else { continue };
+            stripe.sources.borrow_mut().retain(|source| source != segment);
+            if !stripe.sources().is_empty() {
                 continue;
             }
             self.all.borrow_mut().remove(&stripe.record.number);

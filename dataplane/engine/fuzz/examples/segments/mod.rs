@@ -13,7 +13,7 @@ use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{BlockChecksum, Extent, Header, encode_header};
 use ashlar_engine::format::relocation_index::RelocationIndex;
 use ashlar_engine::format::scan::scan;
-use ashlar_engine::format::stripe::{StripeMember, StripeRecord};
+use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Birth, ChunkId, Epoch, GRANULE_BYTES, SegmentId, SegmentKind, SnapshotNumber};
 use ashlar_engine::lane::Compression;
@@ -233,7 +233,7 @@ fn checkpoint() -> Checkpoint {
             segment(SegmentId(1), SegmentKind::Log, Some(vec![SegmentId(6)]), Some(65536)),
             segment(SegmentId(2), SegmentKind::Log, None, None),
             SegmentRecord {
-                stripe: Some(StripeMember { stripe: stripe.into(), index: 1 }),
+                stripe: Some(StripeSource { stripe: stripe.into(), index: 1 }),
                 ..segment(SegmentId(6), SegmentKind::Relocated, None, Some(65536))
             },
         ],

@@ -357,7 +357,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
                 .base
                 .segments
                 .stripes()
-                .member(id)
+                .source(id)
                 .filter(|_| matches!(segment.location, Location::OwnChunks)),
             sealed: segment.sealed,
             birth: segment.birth,

@@ -1,8 +1,8 @@
 //! Compaction by stripe.
 //!
-//! A stripe is freed only with its last member, so its members are scored and chosen together. Their live data is
-//! relocated to replicated segments, and encoded again later. A conversion does the same to every stripe whose code
-//! is not the lane's.
+//! A stripe is freed only with its last segment, so its segments are scored and chosen together. Their live
+//! data is relocated to replicated segments, and encoded again later. A conversion does the same to every
+//! stripe whose code is not the lane's.
 
 use ashlar_env::Env;
 
@@ -25,12 +25,12 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
                 && self.encoder.writable_shards().is_none()
                 && self.space.is_replica_store_fullest()
         };
-        self.live_per_member(state, stripe).filter(|live| !fills_replicas(live))
+        self.live_per_source(state, stripe).filter(|live| !fills_replicas(live))
     }
 
     /// Returns the average live granules of the k data shards of `stripe`, or `None` if compaction cannot free it.
-    fn live_per_member(&self, state: &LaneState, stripe: &Stripe<C::Chunk>) -> Option<i64> {
-        let live: i64 = stripe.members().iter().map(|member| state.table.live_in(*member).max(0)).sum();
+    fn live_per_source(&self, state: &LaneState, stripe: &Stripe<C::Chunk>) -> Option<i64> {
+        let live: i64 = stripe.sources().iter().map(|source| state.table.live_in(*source).max(0)).sum();
         // Until it is encoded again, the live data takes more slots on each replica's store than the stripe did.
         let gains_space = live * GRANULE_BYTES as i64 <= i64::from(self.base.segments.segment_bytes())
             || self.encoder.available_shards().is_some() && self.can_relocate(live)
@@ -39,7 +39,7 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
     }
 
     /// Returns true if `live` granules fit in the free slots and in compaction's share of the GC reserve. A stripe
-    /// frees nothing until its last member has moved.
+    /// frees nothing until its last segment has moved.
     fn can_relocate(&self, live: i64) -> bool {
         // Two slots remain for the log.
         let share = compaction_slots(reserve_slots(self.base.segments.slots())) - 2;
@@ -47,7 +47,8 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
             <= self.space.free_bytes() + u64::from(share) * u64::from(self.base.segments.segment_bytes())
     }
 
-    /// Returns a prefix of `victims` with the other members of their stripes, until that has `count` segments.
+    /// Returns a prefix of `victims` with the other segments of their stripes, until that has `count`
+    /// segments.
     pub(super) fn with_whole_stripes(
         &self,
         victims: impl IntoIterator<Item = SegmentId>,
@@ -60,7 +61,7 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
             match self.base.segments.stripes().of(victim) {
                 _ if chosen.contains(&victim) => {}
                 Some((stripe, _)) => {
-                    chosen.extend(stripe.members().iter().filter(|id| state.table.has_chunks(**id)))
+                    chosen.extend(stripe.sources().iter().filter(|id| state.table.has_chunks(**id)))
                 }
                 None => chosen.push(victim),
             }
@@ -74,7 +75,7 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
         let capacity = i64::from(self.base.segments.segment_bytes()) / GRANULE_BYTES as i64;
         let (mut stripes, mut shards) = (0, 0);
         for stripe in self.base.segments.stripes().all() {
-            let live = self.live_per_member(&state, &stripe);
+            let live = self.live_per_source(&state, &stripe);
             let garbage =
                 live.and_then(|live| self.size_as_victim(live, None)).map_or(0, |size| capacity - size);
             stripes += garbage;

@@ -33,7 +33,7 @@ pub(crate) enum Victims {
     Best,
     /// Those that free space soonest, regardless of long-term write amplification.
     Emptiest,
-    /// The members of stripes whose erasure code is not the lane's, however little garbage they have.
+    /// The segments of stripes whose erasure code is not the lane's, however little garbage they have.
     Outdated,
 }
 

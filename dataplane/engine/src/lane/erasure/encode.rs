@@ -1,8 +1,8 @@
 //! Writes stripes.
 //!
-//! The members are streamed from their replicas and verified on the way, so parity is never computed from corrupt
-//! data. A stripe enters the segment table once all shards that were written are sealed. Shards whose stores are
-//! unavailable are left to the rebuild, but only if the replicas' stores have run out of space.
+//! The sources are streamed from their replicas and verified on the way, so parity is never computed from
+//! corrupt data. A stripe enters the segment table once all shards that were written are sealed. Shards whose
+//! stores are unavailable are left to the rebuild, but only if the replicas' stores have run out of space.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::lane::integrity::segment_reader::StreamVerifier;
 use crate::lane::io::join_two;
 use crate::stripe::{Code, is_outage};
 
-/// Maximum number of stripes that are written before a checkpoint frees the replicas of their members.
+/// Maximum number of stripes that are written before a checkpoint frees the replicas of their sources.
 const STRIPES_PER_CHECKPOINT: usize = 4;
 
 /// A segment is no longer encoded after it was unreadable this many times. Each attempt reads another replica.
@@ -72,7 +72,7 @@ impl Drop for Busy<'_> {
 }
 
 /// A segment that is being encoded.
-struct Member<'a, E: Env, C: Chunks> {
+struct Source<'a, E: Env, C: Chunks> {
     segment: SegmentId,
     len: u32,
     verifier: StreamVerifier<'a, E, C>,
@@ -144,10 +144,10 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         let Some(ShardSet { code, .. }) = self.writable_shards() else { return Ok(0) };
         self.read_failures.borrow_mut().retain(|segment, _| self.base.segments.contains(*segment));
         let mut count = 0;
-        for members in self.encodable(horizon).chunks_exact(code.data()).take(STRIPES_PER_CHECKPOINT) {
+        for sources in self.encodable(horizon).chunks_exact(code.data()).take(STRIPES_PER_CHECKPOINT) {
             let Some(shards) = self.writable_shards().filter(|shards| shards.code == code) else { break };
             let attempt = Attempt { shards, failed: Cell::new(0) };
-            let written = self.write_stripe(&attempt, members).await;
+            let written = self.write_stripe(&attempt, sources).await;
             if written.is_err() {
                 self.pause_after(&attempt);
             }
@@ -167,19 +167,19 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
     /// Writes and registers a stripe of `segments`. Returns false if one of them is unreadable or has been freed.
     async fn write_stripe(&self, attempt: &Attempt, segments: &[SegmentId]) -> Result<bool, StoreError> {
         let code = attempt.shards.code;
-        assert_eq!(segments.len(), code.data(), "a stripe has one member for each data shard");
-        let member = |&segment: &SegmentId| {
+        assert_eq!(segments.len(), code.data(), "a stripe has one source for each data shard");
+        let source = |&segment: &SegmentId| {
             let (kind, len) = self.base.sealed_at(segment)?;
-            Some(Member {
+            Some(Source {
                 segment,
                 len,
                 verifier: StreamVerifier::new(&self.segment_reader, segment, kind, len),
             })
         };
-        let Some(mut members) = segments.iter().map(member).collect::<Option<Vec<_>>>() else {
+        let Some(mut sources) = segments.iter().map(source).collect::<Option<Vec<_>>>() else {
             return Ok(false);
         };
-        let longest = members.iter().map(|member| member.len).max().expect("a stripe has members");
+        let longest = sources.iter().map(|source| source.len).max().expect("a stripe has sources");
         let length = longest.next_multiple_of(self.base.segments.align_bytes());
         let number = self.base.segments.allocate_number().await?;
         let claims = attempt.shards.indexes().map(|index| self.base.segments.stripes().claim(number, index));
@@ -188,7 +188,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         let chunks = self
             .on_shards(attempt, claims.iter().map(|claim| claim.create(self.base.epoch, is_urgent)))
             .await?;
-        let Some(checksums) = self.fill_shards(attempt, &mut members, &chunks, length).await? else {
+        let Some(checksums) = self.fill_shards(attempt, &mut sources, &chunks, length).await? else {
             return Ok(false);
         };
         let sealed =
@@ -198,7 +198,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
             sealed.iter().map(|chunk| chunk.seal(self.base.epoch, Seal { length, next: None })),
         )
         .await?;
-        // Compaction may have freed some members meanwhile.
+        // Compaction may have freed some sources meanwhile.
         let left: Vec<_> = (0..)
             .zip(segments.iter().copied())
             .filter(|(_, id)| self.base.sealed_at(*id).is_some())
@@ -212,12 +212,13 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         Ok(!left.is_empty())
     }
 
-    /// Appends the members and their parity to `chunks`, reading each piece while the previous one is written.
-    /// Returns the checksums of all k+m shards, or `None` if a member is unreadable or the lane has stopped.
+    /// Appends the sources and their parity to `chunks`, reading each piece while the previous one is
+    /// written. Returns the checksums of all k+m shards, or `None` if a source is unreadable or the lane has
+    /// stopped.
     async fn fill_shards(
         &self,
         attempt: &Attempt,
-        members: &mut [Member<'_, E, C>],
+        sources: &mut [Source<'_, E, C>],
         chunks: &[C::Chunk],
         length: u32,
     ) -> Result<Option<Vec<u32>>, StoreError> {
@@ -236,7 +237,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         let mut previous = (0, Vec::new());
         for offset in (0..length).step_by(self.base.shard_piece_bytes()) {
             let len = self.base.shard_piece_bytes().min((length - offset) as usize);
-            let reads = join(members.iter_mut().map(|member| self.read_member(member, offset, len, &pool)));
+            let reads = join(sources.iter_mut().map(|source| self.read_source(source, offset, len, &pool)));
             let (appended, read) = join_two(append(std::mem::take(&mut previous)), reads).await;
             appended?;
             let Some(mut pieces) =
@@ -257,27 +258,27 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
             previous = (offset, pieces.into_iter().map(BufMut::freeze).collect());
         }
         append(previous).await?;
-        Ok(members.iter().all(|member| member.verifier.is_complete()).then_some(checksums))
+        Ok(sources.iter().all(|source| source.verifier.is_complete()).then_some(checksums))
     }
 
-    /// Reads and verifies `len` bytes at `offset` of a member, padded with zeros beyond its end.
-    async fn read_member(
+    /// Reads and verifies `len` bytes at `offset` of a source, padded with zeros beyond its end.
+    async fn read_source(
         &self,
-        member: &mut Member<'_, E, C>,
+        source: &mut Source<'_, E, C>,
         offset: u32,
         len: usize,
         pool: &BufPool,
     ) -> Option<BufMut> {
-        let (segments, segment) = (&self.base.segments, member.segment);
-        let stored = len.min(member.len.saturating_sub(offset) as usize);
+        let (segments, segment) = (&self.base.segments, source.segment);
+        let stored = len.min(source.len.saturating_sub(offset) as usize);
         let mut piece = pool.alloc(len).await;
         if stored > 0 {
             let nth = self.read_failures.borrow().get(&segment).copied().unwrap_or(0);
-            let source = segments.replica_index_of(segment, nth)?;
+            let replica_index = segments.replica_index_of(segment, nth)?;
             let aligned = stored.next_multiple_of(self.base.align_bytes);
             let read = async |buf| {
-                let read = segments.read_replica(segment, source, offset, buf);
-                segments.read_unless_unresponsive(segment, source, read).await
+                let read = segments.read_replica(segment, replica_index, offset, buf);
+                segments.read_unless_unresponsive(segment, replica_index, read).await
             };
             let read = if aligned == len {
                 read(piece).await?
@@ -288,7 +289,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
                 })
             };
             piece = match read {
-                Ok(piece) if member.verifier.verify(&piece[..stored]) => piece,
+                Ok(piece) if source.verifier.verify(&piece[..stored]) => piece,
                 Err(error) if is_outage(&error) => return None,
                 _ => {
                     *self.read_failures.borrow_mut().entry(segment).or_default() += 1;
@@ -297,7 +298,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
                 }
             };
         }
-        // Parity covers the ciphertext, so that a shard can be decoded without knowing the other members.
+        // Parity covers the ciphertext, so that a shard can be decoded without knowing the other sources.
         segments.cipher().encrypt(segment, offset, &mut piece[..stored]);
         piece[stored..].fill(0);
         Some(piece)

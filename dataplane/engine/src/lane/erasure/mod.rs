@@ -167,7 +167,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
 
     fn has_erasure_work(&self) -> bool {
         let is_full_stripe = |code: Code| self.encodable(SegmentId(u32::MAX)).len() >= code.data();
-        self.code().is_some_and(is_full_stripe) || self.outdated_members() > 0
+        self.code().is_some_and(is_full_stripe) || self.outdated_sources() > 0
     }
 
     /// Returns false if the lane should have stripes, but cannot write complete ones now.
@@ -182,7 +182,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
                 self.requests.execute(Request::Log).await?;
                 continue;
             }
-            let before = self.outdated_members();
+            let before = self.outdated_sources();
             // A wider stripe pins draining nodes, which may be the only successors of a lost home.
             let width = self.code().map_or(0, Code::shards);
             let pins_nodes =
@@ -192,7 +192,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
             }
             self.wants_conversion.set(true);
             self.requests.execute(Request::Log).await?;
-            if self.outdated_members() >= before {
+            if self.outdated_sources() >= before {
                 return Ok(());
             }
             horizon = SegmentId(self.base.segments.next_number());
@@ -207,7 +207,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
     }
 
     /// Deletes the replicas of the segments whose stripes the committed checkpoint names, and the stripes of which it
-    /// needs no member any more. `dead` are the segments that it has freed.
+    /// needs no source any more. `dead` are the segments that it has freed.
     pub(super) async fn free_encoded(&self, dead: &[SegmentId]) -> Result<(), LaneError> {
         let (segments, encoded) = (&self.base.segments, self.recorded.take());
         // Each store exchanges k replicas for at most one shard.
@@ -219,24 +219,24 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
     }
 
     pub(super) fn can_dissolve(&self, stripe: &Stripe<C::Chunk>) -> bool {
-        stripe.is_decodable() && !stripe.members().iter().any(|member| self.findings.is_excluded(*member))
+        stripe.is_decodable() && !stripe.sources().iter().any(|source| self.findings.is_excluded(*source))
     }
 
-    /// Returns the members of the stripes that await conversion, except those that cannot be compacted.
+    /// Returns the sources of the stripes that await conversion, except those that cannot be compacted.
     pub(super) fn outdated_victims(&self) -> Vec<SegmentId> {
         let mut stripes = self.base.segments.stripes().all();
         stripes.retain(|stripe| self.is_outdated(stripe.record().code) && self.can_dissolve(stripe));
-        stripes.iter().flat_map(|stripe| stripe.members().to_vec()).collect()
+        stripes.iter().flat_map(|stripe| stripe.sources().to_vec()).collect()
     }
 
-    fn outdated_members(&self) -> usize {
+    fn outdated_sources(&self) -> usize {
         self.outdated_victims().len()
     }
 
     /// Returns true if the replicas' stores can take the data of one more stripe without becoming short of space.
     fn has_room_to_convert(&self) -> bool {
         let widest =
-            self.base.segments.stripes().all().iter().map(|it| it.members().len() as u32).max().unwrap_or(0);
+            self.base.segments.stripes().all().iter().map(|it| it.sources().len() as u32).max().unwrap_or(0);
         self.base.segments.infos().all(|info| info.free > widest + info.slots / CONVERSION_FREE_DIVISOR)
     }
 }

@@ -76,7 +76,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
     pub(crate) async fn has_unreachable_stripe(&self) -> bool {
         for stripe in self.base.segments.stripes().all().into_iter().filter(|stripe| !stripe.is_decodable()) {
             for shard in stripe.indexes().filter_map(|index| stripe.shard(index)) {
-                if shard.chunk.device_slot().await.is_none() && !stripe.members().is_empty() {
+                if shard.chunk.device_slot().await.is_none() && !stripe.sources().is_empty() {
                     return true;
                 }
             }
@@ -108,7 +108,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
     ) -> Result<bool, LaneError> {
         let segments = &self.base.segments;
         let (stripes, (stripe, index)) = (segments.stripes(), shard);
-        let is_due = || !stripe.members().is_empty() && stripes.is_rebuildable(stripe, *index);
+        let is_due = || !stripe.sources().is_empty() && stripes.is_rebuildable(stripe, *index);
         stripes.locate(stripe);
         if !is_due() {
             return Ok(false);
@@ -135,7 +135,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         };
         claim.replace(stripe, chunk);
         self.findings.forget_corruptions(stripe.record().number, *index);
-        stripe.members().iter().for_each(|member| self.findings.include(*member));
+        stripe.sources().iter().for_each(|source| self.findings.include(*source));
         self.findings.count_repaired();
         Ok(true)
     }
@@ -182,7 +182,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
             // The rebuild retries.
             let _ = self.rebuild_shard(&(Rc::clone(stripe), index), &RebuildBudget::default()).await;
         }
-        stripe.indexes().filter(|index| is_corrupt(index) && !stripe.members().is_empty()).collect()
+        stripe.indexes().filter(|index| is_corrupt(index) && !stripe.sources().is_empty()).collect()
     }
 
     /// Verifies the stripe of the encoded `segment`. Returns true if its data shard is healthy afterwards.
@@ -200,7 +200,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
             let corrupt =
                 stripe.indexes().filter(|index| stripe.shard(*index).is_some_and(|it| it.is_corrupt));
             // A stripe that was freed meanwhile may have been overwritten.
-            let corrupt = corrupt.filter(|_| !stripe.members().is_empty());
+            let corrupt = corrupt.filter(|_| !stripe.sources().is_empty());
             let number = stripe.record().number.0;
             found.extend(
                 corrupt.map(|index| format!("shard {index} of stripe {number} has a checksum mismatch")),

@@ -16,12 +16,12 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         // An interrupted encoding may have used a number after the checkpoint.
         segments.skip_to(stripes.last_number());
         for segment in &record.segments {
-            let Some(member) = &segment.stripe else { continue };
-            let length = member.stripe.length;
+            let Some(source) = &segment.stripe else { continue };
+            let length = source.stripe.length;
             let fits = segment.sealed.is_some_and(|len| len <= length)
                 && length <= segments.segment_bytes()
                 && length.is_multiple_of(segments.align_bytes());
-            if !fits || !stripes.restore(segment.id, member) {
+            if !fits || !stripes.restore(segment.id, source) {
                 return Err(LaneError::Corrupt(format!("segment {} has an invalid stripe", segment.id.0)));
             }
         }
@@ -34,7 +34,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         let is_needed =
             |id: &SegmentId| segments.is_undecodable(*id) && !self.base.state().table.is_empty(*id);
         let stripes = segments.stripes().all();
-        match stripes.iter().filter(|stripe| stripe.members().iter().any(is_needed)).count() {
+        match stripes.iter().filter(|stripe| stripe.sources().iter().any(is_needed)).count() {
             count if count == 0 || segments.shard_inventory() != Inventory::Partial => Ok(()),
             count => {
                 Err(LaneError::Unavailable(format!("too few shards of {count} of its stripes are reachable")))
@@ -47,6 +47,6 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
     pub(super) fn has_dead_stripe(&self) -> bool {
         let state = self.base.state();
         let stripes = self.base.segments.stripes().all();
-        stripes.iter().any(|stripe| stripe.members().iter().all(|member| state.table.is_empty(*member)))
+        stripes.iter().any(|stripe| stripe.sources().iter().all(|source| state.table.is_empty(*source)))
     }
 }

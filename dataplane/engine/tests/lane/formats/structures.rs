@@ -17,7 +17,7 @@ use ashlar_engine::format::relocation_index::{RelocationIndex, bytes_max};
 use ashlar_engine::format::store::{
     Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, SlotHeader, Superblock,
 };
-use ashlar_engine::format::stripe::{StripeMember, StripeRecord};
+use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Birth, ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use ashlar_engine::lane::Compression;
@@ -639,11 +639,11 @@ fn stripe_of_a_segment() {
     let (number, code) = (SegmentId(91), Code::new(2, 1).unwrap());
     let stripe = StripeRecord { number, code, length: 92, checksums: vec![93, 94, 95] }.into();
     let mut record = checkpoint();
-    record.segments[1].stripe = Some(StripeMember { stripe, index: 1 });
+    record.segments[1].stripe = Some(StripeSource { stripe, index: 1 });
     record.segments[1].sealed = Some(90);
     let values = read("checkpoint", &record.encode());
-    let member = &values.list("segments")[1];
-    assert_eq!([member.get("relocated"), member.get("length")], [2, 90]);
+    let source = &values.list("segments")[1];
+    assert_eq!([source.get("relocated"), source.get("length")], [2, 90]);
     let expected = [
         ("number", 91),
         ("data", 2),
@@ -654,5 +654,5 @@ fn stripe_of_a_segment() {
         ("data checksums 1 crc", 94),
         ("parity checksums 0 crc", 95),
     ];
-    assert_fields(&member.list("stripe")[0], &expected);
+    assert_fields(&source.list("stripe")[0], &expected);
 }

@@ -30,7 +30,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Reads the shards of `stripe`, and returns the indexes of the corrupt ones.
     async fn corrupt_shards(&self, stripe: &Stripe<C::Chunk>) -> Vec<u8> {
         // A stripe that has been freed may have been overwritten.
-        let is_live = || !stripe.members().is_empty();
+        let is_live = || !stripe.sources().is_empty();
         let pace = async |len: usize, took: Duration| {
             let delay = self.account_read(len as u64, took);
             self.verifier.base.sleep(delay).await;
@@ -51,7 +51,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         // A failure leaves the shard corrupt, which is reported below.
         let _ =
             self.verifier.shards.rebuild_shard(&(Rc::clone(stripe), index), &RebuildBudget::default()).await;
-        if stripe.members().is_empty() {
+        if stripe.sources().is_empty() {
             return;
         }
         let segment = stripe.record().number;
