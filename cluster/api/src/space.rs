@@ -67,7 +67,8 @@ impl SpaceView {
         }
     }
 
-    /// Returns the space of a dedup domain from the sum of its members, `self`, and the space of its `store`.
+    /// Returns the space of a dedup domain from the sum of its participants, `self`, and the space of its
+    /// `store`.
     #[must_use]
     pub fn with_block_store(self, store: Self) -> Self {
         let total = self.plus(store);
@@ -125,13 +126,13 @@ mod tests {
 
     #[test]
     fn a_domain_adds_up_whether_its_store_saves_space_or_not() {
-        let members = group(100, 60).plus(group(50, 20));
+        let participants = group(100, 60).plus(group(50, 20));
         for (stored, saved) in [(30, 50), (90, 0)] {
-            let domain = members.with_block_store(group(stored, 0));
+            let domain = participants.with_block_store(group(stored, 0));
             assert!(domain.adds_up(), "{domain:?}");
             assert_eq!((domain.logical_bytes, domain.deduplicated_bytes), (Some(150), Some(saved)));
         }
-        let unknown = members.with_block_store(SpaceView::default());
+        let unknown = participants.with_block_store(SpaceView::default());
         assert_eq!(
             (unknown.deduplicated_bytes, unknown.physical_bytes, unknown.adds_up()),
             (None, None, false)

@@ -301,7 +301,7 @@ async fn clone(
         compression: request.compression,
         erasure_code: optional(request.erasure_code.as_deref(), ErasureCode::parse, &what)?,
         failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
-        dedup: optional(request.dedup.as_deref(), Name::parse, &what)?.map(DedupRole::Member),
+        dedup: optional(request.dedup.as_deref(), Name::parse, &what)?.map(DedupRole::Participant),
         ..plain.clone()
     };
     if new.name.group() == from.snapshot.group && (node.is_some() || new != plain) {

@@ -116,7 +116,7 @@ async fn create(
         min_replicas: request.min_replicas,
         failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
         lanes: request.lanes,
-        dedup: optional(request.dedup.as_deref(), Name::parse, &what)?.map(DedupRole::Member),
+        dedup: optional(request.dedup.as_deref(), Name::parse, &what)?.map(DedupRole::Participant),
         limits: request.limits,
         force: request.force,
         identity: ashlar_state::DiskIdentity::default(),

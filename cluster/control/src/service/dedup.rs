@@ -59,15 +59,17 @@ async fn submit<E: Env>(replica: &Replica<E>, action: Action, node: Option<ashla
     result.is_ok()
 }
 
-/// Returns a warning for each domain whose store keeps a member from being deduplicated.
+/// Returns a warning for each domain whose store keeps a participant from being deduplicated.
 pub(super) fn dedup_warnings(state: &State) -> impl Iterator<Item = String> {
     state.catalog().dedup_domains().into_iter().filter_map(|domain| {
         let (name, store) = state.block_store(domain)?;
-        let (member, _) =
-            state.catalog().dedup_members(domain).find(|(_, member)| !store.is_as_redundant_as(member))?;
+        let (participant, _) = state
+            .catalog()
+            .dedup_participants(domain)
+            .find(|(_, participant)| !store.is_as_redundant_as(participant))?;
         Some(format!(
-            "group {member} is not deduplicated while {name}, which stores the shared blocks of its domain, \
-             tolerates fewer failures than it does; see `ashlar group show {name}`"
+            "group {participant} is not deduplicated while {name}, which stores the shared blocks of its \
+             domain, tolerates fewer failures than it does; see `ashlar group show {name}`"
         ))
     })
 }
@@ -76,7 +78,7 @@ pub(super) fn dedup_warnings(state: &State) -> impl Iterator<Item = String> {
 pub(super) fn domain_views(state: &State, live: &Live) -> Vec<DedupDomainView> {
     let view = |domain: &Name| DedupDomainView {
         name: domain.to_string(),
-        groups: state.catalog().dedup_members(domain).count() as u64,
+        groups: state.catalog().dedup_participants(domain).count() as u64,
         store: state.block_store(domain).map(|(name, _)| name.to_string()),
         space: domain_space(state, live, domain),
     };
@@ -88,9 +90,11 @@ fn space_of(live: &Live, group: &Group) -> SpaceView {
 }
 
 fn domain_space(state: &State, live: &Live, domain: &Name) -> SpaceView {
-    let members = state.catalog().dedup_members(domain).map(|(_, group)| space_of(live, group));
-    let members = members.fold(SpaceView::ZERO, SpaceView::plus);
-    state.block_store(domain).map_or(members, |(_, store)| members.with_block_store(space_of(live, store)))
+    let participants = state.catalog().dedup_participants(domain).map(|(_, group)| space_of(live, group));
+    let participants = participants.fold(SpaceView::ZERO, SpaceView::plus);
+    state
+        .block_store(domain)
+        .map_or(participants, |(_, store)| participants.with_block_store(space_of(live, store)))
 }
 
 /// Returns the space of all groups with log-structured volumes.

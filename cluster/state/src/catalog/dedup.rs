@@ -17,21 +17,21 @@ const DOMAIN_CHARS_MAX: usize = 100;
 impl Catalog {
     /// Returns true if any group is in a dedup domain.
     pub fn has_dedup_domains(&self) -> bool {
-        !self.index.dedup_members.is_empty() || !self.index.block_stores.is_empty()
+        !self.index.dedup_participants.is_empty() || !self.index.block_stores.is_empty()
     }
 
     /// Returns the names of the dedup domains, in order.
     pub fn dedup_domains(&self) -> Vec<&Name> {
-        let all = self.index.dedup_members.keys().chain(self.index.block_stores.keys());
+        let all = self.index.dedup_participants.keys().chain(self.index.block_stores.keys());
         all.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Returns the members of `domain` that have lanes, ordered by name.
-    pub fn dedup_members<'a>(
+    /// Returns the participants of `domain` that have lanes, ordered by name.
+    pub fn dedup_participants<'a>(
         &'a self,
         domain: &Name,
     ) -> impl Iterator<Item = (&'a Name, &'a Group)> + use<'a> {
-        let names = self.index.dedup_members.get(domain).filter(|name| self.has_log_volume(name));
+        let names = self.index.dedup_participants.get(domain).filter(|name| self.has_log_volume(name));
         names.map(|name| (name, &self.groups[name]))
     }
 
@@ -40,9 +40,10 @@ impl Catalog {
         self.groups.get_key_value(self.index.block_stores.get(domain)?)
     }
 
-    /// Returns the block store to which the group `name` may refer, if it is one of [`Self::dedup_members`].
+    /// Returns the block store to which the group `name` may refer, if it is one of
+    /// [`Self::dedup_participants`].
     pub fn block_store_of(&self, name: &Name) -> Option<(&Name, &Group)> {
-        let Some(DedupRole::Member(domain)) = &self.groups.get(name)?.dedup else { return None };
+        let Some(DedupRole::Participant(domain)) = &self.groups.get(name)?.dedup else { return None };
         self.block_store(domain).filter(|_| self.has_log_volume(name))
     }
 
@@ -73,7 +74,7 @@ impl Catalog {
         mut new_id: impl FnMut() -> VolumeId,
     ) -> Vec<(Action, Option<NodeId>)> {
         let change = |domain: &Name| {
-            let members = || self.dedup_members(domain).map(|(_, group)| group);
+            let participants = || self.dedup_participants(domain).map(|(_, group)| group);
             let strength = |group: &&Group| {
                 (
                     matches!(group.failure_domain, FailureDomain::Label(_)),
@@ -81,8 +82,8 @@ impl Catalog {
                     redundancy(&group.policy),
                 )
             };
-            let compression = members().map(|group| group.policy.compression).max().unwrap_or_default();
-            match (self.block_store(domain), members().max_by_key(strength)) {
+            let compression = participants().map(|group| group.policy.compression).max().unwrap_or_default();
+            match (self.block_store(domain), participants().max_by_key(strength)) {
                 (None, Some(model)) => {
                     let new = self.new_block_store(domain, new_id(), model, compression);
                     Some((Action::CreateVolume(new), (!model.spans_nodes()).then_some(model.owner)))
@@ -104,7 +105,7 @@ impl Catalog {
                     Some((action, None))
                 }
                 (Some((name, store)), Some(model)) => {
-                    Some((strengthen(name, store, model, members())?, None))
+                    Some((strengthen(name, store, model, participants())?, None))
                 }
                 _ => None,
             }
@@ -130,7 +131,7 @@ impl Catalog {
             compression: Some(compression),
             replicas: Some(model.policy.replicas).filter(|_| model.policy.erasure_code.is_none()),
             erasure_code: model.policy.erasure_code,
-            // A later member may have the default, which cannot be requested afterwards.
+            // A later participant may have the default, which cannot be requested afterwards.
             min_replicas: Some(model.policy.min_replicas)
                 .filter(|min| *min > 1 || model.policy.replicas != 2),
             failure_domain: Some(model.failure_domain.clone()),
@@ -162,7 +163,7 @@ impl Catalog {
 
     /// Checks that a group can be part of the dedup `domain`, which is either wholly encrypted or not at all.
     pub(super) fn check_domain_encryption(&self, domain: &Name, is_encrypted: bool) -> Result<(), Reason> {
-        let other = self.index.dedup_members.get(domain).next().or(self.index.block_stores.get(domain));
+        let other = self.index.dedup_participants.get(domain).next().or(self.index.block_stores.get(domain));
         if other.is_none_or(|name| self.groups[name].is_encrypted() == is_encrypted) {
             return Ok(());
         }
@@ -182,10 +183,10 @@ impl Catalog {
         }
     }
 
-    /// Makes an existing group a member of a dedup domain, for good.
+    /// Makes an existing group a participant in a dedup domain, for good.
     pub(crate) fn join_dedup_domain(&mut self, name: &Name, domain: &Name) -> Outcome {
         check_domain_name(domain)?;
-        let role = DedupRole::Member(domain.clone());
+        let role = DedupRole::Participant(domain.clone());
         match &self.find_group(name)?.dedup {
             Some(other) if *other == role => return Ok(Vec::new()),
             Some(other) => return Err(in_other_domain(name, other)),
@@ -218,15 +219,15 @@ impl Catalog {
     }
 }
 
-/// Returns the next change that the block store `name` needs to be as redundant as each of `members`, of which
-/// `model` has the widest failure domain.
+/// Returns the next change that the block store `name` needs to be as redundant as each of `participants`, of
+/// which `model` has the widest failure domain.
 fn strengthen<'a>(
     name: &Name,
     store: &'a Group,
     model: &Group,
-    members: impl Iterator<Item = &'a Group>,
+    participants: impl Iterator<Item = &'a Group>,
 ) -> Option<Action> {
-    let policies: Vec<_> = members.chain([store]).map(|group| group.policy).collect();
+    let policies: Vec<_> = participants.chain([store]).map(|group| group.policy).collect();
     let needed = policies.iter().map(redundancy).max()?;
     let (_, replicas) = needed;
     // Two labels cannot both be honoured, and the present one stays.

@@ -78,8 +78,8 @@ pub(super) struct Index {
     pub moving_groups: Set<Name>,
     /// The groups whose owner is not the preferred one.
     pub displaced_groups: Set<Name>,
-    /// The member groups of each dedup domain.
-    pub dedup_members: MultiMap<Name, Name>,
+    /// The participant groups of each dedup domain.
+    pub dedup_participants: MultiMap<Name, Name>,
     /// The block store of each dedup domain.
     pub block_stores: Map<Name, Name>,
 }
@@ -165,7 +165,9 @@ impl Index {
             self.rerank(node, |it| it.stored_groups.set(node, name.clone(), present));
         }
         match &group.dedup {
-            Some(DedupRole::Member(domain)) => self.dedup_members.set(domain.clone(), name.clone(), present),
+            Some(DedupRole::Participant(domain)) => {
+                self.dedup_participants.set(domain.clone(), name.clone(), present)
+            }
             Some(DedupRole::Store(domain)) => self.block_stores.set(domain.clone(), name.clone(), present),
             None => {}
         }

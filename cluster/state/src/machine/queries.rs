@@ -390,7 +390,8 @@ impl State {
         self.catalog.block_store(domain)
     }
 
-    /// Returns the block store to which the group `name` may refer, if it is one of [`Catalog::dedup_members`].
+    /// Returns the block store to which the group `name` may refer, if it is one of
+    /// [`Catalog::dedup_participants`].
     pub fn block_store_of(&self, name: &Name) -> Option<(&Name, &Group)> {
         self.catalog.block_store_of(name)
     }

@@ -227,7 +227,7 @@ impl State {
         else {
             return Ok(());
         };
-        let mut members = self.catalog.dedup_members(domain);
+        let mut participants = self.catalog.dedup_participants(domain);
         let is_refused = match action {
             Action::AttachVolume { .. }
             | Action::CreateSnapshot { .. }
@@ -235,7 +235,7 @@ impl State {
             | Action::RenameVolume { .. }
             | Action::ResizeVolume { .. }
             | Action::Schedule { .. } => true,
-            Action::DeleteVolume { .. } => members.next().is_some(),
+            Action::DeleteVolume { .. } => participants.next().is_some(),
             Action::SetGroupPolicy { group, replicas, erasure_code, failure_domain, .. } => {
                 let store = &self.catalog.groups()[group];
                 let (policy, domain) = self.placer().requested_layout(
@@ -245,9 +245,9 @@ impl State {
                     failure_domain.as_ref(),
                 )?;
                 let (after, is_confined) = (redundancy(&policy), store.spans_nodes() && domain.is_device());
-                members.any(|(_, member)| {
-                    after < redundancy(&store.policy).min(redundancy(&member.policy))
-                        || (is_confined && (member.spans_nodes() || member.owner != store.owner))
+                participants.any(|(_, participant)| {
+                    after < redundancy(&store.policy).min(redundancy(&participant.policy))
+                        || (is_confined && (participant.spans_nodes() || participant.owner != store.owner))
                 })
             }
             _ => false,

@@ -455,7 +455,7 @@ pub enum Action {
         /// The group.
         group: Name,
     },
-    /// Make a group a member of a dedup domain, for good.
+    /// Make a group a participant in a dedup domain, for good.
     JoinDedupDomain {
         /// The group.
         group: Name,

@@ -106,7 +106,7 @@ pub enum Event {
         /// The rebuild operation.
         operation: u64,
     },
-    /// A group became a member of a dedup domain.
+    /// A group became a participant in a dedup domain.
     DedupDomainJoined {
         /// The group.
         group: Name,

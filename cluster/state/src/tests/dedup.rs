@@ -4,8 +4,8 @@ use crate::testing::*;
 use crate::*;
 
 /// Returns a volume of a group in the domain `vms`, with its replicas on distinct nodes.
-fn member(text: &str, replicas: u8) -> NewVolume {
-    let dedup = Some(DedupRole::Member(name("vms")));
+fn participant(text: &str, replicas: u8) -> NewVolume {
+    let dedup = Some(DedupRole::Participant(name("vms")));
     NewVolume { dedup, replicas: Some(replicas), ..volume_in_domain(text, "node") }
 }
 
@@ -38,10 +38,12 @@ fn refusal(state: &mut State, action: Action) -> ApiError {
 }
 
 #[test]
-fn an_unshared_store_does_not_cover_a_member_on_another_node() {
+fn an_unshared_store_does_not_cover_a_participant_on_another_node() {
     let mut state = storage_cluster_of(3);
-    let unshared =
-        |text| NewVolume { dedup: Some(DedupRole::Member(name("vms"))), ..volume_in_domain(text, "device") };
+    let unshared = |text| NewVolume {
+        dedup: Some(DedupRole::Participant(name("vms"))),
+        ..volume_in_domain(text, "device")
+    };
     create(&mut state, unshared("a"));
     maintain(&mut state);
     perform(&mut state, N2, Action::CreateVolume(unshared("b")));
@@ -51,12 +53,12 @@ fn an_unshared_store_does_not_cover_a_member_on_another_node() {
 }
 
 #[test]
-fn a_block_store_exists_while_its_domain_has_a_member() {
+fn a_block_store_exists_while_its_domain_has_a_participant() {
     let mut state = storage_cluster_of(3);
     create(&mut state, log_volume("dedup.vms"));
     assert_eq!(maintain(&mut state), 0);
-    create(&mut state, member("a", 3));
-    create(&mut state, member("b", 2));
+    create(&mut state, participant("a", 3));
+    create(&mut state, participant("b", 2));
     assert_eq!(maintain(&mut state), 1);
     assert_eq!(state.block_store_of(&name("b")).unwrap().0, &name("dedup.vms.2"));
     assert_eq!(store(&state).replica_nodes.len(), 3);
@@ -72,8 +74,8 @@ fn a_block_store_exists_while_its_domain_has_a_member() {
 #[test]
 fn domains_have_separate_stores_and_that_of_a_local_group_is_on_its_node() {
     let mut state = storage_cluster_of(3);
-    create(&mut state, member("a", 3));
-    let dedup = Some(DedupRole::Member(name("other")));
+    create(&mut state, participant("a", 3));
+    let dedup = Some(DedupRole::Participant(name("other")));
     perform(&mut state, N2, Action::CreateVolume(NewVolume { dedup, ..volume_in_domain("b", "device") }));
     assert_eq!(maintain(&mut state), 2);
     let (store_name, other) = state.block_store_of(&name("b")).unwrap();
@@ -82,12 +84,12 @@ fn domains_have_separate_stores_and_that_of_a_local_group_is_on_its_node() {
 }
 
 #[test]
-fn a_block_store_writes_no_single_copy_for_a_member_that_does_not() {
+fn a_block_store_writes_no_single_copy_for_a_participant_that_does_not() {
     for replicas in [2, 3] {
         let mut state = storage_cluster_of(3);
-        create(&mut state, NewVolume { min_replicas: Some(1), ..member("a", replicas) });
+        create(&mut state, NewVolume { min_replicas: Some(1), ..participant("a", replicas) });
         maintain(&mut state);
-        create(&mut state, member("b", 2));
+        create(&mut state, participant("b", 2));
         assert_eq!(store(&state).is_as_redundant_as(&state.groups()[&name("b")]), replicas == 2);
         maintain(&mut state);
         assert_eq!(store(&state).policy.usual_min_replicas(), 2);
@@ -98,29 +100,32 @@ fn a_block_store_writes_no_single_copy_for_a_member_that_does_not() {
 fn a_block_store_with_single_parity_does_not_cover_three_replicas() {
     let mut state = storage_cluster_of(3);
     let erasure_code = ErasureCode::parse("2+1").ok();
-    create(&mut state, NewVolume { replicas: None, erasure_code, ..member("a", 3) });
+    create(&mut state, NewVolume { replicas: None, erasure_code, ..participant("a", 3) });
     maintain(&mut state);
-    create(&mut state, member("b", 3));
+    create(&mut state, participant("b", 3));
     assert!(!store(&state).is_as_redundant_as(&state.groups()[&name("b")]));
 }
 
 #[test]
-fn a_block_store_becomes_as_redundant_as_every_member() {
+fn a_block_store_becomes_as_redundant_as_every_participant() {
     let mut state = storage_cluster_of(3);
-    create(&mut state, NewVolume { replicas: Some(1), failure_domain: None, ..member("a", 1) });
+    create(&mut state, NewVolume { replicas: Some(1), failure_domain: None, ..participant("a", 1) });
     maintain(&mut state);
-    let members = [
-        member("b", 2),
-        NewVolume { min_replicas: Some(2), ..member("c", 2) },
-        NewVolume { min_replicas: Some(1), compression: Some(Compression::Lz4), ..member("d", 3) },
+    let participants = [
+        participant("b", 2),
+        NewVolume { min_replicas: Some(2), ..participant("c", 2) },
+        NewVolume { min_replicas: Some(1), compression: Some(Compression::Lz4), ..participant("d", 3) },
     ];
-    for new in members {
+    for new in participants {
         let group = new.name.group();
         create(&mut state, new);
         assert!(!store(&state).is_as_redundant_as(&state.groups()[&group]), "{group}");
         maintain(&mut state);
         assert!(
-            state.catalog().dedup_members(&name("vms")).all(|(_, it)| store(&state).is_as_redundant_as(it))
+            state
+                .catalog()
+                .dedup_participants(&name("vms"))
+                .all(|(_, it)| store(&state).is_as_redundant_as(it))
         );
     }
     let policy = store(&state).policy;
@@ -128,11 +133,11 @@ fn a_block_store_becomes_as_redundant_as_every_member() {
 }
 
 #[test]
-fn a_block_store_takes_the_erasure_code_of_its_most_redundant_member() {
+fn a_block_store_takes_the_erasure_code_of_its_most_redundant_participant() {
     let mut state = storage_cluster_of(4);
     for (group, code) in [("a", "2+1"), ("b", "2+2")] {
         let erasure_code = ErasureCode::parse(code).ok();
-        create(&mut state, NewVolume { replicas: None, erasure_code, ..member(group, 0) });
+        create(&mut state, NewVolume { replicas: None, erasure_code, ..participant(group, 0) });
         maintain(&mut state);
         assert_eq!(store(&state).policy.erasure_code, erasure_code);
     }
@@ -142,8 +147,10 @@ fn a_block_store_takes_the_erasure_code_of_its_most_redundant_member() {
 fn a_single_parity_code_ranks_between_two_and_three_replicas() {
     let mut state = storage_cluster_of(3);
     let code = ErasureCode::parse("2+1").ok();
-    let coded = NewVolume { replicas: None, erasure_code: code, ..member("b", 0) };
-    for (new, expected) in [(member("a", 2), (2, None)), (coded, (3, code)), (member("c", 3), (3, None))] {
+    let coded = NewVolume { replicas: None, erasure_code: code, ..participant("b", 0) };
+    for (new, expected) in
+        [(participant("a", 2), (2, None)), (coded, (3, code)), (participant("c", 3), (3, None))]
+    {
         create(&mut state, new);
         maintain(&mut state);
         let policy = store(&state).policy;
@@ -163,7 +170,7 @@ fn a_single_parity_code_ranks_between_two_and_three_replicas() {
 #[test]
 fn a_block_store_cannot_be_exposed_weakened_or_deleted() {
     let mut state = storage_cluster_of(3);
-    create(&mut state, member("a", 3));
+    create(&mut state, participant("a", 3));
     maintain(&mut state);
     perform(&mut state, N1, Action::CreateTarget(new_target("t")));
     let volume = || volume_name("dedup.vms");
@@ -194,14 +201,14 @@ fn a_group_can_join_a_domain_but_not_change_it() {
     let join = |group, domain| Action::JoinDedupDomain { group: name(group), domain: name(domain) };
     create(&mut state, volume_in_domain("a/one", "node"));
     create(&mut state, new_volume("memory"));
-    let error = refusal(&mut state, Action::CreateVolume(member("a/two", 3)));
+    let error = refusal(&mut state, Action::CreateVolume(participant("a/two", 3)));
     assert!(error.hint.contains("group set a --dedup vms"));
     assert_eq!(perform(&mut state, N1, join("a", "vms")), [Event::DedupDomainJoined { group: name("a") }]);
     assert_eq!(perform(&mut state, N1, join("a", "vms")), []);
-    create(&mut state, member("a/two", 3));
+    create(&mut state, participant("a/two", 3));
     assert!(refusal(&mut state, join("a", "other")).cause.contains("cannot be changed"));
     assert!(refusal(&mut state, join("memory", "vms")).cause.contains("no log-structured volume"));
-    assert_eq!(state.catalog().dedup_members(&name("vms")).count(), 1);
+    assert_eq!(state.catalog().dedup_participants(&name("vms")).count(), 1);
 }
 
 #[test]

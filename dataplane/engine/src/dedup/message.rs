@@ -1,5 +1,6 @@
-//! The requests between a block store and its members, and their replies. They are encoded with `postcard`.
-//! The size of a buffer bounds the memory that decoding takes, and the limits of the lists are checked afterwards.
+//! The requests between a block store and its participants, and their replies. They are encoded with
+//! `postcard`. The size of a buffer bounds the memory that decoding takes, and the limits of the lists are
+//! checked afterwards.
 
 use ashlar_env::Buf;
 use ashlar_env::buf::MAX_BYTES;
@@ -34,23 +35,23 @@ pub enum Request {
         /// The number of blocks, from 1.
         count: u32,
     },
-    /// To the store: looks for blocks, which the member may then refer to.
+    /// To the store: looks for blocks, which the participant may then refer to.
     Lookup {
-        /// The member.
+        /// The participant.
         lane: LaneKey,
         /// The fingerprints of the blocks.
         fingerprints: Vec<Fingerprint>,
     },
     /// To the store: a lookup of private blocks, which also finds those that have been offered from elsewhere.
     Offer {
-        /// The member.
+        /// The participant.
         lane: LaneKey,
         /// The blocks, in the order of their volume.
         blocks: Vec<Offered>,
     },
-    /// To the store: stores blocks, which the member may then refer to.
+    /// To the store: stores blocks, which the participant may then refer to.
     Insert {
-        /// The member.
+        /// The participant.
         lane: LaneKey,
         /// The contents of the blocks. They follow the encoded request, so that decoding need not copy them.
         #[serde(skip, default = "no_data")]
@@ -61,9 +62,9 @@ pub enum Request {
         /// The lanes that scan all of their blocks again.
         rescan: Vec<LaneKey>,
     },
-    /// To a member: returns its [`Status`].
+    /// To a participant: returns its [`Status`].
     Status,
-    /// To a member: deduplicates the next private blocks whose segments are selected.
+    /// To a participant: deduplicates the next private blocks whose segments are selected.
     Scan {
         /// Where to continue.
         from: Cursor,
@@ -72,7 +73,7 @@ pub enum Request {
         /// Selects these segments too; in ascending order.
         revisit: Vec<SegmentId>,
     },
-    /// To a member: returns the next of its references to the store.
+    /// To a participant: returns the next of its references to the store.
     References {
         /// Identifies the walk.
         walk: u64,
@@ -83,12 +84,12 @@ pub enum Request {
     Optimize,
 }
 
-/// A private block of a member.
+/// A private block of a participant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offered {
     /// Its fingerprint.
     pub fingerprint: Fingerprint,
-    /// Its address in the member.
+    /// Its address in the participant.
     pub address: Address,
     /// True if a reference could replace it, which is not the case while a snapshot has it.
     pub is_replaceable: bool,
@@ -105,7 +106,7 @@ pub enum Verdict {
     Stored(u64),
 }
 
-/// Identifies the contents of a member: they are unchanged while its status is.
+/// Identifies the contents of a participant: they are unchanged while its status is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The epoch of the lane's opening.
@@ -129,7 +130,7 @@ pub enum Reply {
     Done,
     /// The verdict on each block of a lookup, an offer or an insertion.
     Verdicts(Vec<Verdict>),
-    /// A member's status, and the oldest segment that may receive further writes.
+    /// A participant's status, and the oldest segment that may receive further writes.
     Status(Status, SegmentId),
     /// The result of one step of a scan.
     Scanned {

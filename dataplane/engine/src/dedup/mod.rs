@@ -1,13 +1,13 @@
 //! Deduplication across the lanes of a *dedup domain*. `docs/design/deduplication.md` has the design.
 //!
 //! A block that occurs more than once is stored in the domain's *block store*, which is a volume of a lane of
-//! its own. The maps of the *member* lanes refer to it by its block number in that volume. This module is the
-//! store's side; `lane::dedup` is the members'.
+//! its own. The maps of the *participant* lanes refer to it by its block number in that volume. This module
+//! is the store's side; `lane::dedup` is the participants'.
 //!
 //! * `store`: lookups, insertions and the sweep of unreferenced blocks.
-//! * `index`, `candidates`: bounded samples of the stored blocks, and of the members' private blocks.
-//! * `rounds`: the background task, which has the members scan their blocks and report their references.
-//! * [`message`]: the requests between the store and its members.
+//! * `index`, `candidates`: bounded samples of the stored blocks, and of the participants' private blocks.
+//! * `rounds`: the background task, which has the participants scan their blocks and report their references.
+//! * [`message`]: the requests between the store and its participants.
 
 mod block_set;
 mod candidates;
@@ -55,7 +55,7 @@ impl Default for DedupConfig {
 
 /// A lane's place in its domain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Membership {
+pub struct Participation {
     /// The lane of the block store.
     pub store: LaneKey,
     /// False while the lane must not add references, because the store tolerates fewer failures than it does.
@@ -84,15 +84,15 @@ pub type Call = Pin<Box<dyn Future<Output = Result<Buf, CallError>>>>;
 
 /// The dedup domains as the control state describes them, and the way to their lanes.
 pub trait Domains: 'static {
-    /// Returns the membership of `lane`, if it is in a domain that has a store. Called for every write.
-    fn membership(&self, lane: LaneKey) -> Option<Membership>;
+    /// Returns the participation of `lane`, if it is in a domain that has a store. Called for every write.
+    fn participation(&self, lane: LaneKey) -> Option<Participation>;
 
     /// Returns the volume that holds the blocks, if `lane` is a block store.
     fn store_volume(&self, lane: LaneKey) -> Option<VolumeId>;
 
-    /// Returns every existing lane for which [`Self::membership`] has ever named `store`, on this or an earlier
-    /// owner of the store. Returns `None` if the control state may be incomplete.
-    fn members(&self, store: LaneKey) -> Option<Vec<LaneKey>>;
+    /// Returns every existing lane for which [`Self::participation`] has ever named `store`, on this or an
+    /// earlier owner of the store. Returns `None` if the control state may be incomplete.
+    fn participants(&self, store: LaneKey) -> Option<Vec<LaneKey>>;
 
     /// Passes `request` to [`crate::lane::Lane::serve`] of `lane`, wherever that is open. A reply is returned
     /// only if no other owner had opened the lane when the reply was complete. The future may be dropped.

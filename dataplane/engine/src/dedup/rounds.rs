@@ -1,11 +1,12 @@
 //! The background task of a block store. A *round* has three phases:
 //!
-//! 1. *Scan.* Each member offers the private blocks that it has written since its last scan. It replaces those
-//!    that the store has by references, after inserting those that another place has too.
+//! 1. *Scan.* Each participant offers the private blocks that it has written since its last scan. It replaces
+//!    those that the store has by references, after inserting those that another place has too.
 //! 2. *Revisit.* The holders of the first copies of the inserted blocks scan those segments again.
-//! 3. *Collection.* Each member reports its references, and the store frees all other blocks.
+//! 3. *Collection.* Each participant reports its references, and the store frees all other blocks.
 //!
-//! Members that have not changed are skipped. Nothing here is persistent: a new owner scans everything again.
+//! Participants that have not changed are skipped. Nothing here is persistent: a new owner scans everything
+//! again.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +30,7 @@ const PAUSE_FACTOR: u32 = 9;
 /// clears the candidates that no longer exist.
 const FULL_SCAN_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// How long a round waits for an unavailable member, and for one step.
+/// How long a round waits for an unavailable participant, and for one step.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -53,12 +54,12 @@ pub struct Rounds<E, D> {
 /// The state that the task retains between rounds.
 #[derive(Default)]
 struct History {
-    members: BTreeMap<LaneKey, Scanned>,
-    /// The members' statuses at the start of the last complete collection.
+    participants: BTreeMap<LaneKey, Scanned>,
+    /// The participants' statuses at the start of the last complete collection.
     collected: Option<BTreeMap<LaneKey, Status>>,
 }
 
-/// The progress of the scans of one member.
+/// The progress of the scans of one participant.
 #[derive(Default)]
 struct Scanned {
     /// The status at the start of the last complete scan.
@@ -66,7 +67,7 @@ struct Scanned {
     /// The earlier segments have been scanned.
     since: SegmentId,
     revisit: BTreeSet<SegmentId>,
-    /// True if references have replaced blocks since the member was last optimized.
+    /// True if references have replaced blocks since the participant was last optimized.
     has_garbage: bool,
 }
 
@@ -87,8 +88,8 @@ impl<E: Env, D: Disk> Rounds<E, D> {
 
     /// Refuses a lane that a collection would not ask for its references.
     fn admit(&self, lane: LaneKey) -> Result<(), CallError> {
-        let membership = self.caller.domains.membership(lane);
-        if membership.is_some_and(|it| it.store == self.store.key()) {
+        let participation = self.caller.domains.participation(lane);
+        if participation.is_some_and(|it| it.store == self.store.key()) {
             Ok(())
         } else {
             Err(CallError::Unavailable)
@@ -164,7 +165,7 @@ impl<E: Env, D: Disk> Rounds<E, D> {
             }
             let (requested, is_requested) = (self.requested.get(), self.is_requested());
             for lane in self.rescan.take() {
-                let scanned = history.members.entry(lane).or_default();
+                let scanned = history.participants.entry(lane).or_default();
                 (scanned.status, scanned.since) = (None, SegmentId(0));
                 history.collected = None;
             }
@@ -183,27 +184,27 @@ impl<E: Env, D: Disk> Rounds<E, D> {
         }
     }
 
-    fn members(&self) -> Result<Vec<LaneKey>, CallError> {
+    fn participants(&self) -> Result<Vec<LaneKey>, CallError> {
         let unknown =
             || CallError::Failed("the control state may not list all groups of the dedup domain".into());
-        self.caller.domains.members(self.store.key()).ok_or_else(unknown)
+        self.caller.domains.participants(self.store.key()).ok_or_else(unknown)
     }
 
-    /// Runs one round. A member that fails does not keep the others from being scanned.
+    /// Runs one round. A participant that fails does not keep the others from being scanned.
     async fn round(&self, history: &mut History) -> Result<(), CallError> {
-        let members: BTreeSet<_> = self.members()?.into_iter().collect();
-        history.members.retain(|lane, _| members.contains(lane));
+        let participants: BTreeSet<_> = self.participants()?.into_iter().collect();
+        history.participants.retain(|lane, _| participants.contains(lane));
         let mut result = Ok(());
         for is_revisit in [false, true] {
-            for &lane in &members {
-                let scanned = history.members.entry(lane).or_default();
-                let may_share = self.caller.domains.membership(lane).is_some_and(|it| it.may_share);
+            for &lane in &participants {
+                let scanned = history.participants.entry(lane).or_default();
+                let may_share = self.caller.domains.participation(lane).is_some_and(|it| it.may_share);
                 if may_share && !(is_revisit && scanned.revisit.is_empty()) {
                     result = result.and(self.scan(lane, scanned).await);
                 }
             }
             for (lane, mut segments) in self.candidates.borrow_mut().take_revisits() {
-                history.members.entry(lane).or_default().revisit.append(&mut segments);
+                history.participants.entry(lane).or_default().revisit.append(&mut segments);
             }
         }
         result.and(self.collect(history).await)
@@ -246,21 +247,21 @@ impl<E: Env, D: Disk> Rounds<E, D> {
         Ok(())
     }
 
-    /// Frees the blocks that no member refers to. Frees nothing unless all members respond.
+    /// Frees the blocks that no participant refers to. Frees nothing unless all participants respond.
     async fn collect(&self, history: &mut History) -> Result<(), CallError> {
         if self.store.is_empty() {
             return Ok(());
         }
         // No await may separate these two: a lane that joins later has only grants that the collection sees.
-        let (collection, members) = (self.store.begin_collection(), self.members()?);
+        let (collection, participants) = (self.store.begin_collection(), self.participants()?);
         let mut statuses = BTreeMap::new();
-        for &lane in &members {
+        for &lane in &participants {
             statuses.insert(lane, self.status(lane).await?.0);
         }
         if history.collected.as_ref() == Some(&statuses) {
             return Ok(());
         }
-        for lane in members {
+        for lane in participants {
             let walk = self.caller.env.random_u64();
             for step in 0.. {
                 let request = Request::References { walk, step };
@@ -278,12 +279,13 @@ impl<E: Env, D: Disk> Rounds<E, D> {
         Ok(())
     }
 
-    /// Has the members release the blocks that references have replaced, and the store those that it has freed.
+    /// Has the participants release the blocks that references have replaced, and the store those that it has
+    /// freed.
     async fn optimize(&self, history: &mut History) -> Result<(), CallError> {
         let optimize = |lane| {
             self.caller.domains.call(lane, Request::Optimize.encode(), Request::Optimize.reply_bytes_max())
         };
-        for (lane, scanned) in history.members.iter_mut().filter(|(_, scanned)| scanned.has_garbage) {
+        for (lane, scanned) in history.participants.iter_mut().filter(|(_, scanned)| scanned.has_garbage) {
             optimize(*lane).await?;
             scanned.has_garbage = false;
         }

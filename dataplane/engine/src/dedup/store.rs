@@ -4,8 +4,8 @@
 //! A fingerprint in a header therefore always leads to its data, whatever has crashed. Block numbers are
 //! assigned in ascending order, so a block never changes while anything refers to it.
 //!
-//! Returning a block's number to a member is a *grant*. A [`Collection`] treats the blocks that are granted
-//! after its start as live, and learns the earlier grants from the members.
+//! Returning a block's number to a participant is a *grant*. A [`Collection`] treats the blocks that are
+//! granted after its start as live, and learns the earlier grants from the participants.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -201,7 +201,7 @@ impl<D: Disk> BlockStore<D> {
             .collect()
     }
 
-    /// Returns true if a member may refer to `block`, which a header listed after the last collection.
+    /// Returns true if a participant may refer to `block`, which a header listed after the last collection.
     fn grant(&self, block: u64) -> bool {
         match &mut *self.marks.borrow_mut() {
             Some(marks) if marks.is_complete => return marks.live.contains(block),
@@ -282,7 +282,7 @@ impl<D: Disk> Collection<'_, D> {
         (first..first + u64::from(count)).for_each(|block| marks.live.insert(block));
     }
 
-    /// Frees all blocks that are not marked. Every member must have reported its references.
+    /// Frees all blocks that are not marked. Every participant must have reported its references.
     pub async fn sweep(self) -> Result<(), DiskError> {
         self.marks().is_complete = true;
         let mut from = Some(0);

@@ -9,7 +9,7 @@
 //! * `io`: reads, writes, reflink copies and compression.
 //! * `checkpoint`, `recovery`: saving the state, and loading it after a restart or crash.
 //! * `compaction`: garbage collection.
-//! * `dedup`: deduplication, as a member of a domain or as its block store.
+//! * `dedup`: deduplication, as a participant in a domain or as its block store.
 //! * `erasure`: encoding sealed segments, and repairing their shards.
 //! * `volumes`: creating, resizing and deleting volumes.
 //! * `snapshot`: snapshots, clones, restores, and the reclamation of deleted versions.

@@ -16,7 +16,8 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.inner.domains.replace(Some(domains));
     }
 
-    /// Starts the block stores that are not running. Their rounds must not wait for a member's first request.
+    /// Starts the block stores that are not running. Their rounds must not wait for a participant's first
+    /// request.
     pub(super) fn start_block_stores(&self) {
         self.inner.lanes.borrow().values().for_each(Lane::start_block_store);
         let unwritten: Vec<_> = self.inner.unwritten.borrow().keys().copied().collect();

@@ -205,9 +205,13 @@ fn clone_depends_on_its_base() {
 }
 
 #[test]
-fn member_of_a_dedup_domain_depends_on_the_block_store() {
+fn participant_of_a_dedup_domain_depends_on_the_block_store() {
     let (mut state, mut live) = (storage_cluster_of(3), Live::default());
-    create(&mut state, N1, NewVolume { dedup: Some(DedupRole::Member(name("vms"))), ..replicated("db", 3) });
+    create(
+        &mut state,
+        N1,
+        NewVolume { dedup: Some(DedupRole::Participant(name("vms"))), ..replicated("db", 3) },
+    );
     for (action, _) in state.block_store_changes(|| VolumeId(id_of("store"))) {
         perform(&mut state, N1, action);
     }

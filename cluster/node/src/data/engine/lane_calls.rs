@@ -11,7 +11,7 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_engine::dedup::{Call, CallError, Domains, Membership, message};
+use ashlar_engine::dedup::{Call, CallError, Domains, Participation, message};
 use ashlar_engine::ids::LaneKey;
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Buf, Clock, Instant, ReactorId, Spawn};
@@ -267,12 +267,12 @@ fn single_buffer(payload: Payload) -> Buf {
 }
 
 impl<P: Platform> Domains for LaneCalls<P> {
-    fn membership(&self, lane: LaneKey) -> Option<Membership> {
+    fn participation(&self, lane: LaneKey) -> Option<Participation> {
         self.with_recent_state(|state| {
             let (name, group) =
                 state.catalog().has_dedup_domains().then(|| state.group_of_lane(GroupId(lane.0)))??;
             let (_, store) = state.block_store_of(name)?;
-            Some(Membership { store: LaneKey(store.id.0), may_share: store.is_as_redundant_as(group) })
+            Some(Participation { store: LaneKey(store.id.0), may_share: store.is_as_redundant_as(group) })
         })
     }
 
@@ -284,16 +284,18 @@ impl<P: Platform> Domains for LaneCalls<P> {
         })
     }
 
-    fn members(&self, store: LaneKey) -> Option<Vec<LaneKey>> {
-        // This state has the epoch of the store's opening, and thus every member that earlier owners knew.
+    fn participants(&self, store: LaneKey) -> Option<Vec<LaneKey>> {
+        // This state has the epoch of the store's opening, and thus every participant that earlier owners
+        // knew.
         let state = self.0.control.state();
         let Some(DedupRole::Store(domain)) = &state.group_by_id(GroupId(store.0))?.1.dedup else {
             return None;
         };
         let is_complete =
             state.lists_all_groups() && !self.0.directory.0.is_rolled_back.load(Ordering::Acquire);
-        is_complete
-            .then(|| state.catalog().dedup_members(domain).flat_map(|(_, group)| lane_keys(group)).collect())
+        is_complete.then(|| {
+            state.catalog().dedup_participants(domain).flat_map(|(_, group)| lane_keys(group)).collect()
+        })
     }
 
     fn call(&self, lane: LaneKey, request: Buf, reply_bytes_max: usize) -> Call {

@@ -204,7 +204,7 @@ async fn snapshot_without_lease(script: &Script) {
 
 async fn lose_disk_under_block_store(script: &Script) {
     let bed = &script.bed;
-    let mut tenant = bed.tenant("member", group_plan(3, 2, 1), Tolerance::default()).with_dedup();
+    let mut tenant = bed.tenant("participant", group_plan(3, 2, 1), Tolerance::default()).with_dedup();
     tenant.set_up().await;
     tenant.probe().await;
     optimize(bed, tenant.name()).await;

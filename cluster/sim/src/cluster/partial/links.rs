@@ -180,19 +180,22 @@ pub fn bad_link_to_shared_blocks(test: &str, seed: u64, relays: bool) -> Measure
         script.fill(&holder, 60).await;
         let (clone_group, clone) = script.tenant.clone_into_new_group().await;
         let (script, bed) = (&*script, &script.bed);
-        let mut member = bed.tenant("d", group_plan(3, 2, 1), Tolerance::default()).with_dedup();
-        let deduplicated = member.set_up().await;
-        let host = member.new_host_on(bed.env.clone(), member.any_protocol(), &deduplicated).await;
+        let mut participant = bed.tenant("d", group_plan(3, 2, 1), Tolerance::default()).with_dedup();
+        let deduplicated = participant.set_up().await;
+        let host = participant.new_host_on(bed.env.clone(), participant.any_protocol(), &deduplicated).await;
         let link = script.link(&host, &reader).await;
         let extent = deduplicated.extents()[0].clone();
         for lba in extent {
             script.write(&link, lba).await;
         }
         drop(link);
-        bed.in_time("optimizing", optimize(bed, member.name())).await;
+        bed.in_time("optimizing", optimize(bed, participant.name())).await;
         let state = bed.state().expect("the cluster is healthy");
-        let store: Name = state.block_store_of(member.name()).expect("the group is a member").0.clone();
-        for (group, machine) in [(clone_group, &reader), (member.name().clone(), &reader), (store, &holder)] {
+        let store: Name =
+            state.block_store_of(participant.name()).expect("the group is a participant").0.clone();
+        for (group, machine) in
+            [(clone_group, &reader), (participant.name().clone(), &reader), (store, &holder)]
+        {
             let to = machine.state().expect("the node is up").local_node();
             if bed.group(&group).is_some_and(|it| it.owner != to) {
                 script.submit(Action::MoveGroup { group, to }).await;
@@ -201,7 +204,7 @@ pub fn bad_link_to_shared_blocks(test: &str, seed: u64, relays: bool) -> Measure
         bed.await_health().await;
 
         let (longest, reads) = (Cell::new(Duration::ZERO), [Cell::new(0_u64), Cell::new(0)]);
-        let volumes = [(&script.tenant, &clone), (&member, &deduplicated)];
+        let volumes = [(&script.tenant, &clone), (&participant, &deduplicated)];
         let hosts = join_all(volumes.into_iter().zip(&reads).map(async |((tenant, volume), reads)| {
             let host = tenant.new_host_on(bed.env.clone(), tenant.any_protocol(), volume).await;
             let host =

@@ -51,7 +51,7 @@ const COMMANDS: u64 = 3 * DEPTH;
 enum Kind {
     /// Two chains of clones whose owners alternate.
     Clones,
-    /// Two domains, each with its store on the other node than its member.
+    /// Two domains, each with its store on the other node than its participant.
     Dedup,
     /// Two erasure-coded groups.
     Erasure,
@@ -369,8 +369,8 @@ impl<'a> Tenancy<'a> {
     }
 
     async fn create_deduplicated(&mut self, side: usize) {
-        let domain = DedupRole::Member(Name::parse(&format!("domain{side}")).expect("a valid name"));
-        let data = self.create(side, "member", |new| NewVolume { dedup: Some(domain), ..new }).await;
+        let domain = DedupRole::Participant(Name::parse(&format!("domain{side}")).expect("a valid name"));
+        let data = self.create(side, "participant", |new| NewVolume { dedup: Some(domain), ..new }).await;
         let (bed, group) = (self.bed, data.name.group());
         let store = || bed.state()?.block_store_of(&group).map(|(name, _)| name.clone());
         bed.in_time("creating the store", bed.wait_until(|| store().is_some())).await;

@@ -98,7 +98,7 @@ pub fn run(seed: u64) -> Result<Report, Failure> {
             failure_domain: is_cluster.then_some(FailureDomain::Node),
             compression: bed.choose(Compression::ALL),
             erasure_code: (seed % 4 == 2).then(|| ErasureCode::parse("2+1").expect("a valid code")),
-            dedup: (seed % 4 == 3).then(|| DedupRole::Member(Name::parse("all").expect("a valid name"))),
+            dedup: (seed % 4 == 3).then(|| DedupRole::Participant(Name::parse("all").expect("a valid name"))),
             ..request(name)
         };
         let importer = Importer::begin(&bed, "g").await;

@@ -113,7 +113,7 @@ impl Tenant {
     /// Puts the groups of the tenant in the dedup domain that all such tenants share.
     #[must_use]
     pub fn with_dedup(self) -> Self {
-        Self { dedup: Some(DedupRole::Member(Name::parse("all").expect("a valid name"))), ..self }
+        Self { dedup: Some(DedupRole::Participant(Name::parse("all").expect("a valid name"))), ..self }
     }
 
     /// Sets whether the tenant asks for encryption when it creates a volume. It never does so for a clone, which

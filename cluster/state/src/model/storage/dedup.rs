@@ -2,8 +2,8 @@
 //!
 //! A domain exists while a group names it. Its shared blocks are in its *block store*: a group with one hidden volume,
 //! which the leader creates, strengthens and deletes as
-//! [`State::block_store_changes`](crate::State::block_store_changes) says. A member cannot leave its domain, because
-//! its volumes and snapshots may refer to the store.
+//! [`State::block_store_changes`](crate::State::block_store_changes) says. A participant cannot leave its
+//! domain, because its volumes and snapshots may refer to the store.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,8 +16,8 @@ pub const BLOCK_STORE_BYTES: u64 = 1 << 50;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum DedupRole {
-    /// The group shares blocks with the other members of this domain.
-    Member(Name),
+    /// The group shares blocks with the other participants in this domain.
+    Participant(Name),
     /// The group stores the shared blocks of this domain.
     Store(Name),
 }
@@ -25,7 +25,7 @@ pub enum DedupRole {
 impl DedupRole {
     /// Returns the domain.
     pub fn domain(&self) -> &Name {
-        let (Self::Member(domain) | Self::Store(domain)) = self;
+        let (Self::Participant(domain) | Self::Store(domain)) = self;
         domain
     }
 }

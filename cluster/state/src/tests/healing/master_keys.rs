@@ -177,13 +177,14 @@ fn encrypted_groups_share_blocks_only_with_each_other_and_keys_outlast_clones() 
     let request = Action::CreateVolume(NewVolume { encrypt: true, ..log_volume("db") });
     assert_refused(&mut state, request, "needs a master key");
     protect(&mut state, &[N1]);
-    let member = |text: &str| NewVolume { dedup: Some(DedupRole::Member(name("vms"))), ..log_volume(text) };
+    let participant =
+        |text: &str| NewVolume { dedup: Some(DedupRole::Participant(name("vms"))), ..log_volume(text) };
     let base = VolumeId(id_of("base"));
     let clone =
         |text: &str| NewVolume { parent: Some(base), block_size_bytes: Some(512), ..log_volume(text) };
     for action in [
         encrypted(log_volume("db")),
-        encrypted(member("vm")),
+        encrypted(participant("vm")),
         Action::CreateVolume(log_volume("plain")),
         Action::CreateSnapshot { snapshot: snapshot_name("db@a"), id: None },
         Action::CloneVolume(NewClone::base(base, "db@a".parse().unwrap())),
@@ -194,7 +195,7 @@ fn encrypted_groups_share_blocks_only_with_each_other_and_keys_outlast_clones() 
     assert_refused(&mut state, encrypted(log_volume("plain/b")), "is not encrypted");
     assert_refused(&mut state, Action::CreateVolume(new_volume("db/ram")), "for log-structured");
     assert_refused(&mut state, Action::CreateVolume(clone("plain/b")), "its source is encrypted");
-    assert_refused(&mut state, Action::CreateVolume(member("b")), "vms is encrypted");
+    assert_refused(&mut state, Action::CreateVolume(participant("b")), "vms is encrypted");
     assert_refused(
         &mut state,
         Action::JoinDedupDomain { group: name("plain"), domain: name("vms") },

@@ -168,7 +168,7 @@ impl<E: Env, C: Chunks> DedupClient<E, C> {
         volume: VolumeNumber,
         (first, end): (u64, u64),
     ) -> Result<(), LaneError> {
-        if self.caller.get().is_none_or(|caller| caller.domains.membership(self.base.id.key).is_none()) {
+        if self.caller.get().is_none_or(|caller| caller.domains.participation(self.base.id.key).is_none()) {
             return Ok(());
         }
         let entries = self.maps.lookup(volume, first, (end - first) as usize).await?;
@@ -187,7 +187,7 @@ impl<E: Env, C: Chunks> DedupClient<E, C> {
         // A path error, which hosts retry.
         let unavailable = || LaneError::Store(StoreError::Disk(DiskError::Gone));
         let caller = self.caller.get().ok_or_else(unavailable)?;
-        let store = caller.domains.membership(self.base.id.key).ok_or_else(unavailable)?.store;
+        let store = caller.domains.participation(self.base.id.key).ok_or_else(unavailable)?.store;
         let request = Request::Read { first, count: entries.len() as u32 };
         let data = match caller.call_raw(store, &request, self.base.config.log.replica_wait_max).await {
             Ok(data) => data,
@@ -217,7 +217,7 @@ impl<E: Env, C: Chunks> DedupClient<E, C> {
     /// Returns the way to the block store and its lane, if the lane may add references to it now.
     pub(super) fn sharing_store(&self) -> Option<(&Caller<E>, LaneKey)> {
         let caller = self.caller.get()?;
-        caller.domains.membership(self.base.id.key).filter(|it| it.may_share).map(|it| (caller, it.store))
+        caller.domains.participation(self.base.id.key).filter(|it| it.may_share).map(|it| (caller, it.store))
     }
 
     /// Returns the way to the other lanes, unless this one is used on its own.

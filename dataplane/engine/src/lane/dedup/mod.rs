@@ -1,4 +1,4 @@
-//! A lane's part in [deduplication](crate::dedup), as a member of a domain or as its block store.
+//! A lane's part in [deduplication](crate::dedup), as a participant in a domain or as its block store.
 //!
 //! * `client`: inline deduplication of writes, and reads of deduplicated blocks.
 //! * `scan`: background deduplication of private blocks.
@@ -52,7 +52,7 @@ pub(crate) struct DedupService<E: Env, C: Chunks> {
     walk: Cell<Option<Walk>>,
     /// The running block store. It refers to the lane, so only its task owns it.
     store: RefCell<Weak<Store<E, C>>>,
-    /// The buffers for the members' reads of the block store. They are held until the reply is sent.
+    /// The buffers for the participants' reads of the block store. They are held until the reply is sent.
     replies: OnceCell<BufPool>,
 }
 
@@ -109,7 +109,7 @@ impl<E: Env, C: Chunks> DedupService<E, C> {
         self.store.borrow().upgrade()
     }
 
-    /// Reads `count` blocks of the block store for a member.
+    /// Reads `count` blocks of the block store for a participant.
     pub(super) async fn read_store(&self, first: u64, count: u32) -> Result<Buf, CallError> {
         let volume = self.dedup.store_volume().ok_or(CallError::Unavailable)?;
         let pool = self

@@ -9,7 +9,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_engine::dedup::message::Request;
-use ashlar_engine::dedup::{Call, CallError, Domains, Membership};
+use ashlar_engine::dedup::{Call, CallError, Domains, Participation};
 use ashlar_engine::format::extent_header::EXTENT_BLOCKS;
 use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::VerifyReport;
@@ -64,11 +64,11 @@ async fn sleep(env: &SimEnv, duration: Duration) {
     env.sleep_until(env.now().plus(duration)).await;
 }
 
-/// A domain: the store, and members with the keys from 1, each of which has volume 1.
+/// A domain: the store, and participants with the keys from 1, each of which has volume 1.
 struct Domain {
     world: World,
     this: Weak<Self>,
-    members: u64,
+    participants: u64,
     stores: RefCell<Vec<Store>>,
     lanes: RefCell<BTreeMap<LaneKey, SimLane>>,
     /// The lanes that calls do not reach.
@@ -79,13 +79,13 @@ struct Domain {
 }
 
 impl Domain {
-    async fn create(world: World, members: u64, volume_blocks: u64) -> Rc<Self> {
+    async fn create(world: World, participants: u64, volume_blocks: u64) -> Rc<Self> {
         let stores = RefCell::new(world.format().await);
         let (lanes, unreachable, is_unreliable) = Default::default();
         let may_share = Cell::new(true);
         let domain = Rc::new_cyclic(|this| {
             let this = this.clone();
-            Self { world, this, members, stores, lanes, unreachable, is_unreliable, may_share }
+            Self { world, this, participants, stores, lanes, unreachable, is_unreliable, may_share }
         });
         for key in domain.keys() {
             let stores = domain.stores.borrow().clone();
@@ -98,7 +98,7 @@ impl Domain {
     }
 
     fn keys(&self) -> impl Iterator<Item = LaneKey> + use<> {
-        (1..=self.members).map(LaneKey).chain([STORE])
+        (1..=self.participants).map(LaneKey).chain([STORE])
     }
 
     fn insert(&self, key: LaneKey, lane: SimLane) {
@@ -131,9 +131,9 @@ impl Domain {
         }
     }
 
-    /// Runs a round in which all members scan all their blocks.
+    /// Runs a round in which all participants scan all their blocks.
     async fn optimize(&self) -> Result<(), CallError> {
-        let rescan = (1..=self.members).map(LaneKey).collect();
+        let rescan = (1..=self.participants).map(LaneKey).collect();
         self.lane(STORE.0).serve(&Request::Round { rescan }.encode()).await?;
         for key in self.keys() {
             self.lane(key.0).optimize().await?;
@@ -155,16 +155,16 @@ impl Domain {
         count
     }
 
-    /// Returns the number of deduplicated blocks in the first volume of a member.
-    async fn deduplicated_blocks(&self, member: u64) -> u64 {
-        let lane = self.lane(member);
+    /// Returns the number of deduplicated blocks in the first volume of a participant.
+    async fn deduplicated_blocks(&self, participant: u64) -> u64 {
+        let lane = self.lane(participant);
         lane.optimize().await.unwrap();
         lane.report().volumes[0].deduplicated_bytes / BLOCK as u64
     }
 
-    async fn verify(&self, member: u64) -> VerifyReport {
+    async fn verify(&self, participant: u64) -> VerifyReport {
         let report = RefCell::default();
-        self.lane(member).verify(u64::MAX, &report).await.unwrap();
+        self.lane(participant).verify(u64::MAX, &report).await.unwrap();
         report.into_inner()
     }
 
@@ -198,17 +198,17 @@ impl Domain {
 struct Link(Weak<Domain>);
 
 impl Domains for Link {
-    fn membership(&self, lane: LaneKey) -> Option<Membership> {
+    fn participation(&self, lane: LaneKey) -> Option<Participation> {
         let may_share = self.0.upgrade()?.may_share.get();
-        (lane != STORE).then_some(Membership { store: STORE, may_share })
+        (lane != STORE).then_some(Participation { store: STORE, may_share })
     }
 
     fn store_volume(&self, lane: LaneKey) -> Option<VolumeId> {
         (lane == STORE).then(|| id(1))
     }
 
-    fn members(&self, _: LaneKey) -> Option<Vec<LaneKey>> {
-        Some((1..=self.0.upgrade()?.members).map(LaneKey).collect())
+    fn participants(&self, _: LaneKey) -> Option<Vec<LaneKey>> {
+        Some((1..=self.0.upgrade()?.participants).map(LaneKey).collect())
     }
 
     fn call(&self, key: LaneKey, request: Buf, reply_bytes_max: usize) -> Call {

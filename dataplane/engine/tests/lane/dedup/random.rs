@@ -1,7 +1,7 @@
-//! Random operations on the members of a domain, while rounds run without pause, messages are delayed and
-//! lost, the store fails over, and the node crashes.
+//! Random operations on the participants in a domain, while rounds run without pause, messages are delayed
+//! and lost, the store fails over, and the node crashes.
 //!
-//! Each member has one client, so its contents are known exactly, except for the operation that a crash
+//! Each participant has one client, so its contents are known exactly, except for the operation that a crash
 //! interrupts. Contents are drawn from a small set, so that blocks keep dying and coming back.
 
 use std::cell::{Cell, RefCell};
@@ -21,16 +21,16 @@ use crate::harness::helpers::id;
 use crate::harness::world::{SimLane, World, tiny};
 use crate::seeds::{reproducible, seeds};
 
-const MEMBERS: u64 = 2;
+const PARTICIPANTS: u64 = 2;
 const BLOCKS: u64 = 24;
 const CONTENTS: u64 = 40;
 const LIVES: u32 = 3;
 const STEPS_PER_LIFE: u32 = 150;
 
-/// The client of one member.
+/// The client of one participant.
 struct Client {
     domain: Rc<Domain>,
-    member: u64,
+    participant: u64,
     volume: RefCell<Vec<Content>>,
     /// The volume's contents if the operation in flight takes effect.
     pending: RefCell<Option<Vec<Content>>>,
@@ -40,7 +40,7 @@ struct Client {
 
 impl Client {
     fn lane(&self) -> SimLane {
-        self.domain.lane(self.member)
+        self.domain.lane(self.participant)
     }
 
     /// Runs `operation`, which atomically replaces the blocks from `first` by `contents`.
@@ -61,7 +61,10 @@ impl Client {
     async fn verify(&self, volume: u32, expected: &[Vec<Content>]) -> Vec<Content> {
         let found = read(&self.lane(), volume, 0, BLOCKS as usize).await;
         if !found.as_ref().is_ok_and(|found| expected.contains(found)) {
-            let what = format!("member {}, volume {volume}: {found:?}, expected {expected:?}", self.member);
+            let what = format!(
+                "participant {}, volume {volume}: {found:?}, expected {expected:?}",
+                self.participant
+            );
             self.domain.world.control.fail("contents", what);
             std::future::pending::<()>().await;
         }
@@ -149,13 +152,13 @@ impl Client {
 }
 
 async fn live(world: World, driver: SimEnv) {
-    let domain = Domain::create(world, MEMBERS, BLOCKS).await;
-    let client = |member| {
+    let domain = Domain::create(world, PARTICIPANTS, BLOCKS).await;
+    let client = |participant| {
         let (domain, volume) = (Rc::clone(&domain), RefCell::new(vec![0; BLOCKS as usize]));
         let (pending, snapshots, steps) = Default::default();
-        Rc::new(Client { domain, member, volume, pending, snapshots, steps })
+        Rc::new(Client { domain, participant, volume, pending, snapshots, steps })
     };
-    let clients: Vec<_> = (1..=MEMBERS).map(client).collect();
+    let clients: Vec<_> = (1..=PARTICIPANTS).map(client).collect();
     for life in 1..=LIVES {
         domain.is_unreliable.set(true);
         for client in &clients {
@@ -193,7 +196,7 @@ async fn assert_only_referenced_blocks_remain(domain: &Domain, clients: &[Rc<Cli
     let mut references = 0;
     for client in clients {
         client.verify_volume().await;
-        references += domain.deduplicated_blocks(client.member).await;
+        references += domain.deduplicated_blocks(client.participant).await;
     }
     let contents: BTreeSet<_> = clients.iter().flat_map(|client| client.volume.borrow().clone()).collect();
     let stored = domain.stored_blocks().await;

@@ -41,19 +41,19 @@ fn image(seed: Content) -> Vec<Content> {
     (seed << 32..).take(IMAGE as usize).collect()
 }
 
-async fn write_image(domain: &Domain, member: u64, first: u64, contents: &[Content]) {
+async fn write_image(domain: &Domain, participant: u64, first: u64, contents: &[Content]) {
     for (first, contents) in (first..).step_by(WRITE).zip(contents.chunks(WRITE)) {
-        write(&domain.lane(member), 1, first, contents).await.unwrap();
+        write(&domain.lane(participant), 1, first, contents).await.unwrap();
     }
 }
 
-async fn assert_image(domain: &Domain, (member, volume): (u64, u32), contents: &[Content]) {
+async fn assert_image(domain: &Domain, (participant, volume): (u64, u32), contents: &[Content]) {
     for (first, contents) in (0..).step_by(WRITE).zip(contents.chunks(WRITE)) {
-        assert_eq!(read(&domain.lane(member), volume, first, contents.len()).await.unwrap(), contents);
+        assert_eq!(read(&domain.lane(participant), volume, first, contents.len()).await.unwrap(), contents);
     }
 }
 
-/// Writes image 1 to the first two members, and deduplicates it.
+/// Writes image 1 to the first two participants, and deduplicates it.
 async fn share_image(domain: &Domain) {
     write_image(domain, 1, 0, &image(1)).await;
     write_image(domain, 2, 0, &image(1)).await;
@@ -104,10 +104,10 @@ fn an_index_of_one_byte_per_block_finds_most_of_an_image() {
     run(IMAGE as usize, |domain| async move {
         share_image(&domain).await;
         write_image(&domain, 3, 0, &image(1)).await;
-        for member in 1..=3 {
-            let blocks = domain.deduplicated_blocks(member).await;
-            assert!(blocks >= IMAGE * 8 / 10, "member {member}: {blocks}");
-            assert_image(&domain, (member, 1), &image(1)).await;
+        for participant in 1..=3 {
+            let blocks = domain.deduplicated_blocks(participant).await;
+            assert!(blocks >= IMAGE * 8 / 10, "participant {participant}: {blocks}");
+            assert_image(&domain, (participant, 1), &image(1)).await;
         }
     });
 }
@@ -123,9 +123,9 @@ fn background_rounds_deduplicate_and_free_blocks_and_then_rest() {
         assert_eq!([domain.deduplicated_blocks(1).await, domain.deduplicated_blocks(2).await], [IMAGE; 2]);
         let checkpoints = domain.lane(1).activity().checkpoints;
         sleep(&env, HOUR / 12).await;
-        assert_eq!(domain.lane(1).activity().checkpoints, checkpoints, "an idle member is written to");
-        for member in [1, 2] {
-            domain.lane(member).disk(1, 4096).discard(range(0, IMAGE)).await.unwrap();
+        assert_eq!(domain.lane(1).activity().checkpoints, checkpoints, "an idle participant is written to");
+        for participant in [1, 2] {
+            domain.lane(participant).disk(1, 4096).discard(range(0, IMAGE)).await.unwrap();
         }
         sleep(&env, HOUR / 12).await;
         assert_eq!(domain.lane(STORE.0).report().volumes[0].mapped_bytes, 0);
@@ -156,7 +156,7 @@ fn a_block_is_freed_with_the_last_volume_snapshot_or_clone_that_has_it() {
 }
 
 #[test]
-fn nothing_is_freed_while_a_member_is_unreachable() {
+fn nothing_is_freed_while_a_participant_is_unreachable() {
     run(1 << 20, |domain| async move {
         share_image(&domain).await;
         domain.lane(1).delete_volume(1).await.unwrap();
@@ -216,7 +216,7 @@ fn wrong_data_in_the_store_is_not_returned_and_verification_finds_it() {
 }
 
 #[test]
-fn thick_volumes_and_members_that_may_not_share_keep_their_blocks() {
+fn thick_volumes_and_participants_that_may_not_share_keep_their_blocks() {
     run(1 << 20, |domain| async move {
         share_image(&domain).await;
         let lane = domain.lane(3);
@@ -258,8 +258,8 @@ fn colliding(block: &[u8]) -> Vec<u8> {
 fn a_freed_block_with_the_crc_of_zeros_is_not_read_as_zeros() {
     run(1 << 20, |domain| async move {
         let forged = Buf::from_heap(colliding(&[0; BLOCK]).into());
-        for member in [1, 2] {
-            domain.lane(member).disk(1, 4096).write(0, forged.clone(), Durability::Fua).await.unwrap();
+        for participant in [1, 2] {
+            domain.lane(participant).disk(1, 4096).write(0, forged.clone(), Durability::Fua).await.unwrap();
         }
         domain.optimize().await.unwrap();
         domain.lane(STORE.0).disk(1, 4096).discard(range(1, 1)).await.unwrap();
