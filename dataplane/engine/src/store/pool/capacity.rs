@@ -24,9 +24,9 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// with one on each device if there are fewer devices. `reclaimable_bytes` counts as free, by device.
     #[must_use]
     pub fn capacity(&self, replicas: u8, reclaimable_bytes: &BTreeMap<Uuid, u64>) -> Capacity {
-        let members = self.inner.members.borrow();
-        let open = members.iter().filter(|member| member.is_open());
-        let infos: Vec<_> = open.map(|member| member.info()).collect();
+        let stores = self.inner.stores.borrow();
+        let open = stores.iter().filter(|store| store.is_open());
+        let infos: Vec<_> = open.map(|store| store.info()).collect();
         let Some(chunk_bytes) = infos.first().map(|info| u64::from(info.chunk_bytes)) else {
             return Capacity::default();
         };

@@ -66,8 +66,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         device: Uuid,
         mut progress: impl FnMut(Progress),
     ) -> Result<Drained, PoolError> {
-        let member = self.inner.member(device)?;
-        member.set_closed(true);
+        let store = self.inner.store(device)?;
+        store.set_closed(true);
         let sealed: Vec<_> =
             self.inner.on(device).into_iter().filter(|location| location.is_sealed()).collect();
         let mut drained = Drained::default();
@@ -91,7 +91,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             }
             progress(drained.progress);
         }
-        if member.is_removed() {
+        if store.is_removed() {
             return Err(PoolError::Unknown { device });
         }
         self.inner.forget_abandoned(device);
@@ -107,7 +107,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// # Errors
     /// [`PoolError::Unknown`]
     pub fn reopen(&self, device: Uuid) -> Result<(), PoolError> {
-        self.inner.member(device)?.set_closed(false);
+        self.inner.store(device)?.set_closed(false);
         Ok(())
     }
 }

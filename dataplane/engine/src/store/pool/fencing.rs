@@ -138,12 +138,12 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             // It fails if the pool has a higher one.
             let _ = self.fences.raise(fence.key, fence.epoch);
         }
-        let (members, mut timeouts) = (self.members.borrow().clone(), DeviceTimeouts::new(&self.env));
-        let merges: Vec<_> = members.iter().map(|member| member.merge_fences(self.fences.all())).collect();
-        for (member, merge) in members.iter().zip(merges) {
-            match timeouts.wait(member.device(), merge).await {
+        let (stores, mut timeouts) = (self.stores.borrow().clone(), DeviceTimeouts::new(&self.env));
+        let merges: Vec<_> = stores.iter().map(|store| store.merge_fences(self.fences.all())).collect();
+        for (store, merge) in stores.iter().zip(merges) {
+            match timeouts.wait(store.device(), merge).await {
                 None | Some(Ok(())) => {}
-                Some(Err(StoreError::Disk(_))) if member.info().failed => {}
+                Some(Err(StoreError::Disk(_))) if store.info().failed => {}
                 Some(Err(error)) => return Err(error),
             }
         }
@@ -175,7 +175,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         }
         self.persist_fence(key, epoch).await?;
         // Any other device receives the fence before the lane's next chunk, because its jobs start in order.
-        let (mut stores, used) = (self.members.borrow().clone(), self.devices_of(key));
+        let (mut stores, used) = (self.stores.borrow().clone(), self.devices_of(key));
         stores.retain(|store| used.contains(&store.device()));
         let pending = RefCell::new(stores.iter().map(|store| store.device()).collect::<Vec<_>>());
         let progressed = WaitList::default();
@@ -194,7 +194,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         // A device that has left the pool meanwhile accepts no changes, once its driver knows that.
         self.wait_for_removals().await;
         let mut behind = pending.take();
-        behind.retain(|device| self.member(*device).is_ok());
+        behind.retain(|device| self.store(*device).is_ok());
         self.fences.complete(key, epoch, &behind)?;
         for store in stores.into_iter().filter(|store| behind.contains(&store.device())) {
             let pool = Rc::clone(&self);
@@ -212,7 +212,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// that one persists the fence. The others then get [`GRACE_PERIOD`]; a slower store persists it when it
     /// responds.
     async fn persist_fence(&self, key: LaneKey, epoch: Epoch) -> Result<(), StoreError> {
-        let stores = self.members.borrow().clone();
+        let stores = self.stores.borrow().clone();
         // Start the fence on every store before waiting for any.
         let started: Vec<_> = stores.iter().map(|store| store.fence(key, epoch)).collect();
         let (is_raised, raised) = (&Cell::new(false), &WaitList::default());

@@ -41,7 +41,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     pub fn generation(&self) -> u64 {
         let mut hasher = FxHasher::default();
         self.inner.changes.get().hash(&mut hasher);
-        self.inner.members.borrow().iter().for_each(|member| member.info().failed.hash(&mut hasher));
+        self.inner.stores.borrow().iter().for_each(|store| store.info().failed.hash(&mut hasher));
         hasher.finish()
     }
 
@@ -130,8 +130,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         };
         let superseded: Vec<_> = self.inner.shadowed.borrow_mut().extract_if(.., is_superseded).collect();
         for (device, id) in superseded {
-            if let Ok(member) = self.inner.member(device) {
-                drop(member.evict(id));
+            if let Ok(store) = self.inner.store(device) {
+                drop(store.evict(id));
             }
         }
     }
@@ -149,8 +149,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     pub(super) async fn delete_duplicates(&self, id: ChunkId) {
         let duplicates: Vec<_> =
             self.shadowed.borrow_mut().extract_if(.., |(_, other)| *other == id).collect();
-        for member in duplicates.into_iter().filter_map(|(device, _)| self.member(device).ok()) {
-            member.evict(id).await;
+        for store in duplicates.into_iter().filter_map(|(device, _)| self.store(device).ok()) {
+            store.evict(id).await;
         }
     }
 }

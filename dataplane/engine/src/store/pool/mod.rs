@@ -73,7 +73,7 @@ struct PoolInner<E, D> {
     env: E,
     id: Uuid,
     driver: Rc<Driver<E, D>>,
-    members: RefCell<Vec<Rc<PoolDevice<E, D>>>>,
+    stores: RefCell<Vec<Rc<PoolDevice<E, D>>>>,
     /// The number of removed devices whose drivers may still start requests on them.
     detaching: Cell<u32>,
     detached: WaitList,
@@ -128,7 +128,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         let inner = PoolInner {
             env: driver.env().clone(),
             id,
-            members: RefCell::default(),
+            stores: RefCell::default(),
             detaching: Cell::new(0),
             detached: WaitList::default(),
             locations: RefCell::default(),
@@ -155,7 +155,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns the devices, in the order in which they were added.
     #[must_use]
     pub fn devices(&self) -> Vec<Rc<PoolDevice<E, D>>> {
-        self.inner.members.borrow().clone()
+        self.inner.stores.borrow().clone()
     }
 
     /// Returns the stores of [`Self::devices`], for tools that run on one reactor.
@@ -170,18 +170,18 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns the number of devices that accept new chunks, whether or not they have free space.
     #[must_use]
     pub fn writable_devices(&self) -> usize {
-        let members = self.inner.members.borrow();
+        let stores = self.inner.stores.borrow();
         let unresponsive_devices = self.inner.unresponsive_devices();
-        members
+        stores
             .iter()
-            .filter(|member| member.is_open() && !unresponsive_devices.contains(&member.device()))
+            .filter(|store| store.is_open() && !unresponsive_devices.contains(&store.device()))
             .count()
     }
 
     /// Returns true if `device` accepts new chunks.
     #[must_use]
     pub fn accepts_chunks(&self, device: Uuid) -> bool {
-        self.inner.member(device).is_ok_and(|member| member.is_open())
+        self.inner.store(device).is_ok_and(|store| store.is_open())
             && !self.inner.unresponsive_devices().contains(&device)
     }
 
@@ -197,7 +197,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// # Errors
     /// [`PoolError::Unknown`]
     pub fn close(&self, device: Uuid) -> Result<(), PoolError> {
-        self.inner.member(device)?.set_closed(true);
+        self.inner.store(device)?.set_closed(true);
         Ok(())
     }
 
@@ -215,21 +215,21 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// [`PoolError`]; the store is then released. The pool may have adopted its fences, but none of its chunks.
     pub async fn adopt(&self, mut attachment: Attachment) -> Result<Added, PoolError> {
         let (inner, fences) = (&self.inner, std::mem::take(&mut attachment.fences));
-        let member = PoolDevice::new(&inner.driver, &inner.detacher, attachment);
-        let device = member.device();
-        inner.fits(&member.info()).inspect_err(|_| inner.detach(&member))?;
+        let store = PoolDevice::new(&inner.driver, &inner.detacher, attachment);
+        let device = store.device();
+        inner.fits(&store.info()).inspect_err(|_| inner.detach(&store))?;
         // From here on the store receives every new fence, but no chunks yet.
-        inner.members.borrow_mut().push(Rc::clone(&member));
+        inner.stores.borrow_mut().push(Rc::clone(&store));
         if let Err(error) = inner.share_fences(&fences).await {
-            inner.detach(&member);
+            inner.detach(&store);
             return Err(PoolError::Fences { device, error });
         }
-        member.start_serving();
+        store.start_serving();
         let (mut added, mut after) = (Added::default(), None);
         loop {
-            let page = member.page(after).await.ok().filter(|_| !member.is_removed());
+            let page = store.page(after).await.ok().filter(|_| !store.is_removed());
             let page = page.ok_or(PoolError::Unknown { device })?;
-            page.iter().for_each(|record| inner.register_chunk(&member, *record, &mut added));
+            page.iter().for_each(|record| inner.register_chunk(&store, *record, &mut added));
             let Some(last) = page.get(PAGE_CHUNKS_MAX - 1) else { break };
             after = Some(last.stat.id);
         }
@@ -238,11 +238,11 @@ impl<E: Env, D: Disk> Pool<E, D> {
             // The device with the other chunk may have left meanwhile.
             let is_duplicate =
                 inner.locations.borrow().get(&id).is_some_and(|other| other.device() != unused);
-            if let (true, Ok(member)) = (is_duplicate, inner.member(unused)) {
-                timeouts.wait(unused, member.evict(id)).await;
+            if let (true, Ok(store)) = (is_duplicate, inner.store(unused)) {
+                timeouts.wait(unused, store.evict(id)).await;
             }
         }
-        member.set_closed(false);
+        store.set_closed(false);
         inner.note_change();
         Ok(added)
     }
@@ -266,7 +266,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// [`PoolError`]; the pool is then unchanged.
     pub fn remove(&self, device: Uuid, force: bool) -> Result<Vec<ChunkId>, PoolError> {
         let inner = &self.inner;
-        let member = inner.member(device)?;
+        let store = inner.store(device)?;
         let mut left = inner.on(device);
         if !force && !left.is_empty() {
             return Err(PoolError::NotEmpty { device, chunks: left.len() });
@@ -274,7 +274,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         // Keep chunks that are only being created or copied there: that operation picks another store, or
         // leaves the chunk at its source.
         left.retain(|location| location.device() == device);
-        inner.detach(&member);
+        inner.detach(&store);
         // If the device returns, its chunks may be the only ones.
         inner.shadowed.borrow_mut().retain(|(other, _)| *other != device);
         let mut locations = inner.locations.borrow_mut();
@@ -323,9 +323,9 @@ impl<E: Env, D: Disk> Pool<E, D> {
 impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Checks that a store is not yet in the pool and has a compatible geometry.
     fn fits(&self, new: &StoreInfo) -> Result<(), PoolError> {
-        let members = self.members.borrow();
-        for member in members.iter() {
-            let old = member.info();
+        let stores = self.stores.borrow();
+        for store in stores.iter() {
+            let old = store.info();
             if old.device == new.device {
                 return Err(PoolError::Present { device: new.device });
             }
@@ -334,7 +334,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
                 return Err(PoolError::ChunkSize { device, chunk_bytes: new.chunk_bytes, pool });
             }
         }
-        let align = members.iter().map(|member| member.info().align_bytes).max();
+        let align = stores.iter().map(|store| store.info().align_bytes).max();
         match align {
             Some(pool) if new.align_bytes > pool => {
                 Err(PoolError::Alignment { device: new.device, align_bytes: new.align_bytes, pool })
@@ -343,10 +343,10 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         }
     }
 
-    /// Takes `member` out of the pool, and releases its store.
-    fn detach(self: &Rc<Self>, member: &Rc<PoolDevice<E, D>>) {
-        self.members.borrow_mut().retain(|other| !Rc::ptr_eq(other, member));
-        let Some(detached) = member.detach() else { return };
+    /// Takes `store` out of the pool, and releases it.
+    fn detach(self: &Rc<Self>, store: &Rc<PoolDevice<E, D>>) {
+        self.stores.borrow_mut().retain(|other| !Rc::ptr_eq(other, store));
+        let Some(detached) = store.detach() else { return };
         self.detaching.update(|count| count + 1);
         let pool = Rc::clone(self);
         self.env.spawn(async move {
@@ -360,9 +360,9 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         self.detached.wait_until(|| self.detaching.get() == 0).await;
     }
 
-    fn member(&self, device: Uuid) -> Result<Rc<PoolDevice<E, D>>, PoolError> {
-        let members = self.members.borrow();
-        let found = members.iter().find(|member| member.device() == device);
+    fn store(&self, device: Uuid) -> Result<Rc<PoolDevice<E, D>>, PoolError> {
+        let stores = self.stores.borrow();
+        let found = stores.iter().find(|store| store.device() == device);
         found.map(Rc::clone).ok_or(PoolError::Unknown { device })
     }
 
@@ -379,15 +379,14 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Returns the devices on which a chunk creation or a fence has timed out, provided that another device is
     /// responsive. They are avoided until that operation completes.
     fn unresponsive_devices(&self) -> SmallVec<[Uuid; 4]> {
-        let members = self.members.borrow();
-        let open = || members.iter().filter(|member| member.is_open());
-        let hangs = |member: &Rc<PoolDevice<E, D>>| {
-            member.is_unresponsive() || self.fences.is_behind(member.device())
-        };
+        let stores = self.stores.borrow();
+        let open = || stores.iter().filter(|store| store.is_open());
+        let hangs =
+            |store: &Rc<PoolDevice<E, D>>| store.is_unresponsive() || self.fences.is_behind(store.device());
         if open().all(hangs) {
             return SmallVec::new();
         }
-        open().filter(|member| hangs(member)).map(|member| member.device()).collect()
+        open().filter(|store| hangs(store)).map(|store| store.device()).collect()
     }
 
     /// Returns the chunk at `location`, unless it is being created or deleted, or is invisible to its lane.
@@ -408,12 +407,12 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// this order: the sealed one (an open one was left by a failed writer); the one of the later epoch (it
     /// replaced the other while that device was missing); the one on a writable device (the other was moved
     /// off a failed device); the one that was registered first.
-    fn register_chunk(&self, member: &Rc<PoolDevice<E, D>>, record: ChunkRecord, added: &mut Added) {
-        let (stat, device) = (record.stat, member.device());
+    fn register_chunk(&self, store: &Rc<PoolDevice<E, D>>, record: ChunkRecord, added: &mut Added) {
+        let (stat, device) = (record.stat, store.device());
         let mut locations = self.locations.borrow_mut();
         let Some(location) = locations.get(&stat.id) else {
             let location = ChunkLocation::new(stat.id);
-            location.set(member, record);
+            location.set(store, record);
             return locations.insert(stat.id, location);
         };
         let other = location.get().map(|(_, other)| other.stat);
@@ -421,16 +420,16 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let is_other_sealed = other.is_some_and(|other| other.sealed.is_some());
         // An open chunk may have a writer, whose appends name its place. It keeps that while its device is drained.
         let is_other_writable = self
-            .member(location.device())
+            .store(location.device())
             .is_ok_and(|other| if is_other_sealed { other.is_open() } else { !other.info().failed });
         // The new store stays closed until all its chunks are registered, so `is_open` does not apply.
-        let is_writable = !member.info().failed;
+        let is_writable = !store.info().failed;
         let other_epoch = other.map_or(Epoch(0), |other| other.epoch);
         let is_better = (stat.sealed.is_some(), stat.epoch, is_writable)
             > (is_other_sealed, other_epoch, is_other_writable);
         let unused = if is_better { location.device() } else { device };
         if is_better {
-            location.set(member, record);
+            location.set(store, record);
         }
         if is_equal {
             added.deleted.push((unused, stat.id));
@@ -493,11 +492,11 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let (mut excluded, pins) = (self.siblings(id, self.active_indexes(id.lane)), self.pins(id, hint));
         excluded.extend(hint.avoid.iter().chain(except));
         excluded.extend(pins.iter().filter(|pin| pin.replica != id.replica_index).map(|pin| pin.device));
-        let is_eligible = |member: &Rc<PoolDevice<E, D>>| {
-            let device = member.device();
-            member.is_open() && !excluded.contains(&device) && !self.fences.hides(id.lane.key, device)
+        let is_eligible = |store: &Rc<PoolDevice<E, D>>| {
+            let device = store.device();
+            store.is_open() && !excluded.contains(&device) && !self.fences.hides(id.lane.key, device)
         };
-        !self.members.borrow().iter().any(is_eligible)
+        !self.stores.borrow().iter().any(is_eligible)
     }
 
     /// Returns the store that the placement rule picks for a chunk, other than those already `tried`.
@@ -508,21 +507,21 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         from_reserve: bool,
         hint: &PlacementHint,
     ) -> Option<Rc<PoolDevice<E, D>>> {
-        let candidate = |member: &Rc<PoolDevice<E, D>>| {
-            let (device, for_hosts) = (member.device(), member.info().free);
-            let for_chunk = if from_reserve { member.free_with_reserve() } else { for_hosts };
+        let candidate = |store: &Rc<PoolDevice<E, D>>| {
+            let (device, for_hosts) = (store.device(), store.info().free);
+            let for_chunk = if from_reserve { store.free_with_reserve() } else { for_hosts };
             let is_usable =
-                member.is_open() && !hint.avoid.contains(&device) && !self.fences.hides(id.lane.key, device);
+                store.is_open() && !hint.avoid.contains(&device) && !self.fences.hides(id.lane.key, device);
             let has_slot = for_chunk > 0 && (from_reserve || self.can_spare(device));
             let free = FreeSlots { for_hosts, for_chunk };
             (is_usable && has_slot).then(|| Candidate {
                 device,
                 free,
-                is_busy: member.is_creating(),
-                is_lagging: member.is_lagging(),
+                is_busy: store.is_creating(),
+                is_lagging: store.is_lagging(),
             })
         };
-        let candidates: Vec<_> = self.members.borrow().iter().filter_map(candidate).collect();
+        let candidates: Vec<_> = self.stores.borrow().iter().filter_map(candidate).collect();
         let pins = self.pins(id, hint);
         let apart_from = |indexes| {
             let mut excluded = self.siblings(id, indexes);
@@ -539,7 +538,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         };
         // The policy counts on an index that is not active here only where it is moving to.
         let device = apart_from(u32::MAX).or_else(|| apart_from(self.active_indexes(id.lane)))?;
-        self.member(device).ok()
+        self.store(device).ok()
     }
 
     /// Returns the open log chunks that constrain the placement of chunk `id`, newest first.
@@ -597,8 +596,8 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
     /// Returns the totals of the stores. `failed` is true if all have failed, `free` counts only stores that
     /// accept new chunks, and `device` is the pool's ID.
     fn info(&self) -> StoreInfo {
-        let members = self.inner.members.borrow();
-        let infos = || members.iter().map(|member| (member.info(), member.is_closed()));
+        let stores = self.inner.stores.borrow();
+        let infos = || stores.iter().map(|store| (store.info(), store.is_closed()));
         let unresponsive_devices = self.inner.unresponsive_devices();
         let open = infos()
             .filter(|(info, closed)| !closed && !info.failed && !unresponsive_devices.contains(&info.device));

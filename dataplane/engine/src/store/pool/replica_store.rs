@@ -43,8 +43,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
             return all;
         }
         let segments = |slots: Vec<u64>| max_segments(replicas.min(slots.len()), slots) as u32;
-        let members = self.inner.members.borrow();
-        let slots = members.iter().map(|member| member.info().slots.into());
+        let stores = self.inner.stores.borrow();
+        let slots = stores.iter().map(|store| store.info().slots.into());
         StoreInfo { slots: segments(slots.collect()), free: segments(self.inner.free(None)), ..all }
     }
 }

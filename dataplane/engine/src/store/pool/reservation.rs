@@ -123,8 +123,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// With fewer working devices than replicas, a segment gets one replica on each. Demanding more could
     /// never be satisfied, and would leave no space for any other lane.
     pub fn demands(&self) -> Demands {
-        let members = self.members.borrow();
-        let devices = members.iter().filter(|member| member.is_open()).count();
+        let stores = self.stores.borrow();
+        let devices = stores.iter().filter(|store| store.is_open()).count();
         let devices = u8::try_from(devices).unwrap_or(u8::MAX);
         let locations = self.locations.borrow();
         let mut demands = Demands::new();
@@ -140,9 +140,9 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
 
     /// Returns the free slots of each device that accepts chunks, with one slot deducted for `taken`.
     pub fn free(&self, taken: Option<Uuid>) -> Vec<u64> {
-        let members = self.members.borrow();
-        let writable = members.iter().filter(|member| !member.is_closed());
-        let infos = writable.map(|member| member.info()).filter(|info| !info.failed);
+        let stores = self.stores.borrow();
+        let writable = stores.iter().filter(|store| !store.is_closed());
+        let infos = writable.map(|store| store.info()).filter(|info| !info.failed);
         infos.map(|info| u64::from(info.free.saturating_sub(u32::from(taken == Some(info.device))))).collect()
     }
 
