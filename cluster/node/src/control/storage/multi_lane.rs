@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_engine::ids::{LaneKey, SnapshotNumber};
 use ashlar_engine::lane::LaneError;
-use ashlar_engine::lane::multi_lane::{self, GroupMember, RestoreError};
+use ashlar_engine::lane::multi_lane::{self, RestoreError, SnapshotLane};
 use ashlar_env::ReactorId;
 use ashlar_state::GroupId;
 
@@ -21,8 +21,8 @@ pub(super) fn snapshot<P: Platform>(
     dispatcher: &Dispatcher<P>,
     group: GroupId,
 ) -> Reply<Result<SnapshotNumber, LaneError>> {
-    let members = members(dispatcher, group);
-    dispatcher.on_engine(members[0].reactor, async move |_| multi_lane::snapshot(&members).await)
+    let parts = parts(dispatcher, group);
+    dispatcher.on_engine(parts[0].reactor, async move |_| multi_lane::snapshot(&parts).await)
 }
 
 /// Restores all lanes of `group`, or none. After [`RestoreError::Incomplete`] they must be reopened.
@@ -31,8 +31,8 @@ pub(super) fn restore<P: Platform>(
     group: GroupId,
     snapshot: SnapshotNumber,
 ) -> Reply<Result<(), RestoreError>> {
-    let members = members(dispatcher, group);
-    dispatcher.on_engine(members[0].reactor, async move |_| multi_lane::restore(&members, snapshot).await)
+    let parts = parts(dispatcher, group);
+    dispatcher.on_engine(parts[0].reactor, async move |_| multi_lane::restore(&parts, snapshot).await)
 }
 
 /// Completes a restore of `group` that a crash or a failure interrupted, if there is one.
@@ -40,25 +40,25 @@ pub(super) fn finish_restore<P: Platform>(
     dispatcher: &Dispatcher<P>,
     group: GroupId,
 ) -> Reply<Result<(), RestoreError>> {
-    let members = members(dispatcher, group);
-    dispatcher.on_engine(members[0].reactor, async move |_| multi_lane::finish(&members).await)
+    let parts = parts(dispatcher, group);
+    dispatcher.on_engine(parts[0].reactor, async move |_| multi_lane::finish(&parts).await)
 }
 
-fn members<P: Platform>(dispatcher: &Dispatcher<P>, group: GroupId) -> Vec<Member<P>> {
+fn parts<P: Platform>(dispatcher: &Dispatcher<P>, group: GroupId) -> Vec<LaneHandle<P>> {
     let lanes = dispatcher.placement().lanes(group);
-    let member =
-        |key| Member { reactors: dispatcher.reactors().clone(), reactor: dispatcher.place(key), key };
-    lanes.iter().map(|lane| member(lane.key)).collect()
+    let part =
+        |key| LaneHandle { reactors: dispatcher.reactors().clone(), reactor: dispatcher.place(key), key };
+    lanes.iter().map(|lane| part(lane.key)).collect()
 }
 
 /// A lane on any reactor.
-struct Member<P: Platform> {
+struct LaneHandle<P: Platform> {
     reactors: Reactors<P>,
     reactor: ReactorId,
     key: LaneKey,
 }
 
-impl<P: Platform> Member<P> {
+impl<P: Platform> LaneHandle<P> {
     async fn call<T: Send + 'static>(
         &self,
         task: impl AsyncFnOnce(&Lane<P>) -> Result<T, LaneError> + Send + 'static,
@@ -71,14 +71,14 @@ impl<P: Platform> Member<P> {
     }
 }
 
-impl<P: Platform> GroupMember for Member<P> {
+impl<P: Platform> SnapshotLane for LaneHandle<P> {
     async fn pause(&self, timeout: Duration) -> Result<Option<SnapshotNumber>, LaneError> {
-        self.call(async move |lane| GroupMember::pause(lane, timeout).await).await
+        self.call(async move |lane| SnapshotLane::pause(lane, timeout).await).await
     }
 
     async fn resume(&self) {
         let resume = self.call(async |lane| {
-            GroupMember::resume(lane).await;
+            SnapshotLane::resume(lane).await;
             Ok(())
         });
         // This fails only if the lane is closed or its reactor has stopped, and then no writer is waiting.
@@ -86,31 +86,31 @@ impl<P: Platform> GroupMember for Member<P> {
     }
 
     async fn take_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.call(async move |lane| GroupMember::take_snapshot(lane, number).await).await
+        self.call(async move |lane| SnapshotLane::take_snapshot(lane, number).await).await
     }
 
     async fn reclaim_space(&self) -> Result<(), LaneError> {
-        self.call(async |lane| GroupMember::reclaim_space(lane).await).await
+        self.call(async |lane| SnapshotLane::reclaim_space(lane).await).await
     }
 
     async fn delete_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.call(async move |lane| GroupMember::delete_snapshot(lane, number).await).await
+        self.call(async move |lane| SnapshotLane::delete_snapshot(lane, number).await).await
     }
 
     async fn prepare_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.call(async move |lane| GroupMember::prepare_restore(lane, number).await).await
+        self.call(async move |lane| SnapshotLane::prepare_restore(lane, number).await).await
     }
 
     async fn check_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.call(async move |lane| GroupMember::check_restore(lane, number).await).await
+        self.call(async move |lane| SnapshotLane::check_restore(lane, number).await).await
     }
 
     async fn begin_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.call(async move |lane| GroupMember::begin_restore(lane, number).await).await
+        self.call(async move |lane| SnapshotLane::begin_restore(lane, number).await).await
     }
 
     async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.call(async move |lane| GroupMember::restore(lane, number).await).await
+        self.call(async move |lane| SnapshotLane::restore(lane, number).await).await
     }
 
     async fn pending_restore(&self) -> Result<Option<SnapshotNumber>, LaneError> {

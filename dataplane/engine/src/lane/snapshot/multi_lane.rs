@@ -29,7 +29,7 @@ use crate::lane::{Lane, LaneError};
 const DRAIN_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
 /// A lane of a group, on this reactor or another.
-pub trait GroupMember {
+pub trait SnapshotLane {
     /// Blocks new writes until [`Self::resume`] and drains those in flight. Returns the lowest available
     /// snapshot number, or `None` without blocking further writes if the drain takes longer than `timeout`.
     fn pause(&self, timeout: Duration) -> impl Future<Output = Result<Option<SnapshotNumber>, LaneError>>;
@@ -85,7 +85,7 @@ where
 ///
 /// A lane that waits for a hung device must not hold back the writes of the others, which may have to wait for
 /// that device themselves afterwards. The timeout grows, so that slow lanes are paused eventually.
-async fn pause<M: GroupMember>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
+async fn pause<M: SnapshotLane>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
     let mut timeout = DRAIN_TIMEOUT_MIN;
     loop {
         if let Some(number) = try_pause(lanes, timeout).await? {
@@ -95,7 +95,7 @@ async fn pause<M: GroupMember>(lanes: &[M]) -> Result<SnapshotNumber, LaneError>
     }
 }
 
-async fn try_pause<M: GroupMember>(
+async fn try_pause<M: SnapshotLane>(
     lanes: &[M],
     timeout: Duration,
 ) -> Result<Option<SnapshotNumber>, LaneError> {
@@ -113,7 +113,7 @@ async fn try_pause<M: GroupMember>(
     Ok(Some(number))
 }
 
-async fn resume<M: GroupMember>(lanes: &[M]) {
+async fn resume<M: SnapshotLane>(lanes: &[M]) {
     for lane in lanes {
         lane.resume().await;
     }
@@ -123,7 +123,7 @@ async fn resume<M: GroupMember>(lanes: &[M]) {
 ///
 /// # Errors
 /// The error of the first lane that failed. No snapshot exists then.
-pub async fn snapshot<M: GroupMember>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
+pub async fn snapshot<M: SnapshotLane>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
     match try_snapshot(lanes).await {
         Err(LaneError::ReservationRefused { .. }) => {
             all(lanes, M::reclaim_space).await?;
@@ -133,7 +133,7 @@ pub async fn snapshot<M: GroupMember>(lanes: &[M]) -> Result<SnapshotNumber, Lan
     }
 }
 
-async fn try_snapshot<M: GroupMember>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
+async fn try_snapshot<M: SnapshotLane>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
     let number = pause(lanes).await?;
     let taken = all(lanes, |lane| lane.take_snapshot(number)).await;
     resume(lanes).await;
@@ -149,7 +149,7 @@ async fn try_snapshot<M: GroupMember>(lanes: &[M]) -> Result<SnapshotNumber, Lan
 ///
 /// # Errors
 /// [`RestoreError`], which says whether any lane may have changed.
-pub async fn restore<M: GroupMember>(lanes: &[M], number: SnapshotNumber) -> Result<(), RestoreError> {
+pub async fn restore<M: SnapshotLane>(lanes: &[M], number: SnapshotNumber) -> Result<(), RestoreError> {
     all(lanes, |lane| lane.prepare_restore(number)).await.map_err(RestoreError::NotStarted)?;
     pause(lanes).await.map_err(RestoreError::NotStarted)?;
     if let Err(error) = all(lanes, |lane| lane.check_restore(number)).await {
@@ -161,7 +161,7 @@ pub async fn restore<M: GroupMember>(lanes: &[M], number: SnapshotNumber) -> Res
     Ok(())
 }
 
-async fn restore_paused<M: GroupMember>(lanes: &[M], number: SnapshotNumber) -> Result<(), LaneError> {
+async fn restore_paused<M: SnapshotLane>(lanes: &[M], number: SnapshotNumber) -> Result<(), LaneError> {
     let (first, others) = lanes.split_first().expect("a group has lanes");
     // The intent may be durable even if this fails.
     first.begin_restore(number).await?;
@@ -173,7 +173,7 @@ async fn restore_paused<M: GroupMember>(lanes: &[M], number: SnapshotNumber) -> 
 ///
 /// # Errors
 /// As for [`restore`].
-pub async fn finish<M: GroupMember>(lanes: &[M]) -> Result<(), RestoreError> {
+pub async fn finish<M: SnapshotLane>(lanes: &[M]) -> Result<(), RestoreError> {
     let first = lanes.first().expect("a group has lanes");
     match first.pending_restore().await.map_err(RestoreError::Incomplete)? {
         None => Ok(()),
@@ -181,7 +181,7 @@ pub async fn finish<M: GroupMember>(lanes: &[M]) -> Result<(), RestoreError> {
     }
 }
 
-impl<E: Env, C: Chunks> GroupMember for Lane<E, C> {
+impl<E: Env, C: Chunks> SnapshotLane for Lane<E, C> {
     async fn pause(&self, timeout: Duration) -> Result<Option<SnapshotNumber>, LaneError> {
         self.0.snapshots.pause(timeout).await
     }

@@ -90,7 +90,7 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
         self.requests.execute(Request::Space).await
     }
 
-    /// Blocks new writes and drains those in flight. See [`super::multi_lane::GroupMember::pause`].
+    /// Blocks new writes and drains those in flight. See [`super::multi_lane::SnapshotLane::pause`].
     pub(super) async fn pause(&self, timeout: Duration) -> Result<Option<SnapshotNumber>, LaneError> {
         self.base.check()?;
         let deadline = self.base.sleep(timeout);
