@@ -1,4 +1,4 @@
-//! What a thorough host knows about its target.
+//! The knowledge that a thorough host has of its target.
 //!
 //! If nothing changes a target's configuration and no gateway resends a write, a host can check more: that no admin
 //! command fails, what Identify reports, and that a compare-and-write is atomic. It can also afford to behave worse.

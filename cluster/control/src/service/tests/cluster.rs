@@ -163,7 +163,7 @@ fn intent_of_a_node_that_becomes_unreachable_is_cancelled_and_undone() {
             model.hangs.set(false);
         };
         let error = zip(control.submit(snapshot("db@a")), isolate).await.0.unwrap_err();
-        assert!(error.cause.contains("unreachable") && error.impact != OUTCOME_UNKNOWN, "{error:?}");
+        assert!(error.cause == "node c lost its lease" && error.impact != OUTCOME_UNKNOWN, "{error:?}");
         cluster.isolate(2, false);
         assert!(cluster.converge().await.groups()[&name("db")].snapshots.is_empty());
     });

@@ -85,15 +85,15 @@ fn move_returns_when_the_new_owner_serves() {
         create(&cluster, 0).await;
         let (control, model, to) =
             (cluster.process(2).control, cluster.process(1).model, node_id(&cluster, 1));
-        model.hangs.set(true);
+        model.is_opening.set(true);
         let moved = async {
             control.submit(Action::MoveGroup { group: name("db"), to }).await.unwrap();
-            assert!(!model.hangs.get());
+            assert!(!model.is_opening.get());
         };
         let open = async {
             wait_until(&cluster.env, "the move is committed", || group(&control).owner == to).await;
             sleep_ms(&cluster.env, 5000).await;
-            model.hangs.set(false);
+            model.is_opening.set(false);
         };
         zip(moved, open).await;
     });

@@ -49,6 +49,8 @@ pub struct Model {
     pub hosts: RefCell<BTreeSet<Name>>,
     /// While true, the engine's operations do not return after they have taken effect.
     pub hangs: Cell<bool>,
+    /// While true, no group is open.
+    pub is_opening: Cell<bool>,
     /// While true, snapshots fail.
     pub is_full: Cell<bool>,
     pub restores: Cell<u32>,
@@ -165,7 +167,12 @@ impl Storage for Model {
         })
     }
     fn await_group(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        Box::pin(async { Ok(()) })
+        Box::pin(async {
+            while self.is_opening.get() {
+                sleep_ms(&self.env, 50).await;
+            }
+            Ok(())
+        })
     }
     fn set_policy(&self, _: GroupId, _: Policy) -> LocalBoxFuture<'_, ()> {
         self.io(|_| ())
@@ -334,6 +341,7 @@ impl Cluster {
                 open,
                 hosts,
                 hangs,
+                is_opening: Cell::new(false),
                 is_full: Cell::new(false),
                 restores,
                 resyncs,

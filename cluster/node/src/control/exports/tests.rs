@@ -17,6 +17,7 @@ fn address(node: NodeId, port: u16) -> SocketAddr {
 /// Returns three gateways with target `t`. Its namespace 1 belongs to node 2, and 2 is bound to node 3.
 fn cluster() -> State {
     let mut state = cluster_of(3);
+    state.begin_incarnation(N2, 1);
     perform(&mut state, N2, Action::AddDevice(device_on(N2, "/d")));
     perform(&mut state, N2, Action::CreateVolume(log_volume("log")));
     let bound = ashlar_state::NewVolume { backing: ashlar_state::Backing::Null, ..new_volume("bound") };

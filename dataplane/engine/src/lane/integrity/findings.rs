@@ -1,4 +1,4 @@
-//! What is known to be wrong with a lane's segments. Reads, compaction, scrubbing and verification record
+//! The known damage of a lane's segments. Reads, compaction, scrubbing and verification record
 //! their findings here, and repairs clear them. A read thus starts a repair without depending on it.
 
 use std::cell::{Cell, RefCell};

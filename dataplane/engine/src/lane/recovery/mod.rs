@@ -111,7 +111,7 @@ impl From<RecoverError> for LaneError {
     }
 }
 
-/// What a takeover does if the lane has never been written.
+/// The action of a takeover on a lane that has never been written.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IfUnwritten {
     /// It fails, because the lane is known to have been written.
