@@ -42,10 +42,12 @@ pub(crate) fn split_help(message: &str) -> (&str, Option<String>) {
     message.rsplit_once(HELP).map_or((message, None), |(message, help)| (message, Some(help.to_owned())))
 }
 
+type TextParser<'a, T> = &'a dyn Fn(&str) -> Parsed<T>;
+
 /// Reads a string or an integer, each if there is a parser for it.
 struct Scalar<'a, T> {
     expected: &'a str,
-    text: Option<&'a dyn Fn(&str) -> Parsed<T>>,
+    text: Option<TextParser<'a, T>>,
     integer: Option<&'a dyn Fn(i64) -> Parsed<T>>,
 }
 
