@@ -9,7 +9,8 @@ use ashlar_control::service::{ControlHandle, DiskContents};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::store::{Attachment, OpenError};
-use ashlar_env::Clock;
+use ashlar_env::join::join;
+use ashlar_env::{Clock, ReactorId};
 use ashlar_state::{
     Action, ApiErrorKind, Device, DeviceState, DiskIdentity, Group, GroupId, NewDevice, Reason, State,
 };
@@ -79,8 +80,8 @@ pub(super) struct Devices<P: Platform> {
     control: ControlHandle,
     missing: MissingDevices,
     placement: RefCell<DevicePlacement>,
-    /// The abandoned devices that have I/O outstanding.
-    hung: RefCell<BTreeSet<Uuid>>,
+    /// The abandoned devices that have I/O outstanding, by driver.
+    hung: RefCell<BTreeMap<ReactorId, BTreeSet<Uuid>>>,
 }
 
 impl<P: Platform> Devices<P> {
@@ -98,28 +99,35 @@ impl<P: Platform> Devices<P> {
 
     /// Abandons the devices that complete no I/O for `timeout`, until the data reactors stop. It waits for no intent,
     /// because that may be waiting for such a device.
-    pub async fn watch_hangs(&self, clock: &impl Clock, timeout: Duration) -> Result<(), Stopped> {
+    pub async fn watch_hangs(&self, clock: &impl Clock, timeout: Duration) {
+        // A reactor that hangs must not keep the devices of the others from being watched.
+        join(self.dispatcher.reactors().ids().map(|driver| self.watch_driver(driver, clock, timeout))).await;
+    }
+
+    async fn watch_driver(
+        &self,
+        driver: ReactorId,
+        clock: &impl Clock,
+        timeout: Duration,
+    ) -> Result<(), Stopped> {
         loop {
             clock.sleep_until(clock.now().plus(POLL_INTERVAL)).await;
-            let (drivers, mut stalled, mut hung) =
-                (self.placement.borrow().drivers(), Vec::new(), BTreeSet::new());
-            for driver in drivers {
-                let polled = self.dispatcher.on_engine(driver, async |engine| {
-                    engine.devices().tick();
-                    (engine.devices().stalled_devices(), engine.devices().hung_devices())
-                });
-                let polled = polled.await?;
-                stalled.extend(polled.0.into_iter().map(|(id, ticks)| (driver, id, ticks)));
-                hung.extend(polled.1);
+            if !self.placement.borrow().has_driven(driver) {
+                continue;
             }
-            self.hung.replace(hung);
-            for (driver, id, ticks) in stalled {
+            let polled = self.dispatcher.on_engine(driver, async |engine| {
+                engine.devices().tick();
+                (engine.devices().stalled_devices(), engine.devices().hung_devices())
+            });
+            let (stalled, hung) = polled.await?;
+            self.hung.borrow_mut().insert(driver, hung);
+            for (id, ticks) in stalled {
                 let time = POLL_INTERVAL * ticks as u32;
                 if time >= timeout * LOCAL_DATA_FACTOR
                     || (time >= timeout && !self.may_have_local_data(id).await?)
                 {
                     tracing::error!(device = %id, "device has made no progress for {time:?}; failing its I/O");
-                    self.hung.borrow_mut().insert(id);
+                    self.hung.borrow_mut().entry(driver).or_default().insert(id);
                     self.dispatcher
                         .on_engine(driver, async move |engine| engine.devices().abandon(id))
                         .await?;
@@ -141,7 +149,7 @@ impl<P: Platform> Devices<P> {
 
     /// Returns true if a device cannot be opened yet, because writes from before its hang may still take effect.
     pub fn is_hung(&self, id: Uuid) -> bool {
-        self.hung.borrow().contains(&id)
+        self.hung.borrow().values().any(|hung| hung.contains(&id))
     }
 
     /// Opens the devices of `state` at startup, except those already marked missing. A device that cannot be

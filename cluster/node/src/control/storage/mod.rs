@@ -219,7 +219,7 @@ impl<P: Platform> NodeStorage<P> {
         );
         env.spawn(monitor.run());
         let (devices, clock, timeout) = (self.devices.clone(), env.clone(), self.device_timeout);
-        env.spawn(async move { _ = devices.watch_hangs(&clock, timeout).await });
+        env.spawn(async move { devices.watch_hangs(&clock, timeout).await });
         let (lanes, rebuilder) = (self.lanes.clone(), self.rebuilder.clone());
         env.spawn(
             ReplicaMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), lanes, rebuilder)

@@ -184,9 +184,9 @@ impl DevicePlacement {
         driver
     }
 
-    /// Returns the reactors that drive devices, or have done so. The I/O of a removed device may still hang.
-    pub fn drivers(&self) -> BTreeSet<ReactorId> {
-        self.used.clone()
+    /// Returns true if `reactor` drives a device, or has done so. The I/O of a removed device may still hang.
+    pub fn has_driven(&self, reactor: ReactorId) -> bool {
+        self.used.contains(&reactor)
     }
 
     pub fn remove(&mut self, device: Uuid) {
@@ -216,7 +216,7 @@ mod tests {
         let placed = [0, 1, 2, 3, 1].map(|device| placement.place(Uuid::from_u128(device), None).0);
         assert_eq!(placed, [2, 1, 0, 2, 1]);
         placement.remove(Uuid::from_u128(2));
-        assert!(placement.drivers().contains(&ReactorId(0)));
+        assert!(placement.has_driven(ReactorId(0)));
         assert_eq!(placement.place(Uuid::from_u128(4), Some(ReactorId(2))), ReactorId(2));
         assert_eq!(placement.place(Uuid::from_u128(5), None), ReactorId(0));
     }

@@ -253,6 +253,39 @@ pub fn hung_mirror(test: &str, seed: u64) -> Measured {
     })
 }
 
+/// Hangs one device of a single node, and the reactor that drives the other. The node must notice the first all the same.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn hung_device_beside_a_hung_driver(test: &str, seed: u64) -> Measured {
+    let mirror = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        (nodes[0].reactors, nodes[0].devices) = (3, 2);
+        (group.replicas, group.min_replicas, group.label) = (2, 1, Some("device"));
+    };
+    run_adjusted(test, seed, 1, Planted::default(), mirror, async |script| {
+        let (bed, machine) = (&script.bed, script.owner());
+        script.fill(&machine, 5).await;
+        let (disruption, began) = (bed.disrupt(), bed.now());
+        // The first device is on reactor 2, and the second on reactor 1.
+        script.hang_disk(&machine, true);
+        script.fill(&machine, 1).await;
+        bed.control.set_reactor_hung(machine.id, 1, true);
+        let is_given_up = || {
+            let state = machine.state().expect("the node is up");
+            let intent = state.next_intent(state.local_node());
+            intent.is_some_and(|it| matches!(it.action, Action::LoseDevice { .. }))
+        };
+        bed.in_time("giving up the device", bed.wait_until(is_given_up)).await;
+        let took = bed.now().since(began);
+        bed.control.set_reactor_hung(machine.id, 1, false);
+        script.hang_disk(&machine, false);
+        bed.await_health().await;
+        drop(disruption);
+        script.audit().await;
+        took
+    })
+}
+
 /// Hangs the only device of a single node twice. A short hang must be a mere pause. After a long one, the group must
 /// return without a restart, and the late write must do no harm.
 ///

@@ -53,10 +53,15 @@ fn a_hung_or_slow_device_is_left_behind_and_replaced() {
 }
 
 #[test]
-fn a_local_group_continues_without_a_hung_device() {
+fn a_group_on_one_node_continues_without_a_hung_device() {
     assert_within(HANG_PAUSE_MAX, 1, |seed| {
-        owners::hung_mirror("a_local_group_continues_without_a_hung_device", seed)
+        owners::hung_mirror("a_group_on_one_node_continues_without_a_hung_device", seed)
     });
+}
+
+#[test]
+fn a_hung_driver_does_not_hide_the_hang_of_another_device() {
+    assert_within(RESUMPTION_MAX, 1, |seed| owners::hung_device_beside_a_hung_driver("a_hung_driver", seed));
 }
 
 #[test]
