@@ -388,6 +388,16 @@ fn a_fence_waits_for_the_driver_of_a_chunk_even_if_its_device_is_removed() {
 }
 
 #[test]
+fn a_removed_device_with_a_hung_driver_delays_no_fence_of_another_lane() {
+    with_three_reactors(async |cluster, _store, chunk, driver| {
+        cluster.hold([(0, driver)]);
+        cluster.lose_device(1, device_of(&chunk));
+        let fenced = cluster.node(1).pool().fence(LaneKey(8), FIRST);
+        assert_eq!(within(&cluster.env, ms(900), fenced).await, Some(Ok(())));
+    });
+}
+
+#[test]
 fn a_listing_after_a_fence_shows_the_changes_that_were_in_flight() {
     with_three_reactors(async |cluster, old, chunk, _| {
         cluster.hold((0..2).map(|at| (driver_of(1, at), 0)));

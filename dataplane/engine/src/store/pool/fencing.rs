@@ -192,7 +192,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         };
         with_deadline(can_leave, all).await.into_iter().flatten().collect::<Result<(), _>>()?;
         // A device that has left the pool meanwhile accepts no changes, once its driver knows that.
-        self.wait_for_removals().await;
+        self.detached.wait_until(|| !self.detaching.borrow().iter().any(|lanes| lanes.contains(&key))).await;
         let mut behind = pending.take();
         behind.retain(|device| self.store(*device).is_ok());
         self.fences.complete(key, epoch, &behind)?;

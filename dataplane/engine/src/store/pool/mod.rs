@@ -74,8 +74,8 @@ struct PoolInner<E, D> {
     id: Uuid,
     driver: Rc<Driver<E, D>>,
     stores: RefCell<Vec<Rc<PoolDevice<E, D>>>>,
-    /// The number of removed devices whose drivers may still start requests on them.
-    detaching: Cell<u32>,
+    /// The removed devices whose drivers may still start requests on them, each as the lanes that have chunks there.
+    detaching: RefCell<Vec<Rc<BTreeSet<LaneKey>>>>,
     detached: WaitList,
     locations: RefCell<ChunkLocations<E, D>>,
     reservations: RefCell<Reservations>,
@@ -129,7 +129,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             env: driver.env().clone(),
             id,
             stores: RefCell::default(),
-            detaching: Cell::new(0),
+            detaching: RefCell::default(),
             detached: WaitList::default(),
             locations: RefCell::default(),
             reservations: RefCell::default(),
@@ -290,7 +290,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
 
     /// Waits until the drivers of the removed devices start no further request on them, and have released the idle ones.
     pub async fn wait_for_removals(&self) {
-        self.inner.wait_for_removals().await;
+        self.inner.detached.wait_until(|| self.inner.detaching.borrow().is_empty()).await;
     }
 
     fn begin_create(
@@ -347,17 +347,18 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     fn detach(self: &Rc<Self>, store: &Rc<PoolDevice<E, D>>) {
         self.stores.borrow_mut().retain(|other| !Rc::ptr_eq(other, store));
         let Some(detached) = store.detach() else { return };
-        self.detaching.update(|count| count + 1);
+        let mut lanes: BTreeSet<_> = self.on(store.device()).iter().map(|it| it.id.lane.key).collect();
+        lanes.extend(
+            self.shadowed.borrow().iter().filter(|it| it.0 == store.device()).map(|it| it.1.lane.key),
+        );
+        let lanes = Rc::new(lanes);
+        self.detaching.borrow_mut().push(Rc::clone(&lanes));
         let pool = Rc::clone(self);
         self.env.spawn(async move {
             detached.await;
-            pool.detaching.update(|count| count - 1);
+            pool.detaching.borrow_mut().retain(|other| !Rc::ptr_eq(other, &lanes));
             pool.detached.notify();
         });
-    }
-
-    async fn wait_for_removals(&self) {
-        self.detached.wait_until(|| self.detaching.get() == 0).await;
     }
 
     fn store(&self, device: Uuid) -> Result<Rc<PoolDevice<E, D>>, PoolError> {
