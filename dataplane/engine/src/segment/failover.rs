@@ -206,7 +206,7 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    /// Runs the watchdog of a lane that has stopped until its direct reads have ended. Nothing else would end them if
+    /// Runs the watchdog of a closed lane until its direct reads have ended. Nothing else would end them if
     /// their device hangs.
     pub(crate) async fn finish_watchdog(&self) {
         for _ in 0..DIRECT_TICKS_MAX {

@@ -10,7 +10,7 @@ use ashlar_state::{Action, DiskIdentity, Name, NewDevice, NodeChange, NodeId, No
 use futures_lite::future::zip;
 
 use crate::cluster::directed::{Measured, Script, Victim, run, run_adjusted};
-use crate::host::{Answer, Multipath, Request};
+use crate::host::{Answer, Host, Link, Multipath, Request};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
 use crate::nodes::plan::{GroupPlan, NodePlan};
@@ -83,6 +83,22 @@ impl Script {
     fn hang_disk(&self, machine: &Machine, is_hung: bool) {
         machine.log(format_args!("a disk hangs: {is_hung}"));
         self.bed.control.set_disk_hung(machine.bays.disks()[0], is_hung);
+    }
+
+    /// Returns a host that outwaits the timeout of a device.
+    async fn patient_host(&self) -> Host {
+        self.host().await.with(Multipath { timeout: Some(Duration::from_secs(55)), ..Multipath::default() })
+    }
+
+    /// Writes a block to each of two lanes, and returns the requests that read them.
+    async fn write_both_lanes(&self, link: &Link<'_>) -> Vec<Request> {
+        let (extent, blocks) = (self.volume.extents()[0].clone(), 4096 / self.volume.block_bytes);
+        let mut reads = Vec::new();
+        for lba in [extent.start, extent.end - 1] {
+            self.write(link, lba).await;
+            reads.push(Request::ReadBlocks(lba - lba % u64::from(blocks), blocks));
+        }
+        reads
     }
 
     /// Writes through `gateway` until a write succeeds, reconnecting after each error.
@@ -286,29 +302,51 @@ pub fn hung_device_beside_a_hung_driver(test: &str, seed: u64) -> Measured {
     })
 }
 
+/// The lane that is not on the reactor of the only device reads through a handle of its own.
+fn with_a_direct_reader(nodes: &mut [NodePlan], group: &mut GroupPlan) {
+    (nodes[0].reactors, group.lanes) = (2, 2);
+    (group.replicas, group.min_replicas, group.label) = (1, 1, Some("device"));
+}
+
+/// Hangs the only device of a single node after it has failed its lanes. They still serve reads, which must end.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn hung_failed_device(test: &str, seed: u64) -> Measured {
+    run_adjusted(test, seed, 1, Planted::default(), with_a_direct_reader, async |script| {
+        let (bed, machine) = (&script.bed, script.owner());
+        let host = script.patient_host().await;
+        let link = script.link(&host, &machine).await;
+        let reads = script.write_both_lanes(&link).await;
+        let _disruption = bed.disrupt();
+        let faults = DiskFaults { write_error: Rate::ALWAYS, ..Profile::fault_free().disk };
+        bed.control.set_disk_faults(machine.bays.disks()[0], Some(faults));
+        let extent = script.volume.extents()[0].clone();
+        let writes = join_all([extent.start, extent.end - 1].map(|lba| link.write(lba))).await;
+        script.ensure("fault", writes.iter().all(Result::is_err), "a write has succeeded").await;
+        drop(link);
+        // The watchdog of a lane that has just stopped would still be running.
+        bed.sleep(Duration::from_secs(20)).await;
+        let (link, began) = (script.link(&host, &machine).await, bed.now());
+        script.hang_disk(&machine, true);
+        let answers = bed.in_time("the reads", join_all(reads.iter().map(|read| link.send(read)))).await;
+        script.ensure("liveness", !answers.contains(&Answer::Lost), "a read was never answered").await;
+        bed.now().since(began)
+    })
+}
+
 /// Hangs the only device of a single node twice. A short hang must be a mere pause. After a long one, the group must
 /// return without a restart, and the late write must do no harm.
 ///
 /// # Errors
 /// Returns the first checker failure.
 pub fn hung_only_device(test: &str, seed: u64) -> Measured {
-    // The lane that is not on the device's reactor reads through a handle of its own.
-    let unreplicated = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
-        (nodes[0].reactors, group.lanes) = (2, 2);
-        (group.replicas, group.min_replicas, group.label) = (1, 1, Some("device"));
-    };
-    run_adjusted(test, seed, 1, Planted::default(), unreplicated, async |script| {
+    run_adjusted(test, seed, 1, Planted::default(), with_a_direct_reader, async |script| {
         let (bed, machine) = (&script.bed, script.owner());
         script.fill(&machine, 20).await;
-        let patient = Multipath { timeout: Some(Duration::from_secs(55)), ..Multipath::default() };
-        let host = script.host().await.with(patient);
+        let host = script.patient_host().await;
         let link = script.link(&host, &machine).await;
-        let (extent, blocks) = (script.volume.extents()[0].clone(), 4096 / script.volume.block_bytes);
-        let mut reads = Vec::new();
-        for lba in [extent.start, extent.end - 1] {
-            script.write(&link, lba).await;
-            reads.push(Request::ReadBlocks(lba - lba % u64::from(blocks), blocks));
-        }
+        let reads = script.write_both_lanes(&link).await;
         script.hang_disk(&machine, true);
         let resume = async {
             bed.sleep(Duration::from_secs(20)).await;

@@ -72,6 +72,11 @@ fn an_only_device_returns_after_a_hang() {
 }
 
 #[test]
+fn reads_of_a_failed_lane_end_when_its_device_hangs() {
+    assert_within(RESUMPTION_MAX, 1, |seed| owners::hung_failed_device("reads_of_a_failed_lane", seed));
+}
+
+#[test]
 fn an_owner_without_large_packets_loses_its_group() {
     assert_within(RESUMPTION_MAX, 2, |seed| {
         let (test, drops) =

@@ -4,14 +4,14 @@
 use std::rc::Rc;
 
 use ashlar_env::Env;
+use ashlar_env::timeout::with_deadline;
 
 use crate::chunks::{Chunk, Chunks};
 use crate::lane::io::fetch::Fetcher;
 use crate::segment::heap_buffer;
 
 impl<E: Env, C: Chunks> Fetcher<E, C> {
-    /// Fails slow reads over to other replicas and probes their devices, until the lane is closed or has
-    /// failed.
+    /// Fails slow reads over to other replicas and probes their devices, until the lane is closed.
     pub(crate) async fn watch_reads(self: &Rc<Self>) {
         let mut unresponsive = Vec::new();
         while self
@@ -23,6 +23,9 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
                 self.base.env.spawn(Rc::clone(self).probe_device(chunk));
             }
         }
+        // A lane that has failed still serves reads.
+        with_deadline(self.base.wait_until(|| self.base.is_closed()), self.base.segments.run_watchdog())
+            .await;
         self.base.segments.finish_watchdog().await;
     }
 
