@@ -109,9 +109,16 @@ pub enum PoolRequest {
 impl PoolRequest {
     /// Returns the chunk that the request creates, seals or deletes.
     #[must_use]
-    pub const fn changed_chunk(&self) -> Option<ChunkId> {
-        match self {
-            Self::Create { id, .. } | Self::Seal { id, .. } | Self::Delete { id, .. } => Some(*id),
+    pub fn changed_chunk(&self) -> Option<ChunkId> {
+        self.change().map(|(id, _)| id)
+    }
+
+    /// Returns that chunk with the epoch of its writer.
+    pub(crate) const fn change(&self) -> Option<(ChunkId, Epoch)> {
+        match *self {
+            Self::Create { id, epoch, .. } | Self::Seal { id, epoch, .. } | Self::Delete { id, epoch } => {
+                Some((id, epoch))
+            }
             _ => None,
         }
     }

@@ -278,7 +278,7 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
             Self::Local(chunk) => Either::Local(chunk.append(epoch, offset, data)),
             Self::Remote(chunk, driver) => {
                 let ChunkState { stat, place, .. } = chunk.state();
-                match driver.as_ref().and_then(|driver| driver.chunk_for_append(stat.id, place)) {
+                match driver.as_ref().and_then(|driver| driver.chunk_for_append(stat.id, epoch, place)) {
                     None => Either::Remote(chunk.append(epoch, offset, data)),
                     Some(local) => {
                         let (started, chunk) = (local.append_now(epoch, offset, data), chunk.clone());

@@ -14,8 +14,7 @@ use ashlar_env::sync::Call;
 use ashlar_env::{Disk, Env};
 
 use super::Driver;
-use super::order::Way;
-use crate::ids::ChunkId;
+use super::order::{Way, Writer};
 use crate::protocol::{
     BoxedFuture, IoCompletion, IoOperation, IoReply, IoRequest, PoolCompletion, PoolReply, PoolRequest,
     Reachability, Transport,
@@ -73,7 +72,7 @@ enum Completion {
 /// The requests that await their replies, each with the chunk that it changes.
 #[derive(Default)]
 pub(super) struct Pending {
-    slots: Vec<Option<(Completion, Option<ChunkId>)>>,
+    slots: Vec<Option<(Completion, Option<Writer>)>>,
     free: Vec<u32>,
 }
 
@@ -103,7 +102,7 @@ impl<E: Env, D: Disk> Driver<E, D> {
                 None => Box::pin(ready(PoolReply::REFUSED)),
             }
         };
-        self.call(self.pool_reactor, request.changed_chunk(), execute, completion);
+        self.call(self.pool_reactor, request.change(), execute, completion);
     }
 
     /// Runs `job` on reactor `to`, and passes its output to `completion`. Jobs start in the order of these calls, and
@@ -111,7 +110,7 @@ impl<E: Env, D: Disk> Driver<E, D> {
     pub(in crate::store) fn call<T: Send + 'static>(
         &self,
         to: ReactorId,
-        changes: Option<ChunkId>,
+        changes: Option<Writer>,
         job: impl FnOnce(&Self) -> BoxedFuture<T> + Send + 'static,
         completion: impl FnOnce(T) + 'static,
     ) {
@@ -136,7 +135,10 @@ impl<E: Env, D: Disk> Driver<E, D> {
     }
 
     fn submit(&self, request: IoRequest, superseded: Option<Superseded>, completion: IoCompletion) {
-        let changes = matches!(request.operation, IoOperation::Append(..)).then_some(request.id);
+        let changes = match request.operation {
+            IoOperation::Append(epoch, _) => Some((request.id, epoch)),
+            IoOperation::Read(_) => None,
+        };
         let caller = self.register(Completion::Io(completion), changes);
         // Another node may name a reactor that this one had before a restart.
         let to = Some(request.place.driver).filter(|to| usize::from(to.0) < self.senders.len());
@@ -144,7 +146,7 @@ impl<E: Env, D: Disk> Driver<E, D> {
         self.send_in_order(to.unwrap_or(self.pool_reactor), message, changes, Way::Direct);
     }
 
-    fn register(&self, completion: Completion, changes: Option<ChunkId>) -> Caller {
+    fn register(&self, completion: Completion, changes: Option<Writer>) -> Caller {
         let pending = &mut *self.pending.borrow_mut();
         let tag = pending.free.pop().unwrap_or_else(|| {
             pending.slots.push(None);
@@ -154,7 +156,7 @@ impl<E: Env, D: Disk> Driver<E, D> {
         Caller { reactor: self.local_id, tag, has_moved: false }
     }
 
-    fn send_in_order(&self, to: ReactorId, message: Message, changes: Option<ChunkId>, way: Way) {
+    fn send_in_order(&self, to: ReactorId, message: Message, changes: Option<Writer>, way: Way) {
         let Some(id) = changes else { return self.post(to, message) };
         let admitted = self.order.borrow_mut().admit(id, way, (to, message));
         if let Some((to, message)) = admitted {

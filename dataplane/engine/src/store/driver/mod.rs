@@ -30,7 +30,7 @@ use self::sender::{Sender, spawn_sender};
 use super::{ChunkStore, LocalChunk, StoreStatus};
 use crate::chunks::{Chunk, StoreError};
 use crate::format::store::FenceEntry;
-use crate::ids::ChunkId;
+use crate::ids::{ChunkId, Epoch};
 use crate::protocol::{BoxedFuture, GONE, IoOperation, IoReply, IoRequest, Place, PoolReply, PoolRequest};
 
 /// The number of requests that run on one device at once. Further ones are queued.
@@ -204,7 +204,7 @@ impl<E: Env, D: Disk> Driver<E, D> {
     /// start there once it is `superseded`.
     pub async fn execute(&self, request: IoRequest, superseded: Option<Superseded>) -> IoReply {
         let chunk = match request.operation {
-            IoOperation::Append(..) => self.chunk_for_append(request.id, request.place),
+            IoOperation::Append(epoch, _) => self.chunk_for_append(request.id, epoch, request.place),
             IoOperation::Read(_) => self.chunk(request.id, request.place),
         };
         let Some(chunk) = chunk else { return self.call_io(request, superseded).await };
@@ -223,8 +223,13 @@ impl<E: Env, D: Disk> Driver<E, D> {
     }
 
     /// Returns chunk `id` like [`Self::chunk`], unless an append would overtake a change that is in flight.
-    pub(crate) fn chunk_for_append(&self, id: ChunkId, place: Place) -> Option<LocalChunk<E, D>> {
-        self.chunk(id, place).filter(|_| self.order.borrow().is_idle(id))
+    pub(crate) fn chunk_for_append(
+        &self,
+        id: ChunkId,
+        epoch: Epoch,
+        place: Place,
+    ) -> Option<LocalChunk<E, D>> {
+        self.chunk(id, place).filter(|_| self.order.borrow().is_idle((id, epoch)))
     }
 
     /// Implements [`Chunk::read_direct`] at byte `start` of `device`.
