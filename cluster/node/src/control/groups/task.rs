@@ -22,7 +22,12 @@ use crate::platform::Platform;
 
 /// The delay after a failed attempt. It doubles with each further one, because each commits an epoch.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(25);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(3);
+
+/// Returns the longest delay once attempts have failed for `outage`. A thousand groups that wait for an operator must not
+/// keep the control plane and the devices busy, and the delay prolongs a long outage by at most 5 %.
+fn retry_delay_max(outage: Duration) -> Duration {
+    (outage / 20).clamp(Duration::from_secs(3), Duration::from_secs(60))
+}
 
 /// A group that fails within this time after opening is reopened with a delay.
 const STABLE_TIME: Duration = Duration::from_secs(1);
@@ -341,7 +346,7 @@ impl Task {
 
     /// Runs until the group is closed and no longer belongs to this node.
     pub async fn run<P: Platform>(self: &Rc<Self>, host: &Host<P>) {
-        let (mut opening, mut delay) = (None, RETRY_DELAY_MIN);
+        let (mut opening, mut delay, mut failing_since) = (None, RETRY_DELAY_MIN, None);
         loop {
             let request = self.requested.get();
             let is_settled = self.reconcile(host, &mut opening).await;
@@ -357,9 +362,11 @@ impl Task {
             self.changed.notify();
             let woken = self.changed.wait_until(|| self.requested.get() != request);
             if is_settled {
+                failing_since = None;
                 woken.await;
             } else if within(&host.env, delay, woken).await.is_none() {
-                delay = (delay * 2).min(RETRY_DELAY_MAX);
+                let now = host.env.now();
+                delay = (delay * 2).min(retry_delay_max(now.since(*failing_since.get_or_insert(now))));
                 continue;
             }
             // The backoff continues if the group fails again soon after it has opened.
@@ -546,4 +553,16 @@ fn describe<P: Platform>(host: &Host<P>, id: GroupId) -> String {
         .state()
         .group_by_id(id)
         .map_or_else(|| format!("{:016x}", id.0), |(name, _)| name.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attempts_become_rare_only_in_a_long_outage() {
+        let delays =
+            [0, 60, 600, 86_400].map(|seconds| retry_delay_max(Duration::from_secs(seconds)).as_secs());
+        assert_eq!(delays, [3, 3, 30, 60]);
+    }
 }
