@@ -8,10 +8,9 @@ use crate::attach::{connect, id, kind, writes};
 #[test]
 #[ignore = "waits for several timeouts; part of `scripts/test full`"]
 fn no_host_is_admitted_until_the_revocation_is_confirmed() {
-    let (dirs, [a, _b, c]) = three_nodes();
+    let (_dirs, [a, _b, c]) = three_nodes();
     // Node c serves this volume even without a lease.
-    add_device(&a, "c", &dirs[2]);
-    run(&c, "volume create db --size 16MiB --replicas 1 --failure-domain device");
+    run(&c, "volume create db --memory --size 16MiB");
     let cluster = Cluster::new(vec![a.client.clone()]);
     let publish = |host, takeover| cluster.publish("db", &id(host), Access::Exclusive, takeover);
     let acquire = |host| {
