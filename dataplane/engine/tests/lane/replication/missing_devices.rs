@@ -7,9 +7,10 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use ashlar_engine::chunks::Chunks;
 use ashlar_engine::format::batch;
 use ashlar_engine::format::relocation_index::RelocationIndex;
-use ashlar_engine::ids::SegmentId;
+use ashlar_engine::ids::{ChunkId, Epoch, SegmentId, SegmentKind};
 use ashlar_engine::lane::{LaneError, VerifyReport};
 use ashlar_engine::log::Inventory;
 use ashlar_env::disk::{Disk, Durability};
@@ -315,6 +316,29 @@ fn leftovers_on_a_missing_device_are_ignored_when_it_returns() {
             });
         }
     }
+}
+
+/// An old copy of the control state does not know the segment numbers that were reserved after it was made.
+#[test]
+fn new_segments_skip_the_numbers_on_a_missing_device() {
+    device_loss::run(3, |world, _| async move {
+        let pool = world.format_pool().await;
+        let lane = world.create(&world.lane_stores(pool.clone()).await).await;
+        fill(&lane, 1).await;
+        let unseen = SegmentId(1000);
+        let target = ChunkId { lane: LANE, segment: unseen, kind: SegmentKind::Relocated, replica_index: 0 };
+        pool.stores()[2].create(target, Epoch(1)).await.unwrap();
+        drop((lane, pool));
+
+        world.restart(Crash::Power);
+        world.absent.borrow_mut().insert(2);
+        let pool = world.open_pool().await;
+        let _opened = world.open_on(&pool).await.unwrap();
+        let chunks = pool.list(Some(LANE.key));
+        let new = chunks.iter().filter(|stat| stat.epoch > Epoch(1) && stat.sealed.is_none());
+        let lowest = new.map(|stat| stat.id.segment).min();
+        assert!(lowest > Some(unseen), "{lowest:?}");
+    });
 }
 
 #[test]
