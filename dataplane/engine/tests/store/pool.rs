@@ -285,9 +285,11 @@ fn drain_without_space_fails_and_loses_nothing() {
             write(&env, &pool, chunk_id(segment, 0), 512, Some(512)).await.unwrap();
         }
         let on_it = (0..count).filter(|&n| pool.open(chunk_id(n, 0)).unwrap().device() == device(1)).count();
+        let generation = pool.generation();
         let error = pool.drain(device(1), |_| ()).await.unwrap_err();
         let PoolError::NoTarget { left, .. } = error else { panic!("{error}") };
         assert!(left > 0 && left < on_it, "{left} of {on_it}");
+        assert_ne!(pool.generation(), generation, "owners must look up the chunks that have moved");
         for segment in 0..count {
             assert!(is_intact(&env, &pool, chunk_id(segment, 0), 512).await);
         }
