@@ -1,6 +1,7 @@
 //! A volume of two parts, each of which is forwarded and ordered on its own.
 
 use std::pin::Pin;
+use std::time::Duration;
 
 use ashlar_env::disk::Durability;
 use ashlar_env::stripes::{PartKey, Stripes};
@@ -161,5 +162,27 @@ fn a_compare_and_write_across_parts_waits_for_a_withdrawn_part() {
         };
         let (swapped, ()) = zip(gateway.execute(issuer(1, 1), swap_pair(3, 0, 1)), abort).await;
         assert_eq!(swapped.err(), Some(VolumeError::Aborted));
+    });
+}
+
+/// The gateway may be paused. Each confirmation would then time out with the range locked.
+#[test]
+fn queued_compare_and_writes_of_a_suspended_gateway_are_rejected_without_a_confirmation() {
+    run(async |_, env, nodes| {
+        let [local, gateway, _] = serve(&nodes);
+        let confirmations = &nodes[1].sessions.confirmations;
+        let swap = async || gateway.execute(issuer(1, 1), swap_pair(3, 0, 0)).await.is_ok();
+        let suspend = async {
+            while confirmations.get() == 0 {
+                sleep(&env, Duration::from_micros(1)).await;
+            }
+            nodes[0].owner.suspend_gateways([ashlar_peer::NodeId(2)].into());
+            // This one is ordered after both commands of the gateway.
+            local.execute(issuer(2, 2), swap_pair(3, 0, 1)).await.unwrap();
+            assert_eq!(confirmations.get(), 1);
+            nodes[0].owner.suspend_gateways([].into());
+        };
+        let ((first, second), ()) = zip(zip(swap(), swap()), suspend).await;
+        assert_ne!(first, second, "the rejected command is sent again, and no longer matches");
     });
 }
