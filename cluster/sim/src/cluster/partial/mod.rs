@@ -7,5 +7,6 @@ pub mod owners;
 pub mod random;
 pub mod redundancy;
 pub mod saturation;
+pub mod single_node;
 pub mod state_disks;
 pub mod status;

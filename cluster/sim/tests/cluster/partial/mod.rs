@@ -7,6 +7,7 @@ mod owners;
 mod random;
 mod redundancy;
 mod saturation;
+mod single_node;
 mod state_disks;
 mod status;
 

@@ -1,0 +1,52 @@
+//! A single node whose group has 1 replica, while a device is missing or the control state is unwritable.
+
+use std::time::Duration;
+
+use ashlar_sim::Crash;
+
+use crate::cluster::directed::{Measured, Script, run_adjusted};
+use crate::nodes::Planted;
+use crate::nodes::plan::{GroupPlan, NodePlan};
+
+/// A time in which the node repeats whatever has failed at least twice.
+const RETRY_TIME: Duration = Duration::from_secs(12);
+
+fn unreplicated(_: &mut [NodePlan], group: &mut GroupPlan) {
+    (group.replicas, group.min_replicas, group.lanes, group.label) = (1, 1, 1, Some("device"));
+    group.is_thin = true;
+}
+
+/// Waits until a warning contains `text`. That takes no write of the control state.
+async fn await_local_warning(script: &Script, text: &str) {
+    let (bed, machine) = (&script.bed, &script.bed.machines[0]);
+    let warned = async {
+        while !machine.status().await.is_some_and(|it| it.warnings.iter().any(|line| line.contains(text))) {
+            bed.sleep(Duration::from_millis(300)).await;
+        }
+    };
+    bed.in_time(&format!("waiting for a warning with {text:?}"), warned).await;
+}
+
+/// Restarts the node without one of two devices. The attempts to open the group must commit no epoch.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn refused_group(test: &str, seed: u64) -> Measured {
+    run_adjusted(test, seed, 1, Planted::default(), unreplicated, async |script| {
+        script.disks[0].add_initial_devices().await;
+        let (bed, machine, group) = (&script.bed, script.owner(), script.group().id);
+        script.fill(&machine, 20).await;
+        let epoch = || machine.state().expect("the node is up").lane_writer(group, 0).epoch;
+        let (before, disk) = (epoch(), machine.bays.disks()[1]);
+        machine.crash(Crash::Power);
+        let path = machine.bays.unplug(&bed.control, disk);
+        machine.start();
+        await_local_warning(script, "has 1 replica").await;
+        bed.sleep(RETRY_TIME).await;
+        script.ensure("epochs", epoch() == before, format!("epoch {before} became {}", epoch())).await;
+        machine.bays.plug(&path, disk);
+        bed.await_health().await;
+        script.audit().await;
+        Duration::ZERO
+    })
+}

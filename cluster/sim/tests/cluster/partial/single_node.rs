@@ -1,0 +1,14 @@
+//! A single node whose group has 1 replica, while a device is missing or the control state is unwritable.
+
+use std::time::Duration;
+
+use ashlar_cluster_sim::cluster::partial::single_node;
+
+use super::assert_within;
+
+#[test]
+fn a_refused_group_commits_no_epochs() {
+    assert_within(Duration::MAX, 1, |seed| {
+        single_node::refused_group("a_refused_group_commits_no_epochs", seed)
+    });
+}
