@@ -14,7 +14,8 @@ use ashlar_control::service::{
 use ashlar_control::store::Store;
 use ashlar_engine::ids::LaneKey;
 use ashlar_env::Spawn;
-use ashlar_member::testing::MemoryDisk;
+use ashlar_member::StorageErrorKind;
+use ashlar_member::testing::{Fault, MemoryDisk};
 use ashlar_mirror::MirrorService;
 use ashlar_node::platform::Platform;
 use ashlar_node::{Node, Settings, StorageCounters, TargetLimits};
@@ -258,6 +259,14 @@ impl Machine {
     pub fn hang_control_store(&self) {
         self.log("hang the control store");
         self.control_disk.borrow().set_latency(Duration::from_secs(3600));
+    }
+
+    /// Sets whether the disk of the control store is full and its reserve exhausted, so that every write fails.
+    pub fn set_control_store_full(&self, is_full: bool) {
+        self.log(format_args!("the control store is full: {is_full}"));
+        let fault = Fault { kind: StorageErrorKind::NoSpace, is_durable: false };
+        self.control_disk.borrow().set_reserve_short(is_full);
+        self.control_disk.borrow().set_fault(is_full.then_some(fault));
     }
 
     /// Sets the duration of each later write to the control store. `None` restores the usual one.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ashlar_sim::Crash;
+use ashlar_state::Action;
 
 use crate::cluster::directed::{Measured, Script, run_adjusted};
 use crate::nodes::Planted;
@@ -47,6 +48,32 @@ pub fn refused_group(test: &str, seed: u64) -> Measured {
         machine.bays.plug(&path, disk);
         bed.await_health().await;
         script.audit().await;
+        Duration::ZERO
+    })
+}
+
+/// Exhausts the reserve of the control state during a check, which must end once there is space again.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn exhausted_reserve(test: &str, seed: u64) -> Measured {
+    run_adjusted(test, seed, 1, Planted::default(), unreplicated, async |script| {
+        let (bed, machine) = (&script.bed, script.owner());
+        script.fill(&machine, 20).await;
+        let state = || machine.state().expect("the node is up");
+        let is_running = || state().operations().values().any(|it| it.is_running());
+        // The check must not end before the fault begins.
+        let disk = machine.bays.disks()[0];
+        bed.control.set_disk_hung(disk, true);
+        script.submit(Action::CheckGroups { group: None }).await;
+        machine.set_control_store_full(true);
+        bed.control.set_disk_hung(disk, false);
+        bed.sleep(RETRY_TIME).await;
+        script.ensure("operation", is_running(), "the check has ended without a commit").await;
+        script.audit().await;
+        machine.set_control_store_full(false);
+        bed.in_time("the end of the check", bed.wait_until(|| !is_running())).await;
+        bed.await_health().await;
         Duration::ZERO
     })
 }

@@ -12,3 +12,8 @@ fn a_refused_group_commits_no_epochs() {
         single_node::refused_group("a_refused_group_commits_no_epochs", seed)
     });
 }
+
+#[test]
+fn an_operation_outlasts_an_exhausted_reserve() {
+    assert_within(Duration::MAX, 1, |seed| single_node::exhausted_reserve("an_operation_outlasts", seed));
+}
