@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use ashlar_sim::Crash;
+use ashlar_sim::{Crash, DiskFaults, Profile, Rate};
 use ashlar_state::Action;
 
 use crate::cluster::directed::{Measured, Script, run_adjusted};
+use crate::host::Tolerance;
 use crate::nodes::Planted;
 use crate::nodes::plan::{GroupPlan, NodePlan};
 
@@ -74,6 +75,48 @@ pub fn exhausted_reserve(test: &str, seed: u64) -> Measured {
         machine.set_control_store_full(false);
         bed.in_time("the end of the check", bed.wait_until(|| !is_running())).await;
         bed.await_health().await;
+        Duration::ZERO
+    })
+}
+
+/// Lets the lane fail while a device without any of its chunks is missing. It could not be opened again, so it must
+/// keep serving reads. Writes must resume when that device returns.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn failed_lane(test: &str, seed: u64) -> Measured {
+    run_adjusted(test, seed, 1, Planted::default(), unreplicated, async |script| {
+        let (machine, host) = (script.owner(), script.host().await);
+        script.write(&script.link(&host, &machine).await, 1).await;
+        script.disks[0].add_initial_devices().await;
+        let [used, missing] = [0, 1].map(|at| machine.bays.disks()[at]);
+        machine.set_faulty_disks(1);
+        let path = machine.bays.unplug(&script.bed.control, missing);
+        // The new device lets the log continue. Adding it writes to the others, which reveals the removal.
+        script.disks[0].add_initial_devices().await;
+        let bed = &script.bed;
+        let is_idle = || machine.state().is_some_and(|state| state.intents().is_empty());
+        let is_released = || machine.bays.stale_handles() == 0 && is_idle();
+        bed.in_time("releasing the disk", bed.wait_until(is_released)).await;
+
+        // The log cannot commit its move to the new device.
+        script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
+        let (_disruption, link) = (bed.disrupt(), script.link(&host, &machine).await);
+        machine.set_control_store_full(true);
+        let faults = DiskFaults { write_error: Rate::percent(100), ..Profile::fault_free().disk };
+        bed.control.set_disk_faults(used, Some(faults));
+        let written = link.write(0).await;
+        drop(link);
+        script.ensure("status", written.is_err(), "a write has succeeded without a commit").await;
+        await_local_warning(script, "rejects writes").await;
+        machine.set_control_store_full(false);
+        bed.sleep(RETRY_TIME).await;
+        let read = script.link(&host, &machine).await.read(1).await;
+        script.ensure("status", read.is_ok(), format!("a read of the failed lane: {read:?}")).await;
+
+        machine.bays.plug(&path, missing);
+        bed.in_time("writing after the return of the disk", script.write_eventually(&machine)).await;
+        script.audit().await;
         Duration::ZERO
     })
 }

@@ -17,3 +17,8 @@ fn a_refused_group_commits_no_epochs() {
 fn an_operation_outlasts_an_exhausted_reserve() {
     assert_within(Duration::MAX, 1, |seed| single_node::exhausted_reserve("an_operation_outlasts", seed));
 }
+
+#[test]
+fn a_failed_lane_stays_readable_beside_a_missing_device() {
+    assert_within(Duration::MAX, 2, |seed| single_node::failed_lane("a_failed_lane_stays_readable", seed));
+}
