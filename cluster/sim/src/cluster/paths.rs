@@ -228,6 +228,58 @@ pub fn joining(test: &str, seed: u64) -> Measured {
     Ok((report, measured.get()))
 }
 
+/// Hangs the control store of a single node, whose unlimited lease must keep its path open. Then lets two nodes join,
+/// and cuts the first one off. Measures the time until it closes that path.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn isolated_bootstrap_node(test: &str, seed: u64) -> Measured {
+    /// Longer than a node waits for any lease.
+    const HANG: Duration = Duration::from_secs(8);
+    const POLL_INTERVAL: Duration = Duration::from_millis(25);
+    let (rng, profile) = (&mut Prng::split(seed, "plan", 0), Profile::fault_free());
+    let nodes = (0..3).map(|_| NodePlan::without_groups(rng, 1)).collect();
+    let measured = Rc::new(Cell::new(Duration::ZERO));
+    let result = Rc::clone(&measured);
+    let report = simulate(test, seed, &profile, nodes, Planted::default(), async move |bed| {
+        let (first, plan) = (&bed.machines[0], group_plan(1, 1, 1));
+        let operator = Operator::new(bed.env.clone(), Site::Node(Rc::clone(first)));
+        first.start();
+        DiskAdmin::new(bed.control.clone(), Rc::clone(&operator), profile.disk).add_initial_devices().await;
+        let mut tenant = Tenant::new(operator, Rc::clone(&bed.clients), "g", plan, Tolerance::default());
+        let volume = bed.in_time("creating the group", tenant.set_up()).await;
+        let host = tenant.new_host_on(bed.env.clone(), Protocol::Nvme, &volume).await;
+        let path = Path { node: first.id, network: 0 };
+        first.hang_control_store();
+        bed.sleep(HANG).await;
+        bed.in_time("a read on the single node", connect(&bed, &host, path)).await;
+        first.slow_control_store(None);
+
+        let grow = async {
+            join_cluster(&bed.env, &bed.machines).await;
+            while bed.voters().await.is_none_or(|voters| voters.len() < 3) {
+                bed.sleep(POLL_INTERVAL).await;
+            }
+        };
+        bed.in_time("growing the cluster", grow).await;
+        bed.await_health().await;
+        let link = bed.in_time("a read in the cluster", connect(&bed, &host, path)).await;
+        if link.is_optimized().await != Some(true) {
+            bed.env.fail("path state", "the owner's path is not optimized".to_owned());
+        }
+        let (_disruption, began) = (bed.disrupt(), bed.now());
+        bed.set_cut(&bed.machines[..1], Some(Cut::Both));
+        let closed = async {
+            while link.is_optimized().await != Some(false) {
+                bed.sleep(POLL_INTERVAL).await;
+            }
+        };
+        bed.in_time("closing the path", closed).await;
+        result.set(bed.now().since(began));
+    })?;
+    Ok((report, measured.get()))
+}
+
 /// Lets a node join while a write is stuck on a disk of the first. That write has no place in the order of updates, so
 /// no operation through the new gateway may overtake it.
 ///

@@ -114,6 +114,12 @@ fn directed_isolation_of_the_owner() {
 }
 
 #[test]
+fn directed_isolation_only_after_a_join() {
+    let test = "directed_isolation_only_after_a_join";
+    assert_within(2 * FAILOVER_MAX, |seed| paths::isolated_bootstrap_node(test, seed));
+}
+
+#[test]
 fn directed_rate_limit() {
     assert_within(Duration::from_millis(500), |seed| paths::rate_limit("directed_rate_limit", seed));
 }
