@@ -397,7 +397,7 @@ fn stripes_omit_shards_only_when_replicas_do_not_fit() {
         let progress = |_, _| steps_without_spare += u64::from(fixture.shards().spare_min == Some(0));
         fixture.lane.rebuild(progress).await.unwrap();
         // Each stripe gets one shard before any replica or second shard. Short copies on the 3 other
-        // workers may overtake the last.
+        // workers may overtake the last. Their number depends on timing, so the margin is empirical.
         assert!(steps_without_spare <= before.degraded_stripes + 6, "{steps_without_spare}: {before:?}");
         assert_eq!(fixture.shards().degraded_stripes, 0);
         fixture.audit().await;

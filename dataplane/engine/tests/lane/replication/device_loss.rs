@@ -157,6 +157,8 @@ fn lane_does_not_open_from_a_stale_device_only() {
         drop(lane);
         let lane = restart(&world, &[1]).await.unwrap();
         write(&lane, volume, 0, 4096, 2).await;
+        // Each recovery excludes the missing replica of the replayed log, which stays invalid when its device
+        // returns. Only the rebuild makes a second copy.
         rebuild_all(&env, &lane).await;
         drop(lane);
         let rejected = restart(&world, &[0, 2]).await.err();
