@@ -387,7 +387,12 @@ fn shards_unknown_to_an_older_control_state_are_retained() {
     add(&dir, &node, "disk2");
     cli_ok(&node, &["volume", "create", "db", "--size", "64MiB", "--replicas", "2", "--block-size", "4096"]);
     node.target("t", &["db"]);
-    node.connect("t").put(1, 0, 0xA0);
+    // Only sealed segments are encoded.
+    let (mut host, data) = (node.connect("t"), vec![0xA0; 32 * BLOCK]);
+    for lba in (0..48 * MIB / BLOCK as u64).step_by(32) {
+        assert_eq!(host.write(1, lba, &data), Status::SUCCESS);
+    }
+    drop(host);
     node.stop();
     copy_state(&dir, "control.redb", "backup");
 
