@@ -185,8 +185,8 @@ impl<P: Platform> StoredReplicas<P> {
     async fn discard(&self, state: &State, key: LaneKey) -> bool {
         // If the group lives on, a later owner may make this node a replica node again.
         let lane = GroupId(key.0);
-        let last_epoch =
-            Epoch(state.group_of_lane(lane).map_or(u64::MAX, |_| state.lane_writer(lane, 0).epoch));
+        let group = state.group_of_lane(lane).filter(|_| !self.planted.delete_on_lagging_state());
+        let last_epoch = Epoch(group.map_or(u64::MAX, |_| state.lane_writer(lane, 0).epoch));
         let deleted = self.dispatcher.on_pool(async move |pool| pool.chunks().discard(key, last_epoch).await);
         let Ok(Err(error)) = deleted.await else { return true };
         tracing::warn!(group = ?key, "cannot delete a replica of a group, will retry: {error}");
