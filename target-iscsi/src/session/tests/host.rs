@@ -237,7 +237,8 @@ impl Host {
     pub fn finish_all(&mut self) {
         for id in std::mem::take(&mut self.running) {
             let cdb = self.session.request(id).cdb.head;
-            let len = u32::from_be_bytes(cdb[2..6].try_into().unwrap()) as usize;
+            // A corrupted command may ask for 4 GiB.
+            let len = u32::from_be_bytes(cdb[2..6].try_into().unwrap()).min(1 << 20) as usize;
             let data = if cdb[0] == 1 || len == 0 {
                 Data::None
             } else {
