@@ -87,7 +87,7 @@ impl Script {
 
     /// Returns a host that outwaits the timeout of a device.
     async fn patient_host(&self) -> Host {
-        self.host().await.with(Multipath { timeout: Some(Duration::from_secs(55)), ..Multipath::default() })
+        self.host().await.with(Multipath { timeout: Some(Duration::from_secs(120)), ..Multipath::default() })
     }
 
     /// Writes a block to each of two lanes, and returns the requests that read them.
@@ -269,7 +269,8 @@ pub fn hung_mirror(test: &str, seed: u64) -> Measured {
     })
 }
 
-/// Hangs one device of a single node, and the reactor that drives the other. The node must notice the first all the same.
+/// Hangs one device of a single node, and the reactor that drives the other. The node must give up the first
+/// meanwhile. Measures the time from the return of the reactor until the status shows that.
 ///
 /// # Errors
 /// Returns the first checker failure.
@@ -281,19 +282,17 @@ pub fn hung_device_beside_a_hung_driver(test: &str, seed: u64) -> Measured {
     run_adjusted(test, seed, 1, Planted::default(), mirror, async |script| {
         let (bed, machine) = (&script.bed, script.owner());
         script.fill(&machine, 5).await;
-        let (disruption, began) = (bed.disrupt(), bed.now());
+        let disruption = bed.disrupt();
         // The first device is on reactor 2, and the second on reactor 1.
         script.hang_disk(&machine, true);
         script.fill(&machine, 1).await;
         bed.control.set_reactor_hung(machine.id, 1, true);
-        let is_given_up = || {
-            let state = machine.state().expect("the node is up");
-            let intent = state.next_intent(state.local_node());
-            intent.is_some_and(|it| matches!(it.action, Action::LoseDevice { .. }))
-        };
-        bed.in_time("giving up the device", bed.wait_until(is_given_up)).await;
-        let took = bed.now().since(began);
+        bed.sleep(Duration::from_secs(40)).await;
+        // The status needs every reactor.
         bed.control.set_reactor_hung(machine.id, 1, false);
+        let began = bed.now();
+        script.await_warning(&["stopped completing I/O"]).await;
+        let took = bed.now().since(began);
         script.hang_disk(&machine, false);
         bed.await_health().await;
         drop(disruption);

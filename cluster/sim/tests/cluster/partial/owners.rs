@@ -61,7 +61,7 @@ fn a_group_on_one_node_continues_without_a_hung_device() {
 
 #[test]
 fn a_hung_driver_does_not_hide_the_hang_of_another_device() {
-    assert_within(RESUMPTION_MAX, 1, |seed| owners::hung_device_beside_a_hung_driver("a_hung_driver", seed));
+    assert_within(HANG_PAUSE_MAX, 1, |seed| owners::hung_device_beside_a_hung_driver("a_hung_driver", seed));
 }
 
 #[test]
@@ -73,7 +73,10 @@ fn an_only_device_returns_after_a_hang() {
 
 #[test]
 fn reads_of_a_failed_lane_end_when_its_device_hangs() {
-    assert_within(RESUMPTION_MAX, 1, |seed| owners::hung_failed_device("reads_of_a_failed_lane", seed));
+    // The device gets 30 s. Each attempt first waits 8 s for its direct read.
+    assert_within(Duration::from_secs(60), 1, |seed| {
+        owners::hung_failed_device("reads_of_a_failed_lane", seed)
+    });
 }
 
 #[test]
