@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ashlar_sim::{Crash, DiskFaults, Profile, Rate};
-use ashlar_state::Action;
+use ashlar_state::{Action, DiskIdentity, NewDevice};
 
 use crate::cluster::directed::{Measured, Script, run_adjusted};
 use crate::host::Tolerance;
@@ -16,6 +16,14 @@ const RETRY_TIME: Duration = Duration::from_secs(12);
 fn unreplicated(_: &mut [NodePlan], group: &mut GroupPlan) {
     (group.replicas, group.min_replicas, group.lanes, group.label) = (1, 1, 1, Some("device"));
     group.is_thin = true;
+}
+
+async fn add_device(script: &Script, path: &str) {
+    let machine = script.owner();
+    machine.bays.plug(path, script.bed.control.disk(path, machine.plan.disk));
+    let (id, path) = (script.tenant.operator().new_id(), path.to_owned());
+    let new = NewDevice { id, path, size_bytes: None, force: false, identity: DiskIdentity::default() };
+    script.submit(Action::AddDevice(new)).await;
 }
 
 /// Waits until a warning contains `text`. That takes no write of the control state.
@@ -35,7 +43,7 @@ async fn await_local_warning(script: &Script, text: &str) {
 /// Returns the first checker failure.
 pub fn refused_group(test: &str, seed: u64) -> Measured {
     run_adjusted(test, seed, 1, Planted::default(), unreplicated, async |script| {
-        script.disks[0].add_initial_devices().await;
+        add_device(script, "/dev/sim2").await;
         let (bed, machine, group) = (&script.bed, script.owner(), script.group().id);
         script.fill(&machine, 20).await;
         let epoch = || machine.state().expect("the node is up").lane_writer(group, 0).epoch;
@@ -88,12 +96,12 @@ pub fn failed_lane(test: &str, seed: u64) -> Measured {
     run_adjusted(test, seed, 1, Planted::default(), unreplicated, async |script| {
         let (machine, host) = (script.owner(), script.host().await);
         script.write(&script.link(&host, &machine).await, 1).await;
-        script.disks[0].add_initial_devices().await;
+        add_device(script, "/dev/sim2").await;
         let [used, missing] = [0, 1].map(|at| machine.bays.disks()[at]);
         machine.set_faulty_disks(1);
         let path = machine.bays.unplug(&script.bed.control, missing);
         // The new device lets the log continue. Adding it writes to the others, which reveals the removal.
-        script.disks[0].add_initial_devices().await;
+        add_device(script, "/dev/sim3").await;
         let bed = &script.bed;
         let is_idle = || machine.state().is_some_and(|state| state.intents().is_empty());
         let is_released = || machine.bays.stale_handles() == 0 && is_idle();
