@@ -388,9 +388,12 @@ fn shards_unknown_to_an_older_control_state_are_retained() {
     cli_ok(&node, &["volume", "create", "db", "--size", "64MiB", "--replicas", "2", "--block-size", "4096"]);
     node.target("t", &["db"]);
     // Only sealed segments are encoded.
-    let (mut host, data) = (node.connect("t"), vec![0xA0; 32 * BLOCK]);
+    let data = vec![0xA0; 32 * BLOCK];
+    let mut host = Host::connect_for(&node.host("t"), data.len()).unwrap();
     for lba in (0..48 * MIB / BLOCK as u64).step_by(32) {
-        assert_eq!(host.write(1, lba, &data), Status::SUCCESS);
+        let (status, _) =
+            host.call(io::write(1, lba, 32, false), Data::ToController(data.len() as u32), &data);
+        assert_eq!(status, Status::SUCCESS);
     }
     drop(host);
     node.stop();
