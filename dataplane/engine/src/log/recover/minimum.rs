@@ -20,19 +20,22 @@ impl<C: Chunks> Recovery<'_, C> {
         created
     }
 
-    /// If `visited` would have too few replicas without the lost ones, leaves those valid, and copies it to the
-    /// `working` stores that lack it. The copy must precede the commit of the end: the absent replicas may lack
-    /// the unacknowledged records before that end.
+    /// If `visited` would have too few replicas without the lost ones, leaves those valid. In that case, or if a single
+    /// copy would remain, copies it to the `working` stores that lack it. The copy must precede the commit of the end:
+    /// the absent replicas may lack the unacknowledged records before that end.
     pub async fn retain_minimum(
         &self,
         visited: &mut WalkedSegment,
         working: ReplicaSet,
     ) -> Result<(), RecoverError> {
-        let segments = self.segments;
-        if segments.suffices(visited.members.without(visited.lost)) || self.planted.exclude_below_minimum() {
+        let remaining = visited.members.without(visited.lost);
+        let is_required = !self.segments.suffices(remaining);
+        if (!is_required && remaining.len() > 1) || self.planted.exclude_below_minimum() {
             return Ok(());
         }
-        visited.spared = visited.lost;
+        if is_required {
+            visited.spared = visited.lost;
+        }
         let lacks_chunk = |at: &u8| self.stat(visited.segment, *at).is_none();
         let targets: ReplicaSet = visited.lost.and(working).iter().filter(lacks_chunk).collect();
         if targets.is_empty() || visited.end == 0 {
@@ -40,14 +43,19 @@ impl<C: Chunks> Recovery<'_, C> {
         }
         let contents = match self.read_segment(visited).await {
             // Damage before the start of the replay does not prevent a recovery.
-            Err(_) if visited.entered.offset > 0 => return Ok(()),
+            Err(_) if visited.entered.offset > 0 || !is_required => return Ok(()),
             contents => contents?,
         };
         for replica_index in targets.iter() {
+            let copy = ReplicaSet::single(replica_index);
             match self.rebuild(visited, replica_index, &contents).await {
-                Ok(()) => visited.lost = visited.lost.without(ReplicaSet::single(replica_index)),
+                // The end is still committed, because the former chunk may return with further records.
+                Ok(()) => {
+                    (visited.lost, visited.spared) = (visited.lost.without(copy), visited.spared.with(copy))
+                }
                 // Only an open lane can free space.
                 Err(RecoverError::Full) => {}
+                Err(RecoverError::Store(failed)) if !is_required && failed.error.is_device_error() => {}
                 Err(error) => return Err(error),
             }
         }

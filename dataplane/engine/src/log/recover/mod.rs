@@ -33,7 +33,7 @@
 //! 2. Walk and replay the log (`walk.rs`), and check its end (`end.rs`).
 //! 3. Delete preallocated segments that were never used.
 //! 4. Create the new segment.
-//!    If a segment would be left with too few replicas, copy it first (`minimum.rs`).
+//!    If a segment would be left with too few replicas or only one, copy it first (`minimum.rs`).
 //! 5. Commit the end of each segment that has an unreachable or missing replica. The commit excludes the
 //!    replica, which the open lane rebuilds.
 //! 6. Bring each reachable replica to its segment's end, as `table.rs` decides, and seal it. A rebuilt

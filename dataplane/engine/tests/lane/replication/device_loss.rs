@@ -148,7 +148,7 @@ fn replicas_are_rebuilt_while_failed_devices_remain_in_the_pool() {
 
 #[test]
 fn lane_does_not_open_from_a_stale_device_only() {
-    run(3, |world, env| async move {
+    run(3, |world, _| async move {
         drop(world.format().await);
         world.absent.borrow_mut().insert(2);
         let lane = world.create(&world.stores().await).await;
@@ -157,16 +157,12 @@ fn lane_does_not_open_from_a_stale_device_only() {
         drop(lane);
         let lane = restart(&world, &[1]).await.unwrap();
         write(&lane, volume, 0, 4096, 2).await;
-        // Each recovery excludes the missing replica of the replayed log, which stays invalid when its device
-        // returns. Only the rebuild makes a second copy.
-        rebuild_all(&env, &lane).await;
         drop(lane);
         let rejected = restart(&world, &[0, 2]).await.err();
         assert!(matches!(rejected, Some(LaneError::Unavailable(_))), "{rejected:?}");
         for without in [0, 1, 2] {
             let lane = restart(&world, &[without]).await.unwrap();
             assert_eq!(read(&lane, volume, 0, 4096).await, &filled(4096, 2)[..]);
-            rebuild_all(&env, &lane).await;
         }
     });
 }
