@@ -117,8 +117,8 @@ struct RemoteCall<X: Mesh<M>, M: MeshMessage> {
 enum Step<M> {
     /// Not polled yet.
     Open { volume: VolumeId, issuer: Issuer, operation: Operation },
-    /// Waiting for space in the link.
-    Send { id: CallId, request: Option<M> },
+    /// Waiting for space in the link. The box keeps the futures of all kinds of volume small, which share an enum.
+    Send { id: CallId, request: Box<Option<M>> },
     /// Waiting for the reply.
     Wait { id: CallId },
     /// Completed.
@@ -139,7 +139,12 @@ impl<X: Mesh<M>, M: MeshMessage> Future for RemoteCall<X, M> {
                 unreachable!("matched above")
             };
             let request = VolumeMessage::Request { call, volume, issuer, operation };
-            *step = Step::Send { id: call, request: Some(request.into()) };
+            let mut request = Some(request.into());
+            if client.poll_send(cx, *home, &mut request).is_pending() {
+                *step = Step::Send { id: call, request: Box::new(request) };
+                return Poll::Pending;
+            }
+            *step = Step::Wait { id: call };
         }
         if let Step::Send { id, request } = step {
             ready!(client.poll_send(cx, *home, request));
