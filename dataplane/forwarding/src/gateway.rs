@@ -2,14 +2,16 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::future::{Future, poll_fn};
+use std::pin::Pin;
 use std::rc::Rc;
-use std::task::Poll;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use ashlar_env::reservation::NexusAction;
 use ashlar_env::stripes::PartKey;
 use ashlar_env::sync::PooledDetacher;
 use ashlar_env::timeout::before;
+use ashlar_env::units::BlockRange;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Env, Instant, Volume, VolumeError};
 use ashlar_peer::{CallError, Cause, Client, Outgoing, ReplySpace, ServiceId};
@@ -98,6 +100,11 @@ enum Failure {
 }
 
 type Attempt = Result<Result<Outcome, VolumeError>, Failure>;
+
+/// Returns true if another route could not change the `result` of a [`Way::Sole`].
+fn is_final(result: &Result<Outcome, VolumeError>) -> bool {
+    !matches!(result, Err(VolumeError::Aborted | VolumeError::NotServed | VolumeError::OutOfRange))
+}
 
 /// Interprets the result of a [`Way::Sole`].
 fn sole_attempt(result: Result<Outcome, VolumeError>) -> Attempt {
@@ -213,31 +220,77 @@ impl<E: Env, L: Start> Shared<E, L> {
                 };
                 attempt.await
             };
-            if !matches!(result, Err(VolumeError::Aborted | VolumeError::NotServed | VolumeError::OutOfRange))
-            {
-                return result;
-            }
-            // The abort may have been meant for another operation, whose host retries a path error.
-            if self.aborts.get() != aborts {
-                return Err(VolumeError::NotServed);
-            }
-            Box::pin(Execution::new(self, issuer).run(operation, Some(sole_attempt(result)))).await
+            if is_final(&result) { result } else { self.repeat_sole(issuer, operation, aborts, result).await }
         }
+    }
+
+    /// Repeats an operation whose attempt on a [`Way::Sole`] has ended with `result`. `aborts` is [`Self::aborts`] at
+    /// its start.
+    #[cold]
+    fn repeat_sole(
+        self: Rc<Self>,
+        issuer: Issuer,
+        operation: Operation,
+        aborts: u64,
+        result: Result<Outcome, VolumeError>,
+    ) -> Repetition {
+        // The abort may have been meant for another operation, whose host retries a path error.
+        if self.aborts.get() != aborts {
+            return Box::pin(std::future::ready(Err(VolumeError::NotServed)));
+        }
+        Box::pin(Execution::new(self, issuer).run(operation, Some(sole_attempt(result))))
+    }
+}
+
+type Repetition = Pin<Box<dyn Future<Output = Result<Outcome, VolumeError>>>>;
+
+/// A read on a [`Way::Sole`]. It is never detached, so unlike [`Shared::run_sole`] it needs no pooled box.
+struct SoleRead<E, L, F> {
+    attempt: F,
+    repetition: Option<Repetition>,
+    shared: Rc<Shared<E, L>>,
+    issuer: Issuer,
+    range: BlockRange,
+    aborts: u64,
+}
+
+impl<E: Env, L: Start, F: OperationFuture> Future for SoleRead<E, L, F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let Self { attempt, repetition, shared, issuer, range, aborts } = &mut *self;
+        let repetition = match repetition {
+            Some(repetition) => repetition,
+            None => {
+                let result = ready!(Pin::new(attempt).poll(cx));
+                if is_final(&result) {
+                    return Poll::Ready(result);
+                }
+                let read = Operation::Read { range: *range };
+                repetition.insert(Rc::clone(shared).repeat_sole(*issuer, read, *aborts, result))
+            }
+        };
+        repetition.as_mut().poll(cx)
     }
 }
 
 impl<E: Env, L: Start> Start for Forwarded<E, L> {
     fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, L> {
         let (shared, detach_on_drop) = (Rc::clone(&self.0), !matches!(operation, Operation::Read { .. }));
-        let Shared { env, route, futures, sole_futures, .. } = &*self.0;
-        if matches!(route.borrow().way, Way::Sole(_)) {
-            OneOf::First(sole_futures.start(env, shared.run_sole(issuer, operation), detach_on_drop))
-        } else {
-            OneOf::Second(futures.start(
-                env,
-                Execution::new(shared, issuer).run(operation, None),
-                detach_on_drop,
-            ))
+        let Shared { env, route, futures, sole_futures, aborts, .. } = &*self.0;
+        match (&route.borrow().way, &operation) {
+            (Way::Sole(volume), &Operation::Read { range }) => {
+                let (aborts, attempt) = (aborts.get(), volume.start(issuer, operation));
+                OneOf::First(SoleRead { attempt, repetition: None, shared, issuer, range, aborts })
+            }
+            (Way::Sole(_), _) => {
+                let run = || shared.run_sole(issuer, operation);
+                OneOf::Second(OneOf::First(sole_futures.start(env, run, detach_on_drop)))
+            }
+            _ => {
+                let run = || Execution::new(shared, issuer).run(operation, None);
+                OneOf::Second(OneOf::Second(futures.start(env, run, detach_on_drop)))
+            }
         }
     }
 }

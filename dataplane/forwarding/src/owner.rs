@@ -534,7 +534,7 @@ pub struct Local<E, V> {
 impl<E: Env, V: Volume> Start for Local<E, V> {
     fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
         let Self { shared, served } = self.clone();
-        let run = async move {
+        let run = || async move {
             let session = (None, issuer.session);
             if served.spans_parts(&operation) {
                 let decide = async |ballot: Ballot| {

@@ -139,7 +139,7 @@ impl<E: Env> Guard<E> {
             return Execution::Unchecked { future };
         }
         let guard = Rc::clone(self);
-        let checked = async move {
+        let checked = || async move {
             let result = future.await;
             if guard.lease.wait_until_valid(&guard.env).await { result } else { Err(VolumeError::NotServed) }
         };

@@ -281,25 +281,25 @@ macro_rules! watched {
         match &$this.watch {
             None => Either::Left { future: $operation },
             Some(watch) => {
-                Either::Right { future: Watched::start(watch, $class, || $on_heap(watch, $operation)) }
+                Either::Right { future: Watched::start(watch, $class, || $on_heap(watch, || $operation)) }
             }
         }
     };
 }
 
-fn pooled_read<F: Future + 'static>(watch: &HangWatch, read: F) -> PooledOperation<F> {
+fn pooled_read<F: Future + 'static>(watch: &HangWatch, read: impl FnOnce() -> F) -> PooledOperation<F> {
     watch.reads.start(&watch.spawner, read, false)
 }
 
-fn pooled_write<F: Future + 'static>(watch: &HangWatch, write: F) -> PooledOperation<F> {
+fn pooled_write<F: Future + 'static>(watch: &HangWatch, write: impl FnOnce() -> F) -> PooledOperation<F> {
     if let Some(counters) = watch.counters.get() {
         counters.device_writes.fetch_add(1, Ordering::Relaxed);
     }
     watch.writes.start(&watch.spawner, write, false)
 }
 
-fn boxed<F>(_: &HangWatch, rare: F) -> Pin<Box<F>> {
-    Box::pin(rare)
+fn boxed<F>(_: &HangWatch, rare: impl FnOnce() -> F) -> Pin<Box<F>> {
+    Box::pin(rare())
 }
 
 impl<D: Disk> Disk for WatchedDisk<D> {

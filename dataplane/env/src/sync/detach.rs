@@ -245,22 +245,29 @@ struct Pool<F> {
 }
 
 impl PooledDetacher {
-    /// Wraps `operation`. If `detach_on_drop` is set, dropping the returned future after its first poll
-    /// detaches the operation instead of cancelling it. The first call spawns the background task.
+    /// Wraps the future that `operation` returns. If `detach_on_drop` is set, dropping the returned future after its
+    /// first poll detaches the operation instead of cancelling it. The first call spawns the background task.
+    ///
+    /// The closure lets the compiler build the future in its box. An argument would be copied in full, although most
+    /// of an `async` block is uninitialized until it runs.
     ///
     /// # Panics
     /// If an earlier call on this instance used another type `F`, that is, another `async` block.
-    pub fn start<F>(&self, spawn: &impl Spawn, operation: F, detach_on_drop: bool) -> PooledOperation<F>
-    where
-        F: Future + 'static,
-    {
+    pub fn start<F: Future + 'static>(
+        &self,
+        spawn: &impl Spawn,
+        operation: impl FnOnce() -> F,
+        detach_on_drop: bool,
+    ) -> PooledOperation<F> {
         let pool = self.pool.get_or_init(|| {
             Rc::new(Pool::<F> { idle: RefCell::default(), detacher: Detacher::start(spawn) })
         });
         let pool = Rc::clone(pool).downcast::<Pool<F>>().expect("all operations have the same future type");
         let idle = pool.idle.borrow_mut().pop();
         let mut slot = idle.unwrap_or_else(|| Box::pin(None));
-        slot.as_mut().set(Some(operation));
+        // This also tells the compiler that the assignment runs no destructor.
+        assert!(slot.is_none(), "an idle box is empty");
+        slot.as_mut().set(Some(operation()));
         PooledOperation { slot: Some(slot), pool, detach_on_drop, is_started: false }
     }
 }
@@ -398,12 +405,12 @@ mod tests {
     fn a_pooled_operation_is_detached_only_if_started_and_requested() {
         let (reactor, detacher) = (Reactor::default(), PooledDetacher::default());
         for (number, is_polled, detach_on_drop) in [(1, false, true), (2, true, false), (3, true, true)] {
-            let mut future = detacher.start(&reactor, reactor.operation(number), detach_on_drop);
+            let mut future = detacher.start(&reactor, || reactor.operation(number), detach_on_drop);
             assert!(!is_polled || poll(&mut future).is_pending());
         }
         reactor.run();
         assert_eq!(*reactor.completed.borrow(), [3]);
-        let mut future = detacher.start(&reactor, reactor.operation(4), true);
+        let mut future = detacher.start(&reactor, || reactor.operation(4), true);
         assert_eq!((poll(&mut future), poll(&mut future)), (Poll::Pending, Poll::Ready(4)));
         assert_eq!(future.pool.idle.borrow().len(), 1, "all operations used the same box");
         drop((future, detacher));
@@ -416,7 +423,7 @@ mod tests {
         let (reactor, pooled) = (Reactor::default(), PooledDetacher::default());
         let detacher = Detacher::start(&reactor);
         let start = |number| {
-            let mut future = pooled.start(&reactor, reactor.operation(number), true);
+            let mut future = pooled.start(&reactor, || reactor.operation(number), true);
             assert!(poll(&mut future).is_pending());
             (future, detacher.run(reactor.operation(number)))
         };

@@ -104,6 +104,9 @@ fn operations_wait_while_the_volume_is_reopened() {
         assert!(handle.execute(issuer(1, 1), write(0, data(1, 0))).await.is_ok());
         assert_eq!(volume.operations.take(), 2);
         volume.failures.set(1);
+        assert!(handle.execute(issuer(1, 1), Operation::Read { range: block(0) }).await.is_ok());
+        assert_eq!(volume.operations.take(), 2);
+        volume.failures.set(1);
         let swapped = handle.execute(issuer(1, 1), swap(0, 0, 1)).await;
         assert_eq!((swapped.err(), volume.operations.take()), (Some(VolumeError::NotServed), 1));
 

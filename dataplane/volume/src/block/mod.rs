@@ -211,7 +211,7 @@ impl<E: Env, D: Disk, S: ReservationStore> BlockVolume<E, D, S> {
     /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
     pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, D, S> {
         let detach_on_drop = !matches!(operation, Operation::Read { .. });
-        let run = Rc::clone(&self.inner).run(issuer, operation);
+        let run = || Rc::clone(&self.inner).run(issuer, operation);
         self.inner.detacher.start(&self.inner.env, run, detach_on_drop)
     }
 

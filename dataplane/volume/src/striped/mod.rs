@@ -148,7 +148,7 @@ impl<E: Env, V: Start> Start for Striped<E, V> {
             return OneOf::First(part.start(issuer, operation));
         }
         let detach_on_drop = !matches!(operation, Operation::Read { .. });
-        let run = Split::new(Rc::clone(&self.inner), issuer).run(operation);
+        let run = || Split::new(Rc::clone(&self.inner), issuer).run(operation);
         OneOf::Second(self.inner.detacher.start(&self.inner.env, run, detach_on_drop))
     }
 }

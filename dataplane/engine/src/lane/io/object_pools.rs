@@ -20,14 +20,16 @@ pub struct FuturePool {
 }
 
 impl FuturePool {
-    /// Moves `future` into a pooled slot, which returns to the pool when the future completes or is dropped.
-    pub fn store_future<F: Future + 'static>(self: &Rc<Self>, future: F) -> PooledFuture<F> {
+    /// Builds a future in a pooled slot, which returns to the pool when the future completes or is dropped. The closure
+    /// saves a copy of the future.
+    pub fn store_future<F: Future + 'static>(self: &Rc<Self>, future: impl FnOnce() -> F) -> PooledFuture<F> {
         let free = self.free.borrow_mut().pop();
         let mut slot = match free.map(<Box<dyn Any>>::downcast::<FutureSlot<F>>) {
             Some(Ok(slot)) => slot,
             _ => Box::new(Box::pin(None)),
         };
-        (*slot).as_mut().set(Some(future));
+        assert!(slot.is_none(), "a free slot is empty");
+        (*slot).as_mut().set(Some(future()));
         PooledFuture { slot: Some(slot), pool: Rc::clone(self) }
     }
 }
@@ -153,7 +155,7 @@ mod tests {
         let tracked = Rc::new(());
         let run = |waits: bool| {
             let tracked = Rc::clone(&tracked);
-            pool.store_future(async move {
+            pool.store_future(|| async move {
                 if waits {
                     std::future::pending::<()>().await;
                 }
@@ -168,7 +170,7 @@ mod tests {
         assert_eq!((pool.free.borrow().len(), Rc::strong_count(&tracked)), (0, 2));
         drop(dropped);
         assert_eq!((pool.free.borrow().len(), Rc::strong_count(&tracked)), (1, 1));
-        drop(pool.store_future(async { 'o' }));
+        drop(pool.store_future(|| async { 'o' }));
         assert_eq!(pool.free.borrow().len(), 1, "a slot of another type replaces it");
     }
 

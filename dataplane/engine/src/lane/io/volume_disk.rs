@@ -104,7 +104,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
             None => None,
         };
         let (lane, pool) = (Rc::clone(lane), &lane.pools.direct_reads);
-        MaybeReady::Pending(pool.store_future(async move {
+        MaybeReady::Pending(pool.store_future(|| async move {
             let buf = match direct {
                 None => buf,
                 Some(direct) => match lane.fetcher.read_direct(direct, buf).await {
@@ -114,7 +114,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
                 },
             };
             let pool = Rc::clone(&lane.pools.reads);
-            let read = async move {
+            let read = || async move {
                 let read = lane.reader.read_bytes(volume, start, buf).await;
                 lane.base.check_owner().and(read).map_err(|error| lane.base.host_error(error))
             };
@@ -131,7 +131,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
         let (lane, volume) = (Rc::clone(&self.lane.0), self.volume);
         let checked = self.check(start, data.len() as u64);
         let may_split = data.len() > atomic_bytes(self.block_bytes) as usize && lane.encoder.code().is_some();
-        let write = async move {
+        let write = || async move {
             checked.map_err(disk_error)?;
             let written = match may_split {
                 true => Box::pin(lane.writer.write_halves(volume, start, data)).await,
