@@ -108,6 +108,8 @@ fn missing_replica_is_tolerated_and_its_stale_data_is_ignored() {
     assert_eq!(node.client.status().unwrap().health, Health::Degraded);
     let (_, output) = node.cli(&["group", "list"]);
     assert!(output.contains("degraded"), "{output}");
+    let (code, output) = node.cli(&["group", "set", "db", "--replicas", "1", "--yes"]);
+    assert!(code != 0 && output.contains("a device is missing"), "{output}");
     load_and_kill(&mut fixture, node);
     let node = fixture.start();
     fixture.verify(&node);

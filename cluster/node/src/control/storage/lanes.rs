@@ -277,6 +277,15 @@ impl<P: Platform> GroupLanes<P> {
     /// # Errors
     /// If the close is bound to fail, or the replicas that `mode` retains are not known to be intact.
     pub async fn prepare_close(&self, id: GroupId, mode: CloseMode) -> Result<(), Reason> {
+        if mode == CloseMode::CompleteOn(1) {
+            let lacks_device = self.on_lanes(id, async |lane| lane.first_store_lacks_device().await);
+            if lacks_device.await?.contains(&Some(true)) {
+                let cause =
+                    "a device is missing, and a group with 1 replica opens only with all devices of its node";
+                return Err(Reason::new(ApiErrorKind::Conflict, cause)
+                    .hint("first reconnect the device, or give it up with `ashlar device remove --force`"));
+            }
+        }
         let is_complete = self.on_lanes(id, async move |lane| {
             let _ = lane.prepare_close().await;
             !matches!(mode, CloseMode::CompleteOn(replicas) if !lane.is_complete_on(replicas.into()))

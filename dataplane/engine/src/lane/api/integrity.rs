@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_env::Env;
 
-use crate::chunks::{ChunkStat, Chunks};
+use crate::chunks::{ChunkStat, Chunks, Inventory};
 use crate::lane::integrity::budget::RebuildBudget;
 use crate::lane::integrity::health::ReplicationStatus;
 use crate::lane::integrity::offline_check::{CheckReport, MapReport};
@@ -112,6 +112,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Sets the number of replicas that new data must have, clamped to the number of stores.
     pub fn set_min_replicas(&self, count: u8) {
         self.0.base.log().set_min_replicas(count);
+    }
+
+    /// Returns true if the first store reports that a device is missing. The lane could not open on that store alone.
+    pub async fn first_store_lacks_device(&self) -> bool {
+        let (segments, key) = (&self.0.base.segments, self.0.base.id.key);
+        segments.with_timeout(segments.store(0).refresh_listing(key)).await == Ok(Inventory::Partial)
     }
 
     /// Returns true if each of the first `count` stores has a healthy replica of every segment, so that the
