@@ -75,7 +75,7 @@ pub(crate) struct Set {
     /// Compression of future writes: zstd compresses better than lz4, but uses more CPU for writes and reads
     #[arg(long, value_name = "ALGORITHM", value_parser = compression_parser())]
     compress: Option<Compression>,
-    /// Number of replicas, each on a different node; new ones are filled in the background
+    /// Number of replicas, each in its own failure domain; new ones are filled in the background
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=4))]
     replicas: Option<u8>,
     /// Convert to an erasure code with K data and M parity shards, such as 4+2, in the background; --replicas
@@ -85,7 +85,7 @@ pub(crate) struct Set {
     /// Writes wait while fewer replicas than this accept them; returns to its default if only --replicas changes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=4))]
     min_replicas: Option<u8>,
-    /// The unit of failure that no two replicas have in common: node, or a node label such as rack
+    /// The unit of failure that no two replicas have in common: device, node, or a node label such as rack
     #[arg(long, value_name = "DOMAIN")]
     failure_domain: Option<String>,
     /// Join this dedup domain; existing data is deduplicated in the background. A group cannot leave its domain

@@ -134,7 +134,10 @@ impl Placer<'_> {
         }
         let kept = after.replica_nodes.len();
         let staying = self.staying_indexes(after);
-        if staying.len() < kept && group.is_moving() {
+        // Without this exception, a spread whose only destination has died could neither end nor be undone.
+        let is_reversal = !after.spans_nodes()
+            && group.holders.iter().chain(&group.draining_shards).all(|it| it.node == group.owner);
+        if staying.len() < kept && group.is_moving() && !is_reversal {
             return Err(unavailable("its replicas would have to move, and an earlier move has not ended")
                 .hint("retry when `ashlar group show` lists no draining node"));
         }
@@ -149,7 +152,13 @@ impl Placer<'_> {
             }
             self.add_replica_nodes(&mut nodes, replicas, &after.failure_domain, Some(&leaving), is_up)?;
         } else {
-            let node = self.sole_node(after);
+            let node = after.owner;
+            if group.spans_nodes() && self.membership.is_leaving(node) {
+                let name = self.membership.node_name(node);
+                let cause = format!("its owner, node {name}, is draining or in maintenance");
+                return Err(Reason::new(ApiErrorKind::Conflict, cause)
+                    .hint("first choose the node that is to store it, with `ashlar group move`"));
+            }
             if staying.len() < replicas.into()
                 && self.tombstones.contains(&node, &Tombstone::of_replicas(group))
             {
@@ -161,6 +170,9 @@ impl Placer<'_> {
         }
         let others = (0..replicas.into()).filter(|index| !staying.contains(index));
         for (index, &node) in others.zip(&nodes[staying.len()..]) {
+            if !after.writable_nodes(index).all(is_up) {
+                after.usage.incomplete |= 1 << index;
+            }
             match index < kept {
                 true if is_up(node) => after.relocate(index, node, self.catalog.replica_bytes(group)),
                 true => return Err(unavailable(format!("node {} is down", self.membership.node_name(node)))),
@@ -170,17 +182,11 @@ impl Placer<'_> {
         self.check_holders(after)
     }
 
-    /// Returns the node that stores all of `group` under the failure domain `device`.
-    fn sole_node(&self, group: &Group) -> NodeId {
-        if group.replica_nodes.contains(&group.owner) { group.owner } else { group.replica_nodes[0] }
-    }
-
     /// Returns the replica indexes whose nodes suit the failure domain of `group`. That of the owner has precedence.
     fn staying_indexes(&self, group: &Group) -> Vec<usize> {
         let mut indexes: Vec<_> = (0..group.replica_nodes.len()).collect();
         if !group.spans_nodes() {
-            let node = self.sole_node(group);
-            indexes.retain(|index| group.writable_nodes(*index).all(|other| other == node));
+            indexes.retain(|index| group.writable_nodes(*index).all(|node| node == group.owner));
             return indexes;
         }
         indexes.sort_by_key(|index| group.replica_nodes[*index] != group.owner);

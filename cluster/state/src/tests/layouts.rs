@@ -93,6 +93,38 @@ fn group_gathers_on_its_owner_and_then_stays_there() {
 }
 
 #[test]
+fn group_gathers_on_an_owner_whose_replica_is_dropped() {
+    let mut state = cluster("1");
+    perform(&mut state, N1, set("node", "3"));
+    assert!(state.complete_rebuilds());
+    perform(&mut state, N1, Action::MoveGroup { group: name("db"), to: N3 });
+    perform(&mut state, N3, set("device", "1"));
+    let group = db(&state);
+    assert_eq!(
+        (group.owner, &group.replica_nodes[..], draining(&group.holders)),
+        (N3, &[N3][..], vec![(N1, 0)])
+    );
+}
+
+#[test]
+fn group_does_not_gather_on_a_draining_node() {
+    let mut state = cluster("1");
+    perform(&mut state, N1, set("node", "3"));
+    perform(&mut state, N1, Action::DrainNode { node: N1, draining: true });
+    assert!(refusal(&mut state, set("device", "")).contains("node n1, is draining"));
+}
+
+#[test]
+fn a_spread_can_be_reversed_after_its_destination_has_died() {
+    let mut state = cluster("2");
+    perform(&mut state, N1, set("node", ""));
+    state.end_incarnation(N2);
+    perform(&mut state, N1, set("device", ""));
+    let group = db(&state);
+    assert_eq!((&group.replica_nodes[..], draining(&group.holders)), (&[N1, N1][..], vec![(N2, 1)]));
+}
+
+#[test]
 fn replica_count_on_one_node_follows_its_devices() {
     let mut state = cluster("1");
     assert!(refusal(&mut state, set("device", "4")).contains("4 requested, 3 available"));
