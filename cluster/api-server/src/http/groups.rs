@@ -97,7 +97,8 @@ async fn update(
         failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
     };
     let state = control.state();
-    let may_convert = request.replicas.is_some() || request.erasure_code.is_some();
+    let may_convert =
+        request.replicas.is_some() || request.erasure_code.is_some() || request.failure_domain.is_some();
     if let Some(id) = state.groups().get(&group).filter(|_| may_convert).map(|group| group.id) {
         let live = report(&control, &state, Scope::Objects { volumes: Vec::new(), groups: vec![id] }).await;
         check_conversion_space(&state, &live, &action).map_err(|reason| reason.into_error(what.clone()))?;

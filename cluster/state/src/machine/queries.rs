@@ -504,8 +504,8 @@ impl State {
         self.placer().is_deleting_replica_of(group)
     }
 
-    /// Checks that `group` fits with the requested replica count or erasure code, on any of the storage nodes. Only a
-    /// conversion to, from or between erasure codes is checked.
+    /// Checks that `group` fits with the requested replica count, erasure code and failure domain, on any of the storage
+    /// nodes. A change that only drops replicas always fits.
     ///
     /// # Errors
     /// If it would fill nodes beyond [`FULL_PERCENT`](crate::FULL_PERCENT). The error has the space that is needed and

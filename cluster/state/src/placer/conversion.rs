@@ -18,8 +18,8 @@ pub struct MeasuredSpace {
 }
 
 impl Placer<'_> {
-    /// Checks that `group` fits with the requested replica count or erasure code, on any of the storage nodes. Only a
-    /// conversion to, from or between erasure codes is checked.
+    /// Checks that `group` fits with the requested replica count, erasure code and failure domain, on any of the storage
+    /// nodes. A change that only drops replicas always fits.
     ///
     /// # Errors
     /// If it would fill nodes beyond [`FULL_PERCENT`]. The error has the space that is needed and available.
@@ -32,7 +32,9 @@ impl Placer<'_> {
         space: MeasuredSpace,
     ) -> Result<(), Reason> {
         let (policy, domain) = self.requested_layout(group, replicas, code, domain)?;
-        if policy.erasure_code == group.policy.erasure_code {
+        if (policy.erasure_code, &domain) == (group.policy.erasure_code, &group.failure_domain)
+            && policy.replicas <= group.policy.replicas
+        {
             return Ok(());
         }
         let data_shards = policy.erasure_code.map_or(1, ErasureCode::data);

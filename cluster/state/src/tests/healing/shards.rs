@@ -96,6 +96,15 @@ fn a_conversion_that_cannot_fit_is_refused_with_the_numbers() {
 }
 
 #[test]
+fn a_further_replica_that_cannot_fit_is_refused() {
+    let mut world = World::of(&[100, 100, 10]);
+    world.create(N1, "db", ("node", 2), 0);
+    world.report("db", GroupUsage { bytes: 40 * GIB, ..GroupUsage::default() });
+    assert!(fit(&world, 40, Some(3), None).unwrap_err().contains("3 replicas of 40960 MiB"));
+    assert_eq!((fit(&world, 4, Some(3), None), fit(&world, 400, Some(1), None)), (Ok(()), Ok(())));
+}
+
+#[test]
 fn a_conversion_may_relieve_full_nodes() {
     let mut world = World::of(&[100, 100, 100, 10]);
     world.create(N1, "db", ("node", 3), 0);
