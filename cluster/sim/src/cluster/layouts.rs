@@ -140,3 +140,28 @@ pub fn health_while_spreading(test: &str, seed: u64) -> Measured {
         Duration::ZERO
     })
 }
+
+/// Spreads a mirrored group, loses the only destination, and gathers the group again.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn reversed_spread(test: &str, seed: u64) -> Measured {
+    run_adjusted(test, seed, 3, Planted::default(), with_three_devices, async |script| {
+        script.fill(&script.owner(), 200).await;
+        change(script, ("device", "2")).await;
+        await_rest(script).await;
+        let others = script.all_but(&[script.owner()]);
+        let node = others[0].state().expect("the node is up").local_node();
+        script.submit(Action::DrainNode { node, draining: true }).await;
+        change(script, ("node", "2")).await;
+        others[1].crash(Crash::Power);
+        script.fill(&script.owner(), 20).await;
+        change(script, ("device", "2")).await;
+        script.bed.in_time("the move", script.bed.wait_until(|| !script.group().is_moving())).await;
+        script.submit(Action::DrainNode { node, draining: false }).await;
+        others[1].start();
+        await_rest(script).await;
+        check_redundancy(script).await;
+        Duration::ZERO
+    })
+}

@@ -63,3 +63,8 @@ fn lifecycle_interrupted_change_of_the_failure_domain_loses_nothing() {
 fn lifecycle_health_waits_for_the_new_failure_domain() {
     assert_within(Duration::MAX, |seed| layouts::health_while_spreading("lifecycle_health_waits", seed));
 }
+
+#[test]
+fn lifecycle_spread_is_reversed_without_its_destination() {
+    assert_within(Duration::MAX, |seed| layouts::reversed_spread("lifecycle_spread_is_reversed", seed));
+}
