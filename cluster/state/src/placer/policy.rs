@@ -5,7 +5,7 @@ use crate::error::unavailable;
 use crate::model::storage::erasure::{requested_replicas, thick_conflict};
 use crate::model::storage::group::{avoids_single_copy, check_replica_counts, default_min_replicas};
 use crate::{ApiErrorKind, Compression, ErasureCode, FailureDomain, Group, Name, Policy, Reason};
-use crate::{Holder, MoveCause, NodeId, Tombstone};
+use crate::{Holder, MoveCause, Tombstone};
 
 /// How a group gets another policy.
 pub(crate) enum PolicyChange {
