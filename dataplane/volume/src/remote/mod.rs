@@ -111,14 +111,13 @@ impl<X: Mesh<M>, M: MeshMessage> Volume for Remote<X, M> {
 struct RemoteCall<X: Mesh<M>, M: MeshMessage> {
     client: Rc<Client<X, M>>,
     home: ReactorId,
-    step: Step<M>,
+    step: Step,
 }
 
-enum Step<M> {
-    /// Not polled yet.
+/// No step holds a message, which would enlarge the futures of all kinds of volume: they share an enum.
+enum Step {
+    /// Not sent yet.
     Open { volume: VolumeId, issuer: Issuer, operation: Operation },
-    /// Waiting for space in the link. The box keeps the futures of all kinds of volume small, which share an enum.
-    Send { id: CallId, request: Box<Option<M>> },
     /// Waiting for the reply.
     Wait { id: CallId },
     /// Completed.
@@ -133,22 +132,21 @@ impl<X: Mesh<M>, M: MeshMessage> Future for RemoteCall<X, M> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { client, home, step } = &mut *self;
-        if let Step::Open { .. } = step {
+        while let Step::Open { .. } = step {
             let call = client.calls.open();
-            let Step::Open { volume, issuer, operation } = std::mem::replace(step, Step::Done) else {
+            let Step::Open { volume, issuer, operation } = std::mem::replace(step, Step::Wait { id: call })
+            else {
                 unreachable!("matched above")
             };
             let request = VolumeMessage::Request { call, volume, issuer, operation };
-            let mut request = Some(request.into());
-            if client.poll_send(cx, *home, &mut request).is_pending() {
-                *step = Step::Send { id: call, request: Box::new(request) };
-                return Poll::Pending;
+            if let Err(unsent) = client.mesh().try_send(*home, request.into()) {
+                let Ok(VolumeMessage::Request { operation, .. }) = unsent.try_into() else {
+                    unreachable!("the link returns the same message")
+                };
+                client.calls.cancel(call);
+                *step = Step::Open { volume, issuer, operation };
+                ready!(client.mesh().poll_capacity(cx, *home));
             }
-            *step = Step::Wait { id: call };
-        }
-        if let Step::Send { id, request } = step {
-            ready!(client.poll_send(cx, *home, request));
-            *step = Step::Wait { id: *id };
         }
         let Step::Wait { id } = step else { panic!("polled after completion") };
         let result = ready!(client.calls.poll_result(cx, *id));
@@ -159,10 +157,8 @@ impl<X: Mesh<M>, M: MeshMessage> Future for RemoteCall<X, M> {
 
 impl<X: Mesh<M>, M: MeshMessage> Drop for RemoteCall<X, M> {
     fn drop(&mut self) {
-        match self.step {
-            Step::Send { id, .. } => self.client.calls.cancel(id),
-            Step::Wait { id } => self.client.calls.abandon(id),
-            Step::Open { .. } | Step::Done => {}
+        if let Step::Wait { id } = self.step {
+            self.client.calls.abandon(id);
         }
     }
 }
