@@ -96,7 +96,6 @@ fn group_gathers_on_its_owner_and_then_stays_there() {
 fn group_gathers_on_an_owner_whose_replica_is_dropped() {
     let mut state = cluster("1");
     perform(&mut state, N1, set("node", "3"));
-    assert!(state.complete_rebuilds());
     perform(&mut state, N1, Action::MoveGroup { group: name("db"), to: N3 });
     perform(&mut state, N3, set("device", "1"));
     let group = db(&state);

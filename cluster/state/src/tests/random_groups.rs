@@ -143,7 +143,7 @@ impl Bench {
         let (other, index) = (NodeId(1 + self.pick(NODES)), self.pick(3) as u8);
         let erasure_code = ["2+1", "2+2", "3+1", "", "", ""][self.pick(6) as usize].parse().ok();
         let count = count.filter(|_| erasure_code.is_none());
-        match self.pick(36) {
+        match self.pick(37) {
             0..=3 => Action::CreateVolume(NewVolume {
                 id: VolumeId(Uuid::from_u128(self.number().into())),
                 replicas: count.filter(|_| self.pick(3) == 0),
@@ -195,6 +195,14 @@ impl Bench {
                 Action::ReplaceShard { group, from: other, to: node, cause }
             }
             35 => Action::ReleaseShards { group, indexes: self.pick(16) as u32 },
+            36 => Action::SetGroupPolicy {
+                group,
+                compression: None,
+                replicas: None,
+                erasure_code: None,
+                min_replicas: None,
+                failure_domain: Some(if index == 0 { FailureDomain::Device } else { FailureDomain::Node }),
+            },
             _ => Action::ReplaceNode { node },
         }
     }
