@@ -4,10 +4,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::rc::{Rc, Weak};
-use std::task::{Context, Poll, ready};
 
 use ashlar_env::VolumeError;
-use ashlar_env::mesh::{Mesh, ReactorId};
+use ashlar_env::mesh::Mesh;
 use ashlar_env::sync::CallTable;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Outcome, VolumeInfo};
@@ -53,16 +52,5 @@ impl<X: Mesh<M>, M: Send + 'static> Client<X, M> {
             cell.set(info);
         }
         cell.is_some()
-    }
-
-    /// Sends the message in `unsent`; waits while the link is full.
-    pub(super) fn poll_send(&self, cx: &mut Context<'_>, to: ReactorId, unsent: &mut Option<M>) -> Poll<()> {
-        while let Some(message) = unsent.take() {
-            if let Err(back) = self.mesh.try_send(to, message) {
-                *unsent = Some(back);
-                ready!(self.mesh.poll_capacity(cx, to));
-            }
-        }
-        Poll::Ready(())
     }
 }
