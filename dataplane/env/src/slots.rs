@@ -160,12 +160,23 @@ impl<F: Future> Slots<F> {
     /// # Errors
     /// Returns the future if all slots are in use.
     pub fn insert(&mut self, future: F) -> Result<SlotId, F> {
-        let Some(id) = self.table.occupy() else { return Err(future) };
+        if self.is_full() { Err(future) } else { Ok(self.insert_with(|| future)) }
+    }
+
+    /// Like [`Self::insert`], but lets the compiler build the future in its slot, which saves a copy.
+    ///
+    /// # Panics
+    /// If all slots are in use.
+    pub fn insert_with(&mut self, future: impl FnOnce() -> F) -> SlotId {
+        let id = self.table.occupy().expect("a slot is free");
         if id.index() == self.futures.len() {
             self.futures.push(Box::pin(None));
         }
-        self.futures[id.index()].set(Some(future));
-        Ok(id)
+        let slot = &mut self.futures[id.index()];
+        // This also tells the compiler that the assignment runs no destructor.
+        assert!(slot.is_none(), "a free slot is empty");
+        slot.set(Some(future()));
+        id
     }
 
     /// Polls one future and frees its slot if it is ready. Called right after [`Self::insert`], it lets an

@@ -254,10 +254,8 @@ impl<V: Volume> Commands<V> {
                     return self.end(owner, finish.completion(Ok(outcome)), link);
                 }
                 let owner = InFlight { id, finish: Some(finish), kind, counter, started_at };
-                let future = execute(&volume, issuer, operation);
-                let Ok(slot) = link.slots.insert(future) else {
-                    unreachable!("there is a slot for every task")
-                };
+                // There is a slot for every task.
+                let slot = link.slots.insert_with(|| execute(&volume, issuer, operation));
                 put(&mut self.in_flight, slot, owner);
                 if let Poll::Ready(result) = link.slots.poll_one(slot, link.cx) {
                     self.operation_completed(slot, result, link);

@@ -68,9 +68,9 @@ enum InFlight {
 }
 
 /// A started operation: either already complete or in flight.
-enum Started<F> {
+enum Started {
     Completed(Outcome),
-    InFlight(F),
+    InFlight(SlotId),
 }
 
 /// Returns the transfer length in bytes of a Read, or 0 for any other command.
@@ -271,12 +271,14 @@ impl<V: Volume> IoQueue<V> {
             export.counter.record_start(&operation);
             Ok(match export.volume.try_execute(self.issuer, &operation) {
                 Some(outcome) => Started::Completed(outcome),
-                None => Started::InFlight(execute(&export.volume, self.issuer, operation)),
+                None => Started::InFlight(
+                    link.slots.insert_with(|| execute(&export.volume, self.issuer, operation)),
+                ),
             })
         });
         match result.flatten() {
             Ok(Started::Completed(outcome)) => self.finish(slot, Ok(outcome), Duration::ZERO, link),
-            Ok(Started::InFlight(future)) => self.start(InFlight::Single(slot), future, link),
+            Ok(Started::InFlight(id)) => self.start(InFlight::Single(slot), id, link),
             Err(status) => self.complete(slot, status, link),
         }
     }
@@ -317,10 +319,12 @@ impl<V: Volume> IoQueue<V> {
             };
             let fused = Operation::CompareAndWrite { range, expected, data, durability };
             export.counter.record_start(&fused);
-            Ok(execute(&export.volume, self.issuer, self.force_fua_if_uncached(fused)))
+            Ok(link
+                .slots
+                .insert_with(|| execute(&export.volume, self.issuer, self.force_fua_if_uncached(fused))))
         });
         match result.flatten() {
-            Ok(future) => self.start(InFlight::Pair(first, second), future, link),
+            Ok(id) => self.start(InFlight::Pair(first, second), id, link),
             Err(status) => {
                 self.complete(first, status, link);
                 self.complete(second, Status::ABORTED_FAILED_FUSED, link);
@@ -328,15 +332,13 @@ impl<V: Volume> IoQueue<V> {
         }
     }
 
+    /// Polls the new operation in slot `id` for the first time. There are as many slots as queue entries.
     fn start<F: Future<Output = OperationResult>>(
         &mut self,
         owner: InFlight,
-        future: F,
+        id: SlotId,
         link: &mut ConnectionContext<'_, '_, '_, F>,
     ) {
-        let Ok(id) = link.slots.insert(future) else {
-            unreachable!("there are as many slots as queue entries")
-        };
         self.in_flight[id.index()] = (owner, link.now);
         self.reading_bytes += in_flight_read_bytes(owner, link.transport);
         if let Poll::Ready(result) = link.slots.poll_one(id, link.cx) {
