@@ -131,7 +131,7 @@ impl<V: Volume> Commands<V> {
         &mut self,
         id: TaskId,
         link: &mut ConnectionContext<'_, '_, '_, F>,
-        execute: &impl Fn(&V, Issuer, Operation) -> F,
+        execute: &impl Fn(V, Issuer, Operation) -> F,
     ) {
         let units = self.export.units.borrow();
         let request = link.session.request(id);
@@ -152,7 +152,7 @@ impl<V: Volume> Commands<V> {
         id: TaskId,
         data: Data,
         link: &mut ConnectionContext<'_, '_, '_, F>,
-        execute: &impl Fn(&V, Issuer, Operation) -> F,
+        execute: &impl Fn(V, Issuer, Operation) -> F,
     ) {
         let request = link.session.request(id);
         let first = request.attribute == Attribute::HeadOfQueue;
@@ -188,7 +188,7 @@ impl<V: Volume> Commands<V> {
     pub fn start_deferred<F: Future<Output = OperationResult>>(
         &mut self,
         link: &mut ConnectionContext<'_, '_, '_, F>,
-        execute: &impl Fn(&V, Issuer, Operation) -> F,
+        execute: &impl Fn(V, Issuer, Operation) -> F,
         slice: &mut TimeSlice,
     ) -> bool {
         let mut any = self.complete_aborted(link);
@@ -221,7 +221,7 @@ impl<V: Volume> Commands<V> {
         id: TaskId,
         data: Data,
         link: &mut ConnectionContext<'_, '_, '_, F>,
-        execute: &impl Fn(&V, Issuer, Operation) -> F,
+        execute: &impl Fn(V, Issuer, Operation) -> F,
     ) {
         if let Some(completion) = link.session.aborted_completion(id) {
             return link.session.complete(id, completion, link.now);
@@ -255,7 +255,7 @@ impl<V: Volume> Commands<V> {
                 }
                 let owner = InFlight { id, finish: Some(finish), kind, counter, started_at };
                 // There is a slot for every task.
-                let slot = link.slots.insert_with(|| execute(&volume, issuer, operation));
+                let slot = link.slots.insert_with(|| execute(volume, issuer, operation));
                 put(&mut self.in_flight, slot, owner);
                 if let Poll::Ready(result) = link.slots.poll_one(slot, link.cx) {
                     self.operation_completed(slot, result, link);

@@ -100,9 +100,8 @@ where
         timer: Timer::default(),
         slots: Slots::new(tasks),
         longs: Slots::new(tasks),
-        execute: |volume: &V, issuer: Issuer, operation: Operation| {
-            let volume = volume.clone();
-            async move { volume.execute(issuer, operation).await }
+        execute: |volume: V, issuer: Issuer, operation: Operation| async move {
+            volume.execute(issuer, operation).await
         },
     };
     poll_fn(|cx| connection.poll(cx, &mut socket)).await;
@@ -214,7 +213,7 @@ where
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
     F: Future<Output = OperationResult>,
-    G: Fn(&V, Issuer, Operation) -> F,
+    G: Fn(V, Issuer, Operation) -> F,
 {
     type Protocol = Session;
 
@@ -335,7 +334,7 @@ where
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
     F: Future<Output = OperationResult>,
-    G: Fn(&V, Issuer, Operation) -> F,
+    G: Fn(V, Issuer, Operation) -> F,
 {
     /// Runs one time slice. Returns `Ready` when the connection has closed.
     fn poll(&mut self, cx: &mut Context<'_>, socket: &mut Socket<E, SEND_SLICES_MAX>) -> Poll<()> {
