@@ -61,6 +61,10 @@ impl<E, V> Limited<E, V> {
             std::mem::replace(&mut self.access, renewed).is_withdrawn.set(true);
         }
     }
+
+    fn refuses(&self, operation: &Operation) -> bool {
+        self.access.is_withdrawn.get() && operation.is_write()
+    }
 }
 
 impl<E: Env, V: Start> Start for Limited<E, V> {
@@ -72,11 +76,12 @@ impl<E: Env, V: Start> Start for Limited<E, V> {
             None
         };
         let begin = move |limited: &Self, operation: Operation| {
-            let is_withdrawn = limited.access.is_withdrawn.get() && operation.is_write();
-            (!is_withdrawn).then(|| limited.volume.start(issuer, operation))
+            (!limited.refuses(&operation)).then(|| limited.volume.start(issuer, operation))
         };
         let step = match wait {
-            None => begin(self, operation).map_or(Step::Withdrawn, Step::Running),
+            None if self.refuses(&operation) => Step::Withdrawn,
+            // Not through `begin`, whose result would be copied.
+            None => Step::Running(self.volume.start(issuer, operation)),
             Some(wait) => Step::Queued(wait, Some((self.clone(), operation))),
         };
         Throttled { step, begin }
