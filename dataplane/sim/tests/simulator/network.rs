@@ -11,7 +11,7 @@ use ashlar_env::net::NetError;
 use ashlar_env::timeout::within;
 use ashlar_env::{Clock, Listener, Net, Stream};
 use ashlar_sim::conformance::{Signal, fill, first_difference, receive, send_all, sleep};
-use ashlar_sim::{Control, Crash, NodeId, Profile, Rate, Sim, SimEnv, SimStream};
+use ashlar_sim::{Control, Crash, LinkFault, NodeId, Profile, Rate, Sim, SimEnv, SimStream};
 
 const PORT: u16 = 4420;
 
@@ -88,6 +88,24 @@ fn resets_occur_in_mid_stream() {
         run(&bed.sim);
         assert!(bed.sim.marks().count("net: reset in mid-stream") > 0);
     }
+}
+
+#[test]
+fn a_crawling_link_takes_few_steps_per_segment() {
+    const SEGMENTS: usize = 1000;
+    let bed = fixture(0, |_| {});
+    let to = address(bed.server);
+    bed.control.set_link_fault(bed.host, bed.server, Some(LinkFault::Crawls { bytes_per_second: 100 }));
+    bed.sim.spawn_on(bed.server, 0, |env| serve_each(env, drain));
+    bed.sim.goal_on(bed.host, 0, move |env| async move {
+        let stream = env.connect(to).await.expect("a connection");
+        for _ in 0..SEGMENTS {
+            poll_fn(|cx| stream.poll_send(cx, &[IoSlice::new(&[7])])).await.expect("one byte is sent");
+        }
+        sleep(&env, Duration::from_secs(20)).await;
+    });
+    let steps = bed.sim.run().unwrap_or_else(|failure| panic!("{failure}")).steps as usize;
+    assert!((SEGMENTS..10 * SEGMENTS).contains(&steps), "{steps} steps");
 }
 
 #[test]

@@ -68,6 +68,8 @@ pub(crate) struct Pipe {
     pub arrived: VecDeque<u8>,
     pub last_due: u64,
     pub stalled_until: u64,
+    /// The end of the last stall for which a delivery has been scheduled.
+    pub resumes_at: u64,
     /// The time at which delivery started to fail.
     pub stuck_since: Option<u64>,
     pub fin_sent: bool,
@@ -171,12 +173,14 @@ fn deliver(world: &Rc<World>, id: ConnId, side: Side) {
     let conn = net.conn(id).expect("the connection was just looked up");
     loop {
         let [near, far] = if side == 0 { [0, 1] } else { [1, 0] };
-        let pipe = &conn.ends[near].out;
+        let pipe = &mut conn.ends[near].out;
         let Some((_, segment)) = pipe.in_flight.front().filter(|(due, _)| *due <= now) else { return };
         let is_too_large = matches!(fault, Some(LinkFault::DropsAbove { bytes }) if segment.len() > bytes);
         if pipe.stalled_until > now {
-            let wait = pipe.stalled_until - now;
-            world.after(wait, move |world| deliver(world, id, side));
+            // One event resumes the pipe. With one for each segment, a crawling link would take quadratic time.
+            if std::mem::replace(&mut pipe.resumes_at, pipe.stalled_until) != pipe.stalled_until {
+                world.after(pipe.stalled_until - now, move |world| deliver(world, id, side));
+            }
             return;
         }
         let silent = conn.ends[far].state == SocketState::PoweredOff && !world.nodes.borrow().get(to).alive;
