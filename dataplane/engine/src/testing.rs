@@ -254,7 +254,9 @@ impl<E: Env> MemoryStore<E> {
             store.simulate_latency().await;
             let inner = &store.medium.inner;
             let faults = inner.faults.get();
-            let done = if faults.failed || faults.gone {
+            let done = if faults.gone {
+                Err(StoreError::Disk(DiskError::Gone))
+            } else if faults.failed {
                 Err(Self::disk_error("an earlier write failed"))
             } else {
                 change(&mut inner.state.borrow_mut(), inner)

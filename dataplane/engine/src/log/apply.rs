@@ -6,7 +6,7 @@ use ashlar_env::Env;
 use ashlar_env::sync::WaitList;
 
 use super::op::{LogError, Op, Sink, runs};
-use super::state::{InFlight, Item, State};
+use super::state::{InFlight, Item, Spare, State};
 use super::writer::{Completion, Shared};
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::format::applied::{Applied, AppliedOp, BlockLocation, Position};
@@ -113,6 +113,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// while no replica is reachable, and for a limited time while no device can replace a failed one.
     async fn seal_replicas(&self, segment: SegmentId, seal: Seal) -> Option<Vec<ReplicaError>> {
         let given_up_at = self.env.now().plus(self.config.replica_wait_max);
+        let mut timeout_at = given_up_at;
         loop {
             let replicas = self.segments.replica_set(segment);
             let deadline = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
@@ -134,12 +135,29 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             if failures.len() < replicas.len() || !failures.iter().any(may_return) {
                 return Some(failures);
             }
+            if self.env.now() >= timeout_at {
+                timeout_at = self.env.now().plus(self.config.replica_wait_max);
+                self.time_out_seal_waiters();
+            }
             self.env.sleep_until(self.env.now().plus(self.config.create_retry_interval)).await;
             let state = self.state.borrow();
             if state.failed.is_some() || state.closed {
                 return None;
             }
         }
+    }
+
+    /// Fails everything that waits for the seals, because hosts wait behind it.
+    fn time_out_seal_waiters(&self) {
+        let mut state = self.state.borrow_mut();
+        state.seal_timeouts += 1;
+        // The next segment may need the devices that the unsealed one pins: see `is_wanted_after_roll`.
+        let is_blocked = state.full && matches!(state.spare, Spare::Creating(_));
+        let mut rejected = if is_blocked { state.queue.drain(..).collect() } else { Vec::new() };
+        let seal_waiters = std::mem::take(&mut state.seal_waiters);
+        drop(state);
+        self.complete_all(&mut rejected, &Err(LogError::TooFewReplicas));
+        seal_waiters.notify();
     }
 
     async fn seal(&self, segment: SegmentId, seal: Seal) {

@@ -108,6 +108,8 @@ pub(super) struct State<K> {
     /// The number of unsealed segments before that of `applied`, and the tasks waiting for it to reach 0.
     pub unsealed: usize,
     pub seal_waiters: WaitList,
+    /// How often a seal has waited `replica_wait_max` for an unreachable replica. Each time, the waiters give up.
+    pub seal_timeouts: u64,
     /// True if the driver should exit once it is idle.
     pub closed: bool,
     pub latency: [Latency; REPLICAS_MAX],

@@ -20,7 +20,8 @@ use ashlar_engine::log::{
 use ashlar_engine::segment::{SegmentWriter, Segments};
 use ashlar_engine::testing::{Medium, MemoryStore};
 use ashlar_env::buf::PoolPlan;
-use ashlar_env::{Buf, BufMut, BufPool, Clock};
+use ashlar_env::timeout::within;
+use ashlar_env::{Buf, BufMut, BufPool, Clock, Spawn};
 use ashlar_sim::{Profile, Sim, SimEnv};
 use smallvec::SmallVec;
 
@@ -337,6 +338,58 @@ fn full_store_rejects_only_data_and_resumes_when_space_is_freed() {
         for n in 0..20 {
             log.append(data(n, 10, 2)).await.unwrap();
         }
+    });
+}
+
+/// Starts a roll, and makes all `media` disappear while the log seals the previous segment.
+async fn disappear_during_a_seal(env: &SimEnv, log: &TestLog, media: &[Medium]) {
+    media.iter().for_each(|medium| delay(medium, 10_000..10_000));
+    let (segment, rolled) = (log.position().segment, log.roll());
+    env.spawn(async move { drop(rolled.await) });
+    while log.position().segment == segment {
+        env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+    }
+    env.sleep_until(env.now().plus(Duration::from_millis(2))).await;
+    media.iter().for_each(|medium| medium.set_faults(|faults| faults.gone = true));
+}
+
+#[test]
+fn wait_for_a_seal_ends_while_all_replicas_are_unreachable() {
+    run(|env| async move {
+        let media = media(1, 16);
+        let coordinator = LocalCoordinator::default();
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &segments, &coordinator, &Seen::default()).await;
+        disappear_during_a_seal(&env, &log, &media).await;
+        let limit = LogConfig::default().replica_wait_max + Duration::from_secs(1);
+        for _ in 0..2 {
+            assert_eq!(within(&env, limit, log.sealed_position()).await, Some(Err(LogError::TooFewReplicas)));
+        }
+        media[0].set_faults(|faults| faults.gone = false);
+        log.sealed_position().await.unwrap();
+        log.append(control("after")).await.unwrap();
+    });
+}
+
+#[test]
+fn write_that_waits_for_pinned_devices_ends_while_they_are_unreachable() {
+    run(|env| async move {
+        let media = media(2, 16);
+        let coordinator = LocalCoordinator::default();
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &segments, &coordinator, &Seen::default()).await;
+        log.roll().await.unwrap();
+        env.sleep_until(env.now().plus(Duration::from_millis(5))).await;
+        // The preallocation after the next roll fails, and is repeated only after the seal.
+        media.iter().for_each(|medium| medium.set_slots(0));
+        disappear_during_a_seal(&env, &log, &media).await;
+        let limit = LogConfig::default().replica_wait_max + Duration::from_secs(1);
+        assert_eq!(within(&env, limit, log.append(data(0, 1, 1))).await, Some(Err(LogError::TooFewReplicas)));
+        for medium in &media {
+            medium.set_slots(16);
+            medium.set_faults(|faults| faults.gone = false);
+        }
+        log.append(data(0, 1, 1)).await.unwrap();
     });
 }
 
