@@ -10,8 +10,8 @@ pub const TICK: Duration = Duration::from_millis(50);
 pub const HEARTBEAT_TICKS: usize = 2;
 /// Ticks without a leader before a voter grants votes, and without a quorum before a leader steps down.
 pub const ELECTION_TICKS: usize = 8;
-/// The largest random addition to the election timeout, in ticks.
-pub const ELECTION_JITTER_TICKS: usize = 5;
+/// The number of consecutive ticks over which the election timeouts of the voters are spread.
+pub const ELECTION_TURNS: usize = 6;
 
 // The lease parameters are constants, because safety requires that all nodes agree on them.
 

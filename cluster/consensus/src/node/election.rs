@@ -1,7 +1,7 @@
 //! Elections that succeed however long a write takes.
 //!
 //! An election needs a write of the candidate, and then one of each voter. Three rules keep the timers from
-//! interrupting it: a node's timer starts after its write, a node that is writing its vote supports no further
+//! interrupting it: a node's timer starts after its write, a node that has just voted supports no further
 //! election, and a vote counts for as long as its term lasts. Terms that fail nonetheless make the timeout grow.
 
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use ashlar_env::Rng;
 use raft::StateRole;
 
 use super::Node;
-use crate::config::{Bug, ELECTION_JITTER_TICKS, ELECTION_TICKS, HEARTBEAT_TICKS};
+use crate::config::{Bug, ELECTION_TICKS, ELECTION_TURNS, HEARTBEAT_TICKS};
 use crate::ids::NodeId;
 use crate::replica::StateMachine;
 
@@ -22,7 +22,7 @@ const CUT_OFF_DELAY_TICKS: usize = 60;
 
 #[derive(Default)]
 pub struct Election {
-    /// The random part of the next timeout, in ticks.
+    /// The random part of the next backoff, or of the interval until the next pre-vote, in ticks.
     jitter: Option<usize>,
     /// The term in which this process is a candidate and has seen no leader, and the votes that it has won.
     candidacy: Option<(u64, BTreeSet<NodeId>)>,
@@ -44,6 +44,26 @@ impl<M: StateMachine> Node<M> {
             && !self.planted.is(Bug::SendBeforePersist)
     }
 
+    /// Returns true if this node supports no further election yet. The candidate that it has voted for needs time to
+    /// win, or a rival would depose it as soon as it has.
+    pub(super) fn ignores_pre_votes(&self) -> bool {
+        let raft = &self.raw.raft;
+        let awaits_winner = raft.state == StateRole::Follower
+            && raft.vote != raft::INVALID_ID
+            && raft.term > raft.raft_log.last_term()
+            && raft.election_elapsed < ELECTION_TICKS;
+        awaits_winner || self.is_writing_vote()
+    }
+
+    /// Returns this node's turn in the current term, in ticks. The voters take different turns. Random ones are
+    /// equal in one term out of six, and two nodes whose ticks coincide would then split the vote again.
+    fn turn_ticks(&self) -> usize {
+        let members = self.members();
+        let rank = members.voters().filter(|voter| *voter < self.id()).count();
+        let spacing = (ELECTION_TURNS / members.voters().count().max(1)).max(1);
+        (rank * spacing + (self.raw.raft.term % ELECTION_TURNS as u64) as usize) % ELECTION_TURNS
+    }
+
     /// Returns the addition to the timeout, in ticks. After a split vote, the faster voters may otherwise keep
     /// starting the next term before the slowest has cast the deciding vote.
     fn backoff_ticks(&self, jitter: usize) -> usize {
@@ -58,7 +78,7 @@ impl<M: StateMachine> Node<M> {
             self.raw.raft.election_elapsed = 0;
             return;
         }
-        let draw = || rng.random_below(ELECTION_JITTER_TICKS as u64 + 1) as usize;
+        let draw = || rng.random_below(ELECTION_TURNS as u64) as usize;
         let jitter = *self.election.jitter.get_or_insert_with(draw);
         let timeout = match self.raw.raft.state {
             StateRole::Leader => return,
@@ -66,7 +86,7 @@ impl<M: StateMachine> Node<M> {
             // A pre-vote disturbs no other node, so it is retried early.
             StateRole::PreCandidate => HEARTBEAT_TICKS + jitter,
             StateRole::Follower | StateRole::Candidate => {
-                ELECTION_TICKS + 1 + jitter + self.backoff_ticks(jitter)
+                ELECTION_TICKS + 1 + self.turn_ticks() + self.backoff_ticks(jitter)
             }
         };
         if self.raw.raft.election_elapsed < timeout + usize::from(self.is_cut_off) * CUT_OFF_DELAY_TICKS {

@@ -150,7 +150,7 @@ impl<M: StateMachine> Node<M> {
                     }
                 }
             }
-            MessageType::MsgRequestPreVote if self.is_writing_vote() => return Ok(()),
+            MessageType::MsgRequestPreVote if self.ignores_pre_votes() => return Ok(()),
             MessageType::MsgRequestPreVoteResponse
             | MessageType::MsgRequestVoteResponse
             | MessageType::MsgTimeoutNow

@@ -238,6 +238,21 @@ fn takeover_after_the_loss_of_any_node_takes_under_2_s() {
 }
 
 #[test]
+fn voters_whose_ticks_coincide_do_not_split_the_vote() {
+    for_seeds(40, |seed| {
+        let mut world = World::new(seed, Config::default(), 3, 0)?;
+        let term = world.node(id(1)).unwrap().status().term;
+        world.ids().into_iter().for_each(|node| world.crash(node));
+        world.has_exact_clocks = true;
+        world.start(id(1 + seed % 3))?;
+        world.start(id(1 + (seed + 1) % 3))?;
+        world.run_until(5000 * MS, "an election", |world| world.leader().is_some())?;
+        let terms = world.node(world.leader().unwrap()).unwrap().status().term - term;
+        ensure(terms == 1, || format!("the election took {terms} terms"))
+    });
+}
+
+#[test]
 fn takeover_from_a_half_failed_node_takes_under_5_s() {
     let worst = AtomicU64::new(0);
     for_seeds(24, |seed| {

@@ -125,6 +125,8 @@ pub struct World {
     pub rng: Prng,
     pub now: u64,
     pub conditions: Conditions,
+    /// True if the clocks of processes that start from now on have no rate error.
+    pub has_exact_clocks: bool,
     /// Directed links that drop all frames.
     pub cut: BTreeSet<(NodeId, NodeId)>,
     /// Counts of the notable things that happened.
@@ -176,6 +178,7 @@ impl World {
             rng: Prng::new(seed),
             now: 0,
             conditions: Conditions::calm(),
+            has_exact_clocks: false,
             cut: BTreeSet::new(),
             marks: BTreeMap::new(),
             trace: 0,
@@ -262,6 +265,7 @@ impl World {
             return Ok(());
         }
         let rate = [950, 1050, self.rng.between(950, 1050)][self.rng.index(3)];
+        let rate = if self.has_exact_clocks { 1000 } else { rate };
         let clock = Clock { start: self.rng.below(100_000 * MS), rate };
         let number = self.next_number();
         let host = self.hosts.get_mut(&id).unwrap();
