@@ -70,8 +70,8 @@ struct Entry {
 enum Role {
     /// A write that takes effect at most once.
     Single,
-    /// The last execution of a write that may be resent.
-    Resendable,
+    /// The last execution of a write that may be resent before `until`.
+    Resendable { until: Time },
     /// The execution of such a write that one read has seen.
     Seen,
 }
@@ -102,11 +102,21 @@ impl Checker {
         id
     }
 
-    /// Sets whether a write in flight may still take effect more than once.
-    pub fn set_resendable(&mut self, id: OperationId, is_resendable: bool) {
+    /// Lets a write in flight take effect more than once.
+    pub fn allow_resending(&mut self, id: OperationId) {
         let Some(&unit) = self.units.get(&id) else { return };
         if let Some(entry) = self.register(unit).live.iter_mut().find(|e| e.write == Some(id)) {
-            entry.role = if is_resendable { Role::Resendable } else { Role::Single };
+            entry.role = Role::Resendable { until: Time::MAX };
+        }
+    }
+
+    /// Records that a write in flight is not resent after `at`. A read that began earlier may be checked later, as
+    /// that of a snapshot is, and may still have seen an execution of its own.
+    pub fn stop_resending(&mut self, id: OperationId, at: Time) {
+        let Some(&unit) = self.units.get(&id) else { return };
+        let entry = self.register(unit).live.iter_mut().find(|e| e.write == Some(id));
+        if let Some(Entry { role: Role::Resendable { until }, .. }) = entry {
+            *until = at;
         }
     }
 
@@ -274,7 +284,9 @@ impl Checker {
 impl Entry {
     /// Returns this entry as updated by a read from `began` to `ended` that returned its value.
     fn after_read(mut self, began: Time, ended: Time) -> Self {
-        if self.role == Role::Resendable && began < self.earliest_finish.min(self.fenced) {
+        if let Role::Resendable { until } = self.role
+            && began < until.min(self.earliest_finish).min(self.fenced)
+        {
             (self.role, self.write, self.latest_start) = (Role::Seen, None, self.began);
         }
         self.read = true;
@@ -414,7 +426,7 @@ mod tests {
         let mut checker = Checker::new();
         let resent = checker.begin_write(0, A, 1);
         let mut single = checker.clone();
-        checker.set_resendable(resent, true);
+        checker.allow_resending(resent);
         for checker in [&mut checker, &mut single] {
             assert_eq!(read(checker, 2, 3, A), Ok(()));
             assert!(read(&mut checker.clone(), 4, 5, Value::ZERO).is_err());
@@ -428,6 +440,20 @@ mod tests {
         assert_eq!(read(&mut ended.clone(), 7, 8, A), Ok(()));
         assert_eq!(read(&mut ended, 7, 8, B), Ok(()));
         assert!(read(&mut ended, 9, 10, A).is_err(), "the write took effect after its end");
+    }
+
+    #[test]
+    fn a_read_that_is_checked_late_may_have_seen_an_earlier_execution() {
+        let mut checker = Checker::new();
+        let resent = checker.begin_write(0, A, 1);
+        checker.allow_resending(resent);
+        let snapshot = checker.begin_read(0, 2);
+        assert_eq!(read(&mut checker, 4, 5, A), Ok(()));
+        checker.stop_resending(resent, 6);
+        assert_eq!(read(&mut checker, 7, 8, A), Ok(()));
+        assert_eq!(checker.end_read(snapshot, A, 3), Ok(()));
+        write(&mut checker, 9, 10, B);
+        assert!(read(&mut checker, 11, 12, A).is_err(), "the write took effect twice after it was last sent");
     }
 
     #[test]

@@ -228,7 +228,7 @@ impl VolumeChecker {
 
     /// Lets a write take effect several times until it ends. If it stays unanswered, it may do so once more.
     pub fn allow_resending(&mut self, ticket: &WriteTicket) {
-        ticket.ids.iter().for_each(|(write, _)| self.checker.set_resendable(*write, true));
+        ticket.ids.iter().for_each(|(write, _)| self.checker.allow_resending(*write));
     }
 
     /// Records the outcome of a write.
@@ -257,7 +257,7 @@ impl VolumeChecker {
                     result = result.and(self.checker.reject_write(write, at));
                     self.oracle.reject_write(oracle);
                 }
-                WriteEnd::Unknown => self.checker.set_resendable(write, false),
+                WriteEnd::Unknown => self.checker.stop_resending(write, at),
             }
         }
         result
