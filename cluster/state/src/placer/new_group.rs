@@ -184,6 +184,7 @@ impl Placer<'_> {
         let is_deleting = |node: &NodeId| {
             group.is_some_and(|group| self.tombstones.contains(node, &Tombstone::of_replicas(group)))
         };
+        let has_role = |node: NodeId, role| holders.iter().any(|it| it.node == node && it.role == role);
         let limit = domain.replicas_per_domain(replicas);
         while nodes.len() < usize::from(replicas) {
             // The extensions of a replica in a site are in the site of its primary.
@@ -201,10 +202,10 @@ impl Placer<'_> {
                 let own =
                     self.membership.nodes().get(&node).filter(|it| !it.removed).and_then(|it| domain.of(it));
                 let sharing = own.map_or(limit, |own| taken.iter().filter(|it| **it == own).count());
-                if sharing >= limit || nodes.contains(&node) || holders.iter().any(|it| it.node == node) {
+                if sharing >= limit || nodes.contains(&node) || has_role(node, HolderRole::Extension) {
                     continue;
                 }
-                if is_deleting(&node) {
+                if is_deleting(&node) || has_role(node, HolderRole::Draining) {
                     deleting = Some(deleting.map_or(node, |other| node.min(other)));
                     continue;
                 }
@@ -217,8 +218,9 @@ impl Placer<'_> {
                 (Some((.., node)), _) => nodes.push(node),
                 (None, None) => return Err(too_few_domains(domain, replicas, nodes.len())),
                 (None, Some(node)) => {
+                    let step = if is_deleting(&node) { "deleting" } else { "handing over" };
                     let cause = format!(
-                        "node {} is still deleting its former replica",
+                        "node {} is still {step} its former replica",
                         self.membership.node_name(node)
                     );
                     return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry later"));

@@ -55,6 +55,22 @@ fn replaced_node_keeps_its_chunks_until_the_owner_releases_it() {
 }
 
 #[test]
+fn further_replica_waits_for_the_only_free_node_to_drain() {
+    let mut world = World::of(&[100; 3]);
+    world.create(N1, "db", ("node", 2), 10 * GIB);
+    world.run(replace(N2, N3, MoveCause::Balance));
+    let grow = Action::SetGroupPolicy {
+        group: name("db"),
+        compression: None,
+        replicas: Some(3),
+        erasure_code: None,
+        min_replicas: None,
+        failure_domain: None,
+    };
+    assert!(refusal(&mut world, grow).contains("is still handing over its former replica"));
+}
+
+#[test]
 fn owner_closes_the_group_before_it_is_replaced() {
     let mut world = world();
     submit(&mut world.state, N2, replace(N1, N4, MoveCause::Full)).unwrap();
