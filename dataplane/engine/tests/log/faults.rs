@@ -21,8 +21,8 @@ use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, Failure, Marks, NodeId, Profile, Sim, SimEnv, sometimes};
 
 use super::support::{
-    LANE, Model, Recording, RecordingSink, SlowCoordinator, Store, check_data, check_replicas, expect,
-    operation, take_over,
+    LANE, Model, ROTTEN_BIT, Recording, RecordingSink, SlowCoordinator, Store, check_data, check_replicas,
+    expect, operation, take_over,
 };
 use crate::seeds::{reproducible, seeds};
 
@@ -55,9 +55,9 @@ struct World {
     blocks_max: u64,
     /// True if the victim was ever the only reachable replica.
     was_only_replica: Rc<Cell<bool>>,
-    /// True if the victim was ever corrupted. Together with `was_only_replica`, that would exceed the
-    /// redundancy.
-    was_corrupted: Rc<Cell<bool>>,
+    /// The segment and offset of each byte that was corrupted on the victim. Together with `was_only_replica`, that
+    /// would exceed the redundancy.
+    rotten: Rc<RefCell<Vec<(SegmentId, u32)>>>,
 }
 
 impl World {
@@ -146,7 +146,7 @@ impl World {
         if self.epoch.get() > epoch.0 {
             return Ok(None);
         }
-        let compared = check_replicas(&self.media, &segments, from.segment)?;
+        let compared = check_replicas(&self.media, &segments, from.segment, &self.rotten.borrow())?;
         let marks = self.control.marks();
         sometimes!(marks, compared > 1, "replicas compared");
         sometimes!(marks, !self.model.stable.borrow().is_empty(), "recovered something");
@@ -247,7 +247,10 @@ impl World {
                 );
                 if self.epoch.get() == epoch {
                     // No newer writer is repairing the replicas.
-                    expect(&self.control, check_replicas(&self.media, &segments, first));
+                    expect(
+                        &self.control,
+                        check_replicas(&self.media, &segments, first, &self.rotten.borrow()),
+                    );
                 }
             }
         }
@@ -294,7 +297,7 @@ impl World {
         }
         let victim = &self.media[self.victim];
         match env.random_below(6) {
-            5 if !self.was_corrupted.get() => {
+            5 if self.rotten.borrow().is_empty() => {
                 // From now on the victim may be the only complete replica.
                 self.was_only_replica.set(true);
                 for other in self.media.iter().filter(|medium| !medium.is(victim)) {
@@ -313,8 +316,9 @@ impl World {
             1 if self.model.owner.get() == self.epoch.get() => {
                 let open: Vec<_> = victim.list().into_iter().filter(|stat| stat.sealed.is_none()).collect();
                 if let Some(stat) = open.first() {
-                    victim.corrupt(stat.id, env.random_below(u64::from(SEGMENT_BYTES)) as u32, 4);
-                    self.was_corrupted.set(true);
+                    let at = env.random_below(u64::from(SEGMENT_BYTES)) as u32;
+                    victim.corrupt(stat.id, at, ROTTEN_BIT);
+                    self.rotten.borrow_mut().push((stat.id.segment, at));
                     sometimes!(self.control.marks(), "corrupted");
                 }
             }
@@ -429,7 +433,7 @@ fn run(seed: u64, replicas: usize, planted: Planted) -> Result<Marks, Failure> {
         victim: draw(replicas as u64) as usize,
         blocks_max: 1 + draw(3),
         was_only_replica: Rc::default(),
-        was_corrupted: Rc::default(),
+        rotten: Rc::default(),
     };
     let (nodes, chaos) = ([control.node("a", 1), control.node("b", 1)], control.node("chaos", 1));
     control.goal_on(chaos, 0, |env| world.chaos(env, nodes));

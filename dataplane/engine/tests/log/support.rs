@@ -25,6 +25,9 @@ use crate::epochs::check_epochs;
 
 pub const LANE: LaneId = LaneId { key: LaneKey(0xA5), index: 3 };
 
+/// The bit that a test flips to corrupt a byte.
+pub const ROTTEN_BIT: u8 = 4;
+
 pub type Store = MemoryStore<SimEnv>;
 
 /// Allocates a buffer of `len` bytes.
@@ -271,10 +274,13 @@ async fn check_one(
 
 /// Checks that the current replicas of each sealed segment have identical bytes and seals, and that each
 /// segment's records have one epoch. Returns the number of segments compared.
+///
+/// `rotten` are the bytes that the test has corrupted. Recovery leaves those of acknowledged records to the scrub.
 pub fn check_replicas(
     media: &[Medium],
     segments: &Segments<Store>,
     since: SegmentId,
+    rotten: &[(SegmentId, u32)],
 ) -> Result<usize, String> {
     let numbers: BTreeSet<SegmentId> =
         media.iter().flat_map(Medium::list).map(|stat| stat.id.segment).filter(|&s| s >= since).collect();
@@ -287,8 +293,13 @@ pub fn check_replicas(
                 return Err(format!("{segment:?} has no replica {replica_index}"));
             };
             let Some(sealed) = seal else { continue };
-            let bytes = bytes[..sealed.length as usize].to_vec();
-            check_epochs(&bytes).map_err(|what| format!("{segment:?} on {replica_index}: {what}"))?;
+            let mut bytes = bytes[..sealed.length as usize].to_vec();
+            if rotten.iter().all(|(of, _)| *of != segment) {
+                check_epochs(&bytes).map_err(|what| format!("{segment:?} on {replica_index}: {what}"))?;
+            }
+            for (_, at) in rotten.iter().filter(|(of, at)| *of == segment && *at < sealed.length) {
+                bytes[*at as usize] &= !ROTTEN_BIT;
+            }
             match &first {
                 None => first = Some((bytes, sealed)),
                 Some(other) if other.0 != bytes || other.1 != sealed => {
