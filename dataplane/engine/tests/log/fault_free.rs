@@ -14,8 +14,8 @@ use ashlar_engine::format::record::decode_header;
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
 use ashlar_engine::log::{
-    Applied, AppliedOp, BlockChecksum, Event, LocalCoordinator, Log, LogConfig, LogError, Op, Planted,
-    RecoverError, Sink, recover,
+    Applied, AppliedOp, BlockChecksum, Coordinator, Event, LocalCoordinator, Log, LogConfig, LogError, Op,
+    Planted, RecoverError, Sink, recover,
 };
 use ashlar_engine::segment::{SegmentWriter, Segments};
 use ashlar_engine::testing::{Medium, MemoryStore};
@@ -25,7 +25,7 @@ use ashlar_env::{Buf, BufMut, BufPool, Clock, Spawn};
 use ashlar_sim::{Profile, Sim, SimEnv};
 use smallvec::SmallVec;
 
-use super::support::take_over;
+use super::support::{LANE, take_over};
 use crate::seeds::reproducible;
 
 /// The applied operations and the opened segments, in order.
@@ -390,6 +390,47 @@ fn write_that_waits_for_pinned_devices_ends_while_they_are_unreachable() {
             medium.set_faults(|faults| faults.gone = false);
         }
         log.append(data(0, 1, 1)).await.unwrap();
+    });
+}
+
+#[test]
+fn end_is_committed_only_once_the_shorter_replica_has_reached_it() {
+    run(|env| async move {
+        let media = media(2, 16);
+        let (coordinator, config) = (LocalCoordinator::default(), LogConfig::default());
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &segments, &coordinator, &Seen::default()).await;
+        let start = log.position();
+        log.append(control("acknowledged")).await.unwrap();
+        media[1].set_faults(|faults| faults.hangs = true);
+        assert_eq!(within(&env, Duration::from_millis(1), log.append(control("on one"))).await, None);
+        log.stop();
+        // The draw 2 drops the append that is in flight.
+        media[1].crash(|_| 2);
+        media[1].set_faults(|faults| faults.hangs = false);
+
+        // The longer replica cannot take the new segment, which makes the recovery commit the end.
+        let segments = self::segments(&env, &media, &coordinator, 2).await;
+        media[0].set_faults(|faults| faults.failed = true);
+        {
+            let mut recovery = pin!(recover(&segments, &coordinator, start, &config, |_| {}));
+            poll_fn(|cx| {
+                assert!(recovery.as_mut().poll(cx).is_pending(), "the recovery has committed nothing");
+                coordinator.decision(LANE, start.segment).map_or(Poll::Pending, Poll::Ready)
+            })
+            .await;
+        }
+
+        media[0].erase();
+        media[0].set_faults(|faults| faults.failed = false);
+        let (segments, seen) = (self::segments(&env, &media, &coordinator, 3).await, Seen::default());
+        let each = |event: Event<'_>| {
+            if let Event::Applied(op) = event {
+                seen.note(&op);
+            }
+        };
+        recover(&segments, &coordinator, start, &config, each).await.unwrap();
+        assert_eq!(*seen.0.borrow(), ["acknowledged", "on one"]);
     });
 }
 

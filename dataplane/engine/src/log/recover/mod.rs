@@ -33,7 +33,8 @@
 //! 2. Walk and replay the log (`walk.rs`), and check its end (`end.rs`).
 //! 3. Delete preallocated segments that were never used.
 //! 4. Create the new segment.
-//!    If a segment would be left with too few replicas or only one, copy it first (`minimum.rs`).
+//!    If a segment would be left with too few replicas or only one, copy it first (`minimum.rs`). If all its
+//!    replicas are present, rebuild the shorter ones first.
 //! 5. Commit the end of each segment that has an unreachable or missing replica. The commit excludes the
 //!    replica, which the open lane rebuilds.
 //! 6. Bring each reachable replica to its segment's end, as `table.rs` decides, and seal it. A rebuilt
@@ -174,6 +175,9 @@ pub async fn recover<C: Chunks>(
         recovery.retain_minimum(visited, replica_set).await?;
     }
     recovery.commit_provisional_end(&position).await?;
+    for (visited, plan) in walked.iter().zip(&mut plans) {
+        recovery.rebuild_before_commit(visited, plan, replica_set).await?;
+    }
     recovery.commit(&walked).await?;
     for (visited, plan) in walked.iter_mut().zip(&plans) {
         recovery.repair(visited, plan).await?;

@@ -41,6 +41,33 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok(plan)
     }
 
+    /// Rebuilds the replicas of `plan` on the `working` stores, and removes them from it. A committed end is final, so
+    /// the log could not be recovered if the only replica that reaches it were lost before the others have caught up.
+    ///
+    /// Does nothing if a replica is out of sight, because an earlier recovery may have sealed that one at another end.
+    /// Only a decision can overrule such a seal.
+    pub async fn rebuild_before_commit(
+        &self,
+        visited: &WalkedSegment,
+        plan: &mut Plan,
+        working: ReplicaSet,
+    ) -> Result<(), RecoverError> {
+        let targets = plan.rebuild.and(working);
+        let sees_all =
+            visited.lost.with(visited.spared).is_empty() && self.segments.with_draining_holders().is_empty();
+        if targets.is_empty() || !sees_all || visited.is_provisional_end {
+            return Ok(());
+        }
+        let contents = self.read_segment(visited).await?;
+        for replica_index in targets.iter() {
+            // `repair` tries again, and decides what a failure means.
+            if self.rebuild(visited, replica_index, &contents).await.is_ok() {
+                plan.rebuild = plan.rebuild.without(ReplicaSet::single(replica_index));
+            }
+        }
+        Ok(())
+    }
+
     /// Brings every valid, reachable replica to the end of `visited` and seals it. If there is no space to
     /// rebuild a replica and a healthy one exists, the replica is dropped. It is rebuilt later, when the lane
     /// is open and has space.
