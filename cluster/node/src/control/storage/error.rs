@@ -43,7 +43,7 @@ pub(super) fn reason(error: LaneError) -> Reason {
 }
 
 /// Returns true if the request may succeed once the group has reopened, or its nodes and devices are back.
-fn is_outage(error: &LaneError) -> bool {
+pub(super) fn is_outage(error: &LaneError) -> bool {
     match error {
         LaneError::Store(error) | LaneError::Log(LogError::Failed(ReplicaError { error, .. })) => {
             matches!(

@@ -13,7 +13,7 @@ use ashlar_env::units::VolumeId;
 use ashlar_state::{ApiErrorKind, GroupId, Reason};
 
 use super::dispatch::Dispatcher;
-use super::error::{first_error, reason};
+use super::error::{first_error, is_outage, reason};
 use super::multi_lane;
 use crate::data::Writer;
 use crate::data::engine::{Engine, Lane, snapshot_number};
@@ -188,7 +188,23 @@ async fn lane_space<P: Platform>(
 fn restore_reason(error: RestoreError) -> Reason {
     match error {
         RestoreError::NotStarted(error) => reason(error),
+        // Whether the restore has begun is unknown, and it may be repeated.
+        RestoreError::Incomplete(ref cause) if is_outage(cause) => {
+            Reason::new(ApiErrorKind::Unavailable, error.to_string()).hint("see `ashlar status`, then retry")
+        }
         RestoreError::Incomplete(_) => Reason::new(ApiErrorKind::Failed, error.to_string())
             .hint("see `ashlar status` for the cause; host I/O waits until the restore completes"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restore_that_a_takeover_interrupts_may_be_retried() {
+        let kind = |cause| restore_reason(RestoreError::Incomplete(cause)).into_error("restore").kind;
+        assert_eq!(kind(LaneError::Closed), ApiErrorKind::Unavailable);
+        assert_eq!(kind(LaneError::NoSnapshot), ApiErrorKind::Failed);
     }
 }
