@@ -60,6 +60,8 @@ struct Shared<E, L> {
     /// The reactor of the other node that serves the volume, or 0 until that node has named one.
     reactor: Cell<u16>,
     is_isolated: Cell<bool>,
+    /// True after [`Forwarded::abort_all`].
+    is_detached: Cell<bool>,
     limits: Limits,
     /// Reads wait for a buffer while they occupy their window, and writes hold a buffer while they wait for theirs.
     read_window: Window,
@@ -138,6 +140,7 @@ impl<E: Env, L: Start> Forwarded<E, L> {
             changes,
             reactor,
             is_isolated,
+            is_detached: Cell::new(false),
             limits,
             read_window,
             write_window,
@@ -149,7 +152,7 @@ impl<E: Env, L: Start> Forwarded<E, L> {
         }))
     }
 
-    /// Sends and confirms operations for another node only while `lease` is valid. It must not be valid while the
+    /// Sends and confirms operations for another node, and returns its data, only while `lease` is valid. It must not be valid while the
     /// caller may have missed a detach or a revocation of access. Later calls have no effect.
     pub fn set_access_lease(&self, lease: Lease) {
         self.0.access_lease.get_or_init(|| lease);
@@ -196,8 +199,10 @@ impl<E: Env, L: Start> Forwarded<E, L> {
         self.0.info.set(info);
     }
 
-    /// Aborts the operations in flight instead of retrying them, because the volume was detached.
+    /// Aborts the operations in flight instead of retrying them, because the volume was detached. The handle must not
+    /// be used again.
     pub fn abort_all(&self) {
+        self.0.is_detached.set(true);
         self.0.aborts.update(|count| count + 1);
         self.0.in_flight.abort(|_| true);
     }
@@ -519,6 +524,11 @@ impl<E: Env, L: Start> Execution<E, L> {
                 return Err(Failure::NotExecuted);
             }
             reply = decided?;
+        }
+        // The network may have delayed a read until the volume had been restored, or written by its next host.
+        let is_read = matches!(operation, Operation::Read { .. } | Operation::Compare { .. });
+        if is_read && (shared.is_detached.get() || !self.is_access_current()) {
+            return Err(Failure::NotExecuted);
         }
         match reply {
             Reply::Done { outcome } if self.is_answer(operation, &outcome) => Ok(Ok(outcome)),

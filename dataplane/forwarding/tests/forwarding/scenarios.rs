@@ -115,6 +115,24 @@ fn a_host_with_one_path_survives_the_death_of_the_owner() {
 }
 
 #[test]
+fn a_delayed_read_returns_nothing_that_was_written_after_the_detach() {
+    run(async |control, env, [owner, gateway, next]| {
+        owner.owner.serve(real(&owner.env), 1);
+        read(&gateway.forwarded, 0).await;
+        let cut = |is_down| control.set_path_down(gateway.env.node(), owner.env.node(), None, is_down);
+        cut(true);
+        let reuse = async {
+            sleep(&env, ms(10)).await;
+            gateway.forwarded.abort_all();
+            next.forwarded.execute(issuer(2, 2), write(0, data(7, 0))).await.unwrap();
+            cut(false);
+        };
+        let delayed = gateway.forwarded.execute(issuer(1, 1), Operation::Read { range: block(0) });
+        assert_eq!(zip(delayed, reuse).await.0.err(), Some(VolumeError::Aborted));
+    });
+}
+
+#[test]
 fn a_handle_follows_planned_moves_in_both_directions() {
     run(async |_, env, [other, node, _]| {
         let volume = real(&env);
