@@ -1,5 +1,7 @@
 //! Which replicas and shards of a segment are usable or missing, and the writing of their replacements.
 
+use std::time::Duration;
+
 use ashlar_env::buf::BufPool;
 use ashlar_env::spawn::yield_now;
 
@@ -9,6 +11,12 @@ use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
 
 /// Size of each append to a replacement chunk, in bytes.
 const APPEND_BYTES: usize = 256 << 10;
+
+/// Minimum interval between two sweeps of a store that is in use.
+const SWEEP_INTERVAL_MIN: Duration = Duration::from_secs(60);
+
+/// The share of that interval for each segment and stripe, which bounds the cost of listing a large lane.
+const SWEEP_INTERVAL_PER_SEGMENT: Duration = Duration::from_millis(20);
 
 impl<C: Chunks> Segments<C> {
     /// Returns the stores that have a replica of `segment` on a healthy device.
@@ -57,6 +65,12 @@ impl<C: Chunks> Segments<C> {
         self.stripes().of(segment).is_some_and(|(stripe, index)| {
             !stripe.is_decodable() && stripe.shard(index).is_none_or(|shard| shard.chunk.is_failing())
         })
+    }
+
+    /// Returns the interval between two sweeps of a store that is in use.
+    pub(crate) fn sweep_interval(&self) -> Duration {
+        let count = self.count() + self.stripes().count();
+        SWEEP_INTERVAL_MIN.max(SWEEP_INTERVAL_PER_SEGMENT * count as u32)
     }
 
     /// Returns [`Inventory::Partial`] if a shard that no store lists may still exist.

@@ -218,6 +218,11 @@ impl<C: Chunks> Stripes<C> {
         self.all.borrow().is_empty()
     }
 
+    /// Returns the number of stripes.
+    pub fn count(&self) -> usize {
+        self.all.borrow().len()
+    }
+
     /// Returns the stripes, in ascending order.
     pub fn all(&self) -> Vec<Rc<Stripe<C::Chunk>>> {
         self.all.borrow().values().cloned().collect()

@@ -46,6 +46,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if base.segments.stripes().has_stores() {
             this.spawn(async |lane| lane.encoder.run().await);
             this.spawn(async |lane| lane.shards.maintain().await);
+            this.spawn(async |lane| lane.shards.list_periodically().await);
         }
         if base.segments.configured_minimum() > 1 {
             this.spawn(async |lane| lane.minimum.watch().await);

@@ -57,6 +57,15 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         while self.base.unless_stopped(maintain()).await {}
     }
 
+    /// Lists the stores for shards at intervals, until the lane is closed or has failed. A create that completes after
+    /// its timeout leaves a chunk that no earlier listing shows.
+    pub(crate) async fn list_periodically(&self) {
+        let segments = &self.base.segments;
+        while self.base.unless_stopped(self.base.sleep(segments.sweep_interval())).await {
+            self.base.unless_stopped(self.refresh_stores(true)).await;
+        }
+    }
+
     /// Lists `all` stores for shards again, or only those that are not in use, and locates the shards.
     pub(crate) async fn refresh_stores(&self, all: bool) {
         let segments = &self.base.segments;

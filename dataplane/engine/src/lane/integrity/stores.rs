@@ -3,7 +3,6 @@
 
 use std::future::pending;
 use std::rc::Rc;
-use std::time::Duration;
 
 use ashlar_env::Env;
 use ashlar_env::timeout::with_deadline;
@@ -24,12 +23,6 @@ const BACKOFF_MAX: u32 = 32;
 
 /// The time, in retry intervals, for which a store must have worked to reset that interval.
 const STABLE_INTERVALS: u32 = 100;
-
-/// Minimum interval between two sweeps of a store that is in use.
-const SWEEP_INTERVAL_MIN: Duration = Duration::from_secs(60);
-
-/// The share of that interval for each segment, which bounds the cost of listing a large lane.
-const SWEEP_INTERVAL_PER_SEGMENT: Duration = Duration::from_millis(20);
 
 /// Keeps the lane's view of its stores up to date.
 pub(crate) struct StoreWatcher<E: Env, C: Chunks> {
@@ -103,8 +96,7 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
     async fn sweep_until(&self, replica_index: u8, condition: impl Fn() -> bool) {
         let segments = &self.base.segments;
         loop {
-            let interval = SWEEP_INTERVAL_MIN.max(SWEEP_INTERVAL_PER_SEGMENT * segments.count() as u32);
-            let due = self.base.sleep(interval);
+            let due = self.base.sleep(segments.sweep_interval());
             if with_deadline(due, segments.wait_until(&condition)).await.is_some() {
                 return;
             }

@@ -5,7 +5,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::ChunkId;
+use ashlar_engine::ids::{ChunkId, SegmentId};
 use ashlar_engine::lane::{LaneError, VerifyReport};
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::stripe::{Code, ShardStatus};
@@ -403,5 +403,20 @@ fn stripes_omit_shards_only_when_replicas_do_not_fit() {
         fixture.audit().await;
         fixture.restart(&[0, 3]).await.unwrap();
         assert_eq!(fixture.read_errors().await, []);
+    });
+}
+
+#[test]
+fn idle_lane_deletes_the_shard_of_a_late_create() {
+    run(3, &[code(2, 1)], 64, |fixture| async move {
+        fixture.settle().await;
+        let late = ChunkId::shard(LANE.shards(), SegmentId(1 << 20), 0, false);
+        let store = &fixture.pool;
+        store.create(late, fixture.lane.epoch()).await.unwrap();
+        for _ in 0..3 {
+            fixture.settle().await;
+        }
+        assert!(store.stat(late).is_none());
+        fixture.audit().await;
     });
 }
