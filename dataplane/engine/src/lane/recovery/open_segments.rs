@@ -72,11 +72,18 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         };
         for segment in record.segments.iter().filter(open) {
             let durable = durable(segment.id);
-            let length_min = durable.unwrap_or(0);
+            // A corrupt segment would stay open, and could never be rebuilt or deleted.
+            let length_min = durable.filter(|_| !self.is_dead(segment.id)).unwrap_or(0);
             self.drop_corrupt_replicas(segment.id, segment.kind, length_min).await;
             self.seal_batches(segment.id, segment.kind, durable, length_min, inventory).await?;
         }
         Ok(())
+    }
+
+    /// Returns true if `segment` has no live data, and no relocation leads to it.
+    fn is_dead(&self, segment: SegmentId) -> bool {
+        let table = &self.base.state().table;
+        table.is_empty(segment) && table.sources(segment).is_empty()
     }
 
     /// If the replicas of a batch segment have different seals, drops those that are corrupt within the first
@@ -115,8 +122,8 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         let replica_set = segments.replica_set(segment);
         if replica_set == ReplicaSet::EMPTY {
             // Checkpoints drop only sealed segments, and this one would count as under-replicated for good.
-            let table = &mut self.base.state().table;
-            if table.is_empty(segment) && table.sources(segment).is_empty() {
+            if self.is_dead(segment) {
+                let table = &mut self.base.state().table;
                 table.get_mut(segment).expect("the segment is in the checkpoint's table").sealed = Some(0);
             }
             return Ok(());
