@@ -41,6 +41,18 @@ pub(super) enum Fault {
     Checksum,
 }
 
+impl Fault {
+    /// Returns the error of a read of `what`, whose last attempt has ended with this fault. See
+    /// [`Fetcher::may_be_intact_elsewhere`] for `is_outage`.
+    pub(super) fn into_error(self, is_outage: bool, what: std::fmt::Arguments<'_>) -> LaneError {
+        match self {
+            _ if is_outage => LaneError::Store(DiskError::Gone.into()),
+            Self::Store(error) => LaneError::Store(error),
+            Self::Checksum => LaneError::Corrupt(format!("{what}: checksum mismatch")),
+        }
+    }
+}
+
 /// Reads and verifies the stored bytes that map entries point to. It loads no map page itself.
 pub(crate) struct Fetcher<E: Env, C: Chunks> {
     pub(super) base: Rc<Base<E, C>>,
@@ -93,32 +105,15 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     }
 
     /// Returns true if a node that is unreachable may have `entries` intact. A failed read is then an outage, which
-    /// hosts retry, and not a loss.
-    fn may_be_intact_elsewhere(&self, entries: &[Entry]) -> bool {
+    /// hosts retry, and not a loss. Callers ask after every attempt, because the node may return during the last one.
+    pub(super) fn may_be_intact_elsewhere(&self, entries: &[Entry]) -> bool {
         let runs = self.contiguous_runs(entries);
         runs.is_some_and(|runs| runs.iter().any(|run| self.base.segments.has_unreachable_source(run.segment)))
     }
 
-    /// Returns the error to report for `entries`, which `volume` has from block `first` on, after `fault`.
-    pub(super) fn fault_error(
-        &self,
-        fault: &Fault,
-        entries: &[Entry],
-        volume: VolumeNumber,
-        first: u64,
-    ) -> LaneError {
-        match fault {
-            _ if self.may_be_intact_elsewhere(entries) => LaneError::Store(DiskError::Gone.into()),
-            Fault::Store(error) => LaneError::Store(error.clone()),
-            Fault::Checksum => {
-                LaneError::Corrupt(format!("volume {volume}, near block {first}: checksum mismatch"))
-            }
-        }
-    }
-
     /// Reads and verifies a map page, retrying across replicas.
     pub(crate) async fn read_page(&self, page: Entry) -> Result<BufMut, LaneError> {
-        let mut last = Fault::Checksum;
+        let (mut last, mut is_outage) = (Fault::Checksum, false);
         let location = self.base.state().table.resolve(page.address());
         let sources = location.map_or(1, |location| self.base.segments.read_attempts(location.segment));
         for attempts in 0..ATTEMPTS_MAX.max(sources) {
@@ -127,15 +122,12 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
                 Ok(bytes) => return Ok(bytes),
                 Err(fault) => {
                     self.suspect_all(&[page], replica);
+                    is_outage |= self.may_be_intact_elsewhere(&[page]);
                     last = fault;
                 }
             }
         }
-        Err(match last {
-            _ if self.may_be_intact_elsewhere(&[page]) => LaneError::Store(DiskError::Gone.into()),
-            Fault::Store(error) => LaneError::Store(error),
-            Fault::Checksum => LaneError::Corrupt("checksum mismatch in a map page".into()),
-        })
+        Err(last.into_error(is_outage, format_args!("a map page")))
     }
 
     /// Reads the stored bytes of `entry` from one replica and verifies their checksum.

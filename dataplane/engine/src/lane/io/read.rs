@@ -55,7 +55,7 @@ impl<E: Env, C: Chunks> Reader<E, C> {
         mut buf: BufMut,
     ) -> Result<BufMut, LaneError> {
         assert!(buf.len().is_multiple_of(BLOCK_BYTES), "the maps address only whole blocks");
-        let mut attempts = 0;
+        let (mut attempts, mut is_outage) = (0, false);
         loop {
             // A read takes no lock and pins no segment, so its blocks may be overwritten, relocated or freed
             // while it waits. The checksums detect that, and each attempt starts from the current map.
@@ -81,6 +81,7 @@ impl<E: Env, C: Chunks> Reader<E, C> {
                 }
             };
             self.fetcher.suspect_all(&entries, replica);
+            is_outage |= self.fetcher.may_be_intact_elsewhere(&entries);
             attempts += 1;
             let replicas_tried = attempts >= self.fetcher.attempts_to_confirm(&fault);
             // A failure means corruption only if the blocks were where the read looked for them.
@@ -88,7 +89,7 @@ impl<E: Env, C: Chunks> Reader<E, C> {
             if (*again == *entries && replicas_tried && !self.fetcher.was_relocated(&entries))
                 || attempts >= ATTEMPTS_MAX
             {
-                return Err(self.fetcher.fault_error(&fault, &entries, volume, first));
+                return Err(fault.into_error(is_outage, format_args!("volume {volume}, near block {first}")));
             }
         }
     }
@@ -101,14 +102,16 @@ impl<E: Env, C: Chunks> Reader<E, C> {
         entries: &[Entry],
     ) -> Result<BufMut, LaneError> {
         let mut buf = self.pools.alloc_for_copy(entries.len() * BLOCK_BYTES).await;
+        let mut is_outage = false;
         for attempt in 0..ATTEMPTS_MAX {
             let replica = attempt % self.base.segments.all().len().max(1);
             let (returned, fault) = self.fetcher.fetch(entries, buf, replica).await;
             buf = returned;
             let Some(fault) = fault else { break };
             self.fetcher.suspect_all(entries, replica);
+            is_outage |= self.fetcher.may_be_intact_elsewhere(entries);
             if attempt + 1 == ATTEMPTS_MAX {
-                return Err(self.fetcher.fault_error(&fault, entries, volume, first));
+                return Err(fault.into_error(is_outage, format_args!("volume {volume}, near block {first}")));
             }
         }
         if entries.iter().any(|entry| entry.is_inherited()) {

@@ -179,6 +179,64 @@ fn unreadable_record_is_not_the_end_of_the_log() {
 }
 
 #[test]
+fn corrupt_open_segment_without_live_data_leaves_no_lane_degraded() {
+    script(
+        1,
+        |_| {},
+        |mut cluster| async move {
+            let old = cluster.create_on(2).await;
+            write(&old, 0, 1).await.unwrap();
+            old.check().await.unwrap();
+            old.delete_volume(2).await.unwrap();
+            old.check().await.unwrap();
+            let (control, disk) = (cluster.world.control.clone(), cluster.world.disks[1]);
+            let image = control.image(disk);
+            let bytes = image.read(0, image.size_bytes as usize);
+            let batch = bytes.chunks(512).position(|sector| sector.starts_with(b"ASHLbat\n")).unwrap();
+            control.break_sectors(disk, 512 * batch as u64, 512);
+            cluster.crash(0);
+            cluster.set_owner(1);
+            let lane = cluster.open_on(2, Some(0)).await.unwrap();
+
+            cluster.restart(0);
+            cluster.wait_for("the store is back", || lane.replication_status().absent.is_empty()).await;
+            cluster.rebuild_all(&lane).await;
+        },
+    );
+}
+
+#[test]
+fn read_of_a_damaged_block_is_no_media_error_while_the_intact_replica_returns() {
+    for offset_us in (0..2000).step_by(100) {
+        script(
+            1,
+            |_| {},
+            move |mut cluster| async move {
+                let old = cluster.create_on(2).await;
+                write(&old, 0, 0xA7).await.unwrap();
+                old.roll().await.unwrap();
+                cluster.crash(0);
+                cluster.set_owner(1);
+                let lane = cluster.open_on(2, Some(0)).await.unwrap();
+                let (control, disk) = (cluster.world.control.clone(), cluster.world.disks[1]);
+                let image = control.image(disk);
+                let bytes = image.read(0, image.size_bytes as usize);
+                let sector = bytes.chunks(512).position(|sector| sector == [0xA7; 512]).unwrap();
+                control.break_sectors(disk, 512 * sector as u64, 512);
+
+                cluster.restart(0);
+                cluster.sleep(Duration::from_micros(offset_us)).await;
+                let mut result = read(&lane, 0).await;
+                while result == Err(DiskError::Gone) {
+                    result = read(&lane, 0).await;
+                }
+                assert_eq!(result, Ok(0xA7));
+            },
+        );
+    }
+}
+
+#[test]
 fn rebuild_deletes_an_unsealed_chunk_next_to_a_complete_replica() {
     script(1, as_on_a_node, |cluster| async move {
         let lane = cluster.create().await;
