@@ -200,6 +200,9 @@ pub trait Chunk: Clone + 'static {
     /// including those in flight. Each buffer must be a multiple of [`StoreInfo::align_bytes`]. Completes
     /// when the data is durable; concurrent appends may complete in any order.
     ///
+    /// A later writer than the chunk's creator may append only nothing. That fails with [`StoreError::NotAtEnd`] if the
+    /// store remembers that it has written beyond `offset`.
+    ///
     /// # Errors
     /// [`StoreError`]. After a failed write the contents of the range are unknown, and the store has failed
     /// unless it only ran out of space.

@@ -525,7 +525,9 @@ impl Chunk for RemoteChunk {
         data: &[Buf],
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let request = self.request(offset, IoOperation::Append(epoch, data.iter().cloned().collect()));
-        let (reply, chunk) = (self.store.link.append(request, &self.entry.failed_at), self.clone());
+        // An empty append only asks for the end. It leaves no gap, and the answer must not depend on earlier ones.
+        let failed_at = if data.is_empty() { &FailedAt::default() } else { &self.entry.failed_at };
+        let (reply, chunk) = (self.store.link.append(request, failed_at), self.clone());
         async move { chunk.conclude(reply.await).map(drop) }
     }
 

@@ -139,6 +139,11 @@ impl ChunkEntry {
             State::Deleting | State::Deleted => return Err(StoreError::NotFound),
         }
         self.admit(epoch)?;
+        if len == 0 && epoch > self.label.epoch {
+            let is_complete = self.gap.get().is_none() && !self.is_appending();
+            let end = self.end.get().filter(|end| is_complete && *end > offset);
+            return end.map_or(Ok(Claim::Empty), |end| Err(StoreError::NotAtEnd { end, offset }));
+        }
         // A newer writer, or any writer after the store was reopened, may seal the chunk but not append.
         let Some(end) = self.end.get().filter(|_| epoch == self.label.epoch) else {
             return Err(StoreError::Sealed);

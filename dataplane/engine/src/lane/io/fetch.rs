@@ -17,7 +17,6 @@ use crate::lane::io::Pools;
 use crate::lane::io::compression::decompress;
 use crate::lane::io::object_pools::PooledVec;
 use crate::lane::io::zstd::Zstd;
-use crate::lane::state::VolumeNumber;
 use crate::map::Entry;
 
 /// Maximum read attempts before data is reported as corrupt. Compaction may relocate a block and reuse its

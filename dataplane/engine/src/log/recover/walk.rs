@@ -2,11 +2,14 @@
 
 use std::collections::VecDeque;
 
+use ashlar_env::join::join;
+
 use super::scan::{Chain, Scan, replay};
 use super::{RecoverError, Recovery};
-use crate::chunks::{Chunk, ChunkStat, Chunks, Seal};
+use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError};
 use crate::format::applied::{Event, Position};
 use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
+use crate::segment::Replica;
 
 /// A segment visited by the walk.
 #[derive(Clone, Debug)]
@@ -125,7 +128,7 @@ impl<C: Chunks> Recovery<'_, C> {
         if self.segments.is_replicated()
             && seal.is_none()
             && next.is_none()
-            && !scan.is_end_proven(&chain).await
+            && (!scan.is_end_proven(&chain).await || self.hides_record(segment, members, chain.offset).await)
         {
             return Err(RecoverError::Interrupted { segment });
         }
@@ -152,6 +155,19 @@ impl<C: Chunks> Recovery<'_, C> {
         };
         let (sequence, previous) = (chain.sequence, chain.previous.unwrap_or(at.previous));
         Ok((walked, Position { offset: chain.offset, sequence, previous, ..at }))
+    }
+
+    /// Returns true if one of the `members` of `segment` is absent, and a present one has written beyond `end`. Its last
+    /// record then looks torn, but is damaged, and may have been acknowledged.
+    async fn hides_record(&self, segment: SegmentId, members: ReplicaSet, end: u32) -> bool {
+        if self.segments.replica_set(segment) == members {
+            return false;
+        }
+        let probe = async |replica: Replica<C::Chunk>| {
+            self.segments.with_timeout(replica.chunk.append(self.epoch, end, &[])).await
+        };
+        let answers = join(self.segments.replicas(segment).into_iter().map(probe)).await;
+        answers.iter().any(|answer| matches!(answer, Err(StoreError::NotAtEnd { .. })))
     }
 
     /// Returns the replicas of `segment` that a superseded recovery has sealed otherwise than was

@@ -237,6 +237,31 @@ fn read_of_a_damaged_block_is_no_media_error_while_the_intact_replica_returns() 
 }
 
 #[test]
+fn damaged_last_record_does_not_pass_for_a_torn_one() {
+    script(
+        1,
+        |_| {},
+        |mut cluster| async move {
+            cluster.world.control.record_writes(cluster.world.disks[1]);
+            let old = cluster.create_on(2).await;
+            write(&old, 0, 1).await.unwrap();
+            write(&old, 0, 0xA7).await.unwrap();
+            let (control, disk) = (cluster.world.control.clone(), cluster.world.disks[1]);
+            let image = control.image(disk);
+            let bytes = image.read(0, image.size_bytes as usize);
+            let sector = bytes.chunks(512).position(|sector| sector == [0xA7; 512]).unwrap();
+            control.damage(disk, 512 * sector as u64, ashlar_sim::Damage::BitRot).unwrap();
+            cluster.crash(0);
+            cluster.set_owner(1);
+            assert!(cluster.open_on(2, Some(0)).await.is_err(), "only node 0 has the last write");
+
+            cluster.restart(0);
+            assert_eq!(read(&cluster.open_on(2, None).await.unwrap(), 0).await, Ok(0xA7));
+        },
+    );
+}
+
+#[test]
 fn rebuild_deletes_an_unsealed_chunk_next_to_a_complete_replica() {
     script(1, as_on_a_node, |cluster| async move {
         let lane = cluster.create().await;
