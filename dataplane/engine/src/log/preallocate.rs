@@ -61,6 +61,12 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         true
     }
 
+    /// Reports that a committed checkpoint lets replay start in `segment`. The earlier segments no longer count
+    /// towards the log's share of the reserve.
+    pub(crate) fn set_replay_start(&self, segment: SegmentId) {
+        self.shared().state.borrow_mut().from_reserve.retain(|id| *id >= segment);
+    }
+
     /// Returns the segment that is being written.
     #[must_use]
     pub fn segment(&self) -> SegmentId {
@@ -190,6 +196,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             Ok((segment, replicas)) => {
                 state.spare = Spare::Ready(OpenSegment { segment, replicas, end: 0 });
                 state.full = reserved;
+                state.from_reserve.extend(reserved.then_some(segment));
             }
             Err(ReplicaError { error: StoreError::Full, .. }) => {
                 state.full = true;

@@ -23,6 +23,9 @@ use crate::format::record::{
 /// Placeholder volume, first block and checksums for an operation without data.
 const NO_DATA: (u32, u64, &[BlockChecksum]) = (0, 0, &[]);
 
+/// The number of segments that operations may take from the stores' reserve until a checkpoint frees them.
+const RESERVE_SEGMENTS_MAX: usize = 3;
+
 /// The next action of the send loop.
 enum Step {
     /// Send these operations as one record.
@@ -153,8 +156,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         if matches!(state.spare, Spare::Creating(_)) || !state.full {
             return Step::Wait;
         }
-        // Operations that consume no space continue in a segment from the reserve, until that is exhausted.
-        if std::mem::take(&mut state.exhausted) { reject(&mut state) } else { Step::Reserved }
+        // Operations that consume no space continue in a segment from the reserve, until that is exhausted. They
+        // must leave enough for the checkpoint, without which they free nothing.
+        let is_roll = state.queue.front().is_some_and(|queued| matches!(queued.item, Item::Roll));
+        let has_share = is_roll || state.from_reserve.len() < RESERVE_SEGMENTS_MAX;
+        if std::mem::take(&mut state.exhausted) || !has_share { reject(&mut state) } else { Step::Reserved }
     }
 
     /// Dequeues the operations for one record in the current segment; always at least one.

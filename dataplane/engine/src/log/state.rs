@@ -110,6 +110,8 @@ pub(super) struct State<K> {
     pub seal_waiters: WaitList,
     /// How often a seal has waited `replica_wait_max` for an unreachable replica. Each time, the waiters give up.
     pub seal_timeouts: u64,
+    /// The segments from the stores' reserve that a recovery would still replay, or that the log has yet to enter.
+    pub from_reserve: Vec<SegmentId>,
     /// True if the driver should exit once it is idle.
     pub closed: bool,
     pub latency: [Latency; REPLICAS_MAX],

@@ -172,6 +172,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             unsealed: 0,
             seal_waiters: WaitList::default(),
             seal_timeouts: 0,
+            from_reserve: Vec::new(),
             closed: false,
             latency: Default::default(),
             assembler: Assembler::new(

@@ -112,12 +112,16 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         self.base.state().checkpoint_committed();
         self.relocations.checkpoint_committed();
         let mut unneeded = self.take_obsolete_segments();
+        let frees_log = !self.base.state().is_reclaiming_snapshots();
         let dead = self.take_dead_segments();
         let reclaimed_bytes = dead.len() as i64 * i64::from(self.base.segments.segment_bytes());
         unneeded.extend(&dead);
         // A crash may leave any of them behind, which is harmless: no valid checkpoint refers to them.
         self.base.segments.delete_all(unneeded, self.base.epoch).await?;
         self.space.add_reclaimed(reclaimed_bytes);
+        if frees_log {
+            self.base.log().set_replay_start(replay_start);
+        }
         self.encoder.free_encoded(&dead).await
     }
 

@@ -104,7 +104,9 @@ fn a_restore_waits_for_the_deletion_of_later_snapshots() {
 fn space_is_reclaimed_under_continuous_snapshot_deletion() {
     const BLOCKS: u64 = 200;
     const WRITES: u64 = 3000;
-    for seed in seeds(0..2) {
+    // In these, the records of the snapshots used up the reserve, so that no checkpoint could free anything.
+    const REGRESSION_SEEDS: [u64; 2] = [1020, 1053];
+    for seed in seeds(0..2).chain(REGRESSION_SEEDS) {
         run(seed, |world, env| async move {
             let lane = world.create(&world.format().await).await;
             let volume = lane.create_volume(id(1), BLOCKS * 4096).await.unwrap();
