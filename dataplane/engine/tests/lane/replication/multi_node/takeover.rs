@@ -20,6 +20,13 @@ pub async fn read(lane: &Lane<SimEnv, impl Chunks>, block: u64) -> Result<u8, Di
 }
 
 impl Cluster {
+    /// Returns the byte offset of the first sector that starts with `prefix` on the disk of node `at`.
+    fn find_sector(&self, at: usize, prefix: &[u8]) -> u64 {
+        let image = self.world.control.image(self.world.disks[at]);
+        let bytes = image.read(0, image.size_bytes as usize);
+        512 * bytes.chunks(512).position(|sector| sector.starts_with(prefix)).expect("it was written") as u64
+    }
+
     /// Returns the segments of which node `at` has a chunk.
     pub async fn segments_on(&self, at: usize) -> BTreeSet<SegmentId> {
         self.stores(None).await;
@@ -154,10 +161,7 @@ fn unreadable_record_is_not_the_end_of_the_log() {
             write(&old, 0, 1).await.unwrap();
             write(&old, 0, 0xA7).await.unwrap();
             let (control, disk) = (cluster.world.control.clone(), cluster.world.disks[1]);
-            let image = control.image(disk);
-            let bytes = image.read(0, image.size_bytes as usize);
-            let start = 512 * bytes.chunks(512).position(|sector| sector == [0xA7; 512]).unwrap() as u64;
-            control.break_sectors(disk, start, 512);
+            control.break_sectors(disk, cluster.find_sector(1, &[0xA7; 512]), 512);
             cluster.crash(0);
             cluster.set_owner(1);
             assert!(cluster.open_on(2, Some(0)).await.is_err(), "only node 0 has the last write");
@@ -168,7 +172,8 @@ fn unreadable_record_is_not_the_end_of_the_log() {
             cluster.rebuild_all(&lane).await;
             write(&lane, 0, 0xB8).await.unwrap();
             lane.abandon().await;
-            let bytes = control.image(disk).read(0, bytes.len());
+            let image = control.image(disk);
+            let bytes = image.read(0, image.size_bytes as usize);
             let last = 512 * bytes.chunks(512).rposition(|sector| sector == [0xB8; 512]).unwrap() as u64;
             // A bad sector after the end does not matter.
             control.break_sectors(disk, last + 8192, 512);
@@ -190,10 +195,7 @@ fn corrupt_open_segment_without_live_data_leaves_no_lane_degraded() {
             old.delete_volume(2).await.unwrap();
             old.check().await.unwrap();
             let (control, disk) = (cluster.world.control.clone(), cluster.world.disks[1]);
-            let image = control.image(disk);
-            let bytes = image.read(0, image.size_bytes as usize);
-            let batch = bytes.chunks(512).position(|sector| sector.starts_with(b"ASHLbat\n")).unwrap();
-            control.break_sectors(disk, 512 * batch as u64, 512);
+            control.break_sectors(disk, cluster.find_sector(1, b"ASHLbat\n"), 512);
             cluster.crash(0);
             cluster.set_owner(1);
             let lane = cluster.open_on(2, Some(0)).await.unwrap();
@@ -219,10 +221,7 @@ fn read_of_a_damaged_block_is_no_media_error_while_the_intact_replica_returns() 
                 cluster.set_owner(1);
                 let lane = cluster.open_on(2, Some(0)).await.unwrap();
                 let (control, disk) = (cluster.world.control.clone(), cluster.world.disks[1]);
-                let image = control.image(disk);
-                let bytes = image.read(0, image.size_bytes as usize);
-                let sector = bytes.chunks(512).position(|sector| sector == [0xA7; 512]).unwrap();
-                control.break_sectors(disk, 512 * sector as u64, 512);
+                control.break_sectors(disk, cluster.find_sector(1, &[0xA7; 512]), 512);
 
                 cluster.restart(0);
                 cluster.sleep(Duration::from_micros(offset_us)).await;
@@ -247,10 +246,7 @@ fn damaged_last_record_does_not_pass_for_a_torn_one() {
             write(&old, 0, 1).await.unwrap();
             write(&old, 0, 0xA7).await.unwrap();
             let (control, disk) = (cluster.world.control.clone(), cluster.world.disks[1]);
-            let image = control.image(disk);
-            let bytes = image.read(0, image.size_bytes as usize);
-            let sector = bytes.chunks(512).position(|sector| sector == [0xA7; 512]).unwrap();
-            control.damage(disk, 512 * sector as u64, ashlar_sim::Damage::BitRot).unwrap();
+            control.damage(disk, cluster.find_sector(1, &[0xA7; 512]), ashlar_sim::Damage::BitRot).unwrap();
             cluster.crash(0);
             cluster.set_owner(1);
             assert!(cluster.open_on(2, Some(0)).await.is_err(), "only node 0 has the last write");
