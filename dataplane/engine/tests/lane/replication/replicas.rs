@@ -45,10 +45,16 @@ pub async fn rebuild_all(workload: &Workload, env: &SimEnv, lane: &SimLane) {
         if let Err(error) = lane.rebuild(|_, _| {}).await {
             return workload.fail(format!("rebuild: {error}"));
         }
-        if lane.replication_status().degraded_segments == 0 {
-            return;
+        // A log segment can be rebuilt only once its seal, which runs in the background, has completed.
+        for _ in 0..100 {
+            if lane.replication_status().degraded_segments == 0 {
+                return;
+            }
+            env.sleep_until(env.now().plus(Duration::from_millis(50))).await;
+            if lane.replication_status().rebuildable_segments > 0 {
+                break;
+            }
         }
-        env.sleep_until(env.now().plus(Duration::from_millis(50))).await;
     }
     workload.fail(format!("some replicas were not rebuilt: {:?}", lane.replication_status()));
 }
