@@ -112,7 +112,7 @@ impl<P: Platform> PoolInventory<P> {
 
     /// Checks that the lanes which the control state records as unwritten in `group` are not on a missing device. A state
     /// from a backup does not know of later first writes. Creating a lane fences it on every device, so any one device
-    /// can prove that there was none.
+    /// can prove that there was none, or only attempts under epochs that this state has issued.
     ///
     /// # Errors
     /// The cause, for the operator.
@@ -120,12 +120,21 @@ impl<P: Platform> PoolInventory<P> {
         if self.has_all_devices() || group.spans_nodes() || group.unwritten_lanes.is_empty() {
             return Ok(());
         }
-        let key = |index: &u8| GroupLane::new(group.id, (*index).into(), group.policy.lanes.into()).key;
-        let keys: Vec<LaneKey> = group.unwritten_lanes.iter().map(key).collect();
-        let is_unfenced = self.dispatcher.on_pool(async move |pool| {
-            !pool.devices().is_empty() && keys.iter().all(|key| pool.chunks().fence_of(*key) == Epoch(0))
+        // A rebuilt state skips epochs. A backup that was taken during the first write knows its epoch too, and only
+        // a second replica then shows the data.
+        let trusts_epochs = !group.is_unconfirmed && group.policy.replicas > 1;
+        let state = self.control.state();
+        let known_fence = |index: &u8| {
+            let key = GroupLane::new(group.id, (*index).into(), group.policy.lanes.into()).key;
+            let issued = state.lane_writer(GroupId(key.0), lane_of(key).index).epoch;
+            (key, Epoch(if trusts_epochs { issued } else { 0 }))
+        };
+        let known: Vec<_> = group.unwritten_lanes.iter().map(known_fence).collect();
+        let knows_all_attempts = self.dispatcher.on_pool(async move |pool| {
+            !pool.devices().is_empty()
+                && known.iter().all(|(key, known)| pool.chunks().fence_of(*key) <= *known)
         });
-        if is_unfenced.await? {
+        if knows_all_attempts.await? {
             Ok(())
         } else {
             Err("a missing device may hold its data; nothing was changed".into())

@@ -1,7 +1,8 @@
-//! A single node whose group has 1 replica, while a device is missing or the control state is unwritable.
+//! A single node, while a device is missing or the control state is unwritable.
 
 use std::time::Duration;
 
+use ashlar_env::timeout::with_deadline;
 use ashlar_sim::{Crash, DiskFaults, Profile, Rate};
 use ashlar_state::{Action, DiskIdentity, NewDevice};
 
@@ -56,6 +57,47 @@ pub fn refused_group(test: &str, seed: u64) -> Measured {
         script.ensure("epochs", epoch() == before, format!("epoch {before} became {}", epoch())).await;
         machine.bays.plug(&path, disk);
         bed.await_health().await;
+        script.audit().await;
+        Duration::ZERO
+    })
+}
+
+/// Crashes the node between the fence and the commit of a lane's first write, and restarts it without one device. The
+/// group has 2 replicas, so it must open.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn interrupted_first_write(test: &str, seed: u64) -> Measured {
+    let mirrored = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        unreplicated(nodes, group);
+        (group.replicas, nodes[0].devices) = (2, 2);
+    };
+    run_adjusted(test, seed, 1, Planted::default(), mirrored, async move |script| {
+        let (bed, machine, host) = (&script.bed, script.owner(), script.host().await);
+        let (disks, group) = (machine.bays.disks(), script.group().id);
+        script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
+        let (disruption, link) = (bed.disrupt(), script.link(&host, &machine).await);
+        disks.iter().for_each(|disk| bed.control.set_disk_hung(*disk, true));
+        let interrupt = async {
+            let has_epoch = || machine.state().is_some_and(|state| state.lane_writer(group, 0).epoch > 0);
+            bed.in_time("the lane's first epoch", bed.wait_until(has_epoch)).await;
+            machine.set_control_store_full(true);
+            disks.iter().for_each(|disk| bed.control.set_disk_hung(*disk, false));
+            bed.sleep(Duration::from_secs(1)).await;
+            script.ensure("script", !script.group().unwritten_lanes.is_empty(), "the lane is written").await;
+            machine.crash(Crash::Power);
+        };
+        let write = async {
+            let _ = link.write(0).await;
+            std::future::pending::<()>().await;
+        };
+        with_deadline(interrupt, write).await;
+        drop((link, disruption));
+        machine.set_control_store_full(false);
+        machine.set_faulty_disks(1);
+        machine.bays.unplug(&bed.control, disks[seed as usize % disks.len()]);
+        machine.start();
+        bed.in_time("writing after the restart", script.write_eventually(&machine)).await;
         script.audit().await;
         Duration::ZERO
     })

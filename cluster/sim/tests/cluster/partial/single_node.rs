@@ -1,4 +1,4 @@
-//! A single node whose group has 1 replica, while a device is missing or the control state is unwritable.
+//! A single node, while a device is missing or the control state is unwritable.
 
 use std::time::Duration;
 
@@ -10,6 +10,13 @@ use super::assert_within;
 fn a_refused_group_commits_no_epochs() {
     assert_within(Duration::MAX, 1, |seed| {
         single_node::refused_group("a_refused_group_commits_no_epochs", seed)
+    });
+}
+
+#[test]
+fn a_mirror_opens_without_a_device_after_an_interrupted_first_write() {
+    assert_within(Duration::MAX, 2, |seed| {
+        single_node::interrupted_first_write("a_mirror_opens_without", seed)
     });
 }
 
