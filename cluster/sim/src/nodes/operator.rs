@@ -67,9 +67,12 @@ fn catalog_of(state: &State) -> Catalog {
 /// of space or an unknown object.
 fn is_disk_error(error: &ApiError) -> bool {
     let causes: &[&str] = match error.kind {
-        ApiErrorKind::Conflict => {
-            &["usable device", "needs its own active device", "has no device for log-structured volumes"]
-        }
+        ApiErrorKind::Conflict => &[
+            "usable device",
+            "needs its own active device",
+            "nodes with an active device",
+            "has no device for log-structured volumes",
+        ],
         ApiErrorKind::Failed => &["write failed", "flush failed", "timed out", "every replica has failed"],
         _ => &[],
     };
