@@ -6,7 +6,8 @@
 
 use std::future::{Future, pending, ready};
 
-use ashlar_env::buf::{Buf, BufMut};
+use ashlar_env::BufPool;
+use ashlar_env::buf::{Buf, BufMut, PoolPlan};
 use ashlar_env::disk::DiskError;
 
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId};
@@ -404,4 +405,9 @@ pub trait Chunks: Clone + 'static {
 /// Returns the error for a store that has timed out.
 pub(crate) fn timeout_error() -> StoreError {
     StoreError::Disk(DiskError::Medium("the device timed out".into()))
+}
+/// Allocates a read buffer outside the shared pools, whose buffers may all be held by tasks waiting for a
+/// device.
+pub(crate) async fn heap_buffer(len: usize) -> BufMut {
+    BufPool::on_heap(PoolPlan { limits: [1; 5] }).alloc(len).await
 }

@@ -9,14 +9,13 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use crate::chunks::{Chunk, ChunkStat, Chunks};
+use crate::chunks::{Chunk, ChunkStat, Chunks, heap_buffer};
 use crate::encryption::{LaneCipher, XtsKey, has_other_key};
 use crate::format::scan::{ScanResult, scan};
 use crate::ids::{ChunkId, GRANULE_BYTES, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::{CheckReport, CorruptBlock, LaneConfig, LaneError};
 use crate::lane_set::{LanePlacement, LaneSet, lane_of};
 use crate::log::{CheckpointMin, Coordinator, Decision, LocalCoordinator};
-use crate::segment::heap_buffer;
 use crate::store::{ChunkStore, OpenError, OpenReport};
 
 /// A finding of the check.

@@ -20,8 +20,8 @@ use ashlar_env::sync::WaitList;
 use ashlar_erasure::{Code, SHARDS_MAX};
 use smallvec::SmallVec;
 
-use super::{Inner, Segments, heap_buffer};
-use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
+use super::{Inner, Segments};
+use crate::chunks::{Chunk, Chunks, Inventory, StoreError, heap_buffer};
 use crate::ids::{REPLICAS_MAX, SegmentId};
 use crate::stripe::{Shard, ShardRef, Stripe, is_outage};
 

@@ -15,8 +15,8 @@ use ashlar_env::timeout::with_deadline;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use super::{Inner, Replica, Segments, heap_buffer};
-use crate::chunks::{Chunk, Chunks, StoreError, timeout_error};
+use super::{Inner, Replica, Segments};
+use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer, timeout_error};
 use crate::ids::SegmentId;
 
 /// Watchdog ticks after which a read times out. 2 ticks guarantee at least one full interval.

@@ -16,8 +16,8 @@ use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
-use super::{Segments, heap_buffer};
-use crate::chunks::{Chunk, Chunks, Inventory, StoreError, timeout_error};
+use super::Segments;
+use crate::chunks::{Chunk, Chunks, Inventory, StoreError, heap_buffer, timeout_error};
 use crate::ids::{Epoch, LaneKey, ReplicaSet, SegmentId};
 use crate::stripe::is_outage;
 
@@ -37,7 +37,8 @@ pub enum FenceMode {
     /// None.
     List,
     /// It responds to a read of each open chunk. A pool completes a fence even if one of its devices hangs,
-    /// and recovery would then wait for that device.
+    /// and recovery would then wait for that device. A pool with several indexes probes its devices itself: with
+    /// an index left out instead of the device, that device could get the only replica of a new segment.
     Probe,
 }
 
@@ -143,7 +144,7 @@ impl<C: Chunks> Segments<C> {
             }
             store.fence(key, fencing.epoch).await?;
             let inventory = store.refresh_listing(key).await?;
-            if mode == FenceMode::Probe {
+            if mode == FenceMode::Probe && !self.inner.colocated.contains(replica_index) {
                 probe(store, key).await?;
             }
             Ok(inventory)

@@ -39,7 +39,7 @@ use failover::ReadWatchdog;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError, timeout_error};
+use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError, heap_buffer, timeout_error};
 use crate::encryption::LaneCipher;
 use crate::ids::{ChunkId, Epoch, LaneId, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
 use crate::stripe::{ShardStore, Stripes, is_outage};
@@ -118,12 +118,6 @@ impl<C: Chunks> Inner<C> {
         let registry = self.registry.borrow();
         registry.get(&segment).and_then(|entry| entry.nth(nth, self)).cloned()
     }
-}
-
-/// Allocates a read buffer outside the shared pools, whose buffers may all be held by tasks waiting for a
-/// device.
-pub(crate) async fn heap_buffer(len: usize) -> BufMut {
-    BufPool::on_heap(PoolPlan { limits: [1; 5] }).alloc(len).await
 }
 
 type Timer = Pin<Box<dyn Future<Output = ()>>>;

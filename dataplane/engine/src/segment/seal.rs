@@ -8,8 +8,8 @@ use std::future::Future;
 
 use ashlar_env::buf::MAX_BYTES;
 
-use super::{Replica, Segments, heap_buffer};
-use crate::chunks::{Chunk, Chunks, Seal, StoreError};
+use super::{Replica, Segments};
+use crate::chunks::{Chunk, Chunks, Seal, StoreError, heap_buffer};
 use crate::ids::{ReplicaSet, SegmentId};
 use crate::stripe::is_outage;
 

@@ -15,7 +15,7 @@ use ashlar_env::spawn::yield_now;
 use ashlar_env::sync::WaitList;
 
 use super::Encoder;
-use crate::chunks::{Chunk, Chunks, Seal, StoreError};
+use crate::chunks::{Chunk, Chunks, Seal, StoreError, heap_buffer};
 use crate::format::stripe::StripeRecord;
 use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind};
 use crate::lane::LaneError;
@@ -283,7 +283,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
             let read = if aligned == len {
                 read(piece).await?
             } else {
-                read(crate::segment::heap_buffer(aligned).await).await?.map(|tail| {
+                read(heap_buffer(aligned).await).await?.map(|tail| {
                     piece[..stored].copy_from_slice(&tail[..stored]);
                     piece
                 })

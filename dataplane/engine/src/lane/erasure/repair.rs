@@ -11,14 +11,13 @@ use ashlar_codec::crc32c_append;
 use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
 
-use crate::chunks::{Chunk, Chunks, Seal, StoreError};
+use crate::chunks::{Chunk, Chunks, Seal, StoreError, heap_buffer};
 use crate::ids::{REPLICAS_MAX, SegmentId};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::integrity::budget::RebuildBudget;
 use crate::lane::integrity::findings::Findings;
 use crate::lane::io::Pools;
-use crate::segment::heap_buffer;
 use crate::stripe::{Shard, ShardRef, Stripe, is_outage};
 use crate::timeout::pause_tolerant_sleep;
 

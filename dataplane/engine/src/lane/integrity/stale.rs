@@ -8,10 +8,9 @@ use std::ops::Range;
 
 use ashlar_env::Env;
 
-use crate::chunks::{Chunk, ChunkStat, Chunks};
+use crate::chunks::{Chunk, ChunkStat, Chunks, heap_buffer};
 use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::integrity::segment_reader::{PIECE_BYTES, SegmentReader, Unit};
-use crate::segment::heap_buffer;
 
 impl<E: Env, C: Chunks> SegmentReader<E, C> {
     /// Reads the record or batch at byte `within.start` of a sealed segment from any stale replica in which it is

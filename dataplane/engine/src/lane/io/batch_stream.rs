@@ -8,7 +8,7 @@ use std::task::Poll;
 use ashlar_env::Env;
 use ashlar_env::buf::{BufMut, BufPool, CLASS_BYTES, PoolPlan};
 
-use crate::chunks::Chunks;
+use crate::chunks::{Chunks, heap_buffer};
 use crate::format::batch::{self, Header, ITEM_BYTES, ITEMS_MAX, Item};
 use crate::format::relocation_index::{self, RelocationIndex};
 use crate::format::translation::granules;
@@ -18,7 +18,7 @@ use crate::lane::base::Base;
 use crate::lane::io::Pools;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::map::Address;
-use crate::segment::{ReplicaError, SegmentWriter, heap_buffer};
+use crate::segment::{ReplicaError, SegmentWriter};
 
 /// An append in flight.
 type Append = Pin<Box<dyn Future<Output = Result<u32, ReplicaError>>>>;

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
+use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError, heap_buffer};
 use crate::encryption::has_other_key;
 use crate::format::record::{HEADER_BYTES_MAX, decode_header};
 use crate::ids::{ChunkId, SegmentKind};
-use crate::segment::{Segments, heap_buffer};
+use crate::segment::Segments;
 
 /// Returns false if the visible chunks are provably the remains of an interrupted lane creation, which logs no
 /// record and seals at most an empty log segment. A log that was written with another key proves nothing.

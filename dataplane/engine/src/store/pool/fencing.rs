@@ -5,7 +5,7 @@
 //!
 //! A pool with one index of a lane waits for every device that has chunks of it, so the index is absent while
 //! one hangs. A pool with several must not lose them all that way. It leaves the device behind instead: to that
-//! lane the device is missing, until it has completed the fence.
+//! lane the device is missing, until it has completed the fence and responded to a read.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,8 +20,8 @@ use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
 use super::timeouts::DeviceTimeouts;
-use super::{Pool, PoolInner, first_of};
-use crate::chunks::StoreError;
+use super::{Pool, PoolChunk, PoolDevice, PoolInner, first_of};
+use crate::chunks::{Chunk, StoreError, heap_buffer};
 use crate::format::store::FenceEntry;
 use crate::ids::{Epoch, LaneKey};
 use crate::timeout::pause_tolerant_sleep;
@@ -161,6 +161,28 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         devices
     }
 
+    /// Waits until a fence is complete on `store`. With `must_read`, also until the device has responded to a read of
+    /// one of the lane's chunks: recovery would wait for a device on which only reads hang.
+    async fn complete_fence_on(
+        &self,
+        store: &PoolDevice<E, D>,
+        key: LaneKey,
+        epoch: Epoch,
+        must_read: bool,
+    ) -> Result<(), StoreError> {
+        store.complete_fence(key, epoch).await?;
+        let any_chunk = || {
+            let locations = self.locations.borrow();
+            let mut chunks = locations.range(first_of(key)..).take_while(|(id, _)| id.lane.key == key);
+            let found = chunks.find(|(_, it)| it.stat().is_some() && it.device() == store.device());
+            found.map(|(_, location)| PoolChunk { location: Rc::clone(location) })
+        };
+        if let Some(chunk) = must_read.then(any_chunk).flatten() {
+            drop(chunk.read(0, heap_buffer(store.info().align_bytes as usize).await).await);
+        }
+        Ok(())
+    }
+
     /// Fences lane `key`, and leaves up to `spare` unresponsive devices behind. Repeating a complete fence waits
     /// for no device.
     pub(super) async fn fence(
@@ -180,7 +202,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let pending = RefCell::new(stores.iter().map(|store| store.device()).collect::<Vec<_>>());
         let progressed = WaitList::default();
         let all = join(stores.iter().map(async |store| {
-            let completed = store.complete_fence(key, epoch).await;
+            let completed = self.complete_fence_on(store, key, epoch, spare > 0).await;
             pending.borrow_mut().retain(|device| *device != store.device());
             progressed.notify();
             completed
@@ -200,7 +222,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             let pool = Rc::clone(&self);
             self.env.spawn(async move {
                 // After an error, the device has failed or a later fence has taken over.
-                let _ = store.complete_fence(key, epoch).await;
+                let _ = pool.complete_fence_on(&store, key, epoch, true).await;
                 pool.fences.catch_up(key, epoch, store.device());
                 pool.note_change();
             });

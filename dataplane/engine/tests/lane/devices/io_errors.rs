@@ -175,7 +175,8 @@ fn run(seed: u64, disks: usize, replicas: usize, marks: &mut Marks) -> Result<u6
 /// * 148, 187: as above, combined with a clock jump.
 /// * 17, 33, 39: the faulty disk delayed a new segment, which ended up with its only replica on that disk and
 ///   was unreadable.
-const REGRESSION_SEEDS: [u64; 10] = [17, 18, 26, 33, 36, 39, 42, 44, 148, 187];
+/// * The last one: it delayed a read of the takeover, with the same result.
+const REGRESSION_SEEDS: [u64; 11] = [17, 18, 26, 33, 36, 39, 42, 44, 148, 187, 0x59a7_99f8_1794];
 
 /// Regression seeds with one replica, in which recovery misidentified the end of the log and truncated
 /// acknowledged writes.
