@@ -281,7 +281,7 @@ impl<C: Chunks> Segments<C> {
         is_unlisted || stripe.count(is_unreachable) > 0
     }
 
-    /// Returns true if a store with draining holders may have a replica of `segment` that is not in use yet.
+    /// Returns true if a store may have a replica of `segment` that is not in use yet.
     fn may_regain_replica(&self, segment: SegmentId, replica_index: u8) -> bool {
         let store = self.store(replica_index);
         // A node that is down becomes a draining holder, which is invisible until it returns.
@@ -293,7 +293,8 @@ impl<C: Chunks> Segments<C> {
         if chunk.is_failing() {
             return !chunk.is_local();
         }
-        // The lane adopts a valid replica only some time after its holder has become visible.
+        // The lane adopts a valid replica only some time after its holder has become visible, and that of a replayed
+        // segment only after a checkpoint.
         let seal_on = |at: u8| self.store(at).stat(self.find(segment, kind, at)).and_then(|stat| stat.sealed);
         seal_on(replica_index).is_some_and(|seal| {
             self.replica_set(segment).iter().filter_map(seal_on).all(|valid| valid.length == seal.length)
@@ -306,7 +307,7 @@ impl<C: Chunks> Segments<C> {
         match self.inner.stripes.of(segment).filter(|_| replicas.is_empty()) {
             Some((stripe, _)) => self.has_unreachable_shard(&stripe),
             None => {
-                let unused = self.with_draining_holders().without(self.replica_set(segment));
+                let unused = self.all().without(self.replica_set(segment));
                 !self.absent().is_empty()
                     || unused.iter().any(|at| self.may_regain_replica(segment, at))
                     || replicas.iter().any(|it| !it.chunk.is_local() && it.chunk.is_failing())

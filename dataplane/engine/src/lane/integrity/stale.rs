@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use ashlar_env::Env;
 
-use crate::chunks::{Chunk, ChunkStat, Chunks, heap_buffer};
+use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, heap_buffer};
 use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::integrity::segment_reader::{PIECE_BYTES, SegmentReader, Unit};
 
@@ -45,12 +45,19 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
     }
 
     /// Returns true if recovery must leave a chunk to the rebuild that replaces it, because the valid replicas may
-    /// have undetected damage. It is open, so it cannot pass for a replica of a sealed segment. A store that misses the
-    /// takeover retains the same chunk.
+    /// have undetected damage. It is open, so it cannot pass for a replica of a sealed segment, or it is complete
+    /// and was excluded only because its store missed a takeover. A store that misses this one retains the same chunk.
     pub(crate) fn is_repair_source(&self, replica_index: u8, stat: &ChunkStat) -> bool {
         let (segment, kind) = (stat.id.segment, stat.id.kind);
-        stat.sealed.is_none()
-            && stat.id == self.base.segments.find(segment, kind, replica_index)
+        let segments = &self.base.segments;
+        let is_complete = |seal: Seal| {
+            segments
+                .replica_set(segment)
+                .iter()
+                .all(|at| segments.sealed_on(segment, kind, at) == Some(seal.length))
+        };
+        stat.sealed.is_none_or(is_complete)
+            && stat.id == segments.find(segment, kind, replica_index)
             && self.stale_chunk(segment, kind, replica_index).is_some()
     }
 

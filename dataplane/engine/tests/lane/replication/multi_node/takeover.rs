@@ -235,6 +235,33 @@ fn read_of_a_damaged_block_is_no_media_error_while_the_intact_replica_returns() 
     }
 }
 
+/// The first takeover excludes the absent replica from a sealed segment that the second one replays again.
+#[test]
+fn complete_replica_that_missed_a_takeover_still_repairs_damage() {
+    script(
+        1,
+        |config| (config.checkpoint_bytes, config.checkpoint_bytes_max) = (32 << 20, 32 << 20),
+        |mut cluster| async move {
+            let old = cluster.create_on(2).await;
+            for block in 0..24 {
+                write(&old, block, if block == 0 { 0xA7 } else { 1 }).await.unwrap();
+            }
+            cluster.crash(0);
+            cluster.set_owner(1);
+            cluster.open_on(2, Some(0)).await.unwrap().abandon().await;
+            cluster.restart(0);
+            let lane = cluster.open_on(2, None).await.unwrap();
+
+            let (control, disk) = (cluster.world.control.clone(), cluster.world.disks[1]);
+            control.break_sectors(disk, cluster.find_sector(1, &[0xA7; 512]), 512);
+            let early = read(&lane, 0).await;
+            assert!(matches!(early, Ok(0xA7) | Err(DiskError::Gone)), "{early:?}");
+            cluster.rebuild_all(&lane).await;
+            assert_eq!(read(&lane, 0).await, Ok(0xA7));
+        },
+    );
+}
+
 #[test]
 fn damaged_last_record_does_not_pass_for_a_torn_one() {
     script(
