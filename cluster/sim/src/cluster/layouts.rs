@@ -111,6 +111,8 @@ pub fn interrupted_changes(test: &str, seed: u64) -> Measured {
     run_adjusted(test, seed, 3, Planted::default(), with_three_devices, async move |script| {
         for layout in tour(script, seed) {
             script.fill(&script.owner(), 80).await;
+            // A lane that was idle during the last restart loses its open chunks on that node only when it writes.
+            await_rest(script).await;
             change(script, layout).await;
             script.fill(&script.owner(), script.bed.env.random_below(20)).await;
             script.bed.sleep_below(Duration::from_millis(1_500)).await;
