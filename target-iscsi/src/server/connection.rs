@@ -106,8 +106,10 @@ where
     };
     poll_fn(|cx| connection.poll(cx, &mut socket)).await;
     let Connection { session, stage, permit, close_reason, mut slots, mut longs, .. } = connection;
-    let sent_final_pdu =
-        matches!(close_reason, Some(Closed::ProtocolError | Closed::LoginFailed | Closed::LoggedOut));
+    let sent_final_pdu = matches!(
+        close_reason,
+        Some(Closed::ProtocolError | Closed::LoginFailed | Closed::LoggedOut | Closed::ByTarget)
+    );
     if !sent_final_pdu {
         socket.shutdown();
     }
@@ -146,7 +148,10 @@ where
     if registered {
         server.request(id, Request::Disconnected);
     }
-    if sent_final_pdu {
+    if close_reason == Some(Closed::ByTarget) {
+        // The initiator waits for the announced drop before it tries another path.
+        socket.shutdown();
+    } else if sent_final_pdu {
         socket.linger().await;
     }
     drop(socket);

@@ -155,6 +155,8 @@ pub struct Management {
 pub enum Closed {
     /// The initiator closed the connection.
     ByInitiator,
+    /// The target dropped the session.
+    ByTarget,
     /// The initiator logged out.
     LoggedOut,
     /// The login failed.
@@ -427,7 +429,7 @@ impl Session {
         if self.phase == Phase::Full {
             self.push(Reply::Async { event: 3, seconds: 0 }, now);
         }
-        self.close(Closed::ProtocolError, now);
+        self.close(Closed::ByTarget, now);
     }
 
     /// Fills `slices` with the next bytes to send. Returns the number of slices used; 0 if there is no

@@ -157,7 +157,7 @@ impl Script {
         self.host_of(self.tenant.any_protocol()).await
     }
 
-    async fn host_of(&self, protocol: Protocol) -> Host {
+    pub async fn host_of(&self, protocol: Protocol) -> Host {
         self.tenant.new_host_on(self.bed.env.clone(), protocol, &self.volume).await.with(Multipath::default())
     }
 

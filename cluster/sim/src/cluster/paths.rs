@@ -33,10 +33,10 @@ impl Script {
 /// # Errors
 /// Returns the first checker failure.
 pub fn isolated_owner(test: &str, seed: u64) -> Measured {
-    run(test, seed, 3, Planted::default(), async |script| {
-        let (bed, victim, host) = (&script.bed, [script.owner()], script.host().await);
-        let (link, is_write) =
-            (script.link(&host, &victim[0]).await, bed.choose([false, true]) == Some(true));
+    run(test, seed, 3, Planted::default(), async move |script| {
+        let (protocol, is_write) = ([Protocol::Iscsi, Protocol::Nvme][(seed % 2) as usize], seed % 4 < 2);
+        let (bed, victim, host) = (&script.bed, [script.owner()], script.host_of(protocol).await);
+        let link = script.link(&host, &victim[0]).await;
         bed.set_cut(&victim, Some(Cut::Both));
         let began = bed.now();
         let answer = loop {
