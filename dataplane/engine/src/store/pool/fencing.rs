@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use super::timeouts::DeviceTimeouts;
 use super::{Pool, PoolChunk, PoolDevice, PoolInner, first_of};
-use crate::chunks::{Chunk, StoreError, heap_buffer};
+use crate::chunks::{Chunk, Inventory, StoreError, heap_buffer};
 use crate::format::store::FenceEntry;
 use crate::ids::{Epoch, LaneKey};
 use crate::timeout::pause_tolerant_sleep;
@@ -30,8 +30,8 @@ use crate::timeout::pause_tolerant_sleep;
 /// timeout for the whole fence.
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// The time that a device gets if it has completed the lane's previous fence late. It is slow, not hung, and
-/// the lane may be unable to open without it.
+/// The time that a device gets if the lane may be unable to open without it: it has completed the lane's previous
+/// fence late, so it is slow and not hung, or the other replica may be on a missing device.
 const SLOW_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The highest fences that were requested, or found on any device. They outlive the devices that store them.
@@ -102,6 +102,8 @@ impl LaneFences {
     /// Records that a fence is complete, except on the devices `behind`.
     fn complete(&self, key: LaneKey, epoch: Epoch, behind: &[Uuid]) -> Result<(), StoreError> {
         match self.lanes.borrow_mut().get_mut(&key) {
+            // Each index of the pool requests the fence. The first may have listed the devices already.
+            Some(fence) if fence.epoch == epoch && fence.is_complete => return Ok(()),
             Some(fence) if fence.epoch == epoch => fence.is_complete = true,
             Some(fence) => return Err(StoreError::Fenced { fence: fence.epoch.0 }),
             // The lane was discarded meanwhile.
@@ -208,7 +210,10 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             completed
         }));
         let can_leave = async {
-            let left = fence.grace_period.saturating_sub(self.env.now().since(started));
+            let is_missing_one = Pool { inner: Rc::clone(&self) }.inventory() == Some(Inventory::Partial);
+            let grace_period =
+                if is_missing_one && spare == 1 { SLOW_GRACE_PERIOD } else { fence.grace_period };
+            let left = grace_period.saturating_sub(self.env.now().since(started));
             pause_tolerant_sleep(self.env.clone(), left.max(GRACE_PERIOD / 10)).await;
             progressed.wait_until(|| (1..=spare).contains(&pending.borrow().len())).await;
         };
