@@ -8,7 +8,7 @@ use super::scan::{Chain, Scan};
 use super::table::{Action, Content, EpochState, ReplicaState, SealState, action};
 use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
-use crate::chunks::{Chunk, Chunks, Seal, StoreError};
+use crate::chunks::{Chunk, Chunks, Seal, StoreError, timeout_error};
 use crate::ids::{ChunkId, ReplicaSet, SegmentKind};
 use crate::segment::{Replica, ReplicaError, Replicas};
 
@@ -198,8 +198,11 @@ impl<C: Chunks> Recovery<'_, C> {
         let old = self.segments.chunk_id(visited.segment, SegmentKind::Log, replica_index);
         self.delete(replica_index, id).await?;
         // Use the reserve: a full lane can free space only after it has been opened.
-        let target =
-            self.segments.with_timeout(store.create_colocated(id, old, self.epoch)).await.map_err(fail)?;
+        let target = match self.segments.with_timeout(store.create_colocated(id, old, self.epoch)).await {
+            // The creation of an earlier attempt has timed out, and is still waiting for its device.
+            Err(StoreError::Exists) => return Err(fail(timeout_error())),
+            created => created.map_err(fail)?,
+        };
         let pool = BufPool::on_heap(PoolPlan { limits: [0, 0, 0, 1, 1] });
         let mut offset = 0;
         for part in bytes.chunks(MAX_BYTES) {

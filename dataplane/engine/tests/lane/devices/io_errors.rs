@@ -175,8 +175,10 @@ fn run(seed: u64, disks: usize, replicas: usize, marks: &mut Marks) -> Result<u6
 /// * 148, 187: as above, combined with a clock jump.
 /// * 17, 33, 39: the faulty disk delayed a new segment, which ended up with its only replica on that disk and
 ///   was unreadable.
-/// * The last one: it delayed a read of the takeover, with the same result.
-const REGRESSION_SEEDS: [u64; 11] = [17, 18, 26, 33, 36, 39, 42, 44, 148, 187, 0x59a7_99f8_1794];
+/// * `0x59a7_99f8_1794`: it delayed a read of the takeover, with the same result.
+/// * `0x59aa_55fc_cddb`: it delayed the creation of a replica that recovery rebuilt, and the retry found its ID taken.
+const REGRESSION_SEEDS: [u64; 12] =
+    [17, 18, 26, 33, 36, 39, 42, 44, 148, 187, 0x59a7_99f8_1794, 0x59aa_55fc_cddb];
 
 /// Regression seeds with one replica, in which recovery misidentified the end of the log and truncated
 /// acknowledged writes.
