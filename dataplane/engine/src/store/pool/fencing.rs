@@ -9,6 +9,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use uuid::Uuid;
 
 use super::timeouts::DeviceTimeouts;
 use super::{Pool, PoolChunk, PoolDevice, PoolInner, first_of};
-use crate::chunks::{Chunk, Inventory, StoreError, heap_buffer};
+use crate::chunks::{Chunk, StoreError, heap_buffer};
 use crate::format::store::FenceEntry;
 use crate::ids::{Epoch, LaneKey};
 use crate::timeout::pause_tolerant_sleep;
@@ -30,8 +31,8 @@ use crate::timeout::pause_tolerant_sleep;
 /// timeout for the whole fence.
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// The time that a device gets if the lane may be unable to open without it: it has completed the lane's previous
-/// fence late, so it is slow and not hung, or the other replica may be on a missing device.
+/// The time that a device gets if it has completed the lane's previous fence late. It is slow, not hung, and
+/// the lane may be unable to open without it.
 const SLOW_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The highest fences that were requested, or found on any device. They outlive the devices that store them.
@@ -172,17 +173,22 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         epoch: Epoch,
         must_read: bool,
     ) -> Result<(), StoreError> {
-        store.complete_fence(key, epoch).await?;
         let any_chunk = || {
             let locations = self.locations.borrow();
             let mut chunks = locations.range(first_of(key)..).take_while(|(id, _)| id.lane.key == key);
             let found = chunks.find(|(_, it)| it.stat().is_some() && it.device() == store.device());
             found.map(|(_, location)| PoolChunk { location: Rc::clone(location) })
         };
-        if let Some(chunk) = must_read.then(any_chunk).flatten() {
-            drop(chunk.read(0, heap_buffer(store.info().align_bytes as usize).await).await);
-        }
-        Ok(())
+        let read = async {
+            if let Some(chunk) = must_read.then(any_chunk).flatten() {
+                drop(chunk.read(0, heap_buffer(store.info().align_bytes as usize).await).await);
+            }
+            Ok(())
+        };
+        // Concurrently, so that the grace period need not cover two slow operations.
+        let both: [Pin<Box<dyn Future<Output = _>>>; 2] =
+            [Box::pin(store.complete_fence(key, epoch)), Box::pin(read)];
+        join(both).await.into_iter().collect()
     }
 
     /// Fences lane `key`, and leaves up to `spare` unresponsive devices behind. Repeating a complete fence waits
@@ -210,10 +216,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             completed
         }));
         let can_leave = async {
-            let is_missing_one = Pool { inner: Rc::clone(&self) }.inventory() == Some(Inventory::Partial);
-            let grace_period =
-                if is_missing_one && spare == 1 { SLOW_GRACE_PERIOD } else { fence.grace_period };
-            let left = grace_period.saturating_sub(self.env.now().since(started));
+            let left = fence.grace_period.saturating_sub(self.env.now().since(started));
             pause_tolerant_sleep(self.env.clone(), left.max(GRACE_PERIOD / 10)).await;
             progressed.wait_until(|| (1..=spare).contains(&pending.borrow().len())).await;
         };

@@ -218,7 +218,7 @@ fn remote_lane_passes_the_model_workload() {
 #[test]
 fn remote_lane_with_replicas() {
     let mut marks = Marks::default();
-    // In the last seed, a takeover gave up on a slow device while another was missing.
+    // In the last seed, two slow operations in sequence made a takeover leave a needed device behind.
     for seed in seeds(0..6).chain([0x59aa_55fc_c261]) {
         for (devices, replicas) in [(2, 2), (3, 2), (3, 3)] {
             let ran = on_reactor(1, || replicas::run(seed, devices, replicas, &mut marks));
