@@ -178,7 +178,15 @@ impl Workload {
     }
 
     pub async fn open(&self) -> Option<SimLane> {
-        match self.world.open().await {
+        let pool = self.world.open_pool().await;
+        let mut opened = self.world.open_on(&pool).await;
+        // A takeover leaves a slow device behind, even if it needs it. A node then tries again.
+        if matches!(opened, Err(LaneError::Unavailable(_))) {
+            let env = self.world.env();
+            env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
+            opened = self.world.open_on(&pool).await;
+        }
+        match opened {
             Ok((lane, _)) => Some(lane),
             Err(error) => {
                 self.fail(format!("open: {error}"));
