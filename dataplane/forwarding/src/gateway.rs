@@ -457,7 +457,10 @@ impl<E: Env, L: Start> Execution<E, L> {
         self.changes = self.shared.changes.get();
         let Route { epoch, way } = self.shared.route.borrow().clone();
         match way {
-            _ if self.shared.is_isolated.get() => Err(Failure::NotExecuted),
+            // A barrier still reaches an owner on this node, and holds back reads until the update has ended.
+            _ if self.shared.is_isolated.get() && !matches!(operation, Operation::Barrier) => {
+                Err(Failure::NotExecuted)
+            }
             Way::Peer(link) => self.attempt_on_peer(epoch, &link, operation).await,
             Way::Local(local) => self.attempt_locally(epoch, &local, operation).await,
             Way::Sole(volume) => self.attempt_solely(&volume, operation).await,

@@ -75,6 +75,8 @@ pub(crate) struct Order {
     sessions: RefCell<Vec<Session>>,
     /// The position of the latest update.
     position: Cell<u64>,
+    /// The number of barriers that are waiting. Each follows an update that its gateway may have given up.
+    barriers: Cell<usize>,
 }
 
 struct Session {
@@ -149,9 +151,23 @@ impl Order {
         self.sessions.borrow_mut().retain(|session| session.key.0.is_none_or(|(node, _)| node != gateway));
     }
 
-    /// Waits until all updates that have a place now have completed or have been discarded.
-    pub async fn drain(&self) {
-        self.locks.drain(|()| true).await;
+    /// Waits for the updates that `operation`, which is not one itself, must not overtake. The future must not be
+    /// dropped.
+    ///
+    /// A barrier waits until all that have a place now have completed or have been discarded. Meanwhile reads wait for
+    /// those that they overlap: a host that has replaced its session regards the old one's writes as ended.
+    pub async fn await_updates(&self, operation: &Operation) {
+        match operation {
+            Operation::Barrier => {
+                self.barriers.update(|count| count + 1);
+                self.locks.drain(|()| true).await;
+                self.barriers.update(|count| count - 1);
+            }
+            Operation::Read { range } | Operation::Compare { range, .. } if self.barriers.get() > 0 => {
+                drop(self.locks.request(*range, LockMode::Shared, ()).granted().await);
+            }
+            _ => {}
+        }
     }
 }
 

@@ -476,11 +476,11 @@ impl<E: Env, V: Volume> Shared<E, V> {
     ) -> Option<Result<Outcome, VolumeError>> {
         let guard = match place {
             Some(place) => Some(place.reached().await),
-            None => None,
+            None => {
+                served.order.await_updates(&operation).await;
+                None
+            }
         };
-        if matches!(operation, Operation::Barrier) {
-            served.order.drain().await;
-        }
         if served.is_withdrawn.get() {
             return None;
         }

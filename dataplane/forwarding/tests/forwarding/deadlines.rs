@@ -22,11 +22,13 @@ struct Slow {
     env: SimEnv,
     delay: Duration,
     writes: Rc<Cell<u32>>,
+    /// `writes` at the start of the latest read.
+    writes_read: Rc<Cell<u32>>,
 }
 
 impl Slow {
     fn new(env: &SimEnv, delay: Duration) -> Self {
-        Self { env: env.clone(), delay, writes: Rc::default() }
+        Self { env: env.clone(), delay, writes: Rc::default(), writes_read: Rc::default() }
     }
 }
 
@@ -45,6 +47,9 @@ impl Volume for Slow {
             let (Operation::Read { range } | Operation::Write { range, .. }) = operation else {
                 return Ok(Outcome::Done);
             };
+            if !operation.is_write() {
+                this.writes_read.set(this.writes.get());
+            }
             if range == block(0) {
                 sleep(&this.env, this.delay).await;
             }
@@ -94,6 +99,25 @@ fn an_overdue_write_fails_only_once_it_can_no_longer_take_effect() {
         assert_eq!(timed(&gateway, 1, write(0, data(1, 0))).await, (Some(VolumeError::NotServed), 65));
         assert_eq!(volume.writes.get(), 1);
         assert!(gateway.sessions.disconnected.borrow().is_empty());
+    });
+}
+
+#[test]
+fn a_read_waits_for_the_write_that_an_isolated_owner_has_given_up() {
+    run(Limits::default(), async |_, env, [owner, ..]| {
+        let volume = Slow::new(&owner.env, ms(5_000));
+        let local = owner.owner.serve(volume.clone(), 2);
+        owner.forwarded.set_route(Route { epoch: 2, way: Way::Local(local) });
+        let isolate = async {
+            sleep(&env, ms(500)).await;
+            owner.forwarded.set_isolated(true);
+        };
+        let (written, ()) = zip(timed(&owner, 1, write(0, data(1, 0))), isolate).await;
+        assert_eq!(written, (Some(VolumeError::NotServed), 0));
+        owner.forwarded.set_isolated(false);
+        assert_eq!(timed(&owner, 2, read(1)).await, (None, 0));
+        assert_eq!(timed(&owner, 2, read(0)).await.0, None);
+        assert_eq!(volume.writes_read.get(), 1, "the write took effect after the next session had read");
     });
 }
 
