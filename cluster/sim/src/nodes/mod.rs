@@ -93,7 +93,9 @@ impl Scenario {
         let clients =
             Clients::new(["client1", "client2"].map(|name| control.env(control.node(name, 1), 0)).into());
         // In a cluster, a write fails with a path error if its session cannot be confirmed in time.
-        let tolerance = Tolerance { path_errors: plan.nodes.len() > 1, ..Tolerance::default() };
+        let path_errors = plan.nodes.len() > 1;
+        // A node that has lost its lease reopens its groups, and resends the writes that were in flight.
+        let tolerance = Tolerance { path_errors, resent_writes: path_errors, stale_reads: false };
         let (mut operators, mut users) = (Vec::new(), Vec::new());
         let is_tour = plan.opening.is_some_and(|it| it.disk_events.is_empty());
         for (number, plan) in (1..).zip(&plan.nodes) {
