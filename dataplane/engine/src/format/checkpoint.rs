@@ -23,7 +23,7 @@ use crate::ids::{Birth, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKi
 pub const HEADER_BYTES: usize = 32;
 
 const MAGIC: [u8; 8] = *b"ASHLchk\n";
-const VERSION: u32 = 9;
+const VERSION: u32 = 10;
 const CRC_AT: usize = 24;
 const DUPLICATE_AT: usize = 28;
 const FLAGS_AT: usize = 29;
@@ -58,6 +58,9 @@ pub struct Checkpoint {
     /// The segment that contains the record. Guards against stale records from an earlier use of the slot,
     /// even by the same lane.
     pub segment: SegmentId,
+    /// The record's byte offset in that segment. A duplicate has the offset of its original. Keeps a neighbouring
+    /// or misdirected record from passing for the one that another checkpoint refers to.
+    pub offset: u32,
     /// True if this record is only a part, which a later checkpoint refers to.
     pub is_part: bool,
     /// True if the volume and snapshot lists are stored in the parts.
@@ -246,7 +249,8 @@ impl Checkpoint {
             | bit(self.lists_in_parts, LISTS_IN_PARTS);
         out.bytes(&MAGIC).u32(VERSION).u32(0).u64(self.sequence).u32(0);
         out.u8(u8::from(self.has_duplicate)).u8(flags).bytes(&self.lost.to_le_bytes());
-        out.u64(self.lane.key.0).u32(u32::from(self.lane.index)).u32(self.segment.0).u64(self.epoch.0);
+        out.u64(self.lane.key.0).u32(u32::from(self.lane.index)).u32(self.segment.0);
+        out.u32(self.offset).u64(self.epoch.0);
         let position = &self.position;
         out.u32(position.segment.0)
             .u32(position.offset)
@@ -411,6 +415,7 @@ impl Checkpoint {
         Some(Self {
             lane,
             segment: SegmentId(fields.u32()?),
+            offset: fields.u32()?,
             is_part: false,
             lists_in_parts: false,
             has_duplicate: false,
@@ -573,6 +578,7 @@ pub(crate) mod tests {
         Checkpoint {
             lane: LaneId { key: LaneKey(9), index: 0 },
             segment: SegmentId(6),
+            offset: 8192,
             is_part: true,
             lists_in_parts: false,
             has_duplicate: true,

@@ -202,6 +202,7 @@ fn checkpoint() -> Checkpoint {
     Checkpoint {
         lane: LANE,
         segment: SEGMENT,
+        offset: 0,
         is_part: false,
         lists_in_parts: false,
         has_duplicate: true,

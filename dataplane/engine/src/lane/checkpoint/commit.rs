@@ -43,7 +43,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         segments: &mut CheckpointSegments<C>,
         record: &mut Checkpoint,
     ) -> Result<(CheckpointAddress, usize), LaneError> {
-        record.segment = segments.writer.as_ref().map_or(SegmentId(0), SegmentWriter::segment);
+        (record.segment, record.offset) =
+            segments.writer.as_ref().map_or((SegmentId(0), 0), |writer| (writer.segment(), writer.len()));
         let mut bytes = record.encode();
         // Encoding a metadata delta takes milliseconds.
         yield_now().await;
@@ -64,7 +65,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         if !fits {
             let next =
                 SegmentWriter::create(&self.base.segments, SegmentKind::Checkpoint, self.base.epoch).await?;
-            record.segment = next.segment();
+            (record.segment, record.offset) = (next.segment(), 0);
             if let Some(full) = segments.writer.replace(next) {
                 segments.old.push(full.segment());
             }
@@ -96,8 +97,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             segments.writer = None;
             return Err(StoreError::NoDevice.into());
         }
-        let offset = appended?;
-        Ok(((record.segment, offset), len))
+        assert_eq!(appended?, record.offset, "a checkpoint states its own offset");
+        Ok(((record.segment, record.offset), len))
     }
 
     /// Commits the last checkpoint and deletes the segments that only older checkpoints need. `replay_start`

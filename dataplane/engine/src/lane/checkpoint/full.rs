@@ -300,6 +300,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             lane: self.base.id,
             // Set by `append_record`, which chooses the segment.
             segment: SegmentId(0),
+            offset: 0,
             is_part: false,
             lists_in_parts: false,
             has_duplicate: true,

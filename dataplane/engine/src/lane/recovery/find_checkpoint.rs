@@ -374,11 +374,11 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
     /// Reads the checkpoint at byte `at`, falling back to its duplicate. `len` is the size of the preceding
     /// checkpoint in bytes, which extends the search distance.
     async fn record_or_duplicate(&self, at: usize, len: usize) -> Result<Probe, FindError> {
-        let mut first = self.checkpoint_at(at).await;
+        let mut first = self.checkpoint_at(at, at).await;
         if self.is_only_copy && matches!(first, Ok(None) | Err(FindError::Store(_))) {
             self.ahead.take();
             // Retry once: a transient bad read would otherwise make recovery choose an older checkpoint.
-            first = self.checkpoint_at(at).await;
+            first = self.checkpoint_at(at, at).await;
         }
         if let Ok(Some((record, len))) = first {
             let end = at + len * (1 + usize::from(record.has_duplicate));
@@ -408,8 +408,8 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
         }
         let page = self.read_chunk(at, align).await.ok()?;
         let start = at + Checkpoint::length(&page)?.next_multiple_of(align);
-        let (record, len) = self.checkpoint_at(start).await.ok()??;
-        (record.has_duplicate && start == at + len).then(|| Probe::Valid(Box::new(record), start + len))
+        let (record, len) = self.checkpoint_at(start, at).await.ok()??;
+        (start == at + len).then(|| Probe::Valid(Box::new(record), start + len))
     }
 
     /// Searches for the duplicate of the record at byte `at`: a checkpoint whose length equals its distance
@@ -429,7 +429,7 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
                 let Some(own_len) = Checkpoint::length(page).filter(|_| self.is_own(page)) else { continue };
                 let start = from + nth * align;
                 if start > at && start - at == own_len.next_multiple_of(align) {
-                    match self.checkpoint_at(start).await {
+                    match self.checkpoint_at(start, at).await {
                         Ok(Some((record, len))) => return Ok(Probe::Valid(Box::new(record), start + len)),
                         // The record is intact, so an older checkpoint must not be used in its place.
                         Err(FindError::OtherVersion) => return Err(FindError::OtherVersion),
@@ -443,9 +443,13 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
         Ok(probe)
     }
 
-    /// Reads the checkpoint at byte `at` and returns it with its aligned size in bytes; `None` if there is no
-    /// valid one.
-    async fn checkpoint_at(&self, at: usize) -> Result<Option<(Checkpoint, usize)>, FindError> {
+    /// Reads the checkpoint of byte `original` at byte `at`, which differs for a duplicate. Returns it with its
+    /// aligned size in bytes; `None` if it is not there.
+    async fn checkpoint_at(
+        &self,
+        at: usize,
+        original: usize,
+    ) -> Result<Option<(Checkpoint, usize)>, FindError> {
         let (align, limit) = (self.segments.align_bytes() as usize, self.segments.segment_bytes() as usize);
         if at + align > limit {
             return Ok(None);
@@ -463,7 +467,8 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
             return Err(FindError::OtherVersion);
         }
         let is_in_order = |record: &Checkpoint| self.successor.is_none_or(|next| record.sequence < next);
-        Ok(Checkpoint::decode(&bytes).filter(is_in_order).map(|record| (record, len)))
+        let is_original = |record: &Checkpoint| record.offset as usize == original;
+        Ok(Checkpoint::decode(&bytes).filter(is_original).filter(is_in_order).map(|record| (record, len)))
     }
 
     /// Returns true if the record names this lane and segment. Bytes after the last checkpoint may be stale

@@ -452,6 +452,7 @@ fn checkpoint() -> Checkpoint {
     Checkpoint {
         lane: LANE,
         segment: SegmentId(10),
+        offset: 20,
         is_part: true,
         lists_in_parts: false,
         has_duplicate: true,
@@ -514,6 +515,7 @@ fn checkpoint_with_every_field() {
         ("lane key", KEY),
         ("lane index", 3),
         ("segment", 10),
+        ("offset", 20),
         ("epoch", 13),
         ("log segment", 14),
         ("log byte", 15),

@@ -122,6 +122,38 @@ fn duplicate_of_a_checkpoint_is_used_after_a_raise() {
     });
 }
 
+/// A recovery that sees one replica searches for the duplicate of a corrupt record. The next record is not that.
+#[test]
+fn next_checkpoint_does_not_pass_for_the_duplicate_of_a_corrupt_one() {
+    let size = Size { slots: DISK_BYTES as u32 / THREE_NODES.slot_bytes, ..THREE_NODES };
+    let configure = |config: &mut LaneConfig| {
+        *config = config.across_nodes();
+        (config.checkpoint_bytes, config.checkpoint_bytes_min) = (4096, 4096);
+    };
+    script_on(size, 2, configure, |cluster| async move {
+        let lane = cluster.create_on(2).await;
+        write(&lane, 0, 1).await.unwrap();
+        lane.roll().await.unwrap();
+        let base = newest(&cluster.world).await;
+        // Incremental checkpoints of the same aligned length follow.
+        for _ in 0..2 {
+            let previous = newest(&cluster.world).await;
+            while newest(&cluster.world).await == previous {
+                write(&lane, 1, 2).await.unwrap();
+            }
+        }
+        lane.abandon().await;
+        flip_bits(&cluster.world, &base, 0).await;
+
+        cluster.crash(1);
+        let error = cluster.open_on(2, Some(1)).await.map(drop).unwrap_err();
+        assert!(matches!(&error, LaneError::Unavailable(why) if why.contains("was committed")), "{error}");
+        cluster.restart(1);
+        let lane = cluster.open_on(2, None).await.unwrap();
+        assert_eq!((read(&lane, 0).await, read(&lane, 1).await), (Ok(1), Ok(2)));
+    });
+}
+
 #[test]
 fn lowering_is_refused_until_the_remaining_stores_are_complete() {
     script(2, as_on_a_node, |mut cluster| async move {
