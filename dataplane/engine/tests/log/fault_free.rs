@@ -434,6 +434,32 @@ fn end_is_committed_only_once_the_shorter_replica_has_reached_it() {
     });
 }
 
+/// A sealed chunk appears open if the only copy of its slot header that has the seal is unreadable.
+#[test]
+fn recovery_deletes_an_open_segment_only_if_the_checkpoint_lacks_it() {
+    for replicas in 1..=3 {
+        run(|env| async move {
+            let (media, coordinator) = (media(replicas, 16), LocalCoordinator::default());
+            let segments = segments(&env, &media, &coordinator, 1).await;
+            let open = async || {
+                let mut writer = SegmentWriter::create(&segments, SegmentKind::Log, Epoch(1)).await.unwrap();
+                writer.append(&[buf(4096, 7).freeze()]).await.unwrap();
+                media[0].list().iter().map(|stat| stat.id.segment).max().unwrap()
+            };
+            let (live, unused) = (open().await, open().await);
+            let start = create(&env, &segments, &coordinator, &Seen::default()).await.position();
+
+            let segments = self::segments(&env, &media, &coordinator, 2).await;
+            segments.open(live, SegmentKind::Log, segments.all());
+            recover(&segments, &coordinator, start, &LogConfig::default(), |_| {}).await.unwrap();
+            for medium in &media {
+                let has = |segment| medium.list().iter().any(|stat| stat.id.segment == segment);
+                assert_eq!((has(live), has(unused)), (true, false));
+            }
+        });
+    }
+}
+
 #[test]
 fn fenced_writer_fails_permanently() {
     run(|env| async move {

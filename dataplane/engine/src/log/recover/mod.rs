@@ -137,8 +137,8 @@ impl From<ReplicaError> for RecoverError {
 ///
 /// `from` must come from a writer: [`super::Log::sealed_position`], or [`super::Log::position`] right after
 /// the log was created. Only the stores that `segments` has fenced are used. Unsealed log segments of the lane
-/// that the chain does not reach were preallocated and never used, and are deleted. The stale replicas of
-/// the segments that are registered in `segments` are kept.
+/// that the chain does not reach were preallocated and never used, and are deleted. The replicas of the
+/// segments that are registered in `segments` are kept, even if they are open or stale.
 ///
 /// # Errors
 /// [`RecoverError`]. The call may be retried with a higher epoch.
@@ -217,7 +217,7 @@ impl<C: Chunks> Recovery<'_, C> {
                 // needed for another replica. Keep an excluded replica, whose data may still be needed.
                 self.segments.find(stat.id.segment, SegmentKind::Log, replica_index) != stat.id
             } else {
-                stat.sealed.is_none() && !may_be_named && !self.is_stale_replica(replica_index, stat.id)
+                stat.sealed.is_none() && !may_be_named && !self.is_registered(replica_index, stat.id)
             };
             if stat.id.kind != SegmentKind::Log || !is_unused || !self.reachable.contains(replica_index) {
                 continue;
@@ -231,12 +231,11 @@ impl<C: Chunks> Recovery<'_, C> {
         deleted.map_err(|error| ReplicaError { replica_index: 0, error }.into())
     }
 
-    /// Returns true if chunk `id` belongs to a segment whose valid replicas are on other stores.
-    /// It may have the only intact copy of a record, so the lane decides whether to delete it.
-    fn is_stale_replica(&self, replica_index: u8, id: ChunkId) -> bool {
-        let valid = self.segments.replica_set(id.segment);
-        !valid.is_empty()
-            && !valid.contains(replica_index)
+    /// Returns true if chunk `id` belongs to a segment that the caller has registered, and which was therefore used.
+    /// A valid replica is open if its seal was in an unreadable copy of the slot header. A stale one may have the
+    /// only intact copy of a record. The lane decides whether to delete either.
+    fn is_registered(&self, replica_index: u8, id: ChunkId) -> bool {
+        !self.segments.replica_set(id.segment).is_empty()
             && self.segments.find(id.segment, id.kind, replica_index) == id
     }
 

@@ -188,7 +188,9 @@ const REGRESSION_SEEDS: [u64; 12] =
 /// * 138, 516: one read of the newest checkpoint returned wrong data.
 ///
 /// * 905: one read of the relocation index returned wrong data.
-const UNREPLICATED_REGRESSION_SEEDS: [u64; 7] = [101, 138, 254, 437, 515, 516, 905];
+/// * `0x59b0_7618_d422`: the only header copy with the seal of a live segment was unreadable, and recovery deleted
+///   the segment as unused.
+const UNREPLICATED_REGRESSION_SEEDS: [u64; 8] = [101, 138, 254, 437, 515, 516, 905, 0x59b0_7618_d422];
 
 /// Runs all seeds. Returns the number of errors that hosts saw.
 fn all(disks: usize, replicas: usize, wanted: &[&str]) -> u64 {
