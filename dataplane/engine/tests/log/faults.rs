@@ -484,6 +484,13 @@ fn two_replicas() {
     );
 }
 
+/// An interrupted recovery has rebuilt and sealed one replica, whose device fails during the next recovery.
+/// The other replica is shorter, but not corrupt.
+#[test]
+fn loss_of_the_only_sealed_replica_interrupts_recovery() {
+    run(0x59b0_7618_cfd4, 2, Planted::default()).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 #[test]
 fn three_replicas() {
     let wanted = [

@@ -77,6 +77,8 @@ struct Reader<K> {
     bytes: Vec<u8>,
     /// True if the last search for a record ended because the chunk was unreachable.
     is_unreachable: bool,
+    /// True if it ended because of any error other than unreadable sectors.
+    has_failed: bool,
     /// True if `bytes` may contain zeros in place of unreadable sectors.
     has_gaps: bool,
     /// The number of concurrent reads that extend `bytes` next. It grows with each round, so
@@ -119,6 +121,7 @@ impl<K: Chunk> Reader<K> {
             .await;
             self.has_gaps |= read != Ok(0);
             if let Err(error) = read {
+                self.has_failed = true;
                 // An open chunk disappears only when its device leaves the pool.
                 self.is_unreachable =
                     matches!(error, StoreError::Disk(DiskError::Gone) | StoreError::NotFound);
@@ -177,7 +180,7 @@ impl<K: Chunk> Reader<K> {
     /// Returns true if this replica has the next record of `chain`. The record is then fully buffered.
     async fn has(&mut self, pool: &BufPool, chain: &Chain) -> bool {
         let mut need = FIXED_BYTES;
-        self.is_unreachable = false;
+        (self.is_unreachable, self.has_failed) = (false, false);
         loop {
             if !self.fill(pool, chain, need).await {
                 return false;
@@ -211,6 +214,7 @@ impl<K: Chunk> Scan<K> {
             start: 0,
             bytes: Vec::new(),
             is_unreachable: false,
+            has_failed: false,
             has_gaps: false,
             reads: 1,
         };
@@ -241,6 +245,11 @@ impl<K: Chunk> Scan<K> {
     /// Returns true if the scan stopped because every replica was unreachable.
     pub fn is_interrupted(&self) -> bool {
         self.readers.iter().all(|reader| reader.is_unreachable)
+    }
+
+    /// Returns true if the store of a replica failed where the scan has stopped.
+    pub fn has_failed_replica(&self) -> bool {
+        self.readers.iter().any(|reader| reader.has_failed)
     }
 
     /// Returns true if a replica shows that no record follows `chain`, at which the scan has stopped.

@@ -135,6 +135,10 @@ impl<C: Chunks> Recovery<'_, C> {
         if let Some(Seal { length, .. }) = seal
             && chain.offset != length
         {
+            // The replica that has the seal, and the missing record, may have failed during the scan.
+            if scan.has_failed_replica() {
+                return Err(RecoverError::Interrupted { segment });
+            }
             return Err(RecoverError::Corrupt { segment, at: chain.offset, length });
         }
         let next = seal.and_then(|seal| seal.next).or(next);
