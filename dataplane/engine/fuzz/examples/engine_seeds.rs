@@ -38,7 +38,7 @@ fn structure(target: &str, name: &str, (which, count): (u8, u8), bytes: &[u8]) {
 fn formats() {
     let (device, cluster) = (Uuid::from_u128(1), Uuid::from_u128(2));
     for (name, slot_bytes) in [("large", 16 << 20), ("tiny", 16 << 10)] {
-        let geometry = Geometry::plan(1 << 30, slot_bytes, 4096, 2).expect("it fits");
+        let geometry = Geometry::plan(1 << 30, slot_bytes, 4096, 2, 0).expect("it fits");
         let superblock = Superblock { device, cluster, compatible: 0, geometry };
         structure("store_format", &format!("superblock-{name}"), (0, 3), &superblock.encode());
     }

@@ -1,13 +1,14 @@
-//! The decoders of superblock, slot header and fence page.
+//! The decoders of superblock, slot header, fence page and state frame.
 
 use ashlar_engine::format::store::{
-    COMPATIBLE_KNOWN, FencePage, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
+    COMPATIBLE_KNOWN, FencePage, HEADER_BYTES, PAGE_BYTES, STATE_HEADER_BYTES, SUPERBLOCK_BYTES, SlotHeader,
+    StateFrame, Superblock,
 };
 
 use crate::reseal;
 
 /// Fuzzes the store's decoders. The first byte, modulo 3, selects the structure in the remaining bytes:
-/// superblock, slot header or fence page. The checksum is recomputed unless that byte's highest bit is set.
+/// superblock, slot header, or both a fence page and a state frame. The checksum is recomputed unless that byte's highest bit is set.
 /// Asserts that a decoded structure re-encodes to the same bytes.
 pub fn store_format(data: &[u8]) {
     let Some((&which, rest)) = data.split_first() else { return };
@@ -45,6 +46,11 @@ pub fn store_format(data: &[u8]) {
                 let mut again = [0xFF; PAGE_BYTES as usize];
                 decoded.encode(&mut again);
                 assert_eq!(again, bytes);
+            }
+            let mut bytes = [0; STATE_HEADER_BYTES];
+            resealed(&mut bytes);
+            if let Ok(decoded) = StateFrame::decode(&bytes) {
+                assert_eq!(decoded.encode(), bytes);
             }
         }
     }

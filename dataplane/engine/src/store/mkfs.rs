@@ -47,12 +47,14 @@ pub struct FormatOptions {
     pub align_bytes_min: u32,
     /// Minimum capacity of the fence table, in lanes.
     pub fence_entries: u32,
+    /// The size of each half of the [state area](super::StateArea), in bytes: a multiple of 4096, at most 256 MiB.
+    pub state_bytes: u32,
     /// True to format the device even if it is not blank.
     pub overwrite: bool,
 }
 
 impl FormatOptions {
-    /// Returns the defaults: 16 MiB slots, fences for 4032 lanes (128 KiB), and no overwriting.
+    /// Returns the defaults: 16 MiB slots, fences for 4032 lanes (128 KiB), no state area, and no overwriting.
     #[must_use]
     pub const fn new(device: Uuid, cluster: Uuid) -> Self {
         Self {
@@ -61,6 +63,7 @@ impl FormatOptions {
             slot_bytes: 16 << 20,
             align_bytes_min: 512,
             fence_entries: 16 * FENCE_PAGE_ENTRIES as u32,
+            state_bytes: 0,
             overwrite: false,
         }
     }
@@ -72,7 +75,8 @@ fn plan<D: Disk>(disk: &D, options: &FormatOptions) -> Result<Superblock, Format
     let align_bytes =
         info.physical_block_bytes.clamp(512, PAGE_BYTES).max(info.block_bytes).max(align_bytes_min);
     let fence_pages = options.fence_entries.div_ceil(FENCE_PAGE_ENTRIES as u32).max(1);
-    let plan = |size_bytes| Geometry::plan(size_bytes, slot_bytes, align_bytes, fence_pages);
+    let plan =
+        |size_bytes| Geometry::plan(size_bytes, slot_bytes, align_bytes, fence_pages, options.state_bytes);
     let Some(geometry) = plan(info.size_bytes) else {
         let fits_large_device = plan(1 << 40).is_some();
         return Err(if fits_large_device {

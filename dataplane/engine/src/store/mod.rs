@@ -56,6 +56,7 @@ mod mkfs;
 mod open;
 pub mod pool;
 mod reserve;
+mod state_area;
 mod status;
 mod table;
 mod trim;
@@ -86,6 +87,7 @@ use fences::Fences;
 pub use mkfs::FormatOptions;
 pub use open::{OpenOptions, OpenReport};
 pub use pool::Pool;
+pub use state_area::{StateArea, StateError, read_state_area};
 pub use status::StoreStatus;
 use table::{Allocation, Table};
 

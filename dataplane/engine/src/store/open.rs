@@ -474,7 +474,7 @@ mod tests {
 
     #[test]
     fn choose_handles_every_combination_of_superblocks() {
-        let geometry = Geometry::plan(10 << 20, 64 << 10, 512, 1).unwrap();
+        let geometry = Geometry::plan(10 << 20, 64 << 10, 512, 1, 0).unwrap();
         let superblock = Superblock { device: Uuid::nil(), cluster: Uuid::nil(), compatible: 0, geometry };
         let bad = SuperblockRead::Invalid;
         let good = || SuperblockRead::Superblock(superblock);

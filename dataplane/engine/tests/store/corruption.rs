@@ -22,7 +22,7 @@ type Store = ChunkStore<SimEnv, SimDisk>;
 const PAGE: u64 = 4096;
 
 fn plan() -> Geometry {
-    Geometry::plan(geometry().size_bytes, options().slot_bytes, 512, 1).unwrap()
+    Geometry::plan(geometry().size_bytes, options().slot_bytes, 512, 1, 0).unwrap()
 }
 
 /// Applies `change` to the page at byte offset `page`, bypassing the store.

@@ -35,7 +35,7 @@ async fn prepare(env: SimEnv, disk: SimDisk) {
     chunk.append(Epoch(1), 0, &[page(b"data")]).await.unwrap();
     chunk.seal(Epoch(1), Seal { length: 4096, next: None }).await.unwrap();
     disk.resize(GROWN_BYTES).await.unwrap();
-    let grown = Geometry::plan(GROWN_BYTES, SLOT_BYTES, 512, 1).unwrap();
+    let grown = Geometry::plan(GROWN_BYTES, SLOT_BYTES, 512, 1, 0).unwrap();
     for slot in SLOTS as u32 + 1..GROWN_SLOTS {
         let content = Content::Open(Label { id: id(2, slot), epoch: Epoch(1) });
         let stale = SlotHeader { device: store.device(), slot, sequence: 1 << 40, content }.encode();

@@ -10,6 +10,7 @@ mod ordering;
 mod pool;
 mod recorder;
 mod semantics;
+mod state_area;
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;

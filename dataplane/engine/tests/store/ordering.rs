@@ -165,7 +165,7 @@ async fn corrupt(env: &SimEnv, disk: &TestDisk, page: u64) {
 
 #[test]
 fn the_only_good_copy_is_never_written_first() {
-    let plan = Geometry::plan(geometry().size_bytes, options().slot_bytes, 512, 1).unwrap();
+    let plan = Geometry::plan(geometry().size_bytes, options().slot_bytes, 512, 1, 0).unwrap();
     for side in [0, 4096] {
         on_disk(move |env, disk| async move {
             drop(Store::format(env.clone(), disk.clone(), options()).await.unwrap());
@@ -184,7 +184,7 @@ fn the_only_good_copy_is_never_written_first() {
 
 #[test]
 fn header_sequence_numbers_increase_across_reopens() {
-    let plan = Geometry::plan(geometry().size_bytes, options().slot_bytes, 512, 1).unwrap();
+    let plan = Geometry::plan(geometry().size_bytes, options().slot_bytes, 512, 1, 0).unwrap();
     on_disk(move |env, disk| async move {
         drop(Store::format(env.clone(), disk.clone(), options()).await.unwrap());
         let mut last = 0;

@@ -20,6 +20,9 @@ const SLOT_BYTES_MIN: u32 = 16 << 10;
 /// The largest slot, in bytes.
 const SLOT_BYTES_MAX: u32 = CHUNK_GRANULES_MAX * GRANULE_BYTES as u32;
 
+/// The largest half of a state area, in bytes.
+pub const STATE_BYTES_MAX: u32 = 256 << 20;
+
 const _: () = assert!(SLOT_BYTES_MIN > SLOT_HEADERS_BYTES);
 const _: () = assert!(SLOT_BYTES_MAX - SLOT_HEADERS_BYTES <= CHUNK_GRANULES_MAX * GRANULE_BYTES as u32);
 
@@ -38,6 +41,8 @@ pub struct Geometry {
     pub fence_start: u64,
     /// Number of fence pages. Each is stored twice.
     pub fence_pages: u32,
+    /// The size of each half of the state area, which follows the fence pages, in bytes. It may be 0.
+    pub state_bytes: u32,
     /// Device offset of the first slot, in bytes.
     pub slots_start: u64,
 }
@@ -45,18 +50,32 @@ pub struct Geometry {
 impl Geometry {
     /// Lays out a device of `size_bytes`. Returns `None` if no slot fits or a size is out of range.
     #[must_use]
-    pub fn plan(size_bytes: u64, slot_bytes: u32, align_bytes: u32, fence_pages: u32) -> Option<Self> {
+    pub fn plan(
+        size_bytes: u64,
+        slot_bytes: u32,
+        align_bytes: u32,
+        fence_pages: u32,
+        state_bytes: u32,
+    ) -> Option<Self> {
         let page = u64::from(PAGE_BYTES);
         let size_bytes = size_bytes / page * page;
         let fence_start = page;
-        let fence_end = fence_start + u64::from(fence_pages) * 2 * page;
+        let state_end = fence_start + 2 * (u64::from(fence_pages) * page + u64::from(state_bytes));
         // Align the slots to a likely flash erase block size, but to no more than the slot size.
         let slots_start =
-            fence_end.checked_next_multiple_of(u64::from(slot_bytes.clamp(PAGE_BYTES, 1 << 20)))?;
+            state_end.checked_next_multiple_of(u64::from(slot_bytes.clamp(PAGE_BYTES, 1 << 20)))?;
         let slots_bytes = size_bytes.checked_sub(slots_start + page)?;
         let slots = u32::try_from(slots_bytes / u64::from(slot_bytes.max(1))).ok()?;
-        let geometry =
-            Self { size_bytes, slot_bytes, slots, align_bytes, fence_start, fence_pages, slots_start };
+        let geometry = Self {
+            size_bytes,
+            slot_bytes,
+            slots,
+            align_bytes,
+            fence_start,
+            fence_pages,
+            state_bytes,
+            slots_start,
+        };
         geometry.check().ok().map(|()| geometry)
     }
 
@@ -95,6 +114,12 @@ impl Geometry {
         self.fence_start + u64::from(page) * 2 * u64::from(PAGE_BYTES)
     }
 
+    /// Returns the device offset of half 0 or 1 of the state area.
+    #[must_use]
+    pub fn state_start(&self, half: usize) -> u64 {
+        self.fence_page_start(self.fence_pages) + half as u64 * u64::from(self.state_bytes)
+    }
+
     /// Returns the offset of the second superblock on a device of `size_bytes`, or `None` if it is too small.
     #[must_use]
     pub fn second_superblock(size_bytes: u64) -> Option<u64> {
@@ -114,6 +139,10 @@ impl Geometry {
         let fence_end = self.fence_start.checked_add(u64::from(self.fence_pages) * 2 * page);
         let after_fences = fence_end.is_some_and(|end| end <= self.slots_start);
         valid(self.fence_pages > 0 && after_fences, "number of fence pages")?;
+        let fits_state = self.slots_start - self.state_start(0) >= 2 * u64::from(self.state_bytes);
+        let is_state_valid =
+            self.state_bytes.is_multiple_of(PAGE_BYTES) && self.state_bytes <= STATE_BYTES_MAX;
+        valid(fits_state && is_state_valid, "size of the state area")?;
         valid(self.slots_start.is_multiple_of(page), "slot offset")?;
         let slots_end = self.slots_start.checked_add(u64::from(self.slots) * u64::from(slot));
         let fits = slots_end.and_then(|end| end.checked_add(page)).is_some_and(|end| end <= self.size_bytes);
@@ -153,6 +182,7 @@ impl Superblock {
         put(&mut bytes, 84, geometry.fence_pages.to_le_bytes());
         put(&mut bytes, 88, geometry.fence_start.to_le_bytes());
         put(&mut bytes, 96, geometry.slots_start.to_le_bytes());
+        put(&mut bytes, 104, geometry.state_bytes.to_le_bytes());
         seal(&mut bytes);
         bytes
     }
@@ -178,7 +208,7 @@ impl Superblock {
         let compatible = u64_at(bytes, 24);
         if compatible & !COMPATIBLE_KNOWN == 0 {
             reserved(&bytes[14..16])?;
-            reserved(&bytes[104..])?;
+            reserved(&bytes[108..])?;
         }
         let geometry = Geometry {
             size_bytes: u64_at(bytes, 64),
@@ -187,6 +217,7 @@ impl Superblock {
             align_bytes: u32_at(bytes, 80),
             fence_pages: u32_at(bytes, 84),
             fence_start: u64_at(bytes, 88),
+            state_bytes: u32_at(bytes, 104),
             slots_start: u64_at(bytes, 96),
         };
         geometry.check()?;
@@ -205,7 +236,7 @@ mod tests {
             device: Uuid::from_u128(7),
             cluster: Uuid::from_u128(9),
             compatible: 0,
-            geometry: Geometry::plan(10 << 20, 64 << 10, 512, 2).unwrap(),
+            geometry: Geometry::plan(10 << 20, 64 << 10, 512, 2, 0).unwrap(),
         }
     }
 
@@ -231,8 +262,9 @@ mod tests {
 
     #[test]
     fn each_defect_has_its_own_error() {
-        assert_eq!(with(|b| b[12] = 1), Err(DecodeError::Older(1)));
-        assert_eq!(with(|b| b[12] = 3), Err(DecodeError::Newer(3)));
+        assert_eq!(with(|b| b[12] = 2), Err(DecodeError::Older(2)));
+        assert_eq!(with(|b| b[12] = 4), Err(DecodeError::Newer(4)));
+        assert_eq!(with(|b| b[107] = 1), Err(DecodeError::Field("size of the state area")));
         assert_eq!(with(|b| b[16] = 4), Err(DecodeError::Features(4)));
         assert_eq!(with(|b| b[200] = 1), Err(DecodeError::Field("reserved range")));
         assert_eq!(with(|b| b[14] = 1), Err(DecodeError::Field("reserved range")));
@@ -255,13 +287,13 @@ mod tests {
     #[test]
     fn plan_rejects_invalid_sizes() {
         let least = 64 << 10;
-        assert!(Geometry::plan(2 * least, 64 << 10, 512, 1).is_none());
-        assert_eq!(Geometry::plan(2 * least + 4096, 64 << 10, 512, 1).map(|g| g.slots), Some(1));
+        assert!(Geometry::plan(2 * least, 64 << 10, 512, 1, 0).is_none());
+        assert_eq!(Geometry::plan(2 * least + 4096, 64 << 10, 512, 1, 0).map(|g| g.slots), Some(1));
         for bytes in [0, 4096, 8191] {
-            assert!(Geometry::plan(bytes, 64 << 10, 512, 1).is_none());
+            assert!(Geometry::plan(bytes, 64 << 10, 512, 1, 0).is_none());
         }
-        assert!(Geometry::plan(1 << 40, 32 << 20, 512, 1).is_none(), "a slot too large");
-        assert!(Geometry::plan(1 << 40, 60_000, 512, 1).is_none(), "not a power of two");
+        assert!(Geometry::plan(1 << 40, 32 << 20, 512, 1, 0).is_none(), "a slot too large");
+        assert!(Geometry::plan(1 << 40, 60_000, 512, 1, 0).is_none(), "not a power of two");
     }
 
     proptest! {
@@ -273,7 +305,7 @@ mod tests {
             align_shift in 9_u32..=12,
             fence_pages in 1_u32..100,
         ) {
-            let Some(geometry) = Geometry::plan(size, 1 << slot_shift, 1 << align_shift, fence_pages) else {
+            let Some(geometry) = Geometry::plan(size, 1 << slot_shift, 1 << align_shift, fence_pages, 0) else {
                 return Ok(());
             };
             prop_assert!(geometry.slot_start(geometry.slots) <= size - 4096);
@@ -289,7 +321,7 @@ mod tests {
             bytes[..8].copy_from_slice(&MAGIC);
             bytes[12..32].fill(0);
             bytes[12..14].copy_from_slice(&VERSION.to_le_bytes());
-            bytes[104..].fill(0);
+            bytes[108..].fill(0);
             seal(&mut bytes);
             let bytes: [u8; 512] = bytes.try_into().unwrap();
             if let Ok(superblock) = Superblock::decode(&bytes) {

@@ -15,7 +15,7 @@ use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{Extent, Header, encode_header};
 use ashlar_engine::format::relocation_index::{RelocationIndex, bytes_max};
 use ashlar_engine::format::store::{
-    Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, SlotHeader, Superblock,
+    Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, SlotHeader, StateFrame, Superblock,
 };
 use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
 use ashlar_engine::ids::ReplicaSet;
@@ -56,7 +56,7 @@ fn assert_fields(found: &Values, expected: &[(&str, u128)]) {
 
 #[test]
 fn superblock_and_fence_page() {
-    let geometry = Geometry::plan(1 << 30, 64 << 10, 512, 3).unwrap();
+    let geometry = Geometry::plan(1 << 30, 64 << 10, 512, 3, 8192).unwrap();
     let superblock = Superblock { device: DEVICE, cluster: Uuid::from_u128(99), compatible: 5, geometry };
     let bytes = superblock.encode();
     let expected = [
@@ -73,8 +73,21 @@ fn superblock_and_fence_page() {
         ("fence pages", 3),
         ("fences start", 4096),
         ("slots start", geometry.slots_start.into()),
+        ("state size", 8192),
     ];
     assert_fields(&read("superblock", &bytes), &expected);
+
+    let bytes =
+        StateFrame { device: DEVICE, sequence: 9, previous: 3, payload_bytes: 4, payload_crc: 5 }.encode();
+    let expected = [
+        ("crc", crc(&[&bytes[..8], &bytes[12..]])),
+        ("previous", 3),
+        ("device", uuid(DEVICE)),
+        ("sequence", 9),
+        ("length", 4),
+        ("payload crc", 5),
+    ];
+    assert_fields(&read("state frame", &bytes), &expected);
 
     let mut entries = vec![None; FENCE_PAGE_ENTRIES];
     entries[FENCE_PAGE_ENTRIES - 1] = Some(FenceEntry { key: LaneKey(7), epoch: Epoch(8) });
