@@ -11,6 +11,7 @@ pub mod extent_header;
 pub mod lineage;
 pub mod map_entry;
 pub mod map_page;
+pub(crate) mod merge;
 pub mod record;
 pub mod relocation_index;
 pub mod scan;

@@ -423,6 +423,11 @@ impl<'a> Record<'a> {
         self.header.sequence.saturating_sub(self.header.in_flight.into())
     }
 
+    /// Returns the size of the extent descriptors, which follow the fixed part of the header, in bytes.
+    pub(crate) const fn extents_bytes(&self) -> usize {
+        self.extents.len()
+    }
+
     /// Returns true if the record links to `previous`, the `crc` of the record before it, or if that is unknown.
     /// Only this link ties a record to its position in the segment.
     #[must_use]

@@ -81,7 +81,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     }
 
     /// Starts to replace `chunks`, which the drain of their device cannot move. The open ones are sealed. The sealed
-    /// ones are unreadable, and are rebuilt from the other replicas or shards.
+    /// ones are unreadable, and are rebuilt from the other replicas or shards, as far as those are intact.
     pub fn unblock_drain(&self, chunks: &[ChunkStat]) {
         self.0.rebuilder.unblock_drain(chunks);
     }

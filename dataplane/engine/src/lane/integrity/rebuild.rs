@@ -177,14 +177,18 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     /// [`crate::lane::Lane::unblock_drain`].
     pub(crate) fn unblock_drain(self: &Rc<Self>, chunks: &[ChunkStat]) {
         let segments = &self.base.segments;
-        for id in chunks.iter().filter(|stat| stat.sealed.is_some()).map(|stat| stat.id) {
-            if id.kind == SegmentKind::Shard {
-                if let Some(stripe) = segments.stripes().get(id.segment) {
-                    segments.stripes().suspect(&stripe);
+        let sealed = chunks.iter().filter(|stat| stat.sealed.is_some()).map(|stat| stat.id);
+        let (shards, replicas): (Vec<_>, Vec<_>) = sealed.partition(|id| id.kind == SegmentKind::Shard);
+        for stripe in shards.iter().filter_map(|id| segments.stripes().get(id.segment)) {
+            segments.stripes().suspect(&stripe);
+        }
+        if !replicas.is_empty() {
+            let repair = Rc::clone(&self.repair);
+            self.base.env.spawn(async move {
+                for id in replicas {
+                    repair.replace_undrainable(id.segment, id.position()).await;
                 }
-            } else if segments.is_replicated() {
-                self.findings.suspect_replica(id.segment, id.position());
-            }
+            });
         }
         // This also deletes checkpoints and emptied segments, which are never rebuilt. A shard is open only while it
         // is being written. After an error, the drain's next pass asks again.

@@ -66,6 +66,8 @@ pub(crate) struct Repair<E: Env, C: Chunks> {
 
     /// The replicas that are being written. A second writer would delete the chunk of the first.
     claimed: RefCell<BTreeSet<(SegmentId, u8)>>,
+    /// The replicas that are being replaced because the drain of their device cannot read them.
+    undrainable: RefCell<BTreeSet<(SegmentId, u8)>>,
 }
 
 impl<E: Env, C: Chunks> Repair<E, C> {
@@ -85,6 +87,15 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             segment_reader: Rc::clone(segment_reader),
             shards: Rc::clone(shards),
             claimed: RefCell::default(),
+            undrainable: RefCell::default(),
+        }
+    }
+
+    /// Replaces a replica that its drain cannot read, even if no replica has all of the segment intact.
+    pub(super) async fn replace_undrainable(&self, segment: SegmentId, replica_index: u8) {
+        if self.undrainable.borrow_mut().insert((segment, replica_index)) {
+            let _claim = Claim(&self.undrainable, (segment, replica_index));
+            self.verify_and_repair(segment, replica_index).await;
         }
     }
 
@@ -147,8 +158,16 @@ impl<E: Env, C: Chunks> Repair<E, C> {
     /// Rebuilds a replica from the other replicas and its own intact parts. Returns true if it was rebuilt.
     pub(super) async fn rebuild_replica(&self, what: MissingReplica) -> Result<bool, LaneError> {
         let segments = &self.base.segments;
-        let MissingReplica { segment, kind, len, .. } = what;
-        let Some(bytes) = self.segment_reader.assemble(segment, kind, len, false).await else {
+        let MissingReplica { segment, kind, len, replica_index } = what;
+        let mut bytes = self.segment_reader.assemble(segment, kind, len, false).await;
+        // Replacing one damaged replica by another would gain nothing.
+        let must_move = !segments.placed_replicas(segment).contains(replica_index)
+            || self.undrainable.borrow().contains(&(segment, replica_index));
+        if bytes.is_none() && must_move && kind != SegmentKind::Checkpoint {
+            bytes = Box::pin(self.segment_reader.assemble_damaged(segment, kind, len)).await;
+            bytes.iter().for_each(|_| self.findings.count_unrepaired());
+        }
+        let Some(bytes) = bytes else {
             if segments
                 .replica_set(segment)
                 .iter()

@@ -1,5 +1,6 @@
 //! Replicated lanes whose devices or nodes fail or are missing.
 
+mod damage;
 pub mod device_loss;
 mod failed_device;
 mod missing_devices;

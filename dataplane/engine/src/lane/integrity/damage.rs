@@ -1,0 +1,93 @@
+//! Copies of a segment that is damaged in the same place in all replicas.
+//!
+//! Such damage must not keep the rest of the segment from being rebuilt or moved. The copy has every record, batch and
+//! block that some replica has intact. The map has the checksum of each block, so reads of the others keep failing.
+
+use ashlar_env::buf::PoolPlan;
+use ashlar_env::spawn::yield_now;
+use ashlar_env::{BufPool, Env};
+
+use crate::chunks::Chunks;
+use crate::format::merge::{merge_batch, merge_record};
+use crate::format::record::decode_header;
+use crate::ids::{SegmentId, SegmentKind};
+use crate::lane::integrity::segment_reader::{PIECE_BYTES, SegmentReader, Unit};
+use crate::log::Inventory;
+use crate::salvage::read_skipping_bad_sectors;
+
+/// How often each replica is read. A read error or wrong data may be transient.
+const READS: usize = 3;
+
+impl<E: Env, C: Chunks> SegmentReader<E, C> {
+    /// Assembles a sealed segment of `len` bytes despite damage. Returns `None` if a replica that may lack the damage is
+    /// unreachable.
+    pub(super) async fn assemble_damaged(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        len: u32,
+    ) -> Option<Vec<u8>> {
+        let copies = self.read_replicas(segment, len).await?;
+        let align_bytes = self.base.align_bytes;
+        let (mut bytes, mut previous) = (Vec::with_capacity(len as usize), None);
+        while bytes.len() < len as usize {
+            let at = bytes.len();
+            let rests: Vec<_> = copies.iter().map(|copy| &copy[at..len as usize]).collect();
+            let mut unit = rests.iter().find_map(|rest| {
+                match self.check_unit(segment, kind, at as u32..len, &mut previous, rest) {
+                    Unit::Intact(total) => Some(rest[..total].to_vec()),
+                    _ => None,
+                }
+            });
+            if unit.is_none() {
+                unit = self.read_stale_unit(segment, kind, at as u32..len, &mut previous).await;
+            }
+            bytes.extend(unit.unwrap_or_else(|| {
+                let link = previous.take();
+                let merged = rests.iter().find_map(|rest| match kind {
+                    SegmentKind::Log => {
+                        let record = decode_header(rest).ok().filter(|it| it.total_bytes() <= rest.len())?;
+                        let is_own = (record.header.lane, record.header.segment) == (self.base.id, segment);
+                        merge_record(&record, rest, &rests).filter(|_| is_own && record.follows(link))
+                    }
+                    _ => merge_batch(rest, &rests, at, align_bytes),
+                });
+                merged.unwrap_or_else(|| most_plausible(&rests, align_bytes).to_vec())
+            }));
+            yield_now().await;
+        }
+        Some(bytes)
+    }
+
+    /// Returns the distinct results of reading the replicas of `segment`, with zeros in place of unreadable sectors.
+    async fn read_replicas(&self, segment: SegmentId, len: u32) -> Option<Vec<Vec<u8>>> {
+        let (segments, mut copies) = (&self.base.segments, Vec::new());
+        for store in segments.stores() {
+            let inventory = segments.with_timeout(store.refresh_listing(self.base.id.key)).await.ok()?;
+            (inventory != Inventory::Partial && !store.has_unlisted_holders()).then_some(())?;
+        }
+        let (align, cipher) = (segments.align_bytes(), (segments.cipher(), segment));
+        let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
+        for replica in std::iter::repeat_n(segments.replicas(segment), READS).flatten() {
+            let mut copy = Vec::with_capacity(len as usize);
+            for at in (0..len).step_by(PIECE_BYTES) {
+                let range = (at, (len - at).min(PIECE_BYTES as u32).next_multiple_of(align));
+                let read = read_skipping_bad_sectors(&replica.chunk, cipher, &pool, range, align, &mut copy);
+                segments.read_unless_unresponsive(segment, replica.replica_index, read).await?.ok()?;
+            }
+            if !copies.contains(&copy) {
+                copies.push(copy);
+            }
+        }
+        (!copies.is_empty() && !segments.has_unreachable_source(segment)).then_some(copies)
+    }
+}
+
+/// Returns the first sector of one of `rests`, where no header says what it should be: the one that most of them agree
+/// on, apart from zeros.
+fn most_plausible<'a>(rests: &[&'a [u8]], sector_bytes: usize) -> &'a [u8] {
+    let sectors = || rests.iter().map(|rest| &rest[..sector_bytes.min(rest.len())]);
+    let rank =
+        |sector: &&[u8]| (sector.iter().any(|byte| *byte != 0), sectors().filter(|it| it == sector).count());
+    sectors().max_by_key(rank).expect("there is a replica")
+}
