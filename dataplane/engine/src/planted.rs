@@ -27,5 +27,7 @@ ashlar_env::planted_bugs! {
         free_before_parity,
         /// Repairs a replica from another whose data does not match its checksums.
         repair_from_corrupt,
+        /// Derives the log of a recovered lane from whichever replicas respond.
+        open_stale_replica,
     }
 }

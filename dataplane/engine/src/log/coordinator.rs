@@ -46,6 +46,33 @@ pub enum Remedy {
     Nothing,
 }
 
+/// Why the decisions and the checkpoint that a coordinator has for a lane cannot be relied on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Doubt {
+    /// It may have lost later ones.
+    Outdated {
+        /// The number of replicas that have every acknowledged write.
+        min_replicas: usize,
+        /// The stores that have lost chunks since, and thus prove nothing.
+        lost: ReplicaSet,
+    },
+    /// An operator has accepted whatever these stores have.
+    Salvaged(ReplicaSet),
+}
+
+/// The place at which a recovery has ended the log on the evidence of one replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Cut {
+    /// The epoch of the recovery.
+    pub epoch: Epoch,
+    /// The last segment.
+    pub segment: SegmentId,
+    /// Its length, in bytes.
+    pub length: u32,
+    /// The sequence number of the first record that the log lacked.
+    pub sequence: u64,
+}
+
 /// The coordinator did not commit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -108,6 +135,37 @@ pub trait Coordinator: 'static {
     /// Returns the last value committed by `commit_checkpoint` for `lane`, if any. Its epoch is that of the
     /// last committed checkpoint or decision; issuing an epoch does not change it.
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin>;
+
+    /// Returns why the commits for `lane` must be derived from its stores, if they must.
+    fn doubt(&self, lane: LaneId) -> Option<Doubt> {
+        let _ = lane;
+        None
+    }
+
+    /// Resolves a [`Doubt`]: atomically replaces the checkpoint and all decisions of `lane` by `derived`, unless that is
+    /// `None`. Completes when the commit is durable.
+    ///
+    /// # Errors
+    /// [`CommitError`]; the change may have been committed nevertheless.
+    fn commit_derived(
+        &self,
+        lane: LaneId,
+        epoch: Epoch,
+        derived: Option<(CheckpointMin, Vec<Decision>)>,
+    ) -> Commit<()> {
+        let _ = (lane, epoch, derived);
+        Box::pin(ready(Err(CommitError("this coordinator has no doubts".to_owned()))))
+    }
+
+    /// Commits that the `unseen` stores must be compared with `cut` before their chunks change; see
+    /// [`has_diverged`](super::recover::has_diverged). Completes when the commit is durable.
+    ///
+    /// # Errors
+    /// [`CommitError`]; the cut may have been committed nevertheless.
+    fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: ReplicaSet) -> Commit<()> {
+        let _ = (lane, cut, unseen);
+        Box::pin(ready(Ok(())))
+    }
 
     /// Returns the sites of the stores of `lane`, or `None` if no two of them share a site.
     fn sites(&self, lane: LaneId) -> Option<Sites> {

@@ -90,6 +90,11 @@ impl<C: Chunks> Segments<C> {
         self.inner.fencing.fenced.get()
     }
 
+    /// Treats all stores but `retained` as if they had not been reached.
+    pub(crate) fn restrict_to(&self, retained: ReplicaSet) {
+        self.inner.fencing.fenced.set(self.visible().and(retained));
+    }
+
     /// Returns the stores that are not used until [`Self::fence`] has reached them.
     pub(crate) fn absent(&self) -> ReplicaSet {
         self.all().without(self.visible()).with(self.inner.suspended.get())

@@ -151,7 +151,8 @@ pub(super) async fn newest<C: Chunks>(
     }
 }
 
-async fn newest_up_to<C: Chunks>(
+/// Finds the newest valid checkpoint whose number is at most `sequence_max`.
+pub(super) async fn newest_up_to<C: Chunks>(
     segments: &Segments<C>,
     committed: Option<CheckpointMin>,
     sequence_max: u64,

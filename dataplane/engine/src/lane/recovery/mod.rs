@@ -1,6 +1,7 @@
 //! Lane creation and crash recovery.
 //!
-//! A `takeover` comes first: it obtains an epoch, fences the stores, and only then lists them. Then:
+//! If the coordinator's records are in `doubt`, they are first derived from the stores. A `takeover` then obtains an
+//! epoch, fences the stores, and only then lists them. Then:
 //!
 //! 1. Find the newest valid checkpoint in the lane's checkpoint segments. The coordinator holds the lowest
 //!    acceptable checkpoint number; an older one is a returning device's.
@@ -15,6 +16,7 @@
 //! While devices are missing, an absent chunk is unreachable, not lost. The lane then opens only if every
 //! segment with live data has a valid replica, so no checkpoint is ever derived from a partial view.
 
+mod doubt;
 mod find_checkpoint;
 mod leftovers;
 mod open_segments;
@@ -30,6 +32,7 @@ use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
+use self::doubt::resolve_doubt;
 use self::leftovers::{delete_remains, may_hold_data};
 use self::takeover::take_over;
 use crate::chunks::{Chunks, StoreError, timeout_error};
@@ -263,7 +266,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     ) -> Result<Option<Self>, LaneError> {
         coordinator.data_key(id).map_err(LaneError::Key)?;
         // An ordinary startup finds no chunk, and then needs neither an epoch nor a fence.
-        if committed_checkpoint(&*coordinator, id).is_none() {
+        if committed_checkpoint(&*coordinator, id).is_none() && coordinator.doubt(id).is_none() {
             let listings = join(stores.replicas.iter().map(|store| store.refresh_listing(id.key)));
             with_deadline(pause_tolerant_sleep(env.clone(), config.log.fence_timeout), listings).await;
             if stores.replicas.iter().all(|store| store.list(Some(id.key)).is_empty()) {
@@ -284,13 +287,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         config: LaneConfig,
         if_unwritten: IfUnwritten,
     ) -> Result<Option<(Self, Recovery)>, LaneError> {
+        resolve_doubt(&env, &stores, id, &coordinator, &config).await?;
         let (mut fencing, mut attempts) = (config, 0);
         loop {
             attempts += 1;
             let (segments, listings) = take_over(&env, &stores, id, &coordinator, &fencing).await?;
             let (env, coordinator) = (env.clone(), Rc::clone(&coordinator));
-            // No write is logged before the first checkpoint is committed, but the control state may have
-            // been restored from a backup.
+            // No write is logged before the first checkpoint is committed, but an offline tool may lack that commit.
             let is_unwritten = if_unwritten != IfUnwritten::Fail
                 && committed_checkpoint(&*coordinator, id).is_none()
                 && !may_hold_data(&segments).await;

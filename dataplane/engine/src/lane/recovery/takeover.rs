@@ -27,9 +27,9 @@ const EPOCHS_MAX: usize = crate::ids::REPLICAS_MAX + 2;
 
 /// Obtains an epoch, fences the stores, and then lists their chunks.
 ///
-/// A coordinator that was restored from a backup, or that of an offline tool, may issue an epoch that has been used
-/// before. If all stores are on this node, no other coordinator can have admitted that writer, so it is a predecessor,
-/// and the takeover is repeated above its epoch.
+/// A coordinator that was recovered, or that of an offline tool, may issue an epoch that has been used before. If its
+/// records are in doubt, or all stores are on this node, that writer is a predecessor, and the takeover is repeated
+/// above its epoch.
 pub(super) async fn take_over<E: Env, C: Chunks>(
     env: &E,
     stores: &Stores<C>,
@@ -48,8 +48,10 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
         let segments = segments_of(env, stores.clone(), lane, fencing, cipher.clone(), config);
         let source = Rc::clone(coordinator);
         segments.set_sites(move || source.sites(lane));
-        let is_predecessor =
-            || stores.replicas.iter().all(C::is_local) && coordinator.newest_epoch(lane) <= Some(epoch);
+        let is_predecessor = || {
+            (stores.replicas.iter().all(C::is_local) || coordinator.doubt(lane).is_some())
+                && coordinator.newest_epoch(lane) <= Some(epoch)
+        };
         match fence_and_list(env, &segments, &**coordinator, config).await {
             Err(LaneError::Store(StoreError::Fenced { fence })) if fence >= EPOCH_END => {
                 return Err(LaneError::Corrupt(format!("a device has the out-of-range epoch {fence}")));

@@ -91,7 +91,14 @@ impl<C: Chunks> Recovery<'_, C> {
                 Probe { replica_index, id, offset, to_end: true }
             }));
         }
-        for (replica_index, stat) in self.segments.list() {
+        // Missing records of an earlier epoch were dropped by the recovery that has decided on the last segment, or
+        // has created it. After a salvage, that includes acknowledged records.
+        let (chunks, decision) =
+            (self.segments.list(), self.coordinator.decision(self.segments.lane(), last.segment));
+        let created =
+            chunks.iter().filter(|(_, stat)| stat.id.segment == last.segment).map(|(_, stat)| stat.epoch);
+        let epoch_min = created.min().max(decision.map(|decision| decision.epoch));
+        for (replica_index, stat) in chunks.into_iter().filter(|(_, stat)| Some(stat.epoch) >= epoch_min) {
             let segment = stat.id.segment;
             let passed = walked.iter().any(|visited| visited.segment == segment);
             let later = stat.sealed.is_none() || segment > last.segment;

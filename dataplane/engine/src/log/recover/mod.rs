@@ -19,6 +19,8 @@
 //! number below which all records were acknowledged when it was sent. Recovery searches for records after the
 //! end, in the last segment and in segments that the chain does not reach. If one proves that the missing
 //! record was acknowledged, recovery fails ([`RecoverError::Corrupt`]) before it changes anything.
+//! The exception is a record of which only blocks are damaged, in all valid replicas. It is replayed, and reads of
+//! those blocks fail.
 //!
 //! An unreachable replica says nothing about the end. Neither does one that is unreadable there, if the lane
 //! is replicated. At least one valid replica must show that there is
@@ -45,6 +47,8 @@
 //! next recovery finds the same log, because each phase writes only what the next run agrees with. (A new
 //! segment that a seal already names is found empty and passed over.)
 
+mod derive;
+mod divergence;
 mod end;
 mod minimum;
 mod repair;
@@ -61,6 +65,8 @@ use crate::format::applied::{Event, Position};
 use crate::ids::{ChunkId, Epoch, ReplicaSet, SegmentId, SegmentKind};
 use crate::segment::{ReplicaError, Replicas, Segments};
 
+pub(crate) use derive::{DerivedLog, derive_log};
+pub use divergence::has_diverged;
 pub use table::{Action, Content, EpochState, ROWS, ReplicaState, Row, SealState, action};
 
 /// The result of recovery, to be passed to [`super::Log::resume`].
@@ -90,7 +96,7 @@ pub enum RecoverError {
     /// On every replica, the valid records stop before the end of the segment.
     #[error(
         "segment {segment:?} is corrupt at byte {at} of {length} on every available replica; nothing was \
-         changed"
+         changed. Reconnect any missing replica, or see `ashlar group salvage --dry-run`"
     )]
     Corrupt {
         /// The segment.
@@ -153,6 +159,7 @@ pub async fn recover<C: Chunks>(
     let recovery = Recovery { segments, coordinator, epoch, reachable, planted };
     let (walked, end) = recovery.walk(from, &mut each).await?;
     recovery.check_end(&walked, &end).await?;
+    recovery.commit_cut(&walked, &end).await?;
     recovery.delete_unused(&walked).await?;
     // A chunk on a device that hangs or was removed cannot be deleted, which suspends its store in every recovery. The
     // store may have other devices. Only the open lane readmits it for good.

@@ -172,7 +172,7 @@ impl<C: Chunks> Recovery<'_, C> {
 
     /// Reads the whole segment up to its agreed end, taking each record from any replica that has it.
     pub async fn read_segment(&self, visited: &WalkedSegment) -> Result<Vec<u8>, RecoverError> {
-        let mut scan = self.scan(visited.segment);
+        let mut scan = self.scan(visited.segment, visited.members, visited.end);
         let mut chain = visited.chain_from_start();
         let mut contents = Vec::with_capacity(visited.end as usize);
         scan.run(&mut chain, |record, bytes| contents.extend_from_slice(&bytes[..record.total_bytes()]))

@@ -5,9 +5,10 @@ use ashlar_env::join::join;
 use ashlar_env::{BufPool, DiskError};
 
 use super::super::config::Planted;
-use crate::chunks::{Chunk, StoreError};
+use crate::chunks::{Chunk, Seal, StoreError};
 use crate::encryption::LaneCipher;
 use crate::format::applied::{Applied, AppliedOp, BlockLocation};
+use crate::format::merge::merge_record;
 use crate::format::record::{
     BlockChecksum, Extent, FIXED_BYTES, Record, RecordError, decode_header, verify_payload,
 };
@@ -38,6 +39,10 @@ pub(super) struct Chain {
 impl Chain {
     /// Returns true if `record`, decoded from `bytes` at `offset`, is the next record of the chain.
     fn accepts(&self, record: &Record<'_>, bytes: &[u8]) -> bool {
+        self.accepts_header(record) && (self.planted.skip_payload() || verify_payload(record, bytes).is_ok())
+    }
+
+    fn accepts_header(&self, record: &Record<'_>) -> bool {
         let header = &record.header;
         let chained = match self.previous {
             Some(previous) => header.previous == previous && header.sequence == self.sequence,
@@ -50,7 +55,6 @@ impl Chain {
             && header.epoch <= self.epoch_max
             && header.align_shift == self.align_shift
             && record.total_bytes() <= (self.limit - self.offset) as usize
-            && (self.planted.skip_payload() || verify_payload(record, bytes).is_ok())
     }
 
     /// Advances the chain past `record`.
@@ -72,6 +76,8 @@ const PLAN: PoolPlan = PoolPlan { limits: [READS_MAX; 5] };
 struct Reader<K> {
     chunk: K,
     cipher: LaneCipher,
+    /// The length of the chunk in bytes, if it may be shorter than the segment.
+    limit: u32,
     /// Segment offset of the first byte of `bytes`.
     start: u32,
     bytes: Vec<u8>,
@@ -90,7 +96,7 @@ impl<K: Chunk> Reader<K> {
     /// Buffers at least `need` bytes from the offset of `chain`. Returns false if the segment ends first or a
     /// read fails.
     async fn fill(&mut self, pool: &BufPool, chain: &Chain, need: usize) -> bool {
-        let (offset, limit, align) = (chain.offset, chain.limit, 1 << chain.align_shift);
+        let (offset, limit, align) = (chain.offset, chain.limit.min(self.limit), 1 << chain.align_shift);
         let end = self.start as usize + self.bytes.len();
         if offset < self.start || offset as usize > end {
             self.bytes.clear();
@@ -138,7 +144,7 @@ impl<K: Chunk> Reader<K> {
             return !self.is_unreachable;
         }
         let (mut bytes, mut need) = (Vec::new(), FIXED_BYTES);
-        while need <= chain.limit.saturating_sub(chain.offset) as usize {
+        while need <= chain.limit.min(self.limit).saturating_sub(chain.offset) as usize {
             while bytes.len() < need {
                 let length = (need - bytes.len()).next_multiple_of(1 << chain.align_shift).min(MAX_BYTES);
                 let at = chain.offset + bytes.len() as u32;
@@ -179,20 +185,27 @@ impl<K: Chunk> Reader<K> {
 
     /// Returns true if this replica has the next record of `chain`. The record is then fully buffered.
     async fn has(&mut self, pool: &BufPool, chain: &Chain) -> bool {
+        self.find(pool, chain).await.is_some_and(|(record, bytes)| chain.accepts(&record, bytes))
+    }
+
+    /// Buffers and returns the record with a valid header at the offset of `chain`, and the bytes from there on.
+    async fn find(&mut self, pool: &BufPool, chain: &Chain) -> Option<(Record<'_>, &[u8])> {
         let mut need = FIXED_BYTES;
         (self.is_unreachable, self.has_failed) = (false, false);
         loop {
             if !self.fill(pool, chain, need).await {
-                return false;
+                return None;
             }
             let bytes = self.at(chain.offset);
             match decode_header(bytes) {
-                Ok(record) if record.total_bytes() <= bytes.len() => return chain.accepts(&record, bytes),
+                Ok(record) if record.total_bytes() <= bytes.len() => break,
                 Ok(record) => need = record.total_bytes(),
                 Err(RecordError::Short { need: more }) => need = more,
-                Err(_) => return false,
+                Err(_) => return None,
             }
         }
+        let bytes = self.at(chain.offset);
+        Some((decode_header(bytes).ok()?, bytes))
     }
 }
 
@@ -203,6 +216,10 @@ pub(super) struct Scan<K> {
     at: usize,
     /// True if the lane is not replicated.
     is_unreplicated: bool,
+    /// The length of the segment that is known to have been written completely, if damaged blocks are accepted.
+    complete_bytes: Option<u32>,
+    /// The last record that had them.
+    damaged: Vec<u8>,
     pool: BufPool,
 }
 
@@ -211,6 +228,7 @@ impl<K: Chunk> Scan<K> {
         let reader = |chunk| Reader {
             chunk,
             cipher: cipher.clone(),
+            limit: u32::MAX,
             start: 0,
             bytes: Vec::new(),
             is_unreachable: false,
@@ -219,7 +237,73 @@ impl<K: Chunk> Scan<K> {
             reads: 1,
         };
         let readers = replicas.into_iter().map(|replica| reader(replica.chunk)).collect();
-        Self { readers, at: 0, is_unreplicated, pool: BufPool::on_heap(PLAN) }
+        Self {
+            readers,
+            at: 0,
+            is_unreplicated,
+            complete_bytes: None,
+            damaged: Vec::new(),
+            pool: BufPool::on_heap(PLAN),
+        }
+    }
+
+    /// Reads each replica only as far as its seal, if it has one. The `seals` are in the order of the replicas.
+    pub fn limit_to(&mut self, seals: impl Iterator<Item = Option<Seal>>) {
+        for (reader, seal) in self.readers.iter_mut().zip(seals) {
+            reader.limit = seal.map_or(u32::MAX, |seal| seal.length);
+        }
+    }
+
+    /// Accepts a record whose blocks are damaged in every replica, unless it may be torn: it must end within
+    /// `complete_bytes`, or a later one must show that it was acknowledged. Reads of those blocks fail.
+    ///
+    /// The scan must have all valid replicas. Recovery excludes the others, which may have the blocks intact.
+    pub fn accept_damage(&mut self, complete_bytes: u32) {
+        self.complete_bytes = Some(complete_bytes);
+    }
+
+    /// Returns true if the scan has accepted a damaged record.
+    pub fn has_damage(&self) -> bool {
+        !self.damaged.is_empty()
+    }
+
+    /// Returns the next record of `chain`, which no replica has intact, if that [is accepted](Self::accept_damage).
+    async fn merge_damaged(&mut self, chain: &Chain) -> Option<Vec<u8>> {
+        let complete_bytes = self.complete_bytes.filter(|_| !self.has_failed_replica())?;
+        let mut source = None;
+        for reader in &mut self.readers {
+            let found =
+                reader.find(&self.pool, chain).await.filter(|(record, _)| chain.accepts_header(record));
+            source = source.or(found.map(|(record, bytes)| bytes[..record.total_bytes()].to_vec()));
+        }
+        let source = source?;
+        let (record, mut after) = (decode_header(&source).ok()?, *chain);
+        for reader in &mut self.readers {
+            (reader.fill(&self.pool, chain, source.len()).await || !reader.has_failed).then_some(())?;
+        }
+        let copies: Vec<_> = self.readers.iter().map(|reader| reader.at(chain.offset)).collect();
+        let merged = merge_record(&record, &source, &copies)?;
+        after.advance(&record);
+        (after.offset <= complete_bytes || self.shows_acknowledged(after, record.header.sequence).await)
+            .then_some(merged)
+    }
+
+    /// Returns true if a header from `chain` on was sent after record `sequence` had been acknowledged.
+    async fn shows_acknowledged(&mut self, mut chain: Chain, sequence: u64) -> bool {
+        'records: loop {
+            for reader in &mut self.readers {
+                match reader.find(&self.pool, &chain).await.filter(|(record, _)| chain.accepts_header(record))
+                {
+                    Some((record, _)) if record.acknowledged_below() > sequence => return true,
+                    Some((record, _)) => {
+                        chain.advance(&record);
+                        continue 'records;
+                    }
+                    None => {}
+                }
+            }
+            return false;
+        }
     }
 
     /// Returns the bytes starting at the next record of `chain`, or `None` if no replica has that record.
@@ -239,7 +323,15 @@ impl<K: Chunk> Scan<K> {
             }
             self.at = (self.at + 1) % all;
         }
-        None
+        // The callers ask how the search for an intact record has ended.
+        let outcomes: Vec<_> = self.readers.iter().map(|it| (it.is_unreachable, it.has_failed)).collect();
+        let merged = Box::pin(self.merge_damaged(chain)).await;
+        for (reader, (is_unreachable, has_failed)) in self.readers.iter_mut().zip(outcomes) {
+            reader.is_unreachable |= is_unreachable;
+            reader.has_failed |= has_failed;
+        }
+        self.damaged = merged?;
+        Some(&self.damaged)
     }
 
     /// Returns true if the scan stopped because every replica was unreachable.

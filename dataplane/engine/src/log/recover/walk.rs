@@ -103,7 +103,7 @@ impl<C: Chunks> Recovery<'_, C> {
         let mut chain = self.chain(at, seal);
         let entered = chain;
         let mut next = None;
-        let mut scan = self.scan(segment);
+        let mut scan = self.scan(segment, members, seal.map_or(0, |seal| seal.length));
         let (mut recent, mut before) = (VecDeque::new(), chain);
         let mut checksums = Vec::new();
         let mut offset = at.offset;
@@ -184,10 +184,16 @@ impl<C: Chunks> Recovery<'_, C> {
         available.iter().filter(differs).collect()
     }
 
-    /// Returns a scan of the registered replicas of `segment`.
-    pub fn scan(&self, segment: SegmentId) -> Scan<C::Chunk> {
+    /// Returns a scan of the registered replicas of `segment`, which has at least `complete_bytes`. It accepts damaged
+    /// blocks if it has all `members`.
+    pub fn scan(&self, segment: SegmentId, members: ReplicaSet, complete_bytes: u32) -> Scan<C::Chunk> {
         let replicas = self.segments.nearest_replicas(segment);
-        Scan::new(replicas, self.segments.cipher(), !self.segments.is_replicated())
+        let mut scan = Scan::new(replicas, self.segments.cipher(), !self.segments.is_replicated());
+        let has_all = members.without(self.segments.replica_set(segment)).is_empty();
+        if has_all && !members.iter().any(|at| self.segments.store(at).has_unlisted_holders()) {
+            scan.accept_damage(complete_bytes);
+        }
+        scan
     }
 
     /// Unregisters the replicas of `segment` that cannot be sealed, if there are others,
@@ -204,7 +210,8 @@ impl<C: Chunks> Recovery<'_, C> {
         available.without(failing)
     }
 
-    fn chain(&self, at: Position, seal: Option<Seal>) -> Chain {
+    /// Returns the chain state at position `at`, in a segment with this `seal`.
+    pub fn chain(&self, at: Position, seal: Option<Seal>) -> Chain {
         let stores = self.segments.stores().iter();
         let limit = stores.map(|store| store.info().chunk_bytes).min().expect("there is a store");
         Chain {

@@ -229,5 +229,5 @@ fn no_single_bad_sector_causes_stale_reads() {
         }
     }
     println!("opened {intact} times intact, {degraded} times with errors, rejected {rejected} times");
-    assert!(intact > 0 && rejected > 0, "{intact} {degraded} {rejected}");
+    assert!(intact > 0 && degraded > rejected && rejected > 0, "{intact} {degraded} {rejected}");
 }

@@ -29,6 +29,7 @@ const NONE: Planted = Planted {
     unlock_early: false,
     position_ahead: false,
     release_early: false,
+    open_stale_replica: false,
 };
 
 /// Returns true if one of `seeds` detects the bug, and prints that seed.
