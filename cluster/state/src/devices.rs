@@ -165,6 +165,8 @@ impl Devices {
             identity: new.identity.clone(),
             displaced: false,
             former_paths: Vec::new(),
+            is_abandoned: false,
+            is_ahead: false,
         };
         self.insert(device);
         Event::DeviceAdded { device: new.id }
@@ -231,6 +233,11 @@ impl Devices {
             self.update(id, |device| (device.state, device.failure) = (DeviceState::Active, None));
         }
         Ok(vec![Event::DeviceReopened { device: id }])
+    }
+
+    /// Changes the marks of a device, on which no index depends.
+    pub(crate) fn mark(&mut self, id: Uuid, change: impl FnOnce(&mut Device)) {
+        change(self.devices.get_mut(&id).expect("the device exists"));
     }
 
     /// Returns the location of the device `disk` for a change, if there is such a device.

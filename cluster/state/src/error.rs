@@ -180,7 +180,7 @@ fn nearest<'a>(name: &str, existing: impl Iterator<Item = &'a str>) -> Option<&'
 }
 
 /// Builds the error for a request that conflicts with the state.
-pub(crate) fn conflict(cause: String) -> Reason {
+pub(crate) fn conflict(cause: impl Into<String>) -> Reason {
     Reason::new(ApiErrorKind::Conflict, cause)
 }
 

@@ -6,18 +6,18 @@ use crate::catalog::Catalog;
 use crate::error::ensure;
 use crate::model::event::Outcome;
 use crate::{
-    ApiErrorKind, Event, Group, GroupId, LANE_SEALS_MAX, LaneRecord, LaneSeal, LaneUpdate, LaneWriter, Map,
-    RESERVED_SEGMENTS, Reason,
+    ApiErrorKind, Event, Group, GroupId, LANE_SEALS_MAX, LaneCut, LaneDoubt, LaneRecord, LaneSeal,
+    LaneUpdate, LaneWriter, Map, NodeId, RESERVED_SEGMENTS, Reason,
 };
 
-/// The segment numbers that a rebuilt cluster skips, because the lost part of the log may have reserved them.
+/// The segment numbers that a recovered cluster skips, because the lost part of the log may have reserved them.
 const REBUILD_SEGMENT_GAP: u32 = 1 << 24;
 
-/// The epochs that a rebuilt cluster skips. The engine accepts only epochs below 2^31, because it uses them as
+/// The epochs that a recovered cluster skips. The engine accepts only epochs below 2^31, because it uses them as
 /// the upper half of checkpoint numbers.
 const REBUILD_EPOCH_GAP: u64 = 1 << 20;
 
-/// The period, in milliseconds, and the limit of the clock that a rebuilt cluster's epochs start from.
+/// The period, in milliseconds, and the limit of the clock that a recovered cluster's epochs start from.
 const EPOCH_CLOCK_PERIOD_MS: u64 = 4000;
 
 const EPOCH_CLOCK_MAX: u64 = 1 << 30;
@@ -29,6 +29,8 @@ pub(crate) struct Lanes {
     lanes: Map<GroupId, BTreeMap<u16, LaneRecord>>,
     /// The epochs and segment numbers that were issued to the writers of the lanes.
     lane_writers: Map<GroupId, BTreeMap<u16, LaneWriter>>,
+    /// At most one per lane and node.
+    cuts: Map<GroupId, Vec<LaneCut>>,
 }
 
 impl Lanes {
@@ -36,8 +38,9 @@ impl Lanes {
     pub(crate) fn new(
         lanes: Map<GroupId, BTreeMap<u16, LaneRecord>>,
         lane_writers: Map<GroupId, BTreeMap<u16, LaneWriter>>,
+        cuts: Map<GroupId, Vec<LaneCut>>,
     ) -> Self {
-        Self { lanes, lane_writers }
+        Self { lanes, lane_writers, cuts }
     }
 
     /// Returns the recovery metadata of all lanes, by group and lane index.
@@ -80,15 +83,68 @@ impl Lanes {
         }
     }
 
-    /// Skips the epochs and segment numbers that a lost part of the log may have issued. The epochs also
-    /// depend on `time_ms`, so that they exceed those of an earlier restore of the same backup.
-    pub(crate) fn skip_writers(&mut self, catalog: &Catalog, time_ms: u64) {
+    /// Puts the records of `group` in doubt, and skips the epochs and segment numbers that a lost part of the log may
+    /// have issued. The epochs also depend on `time_ms`, so that they exceed those of an earlier recovery.
+    pub(crate) fn doubt(&mut self, group: &Group, time_ms: u64) {
         let clock = (time_ms / EPOCH_CLOCK_PERIOD_MS).min(EPOCH_CLOCK_MAX);
-        for lane in catalog.groups().values().filter(|group| group.has_lanes()).flat_map(Group::lanes) {
+        let outdated = LaneDoubt::Outdated { min_replicas: group.policy.min_replicas, lost_replicas: 0 };
+        for lane in group.lanes() {
             self.update_writer(lane, 0, |writer| {
                 writer.epoch = writer.epoch.max(clock).saturating_add(REBUILD_EPOCH_GAP);
                 writer.segments_end = writer.segments_end.saturating_add(REBUILD_SEGMENT_GAP);
+                // A salvage that was pending may have been completed, and must not be repeated on fewer replicas.
+                writer.doubt =
+                    writer.doubt.filter(|it| matches!(it, LaneDoubt::Outdated { .. })).or(Some(outdated));
             });
+        }
+    }
+
+    /// Records that the replicas of `group` in the bit mask `lost` no longer have all that was written to them.
+    pub(crate) fn lose_replicas(&mut self, group: &Group, lost: u8) {
+        for lane in group.lanes() {
+            if let Some(LaneDoubt::Outdated { min_replicas, lost_replicas }) = self.writer(lane, 0).doubt {
+                let doubt = LaneDoubt::Outdated { min_replicas, lost_replicas: lost_replicas | lost };
+                self.update_writer(lane, 0, |writer| writer.doubt = Some(doubt));
+            }
+        }
+    }
+
+    /// Has the next writer of `group` accept whatever the `replicas` in this bit mask have.
+    pub(crate) fn salvage(&mut self, group: &Group, replicas: u8) {
+        for lane in group.lanes() {
+            self.update_writer(lane, 0, |writer| {
+                (writer.doubt, writer.stale_replicas) = (Some(LaneDoubt::Salvaged { replicas }), 0);
+            });
+        }
+    }
+
+    /// Returns the cuts of all lanes.
+    pub(crate) fn all_cuts(&self) -> &Map<GroupId, Vec<LaneCut>> {
+        &self.cuts
+    }
+
+    /// Returns each cut with its lane.
+    pub(crate) fn cuts(&self) -> impl Iterator<Item = (GroupId, &LaneCut)> {
+        self.cuts.iter().flat_map(|(lane, cuts)| cuts.iter().map(|cut| (*lane, cut)))
+    }
+
+    pub(crate) fn cuts_of(&self, lane: GroupId) -> &[LaneCut] {
+        self.cuts.get(&lane).map_or(&[], Vec::as_slice)
+    }
+
+    pub(crate) fn change_cuts(&mut self, lane: GroupId, change: impl FnOnce(&mut Vec<LaneCut>)) {
+        let mut cuts = self.cuts_of(lane).to_vec();
+        change(&mut cuts);
+        let is_present = !cuts.is_empty();
+        self.cuts.set(lane, cuts, is_present);
+    }
+
+    /// Gives the cuts of node `from` to node `to`, or drops them.
+    pub(crate) fn reassign(&mut self, from: NodeId, to: Option<NodeId>) {
+        let reassigned =
+            |cut: &LaneCut| Some(LaneCut { node: if cut.node == from { to? } else { cut.node }, ..*cut });
+        for lane in self.cuts.clone().keys() {
+            self.change_cuts(*lane, |cuts| *cuts = cuts.iter().filter_map(reassigned).collect());
         }
     }
 
@@ -131,6 +187,47 @@ impl Lanes {
                 let was_unwritten = catalog.mark_written(group);
                 return Ok(if was_unwritten { vec![Event::LaneUpdated { group, lane }] } else { Vec::new() });
             }
+            LaneUpdate::Derived { epoch, .. } | LaneUpdate::Cut { epoch, .. } if *epoch < newest => {
+                return fenced(*epoch);
+            }
+            LaneUpdate::Derived { record, .. }
+                if record.as_ref().is_some_and(|it| it.seals.len() > LANE_SEALS_MAX) =>
+            {
+                return Err(exhausted("seal records"));
+            }
+            // A repetition must not undo later updates.
+            LaneUpdate::Derived { .. } if writer.doubt.is_none() => return Ok(Vec::new()),
+            LaneUpdate::Derived { epoch, record } => {
+                self.update_writer(group, lane, |writer| writer.doubt = None);
+                if let Some(record) = record {
+                    let record = LaneRecord { epoch: *epoch, ..record.clone() };
+                    self.lanes.update(group, |lanes| drop(lanes.insert(lane, record)));
+                }
+                return Ok(vec![Event::LaneUpdated { group, lane }]);
+            }
+            &LaneUpdate::Cut { epoch, replicas: unseen, segment, length, sequence } => {
+                let indexes = (0..replicas).filter(|index| unseen >> index & 1 == 1);
+                let holds = |index: u8| move |node: &NodeId| of.replica_indexes(*node) == 1 << index;
+                let holders = indexes
+                    .flat_map(|index| of.replica_holders().filter(holds(index)).map(move |it| (it, index)));
+                self.change_cuts(group, |cuts| {
+                    for (node, index) in holders {
+                        // A node takes no writes until it has checked its cut, so a later one would tell nothing new.
+                        if cuts.iter().all(|cut| cut.node != node) {
+                            cuts.push(LaneCut {
+                                node,
+                                index,
+                                epoch,
+                                segment,
+                                length,
+                                sequence,
+                                has_diverged: false,
+                            });
+                        }
+                    }
+                });
+                return Ok(vec![Event::LaneUpdated { group, lane }]);
+            }
             LaneUpdate::Seal { seal, .. } if seal.epoch < newest => return fenced(seal.epoch),
             LaneUpdate::Checkpoint { epoch, .. } if *epoch < newest => return fenced(*epoch),
             LaneUpdate::Seal { segment, seal } => {
@@ -171,6 +268,7 @@ impl Lanes {
         for lane in group.lanes() {
             self.lanes.remove(&lane);
             self.lane_writers.remove(&lane);
+            self.cuts.remove(&lane);
         }
     }
 
@@ -178,7 +276,7 @@ impl Lanes {
     pub(crate) fn check(&self, catalog: &Catalog) -> Result<(), String> {
         let exists =
             |lane: &GroupId| catalog.group_of_lane(*lane).is_some_and(|(_, group)| group.has_lanes());
-        ensure(self.lanes.keys().chain(self.lane_writers.keys()).all(exists), || {
+        ensure(self.lanes.keys().chain(self.lane_writers.keys()).chain(self.cuts.keys()).all(exists), || {
             "a lane belongs to no group".into()
         })
     }
@@ -229,7 +327,7 @@ mod tests {
             Err(ApiErrorKind::Conflict)
         );
         let checkpoint = LaneUpdate::Checkpoint { epoch: 4, checkpoint: 9, start_segment: 6 };
-        assert_eq!(update(&mut state, checkpoint), Ok(1));
+        assert_eq!(update(&mut state, checkpoint.clone()), Ok(1));
         let again = State::decode(&state.encode()).unwrap();
         assert_eq!(again, state);
         let record = &again.lanes()[&group][&0];

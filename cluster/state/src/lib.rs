@@ -18,7 +18,7 @@ mod devices;
 mod error;
 mod event_log;
 mod exports;
-mod generations;
+mod history;
 mod imports;
 mod intents;
 mod lanes;
@@ -47,6 +47,7 @@ pub use catalog::index::Usage;
 pub use error::{ApiError, ApiErrorKind, FAILURE_BYTES_MAX, Reason};
 pub use event_log::EventLog;
 pub use exports::Exports;
+pub use history::{History, OFFER_BYTES_MAX};
 pub use machine::apply::Effects;
 pub use machine::intents::Preview;
 pub use machine::{State, StateHash};
@@ -57,6 +58,7 @@ pub use mirror::Mirrors;
 pub use model::cluster::identity::Cluster;
 pub use model::cluster::join::{JOIN_TOKENS_MAX, JoinError, JoinToken, NewNode};
 pub use model::cluster::node::{LABELS_MAX, NODES_MAX, Node, NodeChange, NodeId, NodeProfile, NodeRole};
+pub use model::cluster::recovery::{DeviceFinding, Position, RecoveryAction, Unlisted};
 pub use model::cluster::token::{ApiToken, NewToken, Role, TOKENS_MAX};
 pub use model::cluster::version::{CLUSTER_VERSION, CLUSTER_VERSIONS};
 pub use model::codec::DecodeError;
@@ -106,10 +108,9 @@ pub use model::storage::clone::ANCESTORS_MAX;
 pub use model::storage::dedup::{BLOCK_STORE_BYTES, DedupRole};
 pub use model::storage::device::{DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, is_same_disk};
 pub use model::storage::erasure::{ErasureCode, PARITY_SHARDS_MAX, SHARDS_MAX};
-pub use model::storage::generation::StateGeneration;
 pub use model::storage::group::{Compression, Group, GroupId, LANES_MAX, Policy, REPLICAS_MAX};
 pub use model::storage::lane::{
-    LANE_SEALS_MAX, LaneRecord, LaneSeal, LaneUpdate, LaneWriter, RESERVED_SEGMENTS,
+    LANE_SEALS_MAX, LaneCut, LaneDoubt, LaneRecord, LaneSeal, LaneUpdate, LaneWriter, RESERVED_SEGMENTS,
 };
 pub use model::storage::location::DiskIdentity;
 pub use model::storage::snapshot::{Origin, SNAPSHOTS_PER_GROUP_MAX, Snapshot, name_in_group};
@@ -130,4 +131,4 @@ pub use secret::keys::{PublicKey, SecretHash, SecretKey};
 pub use secret::nvme_keys::{
     DhchapGroup, DhchapHash, DhchapSecret, NvmeKey, TlsPolicy, TlsSecret, contains_nvme_key,
 };
-pub use secret::value::{KeyId, Secret, SecretValue, Wrapped};
+pub use secret::value::{KeyId, Secret, SecretValue, Withheld, Wrapped};

@@ -151,7 +151,14 @@ pub fn new_cluster(text: &str) -> Cluster {
 pub fn new_node(node_id: NodeId) -> NewNode {
     let text = format!("n{node_id}");
     let public_key = PublicKey(SecretHash::of(text.as_bytes()).0);
-    NewNode { node_id, id: id_of(&text), name: name(&text), public_key, profile: NodeProfile::default() }
+    NewNode {
+        node_id,
+        id: id_of(&text),
+        name: name(&text),
+        public_key,
+        profile: NodeProfile::default(),
+        former_cluster: None,
+    }
 }
 
 /// Returns a 1 TiB device whose UUID is derived from its node and path.
@@ -240,3 +247,10 @@ pub fn perform(state: &mut State, node: NodeId, action: Action) -> Vec<Event> {
 }
 
 pub use uuid::Uuid;
+
+/// Rebuilds the quorum around `survivor`, and ends the recovery without the other nodes.
+pub fn recover_alone(state: &mut State, survivor: NodeId) {
+    state.bootstrap(new_cluster("recovered"), new_node(survivor), TIME_MS).unwrap();
+    state.begin_incarnation(survivor, 1);
+    perform(state, survivor, Action::Recovery(RecoveryAction::Resume));
+}

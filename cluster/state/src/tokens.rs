@@ -98,12 +98,6 @@ impl Tokens {
         Ok(vec![Event::TokenRevoked { token: token.name }])
     }
 
-    /// Gives the token of node `from` to node `to`.
-    pub(crate) fn reassign(&mut self, from: NodeId, to: NodeId) {
-        let one = |node: NodeId| if node == from { to } else { node };
-        *self = Self::new(self.tokens.map_values(|it| ApiToken { node: it.node.map(one), ..it }));
-    }
-
     /// Checks that the tokens are distinct, and that each node has at most one.
     pub(crate) fn check(&self, membership: &Membership) -> Result<(), String> {
         ensure(self.index.token_ids.len() == self.tokens.len(), || "two tokens have the same id".into())?;

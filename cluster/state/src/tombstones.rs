@@ -82,6 +82,11 @@ impl Tombstones {
         Err(Reason::new(ApiErrorKind::Exists, format!("an object with the UUID {id} is pending deletion")))
     }
 
+    /// Returns true if `node` has a volume or replica tombstone for `group`.
+    pub(crate) fn reserves_group(&self, group: GroupId, node: NodeId) -> bool {
+        self.index.reserved_groups.contains_key(&(group, node))
+    }
+
     /// Returns a node that has a volume or replica tombstone for a group with an id from `first` to `last`.
     pub(crate) fn node_with_tombstone(&self, first: u64, last: u64) -> Option<NodeId> {
         let keys = (GroupId(first), NodeId(0))..=(GroupId(last), NodeId(u64::MAX));

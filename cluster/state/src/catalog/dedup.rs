@@ -2,7 +2,6 @@
 
 use super::Catalog;
 use crate::error::ensure;
-use crate::generations::Generations;
 use crate::model::event::Outcome;
 use crate::model::security::data_key::adjective;
 use crate::model::storage::dedup::redundancy;
@@ -59,18 +58,11 @@ impl Catalog {
             && (self.index.block_stores.is_empty() || !self.groups[&volume.group()].is_block_store())
     }
 
-    /// Returns false after the loss of a quorum, while the state may lack groups that have data, or the
-    /// domain of a group.
-    pub(crate) fn lists_all_groups(&self, generations: &Generations) -> bool {
-        generations.unconfirmed_pool().is_none()
-            && self.groups.values().all(|it| !it.is_unconfirmed || it.dedup.is_some())
-    }
-
     /// Returns the actions that the block stores need, each with the node that must own a new store.
     /// `new_id` generates the UUID of a volume.
     pub(crate) fn block_store_changes(
         &self,
-        generations: &Generations,
+        lists_all_groups: bool,
         mut new_id: impl FnMut() -> VolumeId,
     ) -> Vec<(Action, Option<NodeId>)> {
         let change = |domain: &Name| {
@@ -88,7 +80,7 @@ impl Catalog {
                     let new = self.new_block_store(domain, new_id(), model, compression);
                     Some((Action::CreateVolume(new), (!model.spans_nodes()).then_some(model.owner)))
                 }
-                (Some((name, _)), None) if self.lists_all_groups(generations) => {
+                (Some((name, _)), None) if lists_all_groups => {
                     Some((Action::DeleteVolume { volume: self.block_store_volume(name)?.name.clone() }, None))
                 }
                 (Some((name, store)), Some(_))

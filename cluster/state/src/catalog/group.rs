@@ -110,6 +110,7 @@ impl Catalog {
             schedule: None,
             unwritten_lanes: BTreeSet::new(),
             is_unconfirmed: false,
+            revision: 0,
         }
     }
 
@@ -165,24 +166,5 @@ impl Catalog {
             let lanes = &mut self.groups.get_mut(&name).expect("found above").unwritten_lanes;
             u8::try_from(number).is_ok_and(|number| lanes.remove(&number))
         })
-    }
-
-    /// Marks all groups that have lanes as unconfirmed.
-    pub(crate) fn unconfirm_groups(&mut self) {
-        for name in self.groups.keys().filter(|name| self.has_log_volume(name)).cloned().collect::<Vec<_>>() {
-            self.groups.get_mut(&name).expect("listed above").is_unconfirmed = true;
-        }
-    }
-
-    /// Records that the state lists everything in the group `id`. Returns false if that was known.
-    pub(crate) fn confirm_group(&mut self, id: GroupId) -> bool {
-        let name = self.group_by_id(id).map(|(name, _)| name.clone());
-        let group = name.and_then(|name| self.groups.get_mut(&name));
-        group.is_some_and(|group| std::mem::take(&mut group.is_unconfirmed))
-    }
-
-    /// Marks all groups as confirmed.
-    pub(crate) fn confirm_groups(&mut self) {
-        self.groups = self.groups.map_values(|group| Group { is_unconfirmed: false, ..group });
     }
 }

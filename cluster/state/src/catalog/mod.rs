@@ -6,6 +6,7 @@
 
 mod clone;
 mod dedup;
+mod found;
 mod group;
 mod image;
 pub(crate) mod index;
@@ -19,7 +20,9 @@ mod volume;
 use self::index::{Index, Usage};
 use crate::devices::Devices;
 use crate::model::storage::group::FIRST_EPOCH;
-use crate::{Action, Event, Group, Map, Name, NewVolume, NodeId, Volume, VolumeId, VolumeName};
+use crate::{
+    Action, Event, Group, Map, Name, NewVolume, NodeId, RecoveryAction, Volume, VolumeId, VolumeName,
+};
 
 /// The groups, volumes and snapshots of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -154,7 +157,11 @@ impl Catalog {
             Action::DisplaceDisk { disk } | Action::LocateDisk { disk, .. } => {
                 of_volume(VolumeId(*disk)).filter(|_| !devices.all().contains_key(disk))
             }
-            Action::UpdateLane { group, .. } => self.group_of_lane(*group).map(|(name, _)| name.clone()),
+            Action::Recovery(RecoveryAction::Salvage { group, .. }) => Some(group.clone()),
+            Action::UpdateLane { group, .. }
+            | Action::Recovery(RecoveryAction::ConfirmGroup { group, .. }) => {
+                self.group_of_lane(*group).map(|(name, _)| name.clone())
+            }
             _ => None,
         }
     }
@@ -171,16 +178,17 @@ impl Catalog {
     }
 
     /// Returns the group to which `event` adds data, or whose data it changes.
-    pub(crate) fn group_with_new_data(&self, event: &Event) -> Option<&Group> {
-        match event {
+    pub(crate) fn group_with_new_data(&self, event: &Event) -> Option<Name> {
+        let name = match event {
             Event::DedupDomainJoined { group }
             | Event::ImportEnded { group }
             | Event::SnapshotCreated { group, .. }
-            | Event::SnapshotRestored { group, .. } => self.groups.get(group),
+            | Event::SnapshotRestored { group, .. } => group.clone(),
             Event::VolumeCreated { volume } | Event::VolumeResized { volume, .. } => {
-                self.groups.get(&self.volumes.get(volume).filter(|volume| volume.backing.is_log())?.group())
+                self.volumes.get(volume).filter(|volume| volume.backing.is_log())?.group()
             }
-            _ => None,
-        }
+            _ => return None,
+        };
+        self.groups.contains_key(&name).then_some(name)
     }
 }

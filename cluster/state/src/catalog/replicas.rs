@@ -129,17 +129,6 @@ impl Catalog {
         Ok(vec![Event::GroupPreferenceChanged { group: name.clone() }])
     }
 
-    /// Keeps a rebuilt cluster from serving a single replica until the operator lowers the minimum again. The seal
-    /// record that excluded that replica may be in the lost part of the log. No group may have a live owner.
-    pub(crate) fn require_second_replica(&mut self) {
-        self.groups = self.groups.map_values(|mut group| {
-            if group.can_fail_over() {
-                group.policy.min_replicas = group.policy.min_replicas.max(2);
-            }
-            group
-        });
-    }
-
     /// Gives the groups and replicas of node `from` to node `to`.
     pub(crate) fn reassign(&mut self, devices: &Devices, from: NodeId, to: NodeId) {
         let one = |node: NodeId| if node == from { to } else { node };

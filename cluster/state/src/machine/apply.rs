@@ -48,6 +48,7 @@ impl State {
             self.membership.check_member(proposer).map_err(to_error)?;
         }
         self.membership.check_version_of(change).map_err(to_error)?;
+        self.check_not_recovering(change).map_err(to_error)?;
         let applied = self.applied;
         let node = match change {
             Change::Submit { action, epoch, placement } => self
@@ -78,6 +79,7 @@ impl State {
         }
         let nodes = events.iter().find_map(|event| match event {
             Event::CheckStarted { operation, .. } => Some(self.operations.all()[operation].nodes.clone()),
+            Event::DeviceMoved { from, .. } => Some([node, *from].into()),
             _ => None,
         });
         let nodes = nodes.unwrap_or_else(|| [node].into());
@@ -98,7 +100,7 @@ impl State {
             self.replace_abandoned_nodes(events);
             self.follow_operations(events, time_ms);
             self.applied += 1;
-            self.advance_generation(events);
+            self.advance_revision(events);
         }
         self.set_local_node(local);
         // The check takes linear time, so tests that build large states must call it themselves.
@@ -148,8 +150,6 @@ impl State {
         self.protect_block_store(action)?;
         match action {
             // Reports, which only the responsible node may submit: see `Action::is_report`.
-            Action::AcceptRollback { generation } => self.accept_rollback(*generation),
-            Action::ConfirmListed { group } => Ok(self.confirm_listed(*group)),
             Action::DisplaceDisk { disk } => self.displace_disk(*disk),
             Action::FailDevice { device, cause } => self.change_devices(|it| it.fail(*device, cause)),
             Action::FinishOperation { operation, failure } => {
@@ -183,13 +183,13 @@ impl State {
                 self.membership.create_join_token(*hash, JoinToken::new(*expires_at_ms, *reusable), time_ms)
             }
             Action::RevokeJoinToken { hash } => self.membership.revoke_join_token(hash),
-            Action::JoinNode { token, node } => self.membership.join_node(token, node, time_ms),
+            Action::JoinNode { token, node } => self.join_node(token, node, time_ms),
             Action::UpdateNode { node, change } => self.update_node(*node, change),
             Action::DrainNode { node, draining } => self.drain_node(*node, *draining, time_ms),
             Action::SetMaintenance { node, until_ms } => {
                 self.membership.change_service(*node, |it| it.maintenance_until_ms = *until_ms)
             }
-            Action::ReplaceNode { node } => self.membership.abandon(*node),
+            Action::ReplaceNode { node } => self.abandon_node(*node),
             Action::CreateToken(new) => self.tokens.create(&self.membership, new, time_ms),
             Action::RevokeToken { token } => self.tokens.revoke(token),
 
@@ -301,8 +301,9 @@ impl State {
             Action::Log(action) => {
                 self.event_log.apply(self.membership.node_name(self.local_node()), action, time_ms)
             }
-            Action::MasterKey(action) => self.apply_key_action(action),
+            Action::MasterKey(action) => self.apply_key_action(action, time_ms),
             Action::Mirror(action) => self.apply_mirror(action, time_ms),
+            Action::Recovery(action) => self.apply_recovery(action, time_ms),
             #[cfg(any(test, feature = "testing"))]
             Action::Announce { message } => {
                 self.log(Severity::Info, "announcement", message.clone(), time_ms);
@@ -311,17 +312,20 @@ impl State {
         }
     }
 
-    /// Advances the generation of the nodes that store the data that `events` add or change.
-    fn advance_generation(&mut self, events: &[Event]) {
-        let local = self.local_node();
-        if events.iter().any(|event| matches!(event, Event::DeviceAdded { .. })) {
-            self.generations.advance_for_device(self.applied, local);
-        }
-        let Some(group) = events.iter().find_map(|event| self.catalog.group_with_new_data(event)) else {
-            return;
-        };
-        for node in group.nodes() {
-            self.generations.advance(self.applied, node);
+    /// Advances the revision if `events` change what the devices store.
+    fn advance_revision(&mut self, events: &[Event]) {
+        for event in events {
+            let is_revision = match event {
+                Event::DeviceAdded { .. } | Event::SnapshotDeleted { .. } => true,
+                Event::VolumeDeleted { volume, .. } => volume.backing.is_log(),
+                _ => false,
+            };
+            if let Some(name) = self.catalog.group_with_new_data(event) {
+                let revision = self.history.revise();
+                self.catalog.update_group(&name, |group| group.revision = revision);
+            } else if is_revision {
+                self.history.revise();
+            }
         }
     }
 

@@ -120,14 +120,6 @@ impl<'a> Audit<'a> {
                     format!("master key {} wraps all secrets", after.master_key()?),
                 );
             }
-            Event::RollbackAccepted => {
-                self.node(
-                    Warning,
-                    "rollback_accepted",
-                    proposer?,
-                    "discards data that is newer than the control state",
-                );
-            }
             Event::DeviceFailed { device } => {
                 let cause = after.devices().get(device)?.failure.as_deref().unwrap_or_default();
                 self.device(Error, "device_failed", device, &format!("has failed: {cause}"))?;

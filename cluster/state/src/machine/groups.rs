@@ -25,9 +25,9 @@ impl State {
             replica_nodes,
             shard_nodes,
             unwritten_lanes: (0..policy.lanes).filter(|_| is_lazy).collect(),
+            revision: self.history.revise(),
             ..self.catalog.new_group(&self.tombstones, self.local_node(), first, policy)
         };
-        group.nodes().for_each(|node| self.generations.advance(self.applied, node));
         let groups = vec![group.id];
         self.catalog.insert_group(first.name.group(), group);
         self.groups_reassigned(groups)
@@ -199,7 +199,7 @@ impl State {
     }
 
     /// Starts an epoch in which the group `name` is `after`. `is_intent` is true if its owner has closed it.
-    fn commit_holders(&mut self, name: &Name, after: Group, is_intent: bool) -> Outcome {
+    pub(super) fn commit_holders(&mut self, name: &Name, after: Group, is_intent: bool) -> Outcome {
         const CAUSE: &str = "the mirror of its group has changed";
         let before = self.catalog.groups()[name].clone();
         let started = self.intents.next_of(before.owner).filter(|intent| intent.group.as_ref() == Some(name));
@@ -233,9 +233,6 @@ impl State {
                 Tombstone::of_shards(&after),
             ));
         }
-        for node in after.nodes_with_more_than(&before) {
-            self.generations.advance(self.applied, node);
-        }
         let group = self.start_epoch(name, |group| *group = after, &mut events);
         events.push(self.groups_reassigned(vec![group]));
         Ok(events)
@@ -248,9 +245,14 @@ impl State {
         change: impl FnOnce(&mut Group),
         events: &mut Vec<Event>,
     ) -> GroupId {
-        let former = self.catalog.groups()[name].owner;
+        let before = self.catalog.groups()[name].clone();
+        let former = before.owner;
         events.extend(self.operations.interrupt_checks(&self.membership, former, name));
         self.catalog.advance_epoch(name, change);
+        if !self.catalog.groups()[name].has_placement_of(&before) {
+            let revision = self.history.revise();
+            self.catalog.update_group(name, |group| group.revision = revision);
+        }
         let Group { id, owner, .. } = self.catalog.groups()[name];
         if owner != former {
             let volumes: Vec<_> = self.catalog.volumes_of(name).map(|volume| volume.id).collect();
@@ -259,6 +261,24 @@ impl State {
             }
         }
         id
+    }
+
+    /// Starts a new epoch of the groups `names`, and fails their intents for `cause`. One without a live owner gets
+    /// another, if possible.
+    pub(super) fn reopen_groups(&mut self, names: &[Name], cause: &str) -> Vec<Event> {
+        let (mut events, mut groups) = (Vec::new(), Vec::new());
+        for name in names {
+            let started = self.intents.next_of(self.catalog.groups()[name].owner).map(|intent| intent.id);
+            events.extend(self.fail_group_intents(name, started, cause));
+            // A group that was being created is gone.
+            let Some(group) = self.catalog.groups().get(name) else { continue };
+            let is_served =
+                self.membership.has_live_owner(group) && self.master_keys.can_open(group.owner, group);
+            let owner = self.placer().successor(group).filter(|_| !is_served).unwrap_or(group.owner);
+            groups.push(self.start_epoch(name, |group| group.owner = owner, &mut events));
+        }
+        events.extend((!groups.is_empty()).then(|| self.groups_reassigned(groups)));
+        events
     }
 
     /// Advances the assignment version, and returns the event for the reassigned `groups`.

@@ -11,6 +11,7 @@ mod nodes;
 mod operations;
 mod protection;
 mod queries;
+mod recovery;
 mod secrets;
 mod storage;
 mod stored;
@@ -25,7 +26,7 @@ use crate::devices::Devices;
 use crate::error::ensure;
 use crate::event_log::EventLog;
 use crate::exports::Exports;
-use crate::generations::Generations;
+use crate::history::History;
 use crate::imports::Imports;
 use crate::intents::Intents;
 use crate::lanes::Lanes;
@@ -59,7 +60,7 @@ impl std::fmt::Display for StateHash {
 /// The domains are read-only to callers. Only [`State::apply`] and [`State::apply_proposal`] change them. The common
 /// queries are methods of this type, and the others those of a domain, such as [`State::backups`].
 ///
-/// Paths, devices and generations belong to one node. Methods that take no node, such as [`State::device_at`],
+/// Paths and devices belong to one node. Methods that take no node, such as [`State::device_at`],
 /// answer for the *local node*: see [`State::set_local_node`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {
@@ -70,7 +71,7 @@ pub struct State {
     pub(crate) membership: Membership,
     pub(crate) tokens: Tokens,
     pub(crate) master_keys: MasterKeys,
-    pub(crate) generations: Generations,
+    pub(crate) history: History,
     pub(crate) tombstones: Tombstones,
     pub(crate) intents: Intents,
     pub(crate) devices: Devices,
@@ -225,16 +226,17 @@ impl State {
         Ok(())
     }
 
-    /// Checks that the devices, generations and capacities belong to suitable nodes.
+    /// Checks that the devices, unlisted lanes, cuts and capacities belong to suitable nodes.
     fn check_node_references(&self) -> Result<(), String> {
         let is_placed = |device: &Device| {
             self.membership.is_storage_node(device.node)
                 || (self.membership.is_member(device.node) && !device.is_open())
         };
         ensure(self.devices.all().values().all(is_placed), || "a device is not on a storage node".into())?;
-        let mut users = self.generations.all().keys().chain(self.membership.capacities().keys());
-        ensure(users.all(|node| self.membership.is_member(*node)), || {
-            "a generation or capacity belongs to an unknown node".into()
+        let users = self.history.nodes_in_doubt().chain(self.membership.capacities().keys().copied());
+        let mut users = users.chain(self.lanes.cuts().map(|(_, cut)| cut.node));
+        ensure(users.all(|node| self.membership.is_member(node)), || {
+            "an unlisted lane, a cut or a capacity belongs to an unknown node".into()
         })
     }
 }

@@ -1,19 +1,19 @@
-//! Changes of nodes that affect other domains: bootstrap, recovery, removal, and the failover of their groups.
+//! Changes of nodes that affect other domains: bootstrap, joining, removal, and the failover of their groups.
 //!
 //! The consensus layer decides on the creation of a cluster, removals and incarnations, so these are not actions.
 
 use super::State;
 use crate::model::event::Outcome;
 use crate::{
-    ApiErrorKind, Cluster, Event, Group, GroupId, Name, NewNode, NodeChange, NodeId, NodeRole, Reason,
-    StateGeneration, USAGE_REPORTS_MAX, UsageReport,
+    ApiErrorKind, Cluster, Event, Group, JoinError, Name, NewNode, Node, NodeChange, NodeId, NodeProfile,
+    NodeRole, Reason, SecretHash, USAGE_REPORTS_MAX, UsageReport,
 };
 
 impl State {
-    /// Makes `bootstrap_node` a member of the new `cluster`, and drops all join tokens. Takes linear time.
+    /// Makes `bootstrap_node` the only member of the quorum `cluster`. Takes linear time.
     ///
-    /// An existing record of the bootstrap node gets only its key and peer address. If that record has another id,
-    /// as after the restore of a backup, the bootstrap node takes over everything that it owns.
+    /// A state that has had a quorum before begins a [recovery](crate::History::is_recovering). The bootstrap node then
+    /// takes the place of the node with its id, or else of the one with its name.
     ///
     /// # Errors
     /// If the cluster or the bootstrap node is invalid. The state is then unchanged.
@@ -24,67 +24,84 @@ impl State {
         time_ms: u64,
     ) -> Result<(), Reason> {
         cluster.check()?;
-        let node_id = bootstrap_node.node_id;
-        let former = self.membership.former_record(&bootstrap_node).cloned();
-        let former_id = former.as_ref().map(|node| node.node_id);
-        let mut after = self.clone();
-        if let Some(from) = former_id.or(self.membership.nodes().is_empty().then_some(NodeId::FIRST))
-            && from != node_id
-        {
-            after.reassign(from, node_id);
+        let (mut after, id) = (self.clone(), bootstrap_node.node_id);
+        after.begin_recovery();
+        if !after.history.is_recovering() {
+            after.history.create(cluster.id);
         }
-        after.membership.store_bootstrap_node(bootstrap_node, former, time_ms)?;
-        if self.membership.cluster().is_some() {
-            // An intent that is pending here may have succeeded in the lost part of the log.
-            after.discard_pending_work();
-            after.suspend_imports();
-            after.require_confirmation(node_id);
-        }
-        after.lanes.skip_writers(&after.catalog, time_ms);
-        after.catalog.require_second_replica();
+        let named = self.membership.find_node(&bootstrap_node.name).ok();
+        let former = self.membership.nodes().get(&id).or(named).cloned();
+        let mut node = Node::joined(bootstrap_node, 0, time_ms);
+        node.name = former.as_ref().map_or(node.name, |it| it.name.clone());
+        let former = after.dissolve(former.map(|it| it.node_id), time_ms);
+        after.seat(node, former)?;
         after.membership.set_cluster(cluster);
         after.settle_operations(time_ms);
         *self = after;
         Ok(())
     }
 
-    /// Gives the objects of node `from` to node `to`, and removes the record of `from`.
-    fn reassign(&mut self, from: NodeId, to: NodeId) {
-        self.membership.set_incarnation(from, None);
-        self.membership.delete_record(from);
+    /// Adds a node that presents a valid `token`. It takes the place of a node with its name, unless that has a lease.
+    /// A retry changes nothing.
+    pub(super) fn join_node(&mut self, token: &SecretHash, new: &NewNode, time_ms: u64) -> Outcome {
+        if self.membership.check_join(token, &new.public_key, &new.name, new.id, time_ms)?.is_some() {
+            return Ok(Vec::new());
+        }
+        self.membership.check_new_id(new.node_id)?;
+        if new.former_cluster.is_some_and(|former| Some(former) != self.history.cluster()) {
+            return Err(JoinError::OtherCluster.into());
+        }
+        let (mut after, node) = (self.clone(), new.node_id);
+        let former = self.membership.find_node(&new.name).ok().map(|it| it.node_id);
+        let mut events = former.map_or_else(Vec::new, |former| after.vacate(former, time_ms));
+        after.seat(Node::joined(new.clone(), 0, time_ms), former)?;
+        after.membership.use_join_token(token, new);
+        events.push(Event::NodeJoined { node });
+        // Their owners address the node by its id.
+        let groups: Vec<_> = after.catalog.stored_groups_of(node).map(|(name, _)| name.clone()).collect();
+        events.extend(after.reopen_groups(&groups, &format!("node {} was reinstalled", new.name)));
+        *self = after;
+        Ok(events)
+    }
+
+    /// Stores the record of a new `member`. In the place of a vacated `former` node, it gets everything that belonged
+    /// to that node, including its UUID, roles and labels.
+    pub(super) fn seat(&mut self, member: Node, former: Option<NodeId>) -> Result<(), Reason> {
+        let Some(former) = former else { return self.membership.store_new_node(member) };
+        self.reassign(former, member.node_id);
+        let record = self.membership.nodes()[&member.node_id].clone();
+        let profile = NodeProfile { peer_address: member.profile.peer_address, ..record.profile };
+        let Node { name, public_key, .. } = member;
+        self.membership.store_node(Node {
+            name,
+            public_key,
+            profile,
+            removed: false,
+            abandoned: false,
+            ..record
+        })
+    }
+
+    /// Gives the record and the objects of the vacated node `from` the id `to`. Takes linear time.
+    pub(super) fn reassign(&mut self, from: NodeId, to: NodeId) {
+        self.membership.reassign(from, to);
         self.master_keys.forget(from);
         // The catalog ranks the nodes by their devices, so these go first.
         self.devices.reassign(from, to);
         self.catalog.reassign(&self.devices, from, to);
+        self.lanes.reassign(from, Some(to));
         self.operations.reassign(from, to);
-        self.tokens.reassign(from, to);
         self.exports.reassign_portals(from, to);
-        self.generations.reassign(from, to);
-        self.discard_pending_work();
+        self.history.reassign(from, to);
     }
 
-    /// Marks the pool of `bootstrap_node`, and all groups that have lanes, as unconfirmed.
-    pub(crate) fn require_confirmation(&mut self, bootstrap_node: NodeId) {
-        self.generations.unconfirm_pool(bootstrap_node);
-        self.catalog.unconfirm_groups();
-    }
-
-    /// Records that the state lists everything in `group`, or else every lane of the local node.
-    pub(super) fn confirm_listed(&mut self, group: Option<GroupId>) -> Vec<Event> {
-        let was_unconfirmed = match group {
-            None => self.generations.confirm_pool(self.local_node()),
-            Some(id) => self.catalog.confirm_group(id),
-        };
-        Vec::from_iter(was_unconfirmed.then_some(Event::ListingConfirmed))
-    }
-
-    /// Adopts the `generation` that the devices have recorded, so that the state counts as current.
-    pub(super) fn accept_rollback(&mut self, generation: StateGeneration) -> Outcome {
-        if !self.generations.adopt(self.local_node(), generation) {
-            return Ok(Vec::new());
+    /// Declares the replicas and devices of a removed node lost for good.
+    pub(super) fn abandon_node(&mut self, node: NodeId) -> Outcome {
+        let events = self.membership.abandon(node)?;
+        for id in self.devices.of_node(node).map(|device| device.id).collect::<Vec<_>>() {
+            self.devices.mark(id, |device| device.is_abandoned = true);
         }
-        self.catalog.confirm_groups();
-        Ok([vec![Event::RollbackAccepted], self.suspend_imports()].concat())
+        Ok(events)
     }
 
     pub(super) fn rename_node(&mut self, name: &Name) -> Outcome {
@@ -118,44 +135,56 @@ impl State {
         if self.membership.nodes().get(&node).is_none_or(|record| record.removed) {
             return Vec::new();
         }
-        let mut ended = self.end_incarnation(node);
+        let mut events = self.end_incarnation(node);
         let remove = |state: &mut State| {
-            let cause = format!("node {} was removed from the cluster", state.membership.node_name(node));
-            let mut events = state.fail_intents(&Reason::new(ApiErrorKind::Unavailable, &cause));
-            let bound = state.local_operations().filter(|operation| !operation.kind.is_portable());
-            for id in bound.map(|operation| operation.id).collect::<Vec<_>>() {
-                events.extend(state.finish_operation(id, Some(&cause), time_ms)?);
-            }
-            if let Some(token) = state.tokens.of_node(node).map(|token| token.name.clone()) {
-                events.extend(state.tokens.revoke(&token)?);
-            }
-            state.tombstones.drop_all(state.local_node());
+            let mut events = state.vacate(node, time_ms);
             // A join token tells its holder to trust the nodes that it names. A reusable one would also
             // readmit the removed node as soon as it started with an empty data directory.
             state.membership.drop_join_tokens();
-            let has_groups = state.local_groups().chain(state.stored_groups()).next().is_some();
-            if has_groups
-                || (state.local_devices().next().is_some() && !state.membership.nodes()[&node].draining)
-            {
-                state.membership.mark_removed(node);
-            } else {
+            if !state.has_data(node) {
                 state.delete_node(node);
             }
             events.push(Event::NodeRemoved { node });
             Ok(events)
         };
-        ended.extend(
-            self.transition(node, time_ms, remove).expect("the node's own operations and token exist"),
-        );
-        ended
+        events.extend(self.transition(node, time_ms, remove).expect("the rule does not fail"));
+        events
+    }
+
+    /// Marks `node` as removed, and ends everything that waits for it.
+    pub(super) fn vacate(&mut self, node: NodeId, time_ms: u64) -> Vec<Event> {
+        let local = self.local_node();
+        self.set_local_node(node);
+        self.membership.set_incarnation(node, None);
+        let cause = format!("node {} was removed from the cluster", self.membership.node_name(node));
+        let mut events = self.fail_intents(&Reason::new(ApiErrorKind::Unavailable, &cause));
+        let bound = self.local_operations().filter(|operation| !operation.kind.is_portable());
+        for id in bound.map(|operation| operation.id).collect::<Vec<_>>() {
+            events
+                .extend(self.finish_operation(id, Some(&cause), time_ms).expect("the operation is running"));
+        }
+        if let Some(token) = self.tokens.of_node(node).map(|token| token.name.clone()) {
+            events.extend(self.tokens.revoke(&token).expect("the token exists"));
+        }
+        self.tombstones.drop_all(node);
+        self.membership.mark_removed(node);
+        self.set_local_node(local);
+        events
+    }
+
+    /// Returns true if `node` has groups, or devices that are not known to be empty.
+    pub(super) fn has_data(&self, node: NodeId) -> bool {
+        self.catalog.owned_count(node) + self.catalog.stored_group_count(node) > 0
+            || (self.devices.of_node(node).next().is_some() && !self.membership.nodes()[&node].draining)
     }
 
     /// Deletes a node that has no groups from all domains, with the records of its devices.
-    fn delete_node(&mut self, node: NodeId) {
+    pub(super) fn delete_node(&mut self, node: NodeId) {
         self.devices.remove_all_of(node);
         self.rerank(node);
         self.membership.delete_record(node);
-        self.generations.forget(node);
+        self.history.forget(node);
+        self.lanes.reassign(node, None);
         self.master_keys.forget(node);
     }
 
@@ -269,9 +298,7 @@ impl State {
             let started = self.intents.next_of(after.owner).map(|intent| intent.id);
             events.extend(self.fail_group_intents(&name, started, "a replica of its group was replaced"));
             let Some(group) = self.catalog.groups().get(&name).cloned() else { continue };
-            for node in after.nodes_with_more_than(&group) {
-                self.generations.advance(self.applied, node);
-            }
+            self.lanes.lose_replicas(&group, group.replica_indexes(lost));
             let vacated = group.replica_indexes(lost) & !after.replica_indexes(lost);
             for index in (0..group.replica_nodes.len()).filter(|index| vacated >> index & 1 == 1) {
                 self.lanes.mark_stale(&group, index);

@@ -157,10 +157,6 @@ impl State {
                 self.imports.check_holder(group, *session)?;
                 self.end_import(group)
             }
-            ImportAction::SuspendAll if self.imports.all().values().all(|it| it.is_suspended) => {
-                Ok(Vec::new())
-            }
-            ImportAction::SuspendAll => Ok(self.suspend_imports()),
             ImportAction::Change { .. } => Err(not_allowed()),
         }
     }

@@ -18,8 +18,8 @@ use crate::placer::Placer;
 use crate::{
     Action, ApiToken, Cluster, Device, ErasureCode, FailureDomain, Group, GroupId, Host, Import, Intent,
     KeyId, LaneRecord, LaneWriter, Map, MeasuredSpace, Name, NewVolume, Node, NodeId, NodeLoad, NodeRole,
-    Reason, Schedule, SecretHash, Snapshot, SnapshotName, StateGeneration, Target, Tombstone, Usage, Volume,
-    VolumeId, VolumeName,
+    Reason, Schedule, SecretHash, Snapshot, SnapshotName, Target, Tombstone, Usage, Volume, VolumeId,
+    VolumeName,
 };
 
 impl State {
@@ -197,14 +197,9 @@ impl State {
         self.master_keys.newest(&self.membership)
     }
 
-    /// Returns the state generation of the local node.
-    pub fn generation(&self) -> StateGeneration {
-        self.generations.of(self.local_node())
-    }
-
-    /// Returns true if the devices of the local node may have lanes that only a lost part of the log lists.
-    pub fn is_pool_unconfirmed(&self) -> bool {
-        self.generations.is_pool_unconfirmed(self.local_node())
+    /// Returns the descent of the state, and the progress of a recovery.
+    pub fn history(&self) -> &crate::History {
+        &self.history
     }
 
     /// Returns the tombstones of `node`, in the order in which it must act on them.
@@ -404,13 +399,15 @@ impl State {
     /// Returns false after the loss of a quorum, while the state may lack groups that have data, or the
     /// domain of a group.
     pub fn lists_all_groups(&self) -> bool {
-        self.catalog.lists_all_groups(&self.generations)
+        let is_abandoned = |node| self.membership.abandoned_nodes().contains(&node);
+        self.history.nodes_in_doubt().all(is_abandoned)
+            && self.catalog.groups().values().all(|it| !it.is_unconfirmed || it.dedup.is_some())
     }
 
     /// Returns the actions that the block stores need, each with the node that must own a new store.
     /// `new_id` generates the UUID of a volume.
     pub fn block_store_changes(&self, new_id: impl FnMut() -> VolumeId) -> Vec<(Action, Option<NodeId>)> {
-        self.catalog.block_store_changes(&self.generations, new_id)
+        self.catalog.block_store_changes(self.lists_all_groups(), new_id)
     }
 
     /// Returns the recovery metadata of all lanes, by group and lane index.

@@ -1,16 +1,88 @@
 //! The wrapping of the secrets in all domains. A secret that is not listed here is never wrapped.
 
 use super::State;
-use crate::error::ensure;
+use crate::error::{conflict, ensure, list_names};
 use crate::model::event::Outcome;
 use crate::secret::value::{AnySecret, Secrets};
 use crate::{
     Action, ApiErrorKind, Event, KeyAction, KeyId, KeyRing, REWRAPS_MAX, Reason, Rewrap, SecretHash,
-    SecretHolder,
+    SecretHolder, Severity, Withheld,
 };
 
 impl State {
+    /// Returns the secrets of `holder` that have a value.
     fn secrets_mut(&mut self, holder: &SecretHolder) -> Secrets<'_> {
+        let mut secrets = self.all_secrets_mut(holder);
+        secrets.retain(|secret| secret.withheld().is_none());
+        secrets
+    }
+
+    /// Returns the objects whose secrets are plain unless the cluster has a master key.
+    fn holders_of_plain_secrets(&self) -> impl Iterator<Item = SecretHolder> {
+        [SecretHolder::Authority]
+            .into_iter()
+            .chain(self.exports.hosts().keys().cloned().map(SecretHolder::Host))
+            .chain(self.mirrors.remotes().keys().cloned().map(SecretHolder::Remote))
+            .chain(self.backups.repositories().keys().cloned().map(SecretHolder::Repository))
+    }
+
+    /// Returns the key of the traces of withheld secrets. No device has it.
+    pub(super) fn tag_key(&self) -> Option<SecretHash> {
+        let key = self.membership.cluster()?.ca_key.plain()?;
+        Some(SecretHash::of(&[&b"ashlar withheld "[..], key.expose()].concat()))
+    }
+
+    /// Returns the state as the devices store it: without the secrets that no master key wraps. Takes time in
+    /// proportion to the number of hosts.
+    #[must_use]
+    pub fn without_plain_secrets(&self) -> Self {
+        let (mut copy, key) = (self.clone(), self.tag_key());
+        for holder in self.holders_of_plain_secrets() {
+            for (index, secret) in copy.secrets_mut(&holder).into_iter().enumerate() {
+                // Without a key, a trace that depends on the secret would let a thief test guesses.
+                let trace = match key {
+                    _ if secret.wrapped_by().is_some() => continue,
+                    Some(key) => Withheld::new(&key, &secret.encode()),
+                    None => Withheld::new(&SecretHash::of(&self.applied.to_le_bytes()), &[index as u8]),
+                };
+                secret.withhold(trace);
+            }
+        }
+        copy
+    }
+
+    /// Fills in the withheld secrets that are unchanged since the `older` state of a recovery.
+    pub(super) fn restore_secrets(&mut self, older: &Self) {
+        let Some(key) = older.history.recovery().and_then(|it| it.tag_key) else { return };
+        let mut scratch = older.clone();
+        for holder in older.holders_of_plain_secrets() {
+            let known: Vec<_> = scratch.secrets_mut(&holder).iter().map(|secret| secret.encode()).collect();
+            for secret in self.all_secrets_mut(&holder) {
+                if let Some(encoded) =
+                    known.iter().find(|it| secret.withheld() == Some(Withheld::new(&key, it)))
+                {
+                    secret.decode(encoded);
+                }
+            }
+        }
+    }
+
+    /// Describes each object that has a withheld secret.
+    pub(super) fn holders_of_withheld_secrets(&self) -> Vec<String> {
+        let mut scratch = self.clone();
+        let lacks_secret =
+            |it: &SecretHolder| scratch.all_secrets_mut(it).iter().any(|it| it.withheld().is_some());
+        let describe = |holder| match holder {
+            SecretHolder::Host(name) => Some(format!("host {name}")),
+            SecretHolder::Remote(name) => Some(format!("remote {name}")),
+            SecretHolder::Repository(name) => Some(format!("backup repository {name}")),
+            SecretHolder::Authority => Some("the cluster's CA, by rebuilding the quorum".to_owned()),
+            SecretHolder::Group(_) => None,
+        };
+        self.holders_of_plain_secrets().filter(lacks_secret).filter_map(describe).collect()
+    }
+
+    fn all_secrets_mut(&mut self, holder: &SecretHolder) -> Secrets<'_> {
         match holder {
             SecretHolder::Authority => self.membership.authority_secrets(),
             SecretHolder::Group(id) => self.catalog.group_secrets(*id),
@@ -32,16 +104,11 @@ impl State {
     /// Returns each holder of secrets with its master key, or `None` if they are plain. Takes linear time.
     pub fn secret_holders(&self) -> Vec<(SecretHolder, Option<KeyId>)> {
         let mut scratch = self.clone();
-        let others = [SecretHolder::Authority]
-            .into_iter()
-            .chain(self.exports.hosts().keys().cloned().map(SecretHolder::Host))
-            .chain(self.mirrors.remotes().keys().cloned().map(SecretHolder::Remote))
-            .chain(self.backups.repositories().keys().cloned().map(SecretHolder::Repository))
-            .filter_map(|holder| {
-                let keys = scratch.secrets_mut(&holder).into_iter().map(|secret| secret.wrapped_by());
-                let stalest = keys.min_by_key(|key| *key == self.master_keys.current())?;
-                Some((holder, stalest))
-            });
+        let others = self.holders_of_plain_secrets().filter_map(|holder| {
+            let keys = scratch.secrets_mut(&holder).into_iter().map(|secret| secret.wrapped_by());
+            let stalest = keys.min_by_key(|key| *key == self.master_keys.current())?;
+            Some((holder, stalest))
+        });
         let groups = self.catalog.groups().values();
         let groups =
             groups.filter_map(|it| Some((SecretHolder::Group(it.id), it.data_key.as_ref()?.master_key())));
@@ -99,7 +166,7 @@ impl State {
         }
     }
 
-    pub(super) fn apply_key_action(&mut self, action: &KeyAction) -> Outcome {
+    pub(super) fn apply_key_action(&mut self, action: &KeyAction, time_ms: u64) -> Outcome {
         let has_changed = match action {
             KeyAction::Report(keys) => self.master_keys.record(self.local_node(), keys)?,
             KeyAction::Rotate { from, to, force } => {
@@ -119,8 +186,44 @@ impl State {
                 true
             }
             KeyAction::Finish => false,
+            KeyAction::Abandon(key) => self.abandon_key(*key, time_ms)?,
         };
         Ok(Vec::from_iter(has_changed.then_some(Event::MasterKeysChanged)))
+    }
+
+    /// Withholds the secrets that `key` wraps, so that the rotation can finish. Returns false if there are none.
+    fn abandon_key(&mut self, key: KeyId, time_ms: u64) -> Result<bool, Reason> {
+        if self.master_keys.current() == Some(key) {
+            return Err(conflict("it is the current key").hint(
+                "give the nodes a new key, and run `ashlar master-key rotate --to FINGERPRINT --force`",
+            ));
+        }
+        let members = self.membership.nodes().values().filter(|node| !node.removed);
+        let having: Vec<_> = members.filter(|it| self.master_keys.has_key(it.node_id, Some(key))).collect();
+        if !having.is_empty() {
+            let names = list_names(having.iter().map(|node| node.name.to_string()).collect());
+            return Err(conflict(format!("these nodes have reported that they have it: {names}"))
+                .hint("start one of them, which rewraps the secrets, or remove them from the cluster"));
+        }
+        let groups = self.catalog.groups().iter().filter(|(_, group)| group.master_key() == Some(key));
+        let groups: Vec<_> = groups.map(|(name, _)| name.to_string()).collect();
+        if !groups.is_empty() {
+            return Err(conflict(format!("these groups cannot be read without it: {}", list_names(groups)))
+                .hint("if it is lost for good, delete their volumes first"));
+        }
+        let mut has_changed = false;
+        for holder in self.holders_of_plain_secrets().collect::<Vec<_>>() {
+            for secret in self.secrets_mut(&holder).into_iter().filter(|it| it.wrapped_by() == Some(key)) {
+                secret.withhold(Withheld::new(&SecretHash::of(&[]), &secret.encode()));
+                has_changed = true;
+            }
+        }
+        if has_changed {
+            let lost = list_names(self.holders_of_withheld_secrets());
+            let message = format!("master key {key} was abandoned; these secrets must be set again: {lost}");
+            self.log(Severity::Warning, "master_key_abandoned", message, time_ms);
+        }
+        Ok(has_changed)
     }
 
     /// An intent is not rewrapped, because its node commits the action that it has read. It delays the end instead.

@@ -5,19 +5,26 @@ use uuid::Uuid;
 use super::State;
 use crate::Policy;
 use crate::devices::Devices;
+use crate::error::{conflict, unavailable};
 use crate::model::event::Outcome;
 use crate::model::storage::dedup::redundancy;
 use crate::model::storage::location::Location;
 use crate::model::storage::volume::check_backing;
 use crate::placer::new_group::Plan;
 use crate::{
-    Action, ApiErrorKind, Backing, DedupRole, DeviceState, DiskIdentity, Event, Name, NewDevice, NewVolume,
-    NodeId, OperationKind, Reason, SnapshotName, VolumeId, VolumeName,
+    Action, ApiErrorKind, Backing, DedupRole, Device, DeviceState, DiskIdentity, Event, Group, Name,
+    NewDevice, NewVolume, NodeId, OperationKind, Reason, SnapshotName, VolumeId, VolumeName,
 };
 
 impl State {
-    /// Adds a device to the local node, unless a pass-through volume uses its disk.
+    /// Adds a device to the local node, unless a pass-through volume uses its disk. A device of another node moves.
     pub(crate) fn add_device(&mut self, new: &NewDevice, time_ms: u64) -> Outcome {
+        if self.devices.all().get(&new.id).is_some_and(|it| it.node != self.local_node() && it.is_open()) {
+            let mut after = self.clone();
+            let events = after.move_device(new, time_ms)?;
+            *self = after;
+            return Ok(events);
+        }
         let size_bytes =
             self.devices.check_new(&self.membership, &self.tombstones, self.local_node(), new)?;
         if let Some(volume) = self.catalog.image_on(self.local_node(), &new.path) {
@@ -30,6 +37,39 @@ impl State {
         let added = self.devices.add(self.local_node(), new, size_bytes, time_ms);
         self.rerank(self.local_node());
         Ok(vec![added])
+    }
+
+    /// Gives a device of another node to the local one. The disk may have chunks of every index that its former node
+    /// stores, so the local node becomes a holder of them all. Takes linear time, and may fail halfway.
+    fn move_device(&mut self, new: &NewDevice, time_ms: u64) -> Outcome {
+        let device = self.devices.remove(new.id);
+        let (from, to) = (device.node, self.local_node());
+        if device.state == DeviceState::Draining {
+            return Err(conflict(format!("node {} is draining it", self.node_name(from)))
+                .hint("first cancel that; `ashlar operation list` shows it"));
+        }
+        self.rerank(from);
+        let mut events =
+            self.add_device(&NewDevice { size_bytes: Some(device.size_bytes), ..new.clone() }, time_ms)?;
+        events.push(Event::DeviceMoved { device: new.id, from });
+        let is_last = !self.devices.of_node(from).any(Device::is_open);
+        self.history.share_doubt(from, to);
+        for name in self.catalog.stored_groups_of(from).map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+            self.catalog.check_created(&name)?;
+            let group = &self.catalog.groups()[&name];
+            if self.tombstones.reserves_group(group.id, to) {
+                return Err(
+                    unavailable(format!("this node is still deleting data of group {name}")).hint("retry")
+                );
+            }
+            let record = |node| &self.membership.nodes()[&node];
+            let is_spread = |it: &Group| it.check_domains(record).and(it.check_shard_domains(record)).is_ok();
+            let inherited = is_last.then(|| group.with_heir(from, to)).filter(is_spread);
+            let after = inherited.unwrap_or_else(|| group.with_draining_copy(from, to));
+            events.extend(self.commit_holders(&name, after, false)?);
+        }
+        self.check().map_err(|cause| conflict(format!("this node cannot hold its data: {cause}")))?;
+        Ok(events)
     }
 
     /// Starts to drain a device, unless the data of the local node would have nowhere to go.
@@ -73,7 +113,10 @@ impl State {
                 Ok(vec![Event::DeviceRemoved { device: id }])
             }
             DeviceState::Failed if force || self.catalog.stored_group_count(self.local_node()) == 0 => {
-                self.devices.remove(id);
+                let node = self.devices.remove(id).node;
+                for (_, group) in self.catalog.stored_groups_of(node) {
+                    self.lanes.lose_replicas(group, group.replica_indexes(node));
+                }
                 Ok(vec![Event::DeviceClosed { device: id }, Event::DeviceRemoved { device: id }])
             }
             DeviceState::Failed => {

@@ -13,7 +13,7 @@ use crate::devices::Devices;
 use crate::event_log::EventLog;
 use crate::exports::Exports;
 use crate::exports::target::DeletedTarget;
-use crate::generations::Generations;
+use crate::history::History;
 use crate::imports::Imports;
 use crate::intents::Intents;
 use crate::lanes::Lanes;
@@ -25,8 +25,8 @@ use crate::operations::Operations;
 use crate::tokens::Tokens;
 use crate::tombstones::Tombstones;
 use crate::{
-    ApiToken, Cluster, Device, Group, GroupId, Host, Intent, JoinToken, LaneRecord, LaneWriter, Map, Name,
-    Node, NodeId, Operation, SecretHash, StateGeneration, Target, Tombstone, Volume, VolumeId,
+    ApiToken, Cluster, Device, Group, GroupId, Host, Intent, JoinToken, LaneCut, LaneRecord, LaneWriter, Map,
+    Name, Node, NodeId, Operation, SecretHash, Target, Tombstone, Volume, VolumeId,
 };
 
 /// The records of all domains. `FORMATS.md` and the golden hashes depend on the order of the fields.
@@ -46,14 +46,13 @@ pub(super) struct StoredState {
     devices: Map<Uuid, Device>,
     operations: Map<u64, Operation>,
     last_operation: u64,
-    #[serde(default, skip_serializing_if = "Map::is_empty")]
-    generations: Map<NodeId, StateGeneration>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    unconfirmed_pool: Option<NodeId>,
+    history: History,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     lanes: Map<GroupId, BTreeMap<u16, LaneRecord>>,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     lane_writers: Map<GroupId, BTreeMap<u16, LaneWriter>>,
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    lane_cuts: Map<GroupId, Vec<LaneCut>>,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     incarnations: Map<NodeId, u64>,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
@@ -96,7 +95,7 @@ impl StoredState {
             membership,
             tokens,
             master_keys,
-            generations,
+            history,
             tombstones,
             intents,
             devices,
@@ -122,10 +121,10 @@ impl StoredState {
             devices: devices.all().clone(),
             operations: operations.all().clone(),
             last_operation: operations.last_id(),
-            generations: generations.all().clone(),
-            unconfirmed_pool: generations.unconfirmed_pool(),
+            history: history.clone(),
             lanes: lanes.records().clone(),
             lane_writers: lanes.writers().clone(),
+            lane_cuts: lanes.all_cuts().clone(),
             incarnations: membership.incarnations().clone(),
             capacities: membership.capacities().clone(),
             assignment_version: *assignment_version,
@@ -162,13 +161,13 @@ impl StoredState {
             ),
             tokens: Tokens::new(self.tokens),
             master_keys: self.master_keys,
-            generations: Generations::new(self.generations, self.unconfirmed_pool),
+            history: self.history,
             tombstones: Tombstones::new(self.tombstones),
             intents: Intents::new(self.intents, self.last_intent),
             event_log: self.event_log,
             catalog: Catalog::new(&devices, self.groups, self.volumes),
             devices,
-            lanes: Lanes::new(self.lanes, self.lane_writers),
+            lanes: Lanes::new(self.lanes, self.lane_writers, self.lane_cuts),
             operations: Operations::new(self.operations, self.last_operation),
             exports: Exports::new(
                 self.targets,

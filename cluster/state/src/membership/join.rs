@@ -7,7 +7,7 @@ use crate::error::ensure;
 use crate::model::cluster::node::not_initialized;
 use crate::model::event::Outcome;
 use crate::{
-    ApiErrorKind, Event, JOIN_TOKENS_MAX, JoinError, JoinToken, Map, NODES_MAX, Name, NewNode, Node, NodeId,
+    ApiErrorKind, Event, JOIN_TOKENS_MAX, JoinError, JoinToken, Map, NODES_MAX, Name, NewNode, NodeId,
     PublicKey, Reason, SecretHash,
 };
 
@@ -42,12 +42,18 @@ impl Membership {
             Some((first, _)) if first != *key => Err(JoinError::TokenUsed),
             _ if now_ms >= token.expires_at_ms => Err(JoinError::TokenExpired),
             Some((_, node)) => Ok(Some(node)),
-            None if self.nodes.values().any(|node| node.id == id || node.public_key == Some(*key)) => {
+            None if self
+                .nodes
+                .values()
+                .any(|it| it.name != *name && (it.id == id || it.public_key == Some(*key))) =>
+            {
                 Err(JoinError::AlreadyMember)
             }
-            None if self.nodes.values().any(|node| node.name == *name) => Err(JoinError::NameTaken),
-            None if self.nodes.len() >= NODES_MAX => Err(JoinError::Full),
-            None => Ok(None),
+            None => match self.nodes.values().find(|node| node.name == *name) {
+                Some(former) if self.incarnations.contains_key(&former.node_id) => Err(JoinError::NameTaken),
+                None if self.nodes.len() >= NODES_MAX => Err(JoinError::Full),
+                _ => Ok(None),
+            },
         }
     }
 
@@ -87,25 +93,31 @@ impl Membership {
         self.join_tokens = Map::default();
     }
 
-    /// Adds a node that presents a valid `token`. A retry changes nothing.
-    pub(crate) fn join_node(&mut self, token: &SecretHash, new: &NewNode, time_ms: u64) -> Outcome {
-        let &NewNode { node_id, id, public_key, .. } = new;
-        if self.check_join(token, &public_key, &new.name, id, time_ms)?.is_some() {
-            return Ok(Vec::new());
-        }
+    /// Checks that a joiner may have the id `node`.
+    pub(crate) fn check_new_id(&self, node: NodeId) -> Result<(), Reason> {
         if self.nodes.is_empty() {
             return Err(not_initialized());
         }
-        if self.is_member(node_id) {
-            return Err(JoinError::AlreadyMember.into());
-        }
-        self.store_node(Node::joined(new.clone(), self.free_slot(), time_ms))?;
-        let token = self.join_tokens.get_mut(token).expect("checked above");
+        if self.is_member(node) { Err(JoinError::AlreadyMember.into()) } else { Ok(()) }
+    }
+
+    /// Binds a valid `token` to the node that has joined with it.
+    pub(crate) fn use_join_token(&mut self, token: &SecretHash, new: &NewNode) {
+        let token = self.join_tokens.get_mut(token).expect("the token was checked");
         match &mut token.admitted {
-            Some(nodes) => _ = nodes.insert(node_id),
-            None => token.used_by = Some((public_key, node_id)),
+            Some(nodes) => _ = nodes.insert(new.node_id),
+            None => token.used_by = Some((new.public_key, new.node_id)),
         }
-        Ok(vec![Event::NodeJoined { node: node_id }])
+    }
+
+    /// Drops the one-time token that `node` has used, and its entries in the reusable ones.
+    pub(super) fn forget_joins_of(&mut self, node: NodeId) {
+        for (hash, token) in self.join_tokens.clone().iter().filter(|(_, it)| it.nodes().any(|it| it == node))
+        {
+            let admitted = token.admitted.as_ref().map(|nodes| nodes - &[node].into());
+            let is_reusable = admitted.is_some();
+            self.join_tokens.set(*hash, JoinToken { admitted, ..token.clone() }, is_reusable);
+        }
     }
 
     pub(crate) fn check_join_tokens(&self) -> Result<(), String> {

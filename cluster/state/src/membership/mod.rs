@@ -17,8 +17,8 @@ use crate::model::event::Outcome;
 use crate::secret::key_ring::SEE_STATUS;
 use crate::secret::value::{Secrets, erase};
 use crate::{
-    ApiErrorKind, CLUSTER_VERSIONS, Cluster, Event, Group, JoinToken, Map, Name, NewNode, Node, NodeChange,
-    NodeId, NodeProfile, NodeRole, Reason, SecretHash,
+    ApiErrorKind, CLUSTER_VERSIONS, Cluster, Event, Group, JoinToken, Map, Name, Node, NodeChange, NodeId,
+    NodeProfile, NodeRole, Reason, SecretHash,
 };
 
 /// The cluster and its nodes.
@@ -246,8 +246,7 @@ impl Membership {
 
     /// Declares the replicas on a removed node lost for good, so that other nodes take its place.
     ///
-    /// The removal alone does not suffice: restoring a backup removes all nodes, and one of them returns with
-    /// its data.
+    /// The removal alone does not suffice: a recovery removes all nodes, and they return with their data.
     pub(crate) fn abandon(&mut self, node: NodeId) -> Outcome {
         match self.nodes.get(&node) {
             Some(record) if !record.removed => {
@@ -269,26 +268,23 @@ impl Membership {
         self.abandoned_nodes.set(node, false);
     }
 
-    /// Returns the existing record of a bootstrap node. After the restore of a backup, it has another id.
-    pub(crate) fn former_record(&self, new: &NewNode) -> Option<&Node> {
-        let former = self.nodes.get(&new.node_id).or_else(|| self.find_node(&new.name).ok());
-        former.or_else(|| self.nodes.values().find(|node| node.id == new.id))
+    /// Gives the record of the removed node `from` the id `to`. Its key and its uses of join tokens are forgotten.
+    pub(crate) fn reassign(&mut self, from: NodeId, to: NodeId) {
+        let node = Node { node_id: to, public_key: None, ..self.nodes[&from].clone() };
+        self.delete_record(from);
+        self.forget_joins_of(from);
+        self.abandoned_nodes.set(to, node.abandoned);
+        self.nodes.insert(to, node);
     }
 
-    /// Stores the bootstrap node. If it has a `former` record, only the id, the key and the peer address change.
-    pub(crate) fn store_bootstrap_node(
-        &mut self,
-        new: NewNode,
-        former: Option<Node>,
-        time_ms: u64,
-    ) -> Result<(), Reason> {
-        let new = Node::joined(new, self.free_slot(), time_ms);
-        let (node_id, peer_address, public_key) = (new.node_id, new.profile.peer_address, new.public_key);
-        let (removed, abandoned) = (false, false);
-        let mut node =
-            former.map_or(new, |former| Node { node_id, public_key, removed, abandoned, ..former });
-        node.profile.peer_address = peer_address;
-        self.store_node(node)
+    /// Stores `node` under a free slot.
+    pub(crate) fn store_new_node(&mut self, node: Node) -> Result<(), Reason> {
+        self.store_node(Node { slot: self.free_slot(), ..node })
+    }
+
+    /// Takes the authority and the join tokens of `other`, whose members are also those of this domain.
+    pub(crate) fn take_quorum_of(&mut self, other: &Self) {
+        (self.cluster, self.join_tokens) = (other.cluster.clone(), other.join_tokens.clone());
     }
 
     /// Adds a live node without validating it against the others. Only for the copy on which a forecast runs.

@@ -10,7 +10,7 @@ use crate::{
     AnaState, Backing, Chap, ChapSecret, ChapUser, Cluster, Compression, DataKey, DedupRole, DiskIdentity,
     ErasureCode, FailureDomain, GroupId, ImportAction, Iqn, LaneUpdate, LogAction, MoveCause, Name, NewNode,
     NewToken, NodeChange, NodeId, Nqn, QosChange, QosLimits, ScheduleAction, Secret, SecretHash,
-    SnapshotName, SnapshotVolumeName, StateGeneration, UsageReport, VolumeId, VolumeName,
+    SnapshotName, SnapshotVolumeName, UsageReport, VolumeId, VolumeName,
 };
 
 /// An action and its timestamp. A command carries every input that is not in the state, so applying it is
@@ -212,16 +212,8 @@ pub enum Action {
         /// [`Target::next_nsid`](crate::Target::next_nsid), and a [`Command`] to the lowest free number.
         nsid: Option<u32>,
     },
-    /// Accept a state restored from a backup as current, and abandon newer data on the devices.
-    AcceptRollback {
-        /// The state generation recorded on the devices.
-        generation: StateGeneration,
-    },
-    /// Report that the state lists all stored data, after the loss of a quorum.
-    ConfirmListed {
-        /// The group whose volumes and snapshots were compared, or `None` for the lanes of the node's pool.
-        group: Option<GroupId>,
-    },
+    /// A step of a recovery.
+    Recovery(crate::RecoveryAction),
     /// Change the NVMe keys of a host, or the TLS policy of a target.
     NvmeSecurity {
         /// The change.

@@ -11,8 +11,7 @@ impl Action {
             Action::AttachVolume { target, volume, .. } => {
                 format!("attach volume {volume} to target {target}")
             }
-            Action::AcceptRollback { .. } => "discard data that is newer than the control state".to_owned(),
-            Action::ConfirmListed { .. } => "confirm that the control state lists the stored data".to_owned(),
+            Action::Recovery(step) => step.describe(),
             Action::NvmeSecurity { step } => step.describe(),
             Action::ClearChap { host } => format!("disable CHAP for host {host}"),
             Action::CheckGroups { group: Some(group) } => format!("verify group {group}"),
@@ -124,8 +123,7 @@ impl Action {
             Action::AddDevice(_) => "add_device",
             Action::AllowHost { .. } => "allow_host",
             Action::AttachVolume { .. } => "attach_volume",
-            Action::AcceptRollback { .. } => "accept_rollback",
-            Action::ConfirmListed { .. } => "confirm_listed",
+            Action::Recovery(step) => step.label(),
             Action::NvmeSecurity { step } => step.label(),
             Action::ClearChap { .. } => "clear_chap",
             Action::CheckGroups { .. } => "check_groups",

@@ -26,14 +26,19 @@ pub enum Event {
         /// The new state.
         state: AnaState,
     },
-    /// A state restored from a backup was accepted as current.
-    RollbackAccepted,
-    /// After the loss of a quorum, a group or a pool was found to hold only data that the state lists.
-    ListingConfirmed,
+    /// A recovery, or the comparison of the devices with its result, has made progress.
+    RecoveryAdvanced,
     /// A disk was added, and is open.
     DeviceAdded {
         /// Its UUID.
         device: Uuid,
+    },
+    /// A device that is being added has belonged to another node, which must forget it.
+    DeviceMoved {
+        /// Its UUID.
+        device: Uuid,
+        /// That node.
+        from: NodeId,
     },
     /// A device no longer holds live data and must be closed.
     DeviceClosed {

@@ -10,7 +10,6 @@ pub(crate) mod forecast;
 mod pass;
 mod repair;
 mod shards;
-mod stand_in;
 
 use std::collections::{BTreeMap, BTreeSet};
 

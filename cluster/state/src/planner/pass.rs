@@ -98,11 +98,7 @@ impl<'a> Pass<'a> {
         settings: &'a PlannerSettings,
         choose: impl FnOnce(&mut Self),
     ) -> Proposed {
-        let is_unconfirmed = state
-            .generations
-            .unconfirmed_pool()
-            .is_some_and(|node| state.membership.check_member(node).is_ok());
-        if is_unconfirmed {
+        if state.history.is_recovering() {
             return Proposed::default();
         }
         let (nodes, by_level, unsatisfiable, chosen, proposed) = Default::default();

@@ -138,6 +138,10 @@ impl KeyRing {
         match secret {
             Secret::Plain(value) => Ok(value.clone()),
             Secret::Wrapped(wrapped) => wrapped.open(&self.key(wrapped.master_key)?),
+            Secret::Withheld(_) => {
+                let cause = "the secret was not recovered, because no master key wrapped it";
+                Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("set a new one"))
+            }
         }
     }
 

@@ -95,6 +95,24 @@ pub enum Secret<T> {
     Plain(T),
     /// Wrapped.
     Wrapped(Box<Wrapped>),
+    /// It was plain, and therefore left out of the copy from which the state was recovered; or its master key was lost.
+    Withheld(Withheld),
+}
+
+/// The trace of a plain secret in a copy of the state. It reveals nothing, but lets an older state with the secret
+/// recognize it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Withheld {
+    withheld: SecretHash,
+}
+
+impl Withheld {
+    /// Returns the trace of the encoded secret `encoded` under `key`.
+    pub(crate) fn new(key: &SecretHash, encoded: &[u8]) -> Self {
+        let inner = SecretHash::of(&Zeroizing::new([&key.0[..], encoded].concat()));
+        Self { withheld: SecretHash::of(&[key.0, inner.0].concat()) }
+    }
 }
 
 impl<T> Secret<T> {
@@ -102,7 +120,7 @@ impl<T> Secret<T> {
     pub fn plain(&self) -> Option<&T> {
         match self {
             Self::Plain(value) => Some(value),
-            Self::Wrapped(_) => None,
+            Self::Wrapped(_) | Self::Withheld(_) => None,
         }
     }
 
@@ -117,7 +135,7 @@ impl<T> Secret<T> {
     /// Returns the master key that wraps it.
     pub fn master_key(&self) -> Option<KeyId> {
         match self {
-            Self::Plain(_) => None,
+            Self::Plain(_) | Self::Withheld(_) => None,
             Self::Wrapped(wrapped) => Some(wrapped.master_key),
         }
     }
@@ -133,6 +151,7 @@ impl<T: SecretValue> Secret<T> {
         match self {
             Self::Plain(value) => value.verifier(),
             Self::Wrapped(wrapped) => wrapped.verifier,
+            Self::Withheld(_) => None,
         }
     }
 }
@@ -155,6 +174,7 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Secret<T> {
         let value = serde_json::Value::deserialize(deserializer)?;
         match value.get("master_key").is_some() {
             true => serde_json::from_value(value).map(Self::Wrapped),
+            false if value.get("withheld").is_some() => serde_json::from_value(value).map(Self::Withheld),
             false => serde_json::from_value(value).map(Self::Plain),
         }
         .map_err(D::Error::custom)
@@ -169,6 +189,10 @@ pub(crate) trait AnySecret {
     fn rewrapped(&self, keys: &KeyRing, to: KeyId) -> Result<Wrapped, Reason>;
     fn set_wrapped(&mut self, wrapped: Wrapped);
     fn make_plain(&mut self, keys: &KeyRing) -> Result<(), Reason>;
+    fn withheld(&self) -> Option<Withheld>;
+    fn withhold(&mut self, trace: Withheld);
+    /// Replaces the secret by the output of [`Self::encode`], unless that has another type.
+    fn decode(&mut self, encoded: &[u8]);
 }
 
 impl<T: SecretValue> AnySecret for Secret<T> {
@@ -191,6 +215,20 @@ impl<T: SecretValue> AnySecret for Secret<T> {
     fn make_plain(&mut self, keys: &KeyRing) -> Result<(), Reason> {
         *self = Self::Plain(keys.reveal(self)?);
         Ok(())
+    }
+
+    fn withheld(&self) -> Option<Withheld> {
+        if let Self::Withheld(trace) = self { Some(*trace) } else { None }
+    }
+
+    fn withhold(&mut self, trace: Withheld) {
+        *self = Self::Withheld(trace);
+    }
+
+    fn decode(&mut self, encoded: &[u8]) {
+        if let Ok(secret) = serde_json::from_slice(encoded) {
+            *self = secret;
+        }
     }
 }
 

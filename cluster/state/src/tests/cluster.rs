@@ -53,7 +53,7 @@ fn tokens_are_found_by_hash_until_revoked_or_replaced() {
     assert_eq!(find(&state, "a").unwrap(), "ci");
     run(&mut state, [token("own", "c", Some(N1)), Action::RevokeToken { token: name("ci") }]);
     assert_eq!(["a", "b", "c"].map(|secret| find(&state, secret)), [None, None, Some("own".into())]);
-    assert_eq!(state.generation(), StateGeneration::default());
+    assert_eq!(state.history().revision(), 0);
 
     run(&mut state, (0..TOKENS_MAX).map(|number| token(&format!("t{number}"), &format!("t{number}"), None)));
     assert_eq!(expect_error(&mut state, token("more", "d", None)).kind, ApiErrorKind::Limit);
@@ -63,6 +63,7 @@ fn tokens_are_found_by_hash_until_revoked_or_replaced() {
 #[test]
 fn join_token_admits_one_key_until_it_expires() {
     let mut state = cluster_of(1);
+    state.begin_incarnation(N1, 1);
     run(&mut state, [join_token("s", TIME_MS + 10), join_token("t", TIME_MS + 10)]);
     let mut join = |secret: &str, node: NewNode, delay_ms: u64| {
         let action = Action::JoinNode { token: SecretHash::of(secret.as_bytes()), node };
@@ -93,6 +94,7 @@ fn reusable_token() -> Action {
 #[test]
 fn reusable_token_admits_distinct_nodes_until_it_expires() {
     let mut state = cluster_of(1);
+    state.begin_incarnation(N1, 1);
     run(&mut state, [reusable_token()]);
     let mut join = |node: NewNode, delay_ms: u64| {
         let action = Action::JoinNode { token: REUSABLE, node };
@@ -100,8 +102,8 @@ fn reusable_token_admits_distinct_nodes_until_it_expires() {
     };
     let refused = |error: JoinError| Err(error.to_string());
     assert_eq!(join(new_node(N2), 0), Ok(vec![Event::NodeJoined { node: N2 }]));
-    assert_eq!(join(NewNode { name: name("n2"), ..new_node(N3) }, 0), refused(JoinError::NameTaken));
-    assert_eq!(join(new_node(N1), 0), refused(JoinError::AlreadyMember));
+    assert_eq!(join(NewNode { name: name("n1"), ..new_node(N3) }, 0), refused(JoinError::NameTaken));
+    assert_eq!(join(NewNode { name: name("n3"), ..new_node(N1) }, 0), refused(JoinError::AlreadyMember));
     assert_eq!(join(new_node(N3), 10), refused(JoinError::TokenExpired));
     assert_eq!(join(new_node(N3), 9), Ok(vec![Event::NodeJoined { node: N3 }]));
 
@@ -161,13 +163,12 @@ fn node_updates_are_validated() {
 }
 
 #[test]
-fn paths_portals_and_generations_belong_to_a_node() {
+fn paths_and_portals_belong_to_a_node() {
     let mut state = cluster_of(2);
     let listen = vec!["0.0.0.0:3260".parse().unwrap()];
     run(&mut state, [Action::CreateTarget(new_target("t"))]);
     for node in [N1, N2] {
         let backing = Backing::Image { path: "/i".into() };
-        let before = [N1, N2].map(|node| state.seen_from(node).generation());
         perform(&mut state, node, Action::AddDevice(device_on(node, "/d")));
         perform(
             &mut state,
@@ -175,9 +176,6 @@ fn paths_portals_and_generations_belong_to_a_node() {
             Action::CreateVolume(NewVolume { backing, ..new_volume(&format!("i{node}")) }),
         );
         perform(&mut state, node, Action::SetPortals { listen: listen.clone() });
-        for (other, before) in [N1, N2].into_iter().zip(before) {
-            assert_eq!(state.seen_from(other).generation() != before, other == node);
-        }
     }
     for (node, tag) in [(N1, 1), (N2, 2)] {
         let state = state.seen_from(node);
@@ -247,7 +245,7 @@ fn removed_node_keeps_its_data_and_blocks_nothing() {
 #[test]
 fn bootstrap_node_of_a_restored_cluster_takes_over_its_former_record() {
     let mut state = cluster_with_volumes();
-    let (generation, new_id) = (state.seen_from(N2).generation(), NodeId(1 << 20));
+    let (revision, new_id) = (state.history().revision(), NodeId(1 << 20));
     for node in [N1, N2, N3] {
         state.remove_node(node, TIME_MS);
     }
@@ -259,6 +257,6 @@ fn bootstrap_node_of_a_restored_cluster_takes_over_its_former_record() {
         (id_of("n2"), false, Some(new_node(new_id).public_key))
     );
     assert_eq!(Vec::from_iter(state.local_volumes().map(|volume| volume.name.as_str())), ["v2"]);
-    assert_eq!((state.generation(), state.local_devices().count()), (generation, 1));
+    assert_eq!((state.history().revision(), state.local_devices().count()), (revision, 1));
     assert_eq!((state.cluster().unwrap().id, state.nodes().len()), (id_of("new"), 2));
 }

@@ -67,8 +67,8 @@ fn golden_state_hashes() {
     assert_eq!(
         [sample(), sample_with_chap()].map(|state| state.limited_to(CLUSTER_VERSION).hash().to_string()),
         [
-            "c0e280bc508963b9c4da84877dc6a5ab1abdcf0e3a14d371530c15cf1a4193f7",
-            "2568bb7b0cdd0c3e2f6ba8a65f725d7a9351bc4472386cb9fb1cc637a6d4db33",
+            "3d35c751bdb73111c82c0dd7df8b0935634e4e13494a4d210760a4d69627a7c0",
+            "c5e7d4e2c548f3e932730f534164098ff255320a4c317014144ae7f4edd17f93",
         ]
     );
 }

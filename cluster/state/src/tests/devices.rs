@@ -48,6 +48,8 @@ fn add_sets_every_field() {
         identity: DiskIdentity::default(),
         displaced: false,
         former_paths: Vec::new(),
+        is_abandoned: false,
+        is_ahead: false,
     };
     assert_eq!(state.device_at("/dev/x"), Some(&expected));
     assert_eq!(state.active_devices().count(), 1);

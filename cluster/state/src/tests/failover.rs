@@ -232,11 +232,11 @@ fn move_needs_a_live_replica_node_when_it_commits() {
 fn former_single_node_group_is_replicated_and_lowered_again() {
     let mut state = storage_cluster_of(3);
     perform(&mut state, N2, Action::CreateVolume(volume_in_domain("db", "device")));
-    let generation = state.seen_from(N3).generation().current;
+    let revision = state.history().revision();
     perform(&mut state, N1, set(Some(3), None, None));
     let db = group(&state, "db").clone();
     assert_eq!((&db.replica_nodes[..], db.policy.min_replicas, db.epoch), (&[N2, N1, N3][..], 2, 3));
-    assert!(state.seen_from(N3).generation().current > generation);
+    assert!(db.revision > revision);
 
     perform(&mut state, N1, Action::MoveGroup { group: name("db"), to: N3 });
     perform(&mut state, N1, set(Some(2), None, None));
@@ -299,29 +299,6 @@ fn empty_replica_does_not_make_up_the_minimum() {
 }
 
 #[test]
-fn bootstrap_node_of_a_restored_cluster_keeps_its_replicas_and_skips_epochs() {
-    let mut state = cluster_with_db(4);
-    perform(&mut state, N1, set(None, Some(1), None));
-    submit(&mut state, N2, create("unfinished")).unwrap();
-    for node in [N1, N2, N3, N4] {
-        state.end_incarnation(node);
-        state.remove_node(node, TIME_MS);
-    }
-    let bootstrap_node = NodeId(1 << 20);
-    state
-        .bootstrap(new_cluster("restored"), NewNode { node_id: bootstrap_node, ..new_node(N2) }, TIME_MS)
-        .unwrap();
-    state.begin_incarnation(bootstrap_node, 1);
-    let db = group(&state, "db");
-    assert_eq!((db.owner, &db.replica_nodes[..]), (bootstrap_node, &[N1, bootstrap_node, N3][..]));
-    assert_eq!(db.policy.min_replicas, 2);
-    let writer = state.lane_writer(db.id, 0);
-    // The engine takes a lane with an epoch of 2^31 or more for corrupt.
-    assert!((1 << 20..1 << 30).contains(&writer.epoch) && writer.segments_end > 1 << 20, "{writer:?}");
-    assert_eq!((tombstones(&state, bootstrap_node), state.check()), (vec![], Ok(())));
-}
-
-#[test]
 fn replica_count_is_not_raised_while_the_group_lacks_its_minimum() {
     let mut state = storage_cluster_of(3);
     let pair = NewVolume { replicas: Some(2), ..volume_in_domain("db", "node") };
@@ -332,34 +309,4 @@ fn replica_count_is_not_raised_while_the_group_lacks_its_minimum() {
     perform(&mut state, N1, set(None, Some(1), None));
     perform(&mut state, N1, set(Some(3), None, None));
     assert_eq!(group(&state, "db").replica_nodes.len(), 3);
-}
-
-#[test]
-fn rebuilt_state_orders_no_deletion_and_is_unconfirmed() {
-    let mut state = cluster_with_db(3);
-    let unconfirmed =
-        |state: &State| (state.seen_from(N2).is_pool_unconfirmed(), group(state, "db").is_unconfirmed);
-    assert_eq!(unconfirmed(&state), (false, false));
-    // The lost part of the log may have the results of these.
-    submit(&mut state, N1, create("db/second")).unwrap();
-    submit(&mut state, N2, create("unfinished")).unwrap();
-    for node in [N1, N3] {
-        state.remove_node(node, TIME_MS);
-    }
-    state.end_incarnation(N2);
-    assert_ne!(tombstones(&state, N2), []);
-    state.bootstrap(new_cluster("rebuilt"), new_node(N2), TIME_MS).unwrap();
-    assert_eq!((tombstones(&state, N2), state.check()), (vec![], Ok(())));
-    assert_eq!(unconfirmed(&State::decode(&state.encode()).unwrap()), (true, true));
-
-    let mut accepted = state.clone();
-    let generation = StateGeneration { current: 1 << 32, ..state.seen_from(N2).generation() };
-    perform(&mut accepted, N2, Action::AcceptRollback { generation });
-    assert_eq!(unconfirmed(&accepted), (false, false));
-
-    perform(&mut state, N2, Action::ConfirmListed { group: None });
-    assert_eq!(unconfirmed(&state), (false, true));
-    let id = group(&state, "db").id;
-    perform(&mut state, N2, Action::ConfirmListed { group: Some(id) });
-    assert_eq!(unconfirmed(&state), (false, false));
 }

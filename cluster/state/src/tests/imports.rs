@@ -80,9 +80,9 @@ fn importing_group_is_closed_except_to_clones_in_other_groups() {
         assert_eq!(refusal(&mut state, action.in_import(1)), ApiErrorKind::Invalid);
     }
     perform(&mut state, N1, Action::CloneVolume(base));
-    let before = state.generation();
+    let before = state.history().revision();
     perform(&mut state, N2, end(1));
-    assert!(state.generation().current > before.current, "a rollback into the import must be detectable");
+    assert!(state.history().revision() > before, "a rollback into the import must be detectable");
     perform(&mut state, N1, attach());
     assert_eq!(refusal(&mut state, begin("v1")), ApiErrorKind::InUse);
 }
@@ -117,12 +117,14 @@ fn session_does_not_change_under_an_intent() {
 
 #[test]
 fn every_rollback_suspends_imports_until_an_operator_decides() {
-    let [mut restored, mut accepted, mut detected] = [importing(), importing(), importing()];
-    restored.bootstrap(new_cluster("restored"), new_node(N1), TIME_MS).unwrap();
-    let generation = StateGeneration { current: 1000, at_last_device: 1 };
-    perform(&mut accepted, N1, Action::AcceptRollback { generation });
-    perform(&mut detected, N1, Action::Import(ImportAction::SuspendAll));
-    for mut state in [restored, accepted, detected] {
+    let [mut restored, mut dropped] = [importing(), importing()];
+    recover_alone(&mut restored, N1);
+    let ahead =
+        RecoveryAction::ReportDevice { device: device_on(N1, "/d").id, finding: DeviceFinding::Ahead };
+    for step in [ahead, RecoveryAction::DropNewer] {
+        perform(&mut dropped, N1, Action::Recovery(step));
+    }
+    for mut state in [restored, dropped] {
         for action in [renew(1), restore().in_import(1)] {
             assert!(submit(&mut state, N1, action).unwrap_err().cause.contains("suspended"));
         }

@@ -108,7 +108,7 @@ fn reports_are_refused_from_other_nodes_and_old_epochs() {
     let (group, volume) = (state.groups()[&name("v2")].id, VolumeId(id_of("v2")));
     let update = LaneUpdate::Checkpoint { epoch: 1, checkpoint: 1, start_segment: 0 };
     let of_group = [
-        Action::UpdateLane { group, lane: 0, update },
+        Action::UpdateLane { group, lane: 0, update: update.clone() },
         Action::SetReservation { volume, generation: 0, blob: vec![1] },
     ];
     let failed = Action::FailDevice { device: device_on(N2, "/d").id, cause: "write error".into() };

@@ -40,12 +40,12 @@ fn refusal(state: &mut State, action: Action) -> String {
 }
 
 #[test]
-fn a_node_that_gains_an_index_gets_a_new_generation() {
+fn a_node_that_gains_an_index_must_record_a_new_revision() {
     for (from, to) in [("1", "2"), ("2", "2+1")] {
         let mut state = cluster(from);
-        let before = state.generation();
+        let before = state.history().revision();
         perform(&mut state, N1, set("device", to));
-        assert!(state.generation().current > before.current, "{from} to {to}");
+        assert!(db(&state).revision > before, "{from} to {to}");
     }
 }
 

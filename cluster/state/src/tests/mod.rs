@@ -17,6 +17,7 @@ mod qos;
 mod random;
 mod random_cluster;
 mod random_groups;
+mod recovery;
 mod scale;
 mod snapshots;
 mod targets;

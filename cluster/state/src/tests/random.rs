@@ -287,8 +287,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         Event::OperationChanged { operation } => state.operations().contains_key(operation),
         Event::Logged => !state.event_log().is_empty(),
         Event::ScheduleChanged { group } => state.groups().contains_key(group),
-        Event::ListingConfirmed => state.cluster().is_some(),
-        Event::RollbackAccepted => state.generation().current > 0,
+        Event::RecoveryAdvanced => state.cluster().is_some(),
         Event::DeviceAdded { device } => state.devices()[device].state == DeviceState::Active,
         Event::DeviceClosed { device } => {
             state.devices().get(device).is_none_or(|device| device.state == DeviceState::Removed)
@@ -303,6 +302,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         Event::DiskLocated { disk } => {
             state.devices().contains_key(disk) || state.volumes().contains_key(&VolumeId(*disk))
         }
+        Event::DeviceMoved { device, from } => state.devices()[device].node != *from,
         Event::DeviceRemoved { device } => !state.devices().contains_key(device),
         Event::GroupsReassigned { groups } => !groups.is_empty(),
         Event::IncarnationChanged { .. } => true,

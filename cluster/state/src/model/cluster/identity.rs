@@ -10,7 +10,7 @@ use crate::{ApiErrorKind, Reason, Secret, SecretKey};
 /// Maximum size of the CA certificate, in bytes.
 const CERTIFICATE_BYTES_MAX: usize = 8192;
 
-/// The identity of a cluster. It never changes.
+/// The identity of a quorum. A recovery replaces it; [`History::cluster`](crate::History::cluster) stays.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cluster {

@@ -59,6 +59,9 @@ pub struct NewNode {
     pub public_key: PublicKey,
     /// Addresses, roles, labels and version.
     pub profile: NodeProfile,
+    /// The cluster whose state is in its data directory, and which it replaces by that of this quorum.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_cluster: Option<Uuid>,
 }
 
 /// Why a node may not join.
@@ -73,9 +76,14 @@ pub enum JoinError {
     /// The token has expired.
     #[error("the join token has expired")]
     TokenExpired,
-    /// A member has the same name.
-    #[error("a node with that name already exists")]
+    /// A member with the same name has a lease.
+    #[error("a node with that name is running")]
     NameTaken,
+    /// The node has the state of another cluster, or a recovery does not know its cluster yet.
+    #[error(
+        "its data directory belongs to another cluster, or to one whose state this recovery has not found yet"
+    )]
+    OtherCluster,
     /// A member has the same id, UUID or key, as the source of a copied data directory has.
     #[error("a node with the same identity is already a member")]
     AlreadyMember,
@@ -90,7 +98,12 @@ impl From<JoinError> for Reason {
         let (kind, hint) = match error {
             JoinError::UnknownToken => (ApiErrorKind::NotFound, NEW_TOKEN),
             JoinError::TokenUsed | JoinError::TokenExpired => (ApiErrorKind::Conflict, NEW_TOKEN),
-            JoinError::NameTaken => (ApiErrorKind::Exists, "choose another name"),
+            JoinError::NameTaken => {
+                (ApiErrorKind::Exists, "choose another name, or stop that node to take its place")
+            }
+            JoinError::OtherCluster => {
+                (ApiErrorKind::Conflict, "start it without the token, or with an empty data directory")
+            }
             JoinError::AlreadyMember => (ApiErrorKind::Exists, "join with an empty data directory"),
             JoinError::Full => (ApiErrorKind::Limit, ""),
         };

@@ -3,5 +3,6 @@
 pub(crate) mod identity;
 pub(crate) mod join;
 pub(crate) mod node;
+pub(crate) mod recovery;
 pub(crate) mod token;
 pub(crate) mod version;

@@ -22,7 +22,7 @@ const TEXT_BYTES_MAX: usize = 255;
 /// Maximum number of host-facing addresses of a node, per protocol.
 const ADDRESSES_MAX: usize = 256;
 
-/// Identifies a node in its cluster. Assigned by the consensus layer, from 1, and never reused.
+/// Identifies a node in its cluster. Assigned by the consensus layer, from 1. A node that joins again gets another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NodeId(pub u64);
@@ -207,7 +207,7 @@ pub struct NodeChange {
 impl Node {
     /// Returns the record of a node that has just joined.
     pub(crate) fn joined(new: NewNode, slot: u16, created_ms: u64) -> Self {
-        let NewNode { node_id, id, name, public_key, profile } = new;
+        let NewNode { node_id, id, name, public_key, profile, .. } = new;
         Self {
             node_id,
             id,

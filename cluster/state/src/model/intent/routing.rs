@@ -24,11 +24,12 @@ pub struct Placement {
 impl Action {
     /// Returns true if only the node that the action is about may submit it.
     pub fn is_report(&self) -> bool {
+        if let Self::Recovery(step) = self {
+            return step.is_report();
+        }
         matches!(
             self,
-            Self::AcceptRollback { .. }
-                | Self::ConfirmListed { .. }
-                | Self::DisplaceDisk { .. }
+            Self::DisplaceDisk { .. }
                 | Self::FailDevice { .. }
                 | Self::FinishOperation { .. }
                 | Self::FollowHost { .. }

@@ -102,15 +102,6 @@ impl Group {
             .fold(0, |mask, (_, index)| mask | 1 << index)
     }
 
-    /// Returns the nodes that have a replica or shard index which they lack in `earlier`. A control state from before
-    /// such a change would take their new chunks for garbage.
-    pub(crate) fn nodes_with_more_than(&self, earlier: &Self) -> impl Iterator<Item = NodeId> {
-        self.nodes().filter(|node| {
-            self.replica_indexes(*node) & !earlier.replica_indexes(*node) != 0
-                || self.shard_indexes(*node) & !earlier.shard_indexes(*node) != 0
-        })
-    }
-
     /// Returns the number of replica indexes of which `node` takes new chunks. Each needs its own device.
     pub fn writable_count(&self, node: NodeId) -> usize {
         let takes = |index: &usize| self.writable_nodes(*index).any(|other| other == node);
@@ -205,6 +196,46 @@ impl Group {
             self.holders.push(Holder::extension(to, index, cause));
             self.usage.extension_bytes.insert(to, own_bytes.saturating_add(bytes));
         }
+    }
+
+    /// Returns the group in which `to` also stores every replica and shard index of `from`. It drains the new ones.
+    pub(crate) fn with_draining_copy(&self, from: NodeId, to: NodeId) -> Self {
+        let mut after = self.clone();
+        let cause = if self.is_stored_on(to) { MoveCause::Convert } else { MoveCause::Drain };
+        let replicas = u32::from(self.replica_indexes(from) & !self.replica_indexes(to));
+        let shards = self.shard_indexes(from) & !self.shard_indexes(to);
+        let draining = |mask: u32| {
+            (0..u32::BITS as usize)
+                .filter(move |at| mask >> at & 1 == 1)
+                .map(move |at| Holder::draining(to, at, cause, 0))
+        };
+        after.holders.extend(draining(replicas));
+        after.draining_shards.extend(draining(shards));
+        after
+    }
+
+    /// Returns the group after `to` has got the last device of `from`. `to` takes its places, except where it has
+    /// another replica or shard already.
+    pub(crate) fn with_heir(&self, from: NodeId, to: NodeId) -> Self {
+        let mut after = self.with_draining_copy(from, to);
+        after.remove_holders(|it| it.node == from && it.role == HolderRole::Draining);
+        after.draining_shards.retain(|it| it.node != from);
+        for index in (0..self.replica_nodes.len()).filter(|at| self.writable_nodes(*at).any(|it| it == from))
+        {
+            if !self.spans_nodes() || self.writable_index(to).is_none_or(|own| own == index) {
+                after.substitute(index, from, to, 0);
+            }
+        }
+        for index in (0..self.shard_nodes.len()).filter(|at| self.shard_nodes[*at] == from) {
+            if !self.spans_nodes() || !self.shard_nodes.contains(&to) {
+                after.draining_shards.retain(|it| (it.node, usize::from(it.index)) != (to, index));
+                after.shard_nodes[index] = to;
+            }
+        }
+        if !after.replica_nodes.contains(&after.owner) {
+            after.owner = to;
+        }
+        after
     }
 
     /// Makes `to` the only node that takes new chunks of the replica `index`, which has `replica_bytes`. The others drain.

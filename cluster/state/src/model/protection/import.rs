@@ -64,8 +64,6 @@ pub enum ImportAction {
         /// The current session, which may be suspended.
         session: u64,
     },
-    /// Suspend all imports, because the control state is older than the data.
-    SuspendAll,
     /// Change the volumes or snapshots of an importing group. See [`Action::in_import`].
     Change {
         /// The current session.
@@ -82,7 +80,6 @@ impl ImportAction {
             Self::Renew { group, .. } => format!("renew the import into group {group}"),
             Self::Resume { group } => format!("resume the import into group {group}"),
             Self::End { group, .. } => format!("end the import into group {group}"),
-            Self::SuspendAll => "suspend all imports".to_owned(),
             Self::Change { action, .. } => action.describe(),
         }
     }

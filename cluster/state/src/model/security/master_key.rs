@@ -26,6 +26,8 @@ pub enum KeyAction {
     Rewrap(Vec<Rewrap>),
     /// Retire the earlier keys, if the current one wraps every secret. Takes linear time.
     Finish,
+    /// Give up the secrets that an earlier key wraps, because no node has it. Takes linear time.
+    Abandon(KeyId),
 }
 
 impl KeyAction {
@@ -34,6 +36,7 @@ impl KeyAction {
             Self::Report(_) => "record the master keys of a node".to_owned(),
             Self::Rotate { to, .. } => format!("rotate to master key {to}"),
             Self::Rewrap(_) => "rewrap secrets".to_owned(),
+            Self::Abandon(key) => format!("abandon master key {key}"),
             Self::Finish => "finish the rotation of the master key".to_owned(),
         }
     }

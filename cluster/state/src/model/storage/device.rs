@@ -68,6 +68,12 @@ pub struct Device {
     /// Paths that it had before, oldest first. A configuration that still names one means this device.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_paths: Vec<String>,
+    /// True if it was declared lost with its node, which has not looked for it since.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_abandoned: bool,
+    /// True if its copy of the control state has changes that this state lacks. It is not used then.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_ahead: bool,
 }
 
 impl Device {

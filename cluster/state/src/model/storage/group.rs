@@ -220,10 +220,13 @@ pub struct Group {
     /// lane has data on the devices, and is unavailable if that cannot be reached.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unwritten_lanes: BTreeSet<u8>,
-    /// True from the recovery of a lost quorum until an owner has found nothing in its lanes that the state
-    /// does not list.
+    /// True from a recovery of the cluster until the state lists everything that an owner has found in its lanes.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_unconfirmed: bool,
+    /// The last [revision](crate::Position::revision) that has changed its placement or added to its contents. Hosts
+    /// must not write to it before the devices have a copy of that state.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub revision: u64,
 }
 
 impl Group {
@@ -241,6 +244,13 @@ impl Group {
     /// Returns true if a node other than the owner has a replica with which it could serve the group.
     pub fn can_fail_over(&self) -> bool {
         self.replica_nodes.iter().any(|node| *node != self.owner)
+    }
+
+    /// Returns true if both groups write their data to the same nodes, under the same rules.
+    pub(crate) fn has_placement_of(&self, other: &Self) -> bool {
+        (&self.replica_nodes, &self.holders, self.policy)
+            == (&other.replica_nodes, &other.holders, other.policy)
+            && (&self.shard_nodes, &self.draining_shards) == (&other.shard_nodes, &other.draining_shards)
     }
 
     /// Returns the engine's ids for the group's lanes. The engine treats each lane as a separate

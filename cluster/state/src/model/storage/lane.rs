@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::NodeId;
+
 /// Maximum number of seal records per lane. A checkpoint drops the records that precede it.
 pub const LANE_SEALS_MAX: usize = 4096;
 
@@ -21,6 +23,48 @@ pub struct LaneWriter {
     pub segments_end: u32,
     /// Bit mask of the replicas that the log was last known to lack. Only a hint for the choice of an owner.
     pub stale_replicas: u8,
+    /// Present while the next writer must derive the [`LaneRecord`] from the devices.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub doubt: Option<LaneDoubt>,
+}
+
+/// Why the [`LaneRecord`] of a lane cannot be relied on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum LaneDoubt {
+    /// The state was recovered, so the lane may have moved on.
+    Outdated {
+        /// The number of replicas that have every acknowledged write.
+        min_replicas: u8,
+        /// Bit mask of the replicas that have lost a device or a node since, and thus prove nothing.
+        lost_replicas: u8,
+    },
+    /// An operator has accepted whatever the replicas in this bit mask have.
+    Salvaged {
+        /// The bit mask.
+        replicas: u8,
+    },
+}
+
+/// The place at which a recovery has ended the log on the evidence of one replica, without seeing that on `node`. If
+/// the former was rolled back, the latter has acknowledged writes beyond it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LaneCut {
+    /// The node that has yet to compare its chunks with the cut.
+    pub node: NodeId,
+    /// The replica index that it had.
+    pub index: u8,
+    /// The epoch of the recovery.
+    pub epoch: u64,
+    /// The last segment of the log.
+    pub segment: u32,
+    /// Its length in bytes.
+    pub length: u32,
+    /// The sequence number of the first record that the log lacked.
+    pub sequence: u64,
+    /// True if the node has proven that this record was acknowledged.
+    pub has_diverged: bool,
 }
 
 /// A seal record: where a log segment ends, which replicas are stale, and where the log continues.
@@ -54,7 +98,7 @@ pub struct LaneRecord {
 }
 
 /// An update of a lane's recovery metadata, submitted by the engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum LaneUpdate {
     /// A segment was sealed. The latest record for a segment wins.
@@ -88,4 +132,24 @@ pub enum LaneUpdate {
     },
     /// The lane is on the devices and about to be written for the first time.
     Written,
+    /// Resolve the [`LaneDoubt`] with a record that was derived from the devices.
+    Derived {
+        /// The writer's epoch.
+        epoch: u64,
+        /// `None` if the lane has no checkpoint.
+        record: Option<LaneRecord>,
+    },
+    /// Record a [`LaneCut`] for the nodes of some replicas.
+    Cut {
+        /// The writer's epoch.
+        epoch: u64,
+        /// Bit mask of the replicas that were not seen.
+        replicas: u8,
+        /// See [`LaneCut::segment`].
+        segment: u32,
+        /// See [`LaneCut::length`].
+        length: u32,
+        /// See [`LaneCut::sequence`].
+        sequence: u64,
+    },
 }

@@ -4,7 +4,6 @@ pub(crate) mod clone;
 pub(crate) mod dedup;
 pub(crate) mod device;
 pub(crate) mod erasure;
-pub(crate) mod generation;
 pub(crate) mod group;
 pub(crate) mod lane;
 pub(crate) mod location;

@@ -104,7 +104,7 @@ fn unsuitable_holders_are_refused() {
     let extend = |index| Action::ExtendReplica { group: name("db"), index, node: N3 };
     assert!(refusal(&mut world, extend(1)).contains("same site"));
     assert!(refusal(&mut world, extend(200)).contains("no replica 200"));
-    world.state.require_confirmation(N1);
+    world.state.catalog.update_group(&name("db"), |group| group.is_unconfirmed = true);
     assert!(refusal(&mut world, extend(0)).contains("recovered control state"));
 }
 
@@ -141,7 +141,7 @@ fn usage_changes_only_the_load_and_only_in_its_epoch() {
     let effects = world.state.apply_proposal(N1, &Proposal::decode(&proposal.encode()).unwrap()).unwrap();
     assert_eq!(effects.events, [Event::UsageReported { node: N1 }]);
     assert_eq!([N1, N2, N4, N5].map(|node| world.state.node_load(node).bytes / GIB), [20, 15, 5, 0]);
-    assert_eq!((world.state.generations.all(), world.group("db").epoch), (before.generations.all(), epoch));
+    assert_eq!((world.state.history(), world.group("db").epoch), (before.history(), epoch));
     assert!(usage.differs_from(&before.groups()[&name("db")].usage));
     assert!(!GroupUsage { bytes: usage.bytes + GIB / 2, ..usage.clone() }.differs_from(&usage));
 }

@@ -1,0 +1,473 @@
+//! The recovery of a cluster that has lost its quorum. `docs/design/disaster-recovery.md` has the design.
+//!
+//! A new quorum starts from whichever state its first node has. Each node then offers the copies on its devices, and a
+//! newer one replaces the state. Once all devices were examined, every group is put in doubt, and the cluster runs again.
+
+use std::collections::BTreeSet;
+
+use uuid::Uuid;
+
+use super::State;
+use crate::error::{conflict, list_names};
+use crate::model::event::Outcome;
+use crate::{
+    Action, ApiErrorKind, Change, Device, DeviceFinding, DeviceState, Event, Group, GroupId, KeyAction,
+    LaneCut, Name, Node, NodeId, Position, Reason, RecoveryAction, Severity, Unlisted, VolumeId,
+};
+
+/// The lowest id of a node that has yet to join the new quorum. No quorum assigns ids this high.
+const FORMER_ID_MIN: u64 = 1 << 48;
+
+impl State {
+    /// Returns the state from which a recovery starts if its first node has none.
+    #[must_use]
+    pub fn lost() -> Self {
+        let mut state = Self::default();
+        state.history.begin_recovery(0, None);
+        state
+    }
+
+    /// Starts a recovery from this state, if it has had a quorum. Later changes do not advance its [`Self::position`].
+    pub fn begin_recovery(&mut self) {
+        if self.membership.cluster().is_some() {
+            self.history.begin_recovery(self.applied, self.tag_key());
+        }
+    }
+
+    /// Returns the version of the state. During a recovery, returns that of the newest state so far.
+    pub fn position(&self) -> Position {
+        self.history.position(self.applied)
+    }
+
+    /// Returns false if the copy at `position` cannot replace the state of this recovery.
+    pub fn may_be_superseded_by(&self, position: &Position) -> bool {
+        let own = self.position();
+        match self.history.cluster() {
+            None => !position.cluster.is_nil(),
+            Some(cluster) if cluster != position.cluster => false,
+            Some(_) if position.history == own.history => {
+                (position.revision, position.applied) > (own.revision, own.applied)
+            }
+            Some(_) => !self.history.is_ancestor(position.history),
+        }
+    }
+
+    /// Returns true if `copy` continues the state of this recovery. One of a diverging history does not.
+    pub fn is_superseded_by(&self, copy: &Self) -> bool {
+        !copy.history.is_recovering()
+            && self.may_be_superseded_by(&copy.position())
+            && (self.history.cluster().is_none() || copy.history.includes(&self.position()))
+    }
+
+    /// Returns the devices that a recovery waits for. Any of them may have a newer state.
+    pub fn awaited_devices(&self) -> impl Iterator<Item = &Device> {
+        let is_awaited = |device: &&Device| {
+            self.history.recovery().is_some_and(|it| !it.examined.contains(&device.id))
+                && device.is_open()
+                && !device.is_abandoned
+        };
+        self.devices.all().values().filter(is_awaited)
+    }
+
+    /// Returns what the operator must know about a recovery in progress, or about the remains of the last one.
+    pub fn recovery_warnings(&self) -> Vec<String> {
+        let Some(recovery) = self.history.recovery() else {
+            let unlisted = |(node, lanes): (&NodeId, &BTreeSet<GroupId>)| {
+                format!(
+                    "node {} retains data of groups that the recovered control state does not list (lanes: {}), and \
+                     unused deduplicated blocks are retained for them. To reach them, recover from a newer state; to \
+                     delete them, start the node once with `ashlar serve --drop-newer`",
+                    self.node_name(*node),
+                    lanes.len()
+                )
+            };
+            return self.history.unlisted_lanes().iter().map(unlisted).collect();
+        };
+        let mut warnings = vec![if self.history.cluster().is_none() {
+            "the cluster is being recovered, and no copy of its control state was found yet. List this node's disks \
+             in its configuration, or join a node that has some"
+                .to_owned()
+        } else {
+            "the cluster is being recovered, and serves nothing until it has seen all devices. If some are lost for \
+             good, run `ashlar cluster resume`"
+                .to_owned()
+        }];
+        for node in self.awaited_devices().map(|device| device.node).collect::<BTreeSet<_>>() {
+            let name = self.node_name(node);
+            let paths = self.awaited_devices().filter(|it| it.node == node).map(|it| it.path.clone());
+            warnings.push(match self.membership.is_removed(node) {
+                true => format!("waiting for node {name}: start it with `ashlar serve --join TOKEN`"),
+                false => format!("waiting for devices of node {name}: {}", list_names(paths.collect())),
+            });
+        }
+        for (node, problems) in &recovery.problems {
+            warnings.extend(problems.iter().map(|it| format!("on node {}, {it}", self.node_name(*node))));
+        }
+        warnings
+    }
+
+    /// Refuses a change that a newer state could contradict, while a recovery looks for one.
+    pub(super) fn check_not_recovering(&self, change: &Change) -> Result<(), Reason> {
+        let Change::Submit { action, .. } = change else { return Ok(()) };
+        let is_accepted = matches!(
+            action,
+            Action::CreateJoinToken { .. }
+                | Action::RevokeJoinToken { .. }
+                | Action::JoinNode { .. }
+                | Action::UpdateNode { .. }
+                | Action::Log(_)
+                | Action::MasterKey(KeyAction::Report(_))
+                | Action::Recovery(
+                    RecoveryAction::Offer { .. } | RecoveryAction::Examine { .. } | RecoveryAction::Resume
+                )
+        );
+        if is_accepted || !self.history.is_recovering() {
+            return Ok(());
+        }
+        Err(conflict("the cluster is being recovered").hint("`ashlar status` shows what it waits for"))
+    }
+
+    /// Makes every node a former one, and drops the work that a lost part of the log may have completed. Returns the
+    /// new id of `survivor`.
+    pub(super) fn dissolve(&mut self, survivor: Option<NodeId>, time_ms: u64) -> Option<NodeId> {
+        let nodes: Vec<_> = self.membership.nodes().values().map(|node| (node.node_id, node.slot)).collect();
+        let former_id = |slot: u16| NodeId(FORMER_ID_MIN + u64::from(slot));
+        for &(node, _) in &nodes {
+            self.vacate(node, time_ms);
+        }
+        self.discard_pending_work();
+        self.membership.drop_join_tokens();
+        for &(node, slot) in &nodes {
+            if Some(node) != survivor && !self.has_data(node) {
+                self.delete_node(node);
+            } else if node != former_id(slot) {
+                self.reassign(node, former_id(slot));
+            }
+        }
+        nodes.into_iter().find(|(node, _)| Some(*node) == survivor).map(|(_, slot)| former_id(slot))
+    }
+
+    pub(super) fn apply_recovery(&mut self, action: &RecoveryAction, time_ms: u64) -> Outcome {
+        // The steps are rare, and on a copy none can fail halfway.
+        let (mut after, node) = (self.clone(), self.local_node());
+        let mut events = match action {
+            RecoveryAction::Offer { offset, text, is_last } => {
+                let recovery = after.history.recovery_mut()?;
+                recovery.add_part(node, *offset, text)?;
+                if *is_last {
+                    let text = recovery.take_offer(node);
+                    after.adopt(&text, time_ms)?;
+                }
+                Vec::new()
+            }
+            RecoveryAction::Examine { devices, problems } => {
+                after.history.recovery_mut()?.examine(node, devices, problems)?;
+                after.follow_devices(devices)?;
+                let is_complete =
+                    after.history.cluster().is_some() && after.awaited_devices().next().is_none();
+                if is_complete { after.end_recovery(time_ms)? } else { Vec::new() }
+            }
+            RecoveryAction::Resume => after.end_recovery(time_ms)?,
+            RecoveryAction::ReportDevice { device, finding } => after.report_device(*device, *finding)?,
+            RecoveryAction::DropNewer => after.drop_newer(time_ms),
+            RecoveryAction::ConfirmPool { unlisted } => {
+                after.history.confirm_pool(node, unlisted);
+                Vec::new()
+            }
+            RecoveryAction::ConfirmGroup { group, unlisted } => {
+                after.confirm_group(*group, unlisted, time_ms)?
+            }
+            RecoveryAction::CheckCut { lane, epoch, has_diverged } => {
+                after.check_cut(*lane, *epoch, *has_diverged, time_ms)
+            }
+            RecoveryAction::Salvage { group, keep } => after.salvage(group, *keep, time_ms)?,
+        };
+        if events.is_empty()
+            && (&after.history, &after.devices, &after.lanes) == (&self.history, &self.devices, &self.lanes)
+        {
+            return Ok(events);
+        }
+        *self = after;
+        events.push(Event::RecoveryAdvanced);
+        Ok(events)
+    }
+
+    /// Replaces the state by the encoded `copy`, if that is newer. The members of the new quorum stay.
+    fn adopt(&mut self, copy: &str, time_ms: u64) -> Result<(), Reason> {
+        let invalid =
+            |cause: String| Reason::new(ApiErrorKind::Invalid, format!("the copy is unusable: {cause}"));
+        let mut next = Self::decode(copy.as_bytes()).map_err(|error| invalid(error.to_string()))?;
+        if !self.is_superseded_by(&next) {
+            return Ok(());
+        }
+        next.history.continue_recovery(&self.history, next.applied);
+        next.restore_secrets(self);
+        next.dissolve(None, time_ms);
+        let members: Vec<&Node> = self.membership.nodes().values().filter(|node| !node.removed).collect();
+        for member in &members {
+            let records = || next.membership.nodes().values().filter(|it| it.removed);
+            let is_renamed =
+                |it: &&Node| it.id == member.id && members.iter().all(|other| other.name != it.name);
+            let former = records().find(|it| it.name == member.name).or_else(|| records().find(is_renamed));
+            next.seat((*member).clone(), former.map(|it| it.node_id))?;
+            next.membership.set_incarnation(member.node_id, self.incarnation_of(member.node_id));
+            if let Some(keys) = self.master_keys.keys_of(member.node_id) {
+                next.master_keys.record(member.node_id, keys)?;
+            }
+        }
+        next.membership.take_quorum_of(&self.membership);
+        next.applied = next.applied.max(self.applied);
+        next.assignment_version = next.assignment_version.max(self.assignment_version);
+        next.set_local_node(self.local_node());
+        next.check().map_err(invalid)?;
+        *self = next;
+        Ok(())
+    }
+
+    /// Lets the local node take the place of a former one under another name, if it has that node's `devices` and
+    /// nothing of its own.
+    fn follow_devices(&mut self, devices: &BTreeSet<Uuid>) -> Result<(), Reason> {
+        let node = self.local_node();
+        let owners: BTreeSet<_> =
+            devices.iter().filter_map(|id| Some(self.devices.all().get(id)?.node)).collect();
+        let Some(&former) = owners.first().filter(|it| owners.len() == 1 && self.membership.is_removed(**it))
+        else {
+            return Ok(());
+        };
+        if self.has_data(node) {
+            return Ok(());
+        }
+        let member = self.membership.nodes()[&node].clone();
+        self.membership.delete_record(node);
+        self.seat(member, Some(former))
+    }
+
+    /// Starts a new history from the newest state so far.
+    fn end_recovery(&mut self, time_ms: u64) -> Outcome {
+        self.history.recovery_mut()?;
+        let Some(quorum) = self.membership.cluster().filter(|_| self.history.cluster().is_some()) else {
+            return Err(conflict("no copy of the control state was found yet").hint("see `ashlar status`"));
+        };
+        let pools: BTreeSet<_> =
+            self.devices.all().values().filter(|it| it.is_open()).map(|it| it.node).collect();
+        let missing = self.awaited_devices().count();
+        self.history.end_recovery(quorum.id, pools.into_iter());
+        self.history.revise();
+        let groups = self.catalog.groups().iter().filter(|(_, group)| group.has_lanes());
+        let mut events = self.doubt_groups(groups.map(|(name, _)| name.clone()).collect(), time_ms);
+        events.extend(self.suspend_imports());
+        if self.master_keys.current().is_some() {
+            // The key of the new authority is plain.
+            self.master_keys.start_rewrapping();
+        }
+        let message = format!("the cluster was recovered (devices that were not examined: {missing})");
+        self.log(Severity::Warning, "cluster_recovered", message, time_ms);
+        for message in self.restored_access() {
+            self.log(Severity::Warning, "access_restored", message, time_ms);
+        }
+        Ok(events)
+    }
+
+    /// Returns sentences that list who has access to the cluster, and whose secrets must be replaced.
+    pub fn restored_access(&self) -> Vec<String> {
+        const NAMES_PER_LINE: usize = 32;
+        let tokens = self.tokens.all().values().filter(|it| it.node.is_none());
+        let open = self.exports.targets().values().filter(|it| it.access.any_host);
+        let lists: [(&str, Vec<String>); 4] = [
+            ("valid API tokens", tokens.map(|it| format!("{} ({})", it.name, it.role.as_str())).collect()),
+            ("known hosts", self.exports.hosts().keys().map(Name::to_string).collect()),
+            ("targets that allow any host", open.map(|it| it.name.to_string()).collect()),
+            ("secrets that were not recovered, and must be set again", self.holders_of_withheld_secrets()),
+        ];
+        let lines =
+            lists.iter().flat_map(|(what, names)| names.chunks(NAMES_PER_LINE).map(move |it| (what, it)));
+        lines.map(|(what, names)| format!("{what}: {}", names.join(", "))).collect()
+    }
+
+    /// Has the owners of `groups` derive the recovery metadata of their lanes from the devices, and compare the
+    /// contents with the state.
+    fn doubt_groups(&mut self, groups: Vec<Name>, time_ms: u64) -> Vec<Event> {
+        for name in &groups {
+            let revision = self.history.revision();
+            self.lanes.doubt(&self.catalog.groups()[name], time_ms);
+            self.catalog
+                .update_group(name, |group| (group.is_unconfirmed, group.revision) = (true, revision));
+        }
+        self.reopen_groups(&groups, "its group is being recovered")
+    }
+
+    fn report_device(&mut self, id: Uuid, finding: DeviceFinding) -> Outcome {
+        let device = self.devices.find(id)?;
+        if device.node != self.local_node() {
+            return Err(conflict("the device belongs to another node"));
+        }
+        let has_only_copy = self.stored_groups().any(|(_, group)| !group.can_fail_over());
+        match finding {
+            DeviceFinding::Absent if device.is_abandoned && !has_only_copy => {
+                if device.state == DeviceState::Active {
+                    self.change_devices(|it| it.fail(id, "it was abandoned with its node"))?;
+                }
+                return self.remove_device(id, true);
+            }
+            DeviceFinding::Absent | DeviceFinding::Returned => {
+                self.devices.mark(id, |it| it.is_abandoned = false)
+            }
+            DeviceFinding::Ahead => self.devices.mark(id, |it| it.is_ahead = true),
+        }
+        Ok(Vec::new())
+    }
+
+    fn drop_newer(&mut self, time_ms: u64) -> Vec<Event> {
+        let ahead: Vec<_> = self.local_devices().filter(|it| it.is_ahead).map(|it| it.id).collect();
+        if !self.history.forget(self.local_node()) && ahead.is_empty() {
+            return Vec::new();
+        }
+        let message = "the node discards data that is newer than the control state".to_owned();
+        self.log(Severity::Warning, "newer_data_dropped", message, time_ms);
+        if ahead.is_empty() {
+            return Vec::new();
+        }
+        ahead.into_iter().for_each(|id| self.devices.mark(id, |it| it.is_ahead = false));
+        self.history.revise();
+        let groups = self.stored_groups().map(|(name, _)| name.clone()).collect();
+        [self.doubt_groups(groups, time_ms), self.suspend_imports()].concat()
+    }
+
+    fn confirm_group(&mut self, id: GroupId, unlisted: &Unlisted, time_ms: u64) -> Outcome {
+        let Some((name, group)) = self.catalog.group_by_id(id).filter(|(_, it)| it.is_unconfirmed) else {
+            return Ok(Vec::new());
+        };
+        let (name, mut unlisted) = (name.clone(), unlisted.clone());
+        // The operator may have deleted these since the recovery, while the group was not open.
+        let is_wanted = |volume: &VolumeId| self.tombstones.check_not_deleted(volume.0).is_ok();
+        unlisted.volumes.retain(|volume, _| is_wanted(volume));
+        unlisted.snapshots.retain(|id, volumes| {
+            !self.tombstones.is_deleted_snapshot(group, *id) && volumes.keys().all(is_wanted)
+        });
+        let mut events = self.catalog.list_found(&name, &unlisted, time_ms)?;
+        if !events.is_empty() {
+            self.check().map_err(|cause| conflict(format!("its contents cannot be listed: {cause}")))?;
+            let message = format!(
+                "group {name} had volumes or snapshots that the recovered control state lacked, or listed as smaller; \
+                 the names of new ones begin with lost-found"
+            );
+            self.log(Severity::Warning, "lost_found", message, time_ms);
+        }
+        self.catalog.update_group(&name, |group| group.is_unconfirmed = false);
+        events.push(Event::LaneUpdated { group: id, lane: 0 });
+        Ok(events)
+    }
+}
+
+/// Groups whose replicas disagree about what was acknowledged, and the operator's choice between them.
+impl State {
+    /// Returns the cuts that the local node has yet to compare with its chunks, each with its lane.
+    pub fn unchecked_cuts(&self) -> impl Iterator<Item = (GroupId, &LaneCut)> {
+        self.lanes.cuts().filter(|(_, cut)| cut.node == self.local_node() && !cut.has_diverged)
+    }
+
+    /// Returns true if the chunks of `lane` on the local node may have writes that its history lacks. They must be
+    /// neither changed nor deleted.
+    pub fn is_held(&self, lane: GroupId) -> bool {
+        self.lanes.cuts_of(lane).iter().any(|cut| cut.node == self.local_node())
+    }
+
+    /// Returns a cut beyond which a node has proven acknowledged writes of `group`.
+    pub fn divergence(&self, group: &Group) -> Option<&LaneCut> {
+        group.lanes().flat_map(|lane| self.lanes.cuts_of(lane)).find(|cut| cut.has_diverged)
+    }
+
+    /// Explains to the operator why `group` is not served, if it has diverged.
+    pub fn explain_divergence(&self, name: &Name, group: &Group) -> Option<String> {
+        let cut = self.divergence(group)?;
+        let (other, current) = (self.node_name(cut.node), self.node_name(group.owner));
+        Some(format!(
+            "node {other} has acknowledged writes that the group has continued without, probably because another node \
+             was rolled back. Both histories are retained; choose one with `ashlar group salvage {name} --keep \
+             {other}` or `--keep {current}`"
+        ))
+    }
+
+    pub(super) fn check_cut(
+        &mut self,
+        lane: GroupId,
+        epoch: u64,
+        has_diverged: bool,
+        time_ms: u64,
+    ) -> Vec<Event> {
+        let node = self.local_node();
+        let is_pending = |cut: &LaneCut| (cut.node, cut.epoch) == (node, epoch) && !cut.has_diverged;
+        let group =
+            self.catalog.group_of_lane(lane).filter(|_| self.lanes.cuts_of(lane).iter().any(is_pending));
+        let Some(name) = group.map(|(name, _)| name.clone()) else { return Vec::new() };
+        self.lanes.change_cuts(lane, |cuts| match has_diverged {
+            true => cuts.iter_mut().filter(|cut| is_pending(cut)).for_each(|cut| cut.has_diverged = true),
+            false => cuts.retain(|cut| !is_pending(cut)),
+        });
+        if !has_diverged {
+            return Vec::new();
+        }
+        let message =
+            format!("group {name} has stopped, because this node has acknowledged writes that it lacks");
+        self.log(Severity::Error, "group_diverged", message, time_ms);
+        self.reopen_groups(&[name], "the replicas of its group have diverged")
+    }
+
+    pub(super) fn salvage(&mut self, name: &Name, keep: Option<NodeId>, time_ms: u64) -> Outcome {
+        let group = self.catalog.find_group(name)?.clone();
+        self.catalog.check_created(name)?;
+        if !group.has_lanes() {
+            return Err(conflict("it has no log-structured volumes"));
+        }
+        let mut events = match (self.divergence(&group).copied(), keep) {
+            (None, None) => {
+                self.lanes.salvage(&group, u8::MAX);
+                Vec::new()
+            }
+            (None, Some(_)) => return Err(conflict("its replicas have not diverged").hint("omit --keep")),
+            (Some(cut), Some(node)) if node == cut.node => self.return_to(name, &cut)?,
+            (Some(cut), Some(node)) if group.replica_nodes.contains(&node) => {
+                group
+                    .lanes()
+                    .for_each(|lane| self.lanes.change_cuts(lane, |it| it.retain(|it| it.node != cut.node)));
+                Vec::new()
+            }
+            (Some(cut), _) => {
+                let current = group.replica_nodes.iter().filter(|node| **node != cut.node);
+                let (other, current) =
+                    (self.node_name(cut.node), current.map(|it| self.node_name(*it)).collect());
+                return Err(conflict(format!(
+                    "it has two histories: on {other}, and on {}",
+                    list_names(current)
+                ))
+                .hint("name a node of the history to continue with --keep"));
+            }
+        };
+        let revision = self.history.revise();
+        self.catalog.update_group(name, |group| group.revision = revision);
+        self.log(Severity::Warning, "group_salvaged", format!("group {name} may have lost writes"), time_ms);
+        events.extend(self.reopen_groups(std::slice::from_ref(name), "its group is being salvaged"));
+        Ok(events)
+    }
+
+    /// Gives the replica index of `cut` back to its node, and has the group continue from that replica alone.
+    fn return_to(&mut self, name: &Name, cut: &LaneCut) -> Result<Vec<Event>, Reason> {
+        self.membership.check_member(cut.node)?;
+        let mut after = self.catalog.groups()[name].clone();
+        let index = usize::from(cut.index);
+        if index >= after.replica_nodes.len() || after.replica_indexes(cut.node) & !(1 << index) != 0 {
+            return Err(conflict("its replicas were rearranged since, so that history cannot be continued"));
+        }
+        if after.owner == after.replica_nodes[index] {
+            after.owner = cut.node;
+        }
+        after.replica_nodes[index] = cut.node;
+        after.holders.retain(|holder| holder.index != cut.index);
+        after.settle_usage();
+        self.lanes.salvage(&after, 1 << index);
+        after.lanes().for_each(|lane| self.lanes.change_cuts(lane, Vec::clear));
+        let events = self.commit_holders(name, after, false)?;
+        self.check().map_err(|cause| conflict(format!("that history cannot be continued: {cause}")))?;
+        Ok(events)
+    }
+}

@@ -1,0 +1,139 @@
+//! The records and actions of a recovery. `docs/design/disaster-recovery.md` has the design.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::{GroupId, Name, NodeId, VolumeId};
+
+/// Identifies one version of the control state.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Position {
+    /// The cluster. No recovery changes it.
+    pub cluster: Uuid,
+    /// The history, which is new after each recovery.
+    pub history: Uuid,
+    /// The number of changes of what the devices store, or of where they store it.
+    pub revision: u64,
+    /// [`State::applied`](crate::State::applied).
+    pub applied: u64,
+}
+
+/// The volumes and snapshots that an owner has found in a group, and that the state lacks or lists as smaller.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Unlisted {
+    /// The size of each volume, in bytes.
+    pub volumes: BTreeMap<VolumeId, u64>,
+    /// The volumes of each snapshot with their sizes in bytes, by its number.
+    pub snapshots: BTreeMap<u64, BTreeMap<VolumeId, u64>>,
+}
+
+/// A node's finding about one of its devices.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DeviceFinding {
+    /// The device was abandoned with its node, but has returned with it.
+    Returned,
+    /// The device was abandoned with its node, which has returned without it.
+    Absent,
+    /// Its copy of the control state has changes that this state lacks.
+    Ahead,
+}
+
+/// A step of a recovery.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum RecoveryAction {
+    /// Upload a part of a state from the node's devices. After the last part, it replaces an older one.
+    Offer {
+        /// The offset of the part in the encoded state, in bytes. 0 starts another upload.
+        offset: u64,
+        /// The part.
+        text: String,
+        /// Whether the state is complete.
+        is_last: bool,
+    },
+    /// Report the devices whose copies the node has read and offered. The recovery ends once that covers all devices.
+    Examine {
+        /// The devices.
+        devices: BTreeSet<Uuid>,
+        /// A sentence for each disk that was of no use.
+        problems: Vec<String>,
+    },
+    /// End the recovery although some devices were not examined.
+    Resume,
+    /// Report a finding about a device of the node.
+    ReportDevice {
+        /// The device.
+        device: Uuid,
+        /// The finding.
+        finding: DeviceFinding,
+    },
+    /// Use the devices of the node that are ahead of the state, and give up the lanes that it does not list.
+    DropNewer,
+    /// Report that the node has compared all its devices with the state.
+    ConfirmPool {
+        /// The lanes that belong to no group.
+        unlisted: BTreeSet<GroupId>,
+    },
+    /// Report that the owner has compared the lanes of a group with the state.
+    ConfirmGroup {
+        /// The group.
+        group: GroupId,
+        /// The objects to list from now on.
+        unlisted: Unlisted,
+    },
+    /// Report whether the node has acknowledged writes beyond the [cut](crate::LaneCut) of a lane.
+    CheckCut {
+        /// The lane.
+        lane: GroupId,
+        /// The epoch of the cut.
+        epoch: u64,
+        /// True if it has.
+        has_diverged: bool,
+    },
+    /// Open a group from the replicas that are reachable, even if they lack acknowledged writes.
+    Salvage {
+        /// The group.
+        group: Name,
+        /// For a group that has diverged, a node of the history to continue.
+        keep: Option<NodeId>,
+    },
+}
+
+impl RecoveryAction {
+    /// Returns true if the action is a node's report about itself.
+    pub(crate) fn is_report(&self) -> bool {
+        !matches!(self, Self::Resume | Self::Salvage { .. })
+    }
+
+    pub(crate) fn describe(&self) -> String {
+        match self {
+            Self::Offer { .. } => "offer the control state on the devices".to_owned(),
+            Self::Examine { .. } => "report the devices that were found".to_owned(),
+            Self::Resume => "end the recovery without the missing devices".to_owned(),
+            Self::ReportDevice { device, .. } => format!("report the condition of device {device}"),
+            Self::DropNewer => "discard data that is newer than the control state".to_owned(),
+            Self::ConfirmPool { .. } => "confirm that the control state lists the stored groups".to_owned(),
+            Self::ConfirmGroup { .. } => "confirm that the control state lists the stored volumes".to_owned(),
+            Self::CheckCut { .. } => "compare a returning replica with its group".to_owned(),
+            Self::Salvage { group, .. } => format!("salvage group {group}"),
+        }
+    }
+
+    pub(crate) fn label(&self) -> &'static str {
+        match self {
+            Self::Offer { .. } => "offer_state",
+            Self::Examine { .. } => "examine_devices",
+            Self::Resume => "resume_cluster",
+            Self::ReportDevice { .. } => "report_device",
+            Self::DropNewer => "drop_newer",
+            Self::ConfirmPool { .. } => "confirm_pool",
+            Self::ConfirmGroup { .. } => "confirm_group",
+            Self::CheckCut { .. } => "check_cut",
+            Self::Salvage { .. } => "salvage_group",
+        }
+    }
+}

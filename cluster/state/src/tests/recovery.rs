@@ -1,0 +1,209 @@
+//! The recovery of a cluster from the copies of its state, and the return of nodes.
+
+use std::collections::BTreeSet;
+
+use crate::testing::*;
+use crate::*;
+
+/// The ids that a new quorum gives to the nodes 1 to 3.
+const NEW: [NodeId; 3] = [NodeId(101), NodeId(102), NodeId(103)];
+
+fn create(text: &str) -> Action {
+    Action::CreateVolume(volume_in_domain(text, "node"))
+}
+
+fn cluster_with_db() -> State {
+    let mut state = storage_cluster_of(3);
+    perform(&mut state, N1, create("db"));
+    state
+}
+
+fn db(state: &State) -> &Group {
+    &state.groups()[&name("db")]
+}
+
+/// Returns the reinstalled machine of node `former`, with the id `id`.
+fn reinstalled(former: NodeId, id: NodeId) -> NewNode {
+    NewNode { name: new_node(former).name, ..new_node(id) }
+}
+
+/// Returns a recovery that node 1 has begun from `state`.
+fn begin(mut state: State) -> State {
+    state.bootstrap(new_cluster("recovered"), reinstalled(N1, NEW[0]), TIME_MS).unwrap();
+    state.begin_incarnation(NEW[0], 1);
+    state
+}
+
+fn join(state: &mut State, through: NodeId, node: NewNode) -> Result<Effects, ApiError> {
+    let (token, id) = (SecretHash::of(&node.node_id.0.to_le_bytes()), node.node_id);
+    perform(
+        state,
+        through,
+        Action::CreateJoinToken { hash: token, expires_at_ms: TIME_MS + 1000, reusable: false },
+    );
+    let effects = submit(state, through, Action::JoinNode { token, node })?;
+    state.begin_incarnation(id, 1);
+    Ok(effects)
+}
+
+fn step(state: &mut State, node: NodeId, step: RecoveryAction) -> Result<Effects, ApiError> {
+    submit(state, node, Action::Recovery(step))
+}
+
+/// Offers `copy` in two parts.
+fn offer(state: &mut State, node: NodeId, copy: &State) {
+    let text = String::from_utf8(copy.without_plain_secrets().encode()).unwrap();
+    for (offset, text, is_last) in [(0, &text[..100], false), (100, &text[100..], true)] {
+        step(state, node, RecoveryAction::Offer { offset, text: text.into(), is_last }).unwrap();
+    }
+}
+
+fn examine(state: &mut State, node: NodeId, former: NodeId) {
+    let devices = [device_on(former, "/d").id].into();
+    step(state, node, RecoveryAction::Examine { devices, problems: Vec::new() }).unwrap();
+}
+
+#[test]
+fn recovery_waits_for_all_devices_and_the_newest_copy_wins() {
+    let old = cluster_with_db();
+    let mut new = old.clone();
+    perform(&mut new, N1, create("later"));
+    let mut state = begin(State::lost());
+    assert!(step(&mut state, NEW[0], RecoveryAction::Resume).unwrap_err().cause.contains("no copy"));
+    for (former, id, copy) in [(N1, NEW[0], &old), (N2, NEW[1], &new), (N3, NEW[2], &old)] {
+        assert!(state.history().is_recovering());
+        assert!(submit(&mut state, NEW[0], create("early")).unwrap_err().cause.contains("being recovered"));
+        if former != N1 {
+            assert!(
+                state
+                    .recovery_warnings()
+                    .iter()
+                    .any(|it| it.contains(&format!("waiting for node n{former}")))
+            );
+            join(&mut state, NEW[0], reinstalled(former, id)).unwrap();
+        }
+        offer(&mut state, id, copy);
+        examine(&mut state, id, former);
+    }
+    let state = State::decode(&state.encode()).unwrap();
+    assert!(!state.history().is_recovering() && state.history().includes(&new.position()));
+    assert_eq!((&db(&state).replica_nodes[..], state.groups().len()), (&NEW[..], 2));
+    assert_eq!(state.history().cluster(), old.history().cluster());
+    let writer = state.lane_writer(db(&state).id, 0);
+    // The engine takes a lane with an epoch of 2^31 or more for corrupt.
+    assert!((1 << 20..1 << 30).contains(&writer.epoch) && writer.segments_end > 1 << 20, "{writer:?}");
+    assert_eq!(writer.doubt, Some(LaneDoubt::Outdated { min_replicas: 2, lost_replicas: 0 }));
+}
+
+#[test]
+fn copies_of_other_clusters_and_histories_are_not_adopted() {
+    let old = cluster_with_db();
+    let mut foreign = State::default();
+    foreign.bootstrap(new_cluster("foreign"), new_node(N1), TIME_MS).unwrap();
+    let (mut recovered, mut abandoned) = (old.clone(), old.clone());
+    recover_alone(&mut recovered, N1);
+    for text in ["a", "b", "c"] {
+        perform(&mut abandoned, N1, create(text));
+    }
+    let mut state = recovered.clone();
+    state.bootstrap(new_cluster("again"), new_node(N1), TIME_MS).unwrap();
+    for copy in [&foreign, &abandoned, &old] {
+        offer(&mut state, N1, copy);
+        assert_eq!(state.position(), recovered.position());
+    }
+    assert!(!recovered.history().includes(&abandoned.position()), "its devices are ahead");
+    let torn = RecoveryAction::Offer { offset: 0, text: "{".into(), is_last: true };
+    assert_eq!(step(&mut state, N1, torn).unwrap_err().kind, ApiErrorKind::Invalid);
+
+    let mut state = begin(old);
+    offer(&mut state, NEW[0], &recovered);
+    assert_eq!(state.position().history, recovered.position().history);
+}
+
+#[test]
+fn recovered_state_orders_no_deletion_and_lists_what_it_lacked() {
+    let mut state = cluster_with_db();
+    // The lost part of the log may have the results of these.
+    submit(&mut state, N1, create("db/second")).unwrap();
+    submit(&mut state, N2, create("unfinished")).unwrap();
+    for node in [N1, N3] {
+        state.remove_node(node, TIME_MS);
+    }
+    state.end_incarnation(N2);
+    assert_ne!(state.tombstones_of(N2).count(), 0);
+    recover_alone(&mut state, N2);
+    assert_eq!((state.tombstones_of(N2).count(), state.check()), (0, Ok(())));
+    let (lane, volume) = (GroupId(1 << 40), VolumeId(id_of("db/second")));
+    assert!(db(&state).is_unconfirmed && state.history().retains_unlisted(N2, lane));
+
+    step(&mut state, N2, RecoveryAction::ConfirmPool { unlisted: BTreeSet::from([lane]) }).unwrap();
+    assert!(
+        state.history().retains_unlisted(N2, lane) && !state.history().retains_unlisted(N2, db(&state).id)
+    );
+    step(&mut state, N2, RecoveryAction::DropNewer).unwrap();
+    assert!(!state.history().retains_unlisted(N2, lane));
+
+    state.catalog.update_group(&name("db"), |group| group.owner = N2);
+    let unlisted = Unlisted { volumes: [(volume, 1 << 20)].into(), ..Unlisted::default() };
+    let confirm = RecoveryAction::ConfirmGroup { group: db(&state).id, unlisted };
+    step(&mut state, N2, confirm).unwrap();
+    assert!(
+        state.volumes()[&volume].name.as_str().starts_with("db/lost-found-") && !db(&state).is_unconfirmed
+    );
+}
+
+#[test]
+fn reinstalled_node_takes_its_place_once_that_has_no_lease() {
+    let mut state = cluster_with_db();
+    assert!(join(&mut state.clone(), N1, reinstalled(N2, NEW[1])).is_err());
+    state.end_incarnation(N2);
+    let foreign = NewNode { former_cluster: Some(id_of("foreign")), ..reinstalled(N2, NEW[1]) };
+    assert!(join(&mut state.clone(), N1, foreign).is_err());
+    join(&mut state, N1, reinstalled(N2, NEW[1])).unwrap();
+    assert_eq!((&db(&state).replica_nodes[..], state.stale_replicas(db(&state))), (&[N1, NEW[1], N3][..], 0));
+    assert_eq!((state.devices_of(NEW[1]).count(), state.nodes().len()), (1, 3));
+    assert_eq!(state.nodes()[&NEW[1]].id, new_node(N2).id);
+}
+
+#[test]
+fn moved_disk_makes_its_new_node_a_holder() {
+    const N4: NodeId = NodeId(4);
+    let mut state = storage_cluster_of(4);
+    perform(&mut state, N1, create("db"));
+    perform(&mut state, N1, Action::CreateVolume(volume_in_domain("local", "device")));
+    perform(&mut state, N1, Action::AddDevice(device_on(N1, "/e")));
+    let moved =
+        |path: &str| Action::AddDevice(NewDevice { path: format!("/moved{path}"), ..device_on(N1, path) });
+    let places = |state: &State, text: &str| {
+        let group = &state.groups()[&name(text)];
+        (
+            group.owner,
+            group.replica_nodes.clone(),
+            Vec::from_iter(group.holders.iter().map(|it| (it.node, it.index))),
+        )
+    };
+    for (to, owner, primary, holders) in [(N4, N4, N4, vec![]), (N2, N1, N1, vec![(N2, 0)])] {
+        let mut state = state.clone();
+        perform(&mut state, to, moved("/d"));
+        assert_eq!(places(&state, "db"), (N1, vec![N1, N2, N3], vec![(to, 0)]));
+        assert_eq!(places(&state, "local"), (N1, vec![N1], vec![(to, 0)]));
+        perform(&mut state, to, moved("/e"));
+        assert_eq!(places(&state, "db"), (owner, vec![primary, N2, N3], holders));
+        assert_eq!(places(&state, "local"), (to, vec![to], vec![]));
+        assert_eq!((state.devices_of(to).count(), state.stale_replicas(db(&state))), (3, 0));
+    }
+}
+
+#[test]
+fn volume_that_is_deleted_before_its_group_opens_is_not_found_again() {
+    let mut state = storage_cluster_of(1);
+    for text in ["db/a", "db/b"] {
+        perform(&mut state, N1, Action::CreateVolume(log_volume(text)));
+    }
+    recover_alone(&mut state, N1);
+    submit(&mut state, N1, Action::DeleteVolume { volume: volume_name("db/b") }).unwrap();
+    let unlisted = Unlisted { volumes: [(VolumeId(id_of("db/b")), 1 << 20)].into(), ..Unlisted::default() };
+    let confirm = RecoveryAction::ConfirmGroup { group: db(&state).id, unlisted };
+    step(&mut state, N1, confirm).unwrap();
+    assert_eq!((state.volumes().len(), db(&state).is_unconfirmed), (1, false));
+}
