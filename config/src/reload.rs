@@ -55,7 +55,7 @@ fn fixed(old: &Config, new: &Config) -> Vec<Comparison> {
         iscsi.limits.max_sessions_per_host, iscsi.limits.max_logins_per_address,
         iscsi.limits.login_timeout, iscsi.limits.queue_depth, api.listen, api.names, cluster.listen,
         api.certificate_file, api.key_file, cluster.certificate_lifetime,
-        cluster.advertise, cluster.encrypt_data, cluster.max_version, placement.follow_hosts,
+        cluster.advertise, cluster.peers, cluster.encrypt_data, cluster.max_version, placement.follow_hosts,
         placement.follow_after, repair.device_timeout, log.format,
     );
     keys.push(("space.warn_below", old.space.warn_below_percent != new.space.warn_below_percent));

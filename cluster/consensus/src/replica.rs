@@ -50,14 +50,18 @@ pub trait StateMachine: Clone + Send + 'static {
     }
 
     /// Decides a [`Request::Admit`] in log order. On success, `node` becomes a member, and [`Notice::Joined`]
-    /// follows.
+    /// follows. Returns the member that it replaces, if any, which then leaves. That one must have no lease.
     ///
     /// # Errors
     /// The reason to decline. The state must then be unchanged.
-    fn admit(&mut self, node: NodeId, data: &[u8]) -> Result<(), String> {
+    fn admit(&mut self, node: NodeId, data: &[u8]) -> Result<Option<NodeId>, String> {
         let _ = (node, data);
         Err("this cluster admits no nodes".to_owned())
     }
+
+    /// Called when a quorum is rebuilt from this state, before the notices about its former members. Those are not part
+    /// of the former quorum's log.
+    fn leave_quorum(&mut self) {}
 
     /// Returns the version of the rules and the encoding. A node takes a snapshot when it changes, so that a release
     /// which lacks the new version fails to restore it, instead of misreading the log.
@@ -308,10 +312,11 @@ impl<M: StateMachine> Replica<M> {
             Request::Remove(node) => return changed(self.members.mark_leaving(node).map(|()| node)),
             Request::Join(profile) => profile,
             Request::Admit(profile, data) => {
-                if let Ok(node) = self.members.next_id()
-                    && let Err(reason) = self.machine.admit(node, &data)
-                {
-                    return (None, Some(Reply::Declined(reason)));
+                match self.members.next_id().map(|node| self.machine.admit(node, &data)) {
+                    Ok(Err(reason)) => return (None, Some(Reply::Declined(reason))),
+                    // It may have left already. It is not the only voter, because this entry was committed without it.
+                    Ok(Ok(Some(replaced))) => drop(self.members.mark_leaving(replaced)),
+                    Ok(Ok(None)) | Err(_) => {}
                 }
                 profile
             }
@@ -324,6 +329,7 @@ impl<M: StateMachine> Replica<M> {
     pub fn reset(&mut self, survivor: Option<NodeId>, profile: Profile) -> NodeId {
         (self.index, self.term) = (self.index + 1, self.term + 1);
         self.sessions.clear();
+        self.machine.leave_quorum();
         let (node, notices) = self.members.reset(survivor, profile);
         let committed = |notice| Committed { index: self.index, input: Input::Notice(notice) };
         self.machine.apply(&notices.into_iter().map(committed).collect::<Vec<_>>());

@@ -8,6 +8,7 @@ use std::time::Duration;
 use ashlar_consensus::{MEMBERS_MAX, NodeId, Reply, Request};
 use ashlar_env::Env;
 use ashlar_peer::{ClusterCa, Identity, JoinFuture, JoinGrant, JoinRequest, PublicKey, Refusal};
+use futures_lite::future::or;
 
 use crate::driver::Driver;
 use crate::error::Error;
@@ -16,6 +17,9 @@ use crate::records::{
     Admission, Application, CONTACTS_MAX, Contacts, Endorsement, Endorsements, Grant, JoinEvidence, Roster,
     is_connectable,
 };
+
+/// The time within which the lease of a stopped member ends, with a margin for an election.
+const SUCCESSION_TIME: Duration = Duration::from_secs(3);
 
 /// Returns the cluster's authority, if this node can unwrap its key.
 pub type CaSource = Box<dyn Fn() -> Option<ClusterCa>>;
@@ -195,6 +199,11 @@ impl<E: Env, M: Machine> Gate<E, M> {
         if let Some(node) = earlier {
             return Ok((node, ca));
         }
+        // The joiner may be the successor of a process that has just ended.
+        let has_namesake =
+            || self.driver.with_machine(|it| it.has_live_namesake(&admission.application.details));
+        or(self.driver.wait_for(|| (!has_namesake()).then_some(())), self.driver.sleep(SUCCESSION_TIME))
+            .await;
         let request = Request::Admit(admission.application.profile.clone(), admission.encode().into());
         let proposed = async {
             self.driver.check_reserve().await?;

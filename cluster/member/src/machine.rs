@@ -34,17 +34,36 @@ pub trait Machine: StateMachine<Output: 'static> + Default {
     fn token(&self, hash: &[u8; 32], key: &[u8; 32]) -> Option<Token>;
 
     /// Records a node, and binds `token` to its key and id. [`Self::token`] reports it as unused and valid.
-    /// [`Notice::Joined`](crate::Notice::Joined) follows.
+    /// [`Notice::Joined`](crate::Notice::Joined) follows. Returns the member whose place it has taken, if any. That one
+    /// must have no lease, and then leaves.
     ///
     /// # Errors
     /// The reason to give to the joiner, such as a duplicate name. The state must then be unchanged.
-    fn add_node(&mut self, token: &[u8; 32], node: &NewNode) -> Result<(), String>;
+    fn add_node(&mut self, token: &[u8; 32], node: &NewNode) -> Result<Option<NodeId>, String>;
+
+    /// Returns true if a joiner with these `details` could take the place of a member, but for that member's lease.
+    fn has_live_namesake(&self, details: &[u8]) -> bool;
+
+    /// Decides what a node with this state and these `details` does with a join token of another `quorum`.
+    fn succession(&self, quorum: ClusterId, details: &[u8]) -> Succession;
+
+    /// Returns true if the state is that of a recovery which has not ended. Repeating the start then resumes it.
+    fn is_recovering(&self) -> bool;
 
     /// Returns the recorded peer address of a node.
     fn peer_address(&self, node: NodeId) -> Option<SocketAddr>;
 
     /// Returns a command that records a peer address. Any member may propose it.
     fn address_command(&self, node: NodeId, address: SocketAddr, time_ms: u64) -> Bytes;
+}
+
+/// A member's response to a join token of another quorum.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Succession {
+    /// It restarts as usual, because its own quorum has replaced that one.
+    Ignore,
+    /// It asks to join with these [`NewNode::details`], and replaces its store if it is admitted.
+    Join(Vec<u8>),
 }
 
 /// The cluster's certificate authority. `Debug` does not print the key.
@@ -147,7 +166,11 @@ impl<M: Machine> StateMachine for Replicated<M> {
         self.0.can_all_members_decode(command)
     }
 
-    fn admit(&mut self, id: NodeId, data: &[u8]) -> Result<(), String> {
+    fn leave_quorum(&mut self) {
+        self.0.leave_quorum();
+    }
+
+    fn admit(&mut self, id: NodeId, data: &[u8]) -> Result<Option<NodeId>, String> {
         let admission = Admission::decode(data).map_err(|error| error.to_string())?;
         if check_token(&self.0, &admission) != Ok(None) {
             return Err("the token is not valid".to_owned());

@@ -67,7 +67,8 @@ impl<E: Env, M: Machine> Member<E, M> {
         let transport = ashlar_peer::Config { routes: Routes::default(), ..config.transport };
         let port = Rc::new(DataPort::new(identity, transport));
         let gate = Gate::new(&driver, port.identity(), config.certificate_lifetime, evidence);
-        let peers = listener.map(|listener| Peers::start(&driver, &gate, &port, listener, contacts));
+        let peers =
+            listener.map(|listener| Peers::start(&driver, &gate, &port, listener, contacts, config.seeds));
         let halted = async { Err(StartError::Halted(driver.halted().await)) };
         let has_state = driver.wait_for(|| (driver.status().applied_index > 0).then_some(Ok(())));
         let timeout = async {

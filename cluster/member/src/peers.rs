@@ -7,6 +7,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ashlar_consensus::{MEMBERS_MAX, NodeId, ReceiveError, Transmit};
@@ -43,6 +44,21 @@ const PROCESS_TIMEOUT: Duration = Duration::from_millis(750);
 const DUPLICATE_AFTER: Duration = Duration::from_secs(3);
 /// The longest delay between attempts to record a changed address.
 const ANNOUNCE_DELAY_MAX: Duration = Duration::from_secs(32);
+
+/// Addresses at which members may be found. Clones share them, so that another thread can resolve names.
+#[derive(Clone, Debug, Default)]
+pub struct Seeds(Arc<Mutex<Vec<SocketAddr>>>);
+
+impl Seeds {
+    /// Replaces the addresses. At most one per possible member is retained.
+    pub fn set(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
+        *self.0.lock().expect("no panic while held") = addresses.into_iter().take(MEMBERS_MAX).collect();
+    }
+
+    fn get(&self) -> Vec<SocketAddr> {
+        self.0.lock().expect("no panic while held").clone()
+    }
+}
 
 /// A request of [`Member::call`](crate::Member::call). Dropping it fails the call.
 #[derive(Debug)]
@@ -107,6 +123,7 @@ pub(crate) struct Peers<E, M: Machine> {
     version_max: u16,
     process: Process,
     contacts: BTreeMap<NodeId, SocketAddr>,
+    seeds: Seeds,
     peers: RefCell<BTreeMap<NodeId, Peer<E>>>,
 }
 
@@ -118,6 +135,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
         port: &DataPort<E>,
         (listener, address): (E::Listener, SocketAddr),
         contacts: Contacts,
+        seeds: Seeds,
     ) -> Rc<Self> {
         let env = driver.env();
         let service = |id| Service { id, window_bytes: WINDOW_BYTES, encryption: Encryption::Required };
@@ -133,6 +151,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
             version_max: *port.transport().versions.end(),
             process: Process { nonce: env.random_u64(), address },
             contacts: contacts.0.into_iter().collect(),
+            seeds,
             peers: RefCell::default(),
         });
         let (task, hand_over) = (Rc::clone(&this), port.hand_over());
@@ -201,6 +220,15 @@ impl<E: Env, M: Machine> Peers<E, M> {
         let recorded = recorded.or_else(|| self.contacts.get(&node).copied());
         let stated = process.map(|(process, _)| process.address).filter(|stated| Some(*stated) != recorded);
         stated.into_iter().chain(recorded).collect()
+    }
+
+    /// Returns the seeds at which no node is known to be.
+    fn unclaimed_seeds(&self) -> Vec<SocketAddr> {
+        let (peers, now, mut seeds) = (self.peers.borrow(), self.driver.env().now(), self.seeds.get());
+        let is_claimed =
+            |seed| peers.values().any(|it| it.live_process(now).is_some_and(|it| it.address == seed));
+        seeds.retain(|seed| *seed != self.address() && !is_claimed(*seed));
+        seeds
     }
 
     fn is_removed(&self, node: NodeId) -> bool {
@@ -320,8 +348,14 @@ impl<E: Env, M: Machine> Peers<E, M> {
 
     async fn probe(&self, node: NodeId) {
         let (args, deadline) = (self.process.encode(), self.driver.env().now().plus(SEND_TIMEOUT));
+        let mut seeds = self.unclaimed_seeds();
         let call = self.with_peer(node, |peer| {
-            let addresses = self.addresses(node, peer.process);
+            let mut addresses = self.addresses(node, peer.process);
+            // The handshake shows which node is at a seed.
+            if peer.live_process(self.driver.env().now()).is_none() {
+                seeds.retain(|seed| !addresses.contains(seed));
+                addresses.append(&mut seeds);
+            }
             if addresses != peer.addresses {
                 peer.raft.set_addresses(&addresses);
                 peer.calls.set_addresses(&addresses);

@@ -19,7 +19,8 @@ use futures_lite::future::or;
 
 use crate::error::{Halt, StartError, corrupt, undecodable};
 use crate::executor::{self, Executor};
-use crate::machine::{Authority, Machine, NewNode, Replicated, certificate_expiry_ms, peer_id};
+use crate::machine::{Authority, Machine, NewNode, Replicated, Succession, certificate_expiry_ms, peer_id};
+use crate::peers::Seeds;
 use crate::records::{
     Application, Contacts, DETAILS_BYTES_MAX, Grant, JoinEvidence, Local, Roster, is_connectable,
 };
@@ -34,6 +35,8 @@ pub struct Config {
     pub listen: Option<SocketAddr>,
     /// The address that peers connect to. Default: the bound address, which must then be a specific one.
     pub advertise: Option<SocketAddr>,
+    /// Further addresses to try for members that do not answer at their recorded ones.
+    pub seeds: Seeds,
     /// The failure domain and the eligibility as a voter with which the node joins. A bootstrap node is eligible.
     pub profile: Profile,
     /// Becomes [`NewNode::details`]. At most [`DETAILS_BYTES_MAX`].
@@ -53,6 +56,7 @@ impl Default for Config {
         Self {
             listen: None,
             advertise: None,
+            seeds: Seeds::default(),
             profile: Profile { domain: String::new(), eligible: true },
             details: Vec::new(),
             join_timeout: Duration::from_secs(30),
@@ -72,13 +76,16 @@ impl Default for Config {
 pub enum Start<M> {
     /// Creates a cluster of one with this state.
     Create(M),
-    /// Joins the cluster of this token, or resumes an unfinished join.
+    /// Like `Create`, but refuses a store that belongs to a member, unless that [is recovering](Machine::is_recovering).
+    Recover(M),
+    /// Joins the cluster of this token, or resumes an unfinished join. See [`Machine::succession`] for a member of
+    /// another quorum.
     Join(JoinToken),
     /// Makes this node the only member of a cluster with a new id and authority, after the loss of a quorum.
     /// **Stop all other former members first**, because their leases cannot be revoked.
     Rebuild,
     /// Creates a cluster of one new node in an empty store, from [`Member::backup`](crate::Member::backup).
-    /// **Stop all former members first.**
+    /// **Stop all former members first.** Treats the store of a member like `Recover`.
     Restore(Bytes),
 }
 
@@ -167,19 +174,34 @@ impl<E: Env> Setup<'_, E> {
             None => PrivateKey::generate(self.env),
         };
         match (start, local) {
-            (Start::Join(token), _) if cluster.is_none() => self.join(&token, &key).await,
-            (Start::Join(token), _) if cluster != Some(token.cluster()) => Err(StartError::invalid(
-                "this node belongs to another cluster than the join token; start it without the token, or join \
-                 with an empty data directory",
-            )),
+            (Start::Join(token), _) if cluster.is_none() => {
+                // The cluster binds the token to this key, so only this key can retry.
+                self.require_address()?;
+                self.store.commit(Local::new(*key.secret_bytes(), None)).await?;
+                self.join(&token, &key, self.config.details.clone()).await
+            }
+            (Start::Join(token), Some(local)) if cluster != Some(token.cluster()) => {
+                let machine = read_machine::<M>(&self.store)?.map(|(_, machine)| machine);
+                let (quorum, details) = (ClusterId(token.cluster().0), &self.config.details);
+                match machine
+                    .map_or_else(|| Succession::Join(details.clone()), |it| it.succession(quorum, details))
+                {
+                    Succession::Ignore => Ok(local),
+                    Succession::Join(details) => self.join(&token, &key, details).await,
+                }
+            }
             (_, Some(_)) if cluster.is_none() => Err(StartError::invalid(
                 "this node has not finished joining a cluster; start it with a join token, or with an empty data \
                  directory",
             )),
             (Start::Create(_) | Start::Join(_), Some(local)) => Ok(local),
-            (Start::Restore(_), Some(_)) => {
-                Err(StartError::invalid("a restore needs an empty data directory"))
-            }
+            (Start::Recover(_) | Start::Restore(_), Some(local)) => match read_machine::<M>(&self.store)? {
+                Some((_, machine)) if machine.is_recovering() => Ok(local),
+                _ => Err(StartError::invalid(
+                    "this node has a control state, so nothing was changed. If a recovery has completed, start the node \
+                     without this option; for another, move its data directory away",
+                )),
+            },
             (Start::Rebuild, None) => {
                 Err(StartError::invalid("this node has no control state to rebuild from"))
             }
@@ -202,7 +224,9 @@ impl<E: Env> Setup<'_, E> {
         };
         let (store, domain) = (&mut self.store, &config.profile.domain);
         let node = match start {
-            Start::Create(machine) => bootstrap(store, cluster, domain, Replicated(machine), found)?,
+            Start::Create(machine) | Start::Recover(machine) => {
+                bootstrap(store, cluster, domain, Replicated(machine), found)?
+            }
             Start::Rebuild => rebuild_from_survivor(store, cluster, found)?,
             Start::Restore(backup) => {
                 rebuild_from_backup(store, cluster, domain, &backup, found).map_err(|error| match error {
@@ -218,20 +242,28 @@ impl<E: Env> Setup<'_, E> {
         self.store.commit(Local::new(*key.secret_bytes(), credentials)).await
     }
 
-    async fn join(&mut self, token: &JoinToken, key: &PrivateKey) -> Result<Local, StartError> {
-        let address =
-            self.address.ok_or_else(|| StartError::invalid("a node needs a cluster address to join"))?;
-        // The cluster binds the token to this key, so only this key can retry.
+    fn require_address(&self) -> Result<SocketAddr, StartError> {
+        self.address.ok_or_else(|| StartError::invalid("a node needs a cluster address to join"))
+    }
+
+    /// Changes the store only once the node is admitted, and then replaces all of it.
+    async fn join(
+        &mut self,
+        token: &JoinToken,
+        key: &PrivateKey,
+        details: Vec<u8>,
+    ) -> Result<Local, StartError> {
         let local = Local::new(*key.secret_bytes(), None);
-        let local = self.store.commit(local).await?;
-        let Config { profile, details, .. } = self.config;
-        let application = Application { address, profile: profile.clone(), details: details.clone() };
+        let application =
+            Application { address: self.require_address()?, profile: self.config.profile.clone(), details };
         let Joined { identity, details } =
             self.redeem(token, key, &application.encode()).await.map_err(StartError::Join)?;
         let credentials = identity.credentials().clone();
         let malformed = StartError::Join(ConnectionError::Protocol("malformed answer to a join"));
         let (node, Grant { contacts, endorsements }) =
             NodeId::new(credentials.node.0).zip(Grant::decode(&details).ok()).ok_or(malformed)?;
+        self.store.write(&[Change::Delete((0, 0, 0), (u8::MAX, u64::MAX, u64::MAX))])?;
+        self.store.sync()?;
         prepare_join(&mut self.store, ClusterId(credentials.cluster.0), node)?;
         let keys =
             token.keys().iter().filter_map(|(node, key)| Some((NodeId::new(node.0)?, key.0))).collect();

@@ -292,7 +292,7 @@ pub struct Api {
 }
 
 /// `[cluster]`
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Cluster {
     /// `listen`: the address for connections from other nodes. With `None`, the node opens no such port.
@@ -302,6 +302,9 @@ pub struct Cluster {
     /// wildcard address.
     #[serde(deserialize_with = "value::peer_address::<_, CLUSTER_PORT>")]
     pub advertise: Option<SocketAddr>,
+    /// `peers`: where to look for nodes that do not answer at their recorded addresses, each as `HOST:PORT`.
+    #[serde(deserialize_with = "value::hosts::<_, CLUSTER_PORT>")]
+    pub peers: Vec<String>,
     /// `encrypt_data`: whether volume data is encrypted between nodes. It is sent in the clear only between two
     /// nodes that both disable this.
     pub encrypt_data: bool,
@@ -318,6 +321,7 @@ impl Default for Cluster {
         Self {
             listen: None,
             advertise: None,
+            peers: Vec::new(),
             encrypt_data: true,
             max_version: None,
             certificate_lifetime: Duration::from_secs(90 * 86_400),

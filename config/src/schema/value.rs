@@ -415,6 +415,24 @@ pub(crate) fn peer_address<'de, D: Deserializer<'de>, const PORT: u16>(
     text(value, "an address", &|text| parse_advertised(text, PORT, "other nodes").map(Some))
 }
 
+/// Reads a list of DNS names or addresses, and returns each as `HOST:PORT`.
+pub(crate) fn hosts<'de, D: Deserializer<'de>, const PORT: u16>(value: D) -> Result<Vec<String>, D::Error> {
+    let parse = |text: String| {
+        if let Some(address) = text.parse().ok().or_else(|| Some(SocketAddr::new(text.parse().ok()?, PORT))) {
+            return Ok(SocketAddr::to_string(&address));
+        }
+        let (name, port) =
+            text.split_once(':').map_or((&*text, Some(PORT)), |(name, port)| (name, port.parse().ok()));
+        let is_name =
+            !name.is_empty() && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it));
+        let port = port.filter(|port| is_name && *port != 0);
+        port.map(|port| format!("{name}:{port}")).ok_or_else(|| {
+            D::Error::custom(format!("{text:?} is neither a DNS name nor an address, with an optional port"))
+        })
+    };
+    Vec::<String>::deserialize(value)?.into_iter().map(parse).collect()
+}
+
 /// Reads a list of addresses with ports.
 pub(crate) fn addresses<'de, D: Deserializer<'de>, const PORT: u16>(
     value: D,

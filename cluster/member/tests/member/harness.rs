@@ -143,6 +143,9 @@ impl StateMachine for Ledger {
     }
 }
 
+/// The details with which a member of another quorum applies.
+const FORMER_MEMBER: &[u8] = b"former member";
+
 impl Machine for Ledger {
     fn bootstrap(&mut self, authority: Authority, bootstrap_node: &NewNode) {
         self.authority = Some(authority);
@@ -166,13 +169,28 @@ impl Machine for Ledger {
         self.tokens.get(hash).copied()
     }
 
-    fn add_node(&mut self, token: &[u8; 32], node: &NewNode) -> Result<(), String> {
+    fn add_node(&mut self, token: &[u8; 32], node: &NewNode) -> Result<Option<NodeId>, String> {
+        if node.details == FORMER_MEMBER {
+            return Err("it has the state of another quorum".to_owned());
+        }
         if self.names.values().any(|name| *name == node.details) {
             return Err("the name is taken".to_owned());
         }
         self.tokens.get_mut(token).unwrap().used_by = Some((node.key, node.id));
         self.record(node);
-        Ok(())
+        Ok(None)
+    }
+
+    fn has_live_namesake(&self, _: &[u8]) -> bool {
+        false
+    }
+
+    fn succession(&self, _: ashlar_member::ClusterId, _: &[u8]) -> ashlar_member::Succession {
+        ashlar_member::Succession::Join(FORMER_MEMBER.to_vec())
+    }
+
+    fn is_recovering(&self) -> bool {
+        false
     }
 
     fn peer_address(&self, node: NodeId) -> Option<SocketAddr> {

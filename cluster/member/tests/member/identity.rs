@@ -128,7 +128,7 @@ fn after_a_rebuild_former_members_can_only_join_as_new_nodes() {
         assert!(former.member().reachability(survivor.id()).unwrap_err().contains("not the expected node"));
         former.crash(Crash::Process);
         let token = survivor.token().await;
-        assert!(matches!(former.start(Start::Join(token.clone())).await, Err(StartError::Invalid(_))));
+        assert!(matches!(former.start(Start::Join(token.clone())).await, Err(StartError::Join(_))));
         former.disk = Default::default();
         assert!(matches!(former.start(Start::Join(old_token)).await, Err(StartError::Join(_))));
         former.start(Start::Join(token)).await.unwrap();

@@ -91,7 +91,9 @@ fn a_foreign_cluster_is_refused() {
         let ([bootstrap_node], [foreign]) = (world.cluster().await, world.cluster().await);
         let token = bootstrap_node.token().await;
         foreign.crash(Crash::Process);
-        assert!(matches!(foreign.start(Start::Join(token.clone())).await, Err(StartError::Invalid(_))));
+        assert!(matches!(foreign.start(Start::Join(token.clone())).await, Err(StartError::Join(_))));
+        foreign.create().await.unwrap();
+        assert_eq!(foreign.append(1).await, Ok(1), "a refusal leaves its store intact");
 
         // A wiped directory creates another cluster at the token's address.
         bootstrap_node.crash(Crash::Process);
