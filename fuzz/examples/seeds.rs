@@ -107,6 +107,10 @@ fn requests() -> Seeds {
     one("device", 14, json!({ "path": "/dev/nvme1n1", "size_bytes": 1_u64 << 40, "force": false }));
     one("token", 16, json!({ "name": "grafana", "role": "viewer" }));
     seeds.push(("token-secret".into(), format!("\x11ashlar_{}", "0a".repeat(32)).into_bytes()));
+    let snapshot = ashlar_control::state_copy::snapshot(&State::default(), 0).bytes;
+    seeds.push(("state-copy".into(), [&[18], &snapshot[..]].concat()));
+    let began = [&[4][..], &1_u64.to_le_bytes(), &7_u64.to_le_bytes()].concat();
+    seeds.push(("state-changes".into(), [&[18], &snapshot[..48], &began[..]].concat()));
     seeds.push(("snapshot-names".into(), b"\x0fvm42@a\nvm42@a/boot\nvm42/boot@a\n@\nvm42@a@b".to_vec()));
     let log = |number: u8, text: &str| {
         Action::CreateVolume(NewVolume {

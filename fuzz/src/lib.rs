@@ -7,6 +7,7 @@ use ashlar_api::{
     RestoreSnapshotRequest, TokenSecret, UpdateGroupRequest, UpdateTargetRequest, UpdateVolumeRequest,
 };
 use ashlar_config::{Bytes, Config, duration};
+use ashlar_control::state_copy;
 use ashlar_env::reservation::{HostId, ReservationAction, ReservationType};
 use ashlar_state::{Command, NodeId, Proposal, SnapshotName, SnapshotVolumeName, State};
 use ashlar_volume::Reservations;
@@ -91,7 +92,7 @@ pub fn api_request(data: &[u8]) {
     // The requests and replies between nodes are JSON too, and have no type byte.
     ashlar_control::service::decode_peer_message(data);
     let Some((&which, body)) = data.split_first() else { return };
-    match which % 18 {
+    match which % 19 {
         0 => round_trip::<CreateVolumeRequest>(body),
         1 => round_trip::<UpdateVolumeRequest>(body),
         2 => round_trip::<CreateTargetRequest>(body),
@@ -113,10 +114,21 @@ pub fn api_request(data: &[u8]) {
         14 => round_trip::<AddDeviceRequest>(body),
         15 => snapshot_names(body),
         16 => round_trip::<CreateTokenRequest>(body),
+        18 => state_copy(body),
         _ => {
             if let Ok(token) = TokenSecret::parse(body) {
                 assert!(token.expose().as_bytes().eq_ignore_ascii_case(body));
             }
+        }
+    }
+}
+
+/// Decodes `payload` as the first of a device's copy of the state, and as the changes after a valid one.
+fn state_copy(payload: &[u8]) {
+    let first = state_copy::snapshot(&State::default(), 0).bytes.to_vec();
+    for payloads in [vec![payload.to_vec()], vec![first, payload.to_vec()]] {
+        if let Ok(state) = state_copy::decode(&payloads) {
+            assert_eq!(state_copy::position_of(&payloads), Some(state.position()));
         }
     }
 }

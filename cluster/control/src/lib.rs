@@ -8,4 +8,5 @@
 mod machine;
 pub mod metrics;
 pub mod service;
+pub mod state_copy;
 pub mod store;

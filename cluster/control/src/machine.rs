@@ -7,11 +7,22 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use ashlar_member::{Authority, Bytes, ClusterId, Committed, Input, Machine, Notice, StateMachine, Token};
-use ashlar_state::{
-    Action, ApiError, CLUSTER_VERSIONS, Change, Cluster, Effects, Event, KeyRing, Name, NewNode, NodeChange,
-    NodeId, NodeProfile, NodeRole, Placement, Proposal, PublicKey, SecretHash, SecretKey, State,
+use ashlar_member::{
+    Authority, Bytes, ClusterId, Committed, Input, Machine, Notice, StateMachine, Succession, Token,
 };
+use ashlar_state::{
+    Action, ApiError, CLUSTER_VERSIONS, Change, Cluster, Effects, Event, KeyAction, KeyRing, Name, NewNode,
+    NodeChange, NodeId, NodeProfile, NodeRole, Placement, Proposal, PublicKey, SecretHash, SecretKey, State,
+};
+
+/// A change of the state, as its copies on the devices record it.
+#[derive(Clone, Debug)]
+pub(crate) enum Step {
+    /// An input that has the same effect on a copy. It `is_urgent` unless a recovery can do without it.
+    Input { input: Input, is_urgent: bool },
+    /// A change that needs a new snapshot: it has a plain secret, or has destroyed a key.
+    Break,
+}
 
 /// The effect of one log entry.
 #[derive(Debug, Clone)]
@@ -32,6 +43,15 @@ pub(crate) struct NodeDetails {
     pub id: Uuid,
     pub name: Name,
     pub roles: BTreeSet<NodeRole>,
+    /// See [`NewNode::former_cluster`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_cluster: Option<Uuid>,
+}
+
+impl NodeDetails {
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("the details have no fallible values")
+    }
 }
 
 /// The state, and the transitions that the control task has not collected yet.
@@ -40,13 +60,15 @@ pub(crate) struct ControlMachine {
     state: State,
     /// `None` until the first [`ControlMachine::collect`], so that replaying the log retains nothing.
     transitions: Option<Vec<Transition>>,
+    /// These changes, for the copies on the devices. Empty while `transitions` is `None`.
+    steps: Vec<Step>,
     /// The master keys of a bootstrap node.
     keys: KeyRing,
 }
 
 impl ControlMachine {
     pub fn new(state: State) -> Self {
-        Self { state, transitions: None, keys: KeyRing::default() }
+        Self { state, transitions: None, steps: Vec::new(), keys: KeyRing::default() }
     }
 
     /// Returns the machine of a new cluster, whose secrets `keys` wrap from the start.
@@ -61,10 +83,32 @@ impl ControlMachine {
         (self.state.clone(), self.transitions.replace(Vec::new()))
     }
 
-    fn propose(&mut self, proposer: NodeId, proposal: &Proposal) -> Result<Transition, ApiError> {
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// Returns the steps since the previous call.
+    pub fn take_steps(&mut self) -> Vec<Step> {
+        std::mem::take(&mut self.steps)
+    }
+
+    /// Applies a `proposal`, whose encoded form is `data`.
+    fn propose(
+        &mut self,
+        proposer: NodeId,
+        proposal: &Proposal,
+        data: &Bytes,
+    ) -> Result<Transition, ApiError> {
         let before = self.state.clone();
         let effects = self.state.apply_proposal(proposer, proposal)?;
         self.state.audit(&before, Some((proposer, proposal)), &effects.events);
+        if self.transitions.is_some() && !effects.events.is_empty() {
+            let input = Input::Command { proposer: member_id(proposer), data: data.clone() };
+            self.steps.push(match is_replayable(&before, &self.state, proposal) {
+                true => Step::Input { input, is_urgent: effects.events.iter().any(is_urgent) },
+                false => Step::Break,
+            });
+        }
         Ok(self.record(Some(proposer), effects))
     }
 
@@ -90,13 +134,18 @@ impl ControlMachine {
 impl StateMachine for ControlMachine {
     type Output = Result<Transition, ApiError>;
 
+    fn leave_quorum(&mut self) {
+        self.state.begin_recovery();
+    }
+
     fn apply(&mut self, batch: &[Committed]) -> Vec<Self::Output> {
         let mut outputs = Vec::with_capacity(batch.len());
         for committed in batch {
+            let revision = self.state.history().revision();
             match &committed.input {
                 Input::Command { proposer, data } => {
                     let proposal = Proposal::decode(data).expect("the command has passed `check_command`");
-                    outputs.push(self.propose(node_id(*proposer), &proposal));
+                    outputs.push(self.propose(node_id(*proposer), &proposal, data));
                 }
                 Input::Notice(Notice::Removed(node)) => {
                     // A notice has no timestamp, so the node's operations end at the latest known time.
@@ -113,6 +162,10 @@ impl StateMachine for ControlMachine {
                     self.apply_notice(|state| state.end_incarnation(node_id(incarnation.node)));
                 }
                 Input::Notice(Notice::Joined(_)) => {}
+            }
+            if self.transitions.is_some() && matches!(committed.input, Input::Notice(_)) {
+                let is_urgent = self.state.history().revision() != revision;
+                self.steps.push(Step::Input { input: committed.input.clone(), is_urgent });
             }
         }
         outputs
@@ -186,14 +239,41 @@ impl Machine for ControlMachine {
         Some(Token { expires_at_ms: token.expires_at_ms, used_by })
     }
 
-    fn add_node(&mut self, token: &[u8; 32], node: &ashlar_member::NewNode) -> Result<(), String> {
-        let action = Action::JoinNode { token: SecretHash(*token), node: new_node(node)? };
+    fn add_node(
+        &mut self,
+        token: &[u8; 32],
+        node: &ashlar_member::NewNode,
+    ) -> Result<Option<ashlar_member::NodeId>, String> {
+        let new = new_node(node)?;
+        let replaced =
+            self.state.find_node(&new.name).ok().filter(|it| !it.removed).map(|it| member_id(it.node_id));
+        let action = Action::JoinNode { token: SecretHash(*token), node: new };
         let change = Change::submit(&self.state, action, Placement::default());
-        let joined = self.propose(node_id(node.id), &Proposal { time_ms: node.time_ms, actor: None, change });
-        joined.map(drop).map_err(|error| match error.hint.as_str() {
+        let proposal = Proposal { time_ms: node.time_ms, actor: None, change };
+        let joined = self.propose(node_id(node.id), &proposal, &proposal.encode().into());
+        joined.map(|_| replaced).map_err(|error| match error.hint.as_str() {
             "" => error.cause,
             hint => format!("{}; {hint}", error.cause),
         })
+    }
+
+    fn has_live_namesake(&self, details: &[u8]) -> bool {
+        let details = serde_json::from_slice::<NodeDetails>(details).ok();
+        let namesake = details.and_then(|details| self.state.find_node(&details.name).ok());
+        namesake.is_some_and(|node| self.state.incarnation_of(node.node_id).is_some())
+    }
+
+    fn succession(&self, quorum: ClusterId, details: &[u8]) -> Succession {
+        if self.state.history().is_ancestor(Uuid::from_u128(quorum.0)) {
+            return Succession::Ignore;
+        }
+        let details: NodeDetails =
+            serde_json::from_slice(details).expect("this process has encoded the details");
+        Succession::Join(NodeDetails { former_cluster: self.state.history().cluster(), ..details }.encode())
+    }
+
+    fn is_recovering(&self) -> bool {
+        self.state.history().is_recovering()
     }
 
     fn peer_address(&self, node: ashlar_member::NodeId) -> Option<SocketAddr> {
@@ -209,11 +289,43 @@ impl Machine for ControlMachine {
     }
 }
 
+/// Returns true if a copy of the state `before` may be extended by `proposal`, and then equals the state `after`.
+fn is_replayable(before: &State, after: &State, proposal: &Proposal) -> bool {
+    let is_independent = |action: &Action| {
+        !matches!(action, Action::MasterKey(KeyAction::Rewrap(_))) && !action.wrapping_keys().contains(&None)
+    };
+    let is_independent = match &proposal.change {
+        Change::Submit { action, .. } | Change::Finish { result: Ok(action), .. } => is_independent(action),
+        _ => true,
+    };
+    is_independent
+        && !before.history().is_recovering()
+        && before.master_keys().purges() == after.master_keys().purges()
+}
+
+/// Returns false for the frequent events that a recovery derives from the devices, or can do without.
+fn is_urgent(event: &Event) -> bool {
+    !matches!(
+        event,
+        Event::LaneUpdated { .. }
+            | Event::UsageReported { .. }
+            | Event::OperationChanged { .. }
+            | Event::Logged
+    )
+}
+
 fn new_node(node: &ashlar_member::NewNode) -> Result<NewNode, String> {
-    let NodeDetails { id, name, roles } = serde_json::from_slice(&node.details)
+    let NodeDetails { id, name, roles, former_cluster } = serde_json::from_slice(&node.details)
         .map_err(|error| format!("the description of the node cannot be parsed: {error}"))?;
     let profile = NodeProfile { peer_address: node.address, roles, ..NodeProfile::default() };
-    Ok(NewNode { node_id: node_id(node.id), id, name, public_key: PublicKey(node.key), profile })
+    Ok(NewNode {
+        node_id: node_id(node.id),
+        id,
+        name,
+        public_key: PublicKey(node.key),
+        profile,
+        former_cluster,
+    })
 }
 
 /// Converts the id of a Raft member to the id of its node.

@@ -4,8 +4,8 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use super::Live;
 use super::replica::Replica;
-use super::{DataPlane, Live};
 use ashlar_api::{DedupDomainView, Phase, SpaceView};
 use ashlar_env::Env;
 use ashlar_state::{Action, Group, Name, State, VolumeId};
@@ -15,10 +15,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(16);
 
 /// Creates, strengthens and deletes block stores while this node is the leader.
-pub(super) async fn maintain_block_stores<E: Env>(
-    replica: &Replica<E>,
-    data_plane: &dyn DataPlane,
-) -> Infallible {
+pub(super) async fn maintain_block_stores<E: Env>(replica: &Replica<E>) -> Infallible {
     let (handle, env) = (replica.handle(), replica.env());
     let new_id = || {
         let bytes = (u128::from(env.random_u64()) << 64 | u128::from(env.random_u64())).to_le_bytes();
@@ -39,7 +36,7 @@ pub(super) async fn maintain_block_stores<E: Env>(
         }
         let is_leader = replica.member().status().leader == Some(replica.member().id());
         let mut has_failed = false;
-        if is_leader && handle.phase() == Phase::Ready && !data_plane.storage().is_rolled_back() {
+        if is_leader && handle.phase() == Phase::Ready {
             for (action, node) in changes {
                 has_failed |= !submit(replica, action, node).await;
             }

@@ -1,9 +1,11 @@
 //! Requests about a device that depend on whether it is missing, which only its node knows.
 
+use std::sync::Arc;
+
 use uuid::Uuid;
 
-use super::{ControlHandle, DiskContents, Storage};
-use ashlar_state::{Action, ApiError, DeviceState, DiskIdentity, NewDevice};
+use super::{ControlHandle, DiskContents, Scope, Storage};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Device, DeviceState, DiskIdentity, NewDevice, State};
 
 /// Marks `device` as failed if it is missing, and returns it in that case.
 pub(super) async fn fail_if_missing(
@@ -29,10 +31,15 @@ pub(super) async fn add(
     let is_missing =
         |id: &Uuid| faults.contains_key(id) && state.devices().get(id).is_some_and(|it| it.is_open());
     let mut known = state.device_at(&path).filter(|device| device.is_open());
-    let contents = match faults.keys().any(is_missing) {
+    let contents = match faults.keys().any(is_missing) || (known.is_none() && state.nodes().len() > 1) {
         true => storage.inspect(&path).await,
         false => DiskContents::Unknown,
     };
+    let foreign = |id| state.devices().get(id).filter(|it| it.is_open() && it.node != state.local_node());
+    let moved = if let DiskContents::Device { device, .. } = &contents { foreign(device) } else { None };
+    if let Some(device) = moved {
+        check_unused(control, &state, device, &path).await?;
+    }
     match contents {
         DiskContents::Device { device, path, identity } if is_missing(&device) => {
             let locate = Action::LocateDisk { disk: device, path: path.clone(), identity: Some(identity) };
@@ -57,9 +64,29 @@ pub(super) async fn add(
     let (id, action) = match unused {
         Some(device) => (device.id, Action::ReopenDevice { device: device.id, clear_failure: true }),
         None => {
-            let (id, identity) = (new_id, DiskIdentity::default());
+            let (id, identity) = (moved.map_or(new_id, |device| device.id), DiskIdentity::default());
             (id, Action::AddDevice(NewDevice { id, path, size_bytes, force, identity }))
         }
     };
     control.submit(action).await.map(|_| id)
+}
+
+/// Checks that the node of `device` is not using it. Otherwise the disk at `path` is a copy, which may be outdated.
+async fn check_unused(
+    control: &ControlHandle,
+    state: &Arc<State>,
+    device: &Device,
+    path: &str,
+) -> Result<(), ApiError> {
+    if state.incarnation_of(device.node).is_none()
+        || control.live(state, Scope::Summary).await.storage.faults.contains_key(&device.id)
+    {
+        return Ok(());
+    }
+    let node = state.node_name(device.node);
+    let cause =
+        format!("it is device {} of node {node}, or a copy of it, and that node has not lost it", device.id);
+    Err(ApiError::new(ApiErrorKind::InUse, format!("add device {path}"), cause).hint(format!(
+        "to move the disk with its data, stop node {node}, or wait until it reports the device as missing"
+    )))
 }

@@ -14,6 +14,8 @@ use super::submit::SaveKey;
 use super::{
     CheckedGroup, ControlMetrics, Diff, DiffQuery, HealingConfig, JoinToken, Live, Scope, SnapshotSpace,
 };
+use crate::machine::Step;
+use crate::state_copy::{Journal, Payload};
 use ashlar_api::Phase;
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Event, GroupId, KeyRing, LaneUpdate, LogAction, MoveCause, Name, NodeId,
@@ -115,6 +117,7 @@ pub(super) enum Query {
         force: bool,
         reply: Reply<Result<(), ApiError>>,
     },
+    StateSnapshot(Reply<Option<Payload>>),
     Backup(Reply<Result<Vec<u8>, ApiError>>),
     JoinToken {
         control: ControlHandle,
@@ -148,6 +151,8 @@ impl Drop for Queues {
 
 struct Published {
     state: Arc<State>,
+    /// The changes that have led to `state`.
+    journal: Journal,
     phase: Phase,
     healing: HealingConfig,
     /// Whether the cluster has no other member.
@@ -185,6 +190,7 @@ impl ControlHandle {
         let (to_queries, queries) = async_channel::bounded(QUEUE_MAX);
         let published = Published {
             state: Arc::default(),
+            journal: Journal::default(),
             phase: Phase::Starting,
             healing,
             is_alone: false,
@@ -372,6 +378,51 @@ impl ControlHandle {
         self.published().state.clone()
     }
 
+    /// Returns the first payload for a [copy](crate::state_copy) of the latest state, or `None` if the control task has
+    /// stopped.
+    pub async fn state_snapshot(&self) -> Option<Payload> {
+        self.query(Query::StateSnapshot).await.ok()?
+    }
+
+    /// Returns the payload that continues a copy from `cursor` to the latest state, or `None` if that takes a snapshot.
+    pub fn state_changes(&self, cursor: u64) -> Option<Payload> {
+        let published = self.published();
+        published.journal.since(cursor, published.state.position())
+    }
+
+    /// Returns the cursor from which a copy has every change so far that a recovery needs.
+    pub fn urgent_cursor(&self) -> u64 {
+        self.published().journal.cursors().1
+    }
+
+    /// Waits until the state has changed since `cursor`: in any way, or `urgently` in one that a recovery needs.
+    pub async fn state_changed(&self, cursor: u64, urgently: bool) {
+        let has_changed = || {
+            let (any, urgent) = self.published().journal.cursors();
+            (if urgently { urgent } else { any } > cursor).then_some(())
+        };
+        self.wait_for(has_changed).await;
+    }
+
+    /// Waits until a device of `node` has a copy of the state with this `revision`, or until none can get one. Returns
+    /// false in the latter case.
+    ///
+    /// # Errors
+    /// If the node is unreachable, or does not answer within 2 s.
+    pub async fn await_recorded(&self, node: NodeId, revision: u64) -> Result<bool, Reason> {
+        let (control, request) = (self.clone(), Request::Record { revision });
+        match self.query(|reply| Query::Ask { control, node, request, reply }).await?? {
+            Response::Recorded(is_recorded) => Ok(is_recorded),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    /// Returns the latest state with its cursor in the journal.
+    pub(super) fn state_with_cursor(&self) -> (Arc<State>, u64) {
+        let published = self.published();
+        (published.state.clone(), published.journal.cursors().0)
+    }
+
     /// Returns the node's lifecycle phase, initially [`Phase::Starting`].
     pub fn phase(&self) -> Phase {
         self.published().phase
@@ -495,7 +546,7 @@ impl ControlHandle {
     /// Adds the disk at `path` on this node, and returns the id of its device with the resulting state.
     ///
     /// A disk that carries the superblock of a missing device is brought back online, regardless of its path
-    /// and of `force`. Any other disk becomes a new device; see [`NewDevice`](ashlar_state::NewDevice) for
+    /// and of `force`; that of another node moves here with its data. Any other disk becomes a new device; see [`NewDevice`](ashlar_state::NewDevice) for
     /// the arguments.
     pub async fn add_device(
         &self,
@@ -623,8 +674,9 @@ impl ControlHandle {
         answer.await.map_err(|_| stopping())
     }
 
-    pub(super) fn publish(&self, state: Arc<State>, is_alone: bool) {
+    pub(super) fn publish(&self, state: Arc<State>, steps: &[Step], is_alone: bool) {
         let mut published = self.published();
+        steps.iter().for_each(|step| published.journal.push(step));
         published.is_alone = is_alone;
         // Drop the previous state outside the lock.
         let _previous = std::mem::replace(&mut published.state, state);

@@ -21,8 +21,10 @@ mod peer;
 mod plane;
 mod protection;
 mod reconciler;
+mod recovery;
 mod replica;
 mod revocation;
+mod salvage;
 mod security;
 mod startup;
 mod storage;
@@ -33,7 +35,7 @@ mod tests;
 mod upgrade;
 mod views;
 
-pub use ashlar_member::{DataPort, JoinToken};
+pub use ashlar_member::{DataPort, JoinToken, Seeds};
 pub use check::{CheckedGroup, Corruption, check_view};
 pub use data_plane::{
     DataPlane, IoReport, Live, LiveController, LiveSession, LiveTarget, LocalBoxFuture, Scope, Unanswered,
@@ -51,12 +53,13 @@ pub use protection::transfer::{
     ChangesQuery, ImportWrite, SnapshotRead, TRANSFER_BYTES_MAX, TRANSFER_EXTENTS_MAX,
     TRANSFER_ZERO_BYTES_MAX, Transfers,
 };
+pub use salvage::plan_salvage;
 pub use security::certificates::{Lifetime, Subject};
 pub use security::monitor::CredentialMonitor;
 pub use startup::{HealingConfig, NodeConfig, Startup};
 pub use storage::{
-    Diff, DiffQuery, DiskContents, LiveStorage, LogClone, LogVolume, PoolSpace, Progress, SnapshotSpace,
-    Storage,
+    Diff, DiffQuery, DiskContents, FoundCopy, LiveStorage, LogClone, LogVolume, PoolSpace, Progress,
+    SnapshotSpace, Storage,
 };
 pub use storage_views::{device_view, group_view, operation_view, snapshot_view};
 pub use views::{host_view, load_view, member_view, member_views, status_view, target_view, volume_view};

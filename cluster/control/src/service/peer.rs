@@ -28,6 +28,8 @@ use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, NodeId, Reason};
 
 /// Timeout for a data plane's report, after which a response is built without it.
 const LIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a command waits for the devices to record it.
+const RECORD_TIMEOUT: Duration = Duration::from_millis(500);
 /// Extra time that a caller waits, so that it receives the remote node's own timeout error.
 const NETWORK_MARGIN: Duration = Duration::from_millis(400);
 /// Size of a page of a reply, in bytes. Block data and its mark fit in one.
@@ -43,7 +45,7 @@ const PAGED_REPLIES_MAX: usize = 16;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub(super) enum Request {
-    /// Waits until the data plane reflects the caller's state.
+    /// Waits until the data plane reflects the caller's state, and briefly until the devices have recorded it.
     Reconcile,
     /// Succeeds if the node is ready, has caught up with the caller, can write its control state, and its data
     /// plane reports no problem.
@@ -53,6 +55,10 @@ pub(super) enum Request {
     Live(Scope),
     /// Returns for how long the node has seen others not working.
     Outages,
+    /// Waits until a device has a copy of the state with this revision. Returns false if none can get one.
+    Record {
+        revision: u64,
+    },
     /// Waits until the node serves a group under this epoch or a later one.
     AwaitGroup {
         group: GroupId,
@@ -116,6 +122,7 @@ impl Request {
             | Request::Probe
             | Request::IsFit
             | Request::Outages
+            | Request::Record { .. }
             | Request::Certify { .. }
             | Request::Live(_) => LIVE_TIMEOUT,
             // These may wait for a checkpoint of several TiB.
@@ -131,6 +138,7 @@ impl Request {
 pub(super) enum Response {
     Done,
     IsFit(bool),
+    Recorded(bool),
     Live(Box<Live>),
     Outages(Vec<(NodeId, Outage)>),
     Diff(Diff),
@@ -337,8 +345,8 @@ impl<'a, E: Env> Peers<'a, E> {
     async fn execute_for_peer(&self, applied: u64, request: Request) -> Result<Response, Reason> {
         let (control, timeout) = (self.replica.handle(), request.timeout());
         let name = || control.state().node_name(self.replica.id());
-        // Storage that is not open would be reported as empty.
-        if control.phase() != Phase::Ready {
+        // Storage that is not open would be reported as empty. A node stores chunks before it is ready.
+        if control.phase() != Phase::Ready && !matches!(request, Request::Record { .. }) {
             let cause = format!("node {} is {}", name(), control.phase().as_str());
             return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry when the node is ready"));
         }
@@ -379,7 +387,11 @@ impl<'a, E: Env> Peers<'a, E> {
             error.or_else(|| control.fitness().problem)
         };
         Ok(match request {
-            Request::Reconcile => Response::Done,
+            Request::Reconcile => {
+                self.replica.timeout(RECORD_TIMEOUT, storage.record_state()).await;
+                Response::Done
+            }
+            Request::Record { revision } => Response::Recorded(storage.await_recorded(revision).await),
             Request::Outages => Response::Outages(self.healer.outages()),
             Request::Wrap(action) => Response::Wrapped(Box::new(wrap(self.replica, *action).await?)),
             Request::Probe => match problem() {

@@ -20,11 +20,12 @@ use super::reconciler::Reconciler;
 use super::replica::{OUTCOME_UNKNOWN, Replica, explain};
 use super::security::certificates::{Lifetime, renew_peer_certificate};
 use super::security::master_keys::manage_master_keys;
-use super::startup::{recover, start_member};
+use super::startup::{catch_up, start_member};
 use super::submit::Submitter;
 use super::upgrade::raise_version;
 use super::{ControlHandle, ControlMetrics, DataPlane, LocalBoxFuture, NodeConfig, Startup};
 use crate::machine::member_id;
+use crate::state_copy::snapshot;
 use crate::store::Store;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::{Env, Slots};
@@ -111,7 +112,7 @@ impl<E: Env> ControlPlane<E> {
     ) -> Result<(), ApiError> {
         let Self { replica, queues, config } = self;
         let (to_reconciler, reports) = async_channel::bounded(CONCURRENCY_MAX);
-        let healer = Healer::new(replica, data_plane);
+        let healer = Healer::new(replica);
         let peers = Peers::new(replica, data_plane, &healer);
         let submitter = Submitter::new(replica, &peers, to_reconciler);
         let submit = |job| submitter.start(job).boxed_local();
@@ -129,7 +130,7 @@ impl<E: Env> ControlPlane<E> {
             Ok(())
         };
         let reconciler = async {
-            recover(replica, config).await?;
+            catch_up(replica, config, data_plane.storage()).await?;
             let reconciler = Reconciler::new(replica, data_plane, reports);
             replica.handle().set_current();
             match reconciler
@@ -138,7 +139,7 @@ impl<E: Env> ControlPlane<E> {
                 .or(manage_master_keys(replica))
                 .or(renew_peer_certificate(replica, Lifetime(config.member.certificate_lifetime)))
                 .or(run_schedules(replica, data_plane.storage()))
-                .or(maintain_block_stores(replica, data_plane))
+                .or(maintain_block_stores(replica))
                 .await {}
         };
         let services = async {
@@ -175,6 +176,13 @@ impl<E: Env> ControlPlane<E> {
             }
             Query::Status(reply) => respond(reply, async { replica.status() }).await,
             Query::RemoveNode { node, force, reply } => respond(reply, self.remove_node(node, force)).await,
+            Query::StateSnapshot(reply) => {
+                let (state, cursor) = replica.handle().state_with_cursor();
+                respond(reply, async {
+                    replica.member().compute(move || snapshot(&state, cursor)).await.ok()
+                })
+                .await;
+            }
             Query::Backup(reply) => {
                 let backup = async {
                     let bytes = replica.member().backup().await;
@@ -184,7 +192,6 @@ impl<E: Env> ControlPlane<E> {
             }
             Query::JoinToken { control, valid_for, reusable, reply } => {
                 let create = async {
-                    check_not_rolled_back(data_plane)?;
                     let generated = replica.member().generate_token();
                     let (token, hash) = generated.map_err(|error| explain(&error, "create a join token"))?;
                     let valid_ms = u64::try_from(valid_for.as_millis()).unwrap_or(u64::MAX);
@@ -202,6 +209,10 @@ impl<E: Env> ControlPlane<E> {
         let replica = &self.replica;
         let request = format!("remove node {}", replica.state().node_name(node));
         let state = replica.read_barrier().await.map_err(|reason| reason.into_error(&request))?;
+        if state.history().is_recovering() {
+            return Err(ApiError::new(ApiErrorKind::Conflict, request, "the cluster is being recovered")
+                .hint("first end the recovery with `ashlar cluster resume`"));
+        }
         let has_left = || replica.state().nodes().get(&node).is_none_or(|node| node.removed).then_some(());
         let replace = async || replica.handle().submit(Action::ReplaceNode { node }).await.map(drop);
         if force && state.nodes().get(&node).is_some_and(|node| node.removed && !node.abandoned) {
@@ -247,17 +258,6 @@ fn check_is_empty(state: &State, node: NodeId) -> Result<(), Reason> {
                 .hint("drain it first, or use --force if it is lost for good"))
         }
     }
-}
-
-/// Keeps a rolled-back node alone. Only its own devices show the rollback, so another owner of its groups would
-/// delete their newer volumes and snapshots, and shrink the volumes that have grown.
-fn check_not_rolled_back(data_plane: &dyn DataPlane) -> Result<(), ApiError> {
-    if !data_plane.storage().is_rolled_back() {
-        return Ok(());
-    }
-    let cause = "the control state is older than the data on the devices";
-    Err(ApiError::new(ApiErrorKind::Conflict, "create a join token", cause)
-        .hint("see `ashlar status` for the recovery steps"))
 }
 
 /// Sends the output of `work` to `reply`. Cancels `work` if the receiver is dropped.

@@ -79,8 +79,6 @@ pub(super) struct Reconciler<'a, E: Env> {
     keys: KeyVersion,
     /// Intents from before this process started. They are cancelled, never performed.
     inherited_intents: BTreeSet<u64>,
-    /// Whether the node has been ready. Tombstones wait for that, because they need open storage.
-    was_ready: bool,
     /// Tombstones whose objects are deleted, and which are not cleared yet.
     completed: BTreeSet<Tombstone>,
     unfinished: Option<Unfinished>,
@@ -106,7 +104,6 @@ impl<'a, E: Env> Reconciler<'a, E> {
             inherited_intents: own_intents(&state).map(|intent| intent.id).collect(),
             state,
             missed_since: None,
-            was_ready: false,
             completed: BTreeSet::new(),
             unfinished: None,
             retry_at: None,
@@ -193,10 +190,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
         } else if !events.is_empty() {
             self.data_plane.changed(&self.state, &events).await;
             let (engine, is_concerned) = (self.data_plane.storage(), transition.nodes.contains(&id));
-            let is_unprepared = events
-                .iter()
-                .any(|event| matches!(event, Event::GroupsReassigned { .. } | Event::ImportEnded { .. }));
-            storage::follow_generation(engine, &before, &self.state, is_concerned && !is_unprepared).await;
+            storage::follow_revision(self.replica.env(), engine, &before, &self.state).await;
             if is_concerned {
                 storage::apply_events(engine, &self.state, &events).await;
             }
@@ -234,6 +228,8 @@ impl<'a, E: Env> Reconciler<'a, E> {
                 "resynchronizing the data plane with the control state"
             );
             self.data_plane.resync(&self.state).await;
+            storage::follow_revision(self.replica.env(), self.data_plane.storage(), &before, &self.state)
+                .await;
             storage::resync(self.data_plane.storage(), &before, &self.state).await;
         }
     }
@@ -254,10 +250,8 @@ impl<'a, E: Env> Reconciler<'a, E> {
     async fn delete_tombstoned(&mut self) {
         let engine = self.data_plane.storage();
         let tombstones: Vec<_> = self.tombstones().copied().collect();
-        // In the history that the devices have followed, the objects may be in use.
-        let is_obsolete = !std::mem::replace(&mut self.was_ready, true) && engine.is_rolled_back();
         let previous = std::mem::replace(&mut self.completed, tombstones.iter().copied().collect());
-        for tombstone in tombstones.iter().filter(|tombstone| !is_obsolete && !previous.contains(tombstone)) {
+        for tombstone in tombstones.iter().filter(|tombstone| !previous.contains(tombstone)) {
             storage::delete(engine, tombstone).await;
         }
         if self.retry_at.is_some() {
@@ -293,7 +287,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
         let activity = match self.phase() {
             Phase::Ready => None,
             Phase::Starting if intent.origin == self.replica.id() => None,
-            Phase::Starting => Some("starting"),
+            Phase::Starting | Phase::Recovering => Some("starting"),
             Phase::Draining => Some("stopping"),
         };
         if let Some(activity) = activity {
@@ -337,7 +331,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
     /// Runs the steps of `action` that precede its commit.
     async fn prepare(&self, expected: &State, action: &mut Action) -> Result<(), ApiError> {
         self.data_plane.prepare(&self.state, action).await?;
-        let prepared = storage::prepare(self.data_plane.storage(), &self.state, expected, action).await;
+        let prepared = storage::prepare(self.data_plane.storage(), expected, action).await;
         if prepared.is_err() {
             self.data_plane.abandoned(&self.state, action).await;
         }
@@ -424,7 +418,7 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::BackupsChanged
             | Event::MasterKeysChanged
             | Event::MirrorChanged
-            | Event::ListingConfirmed
+            | Event::RecoveryAdvanced
             | Event::Logged
             | Event::ScheduleChanged { .. }
             | Event::GroupPreferenceChanged { .. }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{ClusterStatus, ControlHandle, MemberStatus, Storage};
-use crate::machine::{ControlMachine, Transition, member_id, node_id};
+use crate::machine::{ControlMachine, Step, Transition, member_id, node_id};
 use crate::store;
 use ashlar_env::Env;
 use ashlar_env::timeout::with_deadline;
@@ -233,7 +233,9 @@ impl<E: Env> Replica<E> {
     /// Publishes the member's state, and distributes the transitions that led to it.
     fn refresh(&self) {
         let id = self.id();
-        let (state, transitions) = self.member.with_machine_mut(|machine| machine.collect(id));
+        let ((state, transitions), steps) =
+            self.member.with_machine_mut(|it| (it.collect(id), it.take_steps()));
+        let steps = if transitions.is_some() { steps } else { vec![Step::Break] };
         let state = Arc::new(state);
         for transition in transitions.iter().flatten() {
             for event in transition.events.iter() {
@@ -245,7 +247,7 @@ impl<E: Env> Replica<E> {
                 }
             }
         }
-        self.handle.publish(state.clone(), self.member.members().iter().len() == 1);
+        self.handle.publish(state.clone(), &steps, self.member.members().iter().len() == 1);
         self.handle.ownership().record(transitions.as_deref());
         let mut backlog = self.backlog.borrow_mut();
         match transitions {

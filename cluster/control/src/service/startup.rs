@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
+use super::Storage;
 use super::reconciler::{RETRY_INTERVAL, interrupted, own_intents};
+use super::recovery::take_part;
 use super::replica::{ProposeError, Replica};
 use super::security::master_keys::report_keys;
 use super::upgrade::check_version;
@@ -76,16 +78,19 @@ pub struct HealingConfig {
 }
 
 /// How a node gets its control state.
+#[derive(Clone)]
 pub enum Startup {
     /// Restarts from the store, or creates a cluster of one node if the store is empty.
     Normal,
-    /// Joins a cluster if the store is empty, and otherwise restarts as a member of that cluster.
+    /// Restarts if the store belongs to the quorum of the token, and otherwise joins that. A store of another quorum
+    /// is replaced if that was one of the same cluster.
     Join(JoinToken),
-    /// Makes this node the only member, after the permanent loss of a quorum. All other members must be
-    /// stopped. Their groups and devices remain in the state, as unavailable.
+    /// Begins a recovery in an empty store, with no state but the copies on the devices. All other nodes must be
+    /// stopped, and then join this one. An unfinished recovery is resumed.
+    Recover,
+    /// Begins a recovery from the state in the store, after the permanent loss of a quorum.
     Rebuild,
-    /// Creates a cluster of one node in an empty store, from [`ControlHandle::backup`]. The node takes over
-    /// the groups and devices of the former node with its name.
+    /// Like `Recover`, but begins with the state of [`ControlHandle::backup`].
     ///
     /// [`ControlHandle::backup`]: super::ControlHandle::backup
     Restore(Vec<u8>),
@@ -101,6 +106,7 @@ pub(super) async fn start_member<E: Env>(
     let request = match startup {
         Startup::Normal => format!("open the control state in {location}"),
         Startup::Join(_) => "join the cluster".to_owned(),
+        Startup::Recover => "recover the control state".to_owned(),
         Startup::Rebuild => "rebuild the quorum".to_owned(),
         Startup::Restore(_) => "restore the control state".to_owned(),
     };
@@ -110,6 +116,9 @@ pub(super) async fn start_member<E: Env>(
                 .with_keys(config.keys.clone()),
         ),
         Startup::Join(token) => Start::Join(token),
+        Startup::Recover => {
+            Start::Recover(ControlMachine::new(State::lost().limited_to(*config.versions.end())))
+        }
         Startup::Rebuild => Start::Rebuild,
         Startup::Restore(backup) => Start::Restore(backup.into()),
     };
@@ -117,10 +126,11 @@ pub(super) async fn start_member<E: Env>(
     let profile =
         NodeProfile { roles: roles.clone(), labels: config.labels.clone(), ..NodeProfile::default() };
     profile.check().map_err(|reason| reason.into_error("start the node"))?;
-    let details = NodeDetails { id: random_uuid(env), name: config.name.clone(), roles };
+    let details =
+        NodeDetails { id: random_uuid(env), name: config.name.clone(), roles, former_cluster: None };
     let mut member_config = ashlar_member::Config {
         profile: voter_profile(&profile),
-        details: serde_json::to_vec(&details).expect("the details have no fallible values"),
+        details: details.encode(),
         ..config.member.clone()
     };
     member_config.transport.versions = config.versions.clone();
@@ -137,14 +147,35 @@ pub(super) async fn start_member<E: Env>(
 }
 
 /// Waits until the local state is current and no proposal of an earlier process can change it any more. Then
-/// cancels that process's intents, and records the configuration. Waits for a quorum without a time limit.
+/// cancels that process's intents, and records the configuration. Waits without a time limit for a quorum, and for
+/// the end of a recovery.
 ///
 /// # Errors
 ///
 /// Fails if the name or the portals cannot be recorded.
-pub(super) async fn recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Result<(), ApiError> {
+pub(super) async fn catch_up<E: Env>(
+    replica: &Replica<E>,
+    config: &NodeConfig,
+    storage: &dyn Storage,
+) -> Result<(), ApiError> {
+    while !until_current(replica, config).await? {
+        replica.await_incarnation().await;
+        take_part(replica, storage).await;
+    }
+    // The task that manages the keys retries after a failure.
+    let _ = report_keys(replica).await;
+    replica.await_incarnation().await;
+    Ok(())
+}
+
+/// Repeats [`try_catch_up`] while it fails for lack of a quorum.
+async fn until_current<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Result<bool, ApiError> {
     let mut has_warned = false;
-    while let Err(error) = try_recover(replica, config).await {
+    loop {
+        let error = match try_catch_up(replica, config).await {
+            Ok(is_done) => return Ok(is_done),
+            Err(error) => error,
+        };
         match error {
             ProposeError::Rejected(error) => return Err(error),
             // Waiting would hide a failure of the only store. A timeout, as after a pause, is not one.
@@ -165,13 +196,10 @@ pub(super) async fn recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -
         }
         replica.sleep(RETRY_INTERVAL).await;
     }
-    // The task that manages the keys retries after a failure.
-    let _ = report_keys(replica).await;
-    replica.await_incarnation().await;
-    Ok(())
 }
 
-async fn try_recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Result<(), ProposeError> {
+/// Returns false if the cluster is being recovered. The configuration is not recorded then.
+async fn try_catch_up<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Result<bool, ProposeError> {
     let request = "start the node";
     check_version(&replica.state(), &config.versions).map_err(ProposeError::Rejected)?;
     if !replica.is_sole_voter() {
@@ -182,6 +210,9 @@ async fn try_recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Resul
     let current = replica.read_barrier().await;
     let state = current.map_err(|reason| ProposeError::NotCommitted(reason.into_error(request)))?;
     check_version(&state, &config.versions).map_err(ProposeError::Rejected)?;
+    if state.history().is_recovering() {
+        return Ok(false);
+    }
     let submit = async |action: Action| {
         let (request, change) = (action.describe(), replica.submission(action, None));
         if replica.preview(&change).map_err(ProposeError::Rejected)?.1.is_empty() {
@@ -223,7 +254,7 @@ async fn try_recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Resul
         }
         Ok(()) => {}
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Returns the properties of a node by which voters are chosen. Nodes without these labels share one

@@ -16,24 +16,27 @@
 //! | restore a snapshot | `restore_snapshot` | | |
 //! | clone a volume | `clone_volume` | `delete_volume` | |
 //! | change a group's policy | | | `set_policy` |
-//! | any change of the state generation | `before_generation_change`, last | | `record_generation`, first |
+//! | any change of the revision | | | `await_recorded`, first |
 //!
 //! The control state is authoritative. A crash between two columns can leave the engine with extra objects,
 //! but never with missing ones. At startup, the node deletes the extra objects and reapplies policies, unless
-//! the state is older than the generation on the devices. A restore cannot be undone, so the error of its
+//! the state was recovered and may lack them. A restore cannot be undone, so the error of its
 //! failed commit says that it took effect.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::protection::transfer::{Transfers, check_not_rolled_back};
+use super::protection::transfer::Transfers;
 use super::{CheckedGroup, LocalBoxFuture};
 use ashlar_api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceView};
+use ashlar_env::Env;
+use ashlar_env::timeout::within;
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, NewClone, NewDevice, NewVolume,
-    OperationKind, Origin, Policy, Reason, State, StateGeneration, Tombstone, Volume, VolumeId,
+    OperationKind, Origin, Policy, Reason, State, Tombstone, Volume, VolumeId,
 };
 
 /// A log-structured volume to be created.
@@ -208,28 +211,42 @@ pub struct SnapshotSpace {
     pub shared_bytes: u64,
 }
 
+/// The state area of a disk.
+#[derive(Debug, Clone)]
+pub struct FoundCopy {
+    /// Where the disk is.
+    pub path: String,
+    /// The device that it is.
+    pub device: Uuid,
+    /// The payloads of its [copy](crate::state_copy); none if that is unreadable.
+    pub payloads: Vec<Vec<u8>>,
+}
+
 /// The storage engine of a node.
 ///
 /// Mutating methods are called one at a time by the task that performs all actions, so they must not wait
 /// for another action. Methods without a result report failures through [`Storage::report`], and their work
 /// is retried at startup.
 pub trait Storage {
-    /// Returns true if the devices have recorded a newer generation than that of the control state.
-    fn is_rolled_back(&self) -> bool;
-
-    /// Called before the state generation advances. A state that is older than the devices diverges from
-    /// their history at this point, which the devices must record first.
-    fn before_generation_change(&self) -> LocalBoxFuture<'_, ()> {
-        Box::pin(async {})
+    /// Waits until a device has a [copy](crate::state_copy) of the state with this `revision`, and the others have had a
+    /// moment to follow. Returns false as soon as no device can get one.
+    fn await_recorded(&self, _revision: u64) -> LocalBoxFuture<'_, bool> {
+        Box::pin(async { false })
     }
 
-    /// Records the state generation on the devices. Does not wait for long if they hang.
-    fn record_generation(&self, generation: StateGeneration) -> LocalBoxFuture<'_, ()> {
-        let _ = generation;
-        Box::pin(async {})
+    /// Like [`Self::await_recorded`], for all changes so far that a recovery could not do without.
+    fn record_state(&self) -> LocalBoxFuture<'_, bool> {
+        Box::pin(async { false })
     }
 
-    /// Opens a new device, creating its file if needed, and writes its superblock. Fills in the canonical
+    /// Reads the copies of the state on the disks of this machine, before any is open. Looks wherever the state or the
+    /// configuration names one. Also returns a sentence for each disk that cannot be read.
+    fn find_state_copies<'a>(&'a self, _: &'a State) -> LocalBoxFuture<'a, (Vec<FoundCopy>, Vec<String>)> {
+        Box::pin(async { Default::default() })
+    }
+
+    /// Opens a new device, creating its file if needed, and writes its superblock, unless it is a device of another
+    /// node. Fills in the canonical
     /// `path` and `size_bytes`. `after` is the state after the action.
     ///
     /// Refuses a disk that holds data unless `force` is set or an interrupted addition wrote that data. The
@@ -361,19 +378,10 @@ pub trait Storage {
 /// placeholders for the values that the engine supplies.
 pub(super) async fn prepare(
     storage: &dyn Storage,
-    before: &State,
     after: &State,
     action: &mut Action,
 ) -> Result<(), ApiError> {
     let what = action.describe();
-    let overwritten = match &*action {
-        Action::ResizeVolume { volume, .. } => Some(volume.group()),
-        Action::RestoreSnapshot { snapshot, .. } => Some(snapshot.group.clone()),
-        _ => None,
-    };
-    if overwritten.is_some_and(|group| before.import(&group).is_some()) {
-        check_not_rolled_back(storage).map_err(|reason| reason.into_error(&what))?;
-    }
     let done = match action {
         Action::AddDevice(new) => storage.add_device(after, new).await,
         Action::ReopenDevice { device, .. } => storage.reopen_device(after, *device).await,
@@ -398,9 +406,6 @@ pub(super) async fn prepare(
         }
         _ => Ok(()),
     };
-    if done.is_ok() && after.generation() != before.generation() {
-        storage.before_generation_change().await;
-    }
     done.map_err(|reason| reason.into_error(what))
 }
 
@@ -437,7 +442,7 @@ pub(super) async fn prepare_report(
 /// that was passed to [`prepare`]. The action must have no chance left of being committed.
 pub(super) async fn undo(storage: &dyn Storage, state: &State, expected: &State, action: &Action) {
     match action {
-        Action::AddDevice(new) if !state.devices().contains_key(&new.id) => {
+        Action::AddDevice(new) if state.local_devices().all(|device| device.id != new.id) => {
             storage.close_device(new.id).await
         }
         Action::CreateVolume(NewVolume { id, .. }) | Action::CloneVolume(NewClone { id, .. }) => {
@@ -473,19 +478,12 @@ pub(super) async fn delete(storage: &dyn Storage, tombstone: &Tombstone) {
     }
 }
 
-/// Records the generation of `state` on the devices if it differs from that of `before`. Without
-/// `was_prepared`, it has advanced because of another node's work on a group.
-pub(super) async fn follow_generation(
-    storage: &dyn Storage,
-    before: &State,
-    state: &State,
-    was_prepared: bool,
-) {
-    if state.generation() != before.generation() {
-        if !was_prepared {
-            storage.before_generation_change().await;
-        }
-        storage.record_generation(state.generation()).await;
+/// Waits a limited time until the devices have recorded `state`, if its revision differs from that of `before`. So they
+/// know of a change before its client does, and before the data that it deletes is gone.
+pub(super) async fn follow_revision(env: &impl Env, storage: &dyn Storage, before: &State, state: &State) {
+    const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
+    if state.history().revision() != before.history().revision() {
+        within(env, RECORD_TIMEOUT, storage.await_recorded(state.history().revision())).await;
     }
 }
 
@@ -494,6 +492,9 @@ pub(super) async fn follow_generation(
 pub(super) async fn apply_events(storage: &dyn Storage, state: &State, events: &[Event]) {
     for event in events {
         match event {
+            Event::DeviceMoved { device, from } if *from == state.local_node() => {
+                storage.close_device(*device).await
+            }
             Event::DeviceAdded { device } => storage.use_device(*device).await,
             Event::DeviceClosed { device } => storage.close_device(*device).await,
             Event::DeviceDraining { device, operation } => storage.drain_device(*device, *operation).await,
@@ -511,11 +512,12 @@ pub(super) async fn apply_events(storage: &dyn Storage, state: &State, events: &
 /// Brings the engine from `before` to `state` when the events in between are not available.
 pub(super) async fn resync(storage: &dyn Storage, before: &State, state: &State) {
     let mut events = Vec::new();
-    for device in state.active_devices().filter(|device| !before.devices().contains_key(&device.id)) {
+    let is_open_in = |state: &State, id| state.local_devices().any(|it| it.id == id && it.is_open());
+    for device in state.active_devices().filter(|device| !is_open_in(before, device.id)) {
         events.push(Event::DeviceAdded { device: device.id });
     }
     for device in before.local_devices().filter(|device| device.is_open()) {
-        if state.devices().get(&device.id).is_none_or(|device| !device.is_open()) {
+        if !is_open_in(state, device.id) {
             events.push(Event::DeviceClosed { device: device.id });
         }
     }
@@ -539,6 +541,5 @@ pub(super) async fn resync(storage: &dyn Storage, before: &State, state: &State)
             _ => continue,
         });
     }
-    follow_generation(storage, before, state, false).await;
     apply_events(storage, state, &events).await;
 }

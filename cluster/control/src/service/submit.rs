@@ -20,7 +20,7 @@ use ashlar_env::Env;
 use ashlar_env::join::join;
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Change, Event, Group, GroupId, MoveCause, Name, NodeId, Placement,
-    Reason, State, VolumeId,
+    Reason, RecoveryAction, State, VolumeId,
 };
 
 /// Interval at which a submitter verifies that its intent can still complete.
@@ -34,14 +34,20 @@ const FAILED_CHECKS_MAX: u32 = 3;
 pub(super) enum SaveKey {
     Reservation(VolumeId),
     Lane(GroupId, u16),
+    /// The comparison of the devices with a recovered state, for which the opening of groups waits.
+    Recovery(Option<GroupId>),
 }
 
 impl SaveKey {
-    /// Returns `None` unless `action` is a reservation save or a lane update.
+    /// Returns `None` unless `action` is a reservation save, a lane update or a report after a recovery.
     pub fn of(action: &Action) -> Option<Self> {
         match action {
             Action::SetReservation { volume, .. } => Some(Self::Reservation(*volume)),
             Action::UpdateLane { group, lane, .. } => Some(Self::Lane(*group, *lane)),
+            Action::Recovery(RecoveryAction::ConfirmGroup { group, .. }) => {
+                Some(Self::Recovery(Some(*group)))
+            }
+            Action::Recovery(_) if action.is_report() => Some(Self::Recovery(None)),
             _ => None,
         }
     }
@@ -164,10 +170,9 @@ impl<'a, E: Env> Submitter<'a, E> {
         let Some(transition) = transition else { return Ok(self.unchanged()) };
         // A client can use a new volume as soon as it has the response. A node that does not answer in time catches
         // up later.
-        let mut others = if is_report { BTreeSet::new() } else { self.replica.reachable_nodes() };
-        others.remove(&self.replica.id());
-        let others = join(others.into_iter().map(|node| self.peers.ask(node, Request::Reconcile)));
-        let (reconciled, _) = zip(self.reconciled(transition.state.applied()), others).await;
+        let nodes = if is_report { BTreeSet::new() } else { self.replica.reachable_nodes() };
+        let nodes = join(nodes.into_iter().map(|node| self.peers.ask(node, Request::Reconcile)));
+        let (reconciled, _) = zip(self.reconciled(transition.state.applied()), nodes).await;
         if let (Err(reason), Some(_)) = (reconciled, revocation) {
             let impact = "the change was committed, but this node may still admit hosts as before";
             return Err(reason.into_error(request).impact(impact));
@@ -294,16 +299,15 @@ impl<'a, E: Env> Submitter<'a, E> {
     fn check_phase(&self, action: &Action, for_startup: bool) -> Result<(), ApiError> {
         let is_always_accepted = matches!(
             action,
-            Action::AcceptRollback { .. }
-                | Action::ConfirmListed { .. }
-                | Action::FailDevice { .. }
+            Action::FailDevice { .. }
                 | Action::GrowDevice { .. }
                 | Action::FinishOperation { .. }
                 | Action::RebuildReplicas
         );
         let cause = match self.replica.handle().phase() {
             _ if is_always_accepted => return Ok(()),
-            Phase::Ready => return Ok(()),
+            // The state refuses most actions during a recovery.
+            Phase::Ready | Phase::Recovering => return Ok(()),
             Phase::Starting if for_startup => return Ok(()),
             Phase::Starting => "the node is starting",
             Phase::Draining => "the node is stopping",

@@ -275,6 +275,10 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         state.devices().values().filter(|it| it.state == DeviceState::Active && !live.is_replaced(it.node))
     };
     let (mut health, mut warnings) = (node_health(state, live), warnings(state, live));
+    if state.history().is_recovering() {
+        (health, warnings) = (Health::Unavailable, Vec::new());
+    }
+    warnings.extend(state.recovery_warnings());
     // Such voters still renew leases and confirm reads, so nothing else shows it.
     if !live.hung_stores.is_empty()
         && cluster.is_some_and(|it| it.working_voters(live).count() < it.majority())

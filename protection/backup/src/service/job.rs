@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{
-    Action, ApiErrorKind, BackupAction, BackupJob, BackupTask, Group, GroupId, Name, Operation,
-    OperationKind, OperationReport, OperationState, Severity, SnapshotName, VolumeId,
+    Action, ApiErrorKind, BackupAction, BackupJob, BackupTask, GroupId, Name, Operation, OperationKind,
+    OperationReport, OperationState, Severity, SnapshotName,
 };
 use futures_util::FutureExt;
 use uuid::Uuid;
@@ -187,7 +187,6 @@ impl Job {
                 if !is_done && state.check_session(to, self.record.session).is_ok() =>
             {
                 for volume in state.visible_volumes_of(to) {
-                    self.check_not_rolled_back(state.find_group(to)?, volume.id).await?;
                     self.submit(
                         Action::DeleteVolume { volume: volume.name.clone() }.in_import(self.record.session),
                     )
@@ -215,19 +214,6 @@ impl Job {
             _ => {}
         }
         self.submit(Action::FinishOperation { operation: self.number, failure: None }).await
-    }
-
-    /// Sends an empty write, which an owner refuses from the moment that it detects a rollback.
-    async fn check_not_rolled_back(&self, group: &Group, volume: VolumeId) -> Result<()> {
-        if self.control.state().is_removed(group.owner) {
-            return Ok(());
-        }
-        match self.control.write_import(group.id, self.record.session, volume, vec![], vec![], vec![]).await {
-            Err(reason) if matches!(reason.kind, ApiErrorKind::Conflict | ApiErrorKind::Unavailable) => {
-                Err(reason.into())
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Deletes the snapshots of earlier jobs after a success, and otherwise that of this job.

@@ -1,9 +1,11 @@
 //! The rules of the control state on which the service relies, and the warnings that follow from them.
 
-use ashlar_state::testing::{N1, N2, log_volume, name, perform, snapshot_name, storage_cluster_of, submit};
+use ashlar_state::testing::{
+    N1, N2, device_on, log_volume, name, perform, snapshot_name, storage_cluster_of, submit,
+};
 use ashlar_state::{
-    Action, ApiErrorKind, BackupAction, BackupLocation, BackupSchedule, BackupTask, ImportAction, NodeId,
-    OperationReport, OperationState, Retention, State,
+    Action, ApiErrorKind, BackupAction, BackupLocation, BackupSchedule, BackupTask, DeviceFinding, NodeId,
+    OperationReport, OperationState, RecoveryAction, Retention, State,
 };
 use uuid::Uuid;
 
@@ -85,7 +87,11 @@ fn partial_restore_is_opened_only_after_a_rollback() {
     perform(&mut state, N1, Action::CreateVolume(log_volume("new/a")).in_import(session));
     apply_as(&mut state, N2, Action::CancelOperation { operation: 1 }).unwrap();
     assert_eq!(apply_as(&mut state, N1, END), Err(ApiErrorKind::Conflict));
-    perform(&mut state, N1, Action::Import(ImportAction::SuspendAll));
+    let ahead =
+        RecoveryAction::ReportDevice { device: device_on(N1, "/d").id, finding: DeviceFinding::Ahead };
+    for step in [ahead, RecoveryAction::DropNewer] {
+        perform(&mut state, N1, Action::Recovery(step));
+    }
     apply_as(&mut state, N1, END).unwrap();
     assert!(state.imports().is_empty() && state.groups().contains_key(&name("new")));
 }

@@ -16,11 +16,11 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use self::outages::Outage;
 use self::outages::Outages;
+use super::HealingConfig;
 use super::peer::{Peers, Request, Response};
 use super::plane::for_each;
 use super::replica::Replica;
 use super::startup::voter_profile;
-use super::{DataPlane, HealingConfig};
 use crate::machine::node_id;
 use ashlar_api::Phase;
 use ashlar_env::join::join;
@@ -90,7 +90,6 @@ struct Term {
 
 pub(super) struct Healer<'a, E: Env> {
     replica: &'a Replica<E>,
-    data_plane: &'a dyn DataPlane,
     /// `None` unless this node is the leader.
     term: RefCell<Option<Term>>,
     outages: RefCell<Outages>,
@@ -99,9 +98,9 @@ pub(super) struct Healer<'a, E: Env> {
 }
 
 impl<'a, E: Env> Healer<'a, E> {
-    pub fn new(replica: &'a Replica<E>, data_plane: &'a dyn DataPlane) -> Self {
+    pub fn new(replica: &'a Replica<E>) -> Self {
         let (term, outages, submitting) = Default::default();
-        Self { replica, data_plane, term, outages, submitting }
+        Self { replica, term, outages, submitting }
     }
 
     pub async fn run(&self, peers: &Peers<'_, E>) -> Infallible {
@@ -229,7 +228,7 @@ impl<'a, E: Env> Healer<'a, E> {
         term.is_balance_due = config.rebalance && seen.up_ms.values().any(|up_ms| *up_ms < settled_ms);
         term.track_activity(state, now);
         term.failures.retain(|_, failure| now < failure.retry_at.plus(BACKOFF_MAX));
-        if self.replica.handle().phase() != Phase::Ready || self.data_plane.storage().is_rolled_back() {
+        if self.replica.handle().phase() != Phase::Ready {
             return None;
         }
 

@@ -150,6 +150,10 @@ impl<'a> Redundancy<'a> {
                 let nodes = (0..group.shard_nodes.len()).flat_map(|index| self.shard_nodes(index));
                 format!("too few of its shards can be reached. {}", remedy(nodes.collect()))
             }
+            Outage::BelowMinimum if group.is_unconfirmed => format!(
+                "since the recovery, too few of its replica nodes have returned. Let them join, or see `ashlar group \
+                 salvage {name} --dry-run`"
+            ),
             Outage::BelowMinimum => {
                 let (usable, needed) = (self.usable_replicas().count(), group.policy.min_replicas);
                 format!(

@@ -60,9 +60,7 @@ async fn visit<E: Env>(replica: &Replica<E>, storage: &dyn Storage, name: &Name,
     let (state, control, env) = (replica.state(), replica.handle(), replica.env());
     let Some(group) = state.groups().get(name).filter(|group| group.owner == replica.id()) else { return };
     let Some(schedule) = group.schedule.as_deref() else { return };
-    // A new snapshot would make a restored control state diverge from the history that the devices have.
-    let may_be_outdated = || storage.is_rolled_back() || group.is_unconfirmed || state.is_pool_unconfirmed();
-    if control.phase() != Phase::Ready || state.is_schedule_paused(name) || may_be_outdated() {
+    if control.phase() != Phase::Ready || state.is_schedule_paused(name) || group.is_unconfirmed {
         return;
     }
     let submit = |step| control.submit(Action::Schedule { group: name.clone(), step });

@@ -215,7 +215,6 @@ pub(in crate::service) async fn execute<E: Env>(
                 check_write(&write, write.authorize(&state, group)?)?;
                 // The targets must have withdrawn the volume from its former hosts.
                 replica.reconciled(state.applied()).await;
-                check_not_rolled_back(storage)?;
                 engine.write(group, write).await.map(|()| Response::Done)
             }
         }
@@ -224,15 +223,6 @@ pub(in crate::service) async fn execute<E: Env>(
     result.unwrap_or_else(|| {
         Err(unavailable(format!("did not complete the transfer in {} s", TIMEOUT.as_secs())))
     })
-}
-
-/// Keeps an import from overwriting data that the control state does not know of, even before it is suspended.
-pub(in crate::service) fn check_not_rolled_back(storage: &dyn Storage) -> Result<(), Reason> {
-    if !storage.is_rolled_back() {
-        return Ok(());
-    }
-    Err(Reason::new(ApiErrorKind::Conflict, "the control state is older than the data on the devices")
-        .hint("see `ashlar status` for the recovery steps"))
 }
 
 async fn changes(engine: &dyn Transfers, group: &Group, query: ChangesQuery) -> Result<Diff, Reason> {

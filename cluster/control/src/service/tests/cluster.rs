@@ -284,11 +284,23 @@ fn lost_quorum_is_rebuilt_from_a_survivor_or_a_backup() {
             create(&cluster, 0, 1, "kept").await.unwrap();
             create(&cluster, 0, 2, "offline").await.unwrap();
             let backup = cluster.process(0).control.backup().await.unwrap();
+            sleep_ms(&cluster.env, 1000).await;
+            let applied = cluster.process(1).control.state().applied();
             (0..3).for_each(|index| cluster.crash(index));
             if from_backup {
                 cluster.machines[1].disk.take();
             }
             cluster.start(1, if from_backup { Startup::Restore(backup) } else { Startup::Rebuild });
+            let process = || cluster.machines[1].process.borrow().clone();
+            while process().is_none_or(|it| it.control.phase() != Phase::Recovering) {
+                sleep_ms(&cluster.env, 50).await;
+            }
+            assert!(
+                cluster.process(1).control.state().position().applied <= applied,
+                "a later copy would not win"
+            );
+            let resume = Action::Recovery(ashlar_state::RecoveryAction::Resume);
+            cluster.process(1).control.submit(resume).await.unwrap();
             let control = cluster.ready(1).await.control;
             let state = control.submit(snapshot("kept@a")).await.unwrap().state;
             assert_eq!(cluster.machines[1].objects.borrow().volumes.len(), 1);

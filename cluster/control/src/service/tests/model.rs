@@ -123,9 +123,6 @@ impl DataPlane for Model {
 }
 
 impl Storage for Model {
-    fn is_rolled_back(&self) -> bool {
-        false
-    }
     fn add_device<'a>(
         &'a self,
         _: &'a State,

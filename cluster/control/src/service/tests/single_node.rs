@@ -30,7 +30,6 @@ struct Recorder {
     engine_refuses: Cell<bool>,
     hangs: Cell<bool>,
     snapshots: Cell<u64>,
-    is_rolled_back: bool,
     /// The disk of the control state.
     disk: MemoryDisk,
     /// The call during which the disk fills up.
@@ -97,9 +96,6 @@ impl Recorder {
 }
 
 impl Storage for Recorder {
-    fn is_rolled_back(&self) -> bool {
-        self.is_rolled_back
-    }
     fn lose_device<'a>(&'a self, _: &'a State, _: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
         self.answer("lose_device", ())
     }
@@ -401,8 +397,12 @@ fn engine_work_precedes_the_commit_and_is_undone_if_it_fails() {
             let error = bench.control.submit(action.clone()).await.unwrap_err();
             assert_eq!((error.request, error.cause.as_str()), (action.describe(), "the devices are full"));
             assert_eq!(bench.node.take(), ["prepare", done, "abandoned"]);
-            let objects =
-                |state: &State| (state.volumes().clone(), state.groups().clone(), state.devices().clone());
+            // The restore that could not be undone has advanced the revision.
+            let objects = |state: &State| {
+                let groups =
+                    state.groups().values().map(|it| ashlar_state::Group { revision: 0, ..it.clone() });
+                (state.volumes().clone(), Vec::from_iter(groups), state.devices().clone())
+            };
             assert_eq!(objects(&bench.control.state()), objects(&before));
             bench.node.engine_refuses.set(false);
 
@@ -491,29 +491,17 @@ fn action_that_failed_on_a_full_disk_is_not_performed_after_a_restart() {
 }
 
 #[test]
-fn tombstones_survive_a_restart_unless_the_state_was_rolled_back() {
-    for is_rolled_back in [false, true] {
-        simulate(async move |bench| {
-            bench.control.submit(Action::AddDevice(new_device("/d1"))).await.unwrap();
-            bench.control.submit(Action::CreateVolume(log_volume("db"))).await.unwrap();
-            bench.node.fills_disk.set(Some("delete_replicas"));
-            bench.control.submit(Action::DeleteVolume { volume: volume_name("db") }).await.unwrap();
-            let bench = bench.restart(Recorder { is_rolled_back, ..Recorder::default() }).await;
-            bench.free_space().await;
-            let is_cleared =
-                || bench.control.state().tombstones_of(ashlar_state::NodeId::FIRST).next().is_none();
-            wait_until(&bench.env, "the tombstone is cleared", is_cleared).await;
-            assert_eq!(bench.node.take(), Vec::from_iter((!is_rolled_back).then_some("delete_replicas")));
-        });
-    }
-}
-
-#[test]
-fn rolled_back_node_admits_no_other() {
-    simulate(async |bench| {
-        let bench = bench.restart(Recorder { is_rolled_back: true, ..Recorder::default() }).await;
-        let created = bench.control.create_join_token(std::time::Duration::from_secs(60), false).await;
-        assert!(created.is_err_and(|error| error.cause.contains("older than the data")));
+fn tombstones_survive_a_restart() {
+    simulate(async move |bench| {
+        bench.control.submit(Action::AddDevice(new_device("/d1"))).await.unwrap();
+        bench.control.submit(Action::CreateVolume(log_volume("db"))).await.unwrap();
+        bench.node.fills_disk.set(Some("delete_replicas"));
+        bench.control.submit(Action::DeleteVolume { volume: volume_name("db") }).await.unwrap();
+        let bench = bench.restart(Recorder::default()).await;
+        bench.free_space().await;
+        let is_cleared = || bench.control.state().tombstones_of(ashlar_state::NodeId::FIRST).next().is_none();
+        wait_until(&bench.env, "the tombstone is cleared", is_cleared).await;
+        assert_eq!(bench.node.take(), ["delete_replicas"]);
     });
 }
 

@@ -1,0 +1,84 @@
+//! Tells the operator what the salvage of a group gives up, and which actions it takes.
+
+use std::collections::BTreeSet;
+
+use ashlar_api::SalvageView;
+use ashlar_state::{Action, ApiError, ApiErrorKind, Command, Group, Name, NodeId, RecoveryAction, State};
+
+use super::Live;
+
+/// Returns the effects of salvaging the group `name`, and the actions to submit in order. `keep` chooses between the
+/// histories of a group that has diverged.
+///
+/// # Errors
+/// If the group is served, if none of its replica nodes is up, or if the state refuses the salvage.
+pub fn plan_salvage(
+    state: &State,
+    live: &Live,
+    name: &Name,
+    keep: Option<NodeId>,
+) -> Result<(SalvageView, Vec<Action>), ApiError> {
+    let salvage = Action::Recovery(RecoveryAction::Salvage { group: name.clone(), keep });
+    let refused = |cause: &str| ApiError::new(ApiErrorKind::Conflict, salvage.describe(), cause);
+    state.clone().apply(&Command { time_ms: 0, action: salvage.clone() })?;
+    let group = &state.groups()[name];
+    let replicas_up = state.membership().live_replicas(group).count_ones() as u8;
+    if replicas_up == 0 {
+        return Err(refused("none of its replica nodes is up")
+            .hint("start one, or move its disks to a node that joins"));
+    }
+    let cause =
+        state.explain_divergence(name, group).or_else(|| live.storage.unavailable.get(&group.id).cloned());
+    let cause = cause.ok_or_else(|| refused("it is not known to be offline, so nothing was changed"))?;
+    let mut effects = match state.divergence(group).map(|cut| (cut.node, state.node_name(cut.node))) {
+        Some((node, other)) if keep == Some(node) => {
+            vec![format!(
+                "The group returns to the data on node {other}. All writes since that node left it are lost."
+            )]
+        }
+        Some((_, other)) => vec![format!("The acknowledged writes that only node {other} has are lost.")],
+        None => stale_effects(state, live, group),
+    };
+    let mut actions = vec![salvage];
+    if replicas_up < group.policy.min_replicas {
+        effects.push(format!(
+            "Its minimum replica count falls to {replicas_up}; raise it once the group is rebuilt."
+        ));
+        actions.push(Action::SetGroupPolicy {
+            group: name.clone(),
+            compression: None,
+            replicas: None,
+            erasure_code: None,
+            min_replicas: Some(replicas_up),
+            failure_domain: None,
+        });
+    }
+    effects.push(
+        "Hosts that have cached its data must be restarted, and should check their file systems.".to_owned(),
+    );
+    Ok((SalvageView { group: name.to_string(), cause, effects }, actions))
+}
+
+fn stale_effects(state: &State, live: &Live, group: &Group) -> Vec<String> {
+    let (mut used, mut absent) = (Vec::new(), Vec::new());
+    let nodes: BTreeSet<_> = group.replica_holders().collect();
+    for node in nodes {
+        let name = state.node_name(node);
+        if state.incarnation_of(node).is_none() {
+            absent.push(format!("node {name}"));
+            continue;
+        }
+        let is_stale = group.replica_indexes(node) & state.stale_replicas(group) != 0;
+        used.push(format!("node {name}{}", if is_stale { " (known to have missed writes)" } else { "" }));
+        let missing = state.devices_of(node).filter(|it| live.storage.faults.contains_key(&it.id));
+        absent.extend(missing.map(|device| format!("device {} of node {name}", device.path)));
+    }
+    let lost = match absent.is_empty() {
+        true => "Writes that they lack are lost for good.".to_owned(),
+        false => format!(
+            "Writes that are only on {} are lost for good, even if that returns.",
+            absent.join(" or ")
+        ),
+    };
+    vec![format!("The group continues from the latest consistent state on {}.", used.join(" and ")), lost]
+}
