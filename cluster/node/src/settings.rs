@@ -17,7 +17,7 @@ pub struct Settings {
     /// True if every target admits any host, regardless of the control state. This is never persisted,
     /// because the next run may be reachable from other machines.
     pub open_to_all: bool,
-    /// True to delete data that is newer than a control state restored from a backup.
+    /// True to use devices that are ahead of the control state, and to delete the lanes that it does not list.
     pub drop_newer: bool,
     /// The first session number. It must exceed all session numbers of this node's earlier runs, and be less
     /// than 2^62.
@@ -50,6 +50,8 @@ ashlar_env::planted_bugs! {
         share_host_buffers,
         /// Startup deletes the lanes that the local control state does not list, although that may lag.
         delete_on_lagging_state,
+        /// Sweeps delete the lanes that a recovered control state does not place on their node.
+        collect_on_recovered_state,
         /// An owner that makes no progress neither hands its groups over nor resigns.
         never_hand_over,
     }

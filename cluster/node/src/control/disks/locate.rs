@@ -409,6 +409,8 @@ mod tests {
             identity: identity(serial, "before"),
             displaced: false,
             former_paths: Vec::new(),
+            is_abandoned: false,
+            is_ahead: false,
         }
     }
 

@@ -20,7 +20,7 @@ pub(super) mod monitor;
 mod probe;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
 use std::rc::Rc;
@@ -199,6 +199,25 @@ impl<P: Platform> Disks<P> {
             Contents::Container(_) | Contents::Other => Some(DiskContents::Other),
             Contents::Unread | Contents::UnusableSuperblock => None,
         }
+    }
+
+    /// Returns one path to each disk that may be a device: among the `named` ones, and among the machine's unused block
+    /// devices. Waits at most 5 s for disks.
+    pub async fn find_devices<'a>(&self, named: impl Iterator<Item = &'a String>) -> Vec<String> {
+        let named: BTreeSet<_> = named.filter_map(|path| self.normalize_path(path).ok()).collect();
+        let (controllers, named): (Vec<_>, Vec<_>) = named.into_iter().partition(|path| is_pci_path(path));
+        let paths =
+            named.into_iter().chain(self.platform.unclaimed_block_devices().await).map(|path| (path, 0));
+        let prober = probe::Prober::new(self.platform.env().clone(), Rc::clone(&self.platform));
+        let mut targets = BTreeSet::new();
+        let probes = prober.scan(paths.collect()).await.into_values().flatten();
+        let devices =
+            probes.filter(|it| matches!(it.contents, Contents::Device(_) | Contents::UnusableSuperblock));
+        devices
+            .filter(|it| targets.insert(it.disk.target.clone()))
+            .map(|it| it.path)
+            .chain(controllers)
+            .collect()
     }
 
     /// Records that `disk` is open for the device or volume `id`.

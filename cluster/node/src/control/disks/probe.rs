@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn a_superblock_counts_at_either_end_but_not_that_of_a_partition() {
         let (device, size_bytes) = (Uuid::from_u128(7), 64 << 20);
-        let geometry = Geometry::plan(size_bytes, 1 << 20, 4096, 1).unwrap();
+        let geometry = Geometry::plan(size_bytes, 1 << 20, 4096, 1, 0).unwrap();
         let superblock =
             Superblock { device, cluster: Uuid::nil(), compatible: 0, geometry }.encode().to_vec();
         let mut corrupt = superblock.clone();

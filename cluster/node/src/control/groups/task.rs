@@ -125,9 +125,7 @@ impl<P: Platform> Host<P> {
 
     /// Returns true if this node may propose to move its groups or to change their holders.
     pub fn may_reassign(&self) -> bool {
-        self.control.phase() == Phase::Ready
-            && self.has_valid_lease()
-            && self.storage.lanes().is_state_trusted()
+        self.control.phase() == Phase::Ready && self.has_valid_lease()
     }
 
     /// Returns when this node last opened a group.
@@ -200,6 +198,7 @@ impl<P: Platform> Host<P> {
         // The draining holders of a replica have what it lacks.
         let lacking = state.stale_replicas(group) | (group.usage.incomplete & !group.draining_indexes());
         let remedy = match state.membership().live_replicas(group) & !lacking {
+            _ if group.is_unconfirmed => "Let one of them join, or see `ashlar group salvage --dry-run`",
             0 => "No replica that is up has all its data, so one of these must return",
             _ => "Restore a node, or lower the group's minimum with `ashlar group set --min-replicas`",
         };
@@ -516,9 +515,13 @@ impl Opening {
     async fn update_volumes<P: Platform>(&mut self, host: &Host<P>, id: GroupId) -> bool {
         // This state follows the issue of the lanes' epochs, so it has every reservation of earlier owners.
         let state = host.control.state();
-        let Some((name, _)) = state.group_by_id(id).filter(|(_, it)| it.epoch == self.ownership.epoch) else {
+        let Some((name, group)) = state.group_by_id(id).filter(|(_, it)| it.epoch == self.ownership.epoch)
+        else {
             return false;
         };
+        if host.storage.lanes().await_recorded(&state, group).await.is_err() {
+            return false;
+        }
         let listed: BTreeSet<_> = state.volumes_of(name).map(|volume| volume.id).collect();
         for deleted in self.volumes.difference(&listed) {
             host.volumes.close(*deleted).await;

@@ -17,7 +17,6 @@ use ashlar_state::{
 };
 use futures_lite::future::or;
 
-use super::GroupLanes;
 use super::dispatch::Dispatcher;
 use super::operations::released;
 use crate::platform::Platform;
@@ -60,7 +59,6 @@ pub(super) struct CloneMonitor<P: Platform> {
     env: P::Env,
     dispatcher: Rc<Dispatcher<P>>,
     control: ControlHandle,
-    lanes: Rc<GroupLanes<P>>,
     planted: Planted,
     /// By operation.
     attempts: RefCell<BTreeMap<u64, Attempt>>,
@@ -72,11 +70,10 @@ impl<P: Platform> CloneMonitor<P> {
         env: P::Env,
         dispatcher: Rc<Dispatcher<P>>,
         control: ControlHandle,
-        lanes: Rc<GroupLanes<P>>,
         planted: Planted,
     ) -> Rc<Self> {
         let (attempts, is_deleting) = Default::default();
-        Rc::new(Self { env, dispatcher, control, lanes, planted, attempts, is_deleting })
+        Rc::new(Self { env, dispatcher, control, planted, attempts, is_deleting })
     }
 
     /// Runs for as long as the node does.
@@ -87,7 +84,7 @@ impl<P: Platform> CloneMonitor<P> {
             };
             self.control.wait_for_state(|state| has_work(state).then_some(())).await;
             let state = self.control.state();
-            if self.control.phase() == Phase::Ready && self.lanes.is_state_trusted() {
+            if self.control.phase() == Phase::Ready {
                 self.start_flattening(&state);
                 if state.unused_bases().next().is_some() && !self.is_deleting.replace(true) {
                     self.env.spawn(Rc::clone(&self).delete_bases());

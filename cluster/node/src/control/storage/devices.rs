@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::service::{ControlHandle, DiskContents};
+use ashlar_control::service::{ControlHandle, DiskContents, FoundCopy};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::store::{Attachment, OpenError};
 use ashlar_env::join::join;
 use ashlar_env::{Clock, ReactorId};
 use ashlar_state::{
-    Action, ApiErrorKind, Device, DeviceState, DiskIdentity, Group, GroupId, NewDevice, Reason, State,
+    Action, ApiErrorKind, Device, DeviceFinding, DeviceState, DiskIdentity, Group, GroupId, History,
+    NewDevice, Position, Reason, RecoveryAction, State,
 };
 use uuid::Uuid;
 
@@ -20,11 +21,11 @@ use super::dispatch::Dispatcher;
 use super::inventory::PoolInventory;
 use super::lanes::GroupLanes;
 use super::placement::DevicePlacement;
+use super::recorder::Recorder;
 use crate::control::disks::{Disks, POLL_INTERVAL, Wait};
 use crate::data::Stopped;
 use crate::data::engine::DeviceDisk;
 use crate::data::engine::drivers::DrivenDevices;
-use crate::data::engine::generation::KnownHistory;
 use crate::data::hangs::LOCAL_DATA_FACTOR;
 use crate::ownership;
 use crate::ownership::lane_keys;
@@ -33,6 +34,11 @@ use crate::platform::{OpenDisk, Platform, is_pci_path};
 /// The fault of a device that was abandoned because it hung.
 const HUNG: &str = "the disk stopped completing I/O; it comes back online by itself once it responds again. \
      Check the kernel log, and replace the disk if it stays offline";
+
+/// The fault of a device whose copy of the control state is not included in the current one.
+const AHEAD: &str = "it has a newer control state than this cluster, which was therefore rolled back or recovered \
+     without it. Nothing was changed. To continue from its state, stop all nodes, move this node's data directory away, \
+     and start it with `ashlar serve --recover`. To give up what only that state lists, start it once with --drop-newer";
 
 /// The devices that could not be opened or were hot-removed, each with the cause. Clones share state.
 #[derive(Clone, Default)]
@@ -77,6 +83,7 @@ pub(super) struct Devices<P: Platform> {
     disks: Rc<Disks<P>>,
     inventory: Rc<PoolInventory<P>>,
     lanes: Rc<GroupLanes<P>>,
+    recorder: Rc<Recorder<P>>,
     control: ControlHandle,
     missing: MissingDevices,
     placement: RefCell<DevicePlacement>,
@@ -90,11 +97,22 @@ impl<P: Platform> Devices<P> {
         disks: Rc<Disks<P>>,
         inventory: Rc<PoolInventory<P>>,
         lanes: Rc<GroupLanes<P>>,
+        recorder: Rc<Recorder<P>>,
         control: ControlHandle,
         missing: MissingDevices,
     ) -> Self {
         let placement = RefCell::new(DevicePlacement::new(dispatcher.reactors().count()));
-        Self { dispatcher, disks, inventory, lanes, control, missing, placement, hung: RefCell::default() }
+        Self {
+            dispatcher,
+            disks,
+            inventory,
+            lanes,
+            recorder,
+            control,
+            missing,
+            placement,
+            hung: RefCell::default(),
+        }
     }
 
     /// Abandons the devices that complete no I/O for `timeout`, until the data reactors stop. It waits for no intent,
@@ -154,26 +172,81 @@ impl<P: Platform> Devices<P> {
 
     /// Opens the devices of `state` at startup, except those already marked missing. A device that cannot be
     /// opened becomes missing.
-    pub async fn open_all(&self, state: &State) {
-        for device in ownership::devices(state) {
-            if device.is_open()
-                && !self.missing.contains(device.id)
-                && let Err(cause) = self.open(device).await
+    ///
+    /// With `drop_newer`, a device is used even if it is ahead of the state.
+    pub async fn open_all(&self, state: &State, drop_newer: bool) {
+        for device in ownership::devices(state).filter(|device| device.is_open()) {
+            if !self.missing.contains(device.id)
+                && let Err(cause) = self.open(device, drop_newer).await
             {
                 tracing::error!(path = device.path, "cannot open device: {cause}");
                 self.missing.insert(device.id, cause);
             }
+            if device.is_abandoned {
+                let is_absent = self.missing.contains(device.id);
+                self.report(
+                    device.id,
+                    if is_absent { DeviceFinding::Absent } else { DeviceFinding::Returned },
+                )
+                .await;
+                if !self.control.state().devices().contains_key(&device.id) {
+                    self.missing.remove(device.id);
+                }
+            }
         }
+        if drop_newer {
+            // The control plane logs a failure.
+            let _ = self.control.submit(Action::Recovery(RecoveryAction::DropNewer)).await;
+        }
+        self.recorder.set_started();
     }
 
-    async fn open(&self, device: &Device) -> Result<(), String> {
-        // A failed device that is being drained is not in the state `Failed`.
-        let (id, has_failed) = (device.id, device.failure.is_some());
+    async fn open(&self, device: &Device, drop_newer: bool) -> Result<(), String> {
         let disk = self.disks.open_device(&device.path, Wait::ForPredecessor).await;
-        let disk = disk.map_err(|error| error.to_string())?;
+        // A failed device that is being drained is not in the state `Failed`.
+        self.open_disk(
+            device,
+            disk.map_err(|error| error.to_string())?,
+            device.failure.is_some(),
+            Some(drop_newer),
+        )
+        .await
+    }
+
+    /// Opens `disk` as `device`, and adds it to the pool. At startup, `drop_newer` is present.
+    async fn open_disk(
+        &self,
+        device: &Device,
+        disk: P::OpenDisk,
+        is_closed: bool,
+        drop_newer: Option<bool>,
+    ) -> Result<(), String> {
+        let (id, is_returning) = (device.id, drop_newer.is_none());
         self.disks.register(id, &disk);
-        let opened = self.on_driver(id, &disk, async move |devices, disk| devices.open(disk, id, None).await);
-        self.join_pool(id, disk.clone(), opened.await??, has_failed).await
+        let open = async |history: Option<History>| {
+            let opened = self.on_driver(id, &disk, async move |devices, disk| {
+                devices.open(disk, id, is_returning, history.as_ref()).await
+            });
+            opened.await?
+        };
+        let mut opened =
+            if device.is_ahead { None } else { open(Some(self.control.state().history().clone())).await? };
+        if opened.is_none() {
+            // Later changes must not let the state pass for the one that the device has seen.
+            self.report(id, DeviceFinding::Ahead).await;
+            if drop_newer == Some(true)
+                && self.control.submit(Action::Recovery(RecoveryAction::DropNewer)).await.is_ok()
+            {
+                opened = open(None).await?;
+            }
+        }
+        let (attachment, position) = opened.ok_or(AHEAD)?;
+        self.join_pool(id, disk, attachment, is_closed, position).await
+    }
+
+    /// Commits a `finding` about a device. The control plane logs a failure, and the next startup tries again.
+    async fn report(&self, device: Uuid, finding: DeviceFinding) {
+        let _ = self.control.submit(Action::Recovery(RecoveryAction::ReportDevice { device, finding })).await;
     }
 
     /// Lets failed devices take writes if there are otherwise fewer devices than replicas. The cause, such as
@@ -208,6 +281,17 @@ impl<P: Platform> Devices<P> {
         formatted
     }
 
+    /// Opens the disk of `new`, which is `device` of another node, with its chunks. It takes no new ones yet.
+    pub async fn adopt(&self, device: &Device, new: &mut NewDevice) -> Result<(), Reason> {
+        new.size_bytes = None;
+        let (disk, _) = self.disks.open_new_device(new).await?;
+        self.open_disk(device, disk, true, None).await.map_err(|cause| {
+            self.placement.borrow_mut().remove(device.id);
+            self.disks.unregister(device.id);
+            Reason::new(ApiErrorKind::Conflict, cause)
+        })
+    }
+
     async fn format(&self, disk: P::OpenDisk, id: Uuid, force: bool, after: State) -> Result<(), Reason> {
         let failed = |cause| Reason::new(ApiErrorKind::Failed, cause);
         // A small device must not lower the node's limit on lanes.
@@ -217,7 +301,7 @@ impl<P: Platform> Devices<P> {
         });
         let attachment = formatted.await.map_err(failed)??;
         // A restart would not find its chunks before `after` is committed.
-        self.join_pool(id, disk, attachment, true).await.map_err(failed)
+        self.join_pool(id, disk, attachment, true, None).await.map_err(failed)
     }
 
     /// Lets a device take new chunks. Returns false if it has failed since it was opened.
@@ -307,18 +391,7 @@ impl<P: Platform> Devices<P> {
             return Err(Reason::new(ApiErrorKind::Unavailable, HUNG));
         }
         let disk = self.disks.open_device(&device.path, Wait::ForClose).await?;
-        self.disks.register(id, &disk);
-        let open = self.dispatcher.on_all(async |engine| engine.lanes().open_lanes()).await?;
-        let open: BTreeSet<_> = open.into_iter().flatten().collect();
-        let history =
-            self.dispatcher.on_pool(async move |pool| KnownHistory::read(pool.chunks(), &open)).await?;
-        let reopened = async {
-            let opened = self.on_driver(id, &disk, async move |devices, disk| {
-                devices.open(disk, id, Some(&history)).await
-            });
-            self.join_pool(id, disk.clone(), opened.await??, has_failed).await
-        };
-        if let Err(cause) = reopened.await {
+        if let Err(cause) = self.open_disk(device, disk, has_failed, None).await {
             self.missing.insert(id, cause.clone());
             return Err(Reason::new(ApiErrorKind::Conflict, cause)
                 .hint("check that this is the right disk, and see `ashlar status`"));
@@ -405,15 +478,53 @@ impl<P: Platform> Devices<P> {
         disk: P::OpenDisk,
         opened: Attachment,
         is_closed: bool,
+        position: Option<Position>,
     ) -> Result<(), String> {
-        self.dispatcher.on_pool(async move |pool| pool.add(opened, id, is_closed).await).await??;
+        if let Err(cause) =
+            self.dispatcher.on_pool(async move |pool| pool.add(opened, id, is_closed).await).await?
+        {
+            self.release(id).await;
+            return Err(cause);
+        }
+        self.recorder.attach(id, self.placement.borrow_mut().place(id, None), position);
         let _ = self.dispatcher.on_all(async move |engine| engine.devices().add_read_handle(id, disk)).await;
         Ok(())
     }
 
     /// Drops all reactors' references to a device, which releases its disk.
     async fn detach(&self, id: Uuid) -> Result<(), Stopped> {
-        let _ = self.dispatcher.on_all(async move |engine| engine.devices().remove_read_handle(id)).await;
+        self.recorder.detach(id);
+        self.release(id).await;
         self.dispatcher.on_pool(async move |pool| pool.remove(id).await).await
+    }
+
+    async fn release(&self, id: Uuid) {
+        let _ = self.dispatcher.on_all(async move |engine| engine.devices().release(id)).await;
+    }
+
+    /// Implements [`Storage::find_state_copies`](ashlar_control::service::Storage::find_state_copies). `configured` are
+    /// the paths of the configuration.
+    pub async fn find_state_copies(
+        &self,
+        state: &State,
+        configured: &[String],
+    ) -> (Vec<FoundCopy>, Vec<String>) {
+        let recorded = ownership::devices(state).filter(|device| device.is_open()).map(|device| &device.path);
+        let (mut copies, mut problems) = (Vec::new(), Vec::new());
+        for path in self.disks.find_devices(configured.iter().chain(recorded)).await {
+            let read = async {
+                let disk =
+                    self.disks.open_device(&path, Wait::ForPredecessor).await.map_err(|it| it.to_string())?;
+                let reactor = self.dispatcher.device_reactor();
+                self.dispatcher
+                    .on_engine(reactor, async move |it| it.devices().read_state_area(disk).await)
+                    .await?
+            };
+            match read.await {
+                Ok((device, payloads)) => copies.push(FoundCopy { path, device, payloads }),
+                Err(cause) => problems.push(format!("{path} cannot be read: {cause}")),
+            }
+        }
+        (copies, problems)
     }
 }

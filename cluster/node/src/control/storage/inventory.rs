@@ -1,10 +1,9 @@
-//! Whether the pool lists every chunk of the node, and whether the control state may be trusted with it.
+//! Whether the pool lists every chunk of the node.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{ChunkId, Epoch, LaneKey};
 use ashlar_engine::lane_set::lane_of;
 use ashlar_engine::log::Inventory;
@@ -12,7 +11,6 @@ use ashlar_state::{Group, GroupId, State};
 
 use super::dispatch::Dispatcher;
 use super::placement::GroupLane;
-use super::rollback::RollbackDetector;
 use crate::data::engine::SharedInventory;
 use crate::ownership;
 use crate::platform::Platform;
@@ -33,19 +31,13 @@ pub(super) fn lost_part(state: &State, key: LaneKey) -> Option<impl Fn(ChunkId) 
 /// Tells the pool, and through it the owners of its lanes, how complete its listings are.
 pub(super) struct PoolInventory<P: Platform> {
     dispatcher: Rc<Dispatcher<P>>,
-    rollback: Rc<RollbackDetector<P>>,
     control: ControlHandle,
     published: SharedInventory,
 }
 
 impl<P: Platform> PoolInventory<P> {
-    pub fn new(
-        dispatcher: Rc<Dispatcher<P>>,
-        rollback: Rc<RollbackDetector<P>>,
-        control: ControlHandle,
-        published: SharedInventory,
-    ) -> Self {
-        Self { dispatcher, rollback, control, published }
+    pub fn new(dispatcher: Rc<Dispatcher<P>>, control: ControlHandle, published: SharedInventory) -> Self {
+        Self { dispatcher, control, published }
     }
 
     /// Returns true if no device is missing.
@@ -58,40 +50,25 @@ impl<P: Platform> PoolInventory<P> {
         self.published.set(Inventory::Partial);
     }
 
-    /// Compares the pool with the devices of `state`, after devices have joined it or were abandoned. Once it has them
-    /// all, also looks for lanes that only a lost part of the log has listed.
+    /// Compares the pool with the devices of `state`, after devices have joined it or were abandoned.
     pub async fn update(&self, state: &State) {
-        let inventory = self.take(state).await;
-        let lists_all_devices = self.rollback.detect().await;
-        let inventory = if lists_all_devices { inventory } else { Inventory::Partial };
-        if inventory != Inventory::Partial && !self.rollback.is_rolled_back() {
-            let Ok(mut unlisted) = self.dispatcher.on_pool(async |pool| pool.stored_lanes()).await else {
-                return;
-            };
-            let state = self.control.state();
-            unlisted.retain(|key| !state.stores_lane(GroupId(key.0)));
-            self.rollback.audit_pool(&unlisted).await;
-        }
-        self.published.set(inventory);
+        self.published.set(self.take(state).await);
     }
 
     /// Checks that this node may open `group`. That takes no commit, so a refused group can be retried cheaply.
     ///
     /// # Errors
-    /// The cause, if the replicas that the control state knows may have been superseded by others.
-    pub async fn check_may_open(&self, group: &Group) -> Result<(), String> {
+    /// The cause, for the operator.
+    pub fn check_may_open(&self, group: &Group) -> Result<(), String> {
         let state = self.control.state();
-        if self.rollback.is_rolled_back() && !self.has_all_devices() {
-            return Err("the control state is older than the data on the devices, and a device is missing from it or \
-                 from the node; no data was changed"
-                .to_owned());
+        if let Some(cause) =
+            state.group_by_id(group.id).and_then(|(name, _)| state.explain_divergence(name, group))
+        {
+            return Err(cause);
         }
-        if self.rollback.is_rolled_back() && self.has_unlisted_indexes(&state, group).await? {
-            return Err(
-                "the control state is older than a change of its replicas or its erasure code; no data was \
-                 changed. Restore the latest control state"
-                    .to_owned(),
-            );
+        // The owner does not use the server of its own pool, which holds such a lane back from other nodes.
+        if group.lanes().any(|lane| state.is_held(lane)) {
+            return Err("its owner is comparing its replica with the log".to_owned());
         }
         let is_written = group.unwritten_lanes.len() < group.policy.lanes.into();
         if is_written && group.replica_nodes == [state.local_node()] && !self.has_all_devices() {
@@ -100,18 +77,8 @@ impl<P: Platform> PoolInventory<P> {
         Ok(())
     }
 
-    /// Returns true if the pool has chunks of `group` with an index that `state` does not assign to this node.
-    async fn has_unlisted_indexes(&self, state: &State, group: &Group) -> Result<bool, String> {
-        let keys = (0..u64::from(group.policy.lanes)).map(|index| LaneKey(group.id.0 + index));
-        let parts: Vec<_> = keys.filter_map(|key| Some((key, lost_part(state, key)?))).collect();
-        let has_any = self.dispatcher.on_pool(async move |pool| {
-            parts.iter().any(|(key, is_lost)| pool.chunks().list(Some(*key)).iter().any(|it| is_lost(it.id)))
-        });
-        Ok(has_any.await?)
-    }
-
-    /// Checks that the lanes which the control state records as unwritten in `group` are not on a missing device. A state
-    /// from a backup does not know of later first writes. Creating a lane fences it on every device, so any one device
+    /// Checks that the lanes which the control state records as unwritten in `group` are not on a missing device. An older
+    /// state does not know of later first writes. Creating a lane fences it on every device, so any one device
     /// can prove that there was none, or only attempts under epochs that this state has issued.
     ///
     /// # Errors
@@ -120,7 +87,7 @@ impl<P: Platform> PoolInventory<P> {
         if self.has_all_devices() || group.spans_nodes() || group.unwritten_lanes.is_empty() {
             return Ok(());
         }
-        // A rebuilt state skips epochs. A backup that was taken during the first write knows its epoch too, and only
+        // A recovered state skips epochs. A backup that was taken during the first write knows its epoch too, and only
         // a second replica then shows the data.
         let trusts_epochs = !group.is_unconfirmed && group.policy.replicas > 1;
         let state = self.control.state();

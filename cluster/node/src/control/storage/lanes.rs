@@ -20,12 +20,13 @@ use ashlar_state::{
 use ashlar_state::{Backing, Policy};
 use futures_lite::future::or;
 
+use super::audit::audit_group;
 use super::dispatch::Dispatcher;
 use super::error::first_error;
 use super::inventory::PoolInventory;
 use super::multi_lane;
 use super::placement::GroupLane;
-use super::rollback::RollbackDetector;
+use super::recorder::Recorder;
 use crate::data::engine::{ControlCoordinator, Engine, Lane, code_of, compression_of};
 use crate::platform::Platform;
 
@@ -68,7 +69,7 @@ pub(crate) enum CloseMode {
 /// Opens and closes the lanes of groups, and tracks which groups are served.
 pub(crate) struct GroupLanes<P: Platform> {
     dispatcher: Rc<Dispatcher<P>>,
-    rollback: Rc<RollbackDetector<P>>,
+    recorder: Rc<Recorder<P>>,
     control: ControlHandle,
     inventory: Rc<PoolInventory<P>>,
     status: RefCell<BTreeMap<GroupId, Status>>,
@@ -81,12 +82,12 @@ pub(crate) struct GroupLanes<P: Platform> {
 impl<P: Platform> GroupLanes<P> {
     pub(super) fn new(
         dispatcher: Rc<Dispatcher<P>>,
-        rollback: Rc<RollbackDetector<P>>,
+        recorder: Rc<Recorder<P>>,
         control: ControlHandle,
         inventory: Rc<PoolInventory<P>>,
     ) -> Self {
         let (status, recoveries, recovery_count, changed) = Default::default();
-        Self { dispatcher, rollback, control, inventory, status, recoveries, recovery_count, changed }
+        Self { dispatcher, recorder, control, inventory, status, recoveries, recovery_count, changed }
     }
 
     /// Gives the closed lanes of a group their stores, and a coordinator that commits under `epoch`.
@@ -138,8 +139,9 @@ impl<P: Platform> GroupLanes<P> {
 
     async fn recover(&self, id: GroupId, epoch: u64) -> Result<(), String> {
         let group = self.declare(id, epoch).await.map_err(|reason| reason.cause)?;
-        self.inventory.check_may_open(&group).await?;
+        self.inventory.check_may_open(&group)?;
         self.inventory.check_unwritten(&group).await?;
+        self.await_recorded(&self.control.state(), &group).await?;
         let (policy, control) = (group.policy, self.control.clone());
         let opened = self.dispatcher.on_group(id, async move |engine, lane| {
             let unwritten = unwritten_lane(&control.state(), &lane);
@@ -164,8 +166,12 @@ impl<P: Platform> GroupLanes<P> {
         {
             multi_lane::finish_restore(&self.dispatcher, id).await?.map_err(|error| error.to_string())?;
         }
-        self.rollback.audit_group(id).await;
-        Ok(())
+        audit_group(&self.dispatcher, &self.control, id, epoch).await
+    }
+
+    /// See [`Recorder::await_group`].
+    pub async fn await_recorded(&self, state: &State, group: &Group) -> Result<(), String> {
+        self.recorder.await_group(state, group).await
     }
 
     /// Applies `policy` to future writes of an open group, and starts the conversion of its existing data.
@@ -206,7 +212,7 @@ impl<P: Platform> GroupLanes<P> {
         let state = self.control.state();
         let Some((_, group)) = state.group_by_id(id) else { return true };
         self.set_policy(id, group.policy).await;
-        if self.rollback.is_rolled_back() {
+        if group.is_unconfirmed {
             return true;
         }
         let control = self.control.clone();
@@ -259,7 +265,7 @@ impl<P: Platform> GroupLanes<P> {
         let state = self.control.state();
         let Some((_, group)) = state.group_by_id(id) else { return false };
         // Elsewhere it might open, but only a closed group is handed over.
-        if !group.can_fail_over() && self.inventory.check_may_open(group).await.is_err() {
+        if !group.can_fail_over() && self.inventory.check_may_open(group).is_err() {
             return true;
         }
         // A recovery begins with the same commit.
@@ -319,12 +325,6 @@ impl<P: Platform> GroupLanes<P> {
     /// Like [`Self::verify_release`], for the draining nodes of the shards in the bit mask `indexes`.
     pub async fn verify_shard_release(&self, id: GroupId, indexes: u32) -> Result<(), Reason> {
         all_verified(self.on_lanes(id, async move |lane| lane.verify_shard_release(indexes).await).await?)
-    }
-
-    /// Returns false while the control state may be older than the data on this node's devices. No data is moved or
-    /// released then.
-    pub fn is_state_trusted(&self) -> bool {
-        !self.rollback.is_rolled_back() && !self.control.state().is_pool_unconfirmed()
     }
 
     /// Closes the lanes of a group, even if it fails.

@@ -13,7 +13,8 @@
 //! | `inventory` | whether the pool lists every chunk |
 //! | `lanes` | opening and closing the lanes of a group, on its owner |
 //! | `replicas` | deleting the replicas that this node no longer stores |
-//! | `rollback` | detection of a control state that was restored from a backup |
+//! | `recorder` | the copies of the control state on the devices |
+//! | `audit` | comparing the stored data with a state that was recovered |
 //! | `volumes`, `lane_limit` | creating, opening, growing and deleting volumes |
 //! | `snapshots`, `multi_lane`, `diff` | snapshots, restores and changed-block queries |
 //! | `transfer` | reads of snapshots and writes of imports |
@@ -23,6 +24,7 @@
 //! | `healing` | polling for replicas to rebuild, holders to release and usage to report |
 //! | `report`, `warnings`, `free_space`, `counters` | status and metrics |
 
+mod audit;
 mod clones;
 mod counters;
 mod devices;
@@ -38,9 +40,9 @@ mod monitor;
 mod multi_lane;
 mod operations;
 mod placement;
+mod recorder;
 mod replicas;
 mod report;
-mod rollback;
 mod snapshots;
 mod transfer;
 mod volumes;
@@ -52,14 +54,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::service::{
-    CheckedGroup, ControlHandle, Diff, DiffQuery, DiskContents, Live, LiveStorage, LocalBoxFuture, LogClone,
-    LogVolume, Scope, SnapshotSpace, Storage, Transfers,
+    CheckedGroup, ControlHandle, Diff, DiffQuery, DiskContents, FoundCopy, Live, LiveStorage, LocalBoxFuture,
+    LogClone, LogVolume, Scope, SnapshotSpace, Storage, Transfers,
 };
 use ashlar_env::units::VolumeId as EngineVolumeId;
 use ashlar_env::{ReactorId, Spawn};
 use ashlar_state::{
-    Group, GroupId, NewDevice, NewVolume, OperationKind, Policy, Reason, State, StateGeneration, Volume,
-    VolumeId,
+    Group, GroupId, NewDevice, NewVolume, OperationKind, Policy, Reason, State, Volume, VolumeId,
 };
 use uuid::Uuid;
 
@@ -73,8 +74,8 @@ use super::storage::inventory::PoolInventory;
 use super::storage::lane_limit::LaneLimit;
 use super::storage::monitor::DeviceMonitor;
 use super::storage::operations::{Checker, Drainer, Optimizer, Rebuilder};
+use super::storage::recorder::Recorder;
 use super::storage::replicas::StoredReplicas;
-use super::storage::rollback::RollbackDetector;
 use super::storage::snapshots::Snapshots;
 use super::storage::transfer::LaneTransfers;
 use super::storage::volumes::LogVolumes;
@@ -96,7 +97,9 @@ pub(crate) struct NodeStorage<P: Platform> {
     missing_devices: MissingDevices,
     devices: Rc<Devices<P>>,
     device_timeout: Duration,
-    rollback: Rc<RollbackDetector<P>>,
+    recorder: Rc<Recorder<P>>,
+    /// The paths of the devices in the configuration at startup.
+    configured: Vec<String>,
     inventory: Rc<PoolInventory<P>>,
     lanes: Rc<GroupLanes<P>>,
     replicas: Rc<StoredReplicas<P>>,
@@ -132,12 +135,11 @@ impl<P: Platform> NodeStorage<P> {
             control.clone(),
             inventory.clone(),
         );
-        let rollback = Rc::new(RollbackDetector::new(env.clone(), dispatcher.clone(), control.clone()));
-        let inventory =
-            Rc::new(PoolInventory::new(dispatcher.clone(), rollback.clone(), control.clone(), inventory));
+        let recorder = Rc::new(Recorder::new(env.clone(), dispatcher.clone(), control.clone()));
+        let inventory = Rc::new(PoolInventory::new(dispatcher.clone(), control.clone(), inventory));
         let lanes = Rc::new(GroupLanes::new(
             dispatcher.clone(),
-            rollback.clone(),
+            recorder.clone(),
             control.clone(),
             inventory.clone(),
         ));
@@ -146,6 +148,7 @@ impl<P: Platform> NodeStorage<P> {
             disks.clone(),
             inventory.clone(),
             lanes.clone(),
+            recorder.clone(),
             control.clone(),
             missing.clone(),
         );
@@ -155,7 +158,6 @@ impl<P: Platform> NodeStorage<P> {
         Rc::new(Self {
             replicas: Rc::new(StoredReplicas::new(
                 dispatcher.clone(),
-                rollback.clone(),
                 inventory.clone(),
                 control.clone(),
                 settings.planted,
@@ -178,7 +180,13 @@ impl<P: Platform> NodeStorage<P> {
             dispatcher,
             devices: Rc::new(devices),
             device_timeout: settings.config.repair.device_timeout,
-            rollback,
+            recorder,
+            configured: settings
+                .config
+                .devices
+                .iter()
+                .map(|it| it.path().to_string_lossy().into_owned())
+                .collect(),
             inventory,
             lanes,
         })
@@ -206,8 +214,8 @@ impl<P: Platform> NodeStorage<P> {
 
     /// Starts the monitors and opens the devices of `state`. Groups can then use the pool.
     ///
-    /// A device that cannot be opened is reported as a fault, and the others are used. If `state` is older than
-    /// the data on the devices, the newer data is deleted only with `drop_newer`.
+    /// A device that cannot be opened is reported as a fault, and the others are used. One that is ahead of `state`
+    /// is used only with `drop_newer`.
     pub async fn start(&self, state: &State, drop_newer: bool) {
         let (env, dispatcher) = (&self.env, &self.dispatcher);
         let monitor = DeviceMonitor::new(
@@ -225,21 +233,20 @@ impl<P: Platform> NodeStorage<P> {
             ReplicaMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), lanes, rebuilder)
                 .run(),
         );
-        let clones = CloneMonitor::new(
-            env.clone(),
-            dispatcher.clone(),
-            self.control.clone(),
-            self.lanes.clone(),
-            self.planted,
-        );
+        let clones = CloneMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), self.planted);
         env.spawn(clones.run());
         env.spawn(counters::sample(env.clone(), dispatcher.clone(), self.counters()));
-        self.devices.open_all(state).await;
-        if drop_newer {
-            self.rollback.accept_rollback().await;
-        }
+        self.devices.open_all(state, drop_newer).await;
+        // Abandoned devices may have been forgotten.
+        let state = &self.control.state();
         self.devices.enable_failed_if_needed(state).await;
         self.inventory.update(state).await;
+        env.spawn(audit::audit_pool(
+            env.clone(),
+            dispatcher.clone(),
+            self.inventory.clone(),
+            self.control.clone(),
+        ));
         // The recovery of a group may need the space.
         self.replicas.sweep(&BTreeSet::new()).await;
         env.spawn(self.replicas.clone().run_sweeps(env.clone()));
@@ -281,13 +288,13 @@ impl<P: Platform> NodeStorage<P> {
     }
 
     /// Serves a log-structured volume on the reactors of its lanes, and returns its parts in order. A volume
-    /// whose stored size differs is resized, unless the control state is rolled back.
+    /// whose stored size differs is resized, unless its group is unconfirmed.
     ///
     /// # Errors
     /// The cause, for the operator.
     pub async fn open_volume(&self, state: &State, volume: &Volume) -> Result<Vec<Part>, String> {
         let group = &state.groups()[&volume.group()];
-        let may_resize = !self.rollback.is_rolled_back() && !self.lanes.is_size_outdated(volume, group);
+        let may_resize = !group.is_unconfirmed && !self.lanes.is_size_outdated(volume, group);
         self.volumes.open(group.id, VolumeSpec::of(state, volume)?, may_resize).await
     }
 
@@ -353,7 +360,7 @@ impl<P: Platform> NodeStorage<P> {
 
     /// Adds the warnings for the operator to `live`. Visits every lane.
     pub async fn add_warnings(&self, state: &State, live: &mut Live) {
-        live.warnings.extend(self.rollback.warning());
+        live.warnings.extend(self.recorder.warnings(state));
         warnings::collect(&self.dispatcher, state, live).await;
     }
 
@@ -386,16 +393,19 @@ impl<P: Platform> NodeStorage<P> {
 }
 
 impl<P: Platform> Storage for NodeStorage<P> {
-    fn is_rolled_back(&self) -> bool {
-        self.rollback.is_rolled_back()
+    fn await_recorded(&self, revision: u64) -> LocalBoxFuture<'_, bool> {
+        Box::pin(self.recorder.await_local(revision))
     }
 
-    fn before_generation_change(&self) -> LocalBoxFuture<'_, ()> {
-        Box::pin(self.rollback.before_generation_change())
+    fn record_state(&self) -> LocalBoxFuture<'_, bool> {
+        Box::pin(self.recorder.flush())
     }
 
-    fn record_generation(&self, generation: StateGeneration) -> LocalBoxFuture<'_, ()> {
-        Box::pin(self.rollback.record(generation))
+    fn find_state_copies<'a>(
+        &'a self,
+        state: &'a State,
+    ) -> LocalBoxFuture<'a, (Vec<FoundCopy>, Vec<String>)> {
+        Box::pin(self.devices.find_state_copies(state, &self.configured))
     }
 
     fn add_device<'a>(
@@ -404,8 +414,15 @@ impl<P: Platform> Storage for NodeStorage<P> {
         new: &'a mut NewDevice,
     ) -> LocalBoxFuture<'a, Result<(), Reason>> {
         Box::pin(async move {
-            self.rollback.check_current()?;
-            self.devices.add(after, new).await
+            let id = new.id;
+            if !self.control.state().devices().contains_key(&id) {
+                return self.devices.add(after, new).await;
+            }
+            self.replicas.pause_for(id).await;
+            self.devices
+                .adopt(&after.devices()[&id], new)
+                .await
+                .inspect_err(|_| self.replicas.resume_after(id))
         })
     }
 
@@ -415,13 +432,17 @@ impl<P: Platform> Storage for NodeStorage<P> {
 
     fn use_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
+            self.replicas.resume_after(device);
             // If the device has already failed, the device monitor records that.
             let _ = self.devices.enable_writes(device).await;
         })
     }
 
     fn close_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()> {
-        Box::pin(self.devices.close(device))
+        Box::pin(async move {
+            self.devices.close(device).await;
+            self.replicas.resume_after(device);
+        })
     }
 
     fn reopen_device<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {

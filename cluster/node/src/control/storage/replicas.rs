@@ -16,10 +16,10 @@ use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
 use ashlar_state::{GroupId, State};
 use futures_lite::future::or;
+use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
 use super::inventory::{PoolInventory, lost_part};
-use super::rollback::RollbackDetector;
 use crate::platform::Platform;
 use crate::settings::Planted;
 
@@ -32,23 +32,33 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of consecutive attempts to delete a part of a lane.
 const PART_ATTEMPTS: usize = 4;
 
+/// Returns true if `state` cannot tell whether the local chunks of `lane` are needed.
+fn is_retained(state: &State, lane: GroupId) -> bool {
+    match state.group_of_lane(lane) {
+        Some((_, group)) => group.is_unconfirmed || state.is_held(lane),
+        None => state.history().retains_unlisted(state.local_node(), lane),
+    }
+}
+
 /// Deletes the chunks that no longer belong on this node.
 pub(super) struct StoredReplicas<P: Platform> {
     dispatcher: Rc<Dispatcher<P>>,
-    rollback: Rc<RollbackDetector<P>>,
     inventory: Rc<PoolInventory<P>>,
     control: ControlHandle,
     planted: Planted,
     /// The lanes whose tombstones arrived since the last sweep was scheduled.
     deleted: RefCell<BTreeSet<LaneKey>>,
     is_sweep_requested: Cell<bool>,
+    /// The device of another node that is in the pool, although the state does not say so yet.
+    arriving: Cell<Option<Uuid>>,
+    /// The number of deletions in progress.
+    deletions: Cell<usize>,
     requested: WaitList,
 }
 
 impl<P: Platform> StoredReplicas<P> {
     pub fn new(
         dispatcher: Rc<Dispatcher<P>>,
-        rollback: Rc<RollbackDetector<P>>,
         inventory: Rc<PoolInventory<P>>,
         control: ControlHandle,
         planted: Planted,
@@ -56,12 +66,13 @@ impl<P: Platform> StoredReplicas<P> {
         let (deleted, requested) = Default::default();
         Self {
             dispatcher,
-            rollback,
             inventory,
             control,
             planted,
             deleted,
             is_sweep_requested: Cell::new(true),
+            arriving: Cell::new(None),
+            deletions: Cell::new(0),
             requested,
         }
     }
@@ -70,7 +81,9 @@ impl<P: Platform> StoredReplicas<P> {
     pub async fn delete(&self, group: GroupId, lanes: u8) {
         let state = self.control.state();
         for key in (0..u64::from(lanes)).map(|index| LaneKey(group.0 + index)) {
-            if state.stores_lane(GroupId(key.0)) {
+            if state.is_held(GroupId(key.0)) {
+                self.deleted.borrow_mut().insert(key);
+            } else if state.stores_lane(GroupId(key.0)) {
                 self.discard_lost_part(key).await;
             } else {
                 self.discard(&state, key).await;
@@ -78,6 +91,29 @@ impl<P: Platform> StoredReplicas<P> {
             }
         }
         self.request_sweep();
+    }
+
+    /// Stops all deletions, because the chunks on `device` would look like garbage until its move is committed.
+    pub async fn pause_for(&self, device: Uuid) {
+        self.arriving.set(Some(device));
+        self.requested.wait_until(|| self.deletions.get() == 0).await;
+    }
+
+    /// Ends the pause for `device`, if there is one.
+    pub fn resume_after(&self, device: Uuid) {
+        self.arriving.update(|arriving| arriving.filter(|it| *it != device));
+    }
+
+    /// Runs `deletion`, unless deletions are paused.
+    async fn unless_paused<T>(&self, deletion: impl Future<Output = T>) -> Option<T> {
+        if self.arriving.get().is_some() {
+            return None;
+        }
+        self.deletions.update(|count| count + 1);
+        let output = deletion.await;
+        self.deletions.update(|count| count - 1);
+        self.requested.notify();
+        Some(output)
     }
 
     pub fn request_sweep(&self) {
@@ -105,7 +141,7 @@ impl<P: Platform> StoredReplicas<P> {
     }
 
     /// Deletes the stored lanes that do not belong on this node. Those of unknown groups must be among `deleted` while a
-    /// device is missing, because only that device may show that the state is rolled back. Returns false after a failure.
+    /// device is missing, because only that device may show that the state is outdated. Returns false after a failure.
     pub async fn sweep(&self, deleted: &BTreeSet<LaneKey>) -> bool {
         let listing = self.dispatcher.on_pool(async |pool| {
             // One chunk stands for all those with its replica or shard index.
@@ -133,9 +169,7 @@ impl<P: Platform> StoredReplicas<P> {
         };
         stored.retain(|key| deleted.contains(key) || is_garbage(&state, key) || has_lost_part(key));
         let is_careful = !self.planted.delete_on_lagging_state();
-        if stored.is_empty()
-            || (is_careful && (self.rollback.is_rolled_back() || state.is_pool_unconfirmed()))
-        {
+        if stored.is_empty() {
             return true;
         }
         // The owner's state may be ahead of this node's.
@@ -145,6 +179,9 @@ impl<P: Platform> StoredReplicas<P> {
         let mut is_complete = true;
         for key in stored {
             let state = self.control.state();
+            if is_retained(&state, GroupId(key.0)) && !self.planted.collect_on_recovered_state() {
+                continue;
+            }
             if is_garbage(&state, &key) {
                 is_complete &= self.discard(&state, key).await;
             } else if has_lost_part(&key) {
@@ -169,7 +206,8 @@ impl<P: Platform> StoredReplicas<P> {
             let deleted = self
                 .dispatcher
                 .on_pool(async move |pool| pool.chunks().discard_part(key, last_epoch, is_lost).await);
-            match deleted.await {
+            let Some(deleted) = self.unless_paused(deleted).await else { return false };
+            match deleted {
                 Ok(Ok(false)) => {}
                 Ok(Ok(true)) | Err(_) => return true,
                 Ok(Err(error)) => {
@@ -188,7 +226,8 @@ impl<P: Platform> StoredReplicas<P> {
         let group = state.group_of_lane(lane).filter(|_| !self.planted.delete_on_lagging_state());
         let last_epoch = Epoch(group.map_or(u64::MAX, |_| state.lane_writer(lane, 0).epoch));
         let deleted = self.dispatcher.on_pool(async move |pool| pool.chunks().discard(key, last_epoch).await);
-        let Ok(Err(error)) = deleted.await else { return true };
+        let Some(deleted) = self.unless_paused(deleted).await else { return false };
+        let Ok(Err(error)) = deleted else { return true };
         tracing::warn!(group = ?key, "cannot delete a replica of a group, will retry: {error}");
         false
     }

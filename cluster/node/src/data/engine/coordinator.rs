@@ -10,10 +10,12 @@ use ashlar_control::service::{ControlHandle, LocalBoxFuture};
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
-use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory, Remedy};
+use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Cut, Decision, Doubt, Inventory, Remedy};
 use ashlar_engine::segment::Sites;
 use ashlar_env::Env;
-use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, LaneRecord, LaneSeal, LaneUpdate, State};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, GroupId, LaneDoubt, LaneRecord, LaneSeal, LaneUpdate, State,
+};
 use futures_lite::future::or;
 
 /// Interval between attempts to commit. An attempt already waits for a leader.
@@ -65,7 +67,8 @@ impl<E: Env> ControlCoordinator<E> {
 
     fn commit(&self, lane: LaneId, update: LaneUpdate) -> Commit {
         self.retry(lane, async move |control, group_epoch| {
-            let action = Action::UpdateLane { group: GroupId(lane.key.0), lane: lane.index, update };
+            let action =
+                Action::UpdateLane { group: GroupId(lane.key.0), lane: lane.index, update: update.clone() };
             control.submit_in_epoch(action, group_epoch).await.map(drop)
         })
     }
@@ -131,13 +134,7 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
     }
 
     fn commit_seal(&self, decision: Decision) -> Commit {
-        let seal = LaneSeal {
-            epoch: decision.epoch.0,
-            length: decision.length,
-            stale_replicas: decision.without.0,
-            next: decision.next.0,
-            next_replicas: decision.next_replica_set.0,
-        };
+        let seal = seal_of(&decision);
         self.commit(decision.lane, LaneUpdate::Seal { segment: decision.segment.0, seal })
     }
 
@@ -172,6 +169,40 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
             sequence: record.checkpoint,
             segment: SegmentId(record.start_segment),
         })
+    }
+
+    fn doubt(&self, lane: LaneId) -> Option<Doubt> {
+        Some(match self.control.state().lane_writer(GroupId(lane.key.0), lane.index).doubt? {
+            LaneDoubt::Outdated { min_replicas, lost_replicas } => {
+                Doubt::Outdated { min_replicas: min_replicas.into(), lost: ReplicaSet(lost_replicas) }
+            }
+            LaneDoubt::Salvaged { replicas } => Doubt::Salvaged(ReplicaSet(replicas)),
+        })
+    }
+
+    fn commit_derived(
+        &self,
+        lane: LaneId,
+        epoch: Epoch,
+        derived: Option<(CheckpointMin, Vec<Decision>)>,
+    ) -> Commit {
+        let record = derived.map(|(checkpoint, decisions)| LaneRecord {
+            epoch: epoch.0,
+            checkpoint: checkpoint.sequence,
+            start_segment: checkpoint.segment.0,
+            seals: decisions.iter().map(|decision| (decision.segment.0, seal_of(decision))).collect(),
+        });
+        self.commit(lane, LaneUpdate::Derived { epoch: epoch.0, record })
+    }
+
+    fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: ReplicaSet) -> Commit {
+        // The replicas on one node are rolled back together.
+        if self.control.state().group_of_lane(GroupId(lane.key.0)).is_some_and(|(_, it)| !it.can_fail_over())
+        {
+            return Box::pin(std::future::ready(Ok(())));
+        }
+        let Cut { epoch: Epoch(epoch), segment: SegmentId(segment), length, sequence } = cut;
+        self.commit(lane, LaneUpdate::Cut { epoch, replicas: unseen.0, segment, length, sequence })
     }
 
     fn sites(&self, lane: LaneId) -> Option<Sites> {
@@ -229,14 +260,29 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
     }
 
     fn data_key(&self, lane: LaneId) -> Result<Option<XtsKey>, String> {
-        let state = self.control.state();
-        let (_, group) =
-            state.group_of_lane(GroupId(lane.key.0)).ok_or("the control state does not list the group")?;
-        let Some(key) = &group.data_key else { return Ok(None) };
-        let key = self.control.keys().reveal(key).map_err(|reason| {
-            format!("it is encrypted, and {} (see `ashlar master-key status`)", reason.cause)
-        })?;
-        Ok(Some(XtsKey::derive(key.expose())))
+        data_key(&self.control, lane)
+    }
+}
+
+/// Returns the key of `lane`, or `None` if it is not encrypted. The error says why the key is unavailable.
+pub(crate) fn data_key(control: &ControlHandle, lane: LaneId) -> Result<Option<XtsKey>, String> {
+    let state = control.state();
+    let (_, group) =
+        state.group_of_lane(GroupId(lane.key.0)).ok_or("the control state does not list the group")?;
+    let Some(key) = &group.data_key else { return Ok(None) };
+    let key = control.keys().reveal(key).map_err(|reason| {
+        format!("it is encrypted, and {} (see `ashlar master-key status`)", reason.cause)
+    })?;
+    Ok(Some(XtsKey::derive(key.expose())))
+}
+
+fn seal_of(decision: &Decision) -> LaneSeal {
+    LaneSeal {
+        epoch: decision.epoch.0,
+        length: decision.length,
+        stale_replicas: decision.without.0,
+        next: decision.next.0,
+        next_replicas: decision.next_replica_set.0,
     }
 }
 

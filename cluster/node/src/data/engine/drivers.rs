@@ -7,21 +7,27 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_control::state_copy::position_of;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::debug::{ControlState, StoreCheck, check_overlays};
+use ashlar_engine::format::store::{PAGE_BYTES, STATE_BYTES_MAX};
 use ashlar_engine::store::{
-    Attachment, ChunkStore, Driver, FormatError, FormatOptions, OpenError, OpenOptions, reserve_slots,
+    Attachment, ChunkStore, Driver, FormatError, FormatOptions, OpenError, OpenOptions, StateArea,
+    StateError, read_state_area, reserve_slots,
 };
 use ashlar_env::overlay::Overlaid;
+use ashlar_env::timeout::within;
 use ashlar_env::{Disk, Env, Spawn};
-use ashlar_state::{ApiErrorKind, Device, Map, Reason, State};
+use ashlar_state::{ApiErrorKind, Device, History, Map, Position, Reason, State};
 use uuid::Uuid;
 
 use super::DeviceDisk;
-use super::generation::KnownHistory;
 use crate::counters::StorageCounters;
 use crate::data::hangs::{HangWatch, WatchedDisk};
 use crate::platform::{OpenDisk, Platform};
+
+/// The alignment of all devices, so that any device can join any pool.
+pub(crate) const ALIGN_BYTES: u32 = 4096;
 
 /// Maximum size of a new fence table, which then takes 4 MiB of the device.
 const FENCES_MAX: u64 = 128 << 10;
@@ -34,6 +40,9 @@ const BYTES_PER_FENCE: u64 = 1 << 20;
 /// the attempt.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Time limit for reading the state area of a disk.
+const STATE_READ_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The devices that this reactor drives.
 pub(crate) struct DrivenDevices<P: Platform> {
     env: P::Env,
@@ -43,7 +52,11 @@ pub(crate) struct DrivenDevices<P: Platform> {
     /// The latest attachment of each device, for as long as it has a handle or an operation.
     watches: RefCell<BTreeMap<Uuid, Rc<HangWatch>>>,
     counters: Arc<StorageCounters>,
+    /// The state area of each open device, unless it is being written.
+    areas: RefCell<BTreeMap<Uuid, Option<Area<P>>>>,
 }
+
+type Area<P> = StateArea<<P as crate::platform::DiskAccess>::Env, DeviceDisk<P>>;
 
 impl<P: Platform> DrivenDevices<P> {
     pub(super) fn new(
@@ -52,7 +65,7 @@ impl<P: Platform> DrivenDevices<P> {
         slot_bytes: u32,
         counters: Arc<StorageCounters>,
     ) -> Self {
-        Self { env, driver, slot_bytes, watches: RefCell::default(), counters }
+        Self { env, driver, slot_bytes, watches: RefCell::default(), counters, areas: RefCell::default() }
     }
 
     /// Attaches the disk of device `id` to this reactor, and watches it for hangs. It must not be among the
@@ -119,14 +132,16 @@ impl<P: Platform> DrivenDevices<P> {
         let lanes_max = disk.info().size_bytes / BYTES_PER_FENCE;
         let options = FormatOptions {
             overwrite: force || self.is_interrupted_add(&disk, id, cluster, state).await,
-            // All devices use the same alignment, so that any device can join the pool later.
-            align_bytes_min: 4096,
+            align_bytes_min: ALIGN_BYTES,
             fence_entries: (lanes_max.min(FENCES_MAX) as u32).max(fences_min as u32),
             slot_bytes: self.slot_bytes,
+            state_bytes: state_area_bytes(disk.info().size_bytes),
             ..FormatOptions::new(id, cluster)
         };
         let store = ChunkStore::format(self.env.clone(), disk, options).await;
-        Ok(self.take_over(store.map_err(|error| format_reason(&error, state))?))
+        let store = store.map_err(|error| format_reason(&error, state))?;
+        let (area, _) = self.open_area(&store).await.map_err(failed)?;
+        Ok(self.take_over(store, area))
     }
 
     /// Returns true if this node formatted `disk` but stopped before committing the device, which is then
@@ -160,15 +175,42 @@ impl<P: Platform> DrivenDevices<P> {
         }
     }
 
-    /// Opens device `id` at startup, or else a device that has been missing while the pool had `history`.
+    /// Reads the state area of `disk`, which is not open, and returns its payloads with the id of the device.
+    pub async fn read_state_area(&self, disk: P::OpenDisk) -> Result<(Uuid, Vec<Vec<u8>>), String> {
+        let disk = WatchedDisk::unwatched(disk.attach(&self.env).map_err(|error| error.to_string())?);
+        let read = within(&self.env, STATE_READ_TIMEOUT, read_state_area(&disk)).await;
+        read.unwrap_or(Err(OpenError::Unresponsive)).map_err(|error| error.to_string())
+    }
+
+    /// Appends `payload` to the state area of device `id`, or makes it the first. Returns `None` if the device is closed.
+    pub async fn write_state(
+        &self,
+        id: Uuid,
+        payload: &[u8],
+        is_first: bool,
+    ) -> Option<Result<(), StateError>> {
+        let mut area = self.areas.borrow_mut().get_mut(&id)?.take()?;
+        let written = if is_first { area.replace(payload).await } else { area.append(payload).await };
+        // The device may have been closed meanwhile. It is not opened again while it has I/O outstanding.
+        if let Some(vacant @ None) = self.areas.borrow_mut().get_mut(&id) {
+            *vacant = Some(area);
+        }
+        Some(written)
+    }
+
+    /// Opens device `id`, and returns it with the position of its copy of the state. It `is_returning` unless the node
+    /// is starting. Returns `None`, and leaves it closed, if the copy is ahead of `history`.
     pub async fn open(
         &self,
         disk: DeviceDisk<P>,
         id: Uuid,
-        history: Option<&KnownHistory>,
-    ) -> Result<Attachment, String> {
-        let options =
-            OpenOptions { response_timeout: history.map(|_| REOPEN_TIMEOUT), ..OpenOptions::default() };
+        is_returning: bool,
+        history: Option<&History>,
+    ) -> Result<Option<(Attachment, Option<Position>)>, String> {
+        let options = OpenOptions {
+            response_timeout: is_returning.then_some(REOPEN_TIMEOUT),
+            ..OpenOptions::default()
+        };
         let store = ChunkStore::open_with(self.env.clone(), disk, options).await;
         let store = store.map_err(|error| error.to_string())?;
         if store.device() != id {
@@ -178,17 +220,22 @@ impl<P: Platform> DrivenDevices<P> {
                 store.device()
             ));
         }
-        if history.is_some_and(|history| history.is_behind(&store)) {
-            return Err(
-                "it holds newer data than the open groups, probably because the control state was restored \
-                 from a backup. Stop the node, and restore the latest control state"
-                    .into(),
-            );
-        }
-        Ok(self.take_over(store))
+        let (area, position) = self.open_area(&store).await?;
+        let is_ahead = position.zip(history).is_some_and(|(position, history)| !history.includes(&position));
+        Ok((!is_ahead).then(|| (self.take_over(store, area), position.filter(|_| history.is_some()))))
     }
 
-    fn take_over(&self, store: ChunkStore<P::Env, DeviceDisk<P>>) -> Attachment {
+    async fn open_area(
+        &self,
+        store: &ChunkStore<P::Env, DeviceDisk<P>>,
+    ) -> Result<(Area<P>, Option<Position>), String> {
+        let opened = within(&self.env, STATE_READ_TIMEOUT, StateArea::open(store)).await;
+        let (area, payloads) = opened.ok_or_else(|| OpenError::Unresponsive.to_string())?;
+        Ok((area, position_of(&payloads)))
+    }
+
+    fn take_over(&self, store: ChunkStore<P::Env, DeviceDisk<P>>, area: Area<P>) -> Attachment {
+        self.areas.borrow_mut().insert(store.device(), Some(area));
         store.set_reserve(reserve_slots(store.info().slots));
         self.driver.attach(store)
     }
@@ -208,8 +255,9 @@ impl<P: Platform> DrivenDevices<P> {
         }
     }
 
-    /// Drops the handle that [`Self::add_read_handle`] added, if any.
-    pub fn remove_read_handle(&self, device: Uuid) {
+    /// Drops this reactor's read handle and state area of a device.
+    pub fn release(&self, device: Uuid) {
+        self.areas.borrow_mut().remove(&device);
         self.driver.set_read_handle(device, None);
     }
 }
@@ -226,6 +274,12 @@ pub async fn check_offline<E: Env, D: Overlaid>(
     check_overlays(env, disks.into_iter().map(overlay).collect(), known).await
 }
 
+/// Returns the size of each half of the state area on a disk of `size_bytes`. 2 MiB hold about 10,000 volumes.
+fn state_area_bytes(size_bytes: u64) -> u32 {
+    let bytes = (size_bytes / 2048).max((size_bytes / 256).min(2 << 20)).min(STATE_BYTES_MAX.into());
+    (bytes as u32).next_multiple_of(PAGE_BYTES)
+}
+
 fn failed(error: impl Display) -> Reason {
     Reason::new(ApiErrorKind::Failed, error.to_string())
 }
@@ -237,9 +291,9 @@ fn format_reason(error: &FormatError, state: &State) -> Reason {
         FormatError::AlreadyFormatted { device, .. } => match check_not_member(state.devices(), *device) {
             Err(reason) => return reason,
             Ok(()) => {
-                "its volumes belong to the node whose data directory (control.redb) it was used with; check \
-                 that the right directory is mounted and configured. If none of them is needed, --force \
-                 erases the disk"
+                "check that the right data directory is mounted and configured. If that is lost, empty the present one, \
+                 and start the node with `--join` if the disk's cluster is running, or else with `--recover`. If none \
+                 of its volumes is needed, --force erases the disk"
             }
         },
         FormatError::Occupied(OpenError::Foreign) => {
@@ -262,7 +316,7 @@ fn format_reason(error: &FormatError, state: &State) -> Reason {
 /// Refuses to overwrite a disk with the superblock of device `id`, if that is in use among `devices`.
 pub(crate) fn check_not_member(devices: &Map<Uuid, Device>, id: Uuid) -> Result<(), Reason> {
     let Some(device) = devices.get(&id).filter(|device| device.is_open()) else { return Ok(()) };
-    let cause = format!("it is device {id} of this node, recorded at {}, or a copy of it", device.path);
+    let cause = format!("it is device {id} of this cluster, recorded at {}, or a copy of it", device.path);
     Err(Reason::new(ApiErrorKind::InUse, cause).hint(
         "Ashlar never overwrites such a disk; `ashlar device add PATH` brings a missing device back online \
          with its data, and `ashlar device list` shows the devices in use",

@@ -6,7 +6,6 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
@@ -71,7 +70,6 @@ struct Directory {
     reactors: RwLock<BTreeMap<LaneKey, ReactorId>>,
     /// The lease under which each lane of a group is open.
     leases: RwLock<BTreeMap<LaneKey, Lease>>,
-    is_rolled_back: AtomicBool,
 }
 
 fn set<V>(map: &RwLock<BTreeMap<LaneKey, V>>, key: LaneKey, value: Option<V>) {
@@ -94,11 +92,6 @@ impl LaneDirectory {
     /// Sets the lease of a lane after it has been opened, or removes it before the lane is closed.
     pub fn set_lease(&self, key: LaneKey, lease: Option<Lease>) {
         set(&self.0.leases, key, lease);
-    }
-
-    /// Records whether the control state is older than the data on the devices.
-    pub fn set_rolled_back(&self, is_rolled_back: bool) {
-        self.0.is_rolled_back.store(is_rolled_back, Ordering::Release);
     }
 }
 
@@ -291,9 +284,7 @@ impl<P: Platform> Domains for LaneCalls<P> {
         let Some(DedupRole::Store(domain)) = &state.group_by_id(GroupId(store.0))?.1.dedup else {
             return None;
         };
-        let is_complete =
-            state.lists_all_groups() && !self.0.directory.0.is_rolled_back.load(Ordering::Acquire);
-        is_complete.then(|| {
+        state.lists_all_groups().then(|| {
             state.catalog().dedup_participants(domain).flat_map(|(_, group)| lane_keys(group)).collect()
         })
     }

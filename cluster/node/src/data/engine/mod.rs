@@ -4,7 +4,6 @@ mod backing;
 pub(crate) mod coordinator;
 pub(crate) mod drivers;
 mod exclusive_space;
-pub(crate) mod generation;
 mod lane_calls;
 mod peers;
 pub(crate) mod pool;
@@ -39,7 +38,9 @@ use super::engine::verifier::Verifier;
 use super::hangs::WatchedDisk;
 use super::{Peers, Reactors};
 use crate::counters::StorageCounters;
-pub(crate) use crate::data::engine::coordinator::{ControlCoordinator, SharedInventory};
+pub(crate) use crate::data::engine::coordinator::{
+    ControlCoordinator, SharedInventory, data_key, is_transient,
+};
 pub use crate::data::engine::drivers::check_offline;
 pub(crate) use crate::data::engine::lane_calls::LaneDirectory;
 pub(crate) use crate::data::engine::lane_calls::lane_call_services;

@@ -12,7 +12,6 @@ use ashlar_env::{Disk, Env};
 use ashlar_peer::{Client, Destination};
 use ashlar_state::{GroupId, NodeId, State};
 
-use super::generation::is_generation_key;
 use crate::data::Peers;
 
 /// The cluster as the control state describes it.
@@ -54,8 +53,8 @@ pub(super) fn start_server<E: Env, D: Disk>(
     PoolServer::start(env, pool, move |key| epoch_min(&control.state(), key).map(issued))
 }
 
-/// Returns the last epoch that was issued for lane `key`, or `None` if only this node may change the lane. An
+/// Returns the last epoch that was issued for lane `key`, or `None` if its chunks must stay as they are. An
 /// unknown lane is admitted, because the state may lag behind its creation.
 fn epoch_min(state: &State, key: LaneKey) -> Option<Epoch> {
-    (!is_generation_key(key)).then(|| Epoch(state.lane_writer(GroupId(key.0), 0).epoch))
+    (!state.is_held(GroupId(key.0))).then(|| Epoch(state.lane_writer(GroupId(key.0), 0).epoch))
 }

@@ -126,7 +126,7 @@ impl<P: Platform> ReplicaMonitor<P> {
                 }
             });
         }
-        if self.control.phase() == Phase::Ready && self.lanes.is_state_trusted() {
+        if self.control.phase() == Phase::Ready {
             self.releases.propose(env, &self.control, &survey);
             self.usage.report(env, &self.control, &self.dispatcher, &survey).await?;
         }

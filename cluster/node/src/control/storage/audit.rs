@@ -1,0 +1,164 @@
+//! Compares the stored data with a control state that may lack some of it, and reports the result.
+//! `docs/design/disaster-recovery.md` has the design.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::service::ControlHandle;
+use ashlar_engine::ids::{Epoch, LaneKey, SegmentId};
+use ashlar_engine::lane::LaneReport;
+use ashlar_engine::lane_set::lane_of;
+use ashlar_engine::log::Cut;
+use ashlar_engine::log::recover::has_diverged;
+use ashlar_env::Clock;
+use ashlar_state::{Action, Group, GroupId, LaneCut, RecoveryAction, State, Unlisted, VolumeId};
+
+use super::dispatch::Dispatcher;
+use super::inventory::PoolInventory;
+use super::placement::GroupLane;
+use crate::data::engine::data_key;
+use crate::data::engine::drivers::ALIGN_BYTES;
+use crate::platform::Platform;
+
+/// The pause after a report that has failed, or that must wait for a device.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reports on the pool whenever the state asks for that. Never returns.
+pub(super) async fn audit_pool<P: Platform>(
+    env: P::Env,
+    dispatcher: Rc<Dispatcher<P>>,
+    inventory: Rc<PoolInventory<P>>,
+    control: ControlHandle,
+) {
+    let is_unconfirmed = |state: &State| state.history().is_pool_unconfirmed(state.local_node());
+    loop {
+        let has_work = |state: &State| is_unconfirmed(state) || state.unchecked_cuts().next().is_some();
+        let state = control.wait_for_state(|state| has_work(state).then(|| state.clone())).await;
+        let mut is_done = true;
+        for (lane, cut) in state.unchecked_cuts() {
+            is_done &= check_cut(&dispatcher, &control, lane, *cut).await.is_some();
+        }
+        if is_unconfirmed(&state) {
+            is_done &= inventory.has_all_devices() && confirm_pool(&dispatcher, &control).await.is_some();
+        }
+        if !is_done {
+            env.sleep_until(env.now().plus(RETRY_INTERVAL)).await;
+        }
+    }
+}
+
+async fn confirm_pool<P: Platform>(dispatcher: &Dispatcher<P>, control: &ControlHandle) -> Option<()> {
+    let stored = dispatcher.on_pool(async |pool| pool.stored_lanes()).await.ok()?;
+    // Another node may have created a group since.
+    control.read_barrier().await.ok()?;
+    let state = control.state();
+    let unlisted =
+        stored.into_iter().map(|key| GroupId(key.0)).filter(|it| state.group_of_lane(*it).is_none());
+    let report = RecoveryAction::ConfirmPool { unlisted: unlisted.collect() };
+    control.submit(Action::Recovery(report)).await.ok().map(drop)
+}
+
+async fn check_cut<P: Platform>(
+    dispatcher: &Dispatcher<P>,
+    control: &ControlHandle,
+    lane: GroupId,
+    LaneCut { epoch, segment, length, sequence, .. }: LaneCut,
+) -> Option<()> {
+    let (id, cut) = (
+        lane_of(LaneKey(lane.0)),
+        Cut { epoch: Epoch(epoch), segment: SegmentId(segment), length, sequence },
+    );
+    // Without the master key, the node cannot tell.
+    let has_diverged = match data_key(control, id) {
+        Ok(key) => {
+            let check = dispatcher.on_pool(async move |pool| {
+                has_diverged(pool.env(), pool.chunks(), id, key, ALIGN_BYTES, cut).await
+            });
+            check.await.ok()?
+        }
+        Err(_) => false,
+    };
+    control
+        .submit(Action::Recovery(RecoveryAction::CheckCut { lane, epoch, has_diverged }))
+        .await
+        .ok()
+        .map(drop)
+}
+
+/// Has the state list everything in the open lanes of group `id`, if that is unconfirmed. Must precede the opening of its
+/// volumes under `epoch`. The group stays unconfirmed, and nothing in it is deleted, if the state cannot list it.
+///
+/// # Errors
+/// If that is not known to be decided.
+pub(super) async fn audit_group<P: Platform>(
+    dispatcher: &Dispatcher<P>,
+    control: &ControlHandle,
+    id: GroupId,
+    epoch: u64,
+) -> Result<(), String> {
+    let state = control.state();
+    let Some((name, group)) = state.group_by_id(id).filter(|(_, it)| it.is_unconfirmed) else {
+        return Ok(());
+    };
+    let reports = dispatcher.on_group(id, async |engine, lane| match engine.lanes().lane(lane.key) {
+        Some(open) => Some(Some((lane, open.report()))),
+        // A lane that was never written holds nothing, but a closed one is unknown.
+        None => engine.lanes().is_open(lane.key).then_some(None),
+    });
+    let reports: Option<Vec<_>> = reports.await?.into_iter().collect();
+    let reports: Vec<_> = reports.ok_or("a lane was closed meanwhile")?.into_iter().flatten().collect();
+    let mut volumes = reports.iter().flat_map(|(_, report)| &report.volumes);
+    if group.dedup.is_none() && volumes.any(|volume| volume.deduplicated_bytes > 0) {
+        tracing::error!(group = %name, "the recovered control state does not know the group's dedup domain");
+        return Ok(());
+    }
+    let report = RecoveryAction::ConfirmGroup { group: id, unlisted: unlisted(&state, group, &reports) };
+    match control.submit_in_epoch(Action::Recovery(report), epoch).await {
+        Err(error) if crate::data::engine::is_transient(&error) => Err(error.cause),
+        // The control plane logs a refusal.
+        _ => Ok(()),
+    }
+}
+
+/// Returns what the written lanes of `group` have beyond what `state` lists.
+fn unlisted(state: &State, group: &Group, reports: &[(GroupLane, LaneReport)]) -> Unlisted {
+    let lanes = usize::from(group.policy.lanes);
+    // The part of a volume in a lane that was never written is taken to be as large as any.
+    let total = |parts: &[u64]| {
+        parts.iter().sum::<u64>() + (lanes - parts.len()) as u64 * parts.iter().max().copied().unwrap_or(0)
+    };
+    let (mut volumes, mut beyond) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+    let mut snapshots = BTreeMap::<u64, BTreeMap<_, Vec<_>>>::new();
+    for (lane, report) in reports {
+        for stored in &report.volumes {
+            let id = VolumeId(stored.id.0);
+            volumes.entry(id).or_default().push(stored.size_bytes);
+            if state.volumes().get(&id).is_none_or(|it| stored.size_bytes > lane.part_bytes(it.size_bytes)) {
+                beyond.insert(id);
+            }
+        }
+        for snapshot in report.snapshots.iter().filter(|it| !it.deleted) {
+            let members = snapshots.entry(snapshot.number.into()).or_default();
+            for (number, size_bytes) in &snapshot.volumes {
+                let volume = report.volumes.iter().find(|it| it.number == *number);
+                volume
+                    .into_iter()
+                    .for_each(|it| members.entry(VolumeId(it.id.0)).or_default().push(*size_bytes));
+            }
+        }
+    }
+    // An object that a written lane lacks was being created or deleted, and no host has it.
+    volumes.retain(|id, parts| beyond.contains(id) && parts.len() == reports.len());
+    snapshots.retain(|number, members| {
+        !group.snapshots.contains_key(number)
+            && !members.is_empty()
+            && members.values().all(|it| it.len() == lanes)
+    });
+    let totals =
+        |parts: BTreeMap<VolumeId, Vec<u64>>| parts.iter().map(|(id, parts)| (*id, total(parts))).collect();
+    Unlisted {
+        volumes: totals(volumes),
+        snapshots: snapshots.into_iter().map(|(number, members)| (number, totals(members))).collect(),
+    }
+}
