@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ashlar_api::{CreateJoinTokenRequest, JoinTokenList};
+use ashlar_api::{CreateJoinTokenRequest, JoinTokenList, Phase};
 use ashlar_config::{Bytes, duration};
 use clap::Subcommand;
 use serde::Serialize;
@@ -37,6 +37,10 @@ pub(crate) enum ClusterCommand {
         /// The file to create, with mode 0600; it must not exist
         file: PathBuf,
     },
+    /// End a recovery without the nodes and devices that it still waits for
+    ///
+    /// Those nodes must be stopped. They can join later. Groups that may lack writes without them stay offline.
+    Resume,
 }
 
 #[derive(Debug, Subcommand)]
@@ -72,6 +76,20 @@ pub(crate) fn run(command: ClusterCommand, global: &Global) -> Result<(), CliErr
             let valid_for_ms = valid_for.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
             let created = client.create_join_token(&CreateJoinTokenRequest { valid_for_ms, reusable })?;
             output::show(global.output, &created, |created| created.token.clone())
+        }
+        ClusterCommand::Resume => {
+            let status = client.status()?;
+            if status.node.phase == Phase::Recovering {
+                let awaited = status.warnings.iter().filter(|warning| warning.starts_with("waiting for"));
+                let effect = "These nodes must be stopped, or lack these devices. If they alone know of new volumes, or \
+                              that a group has moved to them, those writes are lost.";
+                let lines: Vec<_> = awaited.map(String::as_str).chain([effect]).collect();
+                output::confirm(global.yes, &lines.join("\n"))?;
+            }
+            client.resume_cluster()?;
+            output::show(global.output, &client.status()?, |_| {
+                "the cluster is opening its groups; see `ashlar status`".into()
+            })
         }
         ClusterCommand::Backup { file } => {
             let bytes = client.backup()?;

@@ -1,6 +1,6 @@
 //! `ashlar group`: volume groups and their storage policy.
 
-use ashlar_api::{Compression, GroupList, GroupView, UpdateGroupRequest};
+use ashlar_api::{Compression, GroupList, GroupView, SalvageRequest, SalvageView, UpdateGroupRequest};
 use ashlar_config::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand};
@@ -48,6 +48,19 @@ pub(crate) enum GroupCommand {
         /// Wait until the operation ends; fails if the operation fails
         #[arg(long)]
         watch: bool,
+    },
+    /// Open an offline group from the replicas that are reachable, even if they lack acknowledged writes
+    ///
+    /// Says what is lost, and asks for confirmation. First try to bring the missing nodes and devices back.
+    Salvage {
+        /// The group
+        group: String,
+        /// If its replicas have diverged, continue the history that this node has
+        #[arg(long, value_name = "NODE")]
+        keep: Option<String>,
+        /// Only say what would be lost
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Keep a group on one node whenever that node is up
     Pin {
@@ -105,6 +118,20 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
     let client = global.client();
     match command {
         GroupCommand::List => output::show(global.output, &client.groups()?, list_table),
+        GroupCommand::Salvage { group, keep, dry_run } => {
+            let text = |it: &SalvageView| {
+                format!("Group {} is offline: {}\n{}", it.group, it.cause, it.effects.join("\n"))
+            };
+            let plan = client.salvage_group(&group, &SalvageRequest { keep: keep.clone(), dry_run: true })?;
+            if dry_run {
+                return output::show(global.output, &plan, text);
+            }
+            output::confirm(global.yes, &text(&plan))?;
+            let done = client.salvage_group(&group, &SalvageRequest { keep, dry_run })?;
+            output::show(global.output, &done, |it| {
+                format!("{}\n`ashlar status` shows when it is served", text(it))
+            })
+        }
         GroupCommand::Show { group } => output::show(global.output, &client.group(&group)?, show_table),
         GroupCommand::Set(Set { group, compress, replicas, ec, min_replicas, failure_domain, dedup }) => {
             let changes_replication = replicas.or(min_replicas).is_some() || failure_domain.is_some();

@@ -212,10 +212,9 @@ struct Serve {
     /// Control state directory; overrides the configuration file and the default ./ashlar-data
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Delete data on the devices that is newer than a control state restored from a backup
+    /// Use devices that have a newer control state than the cluster, and delete the groups that it does not list
     ///
-    /// Without this option, newer volumes and snapshots are retained in case the latest control.redb is
-    /// found.
+    /// Without this option, such devices stay offline and such groups are retained, for another recovery.
     #[arg(long)]
     drop_newer: bool,
     #[command(flatten)]

@@ -17,6 +17,7 @@ use super::output;
 pub(crate) struct StartupArgs {
     /// Join a cluster, with a token from `ashlar cluster join-token`; needed only at the first startup
     ///
+    /// The node takes the place of a stopped one with its name, and keeps the data on that node's devices.
     /// Prefer the environment variable, because other users can read the command line.
     #[arg(long, value_name = "TOKEN", env = "ASHLAR_JOIN_TOKEN", hide_env_values = true)]
     #[arg(value_parser = |text: &str| Ok::<_, Infallible>(Secret(text.trim().to_owned())))]
@@ -24,15 +25,15 @@ pub(crate) struct StartupArgs {
     /// Like --join, with the token in a file
     #[arg(long, value_name = "FILE")]
     join_file: Option<PathBuf>,
-    /// Make this node the only member of its cluster, after the permanent loss of a quorum
+    /// Recover the cluster from the copies of the control state on its devices, into an empty data directory
     ///
-    /// Stop all other nodes first. They cannot return, and their volumes become unavailable. No data is deleted.
+    /// Stop all nodes first. Use this on one node, and start the others with --join. No data is deleted.
+    #[arg(long)]
+    recover: bool,
+    /// Like --recover, but begin with the control state in this node's data directory
     #[arg(long)]
     rebuild_quorum: bool,
-    /// Create a cluster of one node in an empty data directory, from `ashlar cluster backup`
-    ///
-    /// Stop all nodes of the former cluster first. This node takes over the devices and volumes of the former
-    /// node with the same name.
+    /// Like --recover, but begin with a file from `ashlar cluster backup`
     #[arg(long, value_name = "FILE")]
     restore: Option<PathBuf>,
 }
@@ -48,7 +49,7 @@ impl fmt::Debug for Secret {
 }
 
 impl StartupArgs {
-    /// Validates the options. A rebuild needs confirmation, unless `yes` is set.
+    /// Validates the options. A recovery needs confirmation, unless `yes` is set.
     pub(crate) fn resolve(self, config: &Config, yes: bool) -> Result<Startup, CliError> {
         let from_file = self.join_file.map(|file| read(&file, "join token")).transpose()?;
         let from_file = from_file.map(|bytes| Secret(String::from_utf8_lossy(&bytes).trim().to_owned()));
@@ -63,14 +64,16 @@ impl StartupArgs {
                 return Err(error(&"this node does not listen for other nodes", help));
             }
             Ok(Startup::Join(token))
-        } else if let Some(file) = self.restore {
-            read(&file, "backup").map(Startup::Restore)
-        } else if self.rebuild_quorum {
-            let effect = "All other nodes will be removed from the cluster for good, and their volumes will be \
-                          unavailable. They must be stopped.";
-            output::confirm(yes, effect).map(|()| Startup::Rebuild)
         } else {
-            Ok(Startup::Normal)
+            let startup = match self.restore {
+                Some(file) => Startup::Restore(read(&file, "backup")?),
+                None if self.rebuild_quorum => Startup::Rebuild,
+                None if self.recover => Startup::Recover,
+                None => return Ok(Startup::Normal),
+            };
+            let effect =
+                "This node starts a new quorum, which all other nodes must join. They must be stopped now.";
+            output::confirm(yes, effect).map(|()| startup)
         }
     }
 }

@@ -13,11 +13,11 @@ use super::operation::POLL_INTERVAL;
 use super::output::{age, count, fields, or_dash, printable, scrub};
 use super::{Global, output};
 
-/// Succeeds only when the node is ready, so that scripts can wait for it.
+/// Succeeds only when the node accepts commands, so that scripts can wait for it.
 pub(crate) fn run(watch: bool, global: &Global) -> Result<ExitCode, CliError> {
     let status = poll_until(global, watch, |status| !watch || status.rebuild.is_none())?;
     output::show(global.output, &status, table)?;
-    let ready = status.node.phase == Phase::Ready;
+    let ready = matches!(status.node.phase, Phase::Ready | Phase::Recovering);
     Ok(if ready { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

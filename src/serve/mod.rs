@@ -9,11 +9,13 @@
 //! | `api` | the HTTP server |
 //! | `backup` | backup jobs and schedules, at a low priority |
 //! | `master-keys` | reads the master keys again, if the node has any |
+//! | `resolver` | looks up `[cluster] peers`, if there are any |
 //! | `watchdog` | liveness reports to systemd, if that started the node |
 
 mod api;
 pub(crate) mod log;
 mod reload;
+mod seeds;
 mod systemd;
 
 use std::io::{ErrorKind, Write};
@@ -136,6 +138,7 @@ fn serve(
             files: config.api.certificate_file.clone().zip(config.api.key_file.clone()),
         },
     )?;
+    tracing::info!(data = %data.display(), api = %api_address, "the API is listening");
 
     let started = node.wait_until_current(&mut signals).then(|| {
         manager.status("opening devices and recovering volumes");
@@ -212,6 +215,8 @@ fn control_config(config: &Config, name: &Name, api_address: SocketAddr) -> Resu
     let (min, max) = node.versions.clone().into_inner();
     node.versions = min..=config.cluster.max_version.map_or(max, |limit| limit.clamp(min, max));
     (node.member.listen, node.member.advertise) = (config.cluster.listen, config.cluster.advertise);
+    node.member.seeds =
+        seeds::resolve(&config.cluster.peers).map_err(|error| failed("start the resolver", &error))?;
     node.member.certificate_lifetime = config.cluster.certificate_lifetime;
     Ok(node)
 }

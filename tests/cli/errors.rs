@@ -202,7 +202,7 @@ fn api_errors() {
     let not_found = [
         "volume show dbb",
         "volume create lab --image missing.raw",
-        "volume clone logs@friday test",
+        "volume clone logs@friday logs/test",
         "group show web",
         "snapshot create web@monday",
         "snapshot show logs@friday",

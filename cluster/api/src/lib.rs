@@ -47,14 +47,16 @@ pub use requests::{
 };
 pub use scrub::ScrubView;
 pub use security::master_keys::master_key_warnings;
-pub use security::master_keys::{MasterKeyView, NodeKeysView, RotateMasterKeyRequest, master_key_problem};
+pub use security::master_keys::{
+    AbandonMasterKeyRequest, MasterKeyView, NodeKeysView, RotateMasterKeyRequest, master_key_problem,
+};
 pub use security::nvme::{DhchapView, NvmeKeysRequest, TlsPolicyRequest};
 pub use space::{DedupDomainView, SpaceView};
 pub use storage::{
     AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,
     DeviceView, DiffView, ExtentView, GroupList, GroupView, MoveGroupRequest, OperationList, OperationView,
-    RenameGroupRequest, RestoreSnapshotRequest, SelectedBackend, SnapshotList, SnapshotView,
-    SnapshotVolumeView, UpdateGroupRequest,
+    RenameGroupRequest, RestoreSnapshotRequest, SalvageRequest, SalvageView, SelectedBackend, SnapshotList,
+    SnapshotView, SnapshotVolumeView, UpdateGroupRequest,
 };
 pub use tokens::{
     CallerView, CreateTokenRequest, CreatedTokenView, MalformedToken, TokenList, TokenSecret, TokenView,

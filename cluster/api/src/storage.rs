@@ -143,6 +143,27 @@ pub struct MoveGroupRequest {
     pub to: String,
 }
 
+/// A request to open a group from the replicas that are reachable.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct SalvageRequest {
+    /// For a group whose replicas have diverged, the name of a node with the history to continue.
+    pub keep: Option<String>,
+    /// True to report the effects, and change nothing.
+    pub dry_run: bool,
+}
+
+/// The effects of a salvage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SalvageView {
+    /// Name of the group.
+    pub group: String,
+    /// Why it is not served.
+    pub cause: String,
+    /// The data that is used and the data that is lost, one sentence each.
+    pub effects: Vec<String>,
+}
+
 /// A new name for a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -266,7 +287,7 @@ pub struct RestoreSnapshotRequest {
 pub struct CloneVolumeRequest {
     /// `group@snapshot/volume`, or `group@snapshot` where the snapshot holds one volume.
     pub from: String,
-    /// Name of the clone: `group/name` with any group, or just `name`, which implies the snapshot's group.
+    /// Name of the clone: `group/name` with any group, or just `name`, which is also that of its group.
     pub name: String,
     /// Replica count of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -18,6 +18,8 @@ use ashlar_state::{AnaState, ApiError, Backing, QosLimits, TlsPolicy};
 pub enum Phase {
     /// The node is opening its existing storage and does not accept changes yet.
     Starting,
+    /// The cluster is being recovered, and waits for further nodes or devices. The node accepts the commands for that.
+    Recovering,
     /// The node is serving.
     Ready,
     /// The node is shutting down and completing in-flight requests.
@@ -29,6 +31,7 @@ impl Phase {
     pub fn as_str(self) -> &'static str {
         match self {
             Phase::Starting => "starting",
+            Phase::Recovering => "recovering",
             Phase::Ready => "ready",
             Phase::Draining => "draining",
         }

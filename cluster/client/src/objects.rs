@@ -10,9 +10,9 @@ use ashlar_api::{
     DeviceList, DeviceView, DiffView, EventList, EventQuery, ExplanationView, GroupList, GroupView, HostList,
     HostView, JoinTokenList, JoinTokenSummary, JoinTokenView, LoadView, MaintenanceRequest, MemberList,
     MemberView, MoveGroupRequest, OperationList, OperationView, PinGroupRequest, PlanView, PlannedChange,
-    RenameGroupRequest, ReopenVolumeRequest, RestoreSnapshotRequest, SnapshotList, SnapshotView, StatusView,
-    TargetList, TargetView, TokenList, TokenView, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest,
-    UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
+    RenameGroupRequest, ReopenVolumeRequest, RestoreSnapshotRequest, SalvageRequest, SalvageView,
+    SnapshotList, SnapshotView, StatusView, TargetList, TargetView, TokenList, TokenView, UpdateGroupRequest,
+    UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
 };
 
 impl Client {
@@ -189,6 +189,16 @@ impl Client {
     pub fn move_group(&self, name: &str, to: &str) -> Reply<GroupView> {
         let request = MoveGroupRequest { to: to.to_owned() };
         self.send(Method::POST, &format!("/v1/groups/{}/move", segment(name)), &request)
+    }
+
+    /// `POST /v1/cluster/resume`
+    pub fn resume_cluster(&self) -> Reply<()> {
+        self.request(Method::POST, "/v1/cluster/resume", Vec::new()).map(drop)
+    }
+
+    /// `POST /v1/groups/{name}/salvage`
+    pub fn salvage_group(&self, name: &str, request: &SalvageRequest) -> Reply<SalvageView> {
+        self.send(Method::POST, &format!("/v1/groups/{}/salvage", segment(name)), request)
     }
 
     /// `POST /v1/groups/{name}/optimize`: returns the operation.

@@ -94,7 +94,7 @@ function clone(volume, snapshot) {
   openDialog({
     title: `Clone ${from}`,
     body: () =>
-      textField("Name of the clone", "name", { help: `GROUP/NAME, or NAME for a clone in ${volume.group}.` }),
+      textField("Name of the clone", "name", { help: `${volume.group}/NAME, or any other name for a clone in a new group.` }),
     confirm: "Clone",
     submit: async ({ name }) => `Created ${(await request("POST", "/v1/clones", { from, name })).name}`,
   });

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use ashlar_api::{MasterKeyView, RotateMasterKeyRequest};
+use ashlar_api::{AbandonMasterKeyRequest, MasterKeyView, RotateMasterKeyRequest};
 use ashlar_platform::master_keys::read_file;
 use ashlar_state::{KeyId, MASTER_KEYS_MAX, MasterKey, parse_master_keys};
 use clap::Subcommand;
@@ -31,6 +31,12 @@ pub(crate) enum MasterKeyCommand {
         #[arg(long, requires = "to")]
         force: bool,
     },
+    /// Give up the secrets that a lost key wraps, after a rotation to a new key
+    Abandon {
+        /// The lost key
+        #[arg(value_name = "FINGERPRINT")]
+        key: String,
+    },
 }
 
 pub(crate) fn run(command: MasterKeyCommand, global: &Global) -> Result<(), CliError> {
@@ -50,6 +56,11 @@ pub(crate) fn run(command: MasterKeyCommand, global: &Global) -> Result<(), CliE
                     file.display()
                 )
             });
+        }
+        MasterKeyCommand::Abandon { key } => {
+            let effect = "The secrets of hosts, remotes, backup repositories and the CA that this key wraps will be lost.";
+            output::confirm(global.yes, effect)?;
+            global.client().abandon_master_key(&AbandonMasterKeyRequest { key })?
         }
         MasterKeyCommand::Status => global.client().master_key()?,
         MasterKeyCommand::Rotate { to, force } => {

@@ -193,7 +193,7 @@ struct Settings {
 pub(crate) struct CloneArgs {
     /// The source: GROUP@SNAPSHOT/VOLUME, or GROUP@SNAPSHOT if the snapshot has only one volume
     from: String,
-    /// The new volume: GROUP/NAME with any new or existing group, or NAME in the snapshot's group
+    /// The new volume: GROUP/NAME with any new or existing group, or NAME in a group of its own
     name: String,
     /// Number of replicas of a new group; by default one per storage node, up to 3
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=4))]

@@ -79,11 +79,14 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("DELETE", "/v1/nodes/{name}/maintenance", ADMIN),
     ("GET", "/v1/master-key", VIEWER),
     ("POST", "/v1/master-key/rotate", ADMIN),
+    ("POST", "/v1/master-key/abandon", ADMIN),
     ("GET", "/v1/plan", VIEWER),
     ("GET", "/v1/cluster/join-tokens", ADMIN),
     ("POST", "/v1/cluster/join-tokens", ADMIN),
     ("DELETE", "/v1/cluster/join-tokens/{id}", ADMIN),
     ("GET", "/v1/cluster/backup", ADMIN),
+    ("POST", "/v1/cluster/resume", ADMIN),
+    ("POST", "/v1/groups/{name}/salvage", ADMIN),
     ("GET", "/v1/volumes", VIEWER),
     ("POST", "/v1/volumes", OPERATOR),
     ("GET", "/v1/volumes/{name}", VIEWER),
@@ -244,6 +247,7 @@ impl RequestBody for api::MaintenanceRequest {}
 impl RequestBody for api::PinGroupRequest {}
 impl RequestBody for api::RenameGroupRequest {}
 impl RequestBody for api::RestoreSnapshotRequest {}
+impl RequestBody for api::SalvageRequest {}
 impl RequestBody for api::SetScheduleRequest {}
 impl RequestBody for api::UpdateGroupRequest {}
 impl RequestBody for api::MoveGroupRequest {}

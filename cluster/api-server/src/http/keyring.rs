@@ -129,7 +129,7 @@ impl Keyring {
                 token.hash()
             }
         };
-        if self.control.phase() != Phase::Starting {
+        if !matches!(self.control.phase(), Phase::Starting | Phase::Recovering) {
             block_on(self.control.submit(create_token(None, Role::Admin, hash, Some(node), None).1))?;
             *self.unregistered() = None;
         }

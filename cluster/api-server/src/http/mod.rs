@@ -34,6 +34,7 @@ mod hosts;
 mod keyring;
 mod operations;
 mod protection;
+mod recovery;
 mod security;
 mod server;
 mod slots;
@@ -99,6 +100,7 @@ fn routes() -> OpenApiRouter<ControlHandle> {
     let mut routes = OpenApiRouter::with_openapi(Document::openapi())
         .merge(health::routes())
         .merge(cluster::routes())
+        .merge(recovery::routes())
         .merge(healing::routes())
         .merge(volumes::routes())
         .merge(groups::routes())

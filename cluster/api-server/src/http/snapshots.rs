@@ -288,11 +288,6 @@ async fn clone(
     let what = format!("clone {} to volume {}", request.from, request.name);
     let from = parse(SnapshotVolumeName::parse(&request.from), &what)?;
     let name = parse(VolumeName::parse(&request.name), &what)?;
-    let name = if name.as_str().contains('/') {
-        name
-    } else {
-        parse(VolumeName::parse(&format!("{}/{name}", from.snapshot.group)), &what)?
-    };
     let node = named_node(&control, request.node.as_deref(), &what)?;
     let id = VolumeId(Uuid::new_v4());
     let plain = NewVolume::thin(id, name);
@@ -306,7 +301,9 @@ async fn clone(
     };
     if new.name.group() == from.snapshot.group && (node.is_some() || new != plain) {
         let cause = "a clone in the snapshot's group has that group's node and storage policy";
-        return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).hint("name it GROUP/NAME").into());
+        return Err(ApiError::new(ApiErrorKind::Invalid, what, cause)
+            .hint("clone it into another group")
+            .into());
     }
     let is_encrypted = control.state().groups().get(&from.snapshot.group).map(Group::is_encrypted);
     if request.encrypt && is_encrypted == Some(false) {

@@ -50,6 +50,7 @@ fn required_role(method: &str, path: &str) -> Option<Role> {
     match (method, collection) {
         _ if ["/healthz", "/readyz", "/metrics"].contains(&path) => None,
         (_, "tokens" | "cluster") => Some(Role::Admin),
+        (_, "groups") if path.ends_with("/salvage") => Some(Role::Admin),
         ("GET", _) => Some(Role::Viewer),
         (
             _,

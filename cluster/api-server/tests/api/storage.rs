@@ -241,7 +241,7 @@ fn preparing_a_clone_does_not_block_other_requests() {
     server.engine().settling = true;
     let cloning = std::thread::spawn({
         let client = client.clone();
-        move || client.clone_volume("vm@a", "copy").unwrap()
+        move || client.clone_volume("vm@a", "vm/copy").unwrap()
     });
     // The clone request may or may not have arrived yet. Either way it completes after this one.
     client.create_volume(&log("other")).unwrap();
@@ -258,7 +258,7 @@ fn clones_outlive_their_snapshot() {
     }
     client.create_snapshot("vm@a").unwrap();
     client.create_snapshot("db@a").unwrap();
-    let clone = client.clone_volume("vm@a/boot", "test").unwrap();
+    let clone = client.clone_volume("vm@a/boot", "vm/test").unwrap();
     assert_eq!((clone.name.as_str(), clone.origin.as_deref()), ("vm/test", Some("vm@a")));
     assert_eq!(client.clone_volume("db@a", "db/test").unwrap().name, "db/test");
     assert_eq!(client.snapshot("vm@a").unwrap().clones, ["vm/test"]);

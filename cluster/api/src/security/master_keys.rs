@@ -18,6 +18,14 @@ pub struct RotateMasterKeyRequest {
     pub force: bool,
 }
 
+/// A request to give up the secrets that a lost master key wraps.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AbandonMasterKeyRequest {
+    /// The fingerprint of the key.
+    pub key: String,
+}
+
 /// The master keys of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MasterKeyView {

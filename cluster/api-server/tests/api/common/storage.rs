@@ -50,10 +50,6 @@ impl FakeStorage {
 }
 
 impl Storage for FakeStorage {
-    fn is_rolled_back(&self) -> bool {
-        false
-    }
-
     fn add_device<'a>(
         &'a self,
         _: &'a State,
