@@ -11,7 +11,7 @@
 //! [`directed`] has scripted runs that measure how long a fault interrupts I/O, and [`races`] has others that
 //! force rare interleavings. [`lifecycle`] and [`holders`] cover planned changes, and [`healing`] changes of
 //! the nodes. [`clones`] adds clones in any group, and [`dedup`] a dedup domain. [`sites`] has two clusters.
-//! [`encryption`] adds encrypted groups and faults of the master keys.
+//! [`encryption`] adds encrypted groups and faults of the master keys. [`recovery`] destroys data directories.
 //! [`damage`] corrupts the disks in all runs with faults.
 
 pub(crate) mod admin;
@@ -32,6 +32,7 @@ pub mod paths;
 mod plan;
 mod probe;
 pub mod races;
+pub mod recovery;
 mod reservations;
 pub mod sites;
 mod testbed;

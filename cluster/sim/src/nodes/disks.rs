@@ -45,6 +45,8 @@ pub struct DiskAdmin {
     devices: BTreeMap<Uuid, DiskId>,
     /// The devices whose disks are gone, and that the control state still lists.
     lost: Vec<Uuid>,
+    /// The disks of other nodes that were connected, but not added yet.
+    arrived: Vec<(Uuid, DiskId)>,
     last_path: u32,
     /// The last health problem that the node reported.
     problem: String,
@@ -53,8 +55,8 @@ pub struct DiskAdmin {
 impl DiskAdmin {
     pub fn new(control: Control, operator: Rc<Operator>, normal: DiskFaults) -> Self {
         let (machine, env) = (Rc::clone(operator.machine()), operator.env.clone());
-        let (devices, lost, problem) = Default::default();
-        Self { control, operator, machine, env, normal, devices, lost, last_path: 0, problem }
+        let (devices, lost, arrived, problem) = Default::default();
+        Self { control, operator, machine, env, normal, devices, lost, arrived, last_path: 0, problem }
     }
 
     pub fn operator(&self) -> &Rc<Operator> {
@@ -132,7 +134,7 @@ impl DiskAdmin {
         format!("/dev/sim{}", self.last_path)
     }
 
-    async fn add_device(&mut self) {
+    pub async fn add_device(&mut self) {
         let (id, path) = (self.operator.new_id(), self.new_path());
         let disk = self.control.disk(&format!("{} {path}", self.machine.name), self.machine.plan.disk);
         self.control.record_writes(disk);
@@ -179,6 +181,30 @@ impl DiskAdmin {
         self.machine.set_faulty_disks(1);
         self.machine.bays.unplug(&self.control, self.devices.remove(&device).expect("chosen above"));
         self.lost.push(device);
+    }
+
+    /// Connects one of the disks to the machine of `other`. The caller must reset this machine's count of faulty disks.
+    pub fn give_disk(&mut self, other: &mut Self) {
+        let device = self.any_device();
+        let (disk, path) = (self.devices.remove(&device).expect("chosen above"), other.new_path());
+        self.machine.set_faulty_disks(1);
+        self.machine.bays.unplug(&self.control, disk);
+        other.machine.bays.plug(&path, disk);
+        other.arrived.push((device, disk));
+    }
+
+    /// Adds the disks that other nodes have given, with their data.
+    pub async fn add_arrived_devices(&mut self) {
+        while let Some((device, disk)) = self.arrived.pop() {
+            while self.machine.state().is_none_or(|state| state.local_devices().all(|it| it.id != device)) {
+                let path = self.machine.bays.path_of(disk);
+                let added =
+                    self.machine.call(async |control| control.add_device(path, None, false).await.map(drop));
+                self.machine.log(format_args!("adding the moved disk: {:?}", added.await));
+                sleep(&self.env, POLL_INTERVAL / 5).await;
+            }
+            self.devices.insert(device, disk);
+        }
     }
 
     /// Abandons each device whose disk is gone, and adds a new one.

@@ -1,6 +1,7 @@
 //! A simulated machine and the node process that runs on it.
 
 use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +10,7 @@ use std::time::Duration;
 use ashlar_api::Phase;
 use ashlar_config::{Bytes, Config};
 use ashlar_control::service::{
-    ControlHandle, ControlMetrics, ControlPlane, HealingConfig, JoinToken, NodeConfig, Startup,
+    ControlHandle, ControlMetrics, ControlPlane, HealingConfig, JoinToken, NodeConfig, Seeds, Startup,
 };
 use ashlar_control::store::Store;
 use ashlar_engine::ids::LaneKey;
@@ -74,8 +75,14 @@ pub struct Machine {
     control_disk: RefCell<MemoryDisk>,
     /// The duration of a write to the control store, which a restart does not change.
     control_sync_time: Cell<Duration>,
-    /// The token with which the node joins its cluster, unless it is the bootstrap node.
-    join_token: RefCell<Option<JoinToken>>,
+    /// The options of the next processes.
+    startup: RefCell<Startup>,
+    drop_newer: Cell<bool>,
+    /// The port for other nodes, and the addresses of `[cluster] peers`.
+    peer_port: Cell<u16>,
+    pub seeds: Seeds,
+    /// Present from when the control task runs until the process ends.
+    early_handle: RefCell<Option<ControlHandle>>,
     starts: Cell<u64>,
     /// False until a spare has joined, and again once the node is lost or about to be removed.
     is_member: Rc<Cell<bool>>,
@@ -116,7 +123,11 @@ impl Machine {
             planted,
             control_disk: RefCell::new(control_disk),
             control_sync_time: Cell::new(CONTROL_SYNC_TIME),
-            join_token: RefCell::default(),
+            startup: RefCell::new(Startup::Normal),
+            drop_newer: Cell::new(false),
+            peer_port: Cell::new(PEER_PORT),
+            seeds: Seeds::default(),
+            early_handle: RefCell::default(),
             starts: Cell::new(0),
             handle: RefCell::default(),
             node: RefCell::default(),
@@ -142,13 +153,43 @@ impl Machine {
 
     pub async fn create_join_token(&self) -> Option<JoinToken> {
         const LIFETIME: Duration = Duration::from_secs(600);
-        Some(self.call(async |control| control.create_join_token(LIFETIME, false).await).await?.ok()?.0)
+        Some(self.call_early(async |control| control.create_join_token(LIFETIME, false).await).await?.ok()?.0)
     }
 
     /// Starts the node as a new member of the cluster that issued `token`.
     pub fn join(self: &Rc<Self>, token: JoinToken) {
-        self.join_token.replace(Some(token));
+        self.start_as(Startup::Join(token));
+    }
+
+    /// Starts the node with this option, which later starts repeat.
+    pub fn start_as(self: &Rc<Self>, startup: Startup) {
+        self.set_startup(startup);
         self.start();
+    }
+
+    pub fn set_startup(&self, startup: Startup) {
+        self.startup.replace(startup);
+    }
+
+    /// Gives the next process the option `--drop-newer`.
+    pub fn drop_newer_once(&self) {
+        self.drop_newer.set(true);
+    }
+
+    /// Gives later processes another address for other nodes, and returns it.
+    pub fn renumber(&self) -> SocketAddr {
+        self.peer_port.update(|port| port + 1);
+        (self.id.ip(0), self.peer_port.get()).into()
+    }
+
+    /// Returns true unless the process has crashed, shut down or failed to start.
+    pub fn is_running(&self) -> bool {
+        self.control.is_up(self.id) && !self.exited.borrow().is_set()
+    }
+
+    /// Returns the phase of the process, once its control task runs.
+    pub fn phase(&self) -> Option<Phase> {
+        self.early_handle.borrow().as_ref().map(ControlHandle::phase)
     }
 
     /// Starts the node process, after booting the machine if it has crashed.
@@ -165,7 +206,10 @@ impl Machine {
         self.control.spawn_on(self.id, self.plan.reactors, |env| async move {
             match machine.serve().await {
                 Ok(()) => machine.exited.borrow().set(),
-                Err(error) if !machine.is_member() => machine.log(error),
+                Err(error) if !machine.is_member() => {
+                    machine.log(error);
+                    machine.exited.borrow().set();
+                }
                 Err(error) => env.fail("startup", format!("{}: {error}", machine.name)),
             }
         });
@@ -188,7 +232,8 @@ impl Machine {
             portals: settings.config.iscsi.listen.clone(),
             roles: Some(self.plan.roles.iter().copied().collect()),
             member: ashlar_member::Config {
-                listen: Some((self.id.ip(0), PEER_PORT).into()),
+                listen: Some((self.id.ip(0), self.peer_port.get()).into()),
+                seeds: self.seeds.clone(),
                 ..ashlar_member::testing::config()
             },
             keys: self.keys.new_ring(),
@@ -197,13 +242,14 @@ impl Machine {
         if !self.plan.relays {
             config.member.transport.relayed_connections_max = 0;
         }
-        let startup = self.join_token.borrow().clone().map_or(Startup::Normal, Startup::Join);
+        let startup = self.startup.borrow().clone();
         let plane = ControlPlane::start(env.clone(), store, config, startup, ControlMetrics::default());
         let plane = plane.await.map_err(|error| error.to_string())?;
         let node = Node::new(platform, settings, plane.handle(), plane.data_port()).await;
         self.node.replace(Rc::downgrade(&node));
         self.counters.replace(node.counters().storage);
         let (control, reporter, is_member) = (plane.handle(), env.clone(), Rc::clone(&self.is_member));
+        self.early_handle.replace(Some(control.clone()));
         let running = plane.run(node.clone(), std::future::pending());
         env.spawn(async move {
             if let Err(error) = running.await
@@ -235,7 +281,7 @@ impl Machine {
         Settings {
             embedded: false,
             open_to_all: false,
-            drop_newer: false,
+            drop_newer: self.drop_newer.take(),
             first_session: self.starts.get() << 32 | 1,
             targets: TargetLimits::of(&config),
             flow: self.plan.flow,
@@ -297,6 +343,7 @@ impl Machine {
         self.log(format_args!("crash: {how:?}"));
         self.control.crash(self.id, how);
         self.handle.take();
+        self.early_handle.take();
         self.mirror.take();
         self.exited.borrow().set();
         // A log-structured volume owes the same after a power failure as after a process crash: even a value
@@ -332,7 +379,16 @@ impl Machine {
         &self,
         request: impl AsyncFnOnce(ControlHandle) -> T + 'static,
     ) -> Option<T> {
-        let handle = self.handle.borrow().clone()?;
+        self.handle.borrow().as_ref()?;
+        self.call_early(request).await
+    }
+
+    /// Like [`Self::call`], but also while the node waits for a quorum or for the end of a recovery.
+    pub async fn call_early<T: 'static>(
+        &self,
+        request: impl AsyncFnOnce(ControlHandle) -> T + 'static,
+    ) -> Option<T> {
+        let handle = self.early_handle.borrow().clone()?;
         let (reply, response) = oneshot::channel();
         self.control.spawn_on(self.id, self.plan.reactors, |_| async move {
             let _ = reply.send(request(handle).await);

@@ -69,6 +69,7 @@ fn is_disk_error(error: &ApiError) -> bool {
     let causes: &[&str] = match error.kind {
         ApiErrorKind::Conflict => &[
             "usable device",
+            "node with an active device",
             "needs its own active device",
             "nodes with an active device",
             "has no device for log-structured volumes",
@@ -223,6 +224,8 @@ impl Operator {
                 }
                 // An earlier attempt, whose outcome was unknown, is still in progress.
                 Some(error) if error.cause.ends_with("is already being created") => {}
+                // After a recovery, the administrator first deletes the remains of interrupted commands.
+                Some(error) if error.cause.contains("lost-found") => {}
                 // A device keeps its UUID in a retry.
                 Some(error) if error.cause.ends_with("is pending deletion") => {}
                 Some(error)

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use ashlar_api::{DeviceBackend, SelectedBackend};
+use ashlar_engine::format::store::StateFrame;
 use ashlar_env::disk::{DiskError, DiskProbe, Durability};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, BufMut, Disk, DiskInfo, Env, ReactorId};
@@ -116,7 +117,7 @@ impl Bays {
         !self.returned.borrow().is_empty()
     }
 
-    /// Returns the number of bytes that have been written to all disks.
+    /// Returns the number of bytes that have been written to all disks, apart from the copies of the control state.
     pub fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Relaxed)
     }
@@ -323,7 +324,11 @@ impl Disk for LockedDisk {
         data: Buf,
         durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        self.lock.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        let is_state = data.first_chunk().is_some_and(|header| StateFrame::decode(header).is_ok());
+        // Zeros erase earlier frames.
+        if !is_state && data.iter().any(|byte| *byte != 0) {
+            self.lock.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        }
         self.disk.write(start, data, durability)
     }
 

@@ -15,6 +15,7 @@ mod lifecycle;
 mod many_groups;
 mod nodes;
 mod partial;
+mod recovery;
 mod sites;
 mod transfer;
 

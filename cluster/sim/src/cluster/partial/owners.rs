@@ -102,7 +102,7 @@ impl Script {
     }
 
     /// Writes through `gateway` until a write succeeds, reconnecting after each error.
-    pub(super) async fn write_eventually(&self, gateway: &Machine) {
+    pub(in crate::cluster) async fn write_eventually(&self, gateway: &Machine) {
         let host = self.host().await;
         while self.link(&host, gateway).await.write(0).await.is_err() {
             self.bed.sleep(Duration::from_millis(100)).await;

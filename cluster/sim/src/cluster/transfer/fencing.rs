@@ -278,8 +278,12 @@ pub fn import_after_rollback(seed: u64) -> Result<Report, Failure> {
         bed.in_time("the restart", bed.wait_until(|| machine.is_ready())).await;
         let result = stage.import(&importer, machine, 3).await;
         ensure(bed, result.is_err(), "an import has continued after a rollback").await;
+        machine.crash(Crash::Power);
+        machine.drop_newer_once();
+        machine.start();
         let is_suspended = || machine.state().is_some_and(|it| it.imports()[&importer.group].is_suspended);
         bed.in_time("suspending the import", bed.wait_until(is_suspended)).await;
+        bed.in_time("the restart", bed.wait_until(|| machine.is_ready())).await;
         importer.end().await;
         stage.set_attached(true).await;
         stage.expect_block(2).await;

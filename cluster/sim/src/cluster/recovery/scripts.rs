@@ -1,0 +1,209 @@
+//! Scripted recoveries, in which something that the cluster needs is outdated or absent.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::service::{ControlHandle, Scope, Startup, plan_salvage};
+use ashlar_engine::format::store::{SUPERBLOCK_BYTES, Superblock};
+use ashlar_env::timeout::within;
+use ashlar_sim::{Crash, Failure, Report};
+use ashlar_state::NodeId;
+
+use super::procedure::{await_ready, begin, join, power_off, resume, wipe};
+use crate::cluster::directed::{Script, group_plan, run, run_adjusted};
+use crate::host::Tolerance;
+use crate::nodes::Planted;
+use crate::nodes::machine::Machine;
+use crate::nodes::plan::{GroupPlan, NodePlan};
+
+/// Longer than the delay of a sweep, and than any attempt to open a group.
+const OBSERVATION_TIME: Duration = Duration::from_secs(15);
+
+impl Script {
+    /// Cuts the power of all machines, and destroys their data directories.
+    fn lose_data_directories(&self) {
+        self.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
+        for machine in &self.bed.machines {
+            power_off(&self.bed, machine);
+            wipe(machine);
+        }
+    }
+
+    /// Recovers the cluster on `machines`, and does not wait for further devices.
+    async fn recover_on(&self, machines: &[Rc<Machine>], startup: Startup) {
+        let recover = async {
+            begin(&self.bed, &machines[0], startup, 0).await;
+            join(&self.bed, &machines[0], &machines[1..], 0).await;
+            resume(&self.bed, &machines[0]).await;
+            await_ready(&self.bed, machines).await;
+        };
+        self.bed.in_time("the recovery", recover).await;
+    }
+
+    /// Salvages the group through `machine`, as the API does, once that is accepted.
+    async fn salvage(&self, machine: &Machine, keep: Option<NodeId>) {
+        loop {
+            let name = self.tenant.name().clone();
+            let salvage = async move |control: ControlHandle| {
+                let state = control.state();
+                let (_, actions) =
+                    plan_salvage(&state, &control.live(&state, Scope::All).await, &name, keep)?;
+                for action in actions {
+                    control.submit(action).await?;
+                }
+                Ok::<_, ashlar_state::ApiError>(())
+            };
+            match machine.call(salvage).await {
+                Some(Ok(())) => return,
+                refused => machine.log(format_args!("{refused:?}")),
+            }
+            self.bed.sleep(Duration::from_millis(500)).await;
+        }
+    }
+}
+
+/// Recovers from a node that has missed writes without knowing it. The group must stay closed until the others join, or
+/// until it is salvaged.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn stale_survivor(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
+    let adjust = |_: &mut [NodePlan], group: &mut GroupPlan| (group.replicas, group.min_replicas) = (2, 1);
+    let measured = run_adjusted(test, seed, 4, planted, adjust, async move |script| {
+        let (bed, stale) = (&script.bed, script.replicas().remove(0));
+        script.fill(&script.owner(), 20).await;
+        let _disruption = bed.disrupt();
+        stale.crash(Crash::Power);
+        script.fill(&script.owner(), 20).await;
+        script.lose_data_directories();
+        script.recover_on(std::slice::from_ref(&stale), Startup::Recover).await;
+        let is_served = within(&bed.env, OBSERVATION_TIME, script.tenant.audit()).await.is_some();
+        script.ensure("stale replica", !is_served, "the group was opened from a stale replica").await;
+        if seed % 2 == 1 {
+            bed.in_time("the salvage", script.salvage(&stale, None)).await;
+            bed.in_time("writing", script.write_eventually(&stale)).await;
+            return Duration::ZERO;
+        }
+        let others = script.all_but(std::slice::from_ref(&stale));
+        bed.in_time("joining", join(bed, &stale, &others, 0)).await;
+        bed.in_time("starting", await_ready(bed, &others)).await;
+        script.audit().await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
+}
+
+/// Makes the copies of the control state on all disks unreadable.
+fn break_state_areas(script: &Script) {
+    for disk in script.bed.machines.iter().flat_map(|machine| machine.bays.disks()) {
+        let bytes = script.bed.control.image(disk).read(0, SUPERBLOCK_BYTES);
+        let superblock = Superblock::decode(&bytes.try_into().expect("it has this length"));
+        for half in 0..2 {
+            let start = superblock.as_ref().expect("the disk is a device").geometry.state_start(half);
+            script.bed.control.break_sectors(disk, start, 512);
+        }
+    }
+}
+
+/// Restores a backup that lacks a group, while no device has a readable copy of the state. A later restore of a newer
+/// backup must still find the group's data.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn outdated_backup(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
+    let measured = run(test, seed, 3, planted, async move |script| {
+        let bed = &script.bed;
+        let backup = async || {
+            let backup = bed.machines[0].call(async |control| control.backup().await).await;
+            backup.and_then(Result::ok).expect("the cluster is healthy")
+        };
+        let old = backup().await;
+        let mut late =
+            bed.tenant("late", group_plan(3, 2, 1), Tolerance { path_errors: true, ..Tolerance::default() });
+        bed.in_time("creating the group", late.set_up()).await;
+        bed.in_time("writing", late.probe()).await;
+        let _disruption = bed.disrupt();
+        for backup in [old, backup().await] {
+            script.lose_data_directories();
+            break_state_areas(script);
+            script.recover_on(&bed.machines, Startup::Restore(backup)).await;
+            script.audit().await;
+            bed.sleep(OBSERVATION_TIME).await;
+        }
+        bed.in_time("reading the group that the first backup lacks", late.audit()).await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
+}
+
+/// Rolls the disks of one of 2 replica nodes back, and starts it before the other. That one's writes must win, if
+/// necessary by the operator's choice.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn rolled_back_replica(test: &str, seed: u64) -> Result<Report, Failure> {
+    let adjust = |_: &mut [NodePlan], group: &mut GroupPlan| {
+        (group.replicas, group.min_replicas) = (2, 1 + (seed / 2 % 2) as u8)
+    };
+    let measured = run_adjusted(test, seed, 3, Planted::default(), adjust, async move |script| {
+        let (bed, mut pair) = (&script.bed, [script.owner(), script.replicas().remove(0)]);
+        pair.rotate_left((seed % 2) as usize);
+        let ([victim, intact], third) = (&pair, script.all_but(&pair).remove(0));
+        let node = intact.state().expect("the node is up").local_node();
+        script.fill(&third, 20).await;
+        let images: Vec<_> =
+            victim.bays.disks().into_iter().map(|disk| (disk, bed.control.image(disk))).collect();
+        script.fill(&third, 40).await;
+        let disruption = bed.disrupt();
+        bed.machines.iter().for_each(|machine| machine.crash(Crash::Power));
+        let mut paths = Vec::new();
+        for (disk, image) in images {
+            let path = victim.bays.unplug(&bed.control, disk);
+            paths.push(path.clone());
+            victim.bays.plug(&path, bed.control.disk_from("rolled back", victim.plan.disk, &image));
+        }
+        script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
+        [victim, &third].iter().for_each(|machine| machine.start());
+        bed.in_time("starting", bed.wait_until(|| victim.is_ready())).await;
+        // The copies have other serial numbers.
+        for path in paths {
+            let added =
+                victim.call(async |control| control.add_device(path, None, false).await.map(drop)).await;
+            script.ensure("command", matches!(added, Some(Ok(()))), format!("{added:?}")).await;
+        }
+        bed.sleep(OBSERVATION_TIME).await;
+        intact.start();
+        let has_diverged = || third.state().is_some_and(|state| state.divergence(&script.group()).is_some());
+        if within(&bed.env, OBSERVATION_TIME, bed.wait_until(has_diverged)).await.is_some() {
+            bed.env.marks().hit("recovery: a group diverged");
+            bed.in_time("the salvage", script.salvage(&third, Some(node))).await;
+        }
+        script.audit().await;
+        drop(disruption);
+        bed.await_health().await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
+}
+
+/// Gives all nodes new addresses while they are off. Each is told only the new address of the first.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn renumbering(test: &str, seed: u64) -> Result<Report, Failure> {
+    let measured = run(test, seed, 3 + 2 * (seed % 2) as usize, Planted::default(), async |script| {
+        let bed = &script.bed;
+        script.fill(&script.owner(), 20).await;
+        let _disruption = bed.disrupt();
+        bed.machines.iter().for_each(|machine| machine.crash(Crash::Power));
+        let addresses: Vec<_> = bed.machines.iter().map(|machine| machine.renumber()).collect();
+        for machine in &bed.machines {
+            machine.seeds.set([addresses[0]]);
+            machine.start();
+        }
+        bed.await_health().await;
+        script.audit().await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
+}

@@ -1,0 +1,36 @@
+//! Recoveries from the loss of data directories, and from outdated nodes.
+
+use ashlar_cluster_sim::cluster::recovery::{self, scripts};
+
+use crate::cluster::assert_race_detects;
+
+#[test]
+fn disasters_lose_no_acknowledged_write() {
+    crate::run_seeds(8, recovery::MARKS, recovery::run);
+}
+
+#[test]
+fn planted_opening_from_a_stale_replica_is_found() {
+    assert_race_detects("planted_opening", scripts::stale_survivor, &["register"], |planted| {
+        planted.engine.open_stale_replica = true;
+    });
+}
+
+#[test]
+fn planted_collection_on_a_recovered_state_is_found() {
+    assert_race_detects("planted_collection", scripts::outdated_backup, &["liveness"], |planted| {
+        planted.node.collect_on_recovered_state = true;
+    });
+}
+
+#[test]
+fn a_rolled_back_replica_discards_no_write() {
+    crate::run_seeds(4, &["recovery: a group diverged"], |seed| {
+        scripts::rolled_back_replica("a_rolled_back", seed)
+    });
+}
+
+#[test]
+fn all_addresses_change_at_once() {
+    crate::run_seeds(2, &[], |seed| scripts::renumbering("all_addresses", seed));
+}
