@@ -152,6 +152,9 @@ fn restore_in_a_rolled_back_state_spares_the_writes_of_hosts() {
     std::fs::copy(&old_state, &state).unwrap();
 
     let node = dir.start();
+    assert!(run(&node, "status").contains("has a newer control state"));
+    node.stop();
+    let node = dir.start_with(serve(&dir, &["--drop-newer"]));
     node.wait_until("the restore is suspended", || has_warning(&node, "Cancel the operation"));
     run(&node, &format!("operation cancel {job}"));
     assert!(export(&node, &dir, "copy/a --no-snapshot") == data);

@@ -32,7 +32,7 @@ fn a_new_group_gets_its_options_and_its_preferred_node_if_that_is_suitable() {
     let preferred = name_of(&second);
     write_block(&first, "db", 0xA1);
     run(&first, "snapshot create db@v1");
-    assert_fails(&first, "volume clone db@v1 copy --ec 2+1", 2, "storage policy");
+    assert_fails(&first, "volume clone db@v1 db/copy --ec 2+1", 2, "storage policy");
     run(
         &first,
         &format!("volume clone db@v1 vm/boot --ec 2+1 --dedup vms --compress zstd --prefer-node {preferred}"),

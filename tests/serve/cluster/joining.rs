@@ -115,9 +115,10 @@ fn strangers_and_garbage_are_refused() {
     fs::write(other_dir.config(), taken).unwrap();
     assert!(other_dir.expect_startup_error(4).contains("[cluster] listen"));
     fs::write(other_dir.config(), config).unwrap();
-    let foreign = join_token(&other_dir.start());
+    let foreign = other_dir.start();
     b.stop();
-    assert_refused(&joiner, &foreign, 2, "another cluster");
+    assert_refused(&joiner, &join_token(&foreign), 1, "another cluster");
+    assert_eq!(node_names(&joiner.start()), ["a", "b"]);
 }
 
 #[test]
@@ -137,12 +138,9 @@ fn cloned_and_wiped_directories_do_not_pass_for_a_member() {
     c.crash();
     fs::remove_dir_all(dirs[2].data()).unwrap();
     let token = join_token(&a);
-    assert_refused(&dirs[2], &token, 1, "name");
     configure(&dirs[2], "d", "");
     let d = dirs[2].start_with(serve(&dirs[2], &["--join", &token]));
     assert_eq!(node_names(&d), ["a", "b", "c", "d"]);
-    // The disk holds the only copy of the former node's volume.
-    assert_fails(&d, &format!("device add {}", dirs[2].path("disk").display()), 4, "");
     assert_eq!(d.client.group("db").unwrap().health, Health::Unavailable);
 
     assert_fails(&a, "node remove c --yes", 4, "no other node has");

@@ -13,11 +13,11 @@ use crate::harness::initiator::Initiator;
 const CHAP: (&str, &str) = ("iqn.2026-11.com.example:h", "a-chap-secret-1");
 const TARGET: &str = "iqn.2026-11.io.ashlar:guarded";
 
-fn key_id(number: u8) -> String {
+pub(super) fn key_id(number: u8) -> String {
     KeyId::of(&MasterKey::new([number; 32])).to_string()
 }
 
-fn write_keys(dir: &NodeDir, numbers: &[u8]) {
+pub(super) fn write_keys(dir: &NodeDir, numbers: &[u8]) {
     let text: String = numbers.iter().map(|number| hex::encode([*number; 32]) + "\n").collect();
     fs::write(dir.path("draft"), text).unwrap();
     fs::set_permissions(dir.path("draft"), fs::Permissions::from_mode(0o600)).unwrap();
@@ -30,7 +30,7 @@ fn set_source(dir: &NodeDir, line: &str) {
     fs::write(dir.config(), format!("{config}[security]\n{line}\n")).unwrap();
 }
 
-fn member_with_key(name: &str) -> NodeDir {
+pub(super) fn member_with_key(name: &str) -> NodeDir {
     let dir = member(name);
     set_source(&dir, &format!("master_key_file = {:?}", dir.path("keys")));
     dir
@@ -44,7 +44,7 @@ fn stored_state(dir: &NodeDir) -> State {
     read_state(&dir.data().join(FILE_NAME)).unwrap()
 }
 
-fn add_chap_host(node: &Node, dir: &NodeDir) {
+pub(super) fn add_chap_host(node: &Node, dir: &NodeDir) {
     fs::write(dir.path("chap"), CHAP.1).unwrap();
     run_eventually(
         node,
@@ -54,7 +54,7 @@ fn add_chap_host(node: &Node, dir: &NodeDir) {
     run(node, "target allow guarded h");
 }
 
-fn admits_host(node: &Node) -> bool {
+pub(super) fn admits_host(node: &Node) -> bool {
     assert!(Initiator::login(&node.iscsi, CHAP.0, Some(TARGET)).is_err(), "a login without the secret");
     Initiator::login_chap(&node.iscsi, CHAP, TARGET, None).is_ok()
 }

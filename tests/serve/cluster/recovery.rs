@@ -1,69 +1,213 @@
-//! Recovery after the loss of a quorum.
+//! The procedures of `docs/recovery.md`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
+use super::failover::{name_of, replicated, run_eventually};
+use super::master_keys::{add_chap_host, admits_host, key_id, member_with_key, write_keys};
 use super::*;
 use crate::harness::node::expect_startup_error;
 
-#[test]
-fn a_survivor_rebuilds_the_quorum_and_retains_its_data() {
-    let (dirs, [a, b, c]) = three_nodes();
-    add_device(&a, "b", &dirs[1]);
-    write_new_volume(&b, "db", 0xb1);
-    run(&a, "volume create ram --memory --size 1MiB");
-    // The survivor has this change only once it has read it.
-    run(&b, "volume show ram");
-    [a, b, c].into_iter().for_each(Node::crash);
+fn wipe(dir: &NodeDir) {
+    fs::remove_dir_all(dir.data()).unwrap();
+}
 
-    assert!(expect_startup_error(serve(&dirs[1], &["--rebuild-quorum"]), 2).contains("--yes"));
-    let b = dirs[1].start_with(serve(&dirs[1], &["--rebuild-quorum", "--yes"]));
-    assert_holds(&b, "db", 0xb1);
-    let nodes = b.client.nodes().unwrap().nodes;
-    let states: Vec<_> = nodes.iter().map(|node| (node.name.as_str(), node.state)).collect();
-    assert_eq!(states, [("a", MemberState::Removed), ("b", MemberState::Up)]);
-    assert_eq!(b.client.status().unwrap().health, Health::Unavailable);
-    run(&b, "volume delete ram --yes");
-    assert_eq!(b.client.status().unwrap().health, Health::Ok);
+/// Lists the disk of `dir` in its configuration, where a node without any control state finds it.
+fn list_disk(dir: &NodeDir) {
+    let config = fs::read_to_string(dir.config()).unwrap();
+    fs::write(dir.config(), format!("{config}[[device]]\npath = {:?}\n", dir.path("disk"))).unwrap();
+}
 
-    let replacement = member("c");
-    let c = join(&replacement, &b);
-    assert_eq!(c.client.volume("db").unwrap().fault, None);
+/// Starts a node with a join token of `admitting_node`, whose recovery may still wait for others.
+fn join_recovery(dir: &NodeDir, admitting_node: &Node) -> Node {
+    dir.start_recovering(serve(dir, &["--join", &join_token(admitting_node)]))
+}
+
+/// Begins a recovery with `options`, and ends it without any other node.
+pub(super) fn recover_alone(dir: &NodeDir, options: &[&str]) -> Node {
+    let mut node = dir.start_recovering(serve(dir, &[options, &["--yes"]].concat()));
+    assert!(run(&node, "status").contains("waiting for node"));
+    assert_fails(&node, "volume create early --size 1MiB", 4, "being recovered");
+    run(&node, "cluster resume --yes");
+    node.wait_until_ready();
+    node
 }
 
 #[test]
-fn a_backup_restores_a_joined_node_with_its_data() {
+fn a_survivor_rebuilds_the_quorum_and_the_others_return_with_their_data() {
+    let (dirs, [a, b, c]) = replicated();
+    write_block(&a, "db", 0xb1);
+    let old_token = join_token(&a);
+    [a, b, c].into_iter().for_each(Node::crash);
+    wipe(&dirs[0]);
+
+    assert!(expect_startup_error(serve(&dirs[1], &["--rebuild-quorum"]), 2).contains("--yes"));
+    let mut b = dirs[1].start_recovering(serve(&dirs[1], &["--rebuild-quorum", "--yes"]));
+    let _others = [&dirs[0], &dirs[2]].map(|dir| join_recovery(dir, &b));
+    b.wait_until_ready();
+    assert_holds(&b, "db", 0xb1);
+    wait_until_healthy(&b);
+    assert!(run(&b, "events").contains("targets that allow any host: db"));
+
+    // A service file may still have a token of the former quorum.
+    b.stop();
+    assert_holds(&dirs[1].start_with(serve(&dirs[1], &["--join", &old_token])), "db", 0xb1);
+}
+
+#[test]
+fn newer_state_on_a_device_wins_over_the_backup() {
     let (first, second) = (member("a"), member("b"));
     let a = first.start();
     let b = join(&second, &a);
     add_device(&a, "b", &second);
     write_new_volume(&b, "db", 0xb1);
+    add_chap_host(&b, &second);
     let backup = first.path("backup");
     let (file, command) = (backup.to_str().unwrap(), format!("cluster backup {}", backup.display()));
     run(&a, &command);
     assert_eq!(fs::metadata(file).unwrap().permissions().mode() & 0o777, 0o600);
     assert_fails(&a, &command, 4, "exists");
-    assert_eq!(b.connect("db").write(1, 0, &[0xb2; BLOCK_BYTES]), Status::SUCCESS);
     write_new_volume(&b, "newer", 0xb3);
     [a, b].into_iter().for_each(Node::crash);
 
-    assert!(expect_startup_error(serve(&second, &["--restore", file]), 2).contains("empty data directory"));
-    let original = second.path("original");
-    fs::rename(second.data(), &original).unwrap();
+    let restore = |file: &str| serve(&second, &["--restore", file, "--yes"]);
+    assert!(expect_startup_error(restore(file), 2).contains("has a control state"));
+    wipe(&second);
     let (bytes, truncated) = (fs::read(file).unwrap(), first.path("truncated"));
     fs::write(&truncated, &bytes[..bytes.len() - 1]).unwrap();
-    let restore_truncated = serve(&second, &["--restore", truncated.to_str().unwrap()]);
-    assert!(expect_startup_error(restore_truncated, 2).contains("not valid"));
+    assert!(expect_startup_error(restore(truncated.to_str().unwrap()), 2).contains("not valid"));
 
-    let b = second.start_with(serve(&second, &["--restore", file]));
-    assert_holds(&b, "db", 0xb2);
-    assert_eq!(node_names(&b), ["b"]);
-    assert!(run(&b, "status").contains("older than the data"));
-    b.stop();
-
-    // The volume that the backup lacks was retained.
-    fs::remove_dir_all(second.data()).unwrap();
-    fs::rename(&original, second.data()).unwrap();
-    let b = second.start_with(serve(&second, &["--rebuild-quorum", "--yes"]));
+    let b = second.start_with(restore(file));
+    assert_holds(&b, "db", 0xb1);
     assert_holds(&b, "newer", 0xb3);
+    assert_eq!(node_names(&b), ["b"]);
+    assert!(admits_host(&b), "only the backup has the secret");
+}
+
+#[test]
+fn a_single_node_recovers_from_its_device_and_refuses_hosts_whose_secrets_are_lost() {
+    let dir = member("a");
+    let node = dir.start();
+    add_device(&node, "a", &dir);
+    add_chap_host(&node, &dir);
+    write_new_volume(&node, "db", 0xa1);
+    let id = node.client.volume("db").unwrap().id;
+    node.crash();
+    wipe(&dir);
+    list_disk(&dir);
+    let node = dir.start_with(serve(&dir, &["--recover", "--yes"]));
+    assert_holds(&node, "db", 0xa1);
+    assert_eq!(node.client.volume("db").unwrap().id, id);
+    assert!(!admits_host(&node) && node.log().contains("must be set again: host h"));
+    run(&node, &format!("host rotate h --chap-secret-file {}", dir.path("chap").display()));
+    assert!(admits_host(&node));
+    node.stop();
+    assert!(expect_startup_error(serve(&dir, &["--recover", "--yes"]), 2).contains("has a control state"));
+}
+
+#[test]
+fn a_reinstalled_node_returns_and_its_disk_moves_to_another() {
+    let (dirs, [a, b, c]) = replicated();
+    let (name, dir) = (name_of(&c), dirs.iter().find(|dir| dir.data() == c.data()).unwrap());
+    c.crash();
+    write_block(&a, "db", 0xd1);
+    wipe(dir);
+    let c = join(dir, &a);
+    wait_until_healthy(&c);
+    assert_eq!(node_names(&c).len(), 3);
+
+    let spare = member("d");
+    let d = join(&spare, &b);
+    let add = format!("device add {}", spare.path("disk").display());
+    let copied =
+        Command::new("cp").arg("--sparse=always").arg(dir.path("disk")).arg(spare.path("disk")).status();
+    assert!(copied.unwrap().success());
+    assert_fails(&d, &format!("{add} --force --yes"), 4, "has not lost it");
+    c.stop();
+    fs::rename(dir.path("disk"), spare.path("disk")).unwrap();
+    run_eventually(&d, &add);
+    assert!(d.client.group("db").unwrap().replica_nodes.contains(&"d".to_owned()));
+    run_eventually(&d, &format!("node remove {name} --yes"));
+    wait_until_healthy(&d);
+    assert_replicas_are_valid(&d, "db");
+    assert_holds(&d, "db", 0xd1);
+}
+
+#[test]
+fn encrypted_data_needs_only_the_master_key_and_a_lost_key_can_be_abandoned() {
+    let dir = member_with_key("a");
+    let node = dir.start();
+    add_device(&node, "a", &dir);
+    add_chap_host(&node, &dir);
+    run_eventually(&node, "volume create secret --size 16MiB --encrypt");
+    node.target("secret", &["secret"]);
+    write_block(&node, "secret", 0xe1);
+    node.crash();
+    wipe(&dir);
+    list_disk(&dir);
+    let node = dir.start_with(serve(&dir, &["--recover", "--yes"]));
+    assert_holds(&node, "secret", 0xe1);
+    assert!(admits_host(&node));
+    node.stop();
+
+    write_keys(&dir, &[2]);
+    let node = dir.start_with(serve(&dir, &["--rebuild-quorum", "--yes"]));
+    let abandon = format!("master-key abandon {} --yes", key_id(1));
+    assert_fails(&node, &abandon, 4, "current key");
+    run_eventually(&node, &format!("master-key rotate --to {} --force --yes", key_id(2)));
+    assert_fails(&node, &abandon, 4, "cannot be read without it: secret");
+    run(&node, "target detach secret secret --yes");
+    run(&node, "volume delete secret --yes");
+    run(&node, &abandon);
+    node.wait_until("the key is retired", || node.client.master_key().unwrap().needed == [key_id(2)]);
+    assert!(!admits_host(&node));
+    run(&node, "volume create again --size 16MiB --encrypt");
+}
+
+#[test]
+fn a_disk_of_another_cluster_is_passed_over() {
+    let (own, foreign) = (member("a"), member("a"));
+    for (dir, fill) in [(&own, 0xa1), (&foreign, 0xf1)] {
+        let node = dir.start();
+        add_device(&node, "a", dir);
+        write_new_volume(&node, "db", fill);
+        node.stop();
+    }
+    wipe(&own);
+    list_disk(&own);
+    let config = fs::read_to_string(own.config()).unwrap();
+    fs::write(own.config(), format!("{config}[[device]]\npath = {:?}\n", foreign.path("disk"))).unwrap();
+    let node = own.start_recovering(serve(&own, &["--recover", "--yes"]));
+    assert!(run(&node, "status").contains("several clusters"));
+    assert_fails(&node, "cluster resume --yes", 4, "no copy");
+    node.stop();
+
+    fs::write(own.config(), config).unwrap();
+    assert_holds(&own.start_with(serve(&own, &["--recover", "--yes"])), "db", 0xa1);
+    assert_holds(&foreign.start(), "db", 0xf1);
+}
+
+#[test]
+fn rival_recoveries_open_no_group_and_can_be_merged() {
+    let (dirs, [a, b, c]) = replicated();
+    write_block(&a, "db", 0xc1);
+    [a, b, c].into_iter().for_each(Node::crash);
+    let [first, rival] = [0, 1].map(|index| recover_alone(&dirs[index], &["--rebuild-quorum"]));
+    for node in [&first, &rival] {
+        node.wait_until("the group waits for its replicas", || run(node, "status").contains("group salvage"));
+    }
+    // A former voter that starts as usual disturbs neither.
+    let mut former = serve(&dirs[2], &[]).stderr(std::process::Stdio::null()).spawn().unwrap();
+    rival.stop();
+    let rival = dirs[1].start_with(serve(&dirs[1], &["--join", &join_token(&first)]));
+    assert!(run(&rival, "status").contains("has a newer control state"));
+    assert_eq!(first.client.group("db").unwrap().health, Health::Unavailable);
+    former.kill().and_then(|()| former.wait()).unwrap();
+
+    let _third = join(&dirs[2], &first);
+    assert_holds(&first, "db", 0xc1);
+    rival.stop();
+    let _rival = dirs[1].start_with(serve(&dirs[1], &["--drop-newer"]));
+    wait_until_healthy(&first);
+    assert_replicas_are_valid(&first, "db");
 }

@@ -1,6 +1,7 @@
 //! Groups while nodes join, are replaced, or are lost together with the quorum.
 
 use super::failover::{name_of, replicated, run_eventually};
+use super::recovery::recover_alone;
 use super::*;
 
 #[test]
@@ -85,40 +86,11 @@ fn a_new_node_takes_the_place_of_a_lost_one() {
     second.crash();
     third.crash();
     new.crash();
-    let new = dir.start_with(serve(&dir, &["--rebuild-quorum", "--yes"]));
+    let new = recover_alone(&dir, &["--rebuild-quorum"]);
     assert_eq!(new.client.group("db").unwrap().health, Health::Unavailable);
-    run_eventually(&new, "group set db --min-replicas 1");
+    run_eventually(&new, "group salvage db --dry-run");
+    assert!(run(&new, "group salvage db --yes").contains("lost for good"));
     assert_holds(&new, "db", 0xb1);
     write_block(&new, "db", 0xb2);
     assert_holds(&new, "db", 0xb2);
-}
-
-#[test]
-fn a_backup_on_a_replica_node_serves_later_writes_and_retains_later_volumes() {
-    let (dirs, [owner, second, third]) = replicated();
-    let backup = dirs[1].path("backup");
-    run(&owner, &format!("cluster backup {}", backup.display()));
-    // The backup knows neither these epochs nor this group.
-    for to in [&third, &owner] {
-        run_eventually(&owner, &format!("group move db --to {}", name_of(to)));
-    }
-    write_block(&owner, "db", 0xc1);
-    export_replicated(&owner, "newer");
-    write_block(&owner, "newer", 0xc2);
-    wait_until_healthy(&second);
-    [owner, second, third].into_iter().for_each(Node::crash);
-
-    let (dir, original) = (&dirs[1], dirs[1].path("original"));
-    std::fs::rename(dir.data(), &original).unwrap();
-    let node = dir.start_with(serve(dir, &["--restore", backup.to_str().unwrap()]));
-    run_eventually(&node, "group set db --min-replicas 1");
-    assert_holds(&node, "db", 0xc1);
-    assert!(run(&node, "status").contains("older than the data"));
-    node.stop();
-
-    std::fs::remove_dir_all(dir.data()).unwrap();
-    std::fs::rename(&original, dir.data()).unwrap();
-    let node = dir.start_with(serve(dir, &["--rebuild-quorum", "--yes"]));
-    run_eventually(&node, "group set newer --min-replicas 1");
-    assert_holds(&node, "newer", 0xc2);
 }

@@ -105,7 +105,7 @@ impl Fixture {
 
     /// Checks a whole snapshot through a temporary clone.
     pub fn verify_snapshot(&self, node: &Node, name: &str, expected: &SnapshotModel) {
-        node.client.clone_volume(name, "look").unwrap();
+        node.client.clone_volume(name, "db/look").unwrap();
         let request = AttachVolumeRequest { volume: "db/look".into(), nsid: Some(2) };
         node.client.attach_volume(TARGET, &request).unwrap();
         verify_snapshot_data(node, TARGET, 2, &self.model, expected);

@@ -133,7 +133,7 @@ fn adding_a_moved_device_reattaches_it_even_with_force() {
     node.stop();
     fs::rename(&old, &new).unwrap();
     let node = dir.start();
-    assert_rejected(&node, &["volume", "create", "raw", "--image", text(&new), "--force"], "of this node");
+    assert_rejected(&node, &["volume", "create", "raw", "--image", text(&new), "--force"], "of this cluster");
     cli_ok(&node, &["device", "add", text(&new), "--force", "--yes"]);
     assert_filled(&node, 1);
     node.stop();

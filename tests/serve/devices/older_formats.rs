@@ -61,7 +61,7 @@ fn checksums(device: &Path) -> Vec<u32> {
 
 #[test]
 fn an_older_device_is_refused_unchanged() {
-    let geometry = Geometry::plan(DEVICE_BYTES_MIN, 1 << 20, 4096, 16).unwrap();
+    let geometry = Geometry::plan(DEVICE_BYTES_MIN, 1 << 20, 4096, 16, 0).unwrap();
     let mut superblock =
         Superblock { device: Uuid::max(), cluster: Uuid::nil(), compatible: 0, geometry }.encode();
     // Version 1 has the same fields.

@@ -30,7 +30,7 @@ fn snapshots_require_log_structured_volumes() {
     node.image("disk", &image);
     let (code, output) = node.cli(&["snapshot", "create", "disk@a"]);
     assert!(code == 4 && output.contains("volume disk is not log-structured"), "{output}");
-    let (code, output) = node.cli(&["volume", "clone", "disk@a", "copy"]);
+    let (code, output) = node.cli(&["volume", "clone", "disk@a", "disk/copy"]);
     assert!(code == 3 && output.contains("no snapshot disk@a"), "{output}");
     let (code, output) = node.cli(&["group", "set", "disk", "--compress", "lz4"]);
     assert!(code == 4 && output.contains("no log-structured volume"), "{output}");

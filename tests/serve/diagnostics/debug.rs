@@ -127,7 +127,7 @@ fn group_with_corrupt_map_is_reported_and_others_are_served() {
     // The overwritten block is released by the next full checkpoint, which the clone requires.
     assert_eq!(host.write(1, 0, &[8; 4096]), Status::SUCCESS);
     cli_ok(&node, &["snapshot", "create", "db@a"]);
-    let (code, output) = node.cli(&["volume", "clone", "db@a", "copy"]);
+    let (code, output) = node.cli(&["volume", "clone", "db@a", "db/copy"]);
     assert!(code != 0 && output.contains("stored data is corrupt: "), "{code} {output}");
     let warnings = node.client.status().unwrap().warnings;
     let is_named = |output: &String| output.starts_with("group db is read-only: stored data is corrupt");
@@ -158,7 +158,7 @@ fn corrupt_group_is_reopened_when_a_device_returns() {
     let node = dir.start();
     assert_eq!(node.connect("vm").write(1, 0, &[8; 4096]), Status::SUCCESS);
     cli_ok(&node, &["snapshot", "create", "db@a"]);
-    let (_, output) = node.cli(&["volume", "clone", "db@a", "copy"]);
+    let (_, output) = node.cli(&["volume", "clone", "db@a", "db/copy"]);
     assert!(output.contains("stored data is corrupt: "), "{output}");
     let openings = || node.log().matches("opened group group=db").count();
     let before = openings();

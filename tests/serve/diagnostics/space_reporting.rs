@@ -129,7 +129,7 @@ fn space_reports_are_consistent_and_match_the_metrics() {
         snapshot()["exclusive_bytes"] == 16 * BLOCK && snapshot()["shared_bytes"] == 58 * BLOCK
     });
 
-    cli_ok(&node, &["volume", "clone", "vm@one/a", "c"]);
+    cli_ok(&node, &["volume", "clone", "vm@one/a", "vm/c"]);
     let clone = ("vm/c", of(0, 64));
     assert_usage(&node, "a clone", &[("vm/a", of(16, 48)), ("vm/b", of(0, 10)), db, wide, clone]);
 

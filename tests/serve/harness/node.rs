@@ -85,17 +85,29 @@ impl NodeDir {
     }
 
     /// Starts a node with `command` and waits until it is ready.
-    pub fn start_with(&self, mut command: Command) -> Node {
+    pub fn start_with(&self, command: Command) -> Node {
+        let mut node = self.spawn(command);
+        node.wait_until_ready();
+        node
+    }
+
+    /// Runs `command`, and waits until the node accepts commands. It need not be ready, because a recovery may be waiting.
+    pub fn start_recovering(&self, command: Command) -> Node {
+        let mut node = self.spawn(command);
+        node.wait_for_api(" the API is listening ");
+        node.wait_until("the node accepts commands", || node.cli(&["status"]).0 == 0);
+        node.client = Client::new(&node.api, Credentials::of_node(&node.data));
+        node
+    }
+
+    fn spawn(&self, mut command: Command) -> Node {
         let log = self.path("log");
         let file = OpenOptions::new().create(true).append(true).open(&log).unwrap();
         let skip = file.metadata().unwrap().len() as usize;
         let child = command.stdout(Stdio::null()).stderr(file).spawn().unwrap();
         let (client, nvme, iscsi) =
             (Client::new("127.0.0.1:1", Credentials::none()), String::new(), String::new());
-        let mut node =
-            Node { child, log, skip, data: PathBuf::new(), api: String::new(), client, nvme, iscsi };
-        node.wait_until_ready();
-        node
+        Node { child, log, skip, data: PathBuf::new(), api: String::new(), client, nvme, iscsi }
     }
 
     /// Runs a node that must fail to start with exit code `code`. Returns its stderr.
@@ -163,20 +175,30 @@ impl Drop for Node {
 }
 
 impl Node {
-    fn wait_until_ready(&mut self) {
+    /// Waits for the log line with `text`, which names the API's address and the data directory.
+    fn wait_for_api(&mut self, text: &str) {
         let deadline = Instant::now() + TIMEOUT;
         (self.api, self.data) = loop {
             let log = self.log();
-            if let Some(line) = log.lines().find(|line| line.contains(" ready ")) {
+            if let Some(line) = log.lines().find(|line| line.contains(text)) {
                 break (word_after(line, "api=").to_owned(), word_after(line, "data=").into());
             }
             assert_eq!(self.child.try_wait().unwrap(), None, "the node exited: {log}");
             assert!(Instant::now() < deadline, "the node is not ready: {log}");
             std::thread::sleep(Duration::from_millis(5));
         };
+    }
+
+    pub fn wait_until_ready(&mut self) {
+        self.wait_for_api(" ready ");
         self.client = Client::new(&self.api, Credentials::of_node(&self.data));
         let node = self.client.status().unwrap().node;
         (self.nvme, self.iscsi) = (node.nvme_listen[0].to_string(), node.iscsi_listen[0].to_string());
+    }
+
+    /// Returns the data directory.
+    pub fn data(&self) -> &Path {
+        &self.data
     }
 
     pub fn id(&self) -> u32 {

@@ -87,7 +87,7 @@ fn snapshots_clones_and_restores_have_the_expected_data() {
     let output = cli_ok(&node, &["snapshot", "diff", "vm@a/boot"]);
     assert!(output.ends_with("vm/boot: 12 KiB in 2 extents\n"), "{output}");
 
-    cli_ok(&node, &["volume", "clone", "vm@a/boot", "test"]);
+    cli_ok(&node, &["volume", "clone", "vm@a/boot", "vm/test"]);
     let clone = attach(&node, "vm/test");
     host.assert_has(clone, 2, 0xA0);
     host.put(clone, 4, 0xC0);
@@ -376,7 +376,7 @@ fn copy_state(dir: &NodeDir, from: &str, to: &str) {
 }
 
 fn is_older(node: &Node) -> bool {
-    node.client.status().unwrap().warnings.iter().any(|line| line.contains("control state is older"))
+    cli_ok(node, &["status"]).contains("has a newer control state")
 }
 
 #[test]
@@ -407,7 +407,7 @@ fn shards_unknown_to_an_older_control_state_are_retained() {
 
     copy_state(&dir, "backup", "control.redb");
     let node = dir.start();
-    assert!(is_older(&node) && node.log().contains("older than a change"), "{}", node.log());
+    assert!(is_older(&node), "{}", node.log());
     node.stop();
 
     copy_state(&dir, "newest", "control.redb");
@@ -447,12 +447,6 @@ fn data_unknown_to_an_older_control_state_is_retained() {
     copy_state(&dir, "backup", "control.redb");
     let node = dir.start();
     assert!(is_older(&node) && node.client.volume("large").unwrap().fault.is_some());
-    node.connect("t").assert_has(1, 0, 0xA0);
-    assert_rejected(
-        &node,
-        &["device", "add", dir.path("disk1").to_str().unwrap(), "--size", "2GiB"],
-        "older",
-    );
     node.stop();
 
     // With the newest control state restored, nothing has been lost.
@@ -467,35 +461,18 @@ fn data_unknown_to_an_older_control_state_is_retained() {
     cli_ok(&node, &["snapshot", "show", "vm@new"]);
     node.stop();
 
-    // Once the older state has created something, neither state counts as the newest.
+    // The operator can also accept the older state.
     copy_state(&dir, "backup", "control.redb");
-    let node = dir.start();
-    create(&node, "other");
-    node.crash();
-    copy_state(&dir, "control.redb", "other");
-    copy_state(&dir, "newest", "control.redb");
-    let node = dir.start();
-    assert!(is_older(&node));
-    node.connect("t").assert_has(2, 1, 0xB1);
-    node.stop();
-    copy_state(&dir, "other", "control.redb");
-    let node = dir.start();
-    assert!(is_older(&node));
-    assert_eq!(node.client.volume("other").unwrap().fault, None);
-    node.stop();
-
-    // The operator resolves the conflict with `--drop-newer`.
     let mut command = dir.command();
     command.arg("--drop-newer");
     let node = dir.start_with(command);
-    assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
+    assert!(!is_older(&node));
     node.connect("t").assert_has(1, 0, 0xA0);
-    node.stop();
-    copy_state(&dir, "newest", "control.redb");
-    let node = dir.start();
-    assert!(is_older(&node));
-    assert!(node.client.volume("vm/b").unwrap().fault.is_some());
-    node.stop();
+    let volumes = cli_ok(&node, &["volume", "list"]);
+    assert!(
+        volumes.contains("vm/lost-found-") && cli_ok(&node, &["snapshot", "list"]).contains("vm@lost-found-")
+    );
+    assert_eq!(node.client.volume("large").unwrap().size_bytes, 96 * MIB);
 }
 
 /// Without the unknown device, the data on the other devices may be stale.

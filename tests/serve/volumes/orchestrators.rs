@@ -19,7 +19,7 @@ fn names_of_128_characters_reach_hosts_of_both_protocols() {
     let in_group = format!("{long}/{long}");
     cli_ok(&node, &["volume", "create", &in_group, "--size", "1GiB"]);
     cli_ok(&node, &["snapshot", "create", &format!("{long}@{long}")]);
-    cli_ok(&node, &["volume", "clone", &format!("{long}@{long}/{long}"), "clone"]);
+    cli_ok(&node, &["volume", "clone", &format!("{long}@{long}/{long}"), &format!("{long}/clone")]);
     cli_ok(&node, &["host", "add", &long, "--iqn", INITIATOR]);
     assert_eq!(node.cli(&["target", "create", &format!("{long}x")]).0, 2);
     let targets = [long.as_str(), "a_b", "a-b", "A-b"].map(|name| {

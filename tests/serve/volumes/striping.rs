@@ -54,7 +54,7 @@ fn striped_volume_behaves_like_any_other() {
     test_lbas().step_by(2).for_each(|lba| fill(&mut host, 1, lba, 0xB2));
     let output = cli_ok(&node, &["snapshot", "diff", "vm@a/data"]);
     assert!(output.ends_with("vm/data: 448 KiB in 7 extents\n"), "{output}");
-    cli_ok(&node, &["volume", "clone", "vm@a/data", "copy"]);
+    cli_ok(&node, &["volume", "clone", "vm@a/data", "vm/copy"]);
     let attach = AttachVolumeRequest { volume: "vm/copy".into(), nsid: Some(2) };
     node.client.attach_volume("t", &attach).unwrap();
     test_lbas().for_each(|lba| assert_filled(&mut host, 2, lba, 0xA1));

@@ -61,7 +61,7 @@ fn everything_works_on_a_group_that_was_never_written() {
     }
     assert!(node.client.volume("vm/a").unwrap().space.compression_saved_bytes > Some(0));
     cli_ok(&node, &["snapshot", "create", "snap@empty"]);
-    cli_ok(&node, &["volume", "clone", "snap@empty/snap", "clone"]);
+    cli_ok(&node, &["volume", "clone", "snap@empty/snap", "snap/clone"]);
     cli_ok(&node, &["volume", "create", "mixed/thick", "--size", "16MiB", "--thick"]);
     drop(host);
     node.crash();

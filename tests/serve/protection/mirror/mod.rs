@@ -220,7 +220,10 @@ fn restored_control_state_does_not_overwrite_a_promoted_group() {
 
     std::fs::write(&file, as_replica).unwrap();
     a.proxy.break_after(None);
-    for arguments in [&[][..], &["--drop-newer"]] {
+    b.start(&[]);
+    assert!(b.run("status").contains("has a newer control state"));
+    b.crash();
+    for arguments in [&["--drop-newer"][..], &[]] {
         b.start(arguments);
         b.node().wait_until("it is suspended", || b.view().role == MirrorRole::Suspended);
         b.refuses("mirror resume vm", "suspended");
