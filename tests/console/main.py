@@ -160,7 +160,7 @@ class Cases:
         assert self.cluster.query("volume show vm/boot")["size_bytes"] == 3 << 29
         self.go("volumes", "vm/boot")
         self.perform("Snapshot vm/boot", name="first")
-        self.perform("Clone vm@first", name="copy")
+        self.perform("Clone vm@first", name="vm/copy")
         self.page.see("tr", "vm@first", "vm/copy")
         assert self.cluster.query("volume show vm/copy")["origin"] == "vm@first"
 
