@@ -56,7 +56,7 @@ pub enum Doubt {
         /// The stores that have lost chunks since, and thus prove nothing.
         lost: ReplicaSet,
     },
-    /// An operator has accepted whatever these stores have.
+    /// An operator has accepted whatever these stores have. They must all respond.
     Salvaged(ReplicaSet),
 }
 
@@ -250,6 +250,7 @@ pub struct LocalCoordinator {
     epochs: Rc<RefCell<BTreeMap<LaneId, Epoch>>>,
     keys: Rc<RefCell<BTreeMap<LaneKey, XtsKey>>>,
     issued: Rc<RefCell<BTreeMap<LaneId, Issued>>>,
+    doubts: Rc<RefCell<BTreeMap<LaneId, Doubt>>>,
 }
 
 impl LocalCoordinator {
@@ -290,6 +291,11 @@ impl LocalCoordinator {
     /// Sets the keys of the lanes that are encrypted.
     pub fn set_keys(&self, keys: BTreeMap<LaneKey, XtsKey>) {
         self.keys.replace(keys);
+    }
+
+    /// Has the next recovery of `lane` derive the commits from the stores.
+    pub fn set_doubt(&self, lane: LaneId, doubt: Doubt) {
+        self.doubts.borrow_mut().insert(lane, doubt);
     }
 
     /// Returns all decisions, in commit order.
@@ -350,6 +356,28 @@ impl Coordinator for LocalCoordinator {
         let known = self.checkpoints.borrow().get(&lane).copied()?;
         let current = self.epochs.borrow().get(&lane).copied();
         Some(CheckpointMin { epoch: current.unwrap_or(known.epoch), ..known })
+    }
+
+    fn doubt(&self, lane: LaneId) -> Option<Doubt> {
+        self.doubts.borrow().get(&lane).copied()
+    }
+
+    fn commit_derived(
+        &self,
+        lane: LaneId,
+        epoch: Epoch,
+        derived: Option<(CheckpointMin, Vec<Decision>)>,
+    ) -> Commit<()> {
+        let admitted = self.admit(lane, epoch);
+        if admitted.is_ok()
+            && self.doubts.borrow_mut().remove(&lane).is_some()
+            && let Some((checkpoint, decisions)) = derived
+        {
+            self.checkpoints.borrow_mut().insert(lane, checkpoint);
+            self.decisions.borrow_mut().retain(|decision| decision.lane != lane);
+            self.decisions.borrow_mut().extend(decisions);
+        }
+        Box::pin(ready(admitted))
     }
 
     fn data_key(&self, lane: LaneId) -> Result<Option<XtsKey>, String> {

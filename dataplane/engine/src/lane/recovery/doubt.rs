@@ -50,6 +50,11 @@ pub(super) async fn resolve_doubt<E: Env, C: Chunks>(
         Doubt::Outdated { min_replicas, lost } if are_binding => {
             check_answers(&segments, min_replicas, lost).await
         }
+        // Otherwise it would lose more than the operator has accepted.
+        Doubt::Salvaged(accepted) if !accepted.and(segments.all()).without(segments.visible()).is_empty() => {
+            let cause = "a replica that its salvage needs does not respond; to do without it, repeat `ashlar group salvage`";
+            Err(LaneError::Unavailable(cause.to_owned()))
+        }
         _ => Ok(()),
     };
     check_answers().await?;
@@ -101,6 +106,11 @@ async fn choose_checkpoint<C: Chunks>(
             Ok(found) => found.record,
             Err(LaneError::Corrupt(_)) if !candidates.is_empty() => break,
             Err(LaneError::Corrupt(_)) if known.is_none() => return Ok(None),
+            Err(LaneError::Corrupt(_)) if !are_binding => {
+                let cause = "the replicas that its salvage has accepted have no state of it. Bring back another and repeat \
+                             `ashlar group salvage`, or delete its volumes";
+                return Err(LaneError::Unavailable(cause.to_owned()));
+            }
             Err(error) => return Err(error),
         };
         if let Some(known) = known.filter(|known| are_binding && record.sequence < known.sequence) {

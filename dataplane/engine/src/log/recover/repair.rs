@@ -147,6 +147,9 @@ impl<C: Chunks> Recovery<'_, C> {
         match stat.sealed {
             // The replica was complete when it was sealed. Scrub detects later corruption.
             Some(sealed) if sealed == *seal => state.seal = SealState::Agreeing,
+            Some(_) if self.coordinator.decision(self.segments.lane(), visited.segment).is_some() => {
+                state.seal = SealState::Overruled
+            }
             Some(_) => state.seal = SealState::Differing,
             None => state.content = self.content(visited, chunk).await?,
         }

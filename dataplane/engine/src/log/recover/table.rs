@@ -21,7 +21,9 @@ pub enum SealState {
     Open,
     /// Sealed at the agreed end.
     Agreeing,
-    /// Sealed at a different end.
+    /// Sealed at a different end, which a decision has replaced.
+    Overruled,
+    /// Sealed at a different end, without such a decision.
     Differing,
 }
 
@@ -91,14 +93,14 @@ pub struct Row {
 
 use Content::{Equal, Longer, Mismatch, Shorter};
 use EpochState::{Current, Newer, Older};
-use SealState::{Agreeing, Differing, Open};
+use SealState::{Agreeing, Differing, Open, Overruled};
 
 const ANY_EPOCH: &[EpochState] = &[Older, Current, Newer];
-const ANY_SEAL: &[SealState] = &[Open, Agreeing, Differing];
+const ANY_SEAL: &[SealState] = &[Open, Agreeing, Overruled, Differing];
 const ANY_CONTENT: &[Content] = &[Shorter, Equal, Longer, Mismatch];
 
 /// The decision table. Every replica state matches exactly one row.
-pub const ROWS: [Row; 9] = [
+pub const ROWS: [Row; 10] = [
     Row {
         excluded: Some(true),
         missing: None,
@@ -143,6 +145,15 @@ pub const ROWS: [Row; 9] = [
         content: ANY_CONTENT,
         action: Action::Conflict,
         rationale: "a writer excludes a replica before sealing at another length, so state was lost",
+    },
+    Row {
+        excluded: Some(false),
+        missing: Some(false),
+        epoch: &[Current],
+        seal: &[Overruled],
+        content: ANY_CONTENT,
+        action: Action::Rebuild,
+        rationale: "a salvage or a later recovery has ended the segment elsewhere, and a seal cannot be changed",
     },
     Row {
         excluded: Some(false),
@@ -222,7 +233,7 @@ mod tests {
 
     #[test]
     fn every_state_matches_exactly_one_row_and_every_row_is_used() {
-        assert_eq!(all().len(), 2 * 2 * 3 * 3 * 4);
+        assert_eq!(all().len(), 2 * 2 * 3 * 4 * 4);
         for state in all() {
             let rows: Vec<_> =
                 ROWS.iter().filter(|row| row.matches(&state)).map(|row| row.rationale).collect();
@@ -245,7 +256,10 @@ mod tests {
                 Action::Seal | Action::Keep => {
                     assert!(complete && !state.missing && !state.excluded && state.epoch == Current);
                 }
-                Action::Rebuild => assert!(state.missing || !complete || state.epoch == Older, "{state:?}"),
+                Action::Rebuild => {
+                    let is_outdated = state.epoch == Older || state.seal == Overruled;
+                    assert!(state.missing || !complete || is_outdated, "{state:?}")
+                }
                 Action::Ignore => assert!(state.excluded),
                 Action::Yield => assert_eq!(state.epoch, Newer),
                 Action::Conflict => assert_eq!(state.seal, Differing),

@@ -93,7 +93,7 @@ impl<C: Chunks> Recovery<'_, C> {
             length: decision.length,
             next: (!decision.next_replica_set.is_empty()).then_some(decision.next),
         });
-        let available = available.without(self.overruled(segment, available, decided));
+        let available = available.without(self.sealed_short(segment, available, decided));
         let present = self.segments.open(segment, SegmentKind::Log, available);
         if present == 0 && decided.is_none_or(|seal| seal.length > 0) {
             return Err(RecoverError::Missing { segment });
@@ -174,14 +174,13 @@ impl<C: Chunks> Recovery<'_, C> {
         answers.iter().any(|answer| matches!(answer, Err(StoreError::NotAtEnd { .. })))
     }
 
-    /// Returns the replicas of `segment` that a superseded recovery has sealed otherwise than was
-    /// `decided` later.
-    fn overruled(&self, segment: SegmentId, available: ReplicaSet, decided: Option<Seal>) -> ReplicaSet {
+    /// Returns the replicas of `segment` that a superseded recovery has sealed before the end that was `decided` later.
+    fn sealed_short(&self, segment: SegmentId, available: ReplicaSet, decided: Option<Seal>) -> ReplicaSet {
         let Some(decided) = decided else { return ReplicaSet::EMPTY };
-        let differs = |at: &u8| {
-            self.stat(segment, *at).and_then(|stat| stat.sealed).is_some_and(|seal| seal != decided)
+        let is_short = |at: &u8| {
+            self.stat(segment, *at).and_then(|stat| stat.sealed).is_some_and(|it| it.length < decided.length)
         };
-        available.iter().filter(differs).collect()
+        available.iter().filter(is_short).collect()
     }
 
     /// Returns a scan of the registered replicas of `segment`, which has at least `complete_bytes`. It accepts damaged

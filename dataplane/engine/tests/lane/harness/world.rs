@@ -11,7 +11,7 @@ use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Lane, LaneConfig, LaneError, Recovery, Stores};
 use ashlar_engine::log::{
-    CheckpointMin, Commit, Coordinator, Decision, Inventory, LocalCoordinator, LogConfig,
+    CheckpointMin, Commit, Coordinator, Decision, Doubt, Inventory, LocalCoordinator, LogConfig,
 };
 use ashlar_engine::map::Shape;
 use ashlar_engine::remote::{AnyPool, AnyStore, PoolServer};
@@ -146,6 +146,19 @@ impl Coordinator for SlowCoordinator {
 
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
         self.inner.checkpoint(lane)
+    }
+
+    fn doubt(&self, lane: LaneId) -> Option<Doubt> {
+        self.inner.doubt(lane)
+    }
+
+    fn commit_derived(
+        &self,
+        lane: LaneId,
+        epoch: Epoch,
+        derived: Option<(CheckpointMin, Vec<Decision>)>,
+    ) -> Commit<()> {
+        self.request(move |inner| inner.commit_derived(lane, epoch, derived))
     }
 
     fn data_key(&self, _: LaneId) -> Result<Option<XtsKey>, String> {

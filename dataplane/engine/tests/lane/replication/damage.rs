@@ -3,23 +3,30 @@
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
+use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::lane::LaneConfig;
-use ashlar_engine::log::Inventory;
+use ashlar_engine::log::{Doubt, Inventory};
 use ashlar_env::{Clock, Disk, Env};
 use ashlar_sim::Crash;
 
-use super::device_loss::{fill, rebuild_all, run};
-use crate::harness::cold_start::sealed;
-use crate::harness::helpers::filled;
-use crate::harness::world::{SimLane, World};
+use super::device_loss::{rebuild_all, run};
+use crate::harness::helpers::{filled, id, read, write};
+use crate::harness::world::{LANE, SimLane, World};
 
 /// Writes a volume to the first two devices, and cuts the power. Without `is_closed`, recovery replays the last writes.
 async fn prepare(world: &mut World, is_closed: bool) -> u32 {
+    prepare_blocks(world, 100, is_closed).await
+}
+
+async fn prepare_blocks(world: &mut World, blocks: u8, is_closed: bool) -> u32 {
     world.config = LaneConfig { checkpoint_bytes: 1 << 20, checkpoint_bytes_max: 4 << 20, ..world.config };
     drop(world.format().await);
     world.absent.borrow_mut().insert(2);
     let lane = world.create(&world.stores().await).await;
-    let volume = fill(&lane).await;
+    let volume = lane.create_volume(id(1), 100 * 4096).await.unwrap();
+    for block in 0..blocks {
+        write(&lane, volume, u64::from(block) * 4096, 4096, block).await;
+    }
     if is_closed {
         lane.close().await.unwrap();
     }
@@ -28,11 +35,16 @@ async fn prepare(world: &mut World, is_closed: bool) -> u32 {
     volume
 }
 
+/// Returns the byte offset on `disk` of the data of `block`.
+fn find_block(world: &World, disk: usize, block: u8) -> Option<u64> {
+    let (image, data) = (world.control.image(world.disks[disk]), filled(4096, block));
+    let sectors = image.read(0, image.size_bytes as usize);
+    sectors.windows(4096).step_by(512).position(|bytes| bytes == &data[..]).map(|at| at as u64 * 512)
+}
+
 /// Makes a sector of the log on `disk` unreadable: the one that is `offset` bytes after the start of block `block`.
 fn break_block(world: &World, disk: usize, block: u8, offset: i64) {
-    let (image, data) = (world.control.image(world.disks[disk]), filled(4096, block));
-    let at = image.read(0, image.size_bytes as usize).windows(4096).position(|bytes| bytes == &data[..]);
-    let start = (at.expect("the disk has the block") as u64).saturating_add_signed(offset);
+    let start = find_block(world, disk, block).expect("the disk has the block").saturating_add_signed(offset);
     world.control.break_sectors(world.disks[disk], start / 512 * 512, 512);
 }
 
@@ -69,6 +81,39 @@ fn replay_loses_only_the_blocks_that_no_replica_has() {
         let lane = open_without(&world, &[2], Inventory::Complete).await.unwrap();
         assert_eq!(lost_blocks(&world, &lane, volume).await, [97]);
     });
+}
+
+/// Returns the disks that have the written `block`.
+fn disks_with(world: &World, block: u8) -> Vec<usize> {
+    (0..2).filter(|disk| find_block(world, *disk, block).is_some()).collect()
+}
+
+#[test]
+fn salvage_ends_the_log_before_a_header_that_no_replica_has() {
+    // These blocks cover each position in a sealed segment, and one in the open segment.
+    for (replicas, first_lost) in
+        [1, 2].into_iter().flat_map(|it| (4..20).chain([21]).map(move |at| (it, at)))
+    {
+        run(3, move |mut world, _| async move {
+            world.replicas = replicas;
+            // Too few blocks for a checkpoint.
+            let volume = prepare_blocks(&mut world, 24, false).await;
+            disks_with(&world, first_lost).iter().for_each(|disk| break_block(&world, *disk, first_lost, -1));
+            let opened = open_without(&world, &[2], Inventory::Complete).await;
+            assert!(opened.is_none(), "{replicas} replicas without the header of block {first_lost}");
+            world.decisions.set_doubt(LANE, Doubt::Salvaged(ReplicaSet::first(replicas)));
+            for _ in 0..2 {
+                let lane = open_without(&world, &[2], Inventory::Complete).await.unwrap();
+                for block in 0..24 {
+                    let expected = if block < first_lost { &filled(4096, block)[..] } else { &[0; 4096] };
+                    let data = read(&lane, volume, u64::from(block) * 4096, 4096).await;
+                    assert!(data[..] == *expected, "block {block} after the loss of {first_lost}");
+                }
+                write(&lane, volume, 99 * 4096, 4096, 99).await;
+                assert_eq!(lane.check().await.unwrap().corruptions, Vec::<String>::new());
+            }
+        });
+    }
 }
 
 #[test]
@@ -108,11 +153,7 @@ fn drain_moves_a_segment_that_is_unreadable_in_all_replicas() {
         run(3, move |mut world, env| async move {
             world.replicas = replicas;
             let volume = prepare(&mut world, true).await;
-            let has_block = |disk: &usize| {
-                let chunks = sealed(&world.control.image(world.disks[*disk]));
-                chunks.iter().any(|chunk| chunk.bytes.windows(4096).any(|it| it == &filled(4096, 7)[..]))
-            };
-            let damaged: Vec<_> = (0..2).filter(has_block).collect();
+            let damaged = disks_with(&world, 7);
             damaged.iter().for_each(|disk| break_block(&world, *disk, 7, 1024));
             world.absent.borrow_mut().clear();
             let pool = world.open_pool().await;
