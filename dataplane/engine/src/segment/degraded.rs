@@ -150,6 +150,16 @@ impl<C: Chunks> Segments<C> {
         self.read_shard(&self.inner.stripes.of(segment).ok_or(StoreError::NotFound)?, nth, offset, buf).await
     }
 
+    /// Fills `buf` from byte `offset` of a shard even if that is corrupt, and decodes only what is unreadable.
+    pub(crate) async fn read_shard_as_is(
+        &self,
+        shard: &ShardRef<C::Chunk>,
+        offset: u32,
+        buf: BufMut,
+    ) -> Result<BufMut, StoreError> {
+        self.with_timeout(self.read_shard(shard, source_count(shard.0.record().code) - 1, offset, buf)).await
+    }
+
     /// Fills `buf` from byte `offset` of a shard, using its source `nth`. Wraps around after the last source.
     pub(crate) async fn read_shard(
         &self,
@@ -258,7 +268,10 @@ impl<C: Chunks> Segments<C> {
         let read = inner.watchdog.watch(chunk.read(offset, buf), may_abandon).await;
         match &read {
             None => inner.mark_unresponsive(chunk),
-            Some(Err(StoreError::Disk(DiskError::Medium(_)))) if !chunk.is_failing() => {
+            // A repair that has failed would otherwise ask for the next one.
+            Some(Err(StoreError::Disk(DiskError::Medium(_))))
+                if !chunk.is_failing() && stripe.count(|it| it.is_beyond_repair) == 0 =>
+            {
                 inner.stripes.suspect(stripe)
             }
             Some(_) => {}
@@ -274,7 +287,8 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    fn has_unreachable_shard(&self, stripe: &Stripe<C::Chunk>) -> bool {
+    /// Returns true if a shard of `stripe` may be on a node or device that can return.
+    pub(crate) fn has_unreachable_shard(&self, stripe: &Stripe<C::Chunk>) -> bool {
         let is_unreachable = |shard: &Shard<C::Chunk>| !shard.chunk.is_local() && shard.chunk.is_failing();
         let is_unlisted = self.inner.stripes.inventory() == Inventory::Partial
             && stripe.count(|_| true) < stripe.record().code.shards();

@@ -36,15 +36,28 @@ pub(crate) struct Shard<K> {
     pub chunk: K,
     /// The position of its store in the lane's list.
     store: usize,
-    id: ChunkId,
+    pub id: ChunkId,
     /// True once it has failed verification. Its intact parts are still read as a last resort.
     pub is_corrupt: bool,
+    /// True if it is corrupt, and the other shards are damaged in the same places. It is then as good as it can be.
+    pub is_beyond_repair: bool,
+    /// True if the drain of its device cannot copy it.
+    pub is_undrainable: bool,
 }
 
 impl<K: Chunk> Shard<K> {
-    /// Returns true if the shard counts as redundancy.
+    fn new(chunk: K, store: usize, id: ChunkId) -> Self {
+        Self { chunk, store, id, is_corrupt: false, is_beyond_repair: false, is_undrainable: false }
+    }
+
+    /// Returns true if the shard is on a working device, and not known to be corrupt.
     pub fn is_healthy(&self) -> bool {
         !self.is_corrupt && !self.chunk.is_failing()
+    }
+
+    /// Returns true if the shard counts as redundancy. Damage beyond repair costs only its blocks.
+    pub fn is_usable(&self) -> bool {
+        (!self.is_corrupt || self.is_beyond_repair) && !self.chunk.is_failing()
     }
 
     fn is_same(&self, other: &Self) -> bool {
@@ -97,11 +110,27 @@ impl<K: Chunk> Stripe<K> {
     }
 
     /// Records the result of verifying `shard`, unless it has been replaced since.
-    pub fn set_corrupt(&self, index: u8, shard: &Shard<K>, is_corrupt: bool) {
-        let current = &mut self.shards.borrow_mut()[usize::from(index)];
-        if let Some(current) = current.as_mut().filter(|current| current.is_same(shard)) {
-            current.is_corrupt = is_corrupt;
-        }
+    pub fn set_corrupt(&self, shard: &Shard<K>, is_corrupt: bool) {
+        self.update(shard.id, |it| {
+            if it.is_same(shard) {
+                (it.is_corrupt, it.is_beyond_repair) = (is_corrupt, is_corrupt && it.is_beyond_repair);
+            }
+        });
+    }
+
+    /// Records that the chunk `id` is corrupt, and that no rebuild can change that.
+    pub fn set_beyond_repair(&self, id: ChunkId) {
+        self.update(id, |it| (it.is_corrupt, it.is_beyond_repair) = (true, true));
+    }
+
+    /// Records that the drain of its device cannot copy the chunk `id`.
+    pub fn set_undrainable(&self, id: ChunkId) {
+        self.update(id, |it| it.is_undrainable = true);
+    }
+
+    fn update(&self, id: ChunkId, change: impl FnOnce(&mut Shard<K>)) {
+        let mut shards = self.shards.borrow_mut();
+        shards.iter_mut().flatten().find(|it| it.id == id).map(change);
     }
 }
 
@@ -292,10 +321,12 @@ impl<C: Chunks> Stripes<C> {
                 [false, true].map(|is_alternate| ChunkId::shard(self.lane, number, index, is_alternate));
             let found = stores.flat_map(|store| names.map(|id| (store, id))).filter_map(|((at, it), id)| {
                 it.store.stat(id)?.sealed.filter(|seal| seal.length == length)?;
-                let mut shard = Shard { chunk: it.store.open(id)?, store: at, id, is_corrupt: false };
+                let mut shard = Shard::new(it.store.open(id)?, at, id);
                 let same = current.as_ref().filter(|current| current.is_same(&shard));
-                shard.is_corrupt = same.is_some_and(|same| same.is_corrupt);
-                Some(((shard.is_healthy(), it.is_home_of(index), same.is_some()), shard))
+                if let Some(same) = same {
+                    shard = Shard { chunk: shard.chunk, ..*same };
+                }
+                Some(((shard.is_usable(), it.is_home_of(index), same.is_some()), shard))
             });
             // The writer of a claimed shard decides which chunk is used.
             if let Some((_, best)) = found.max_by_key(|(rank, _)| *rank)
@@ -306,10 +337,20 @@ impl<C: Chunks> Stripes<C> {
         }
     }
 
-    /// Returns true if shard `index` of `stripe` needs no rebuild: it is healthy, and on the store where it belongs.
+    /// Returns true if shard `index` of `stripe` needs no rebuild: it is usable, and on the store where it belongs.
     pub fn is_placed(&self, stripe: &Stripe<C::Chunk>, index: u8) -> bool {
+        self.is_at_home(stripe, index, Shard::is_usable)
+    }
+
+    /// Returns true if shard `index` of `stripe` is on the store where it belongs, and satisfies `condition`.
+    pub fn is_at_home(
+        &self,
+        stripe: &Stripe<C::Chunk>,
+        index: u8,
+        condition: impl Fn(&Shard<C::Chunk>) -> bool,
+    ) -> bool {
         let shard = &stripe.shards.borrow()[usize::from(index)];
-        shard.as_ref().is_some_and(|shard| shard.is_healthy() && self.stores[shard.store].is_home_of(index))
+        shard.as_ref().is_some_and(|shard| condition(shard) && self.stores[shard.store].is_home_of(index))
     }
 
     /// Returns the position of the visible store for new shards with `index`.
@@ -328,9 +369,9 @@ impl<C: Chunks> Stripes<C> {
         (0..code.shards() as u8).fold(0, add)
     }
 
-    /// Returns true if shard `index` of `stripe` needs a rebuild, for which a source and a device are available.
+    /// Returns true if shard `index` of `stripe` is not healthy at its home, and a source and a device are available.
     pub fn is_rebuildable(&self, stripe: &Stripe<C::Chunk>, index: u8) -> bool {
-        if self.is_placed(stripe, index) {
+        if self.is_at_home(stripe, index, Shard::is_healthy) {
             return false;
         }
         let is_working = |shard: &Shard<C::Chunk>| !shard.chunk.is_failing();

@@ -8,24 +8,24 @@ use crate::chunks::Chunks;
 pub struct ShardStatus {
     /// The number of stripes.
     pub stripes: u64,
-    /// The stripes that lack a healthy shard. Shards on draining stores count.
+    /// The stripes that lack a usable shard. Shards on draining stores count.
     pub degraded_stripes: u64,
     /// The size of the data shards of the degraded stripes, in bytes.
     pub degraded_bytes: u64,
     /// The degraded stripes that were written with shards missing, since the lane was opened.
     pub undersized_stripes: u64,
-    /// The stripes with fewer than k healthy shards. Some of their data is unreadable.
+    /// The stripes with fewer than k usable shards. Some of their data is unreadable.
     pub unreadable_stripes: u64,
     /// The lowest number of further shards that any stripe can lose; `None` if there is no stripe.
     pub spare_min: Option<usize>,
-    /// Bit mask of the indexes at which some stripe lacks a healthy shard.
+    /// Bit mask of the indexes at which some stripe lacks a usable shard.
     pub incomplete: u32,
-    /// Bit mask of the indexes at which some stripe lacks a healthy shard on the store where it belongs. The draining
+    /// Bit mask of the indexes at which some stripe lacks a usable shard on the store where it belongs. The draining
     /// stores of all other indexes are not needed.
     pub unplaced: u32,
     /// The size of the shards that are missing, corrupt or on draining stores, in bytes.
     pub rebuild_bytes: u64,
-    /// The part of `rebuild_bytes` that is healthy on draining stores.
+    /// The part of `rebuild_bytes` that is usable on draining stores.
     pub moving_bytes: u64,
     /// The shards that the rebuild can write now.
     pub rebuildable_shards: u64,
@@ -39,13 +39,13 @@ impl<C: Chunks> Stripes<C> {
         let mut status = ShardStatus::default();
         for stripe in self.all.borrow().values() {
             let (code, length) = (stripe.record.code, u64::from(stripe.record.length));
-            let healthy = stripe.count(Shard::is_healthy);
-            let spare = healthy.saturating_sub(code.data());
+            let usable = stripe.count(Shard::is_usable);
+            let spare = usable.saturating_sub(code.data());
             status.stripes += 1;
             status.spare_min = Some(status.spare_min.map_or(spare, |min| min.min(spare)));
-            status.unreadable_stripes += u64::from(healthy < code.data());
+            status.unreadable_stripes += u64::from(usable < code.data());
             status.undersized_stripes += u64::from(stripe.is_new && stripe.count(|_| true) < code.shards());
-            if healthy < code.shards() {
+            if usable < code.shards() {
                 status.degraded_stripes += 1;
                 status.degraded_bytes += length * code.data() as u64;
             }
@@ -55,7 +55,7 @@ impl<C: Chunks> Stripes<C> {
                 status.unplaced |= 1 << index;
                 status.rebuild_bytes += bytes;
                 status.rebuildable_shards += u64::from(self.is_rebuildable(stripe, index));
-                match stripe.shard(index).is_some_and(|shard| shard.is_healthy()) {
+                match stripe.shard(index).is_some_and(|shard| shard.is_usable()) {
                     true => status.moving_bytes += bytes,
                     false => status.incomplete |= 1 << index,
                 }

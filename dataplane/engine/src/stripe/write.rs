@@ -51,14 +51,15 @@ impl<C: Chunks> Claim<'_, C> {
         }
     }
 
-    /// Makes the sealed `chunk` the shard of `stripe`, in place of any other.
-    pub fn replace(mut self, stripe: &Stripe<C::Chunk>, chunk: C::Chunk) {
+    /// Makes the sealed `chunk` the shard of `stripe`, in place of any other. Returns its ID.
+    pub fn replace(mut self, stripe: &Stripe<C::Chunk>, chunk: C::Chunk) -> ChunkId {
         let old = stripe.shards.borrow_mut()[usize::from(self.id.position())].replace(self.shard(chunk));
         self.leaves_garbage = old.is_some_and(|old| old.store == self.store) || stripe.sources().is_empty();
+        self.id
     }
 
     fn shard(&self, chunk: C::Chunk) -> Shard<C::Chunk> {
-        Shard { chunk, store: self.store, id: self.id, is_corrupt: false }
+        Shard::new(chunk, self.store, self.id)
     }
 }
 
@@ -172,7 +173,7 @@ impl<C: Chunks> Stripes<C> {
         let Some(stripe) = stripe.filter(|_| self.stores[store].may_have(index)) else { return true };
         match stripe.shard(index) {
             Some(shard) if (shard.store, shard.id) == (store, stat.id) => false,
-            Some(shard) if shard.store == store && shard.is_healthy() => true,
+            Some(shard) if shard.store == store && shard.is_usable() => true,
             _ => self.stores[store].store.stat(stat.id).is_some_and(|stat| stat.sealed.is_none()),
         }
     }

@@ -213,6 +213,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         // Each store exchanges k replicas for at most one shard.
         self.space.add_reclaimed(encoded.len() as i64 * i64::from(segments.segment_bytes()) / 2);
         segments.stripes().free(dead, self.base.epoch, || segments.delete_timer()).await?;
+        self.findings.forget_freed();
         segments.delete_all(encoded, self.base.epoch).await?;
         self.wake();
         Ok(())

@@ -1,7 +1,8 @@
 //! Verification and rebuild of shards.
 //!
 //! The checkpoint has the checksum of each whole shard. A shard is decoded in memory and compared with it before
-//! anything is written, so a corrupt source never becomes a valid shard.
+//! anything is written, so a corrupt source never becomes a valid shard. If too many shards are damaged, one that must
+//! move is copied with its damage. It stays corrupt, and reads of the affected blocks keep failing.
 
 use std::future::pending;
 use std::rc::Rc;
@@ -9,13 +10,15 @@ use std::time::Duration;
 
 use ashlar_codec::crc32c_append;
 use ashlar_env::Env;
+use ashlar_env::disk::DiskError;
 use ashlar_env::spawn::yield_now;
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError, heap_buffer};
-use crate::ids::{REPLICAS_MAX, SegmentId};
+use crate::ids::{ChunkId, REPLICAS_MAX, SegmentId};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::integrity::budget::RebuildBudget;
+use crate::lane::integrity::damage::READS;
 use crate::lane::integrity::findings::Findings;
 use crate::lane::io::Pools;
 use crate::stripe::{Shard, ShardRef, Stripe, is_outage};
@@ -97,11 +100,13 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
     pub(crate) fn shards_to_rebuild(&self) -> Vec<(usize, ShardRef<C::Chunk>)> {
         let (stripes, mut shards) = (self.base.segments.stripes(), Vec::new());
         for stripe in stripes.all() {
-            let copies = (stripe.count(Shard::is_healthy) + 1).saturating_sub(stripe.record().code.data());
+            let copies = (stripe.count(Shard::is_usable) + 1).saturating_sub(stripe.record().code.data());
             let (moving, lacking): (Vec<u8>, Vec<u8>) = stripe
                 .indexes()
-                .filter(|index| stripes.is_rebuildable(&stripe, *index))
-                .partition(|index| stripe.shard(*index).is_some_and(|shard| shard.is_healthy()));
+                .filter(|index| {
+                    !stripes.is_placed(&stripe, *index) && stripes.is_rebuildable(&stripe, *index)
+                })
+                .partition(|index| stripe.shard(*index).is_some_and(|shard| shard.is_usable()));
             let ranked = (copies..).zip(lacking).chain(moving.into_iter().map(|index| (REPLICAS_MAX, index)));
             shards.extend(ranked.map(|(rank, index)| (rank, (Rc::clone(&stripe), index))));
         }
@@ -121,12 +126,13 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         if !is_due() {
             return Ok(false);
         }
-        let Some(bytes) = self.read_whole_shard(shard, budget).await else {
-            if is_due() && self.base.check().is_ok() {
-                self.findings.count_unrepaired();
+        let bytes = match self.read_whole_shard(shard, budget).await {
+            None if is_due() && self.base.check().is_ok() => {
+                Box::pin(self.accept_damage(shard, budget)).await
             }
-            return Ok(false);
+            verified => verified.map(|bytes| (bytes, true)),
         };
+        let Some((bytes, is_intact)) = bytes else { return Ok(false) };
         let Some(claim) = stripes.claim(stripe.record().number, *index).filter(|_| is_due()) else {
             return Ok(false);
         };
@@ -141,11 +147,62 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
             Err(StoreError::NoDevice | StoreError::Exists | StoreError::NotFound) => return Ok(false),
             written => self.base.check_fence(written)?,
         };
-        claim.replace(stripe, chunk);
+        let id = claim.replace(stripe, chunk);
+        if !is_intact {
+            self.give_up(stripe, id);
+            return Ok(true);
+        }
         self.findings.forget_corruptions(stripe.record().number, *index);
         stripe.sources().iter().for_each(|source| self.findings.include(*source));
         self.findings.count_repaired();
         Ok(true)
+    }
+
+    /// Handles a shard that could not be read intact. If it must move, returns what is left of it, and whether that is
+    /// intact after all. Changes nothing while a shard that may lack the damage is unreachable.
+    async fn accept_damage(
+        &self,
+        shard: &ShardRef<C::Chunk>,
+        budget: &RebuildBudget,
+    ) -> Option<(Vec<u8>, bool)> {
+        let (segments, (stripe, index)) = (&self.base.segments, shard);
+        self.findings.count_unrepaired();
+        let is_complete = || !segments.has_unreachable_shard(stripe) && self.base.check().is_ok();
+        is_complete().then_some(())?;
+        if segments.stripes().is_at_home(stripe, *index, |it| !it.is_undrainable && !it.chunk.is_failing()) {
+            self.give_up(stripe, stripe.shard(*index)?.id);
+            return None;
+        }
+        let (length, sector_bytes) = (stripe.record().length as usize, segments.align_bytes() as usize);
+        let (mut bytes, mut checksum, mut damaged_end) = (Vec::with_capacity(length), 0, 0);
+        while bytes.len() < length {
+            let at = bytes.len();
+            let len = if at < damaged_end { sector_bytes } else { self.base.shard_piece_bytes() };
+            let len = len.min(length - at);
+            budget.acquire(&self.base.env, len as u32).await;
+            let mut read = Err(StoreError::NotFound);
+            for _ in 0..READS {
+                read = segments.read_shard_as_is(shard, at as u32, heap_buffer(len).await).await;
+                if read.is_ok() {
+                    break;
+                }
+            }
+            match read {
+                Ok(piece) => bytes.extend_from_slice(&piece),
+                Err(StoreError::Disk(DiskError::Medium(_))) if len > sector_bytes => damaged_end = at + len,
+                Err(StoreError::Disk(DiskError::Medium(_))) => bytes.resize(at + len, 0),
+                Err(_) => return None,
+            }
+            checksum = crc32c_append(checksum, &bytes[at..]);
+            is_complete().then_some(())?;
+            yield_now().await;
+        }
+        Some((bytes, checksum == stripe.record().checksums[usize::from(*index)]))
+    }
+
+    fn give_up(&self, stripe: &Stripe<C::Chunk>, id: ChunkId) {
+        stripe.set_beyond_repair(id);
+        self.findings.record_corrupt_shard(id.segment, id.position());
     }
 
     /// Returns the verified contents of a shard, decoded from the others if necessary.
@@ -227,7 +284,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
                 Err(error @ StoreError::Disk(_)) if !is_outage(&error) => true,
                 Err(_) => continue,
             };
-            stripe.set_corrupt(index, &shard, is_corrupt);
+            stripe.set_corrupt(&shard, is_corrupt);
         }
     }
 

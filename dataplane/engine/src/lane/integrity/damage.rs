@@ -16,7 +16,7 @@ use crate::log::Inventory;
 use crate::salvage::read_skipping_bad_sectors;
 
 /// How often each replica is read. A read error or wrong data may be transient.
-const READS: usize = 3;
+pub(crate) const READS: usize = 3;
 
 impl<E: Env, C: Chunks> SegmentReader<E, C> {
     /// Assembles a sealed segment of `len` bytes despite damage. Returns `None` if a replica that may lack the damage is

@@ -89,6 +89,19 @@ impl<E: Env, C: Chunks> Findings<E, C> {
         }
     }
 
+    /// Records that shard `index` of stripe `number` is corrupt.
+    pub(crate) fn record_corrupt_shard(&self, number: SegmentId, index: u8) {
+        self.record_corruption(ScrubCorruption {
+            volume: None,
+            number: None,
+            block: None,
+            segment: number,
+            replica: index,
+            byte: 0,
+            what: format!("shard {index} of stripe {} is corrupt", number.0),
+        });
+    }
+
     /// Removes the corruption records of a replica or a shard that has been rewritten or verified again.
     pub(crate) fn forget_corruptions(&self, segment: SegmentId, index: u8) {
         self.corruptions.borrow_mut().retain(|key, _| (key.0, key.1) != (segment, index));
@@ -122,6 +135,13 @@ impl<E: Env, C: Chunks> Findings<E, C> {
     /// Removes the corruption records of the segments and stripes for which `is_retained` returns false.
     pub(super) fn retain_corruptions(&self, is_retained: impl Fn(SegmentId) -> bool) {
         self.corruptions.borrow_mut().retain(|(segment, ..), _| is_retained(*segment));
+    }
+
+    /// Removes the corruption records of the segments and stripes that have been freed.
+    pub(crate) fn forget_freed(&self) {
+        self.retain_corruptions(|segment| {
+            self.base.state().table.has_chunks(segment) || self.base.segments.stripes().get(segment).is_some()
+        });
     }
 
     /// Queues a replica for verification and repair.

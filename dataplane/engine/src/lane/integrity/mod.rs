@@ -6,7 +6,7 @@
 //! the result.
 
 pub(super) mod budget;
-mod damage;
+pub(super) mod damage;
 pub(super) mod findings;
 pub(super) mod health;
 pub(super) mod minimum;

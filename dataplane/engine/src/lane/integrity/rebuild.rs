@@ -179,7 +179,8 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         let segments = &self.base.segments;
         let sealed = chunks.iter().filter(|stat| stat.sealed.is_some()).map(|stat| stat.id);
         let (shards, replicas): (Vec<_>, Vec<_>) = sealed.partition(|id| id.kind == SegmentKind::Shard);
-        for stripe in shards.iter().filter_map(|id| segments.stripes().get(id.segment)) {
+        for (id, stripe) in shards.iter().filter_map(|id| Some((*id, segments.stripes().get(id.segment)?))) {
+            stripe.set_undrainable(id);
             segments.stripes().suspect(&stripe);
         }
         if !replicas.is_empty() {

@@ -193,9 +193,7 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
         let _ = self.requests.execute_optional(Request::Checkpoint).await;
         let mut scrub = self.counters.borrow_mut();
         scrub.progress = ScrubProgress { ended: Some(self.base.env.now()), ..ScrubProgress::default() };
-        self.findings.retain_corruptions(|segment| {
-            self.base.state().table.has_chunks(segment) || self.base.segments.stripes().get(segment).is_some()
-        });
+        self.findings.forget_freed();
         scrub.passes += 1;
     }
 
@@ -234,18 +232,7 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
         let (segment, corrupt) =
             (stripe.record().number, self.shards.verify_and_repair_stripe(stripe, pace).await);
         self.findings.retain_corruptions(|other| other != segment);
-        for replica in corrupt {
-            let what = format!("shard {replica} of stripe {} is corrupt", segment.0);
-            self.findings.record_corruption(ScrubCorruption {
-                volume: None,
-                number: None,
-                block: None,
-                segment,
-                replica,
-                byte: 0,
-                what,
-            });
-        }
+        corrupt.into_iter().for_each(|index| self.findings.record_corrupt_shard(segment, index));
     }
 
     /// Returns the segments to scrub: (number, kind, length in bytes, total bytes of all replicas).

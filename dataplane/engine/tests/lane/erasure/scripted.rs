@@ -7,6 +7,7 @@ use std::time::Duration;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{ChunkId, SegmentId};
 use ashlar_engine::lane::{LaneError, VerifyReport};
+use ashlar_engine::log::Inventory;
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::stripe::{Code, ShardStatus};
 use ashlar_env::disk::{Disk, DiskError, Durability};
@@ -134,8 +135,8 @@ impl Fixture {
         ids.map(|ids| ids.filter(|id| id.lane == LANE.shards()).collect()).collect()
     }
 
-    /// Flips a bit in every sector of shard `index` of the oldest stripe.
-    async fn corrupt(&self, index: u8) {
+    /// Returns the disk that has shard `index` of the oldest stripe, the shard's offset on it, and its contents.
+    fn oldest_shard(&self, index: u8) -> (usize, u64, Vec<u8>) {
         let placement = self.placement();
         let oldest = placement.iter().flatten().map(|id| id.segment).min().unwrap();
         let is_wanted = |id: &ChunkId| id.segment == oldest && id.position() == index;
@@ -143,11 +144,23 @@ impl Fixture {
         let chunks = cold_start::sealed(&self.world.control.image(self.world.disks[at]));
         let chunk =
             chunks.into_iter().find(|chunk| chunk.id.lane == LANE.shards() && is_wanted(&chunk.id)).unwrap();
-        let env = self.world.env();
-        let mut buf = env.buffers().alloc(chunk.bytes.len()).await;
-        buf.copy_from_slice(&chunk.bytes);
+        (at, chunk.start, chunk.bytes)
+    }
+
+    /// Flips a bit in every sector of shard `index` of the oldest stripe.
+    async fn corrupt(&self, index: u8) {
+        let ((at, start, bytes), env) = (self.oldest_shard(index), self.world.env());
+        let mut buf = env.buffers().alloc(bytes.len()).await;
+        buf.copy_from_slice(&bytes);
         buf.iter_mut().skip(usize::from(index)).step_by(512).for_each(|byte| *byte ^= 1);
-        env.open_disk(self.world.disks[at]).write(chunk.start, buf.freeze(), Durability::Fua).await.unwrap();
+        env.open_disk(self.world.disks[at]).write(start, buf.freeze(), Durability::Fua).await.unwrap();
+    }
+
+    /// Makes a sector in the middle of shard `index` of the oldest stripe unreadable. Returns its disk.
+    fn break_sector(&self, index: u8) -> usize {
+        let (at, start, _) = self.oldest_shard(index);
+        self.world.control.break_sectors(self.world.disks[at], start + (20 << 10), 512);
+        at
     }
 
     async fn convert(&self, code: Option<Code>) {
@@ -292,6 +305,49 @@ fn too_many_corrupt_shards_cause_errors_and_are_reported() {
             (fixture.read_errors().await.len(), fixture.lane.replication_status().repaired),
             (errors, 0)
         );
+    });
+}
+
+#[test]
+fn a_rebuild_copies_around_a_sector_that_no_shard_can_replace() {
+    run(4, &[code(2, 1)], 200, async |mut fixture| {
+        fixture.settle().await;
+        let (lost, damaged) = (fixture.oldest_shard(0).0, fixture.break_sector(1));
+        fixture.restart(&[lost]).await.unwrap();
+        let errors = fixture.read_errors().await.len();
+        assert!((1..=2).contains(&errors), "{errors}");
+        fixture.pool.set_inventory_source(|| Some(Inventory::Partial));
+        fixture.lane.verify_shard_release(1).await.unwrap_err();
+        fixture.lane.rebuild(|_, _| {}).await.unwrap();
+        assert_eq!(fixture.shards().degraded_stripes, 1, "the absent disk may return");
+
+        fixture.pool.set_inventory_source(|| Some(Inventory::Complete));
+        fixture.lane.verify_shard_release(1).await.unwrap_err();
+        for _ in 0..2 {
+            fixture.lane.rebuild(|_, _| {}).await.unwrap();
+        }
+        let shards = fixture.shards();
+        assert_eq!((shards.degraded_stripes, shards.unplaced, shards.rebuildable_shards), (0, 0, 0));
+        assert!(!fixture.lane.report().scrub.corruptions.is_empty());
+        fixture.restart(&[lost, damaged]).await.unwrap();
+        assert_eq!(fixture.read_errors().await.len(), errors);
+    });
+}
+
+#[test]
+fn a_drain_moves_a_shard_whose_damage_no_other_can_repair() {
+    run(4, &[code(2, 1)], 200, async |fixture| {
+        fixture.settle().await;
+        let [disk, _] = [0, 2].map(|index| fixture.break_sector(index));
+        let device = fixture.pool.stores()[disk].device();
+        for _ in 0..4 {
+            let drained = fixture.pool.drain(device, |_| ()).await.unwrap();
+            let left = drained.open.iter().chain(&drained.unreadable).filter_map(|id| fixture.pool.stat(*id));
+            fixture.lane.unblock_drain(&left.collect::<Vec<_>>());
+            fixture.settle().await;
+        }
+        assert_eq!(fixture.pool.remove(device, false), Ok(vec![]));
+        assert_eq!(fixture.read_errors().await.len(), 1);
     });
 }
 
