@@ -87,7 +87,7 @@ use fences::Fences;
 pub use mkfs::FormatOptions;
 pub use open::{OpenOptions, OpenReport};
 pub use pool::Pool;
-pub use state_area::{StateArea, StateError, read_state_area};
+pub use state_area::{StateArea, StateError, StoredState, read_state_area};
 pub use status::StoreStatus;
 use table::{Allocation, Table};
 

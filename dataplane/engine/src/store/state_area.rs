@@ -33,17 +33,18 @@ struct Half {
     payloads: Vec<Vec<u8>>,
     /// The sequence number of the last of them.
     sequence: Option<u64>,
+    /// Its end, in bytes.
+    intact_bytes: u64,
     /// The end of the frames with a valid header, in bytes.
     used_bytes: u64,
 }
 
-fn pool() -> BufPool {
-    BufPool::on_heap(PoolPlan { limits: [1; 5] })
-}
+/// One buffer at a time.
+const PLAN: PoolPlan = PoolPlan { limits: [1; 5] };
 
 /// Reads `bytes` at device offset `at`. Returns `None` after an error.
 async fn read<D: Disk>(disk: &D, at: u64, bytes: u64) -> Option<Vec<u8>> {
-    let (pool, mut all) = (pool(), Vec::new());
+    let (pool, mut all) = (BufPool::on_heap(PLAN), Vec::new());
     while (all.len() as u64) < bytes {
         let buf = pool.alloc((bytes - all.len() as u64).min(MAX_BYTES as u64) as usize).await;
         all.extend_from_slice(&disk.read(at + all.len() as u64, buf).await.ok()?);
@@ -74,8 +75,10 @@ async fn read_half<D: Disk>(disk: &D, superblock: &Superblock, half: usize) -> H
             let payload = bytes[STATE_HEADER_BYTES..].get(..frame.payload_bytes as usize);
             let payload = payload.filter(|payload| crc32c(payload) == frame.payload_crc);
             is_intact = payload.is_some();
-            found.sequence = payload.map_or(found.sequence, |_| Some(frame.sequence));
-            found.payloads.extend(payload.map(Vec::from));
+            if let Some(payload) = payload {
+                (found.sequence, found.intact_bytes) = (Some(frame.sequence), found.used_bytes);
+                found.payloads.push(payload.to_vec());
+            }
         }
     }
     found
@@ -88,14 +91,54 @@ async fn read_halves<D: Disk>(disk: &D, superblock: &Superblock) -> ([Half; 2], 
     (halves, newer)
 }
 
-/// Returns the UUID of the device on `disk`, and the payloads of its state area. Writes nothing.
+/// The contents of the state area of a disk.
+#[derive(Clone, Debug)]
+pub struct StoredState {
+    /// The device that the disk is.
+    pub device: Uuid,
+    /// The payloads up to the first that is damaged in both halves.
+    pub payloads: Vec<Vec<u8>>,
+    /// True if another follows that one, which a crash cannot cause.
+    pub is_cut_short: bool,
+}
+
+/// Returns true if a header above `sequence` closely follows the first invalid frame of `half`, at byte `end`.
+async fn has_later_frame<D: Disk>(
+    disk: &D,
+    superblock: &Superblock,
+    half: usize,
+    end: u64,
+    sequence: u64,
+) -> bool {
+    const PIECE_BYTES: u64 = 64 << 10;
+    let limit = u64::from(superblock.geometry.state_bytes).min(end + MAX_BYTES as u64);
+    for at in (end + u64::from(PAGE_BYTES)..limit).step_by(PIECE_BYTES as usize) {
+        let piece = read(disk, superblock.geometry.state_start(half) + at, PIECE_BYTES.min(limit - at)).await;
+        let pages = piece.iter().flat_map(|piece| piece.chunks(PAGE_BYTES as usize));
+        let mut frames = pages.filter_map(|page| StateFrame::decode(page.first_chunk()?).ok());
+        if frames.any(|frame| frame.device == superblock.device && frame.sequence > sequence) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Reads the state area of `disk`. Writes nothing.
 ///
 /// # Errors
 /// If the disk has no usable superblock. An unreadable area is an empty one.
-pub async fn read_state_area<D: Disk>(disk: &D) -> Result<(Uuid, Vec<Vec<u8>>), OpenError> {
+pub async fn read_state_area<D: Disk>(disk: &D) -> Result<StoredState, OpenError> {
     let (superblock, _) = superblock(disk).await?;
     let (mut halves, newer) = read_halves(disk, &superblock).await;
-    Ok((superblock.device, std::mem::take(&mut halves[newer].payloads)))
+    let (sequence, mut is_cut_short) = (halves[newer].sequence.unwrap_or(0), false);
+    for (number, half) in halves.iter().enumerate() {
+        is_cut_short |= has_later_frame(disk, &superblock, number, half.intact_bytes, sequence).await;
+    }
+    Ok(StoredState {
+        device: superblock.device,
+        payloads: std::mem::take(&mut halves[newer].payloads),
+        is_cut_short,
+    })
 }
 
 /// The writer of a device's state area. A store must have at most one, and its calls must run to completion.
@@ -181,7 +224,7 @@ impl<E: Env, D: Disk> StateArea<E, D> {
     }
 
     async fn write(&self, half: usize, at: u64, bytes: &[u8]) -> Result<(), StoreError> {
-        let (inner, pool) = (&self.store.inner, pool());
+        let (inner, pool) = (&self.store.inner, self.store.inner.env.pool(PLAN));
         let start = inner.superblock.get().geometry.state_start(half) + at;
         for (piece, at) in bytes.chunks(MAX_BYTES).zip((start..).step_by(MAX_BYTES)) {
             let mut buf = pool.alloc(piece.len()).await;

@@ -66,6 +66,7 @@ fn crash_at(at: u64, how: Crash) -> bool {
     sim.restart(node);
     let steps = done.get();
     sim.goal_on(node, 0, |env| async move {
+        assert!(!read_state_area(&env.open_disk(disk)).await.unwrap().is_cut_short);
         let store = ChunkStore::open(env.clone(), env.open_disk(disk)).await.unwrap();
         let (mut area, found) = StateArea::open(&store).await;
         assert!(
@@ -73,7 +74,7 @@ fn crash_at(at: u64, how: Crash) -> bool {
             "after {steps} steps"
         );
         area.replace(b"next").await.unwrap();
-        assert_eq!(read_state_area(&env.open_disk(disk)).await.unwrap().1, [b"next"]);
+        assert_eq!(read_state_area(&env.open_disk(disk)).await.unwrap().payloads, [b"next"]);
     });
     go();
     steps == STEPS.len()
@@ -100,7 +101,7 @@ fn one_bad_sector_loses_nothing_and_a_replacement_erases_earlier_payloads() {
                 for sector in 0..256 {
                     control.break_sectors(disk, sector * 512, 512);
                     assert!(
-                        read_state_area(&env.open_disk(disk)).await.unwrap().1 == expected(3),
+                        read_state_area(&env.open_disk(disk)).await.unwrap().payloads == expected(3),
                         "{sector}"
                     );
                     control.heal_disk(disk);
@@ -126,6 +127,27 @@ fn payload_that_does_not_fit_changes_nothing() {
         let large = vec![1; STATE_BYTES as usize];
         assert_eq!(area.append(&large[9000..]).await, Err(StateError::NoRoom(STATE_BYTES)));
         assert_eq!(area.replace(&large).await, Err(StateError::NoRoom(STATE_BYTES)));
-        assert_eq!(read_state_area(&env.open_disk(disk)).await.unwrap().1, expected(1));
+        assert_eq!(read_state_area(&env.open_disk(disk)).await.unwrap().payloads, expected(1));
     });
+}
+
+#[test]
+fn damage_in_the_middle_of_both_halves_is_not_taken_for_the_end() {
+    let sim = Sim::new(1, Profile::fault_free());
+    let (node, disk, control) = (sim.node("node", 1), sim.disk("disk", geometry()), sim.control());
+    sim.goal_on(node, 0, |env| async move {
+        let (mut area, _) = StateArea::open(&format(env.clone(), env.open_disk(disk)).await).await;
+        for step in 0..3 {
+            write(&mut area, step).await.unwrap();
+        }
+        let image = control.image(disk).read(0, 1 << 20);
+        for (sector, _) in
+            (0..).zip(image.chunks(512)).filter(|(_, it)| it.windows(100).any(|it| it == payload(1)))
+        {
+            control.break_sectors(disk, sector * 512, 512);
+        }
+        let stored = read_state_area(&env.open_disk(disk)).await.unwrap();
+        assert!(stored.payloads == expected(1) && stored.is_cut_short);
+    });
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
