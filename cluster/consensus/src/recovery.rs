@@ -64,9 +64,14 @@ pub fn rebuild_from_survivor<M: StateMachine>(
     require_new(stored.identity.cluster, cluster)?;
     let mut replica = restore::<M>(&stored, Planted::default())?
         .ok_or(StoreError::Invalid("this node never received the cluster's state; use another node"))?;
-    if let Some(entry) = replica.apply(&stored.entries, Planted::default()).undecodable {
-        return Err(StoreError::Undecodable(entry.to_string()));
-    }
+    let apply = |replica: &mut Replica<M>, entries| {
+        let undecodable = replica.apply(entries, Planted::default()).undecodable;
+        undecodable.map_or(Ok(()), |entry| Err(StoreError::Undecodable(entry.to_string())))
+    };
+    let committed = stored.entries.partition_point(|entry| entry.index <= stored.hard_state.commit);
+    apply(&mut replica, &stored.entries[..committed])?;
+    replica.machine_mut().leave_committed();
+    apply(&mut replica, &stored.entries[committed..])?;
     let member = replica.members().get(stored.identity.node);
     let member =
         member.ok_or(StoreError::Invalid("this node was removed from the cluster; use another node"))?;

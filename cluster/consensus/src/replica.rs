@@ -59,6 +59,10 @@ pub trait StateMachine: Clone + Send + 'static {
         Err("this cluster admits no nodes".to_owned())
     }
 
+    /// Called when a quorum is rebuilt from this state, before the entries that are not known to be committed. The former
+    /// quorum may have committed others in their place.
+    fn leave_committed(&mut self) {}
+
     /// Called when a quorum is rebuilt from this state, before the notices about its former members. Those are not part
     /// of the former quorum's log.
     fn leave_quorum(&mut self) {}

@@ -166,6 +166,10 @@ impl<M: Machine> StateMachine for Replicated<M> {
         self.0.can_all_members_decode(command)
     }
 
+    fn leave_committed(&mut self) {
+        self.0.leave_committed();
+    }
+
     fn leave_quorum(&mut self) {
         self.0.leave_quorum();
     }

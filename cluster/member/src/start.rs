@@ -186,7 +186,13 @@ impl<E: Env> Setup<'_, E> {
                 match machine
                     .map_or_else(|| Succession::Join(details.clone()), |it| it.succession(quorum, details))
                 {
-                    Succession::Ignore => Ok(local),
+                    Succession::Ignore => {
+                        tracing::warn!(
+                            "ignoring the join token, because this node's cluster was recovered from that quorum. If it \
+                             still runs, stop this node, and join it with an empty data directory"
+                        );
+                        Ok(local)
+                    }
                     Succession::Join(details) => self.join(&token, &key, details).await,
                 }
             }
@@ -196,7 +202,13 @@ impl<E: Env> Setup<'_, E> {
             )),
             (Start::Create(_) | Start::Join(_), Some(local)) => Ok(local),
             (Start::Recover(_) | Start::Restore(_), Some(local)) => match read_machine::<M>(&self.store)? {
-                Some((_, machine)) if machine.is_recovering() => Ok(local),
+                Some((_, machine)) if machine.is_recovering() => {
+                    tracing::warn!(
+                        "continuing the recovery that has begun; to begin again, as from another backup, move the data \
+                         directory away"
+                    );
+                    Ok(local)
+                }
                 _ => Err(StartError::invalid(
                     "this node has a control state, so nothing was changed. If a recovery has completed, start the node \
                      without this option; for another, move its data directory away",
