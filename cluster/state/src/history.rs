@@ -45,6 +45,8 @@ pub struct History {
 pub(crate) struct Recovery {
     /// [`State::applied`](crate::State::applied) of the newest state so far, at the time when it was copied.
     pub applied: u64,
+    /// Its last revision that is known to be committed.
+    pub revision: u64,
     /// The key under which the copies of that state have tagged its plain secrets.
     pub tag_key: Option<SecretHash>,
     pub examined: BTreeSet<Uuid>,
@@ -142,8 +144,9 @@ impl History {
     /// Returns the position of a state that has applied `applied` commands. During a recovery, returns that of
     /// the newest state so far.
     pub(crate) fn position(&self, applied: u64) -> Position {
-        let applied = self.recovery.as_ref().map_or(applied, |recovery| recovery.applied);
-        Position { cluster: self.cluster, history: self.id, revision: self.revision, applied }
+        let (revision, applied) =
+            self.recovery().map_or((self.revision, applied), |it| (it.revision, it.applied));
+        Position { cluster: self.cluster, history: self.id, revision, applied }
     }
 
     /// Starts the first history, of the cluster that the quorum `id` creates.
@@ -166,15 +169,17 @@ impl History {
         self.recovery.as_deref_mut().ok_or_else(|| conflict("the cluster is not being recovered"))
     }
 
-    /// Starts to look for a state that is newer than this one, which has applied `applied` commands.
-    pub(crate) fn begin_recovery(&mut self, applied: u64, tag_key: Option<SecretHash>) {
-        let (applied, tag_key) = self.recovery().map_or((applied, tag_key), |it| (it.applied, it.tag_key));
-        self.recovery = Some(Box::new(Recovery { applied, tag_key, ..Recovery::default() }));
+    /// Starts to look for a state that is newer than `position`.
+    pub(crate) fn begin_recovery(&mut self, position: Position, tag_key: Option<SecretHash>) {
+        let Position { revision, applied, .. } = position;
+        let tag_key = self.recovery().map_or(tag_key, |it| it.tag_key);
+        self.recovery = Some(Box::new(Recovery { applied, revision, tag_key, ..Recovery::default() }));
     }
 
     /// Takes over the recovery of `former`, whose state this one has replaced after `applied` commands.
     pub(crate) fn continue_recovery(&mut self, former: &Self, applied: u64) {
-        self.recovery = former.recovery().map(|it| Box::new(Recovery { applied, ..it.clone() }));
+        let revision = self.revision;
+        self.recovery = former.recovery().map(|it| Box::new(Recovery { applied, revision, ..it.clone() }));
     }
 
     /// Starts the history of the quorum `id`. The `pools` have yet to be compared with it.

@@ -148,6 +148,27 @@ impl Lanes {
         }
     }
 
+    /// Has node `to` compare a disk from node `from` with the cuts of that node in `group`. With the last disk, the cuts
+    /// and their outcome move.
+    pub(crate) fn share_cuts(&mut self, group: &Group, from: NodeId, to: NodeId, is_last: bool) {
+        let is_mixed = group.replica_indexes(to) != 0;
+        for lane in group.lanes() {
+            self.change_cuts(lane, |cuts| {
+                let Some(&cut) = cuts.iter().find(|cut| cut.node == from) else { return };
+                let has_diverged = cut.has_diverged && is_last;
+                let shared = LaneCut { node: to, has_diverged, is_mixed, ..cut };
+                match cuts.iter_mut().find(|own| own.node == to) {
+                    Some(own) if !own.has_diverged && (has_diverged || cut.epoch < own.epoch) => {
+                        *own = shared
+                    }
+                    Some(_) => {}
+                    None => cuts.push(shared),
+                }
+                cuts.retain(|cut| cut.node != from || !is_last);
+            });
+        }
+    }
+
     /// Applies an `update` from the engine. Updates from a writer with an earlier epoch are refused.
     pub(crate) fn update(
         &mut self,
@@ -222,6 +243,7 @@ impl Lanes {
                                 length,
                                 sequence,
                                 has_diverged: false,
+                                is_mixed: false,
                             });
                         }
                     }

@@ -1,11 +1,33 @@
-//! Volumes and snapshots that were found on the devices after a recovery.
+//! Volumes and snapshots that were found on the devices after a recovery or a salvage, or were missed there.
+
+use std::collections::BTreeSet;
 
 use super::Catalog;
 use crate::error::conflict;
 use crate::model::event::Outcome;
-use crate::{Backing, Event, Name, Snapshot, Unlisted, Volume, VolumeName};
+use crate::{Backing, Event, Name, Snapshot, Unlisted, Volume, VolumeId, VolumeName};
+
+/// The snapshot number in the origin of a lost clone. The engine may use the former one again, but never this.
+const NO_SNAPSHOT: u64 = 0;
 
 impl Catalog {
+    /// Records that `group` lacks exactly the volumes `absent`. Returns the names of those that hosts can use.
+    pub(crate) fn mark_lost(&mut self, group: &Name, absent: &BTreeSet<VolumeId>) -> Vec<String> {
+        let stored: Vec<_> =
+            self.volumes_of(group).filter(|it| it.backing.is_log()).map(|it| it.id).collect();
+        for id in stored {
+            self.update_volume(id, |volume| {
+                volume.failure = absent.contains(&id).then(|| "its group has lost it".to_owned());
+                if let Some(origin) = volume.origin.as_mut().filter(|_| absent.contains(&id)) {
+                    origin.snapshot = NO_SNAPSHOT;
+                }
+            });
+        }
+        let lost = self.volumes_of(group).filter(|it| absent.contains(&it.id));
+        let users = lost.flat_map(|it| std::iter::once(it).chain(self.children_of(it.id)));
+        users.filter(|it| !it.is_base()).map(|it| it.name.to_string()).collect()
+    }
+
     /// Lists the objects of `group` that are `unlisted`, under names that begin with `lost-found`, and grows the
     /// listed volumes among them. The caller must check the invariants, and discard the catalog after an error.
     pub(crate) fn list_found(&mut self, group: &Name, unlisted: &Unlisted, time_ms: u64) -> Outcome {

@@ -66,8 +66,11 @@ impl Catalog {
             .hint("put pass-through, memory and null volumes in a separate group"));
         }
         self.check_created(group)?;
-        if self.visible_volumes_of(group).next().is_none() {
-            return Err(Reason::new(ApiErrorKind::Conflict, "all volumes of the group have been deleted"));
+        if self.visible_volumes_of(group).all(|volume| volume.failure.is_some()) {
+            return Err(Reason::new(
+                ApiErrorKind::Conflict,
+                "all volumes of the group have been deleted or lost",
+            ));
         }
         Ok(())
     }
@@ -125,8 +128,8 @@ impl Catalog {
         is_scheduled: bool,
         time_ms: u64,
     ) -> Event {
-        let volumes =
-            self.visible_volumes_of(&name.group).map(|volume| (volume.id, volume.size_bytes)).collect();
+        let stored = self.visible_volumes_of(&name.group).filter(|volume| volume.failure.is_none());
+        let volumes = stored.map(|volume| (volume.id, volume.size_bytes)).collect();
         let snapshot =
             Snapshot { id, name: name.snapshot.clone(), created_ms: time_ms, volumes, is_scheduled };
         self.update_group(&name.group, |group| group.snapshots.insert(id, snapshot));

@@ -25,7 +25,7 @@ impl State {
     ) -> Result<(), Reason> {
         cluster.check()?;
         let (mut after, id) = (self.clone(), bootstrap_node.node_id);
-        after.begin_recovery();
+        after.begin_recovery(None);
         if !after.history.is_recovering() {
             after.history.create(cluster.id);
         }
@@ -48,8 +48,10 @@ impl State {
             return Ok(Vec::new());
         }
         self.membership.check_new_id(new.node_id)?;
-        if new.former_cluster.is_some_and(|former| Some(former) != self.history.cluster()) {
-            return Err(JoinError::OtherCluster.into());
+        match (new.former_cluster, self.history.cluster()) {
+            (Some(_), None) => return Err(JoinError::HasOnlyState.into()),
+            (Some(former), Some(own)) if former != own => return Err(JoinError::OtherCluster.into()),
+            _ => {}
         }
         let (mut after, node) = (self.clone(), new.node_id);
         let former = self.membership.find_node(&new.name).ok().map(|it| it.node_id);

@@ -377,7 +377,10 @@ impl State {
     /// Returns the local node's bases that have neither a snapshot nor a clone any more. They never get a clone
     /// again.
     pub fn unused_bases(&self) -> impl Iterator<Item = &Volume> {
-        self.catalog.unused_bases(self.local_node())
+        // A group that a recovered state lacks may be a clone.
+        let mut bases = self.catalog.unused_bases(self.local_node()).peekable();
+        let are_known = bases.peek().is_some() && self.lists_all_groups();
+        bases.filter(move |_| are_known)
     }
 
     /// Returns the block store of `domain`, once it has been created.

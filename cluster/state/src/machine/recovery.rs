@@ -23,14 +23,19 @@ impl State {
     #[must_use]
     pub fn lost() -> Self {
         let mut state = Self::default();
-        state.history.begin_recovery(0, None);
+        state.history.begin_recovery(state.position(), None);
         state
     }
 
     /// Starts a recovery from this state, if it has had a quorum. Later changes do not advance its [`Self::position`].
-    pub fn begin_recovery(&mut self) {
+    ///
+    /// If the state has changes beyond the `committed` position, any copy beyond that replaces it, because copies have
+    /// only committed changes.
+    pub fn begin_recovery(&mut self, committed: Option<Position>) {
         if self.membership.cluster().is_some() {
-            self.history.begin_recovery(self.applied, self.tag_key());
+            let own = self.position();
+            let certain = committed.filter(|it| it.history == own.history).unwrap_or(own);
+            self.history.begin_recovery(certain, self.tag_key());
         }
     }
 
@@ -89,7 +94,7 @@ impl State {
                 .to_owned()
         } else {
             "the cluster is being recovered, and serves nothing until it has seen all devices. If some are lost for \
-             good, run `ashlar cluster resume`"
+             good, or the disks that were passed over do not matter, run `ashlar cluster resume`"
                 .to_owned()
         }];
         for node in self.awaited_devices().map(|device| device.node).collect::<BTreeSet<_>>() {
@@ -163,8 +168,9 @@ impl State {
             RecoveryAction::Examine { devices, problems } => {
                 after.history.recovery_mut()?.examine(node, devices, problems)?;
                 after.follow_devices(devices)?;
-                let is_complete =
-                    after.history.cluster().is_some() && after.awaited_devices().next().is_none();
+                let is_complete = after.history.recovery_mut()?.problems.is_empty()
+                    && after.history.cluster().is_some()
+                    && after.awaited_devices().next().is_none();
                 if is_complete { after.end_recovery(time_ms)? } else { Vec::new() }
             }
             RecoveryAction::Resume => after.end_recovery(time_ms)?,
@@ -180,7 +186,9 @@ impl State {
             RecoveryAction::CheckCut { lane, epoch, has_diverged } => {
                 after.check_cut(*lane, *epoch, *has_diverged, time_ms)
             }
-            RecoveryAction::Salvage { group, keep } => after.salvage(group, *keep, time_ms)?,
+            RecoveryAction::Salvage { group, keep, replicas } => {
+                after.salvage(group, *keep, *replicas, time_ms)?
+            }
         };
         if events.is_empty()
             && (&after.history, &after.devices, &after.lanes) == (&self.history, &self.devices, &self.lanes)
@@ -353,6 +361,19 @@ impl State {
             );
             self.log(Severity::Warning, "lost_found", message, time_ms);
         }
+        for number in &unlisted.absent_snapshots {
+            let Some(snapshot) = self.catalog.groups()[&name].snapshots.get(number) else { continue };
+            let message =
+                format!("snapshot {name}@{} was deleted, because the group lacks it", snapshot.name);
+            self.log(Severity::Warning, "snapshot_lost", message, time_ms);
+            events.push(self.catalog.remove_snapshot(&name, *number));
+        }
+        let lost = self.catalog.mark_lost(&name, &unlisted.absent_volumes);
+        if !lost.is_empty() {
+            let message =
+                format!("group {name} lacks the data of these volumes; delete them: {}", list_names(lost));
+            self.log(Severity::Error, "volumes_lost", message, time_ms);
+        }
         self.catalog.update_group(&name, |group| group.is_unconfirmed = false);
         events.push(Event::LaneUpdated { group: id, lane: 0 });
         Ok(events)
@@ -374,17 +395,26 @@ impl State {
 
     /// Returns a cut beyond which a node has proven acknowledged writes of `group`.
     pub fn divergence(&self, group: &Group) -> Option<&LaneCut> {
-        group.lanes().flat_map(|lane| self.lanes.cuts_of(lane)).find(|cut| cut.has_diverged)
+        let cuts = group.lanes().flat_map(|lane| self.lanes.cuts_of(lane));
+        cuts.filter(|cut| cut.has_diverged).min_by_key(|cut| cut.is_mixed)
     }
 
     /// Explains to the operator why `group` is not served, if it has diverged.
     pub fn explain_divergence(&self, name: &Name, group: &Group) -> Option<String> {
         let cut = self.divergence(group)?;
         let (other, current) = (self.node_name(cut.node), self.node_name(group.owner));
+        let choice = match cut.is_mixed {
+            false => {
+                format!("choose one with `ashlar group salvage {name} --keep {other}` or `--keep {current}`")
+            }
+            true => format!(
+                "to return to the former, move the disk that came to {other} to a node without a replica of the group; to \
+                 give it up, run `ashlar group salvage {name} --keep {current}`"
+            ),
+        };
         Some(format!(
             "node {other} has acknowledged writes that the group has continued without, probably because another node \
-             was rolled back. Both histories are retained; choose one with `ashlar group salvage {name} --keep \
-             {other}` or `--keep {current}`"
+             was rolled back. Both histories are retained; {choice}"
         ))
     }
 
@@ -413,20 +443,32 @@ impl State {
         self.reopen_groups(&[name], "the replicas of its group have diverged")
     }
 
-    pub(super) fn salvage(&mut self, name: &Name, keep: Option<NodeId>, time_ms: u64) -> Outcome {
+    pub(super) fn salvage(
+        &mut self,
+        name: &Name,
+        keep: Option<NodeId>,
+        replicas: u8,
+        time_ms: u64,
+    ) -> Outcome {
         let group = self.catalog.find_group(name)?.clone();
         self.catalog.check_created(name)?;
         if !group.has_lanes() {
             return Err(conflict("it has no log-structured volumes"));
         }
         let mut events = match (self.divergence(&group).copied(), keep) {
+            (None, None) if replicas == 0 => {
+                return Err(conflict("none of its replica nodes is up with a working device")
+                    .hint("start one, or move its disks to a node that joins"));
+            }
             (None, None) => {
-                self.lanes.salvage(&group, u8::MAX);
+                self.lanes.salvage(&group, replicas);
                 Vec::new()
             }
             (None, Some(_)) => return Err(conflict("its replicas have not diverged").hint("omit --keep")),
-            (Some(cut), Some(node)) if node == cut.node => self.return_to(name, &cut)?,
-            (Some(cut), Some(node)) if group.replica_nodes.contains(&node) => {
+            (Some(cut), Some(node)) if node == cut.node && !cut.is_mixed => self.return_to(name, &cut)?,
+            (Some(cut), Some(node))
+                if group.replica_nodes.contains(&node) && (node != cut.node || node == group.owner) =>
+            {
                 group
                     .lanes()
                     .for_each(|lane| self.lanes.change_cuts(lane, |it| it.retain(|it| it.node != cut.node)));
@@ -444,7 +486,7 @@ impl State {
             }
         };
         let revision = self.history.revise();
-        self.catalog.update_group(name, |group| group.revision = revision);
+        self.catalog.update_group(name, |group| (group.is_unconfirmed, group.revision) = (true, revision));
         self.log(Severity::Warning, "group_salvaged", format!("group {name} may have lost writes"), time_ms);
         events.extend(self.reopen_groups(std::slice::from_ref(name), "its group is being salvaged"));
         Ok(events)

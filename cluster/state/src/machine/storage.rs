@@ -62,6 +62,7 @@ impl State {
                     unavailable(format!("this node is still deleting data of group {name}")).hint("retry")
                 );
             }
+            self.lanes.share_cuts(group, from, to, is_last);
             let record = |node| &self.membership.nodes()[&node];
             let is_spread = |it: &Group| it.check_domains(record).and(it.check_shard_domains(record)).is_ok();
             let inherited = is_last.then(|| group.with_heir(from, to)).filter(is_spread);

@@ -124,6 +124,11 @@ impl<T> Secret<T> {
         }
     }
 
+    /// Returns true if the value was lost in a recovery.
+    pub(crate) fn is_withheld(&self) -> bool {
+        matches!(self, Self::Withheld(_))
+    }
+
     /// Returns the value of a secret that a client has supplied.
     ///
     /// # Errors

@@ -166,6 +166,14 @@ fn reinstalled_node_takes_its_place_once_that_has_no_lease() {
 }
 
 #[test]
+fn recovery_without_a_state_does_not_replace_that_of_a_joiner() {
+    let survivor =
+        NewNode { former_cluster: cluster_with_db().history().cluster(), ..reinstalled(N2, NEW[1]) };
+    let refusal = join(&mut begin(State::lost()), NEW[0], survivor).unwrap_err();
+    assert!(format!("{refusal:?}").contains("--rebuild-quorum"), "{refusal:?}");
+}
+
+#[test]
 fn moved_disk_makes_its_new_node_a_holder() {
     const N4: NodeId = NodeId(4);
     let mut state = storage_cluster_of(4);
@@ -206,4 +214,67 @@ fn volume_that_is_deleted_before_its_group_opens_is_not_found_again() {
     let confirm = RecoveryAction::ConfirmGroup { group: db(&state).id, unlisted };
     step(&mut state, N1, confirm).unwrap();
     assert_eq!((state.volumes().len(), db(&state).is_unconfirmed), (1, false));
+}
+
+#[test]
+fn uncommitted_changes_do_not_outrank_a_copy() {
+    let committed = cluster_with_db();
+    let (mut deposed, mut copy) = (committed.clone(), committed.clone());
+    ["a", "b"].into_iter().for_each(|text| drop(perform(&mut deposed, N1, create(text))));
+    perform(&mut copy, N1, create("acknowledged"));
+    deposed.begin_recovery(Some(committed.position()));
+    let mut state = begin(deposed);
+    offer(&mut state, NEW[0], &committed);
+    assert!(state.find_group(&name("b")).is_ok(), "the changes may have been committed");
+    offer(&mut state, NEW[0], &copy);
+    assert!(state.find_group(&name("acknowledged")).is_ok() && state.find_group(&name("b")).is_err());
+}
+
+#[test]
+fn disk_that_was_passed_over_leaves_the_end_to_the_operator() {
+    let mut state = begin(storage_cluster_of(1));
+    let (devices, problems) = ([device_on(N1, "/d").id].into(), vec!["/e was passed over".to_owned()]);
+    step(&mut state, NEW[0], RecoveryAction::Examine { devices, problems }).unwrap();
+    assert!(state.history().is_recovering() && state.awaited_devices().next().is_none());
+    examine(&mut state, NEW[0], N1);
+    assert!(!state.history().is_recovering());
+}
+
+#[test]
+fn salvage_is_bound_to_its_replicas_and_drops_the_snapshots_that_they_lack() {
+    let mut state = cluster_with_db();
+    perform(&mut state, N1, Action::CreateSnapshot { snapshot: snapshot_name("db@late"), id: Some(7) });
+    let salvage = |replicas| RecoveryAction::Salvage { group: name("db"), keep: None, replicas };
+    assert!(step(&mut state, N1, salvage(0)).is_err());
+    step(&mut state, N1, salvage(0b101)).unwrap();
+    assert_eq!(state.lane_writer(db(&state).id, 0).doubt, Some(LaneDoubt::Salvaged { replicas: 0b101 }));
+    let absent_snapshots = db(&state).snapshots.keys().copied().collect();
+    let unlisted = Unlisted { absent_snapshots, ..Unlisted::default() };
+    let confirm = RecoveryAction::ConfirmGroup { group: db(&state).id, unlisted };
+    step(&mut state, N1, confirm).unwrap();
+    assert!(db(&state).snapshots.is_empty() && !db(&state).is_unconfirmed);
+}
+
+#[test]
+fn cut_follows_a_moved_disk() {
+    const N4: NodeId = NodeId(4);
+    let mut before = storage_cluster_of(4);
+    perform(&mut before, N1, create("db"));
+    let lane = db(&before).id;
+    let update = LaneUpdate::Cut { epoch: 5, replicas: 0b010, segment: 3, length: 512, sequence: 9 };
+    perform(&mut before, N1, Action::UpdateLane { group: lane, lane: 0, update });
+    for (to, keeps_disk) in [(N4, true), (N3, false)] {
+        let mut state = before.clone();
+        perform(
+            &mut state,
+            to,
+            Action::AddDevice(NewDevice { path: "/moved".into(), ..device_on(N2, "/d") }),
+        );
+        state.set_local_node(to);
+        assert!(state.is_held(lane));
+        step(&mut state, to, RecoveryAction::CheckCut { lane, epoch: 5, has_diverged: true }).unwrap();
+        assert_eq!(state.divergence(db(&state)).map(|cut| cut.node), Some(to));
+        let salvage = RecoveryAction::Salvage { group: name("db"), keep: Some(to), replicas: 0b111 };
+        assert_eq!(step(&mut state, N1, salvage).is_ok(), keeps_disk);
+    }
 }

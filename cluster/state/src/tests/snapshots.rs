@@ -313,6 +313,9 @@ fn a_base_outlives_its_snapshot_and_its_group_until_its_last_clone_is_gone() {
         run(&mut state, [Action::FinishOperation { operation, failure: None }]);
     }
     assert_eq!(state.unused_bases().count(), 1);
+    let mut recovered = state.clone();
+    recovered.history.end_recovery(id_of("recovered"), [state.local_node()].into_iter());
+    assert_eq!(recovered.unused_bases().count(), 0, "an unlisted group may be its clone");
     let deletion = delete_base(&state, "base");
     run(&mut state, [deletion]);
     assert!(state.find_group(&hidden).is_err());

@@ -79,11 +79,12 @@ pub enum JoinError {
     /// A member with the same name has a lease.
     #[error("a node with that name is running")]
     NameTaken,
-    /// The node has the state of another cluster, or a recovery does not know its cluster yet.
-    #[error(
-        "its data directory belongs to another cluster, or to one whose state this recovery has not found yet"
-    )]
+    /// The node has the state of another cluster.
+    #[error("its data directory belongs to another cluster")]
     OtherCluster,
+    /// The node has a state, which joining would replace by none.
+    #[error("it has a control state, and this recovery has found none yet")]
+    HasOnlyState,
     /// A member has the same id, UUID or key, as the source of a copied data directory has.
     #[error("a node with the same identity is already a member")]
     AlreadyMember,
@@ -104,6 +105,10 @@ impl From<JoinError> for Reason {
             JoinError::OtherCluster => {
                 (ApiErrorKind::Conflict, "start it without the token, or with an empty data directory")
             }
+            JoinError::HasOnlyState => (
+                ApiErrorKind::Conflict,
+                "stop the other nodes, start this one with --rebuild-quorum, and let them join it",
+            ),
             JoinError::AlreadyMember => (ApiErrorKind::Exists, "join with an empty data directory"),
             JoinError::Full => (ApiErrorKind::Limit, ""),
         };

@@ -20,7 +20,8 @@ pub struct Position {
     pub applied: u64,
 }
 
-/// The volumes and snapshots that an owner has found in a group, and that the state lacks or lists as smaller.
+/// The volumes and snapshots that an owner has found in a group, and that the state lacks or lists as smaller, and
+/// the reverse.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Unlisted {
@@ -28,6 +29,10 @@ pub struct Unlisted {
     pub volumes: BTreeMap<VolumeId, u64>,
     /// The volumes of each snapshot with their sizes in bytes, by its number.
     pub snapshots: BTreeMap<u64, BTreeMap<VolumeId, u64>>,
+    /// The listed volumes that the group lacks.
+    pub absent_volumes: BTreeSet<VolumeId>,
+    /// The listed snapshots that the group lacks. The engine may give their numbers to new ones.
+    pub absent_snapshots: BTreeSet<u64>,
 }
 
 /// A node's finding about one of its devices.
@@ -100,6 +105,8 @@ pub enum RecoveryAction {
         group: Name,
         /// For a group that has diverged, a node of the history to continue.
         keep: Option<NodeId>,
+        /// For any other, the bit mask of the replicas to continue from. It waits for them all.
+        replicas: u8,
     },
 }
 

@@ -158,7 +158,9 @@ impl Host {
             return Err(Reason::new(ApiErrorKind::Invalid, "no new key was given"));
         }
         if let Some(key) = &change.tls {
-            self.tls = Some(Rotating::rotate(self.tls.as_ref(), key.clone(), change.compromised, name)?);
+            // A lost key cannot stay accepted.
+            let before = self.tls.as_ref().filter(|keys| !keys.accepted().any(Secret::is_withheld));
+            self.tls = Some(Rotating::rotate(before, key.clone(), change.compromised, name)?);
         }
         if change.dhchap.is_some()
             || change.controller.is_some()
@@ -199,6 +201,16 @@ fn dhchap_keys(
     if known.is_some_and(|known| *known != pair) {
         return invalid("a new controller key needs a new host key");
     }
+    let is_lost =
+        |pair: &DhchapPair| pair.host.is_withheld() || pair.controller.iter().any(Secret::is_withheld);
+    if is_lost(&pair) {
+        return Err(Reason::new(
+            ApiErrorKind::Invalid,
+            "the controller key was lost, and must be replaced too",
+        )
+        .hint(format!("ashlar host rotate {name} --dhchap --bidirectional")));
+    }
+    let before = before.filter(|keys| !keys.accepted().any(is_lost));
     let keys = Rotating::rotate(before, pair, change.compromised, name)?;
     if keys.accepted().any(|a| keys.accepted().any(|b| b.controller.as_ref() == Some(&a.host))) {
         return invalid("one key would authenticate both the host and the controller");

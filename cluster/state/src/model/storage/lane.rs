@@ -65,6 +65,9 @@ pub struct LaneCut {
     pub sequence: u64,
     /// True if the node has proven that this record was acknowledged.
     pub has_diverged: bool,
+    /// True if the node has received the cut with a disk, and also has chunks of the current history.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_mixed: bool,
 }
 
 /// A seal record: where a log segment ends, which replicas are stale, and where the log continues.

@@ -103,7 +103,7 @@ pub struct Volume {
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
     /// Why the image stays offline until an operator reopens it: it was hot-removed after a failure or with
-    /// lost writes.
+    /// lost writes. A log-structured volume has one if its group lacks it since a salvage or a recovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
     /// Identifies the image's disk, so that no other disk is served in its place.
