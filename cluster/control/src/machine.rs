@@ -64,11 +64,13 @@ pub(crate) struct ControlMachine {
     steps: Vec<Step>,
     /// The master keys of a bootstrap node.
     keys: KeyRing,
+    /// During the rebuild of a quorum, the last position that is known to be committed.
+    committed: Option<ashlar_state::Position>,
 }
 
 impl ControlMachine {
     pub fn new(state: State) -> Self {
-        Self { state, transitions: None, steps: Vec::new(), keys: KeyRing::default() }
+        Self { state, transitions: None, steps: Vec::new(), keys: KeyRing::default(), committed: None }
     }
 
     /// Returns the machine of a new cluster, whose secrets `keys` wrap from the start.
@@ -134,8 +136,12 @@ impl ControlMachine {
 impl StateMachine for ControlMachine {
     type Output = Result<Transition, ApiError>;
 
+    fn leave_committed(&mut self) {
+        self.committed = Some(self.state.position());
+    }
+
     fn leave_quorum(&mut self) {
-        self.state.begin_recovery();
+        self.state.begin_recovery(self.committed.take());
     }
 
     fn apply(&mut self, batch: &[Committed]) -> Vec<Self::Output> {

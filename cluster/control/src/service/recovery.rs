@@ -77,8 +77,12 @@ impl<E: Env> Recovery<'_, E> {
             problems.push(format!("the disks belong to several clusters; disconnect the others: {disks}"));
             copies.clear();
         }
-        copies.sort_by_key(|copy| std::cmp::Reverse(position(copy).map(|it| (it.revision, it.applied))));
+        let rank =
+            |copy: &FoundCopy| (copy.is_configured, position(copy).map(|it| (it.revision, it.applied)));
+        copies.sort_by_key(|copy| std::cmp::Reverse(rank(copy)));
         let mut devices = BTreeSet::new();
+        let damaged = copies.iter().filter(|copy| copy.is_cut_short);
+        let damaged: Vec<_> = damaged.map(|copy| (copy.path.clone(), position(copy))).collect();
         for copy in copies {
             let (device, path) = (copy.device, copy.path.clone());
             tracing::debug!(path, position = ?position(&copy), "found a copy of the control state");
@@ -86,6 +90,12 @@ impl<E: Env> Recovery<'_, E> {
                 Ok(()) => drop(devices.insert(device)),
                 Err(problem) => problems.push(format!("{path} was passed over: {problem}")),
             }
+        }
+        for (path, _) in damaged.iter().filter(|(_, at)| *at == Some(self.replica.state().position())) {
+            problems.push(format!(
+                "the copy of the control state on {path} is damaged, and no other has its later changes, which may \
+                 include revocations"
+            ));
         }
         self.commit(RecoveryAction::Examine { devices, problems }).await
     }
@@ -96,7 +106,7 @@ impl<E: Env> Recovery<'_, E> {
         position: Option<Position>,
         copy: FoundCopy,
     ) -> Result<Result<(), String>, ApiError> {
-        let (state, FoundCopy { device, payloads, .. }) = (self.replica.state(), copy);
+        let (state, FoundCopy { device, payloads, is_configured, .. }) = (self.replica.state(), copy);
         let Some(position) = position else {
             return Ok(Err("it has no readable copy of the control state".to_owned()));
         };
@@ -106,8 +116,18 @@ impl<E: Env> Recovery<'_, E> {
         if let Some(defect) = self.rejected.get(&device) {
             return Ok(Err(defect.clone()));
         }
+        let replica = self.replica;
+        let check_history = || match replica.state().history().includes(&position) {
+            true => Ok(()),
+            false => Err("its control state diverges from this one, so it will stay offline".to_owned()),
+        };
         if !state.may_be_superseded_by(&position) {
-            return Ok(Ok(()));
+            return Ok(check_history());
+        }
+        // Any disk of the machine can claim to be a device.
+        if !is_configured && state.history().cluster().is_some() && !state.devices().contains_key(&device) {
+            let problem = "it has a newer control state, but is not a known device; if it is one, list it in the configuration";
+            return Ok(Err(problem.to_owned()));
         }
         let decode = move || {
             let copy = state_copy::decode(&payloads)?;
@@ -134,7 +154,7 @@ impl<E: Env> Recovery<'_, E> {
             self.commit(RecoveryAction::Offer { offset: offset as u64, text, is_last }).await?;
             offset = end;
         }
-        Ok(Ok(()))
+        Ok(check_history())
     }
 
     async fn commit(&self, step: RecoveryAction) -> Result<(), ApiError> {

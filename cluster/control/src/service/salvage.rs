@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use ashlar_api::SalvageView;
-use ashlar_state::{Action, ApiError, ApiErrorKind, Command, Group, Name, NodeId, RecoveryAction, State};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Command, Device, Group, Name, NodeId, RecoveryAction, State,
+};
 
 use super::Live;
 
@@ -18,27 +20,41 @@ pub fn plan_salvage(
     name: &Name,
     keep: Option<NodeId>,
 ) -> Result<(SalvageView, Vec<Action>), ApiError> {
-    let salvage = Action::Recovery(RecoveryAction::Salvage { group: name.clone(), keep });
+    let replicas = state.groups().get(name).map_or(0, |group| reachable_replicas(state, live, group));
+    let salvage = Action::Recovery(RecoveryAction::Salvage { group: name.clone(), keep, replicas });
     let refused = |cause: &str| ApiError::new(ApiErrorKind::Conflict, salvage.describe(), cause);
     state.clone().apply(&Command { time_ms: 0, action: salvage.clone() })?;
     let group = &state.groups()[name];
-    let replicas_up = state.membership().live_replicas(group).count_ones() as u8;
-    if replicas_up == 0 {
-        return Err(refused("none of its replica nodes is up")
-            .hint("start one, or move its disks to a node that joins"));
-    }
+    let replicas_up = replicas.count_ones().max(1) as u8;
     let cause =
         state.explain_divergence(name, group).or_else(|| live.storage.unavailable.get(&group.id).cloned());
     let cause = cause.ok_or_else(|| refused("it is not known to be offline, so nothing was changed"))?;
-    let mut effects = match state.divergence(group).map(|cut| (cut.node, state.node_name(cut.node))) {
-        Some((node, other)) if keep == Some(node) => {
+    let mut effects = match state.divergence(group).map(|cut| (cut, state.node_name(cut.node))) {
+        Some((cut, other)) if keep == Some(cut.node) && !cut.is_mixed => {
             vec![format!(
                 "The group returns to the data on node {other}. All writes since that node left it are lost."
             )]
         }
+        Some((cut, other)) if cut.is_mixed => {
+            vec![format!("The acknowledged writes that only the disk moved to node {other} has are lost.")]
+        }
         Some((_, other)) => vec![format!("The acknowledged writes that only node {other} has are lost.")],
-        None => stale_effects(state, live, group),
+        None => stale_effects(state, live, group, replicas),
     };
+    if !group.snapshots.is_empty() || state.volumes_of(name).nth(1).is_some() {
+        effects.push(
+            "Snapshots that this state lacks are deleted, and such volumes fail; `ashlar events` then names them."
+                .to_owned(),
+        );
+    }
+    let depends = |other: &&Name| state.catalog().dependencies(other).contains_key(name);
+    let dependants: Vec<_> = state.groups().keys().filter(depends).map(Name::as_str).collect();
+    if !dependants.is_empty() {
+        effects.push(format!(
+            "These groups share its blocks, and can lose some too: {}.",
+            dependants.join(", ")
+        ));
+    }
     let mut actions = vec![salvage];
     if replicas_up < group.policy.min_replicas {
         effects.push(format!(
@@ -59,22 +75,34 @@ pub fn plan_salvage(
     Ok((SalvageView { group: name.to_string(), cause, effects }, actions))
 }
 
-fn stale_effects(state: &State, live: &Live, group: &Group) -> Vec<String> {
+/// Returns the bit mask of the replicas whose nodes are up, and have a working device.
+fn reachable_replicas(state: &State, live: &Live, group: &Group) -> u8 {
+    let has_device = |node: &&NodeId| {
+        state.devices_of(**node).any(|it| it.is_open() && !live.storage.faults.contains_key(&it.id))
+    };
+    let with_devices = (0..).zip(&group.replica_nodes).filter(|(_, node)| has_device(node));
+    state.membership().live_replicas(group) & with_devices.fold(0, |mask, (index, _)| mask | 1 << index)
+}
+
+fn stale_effects(state: &State, live: &Live, group: &Group, replicas: u8) -> Vec<String> {
     let (mut used, mut absent) = (Vec::new(), Vec::new());
     let nodes: BTreeSet<_> = group.replica_holders().collect();
     for node in nodes {
         let name = state.node_name(node);
-        if state.incarnation_of(node).is_none() {
+        if state.incarnation_of(node).is_none() || group.replica_indexes(node) & replicas == 0 {
             absent.push(format!("node {name}"));
             continue;
         }
         let is_stale = group.replica_indexes(node) & state.stale_replicas(group) != 0;
-        used.push(format!("node {name}{}", if is_stale { " (known to have missed writes)" } else { "" }));
-        let missing = state.devices_of(node).filter(|it| live.storage.faults.contains_key(&it.id));
+        let is_missing = |device: &&Device| live.storage.faults.contains_key(&device.id);
+        if !state.devices_of(node).all(|it| is_missing(&it)) {
+            used.push(format!("node {name}{}", if is_stale { " (known to have missed writes)" } else { "" }));
+        }
+        let missing = state.devices_of(node).filter(is_missing);
         absent.extend(missing.map(|device| format!("device {} of node {name}", device.path)));
     }
     let lost = match absent.is_empty() {
-        true => "Writes that they lack are lost for good.".to_owned(),
+        true => "Writes that they lack, or that follow a corrupt log record, are lost for good.".to_owned(),
         false => format!(
             "Writes that are only on {} are lost for good, even if that returns.",
             absent.join(" or ")

@@ -216,10 +216,14 @@ pub struct SnapshotSpace {
 pub struct FoundCopy {
     /// Where the disk is.
     pub path: String,
+    /// True if the node's configuration lists it.
+    pub is_configured: bool,
     /// The device that it is.
     pub device: Uuid,
     /// The payloads of its [copy](crate::state_copy); none if that is unreadable.
     pub payloads: Vec<Vec<u8>>,
+    /// True if later payloads were lost to damage.
+    pub is_cut_short: bool,
 }
 
 /// The storage engine of a node.

@@ -151,8 +151,8 @@ impl<'a> Redundancy<'a> {
                 format!("too few of its shards can be reached. {}", remedy(nodes.collect()))
             }
             Outage::BelowMinimum if group.is_unconfirmed => format!(
-                "since the recovery, too few of its replica nodes have returned. Let them join, or see `ashlar group \
-                 salvage {name} --dry-run`"
+                "too few of its replica nodes have returned with usable devices; `ashlar status` names the others. If \
+                 those are lost for good, see `ashlar group salvage {name} --dry-run`"
             ),
             Outage::BelowMinimum => {
                 let (usable, needed) = (self.usable_replicas().count(), group.policy.min_replicas);
