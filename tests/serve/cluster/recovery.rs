@@ -90,6 +90,7 @@ fn a_single_node_recovers_from_its_device_and_refuses_hosts_whose_secrets_are_lo
     let node = dir.start();
     add_device(&node, "a", &dir);
     add_chap_host(&node, &dir);
+    run(&node, "host add n --nqn nqn.2026-01.com.example:n --dhchap --tls");
     write_new_volume(&node, "db", 0xa1);
     let id = node.client.volume("db").unwrap().id;
     node.crash();
@@ -101,6 +102,10 @@ fn a_single_node_recovers_from_its_device_and_refuses_hosts_whose_secrets_are_lo
     assert!(!admits_host(&node) && node.log().contains("must be set again: host h"));
     run(&node, &format!("host rotate h --chap-secret-file {}", dir.path("chap").display()));
     assert!(admits_host(&node));
+    // The lost keys must not stay as the previous ones, which would keep the host refused, and this rotation unfinished.
+    for _ in 0..2 {
+        run(&node, "host rotate n --dhchap --tls");
+    }
     node.stop();
     assert!(expect_startup_error(serve(&dir, &["--recover", "--yes"]), 2).contains("has a control state"));
 }
@@ -210,4 +215,89 @@ fn rival_recoveries_open_no_group_and_can_be_merged() {
     let _rival = dirs[1].start_with(serve(&dirs[1], &["--drop-newer"]));
     wait_until_healthy(&first);
     assert_replicas_are_valid(&first, "db");
+}
+
+/// Returns the command that a container of the DaemonSet or the Swarm service runs, with its paths moved into `dir`.
+fn container(dir: &NodeDir) -> Command {
+    fs::create_dir_all(dir.data()).unwrap();
+    fs::write(dir.path("mountinfo"), format!(" {} ", dir.data().display())).unwrap();
+    let script = include_str!("../../../deploy/image/ashlar-node")
+        .replace("/var/lib/ashlar", dir.data().to_str().unwrap())
+        .replace("/etc/ashlar/ashlar.toml", dir.config().to_str().unwrap())
+        .replace("/proc/self/mountinfo", dir.path("mountinfo").to_str().unwrap())
+        .replace("exec ashlar", concat!("exec ", env!("CARGO_BIN_EXE_ashlar")));
+    let mut command = Command::new("sh");
+    command
+        .args(["-c", &script])
+        .env("ASHLAR_NODE_NAME", "any")
+        .env("ASHLAR_JOIN_FILE", dir.path("join.token"));
+    command
+}
+
+#[test]
+fn a_container_returns_unattended_with_its_disk() {
+    let (first, second) = (member("a"), member("b"));
+    let a = first.start();
+    let token = run(&a, "cluster join-token --reusable");
+    fs::write(second.path("join.token"), token).unwrap();
+    let mut b = second.start_with(container(&second));
+    add_device(&a, "b", &second);
+    write_new_volume(&b, "db", 0xb1);
+    for _ in 0..2 {
+        b.crash();
+        wipe(&second);
+        b = second.start_with(container(&second));
+        assert_holds(&b, "db", 0xb1);
+    }
+    assert_eq!(node_names(&a), ["a", "b"]);
+}
+
+#[test]
+fn a_disk_of_a_diverging_history_is_reported_before_the_end() {
+    let (dirs, nodes) = replicated();
+    nodes.into_iter().for_each(Node::crash);
+    for dir in &dirs[..2] {
+        let node = recover_alone(dir, &["--rebuild-quorum"]);
+        node.wait_until("its device has this history", || run(&node, "status").contains("group salvage"));
+        node.stop();
+    }
+    let first = dirs[0].start_recovering(serve(&dirs[0], &["--rebuild-quorum", "--yes"]));
+    let _others = [&dirs[1], &dirs[2]].map(|dir| join_recovery(dir, &first));
+    first.wait_until("the disk is reported", || run(&first, "status").contains("diverges from this one"));
+    assert_fails(&first, "volume create early --size 1MiB", 4, "being recovered");
+}
+
+#[test]
+fn a_salvage_keeps_the_clones_of_older_snapshots_and_names_what_it_loses() {
+    let (dirs, [a, b, c]) = replicated();
+    let spare = member("d");
+    let d = join(&spare, &a);
+    add_device(&d, "d", &spare);
+    write_block(&a, "db", 0xa1);
+    run(&a, "snapshot create db@early");
+    c.crash();
+    write_block(&a, "db", 0xa2);
+    for (snapshot, clone) in [("early", "old"), ("late", "new")] {
+        if snapshot == "late" {
+            run_eventually(&a, "snapshot create db@late");
+        }
+        run_eventually(&d, &format!("volume clone db@{snapshot} {clone} --replicas 1 --node d"));
+        d.target(clone, &[clone]);
+    }
+    run_eventually(&a, "volume create db/second --size 16MiB");
+    [a, b].into_iter().for_each(Node::crash);
+    dirs[..2].iter().for_each(|dir| fs::remove_file(dir.path("disk")).unwrap());
+    let _restarted = std::thread::scope(|scope| {
+        dirs.each_ref().map(|dir| scope.spawn(|| dir.start())).map(|started| started.join().unwrap())
+    });
+    d.wait_until("it can be salvaged", || {
+        d.cli(&["group", "salvage", "db", "--dry-run"]).1.contains("too: new, old")
+    });
+    run_eventually(&d, "group salvage db --yes");
+    assert_holds(&d, "old", 0xa1);
+    let events = run(&d, "events");
+    assert!(events.contains("db@late was deleted") && events.contains("db/second"), "{events}");
+    run_eventually(&d, "snapshot create db@again");
+    assert!(!run(&d, "snapshot list db").lines().any(|line| line.contains("again") && line.contains("new")));
+    run_eventually(&d, "volume delete db/second --yes");
 }

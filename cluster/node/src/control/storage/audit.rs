@@ -7,18 +7,21 @@ use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::ids::{Epoch, LaneKey, SegmentId};
-use ashlar_engine::lane::LaneReport;
+use ashlar_engine::lane::{LaneError, LaneReport};
 use ashlar_engine::lane_set::lane_of;
 use ashlar_engine::log::Cut;
 use ashlar_engine::log::recover::has_diverged;
 use ashlar_env::Clock;
-use ashlar_state::{Action, Group, GroupId, LaneCut, RecoveryAction, State, Unlisted, VolumeId};
+use ashlar_env::units::VolumeId as EngineVolumeId;
+use ashlar_state::{
+    Action, Group, GroupId, LaneCut, Name, Origin, RecoveryAction, State, Unlisted, VolumeId,
+};
 
 use super::dispatch::Dispatcher;
 use super::inventory::PoolInventory;
 use super::placement::GroupLane;
-use crate::data::engine::data_key;
 use crate::data::engine::drivers::ALIGN_BYTES;
+use crate::data::engine::{data_key, snapshot_number};
 use crate::platform::Platform;
 
 /// The pause after a report that has failed, or that must wait for a device.
@@ -37,7 +40,7 @@ pub(super) async fn audit_pool<P: Platform>(
         let state = control.wait_for_state(|state| has_work(state).then(|| state.clone())).await;
         let mut is_done = true;
         for (lane, cut) in state.unchecked_cuts() {
-            is_done &= check_cut(&dispatcher, &control, lane, *cut).await.is_some();
+            is_done &= check_cut(&dispatcher, &inventory, &control, lane, *cut).await.is_some();
         }
         if is_unconfirmed(&state) {
             is_done &= inventory.has_all_devices() && confirm_pool(&dispatcher, &control).await.is_some();
@@ -61,6 +64,7 @@ async fn confirm_pool<P: Platform>(dispatcher: &Dispatcher<P>, control: &Control
 
 async fn check_cut<P: Platform>(
     dispatcher: &Dispatcher<P>,
+    inventory: &PoolInventory<P>,
     control: &ControlHandle,
     lane: GroupId,
     LaneCut { epoch, segment, length, sequence, .. }: LaneCut,
@@ -69,6 +73,7 @@ async fn check_cut<P: Platform>(
         lane_of(LaneKey(lane.0)),
         Cut { epoch: Epoch(epoch), segment: SegmentId(segment), length, sequence },
     );
+    let had_all_devices = inventory.has_all_devices();
     // Without the master key, the node cannot tell.
     let has_diverged = match data_key(control, id) {
         Ok(key) => {
@@ -79,6 +84,8 @@ async fn check_cut<P: Platform>(
         }
         Err(_) => false,
     };
+    // A missing device may have the proof.
+    (has_diverged || (had_all_devices && inventory.has_all_devices())).then_some(())?;
     control
         .submit(Action::Recovery(RecoveryAction::CheckCut { lane, epoch, has_diverged }))
         .await
@@ -101,6 +108,13 @@ pub(super) async fn audit_group<P: Platform>(
     let Some((name, group)) = state.group_by_id(id).filter(|(_, it)| it.is_unconfirmed) else {
         return Ok(());
     };
+    let bases = state.volumes_of(name).filter(|it| it.is_base()).filter_map(|it| Some((it.id, it.origin?)));
+    restore_bases(
+        dispatcher,
+        id,
+        bases.filter(|(_, it)| group.snapshots.contains_key(&it.snapshot)).collect(),
+    )
+    .await?;
     let reports = dispatcher.on_group(id, async |engine, lane| match engine.lanes().lane(lane.key) {
         Some(open) => Some(Some((lane, open.report()))),
         // A lane that was never written holds nothing, but a closed one is unknown.
@@ -113,7 +127,8 @@ pub(super) async fn audit_group<P: Platform>(
         tracing::error!(group = %name, "the recovered control state does not know the group's dedup domain");
         return Ok(());
     }
-    let report = RecoveryAction::ConfirmGroup { group: id, unlisted: unlisted(&state, group, &reports) };
+    let report =
+        RecoveryAction::ConfirmGroup { group: id, unlisted: unlisted(&state, name, group, &reports) };
     match control.submit_in_epoch(Action::Recovery(report), epoch).await {
         Err(error) if crate::data::engine::is_transient(&error) => Err(error.cause),
         // The control plane logs a refusal.
@@ -121,8 +136,31 @@ pub(super) async fn audit_group<P: Platform>(
     }
 }
 
-/// Returns what the written lanes of `group` have beyond what `state` lists.
-fn unlisted(state: &State, group: &Group, reports: &[(GroupLane, LaneReport)]) -> Unlisted {
+/// Creates the `bases` that the lanes of group `id` lack, if they have their snapshots. A base never changes, so it is
+/// the same as the lost one.
+async fn restore_bases<P: Platform>(
+    dispatcher: &Dispatcher<P>,
+    id: GroupId,
+    bases: Vec<(VolumeId, Origin)>,
+) -> Result<(), String> {
+    let restored = dispatcher.on_group(id, async move |engine, lane| {
+        let Some(open) = engine.lanes().lane(lane.key) else { return Ok(()) };
+        for (base, origin) in
+            bases.iter().filter(|(base, _)| open.number_of(EngineVolumeId(base.0)).is_none())
+        {
+            let (from, to) = (EngineVolumeId(origin.volume.0), EngineVolumeId(base.0));
+            match engine.lanes().create_base(lane.key, snapshot_number(origin.snapshot), from, to).await {
+                Ok(()) | Err(LaneError::NoSnapshot | LaneError::NoVolume) => {}
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        Ok(())
+    });
+    restored.await?.into_iter().collect()
+}
+
+/// Returns what the written lanes of `group` have beyond what `state` lists, and what they lack.
+fn unlisted(state: &State, name: &Name, group: &Group, reports: &[(GroupLane, LaneReport)]) -> Unlisted {
     let lanes = usize::from(group.policy.lanes);
     // The part of a volume in a lane that was never written is taken to be as large as any.
     let total = |parts: &[u64]| {
@@ -157,7 +195,20 @@ fn unlisted(state: &State, group: &Group, reports: &[(GroupLane, LaneReport)]) -
     });
     let totals =
         |parts: BTreeMap<VolumeId, Vec<u64>>| parts.iter().map(|(id, parts)| (*id, total(parts))).collect();
+    let is_stored = |number: &u64| {
+        let has_it = |(_, report): &&(GroupLane, LaneReport)| {
+            report.snapshots.iter().any(|it| !it.deleted && u64::from(it.number) == *number)
+        };
+        reports.iter().filter(has_it).count() == lanes
+    };
+    let is_absent = |id: &VolumeId| {
+        let mut written =
+            reports.iter().filter(|(lane, _)| !group.unwritten_lanes.contains(&(lane.index as u8)));
+        written.any(|(_, report)| report.volumes.iter().all(|it| it.id.0 != id.0))
+    };
     Unlisted {
+        absent_volumes: state.volumes_of(name).map(|it| it.id).filter(is_absent).collect(),
+        absent_snapshots: group.snapshots.keys().copied().filter(|number| !is_stored(number)).collect(),
         volumes: totals(volumes),
         snapshots: snapshots.into_iter().map(|(number, members)| (number, totals(members))).collect(),
     }

@@ -512,6 +512,12 @@ impl<P: Platform> Devices<P> {
         let recorded = ownership::devices(state).filter(|device| device.is_open()).map(|device| &device.path);
         let (mut copies, mut problems) = (Vec::new(), Vec::new());
         for path in self.disks.find_devices(configured.iter().chain(recorded)).await {
+            // Hosts can write anything to the image of a pass-through volume.
+            if state.catalog().image_on(state.local_node(), &path).is_some() {
+                continue;
+            }
+            let is_configured =
+                configured.iter().any(|it| self.disks.normalize_path(it).is_ok_and(|it| it == path));
             let read = async {
                 let disk =
                     self.disks.open_device(&path, Wait::ForPredecessor).await.map_err(|it| it.to_string())?;
@@ -521,7 +527,9 @@ impl<P: Platform> Devices<P> {
                     .await?
             };
             match read.await {
-                Ok((device, payloads)) => copies.push(FoundCopy { path, device, payloads }),
+                Ok(ashlar_engine::store::StoredState { device, payloads, is_cut_short }) => {
+                    copies.push(FoundCopy { path, is_configured, device, payloads, is_cut_short })
+                }
                 Err(cause) => problems.push(format!("{path} cannot be read: {cause}")),
             }
         }

@@ -13,7 +13,7 @@ use ashlar_engine::debug::{ControlState, StoreCheck, check_overlays};
 use ashlar_engine::format::store::{PAGE_BYTES, STATE_BYTES_MAX};
 use ashlar_engine::store::{
     Attachment, ChunkStore, Driver, FormatError, FormatOptions, OpenError, OpenOptions, StateArea,
-    StateError, read_state_area, reserve_slots,
+    StateError, StoredState, read_state_area, reserve_slots,
 };
 use ashlar_env::overlay::Overlaid;
 use ashlar_env::timeout::within;
@@ -175,8 +175,8 @@ impl<P: Platform> DrivenDevices<P> {
         }
     }
 
-    /// Reads the state area of `disk`, which is not open, and returns its payloads with the id of the device.
-    pub async fn read_state_area(&self, disk: P::OpenDisk) -> Result<(Uuid, Vec<Vec<u8>>), String> {
+    /// Reads the state area of `disk`, which is not open.
+    pub async fn read_state_area(&self, disk: P::OpenDisk) -> Result<StoredState, String> {
         let disk = WatchedDisk::unwatched(disk.attach(&self.env).map_err(|error| error.to_string())?);
         let read = within(&self.env, STATE_READ_TIMEOUT, read_state_area(&disk)).await;
         read.unwrap_or(Err(OpenError::Unresponsive)).map_err(|error| error.to_string())

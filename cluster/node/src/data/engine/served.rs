@@ -50,9 +50,12 @@ impl<P: Platform> ServedDisks<P> {
     ) -> Result<NodeDisk<P>, String> {
         let mut entry =
             Entry { lane, volume, block_bytes: spec.block_size.bytes(), parent, disk: Weak::new() };
-        let current = self
-            .current_disk(&entry)
-            .ok_or("its group is offline; no data was changed. See the node's log for the cause")?;
+        let current = self.current_disk(&entry).ok_or_else(|| match self.lanes.lane(lane) {
+            Some(open) if open.number_of(volume).is_none() => {
+                "its group has continued from a state without it, as after a salvage. Delete it, or the clones that need it"
+            }
+            _ => "its group is offline; no data was changed. See the node's log for the cause",
+        })?;
         let shared = Rc::new(RefCell::new(current));
         let disk = NodeDisk::Log(Rc::clone(&shared));
         let (stored_bytes, expected_bytes) = (disk.info().size_bytes, spec.size_bytes);
