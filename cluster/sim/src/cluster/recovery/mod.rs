@@ -17,7 +17,9 @@ use ashlar_sim::{Crash, Failure, Rate, Report};
 use ashlar_state::{ErasureCode, NodeRole};
 use futures_lite::future::zip;
 
-use self::procedure::{await_ready, begin, clean_up, finish_move, join, power_off, resume, wipe};
+use self::procedure::{
+    await_ready, begin, begin_elsewhere, clean_up, finish_move, join, power_off, resume, wipe,
+};
 use super::plan::Plan;
 use super::testbed::{Cut, Testbed, simulate};
 use super::{Scenario, WORK_TIMEOUT, admin};
@@ -101,7 +103,7 @@ async fn disaster(bed: &Testbed, plan: &Plan, disks: &mut [DiskAdmin], kind: u64
     let backup = any.call(async |control| control.backup().await).await.and_then(Result::ok);
     bed.sleep_below(Duration::from_millis(100 << bed.env.random_below(7))).await;
     let (_disruption, mut machines, crashes) = (bed.disrupt(), bed.members(), bed.env.random_below(3));
-    let first = machines.swap_remove(bed.env.random_below(machines.len() as u64) as usize);
+    let mut first = machines.swap_remove(bed.env.random_below(machines.len() as u64) as usize);
     if kind % 4 == 3 && bed.planned_voters() > 1 {
         marks.hit("recovery: a node was reinstalled");
         power_off(bed, &first);
@@ -125,9 +127,9 @@ async fn disaster(bed: &Testbed, plan: &Plan, disks: &mut [DiskAdmin], kind: u64
     let all: Vec<_> = machines.iter().chain([&first]).cloned().collect();
     all.iter().for_each(|machine| power_off(bed, machine));
     bed.set_cut(&[any], None);
-    // A node with a state cannot join a recovery that has found none.
-    let share = if chance(50) || first.bays.disks().is_empty() { 100 } else { 50 };
-    machines.iter().filter(|_| chance(share)).for_each(|machine| wipe(machine));
+    let share = if chance(50) { 100 } else { 50 };
+    let (wiped, kept): (Vec<_>, Vec<_>) = (0..machines.len()).partition(|_| chance(share));
+    wiped.into_iter().for_each(|at| wipe(&machines[at]));
     let (startup, mark) = match (kind % 4, backup) {
         (1, _) => (Startup::Rebuild, "recovery: from a survivor"),
         (2, Some(backup)) => (Startup::Restore(backup), "recovery: from a backup"),
@@ -149,7 +151,12 @@ async fn disaster(bed: &Testbed, plan: &Plan, disks: &mut [DiskAdmin], kind: u64
         source.give_disk(&mut others[0]);
     }
     let recover = async {
+        let finds_no_state = matches!(startup, Startup::Recover) && first.bays.disks().is_empty();
         begin(bed, &first, startup, crashes).await;
+        if let Some(&at) = kept.first().filter(|_| finds_no_state) {
+            begin_elsewhere(bed, &first, &machines[at], crashes).await;
+            std::mem::swap(&mut first, &mut machines[at]);
+        }
         join(bed, &first, &machines, crashes).await;
         if is_lost {
             resume(bed, &first).await;

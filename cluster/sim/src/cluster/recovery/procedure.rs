@@ -67,14 +67,27 @@ pub async fn begin(bed: &Testbed, first: &Rc<Machine>, startup: Startup, crashes
     first.set_startup(Startup::Normal);
 }
 
-/// Lets `machines` join through `through` at the same time, with their names and disks.
-pub async fn join(bed: &Testbed, through: &Machine, machines: &[Rc<Machine>], crashes: u64) {
-    let token = async || loop {
+/// Tries to let `survivor` join the recovery on `first`, which has found no state, and follows the advice of the refusal.
+pub async fn begin_elsewhere(bed: &Testbed, first: &Machine, survivor: &Rc<Machine>, crashes: u64) {
+    bed.env.marks().hit("recovery: begun again elsewhere");
+    survivor.start_as(join_option(bed, first).await);
+    bed.wait_until(|| !survivor.is_running()).await;
+    power_off(bed, first);
+    begin(bed, survivor, Startup::Rebuild, crashes).await;
+}
+
+async fn join_option(bed: &Testbed, through: &Machine) -> Startup {
+    loop {
         match through.create_join_token().await {
             Some(token) => return Startup::Join(token),
             None => bed.sleep(POLL_INTERVAL).await,
         }
-    };
+    }
+}
+
+/// Lets `machines` join through `through` at the same time, with their names and disks.
+pub async fn join(bed: &Testbed, through: &Machine, machines: &[Rc<Machine>], crashes: u64) {
+    let token = async || join_option(bed, through).await;
     join_all(machines.iter().map(async |machine| {
         bed.sleep_below(Duration::from_millis(300)).await;
         start(bed, machine, bed.env.random_below(crashes + 1), &token).await;

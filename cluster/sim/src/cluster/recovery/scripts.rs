@@ -40,6 +40,14 @@ impl Script {
         self.bed.in_time("the recovery", recover).await;
     }
 
+    async fn add_devices(&self, machine: &Machine, paths: Vec<String>) {
+        for path in paths {
+            let added =
+                machine.call(async |control| control.add_device(path, None, false).await.map(drop)).await;
+            self.ensure("command", matches!(added, Some(Ok(()))), format!("{added:?}")).await;
+        }
+    }
+
     /// Salvages the group through `machine`, as the API does, once that is accepted.
     async fn salvage(&self, machine: &Machine, keep: Option<NodeId>) {
         loop {
@@ -166,13 +174,17 @@ pub fn rolled_back_replica(test: &str, seed: u64) -> Result<Report, Failure> {
         [victim, &third].iter().for_each(|machine| machine.start());
         bed.in_time("starting", bed.wait_until(|| victim.is_ready())).await;
         // The copies have other serial numbers.
-        for path in paths {
-            let added =
-                victim.call(async |control| control.add_device(path, None, false).await.map(drop)).await;
-            script.ensure("command", matches!(added, Some(Ok(()))), format!("{added:?}")).await;
-        }
+        script.add_devices(victim, paths).await;
         bed.sleep(OBSERVATION_TIME).await;
+        // The disks with the proof may return after their node.
+        let late = intact.bays.disks().into_iter().filter(|_| seed % 3 == 1);
+        let late: Vec<_> = late.map(|disk| (intact.bays.unplug(&bed.control, disk), disk)).collect();
         intact.start();
+        if !late.is_empty() {
+            bed.sleep(OBSERVATION_TIME).await;
+            late.iter().for_each(|(path, disk)| intact.bays.plug(path, *disk));
+            script.add_devices(intact, late.into_iter().map(|(path, _)| path).collect()).await;
+        }
         let has_diverged = || third.state().is_some_and(|state| state.divergence(&script.group()).is_some());
         if within(&bed.env, OBSERVATION_TIME, bed.wait_until(has_diverged)).await.is_some() {
             bed.env.marks().hit("recovery: a group diverged");
