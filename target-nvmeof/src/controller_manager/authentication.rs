@@ -10,6 +10,7 @@ use std::ops::RangeInclusive;
 
 use ashlar_env::clock::Instant;
 
+use super::cntlids::Cntlids;
 use super::connect::PendingConnect;
 use super::controller::Controller;
 use super::response::{Outcome, Reply, Response};
@@ -25,7 +26,7 @@ use crate::wire::{Sqe, Status};
 pub(super) struct Authentications {
     entries: BTreeMap<ConnectionId, Entry>,
     /// The CNTLIDs that unauthenticated admin queues were given.
-    reserved: BTreeMap<u16, (IpAddr, ConnectionId)>,
+    reserved: Cntlids<(IpAddr, ConnectionId)>,
     /// The connections that wait for the worker, by source address and ticket.
     waiting: BTreeMap<(IpAddr, u64), ConnectionId>,
     /// The latest ticket. They count from 1.
@@ -53,7 +54,7 @@ impl Authentications {
     ) {
         let peer = pending.endpoints.peer.to_canonical();
         if pending.is_admin() {
-            self.reserved.insert(pending.cntlid, (peer, connection));
+            self.reserved.insert(&pending.subsystem, pending.cntlid, (peer, connection));
         }
         self.entries.insert(
             connection,
@@ -72,18 +73,24 @@ impl Authentications {
         self.entries.contains_key(&connection)
     }
 
-    pub fn is_reserved(&self, cntlid: u16) -> bool {
-        self.reserved.contains_key(&cntlid)
+    pub fn is_reserved(&self, subsystem: &str, cntlid: u16) -> bool {
+        self.reserved.get(subsystem, cntlid).is_some()
     }
 
-    /// Returns a reserved CNTLID of the source address that holds the most, and its connection.
-    pub fn eviction_victim(&self, cntlids: RangeInclusive<u16>) -> Option<(u16, ConnectionId)> {
+    /// Returns a reserved CNTLID of the source address that holds the most in `subsystem`, and its connection.
+    pub fn eviction_victim(
+        &self,
+        subsystem: &str,
+        cntlids: RangeInclusive<u16>,
+    ) -> Option<(u16, ConnectionId)> {
         let mut counts = BTreeMap::<IpAddr, usize>::new();
-        for (peer, _) in self.reserved.values() {
-            *counts.entry(*peer).or_default() += 1;
+        for (_, (peer, _)) in self.reserved.of(subsystem) {
+            *counts.entry(peer).or_default() += 1;
         }
-        let victim = self.reserved.range(cntlids).max_by_key(|(_, (peer, _))| counts[peer]);
-        victim.map(|(cntlid, (_, connection))| (*cntlid, *connection))
+        let candidates = self.reserved.of(subsystem).filter(|(cntlid, _)| cntlids.contains(cntlid));
+        candidates
+            .max_by_key(|(_, (peer, _))| counts[peer])
+            .map(|(cntlid, (_, connection))| (cntlid, connection))
     }
 
     /// Returns the key that each queue of `controller` proved last.
@@ -95,7 +102,7 @@ impl Authentications {
     fn take_pending(&mut self, connection: ConnectionId) -> Option<Box<PendingConnect>> {
         let pending = self.entries.get_mut(&connection)?.pending.take()?;
         if pending.is_admin() {
-            self.reserved.remove(&pending.cntlid);
+            self.reserved.remove(&pending.subsystem, pending.cntlid);
         }
         Some(pending)
     }
@@ -206,9 +213,9 @@ impl ControllerManager {
             });
             !controller.discovery && (credentials.unavailable || lacks_proof)
         };
-        let revoked: Vec<u16> = self.controllers.values().filter(is_revoked).map(|it| it.cntlid).collect();
-        for cntlid in revoked {
-            self.terminate_controller(cntlid);
+        let revoked: Vec<_> = self.controllers.values().filter(is_revoked).map(|it| it.key).collect();
+        for key in revoked {
+            self.terminate_controller(key);
         }
     }
 }

@@ -5,6 +5,7 @@ use ashlar_env::clock::Instant;
 use crate::wire::sqe::{Fuse, admin, fabrics};
 use crate::wire::{Cqe, Sqe, Status};
 
+use super::controller::ControllerKey;
 use super::identify::reports_usage;
 use super::property::Change;
 use super::response::{Outcome, Reply, Response};
@@ -24,7 +25,7 @@ impl ControllerManager {
             Err(status) => self.complete(connection, cid, status, Response::DONE),
         }
         if let Some(queue) = self.queues.get(&connection) {
-            self.deliver_events(queue.cntlid);
+            self.deliver_events(queue.key);
         }
     }
 
@@ -32,10 +33,9 @@ impl ControllerManager {
     /// The caller measures that namespace and calls [`Self::set_allocated_blocks`] before [`Self::command`].
     #[must_use]
     pub fn needs_usage(&self, connection: ConnectionId, sqe: &Sqe) -> Option<(&str, u32)> {
-        let (cntlid, nsid) =
-            (self.queues.get(&connection).filter(|_| reports_usage(sqe))?.cntlid, sqe.nsid.get());
-        let is_thin = self.active_namespace(cntlid, nsid).ok()?.volume.thin;
-        is_thin.then_some((self.controller(cntlid).subsystem.as_str(), nsid))
+        let (key, nsid) = (self.queues.get(&connection).filter(|_| reports_usage(sqe))?.key, sqe.nsid.get());
+        let is_thin = self.active_namespace(key, nsid).ok()?.volume.thin;
+        is_thin.then_some((self.controller(key).subsystem.as_str(), nsid))
     }
 
     pub(super) fn complete(
@@ -53,12 +53,12 @@ impl ControllerManager {
         if sqe.is_authentication() {
             return self.authenticate(connection, sqe, data, now);
         }
-        let Queue { cntlid, qid } = *self.queues.get(&connection).ok_or(Status::INVALID_OPCODE)?;
-        self.restart_keep_alive(cntlid, now);
+        let Queue { key, qid } = *self.queues.get(&connection).ok_or(Status::INVALID_OPCODE)?;
+        self.restart_keep_alive(key, now);
         if sqe.fuse() != Fuse::None {
             return Err(Status::INVALID_FIELD);
         }
-        if sqe.opcode != admin::FABRICS && !self.controller(cntlid).shared.is_ready() {
+        if sqe.opcode != admin::FABRICS && !self.controller(key).shared.is_ready() {
             return Err(Status::COMMAND_SEQUENCE_ERROR);
         }
         let kind = if qid == 0 { QueueKind::Admin } else { QueueKind::Io };
@@ -70,30 +70,30 @@ impl ControllerManager {
             return Err(Status::DATA_SGL_LENGTH_INVALID);
         }
         match sqe.opcode {
-            admin::FABRICS => self.fabrics(cntlid, qid, sqe, now),
-            _ => self.admin(cntlid, sqe, data, now),
+            admin::FABRICS => self.fabrics(key, qid, sqe, now),
+            _ => self.admin(key, sqe, data, now),
         }
     }
 
-    fn fabrics(&mut self, cntlid: u16, qid: u16, sqe: &Sqe, now: Instant) -> Outcome {
+    fn fabrics(&mut self, key: ControllerKey, qid: u16, sqe: &Sqe, now: Instant) -> Outcome {
         match sqe.fabrics_type() {
             // This connection has a queue already.
             fabrics::CONNECT => Err(Status::COMMAND_SEQUENCE_ERROR),
             // Property Get and Property Set are valid only on the admin queue.
             _ if qid != 0 => Err(Status::INVALID_OPCODE),
             fabrics::PROPERTY_GET => {
-                let controller = self.controller(cntlid);
+                let controller = self.controller(key);
                 let is_draining = self.draining.values().any(|admin| *admin == controller.admin);
                 controller.properties.get(sqe, &self.config.limits, is_draining)
             }
-            fabrics::PROPERTY_SET => self.property_set(cntlid, sqe, now),
+            fabrics::PROPERTY_SET => self.property_set(key, sqe, now),
             // OFCS does not advertise Disconnect.
             _ => Err(Status::INVALID_OPCODE),
         }
     }
 
-    fn property_set(&mut self, cntlid: u16, sqe: &Sqe, now: Instant) -> Outcome {
-        let controller = self.controller_mut(cntlid);
+    fn property_set(&mut self, key: ControllerKey, sqe: &Sqe, now: Instant) -> Outcome {
+        let controller = self.controller_mut(key);
         match controller.properties.set(sqe)? {
             Change::None => {}
             Change::Enabled => controller.set_ready(true),
@@ -101,30 +101,28 @@ impl ControllerManager {
             Change::Reset => {
                 // Commands of the old queues may still be in flight, so the reset starts a new session.
                 let session = self.new_session();
-                self.controller_mut(cntlid).reset(session, now);
-                self.close_io_queues(cntlid);
+                self.controller_mut(key).reset(session, now);
+                self.close_io_queues(key);
             }
         }
-        self.restart_keep_alive(cntlid, now);
+        self.restart_keep_alive(key, now);
         Ok(Response::DONE.into())
     }
 
-    fn admin(&mut self, cntlid: u16, sqe: &Sqe, data: &[u8], now: Instant) -> Outcome {
+    fn admin(&mut self, key: ControllerKey, sqe: &Sqe, data: &[u8], now: Instant) -> Outcome {
         match sqe.opcode {
             admin::IDENTIFY => {
-                let controller = self.controllers.get_mut(&cntlid).expect("every queue has a controller");
+                let controller = self.controllers.get_mut(&key).expect("every queue has a controller");
                 let subsystem = controller.subsystem_in(&self.targets);
                 self.identify.execute(&self.config, controller, subsystem, sqe)
             }
-            admin::GET_LOG_PAGE => self.get_log_page(cntlid, sqe, now),
-            admin::GET_FEATURES => self.get_features(cntlid, sqe, now),
-            admin::SET_FEATURES => self.set_features(cntlid, sqe, data, now),
-            admin::ASYNC_EVENT => self.async_event_request(cntlid, sqe.cid.get()),
-            admin::KEEP_ALIVE if self.controller(cntlid).keep_alive_ms == 0 => {
-                Err(Status::KEEP_ALIVE_INVALID)
-            }
+            admin::GET_LOG_PAGE => self.get_log_page(key, sqe, now),
+            admin::GET_FEATURES => self.get_features(key, sqe, now),
+            admin::SET_FEATURES => self.set_features(key, sqe, data, now),
+            admin::ASYNC_EVENT => self.async_event_request(key, sqe.cid.get()),
+            admin::KEEP_ALIVE if self.controller(key).keep_alive_ms == 0 => Err(Status::KEEP_ALIVE_INVALID),
             admin::KEEP_ALIVE => Ok(Response::DONE.into()),
-            admin::ABORT if !self.controller(cntlid).discovery => Ok(abort()),
+            admin::ABORT if !self.controller(key).discovery => Ok(abort()),
             _ => Err(Status::INVALID_OPCODE),
         }
     }

@@ -9,6 +9,7 @@ use ashlar_env::clock::Instant;
 
 use crate::view::{Subsystem, Targets};
 
+use super::controller::ControllerKey;
 use super::events::Event;
 use super::shared::IoTotals;
 use super::{ControllerManager, ana, discovery};
@@ -78,7 +79,7 @@ impl ControllerManager {
         for controller in self.controllers.values() {
             // The host may set up its block device through another controller, which reports no volatile
             // cache.
-            if self.subsystem_of(controller.cntlid).is_some_and(|subsystem| !subsystem.volatile_cache) {
+            if self.subsystem_of(controller.key).is_some_and(|subsystem| !subsystem.volatile_cache) {
                 controller.shared.volatile_cache_reported.store(false, Ordering::Relaxed);
             }
         }
@@ -96,7 +97,7 @@ impl ControllerManager {
     }
 
     fn terminate_revoked_controllers(&mut self, targets: &Targets) {
-        let revoked: Vec<u16> = (self.controllers.values())
+        let revoked: Vec<ControllerKey> = (self.controllers.values())
             .filter(|controller| {
                 let subsystem = targets.subsystems.get(&controller.subsystem);
                 let has_access = controller.discovery
@@ -107,18 +108,18 @@ impl ControllerManager {
                 let tls = controller.tls.as_deref();
                 !has_access || targets.check_tls(&controller.host_nqn, &controller.subsystem, tls).is_err()
             })
-            .map(|controller| controller.cntlid)
+            .map(|controller| controller.key)
             .collect();
-        for cntlid in revoked {
-            self.terminate_controller(cntlid);
+        for key in revoked {
+            self.terminate_controller(key);
         }
     }
 
     fn notify_subsystem_change(&mut self, nqn: &str, difference: &SubsystemDiff) {
-        let affected: Vec<u16> =
-            (self.controllers.values()).filter(|c| c.subsystem == nqn).map(|c| c.cntlid).collect();
-        for cntlid in affected {
-            let controller = self.controller_mut(cntlid);
+        let affected: Vec<ControllerKey> =
+            (self.controllers.values()).filter(|c| c.subsystem == nqn).map(|c| c.key).collect();
+        for key in affected {
+            let controller = self.controller_mut(key);
             for &nsid in &difference.namespaces {
                 controller.events.changed.add(nsid);
             }
@@ -131,7 +132,7 @@ impl ControllerManager {
             if !difference.ana_groups.is_empty() {
                 controller.events.raise(Event::Ana);
             }
-            self.deliver_events(cntlid);
+            self.deliver_events(key);
         }
     }
 
@@ -140,17 +141,17 @@ impl ControllerManager {
             return;
         }
         self.discovery_generation += 1;
-        let affected: Vec<u16> = (self.controllers.values())
+        let affected: Vec<ControllerKey> = (self.controllers.values())
             .filter(|controller| controller.discovery)
             .filter(|controller| {
                 let records = |targets| discovery::records(targets, &controller.host_nqn, controller.local);
                 records(before) != records(after)
             })
-            .map(|controller| controller.cntlid)
+            .map(|controller| controller.key)
             .collect();
-        for cntlid in affected {
-            self.controller_mut(cntlid).events.raise(Event::Discovery);
-            self.deliver_events(cntlid);
+        for key in affected {
+            self.controller_mut(key).events.raise(Event::Discovery);
+            self.deliver_events(key);
         }
     }
 }

@@ -12,6 +12,8 @@
 use std::collections::VecDeque;
 
 use ashlar_env::clock::Instant;
+
+use super::controller::ControllerKey;
 use ashlar_target_common::confirmation::{Confirmation, ProbeHistory};
 
 use crate::limits::AERS_MAX;
@@ -24,7 +26,7 @@ pub(super) const PROBE_RESULT: u32 = 0x00_FF_04;
 /// A requested confirmation; see [`ControllerManager::confirm`](super::ControllerManager::confirm).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
-    pub(super) cntlid: u16,
+    pub(super) key: ControllerKey,
     pub(super) session: u64,
     pub(super) number: u64,
 }

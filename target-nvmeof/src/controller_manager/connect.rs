@@ -17,7 +17,7 @@ use crate::wire::fabrics::{
 };
 use crate::wire::{Sqe, Status};
 
-use super::controller::Controller;
+use super::controller::{Controller, ControllerKey};
 use super::error_log::ErrorLog;
 use super::events::Events;
 use super::features::Features;
@@ -101,6 +101,7 @@ pub struct Endpoints {
 #[derive(Debug)]
 pub(super) struct PendingConnect {
     pub endpoints: Endpoints,
+    pub subsystem: String,
     /// The CNTLID in the response.
     pub cntlid: u16,
     /// For an I/O queue, the session of its controller.
@@ -186,14 +187,18 @@ impl ControllerManager {
         }
         self.validate(&request, &endpoints)?;
         let (command, qid) = (request.command, request.command.queue_id.get());
-        let cntlid =
-            if qid == 0 { self.allocate_cntlid().ok_or(Status::CONNECT_BUSY)? } else { request.cntlid };
+        let cntlid = if qid == 0 {
+            self.allocate_cntlid(request.subsystem).ok_or(Status::CONNECT_BUSY)?
+        } else {
+            request.cntlid
+        };
         // nvme-cli passes no key to the kernel for a discovery controller.
         if request.subsystem == DISCOVERY_NQN || self.targets.dhchap(request.host_nqn).is_none() {
             return Ok(self.create_queue(connection, &endpoints, &request, cntlid, now));
         }
-        let session = (qid != 0).then(|| self.controller(cntlid).session);
-        let pending = PendingConnect { endpoints, cntlid, session, command, data: data.into() };
+        let session = self.requested_controller(&request).map(|it| it.session);
+        let subsystem = request.subsystem.to_owned();
+        let pending = PendingConnect { endpoints, subsystem, cntlid, session, command, data: data.into() };
         self.authentications.insert(
             connection,
             Authenticator::new(request.host_nqn, request.subsystem),
@@ -213,13 +218,18 @@ impl ControllerManager {
         let request = parse(pending.command, &pending.data, pending.endpoints.peer)?;
         self.validate(&request, &pending.endpoints)?;
         let is_current = match pending.session {
-            Some(session) => self.controller(pending.cntlid).session == session,
+            Some(session) => self.requested_controller(&request).is_some_and(|it| it.session == session),
             None => (self.config.cntlid_min..=self.config.cntlid_max).contains(&pending.cntlid),
         };
         if !is_current {
             return Err(CONTROLLER_ID);
         }
         Ok(self.create_queue(connection, &pending.endpoints, &request, pending.cntlid, now))
+    }
+
+    /// Returns the controller that a Connect for an I/O queue names. One for an admin queue names none.
+    fn requested_controller(&self, request: &Request<'_>) -> Option<&Controller> {
+        Some(self.controller(self.cntlids.get(request.subsystem, request.cntlid)?))
     }
 
     fn validate(&self, request: &Request<'_>, endpoints: &Endpoints) -> Result<(), ConnectError> {
@@ -269,13 +279,14 @@ impl ControllerManager {
         }
         check_queue_size(&request.command, ADMIN_QUEUE_ENTRIES_MAX)?;
         let cntlids = self.config.cntlid_max - self.config.cntlid_min + 1;
-        let capacity = usize::from(self.config.limits.controllers_max.min(cntlids));
-        let discovery = self.controllers.values().filter(|controller| controller.discovery).count();
+        let capacity = usize::from(self.config.limits.controllers_max);
+        let in_subsystem = self.cntlids.of(request.subsystem).count();
         let same_host = self.controllers_charged_to(request).filter(|it| it.subsystem == request.subsystem);
         if self.controllers.len() >= capacity
+            || in_subsystem >= cntlids.into()
             || same_host.count() >= CONTROLLERS_PER_HOST_AND_SUBSYSTEM_MAX
             // Discovery is open to any host NQN, so it must not be able to use up all controllers.
-            || request.subsystem == DISCOVERY_NQN && discovery >= capacity.div_ceil(2)
+            || request.subsystem == DISCOVERY_NQN && in_subsystem >= capacity.div_ceil(2)
         {
             return Err(Status::CONNECT_BUSY.into());
         }
@@ -294,12 +305,14 @@ impl ControllerManager {
         let qid = request.command.queue_id.get();
         if qid == 0 {
             self.create_controller(connection, endpoints, request, cntlid, now);
-        } else {
-            self.controller_mut(cntlid).io.insert(qid, connection);
         }
-        self.queues.insert(connection, Queue { cntlid, qid });
-        self.restart_keep_alive(cntlid, now);
-        let controller = self.controller(cntlid);
+        let key = self.cntlids.get(request.subsystem, cntlid).expect("the controller exists");
+        if qid != 0 {
+            self.controller_mut(key).io.insert(qid, connection);
+        }
+        self.queues.insert(connection, Queue { key, qid });
+        self.restart_keep_alive(key, now);
+        let controller = self.controller(key);
         Arc::new(ConnectedQueue {
             host: controller.host,
             session: controller.session,
@@ -319,7 +332,9 @@ impl ControllerManager {
     ) {
         let discovery = request.subsystem == DISCOVERY_NQN;
         let session = self.new_session();
+        let key = ControllerKey(session);
         let controller = Controller {
+            key,
             cntlid,
             subsystem: request.subsystem.to_owned(),
             host_nqn: request.host_nqn.to_owned(),
@@ -348,7 +363,8 @@ impl ControllerManager {
             pending_reservations: BTreeMap::new(),
             identified: false,
         };
-        self.controllers.insert(cntlid, controller);
+        self.cntlids.insert(request.subsystem, cntlid, key);
+        self.controllers.insert(key, controller);
     }
 
     fn validate_io(
@@ -358,10 +374,9 @@ impl ControllerManager {
         tls: Option<&TlsPeer>,
     ) -> Result<(), ConnectError> {
         check_queue_size(&request.command, self.config.limits.io_queue_entries_max)?;
-        let controller = self.controllers.get(&request.cntlid).ok_or(CONTROLLER_ID)?;
+        let controller = self.requested_controller(request).ok_or(CONTROLLER_ID)?;
         // Every mismatch gets the same status, so that a host cannot probe for other hosts' controllers.
-        if controller.subsystem != request.subsystem
-            || !request.is_host_of(controller)
+        if !request.is_host_of(controller)
             || controller.connect_host_id != request.host
             || controller.tls.as_deref() != tls
             || controller.discovery
@@ -377,14 +392,15 @@ impl ControllerManager {
         Ok(())
     }
 
-    /// Allocates a CNTLID. IDs are assigned round-robin, so that a released ID is not reused soon. If none is
+    /// Allocates a CNTLID of `subsystem`. IDs are assigned round-robin, so that a released ID is not reused soon. If none is
     /// unused, an unauthenticated connection is closed to release one.
-    fn allocate_cntlid(&mut self) -> Option<u16> {
+    fn allocate_cntlid(&mut self, subsystem: &str) -> Option<u16> {
         let (min, max, next) = (self.config.cntlid_min, self.config.cntlid_max, self.cntlid_next);
-        let is_unused =
-            |id: &u16| !self.controllers.contains_key(id) && !self.authentications.is_reserved(*id);
+        let is_unused = |id: &u16| {
+            self.cntlids.get(subsystem, *id).is_none() && !self.authentications.is_reserved(subsystem, *id)
+        };
         let Some(cntlid) = (next..=max).chain(min..next).find(is_unused) else {
-            let (cntlid, connection) = self.authentications.eviction_victim(min..=max)?;
+            let (cntlid, connection) = self.authentications.eviction_victim(subsystem, min..=max)?;
             self.close(connection);
             return Some(cntlid);
         };

@@ -17,9 +17,14 @@ use super::property::Properties;
 use super::reservation::Notifications;
 use super::{ConnectionId, ControllerShared};
 
+/// Identifies a controller on this node, whereas a CNTLID does so only within its subsystem. Never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ControllerKey(pub u64);
+
 /// A controller, created by a Connect for an admin queue.
 #[derive(Debug)]
 pub(super) struct Controller {
+    pub key: ControllerKey,
     pub cntlid: u16,
     pub subsystem: String,
     pub host_nqn: String,

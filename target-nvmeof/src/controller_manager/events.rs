@@ -16,6 +16,7 @@ use crate::wire::Status;
 use crate::wire::log::lid;
 
 use super::confirmation::{PROBE_RESULT, Probes, Ticket};
+use super::controller::ControllerKey;
 use super::response::{Outcome, Reply};
 use super::{ConnectionId, ControllerManager, Queue};
 
@@ -199,8 +200,8 @@ impl ChangedNamespaces {
 
 impl ControllerManager {
     /// Executes an Asynchronous Event Request (Base, section 5.2).
-    pub(super) fn async_event_request(&mut self, cntlid: u16, cid: u16) -> Outcome {
-        let Events { requests, probes, .. } = &mut self.controller_mut(cntlid).events;
+    pub(super) fn async_event_request(&mut self, key: ControllerKey, cid: u16) -> Outcome {
+        let Events { requests, probes, .. } = &mut self.controller_mut(key).events;
         if requests.len() >= usize::from(AERS_MAX) {
             return Err(Status::AER_LIMIT);
         }
@@ -211,39 +212,39 @@ impl ControllerManager {
 
     /// Drops the Asynchronous Event Request `cid` without a completion: the host has reused its CID.
     pub fn abandon_event_request(&mut self, connection: ConnectionId, cid: u16) {
-        if let Some(&Queue { cntlid, qid: 0 }) = self.queues.get(&connection) {
-            self.controller_mut(cntlid).events.requests.retain(|request| *request != cid);
+        if let Some(&Queue { key, qid: 0 }) = self.queues.get(&connection) {
+            self.controller_mut(key).events.requests.retain(|request| *request != cid);
         }
     }
 
     /// Starts a confirmation of `session`. Returns `None` if the session has ended. Concurrent confirmations
     /// share round trips.
     pub fn confirm(&mut self, session: u64, now: Instant) -> Option<Ticket> {
-        let cntlid = self.cntlid_of(session)?;
-        let controller = self.controller_mut(cntlid);
+        let key = self.key_of(session)?;
+        let controller = self.controller_mut(key);
         let last_traffic = Instant(controller.shared.last_traffic_ns.load(Ordering::Relaxed));
         let number = controller.events.probes.request(now, last_traffic);
-        self.deliver_events(cntlid);
-        Some(Ticket { cntlid, session, number })
+        self.deliver_events(key);
+        Some(Ticket { key, session, number })
     }
 
     /// Returns the state of a confirmation. Any other call may change it.
     #[must_use]
     pub fn confirmation(&self, ticket: Ticket) -> Confirmation {
-        let controller = self.controllers.get(&ticket.cntlid).filter(|it| it.session == ticket.session);
+        let controller = self.controllers.get(&ticket.key).filter(|it| it.session == ticket.session);
         controller.map_or(Confirmation::Ended, |it| {
             it.events.probes.state(ticket.number, it.events.configuration != 0)
         })
     }
 
     /// Completes outstanding Asynchronous Event Requests with pending events.
-    pub(super) fn deliver_events(&mut self, cntlid: u16) {
-        let controller = self.controllers.get_mut(&cntlid).expect("the controller exists");
+    pub(super) fn deliver_events(&mut self, key: ControllerKey) {
+        let controller = self.controllers.get_mut(&key).expect("the controller exists");
         if !controller.shared.is_ready() {
             return;
         }
         let admin = controller.admin;
-        while let Some((cid, result)) = self.controller_mut(cntlid).events.next() {
+        while let Some((cid, result)) = self.controller_mut(key).events.next() {
             self.complete(admin, cid, Status::SUCCESS, super::response::Response::value(result));
         }
     }

@@ -7,6 +7,7 @@ use crate::wire::feature::{HOST_BEHAVIOR_BYTES, HOST_ID_BYTES, Select, TIMESTAMP
 use crate::wire::{Sqe, Status};
 
 use super::ControllerManager;
+use super::controller::ControllerKey;
 use super::keep_alive::round_timeout;
 use super::reservation::Persistence;
 use super::response::{Outcome, Response};
@@ -116,23 +117,23 @@ const fn queues(granted: u16) -> u32 {
 }
 
 impl ControllerManager {
-    fn feature_capabilities(&self, cntlid: u16, feature: u8) -> Result<u32, Status> {
-        let controller = self.controller(cntlid);
-        let volatile_cache = self.subsystem_of(cntlid).is_some_and(|subsystem| subsystem.volatile_cache);
+    fn feature_capabilities(&self, key: ControllerKey, feature: u8) -> Result<u32, Status> {
+        let controller = self.controller(key);
+        let volatile_cache = self.subsystem_of(key).is_some_and(|subsystem| subsystem.volatile_cache);
         capabilities(feature, controller.discovery, volatile_cache).ok_or(Status::INVALID_FIELD)
     }
 
     /// Executes Get Features.
-    pub(super) fn get_features(&mut self, cntlid: u16, sqe: &Sqe, now: Instant) -> Outcome {
+    pub(super) fn get_features(&mut self, key: ControllerKey, sqe: &Sqe, now: Instant) -> Outcome {
         let feature = sqe.cdw10.get() as u8;
-        let capabilities = self.feature_capabilities(cntlid, feature)?;
+        let capabilities = self.feature_capabilities(key, feature)?;
         match Select::from_cdw10(sqe.cdw10.get()).ok_or(Status::INVALID_FIELD)? {
             Select::Current if feature == fid::RESERVATION_PERSISTENCE => {
-                self.reservation_persistence(cntlid, sqe, Persistence::Get)
+                self.reservation_persistence(key, sqe, Persistence::Get)
             }
-            Select::Current => self.current_feature(cntlid, sqe, feature, now),
+            Select::Current => self.current_feature(key, sqe, feature, now),
             // No feature is saveable, so the saved value is the default.
-            Select::Default | Select::Saved => self.default_feature(cntlid, sqe, feature, now),
+            Select::Default | Select::Saved => self.default_feature(key, sqe, feature, now),
             Select::Capabilities => {
                 let data = sqe.sgl.length.get();
                 let response = if data == 0 { Response::DONE } else { Response::data(&[], data) };
@@ -141,8 +142,8 @@ impl ControllerManager {
         }
     }
 
-    fn current_feature(&self, cntlid: u16, sqe: &Sqe, feature: u8, now: Instant) -> Outcome {
-        let controller = self.controller(cntlid);
+    fn current_feature(&self, key: ControllerKey, sqe: &Sqe, feature: u8, now: Instant) -> Outcome {
+        let controller = self.controller(key);
         let features = &controller.features;
         let value = match feature {
             fid::ARBITRATION => features.arbitration,
@@ -162,13 +163,13 @@ impl ControllerManager {
                 return Ok(Response::data(&features.host_behavior, HOST_BEHAVIOR_BYTES).into());
             }
             fid::HOST_ID => return host_id(&controller.connect_host_id.0, sqe),
-            fid::RESERVATION_MASK => return self.get_reservation_mask(cntlid, sqe.nsid.get()),
+            fid::RESERVATION_MASK => return self.get_reservation_mask(key, sqe.nsid.get()),
             _ => return Err(Status::INVALID_FIELD),
         };
         Ok(Response::value(value).into())
     }
 
-    fn default_feature(&self, cntlid: u16, sqe: &Sqe, feature: u8, now: Instant) -> Outcome {
+    fn default_feature(&self, key: ControllerKey, sqe: &Sqe, feature: u8, now: Instant) -> Outcome {
         let value = match feature {
             fid::TEMPERATURE if !is_under_temperature(sqe.cdw11.get())? => NO_OVER_TEMPERATURE.into(),
             fid::WRITE_CACHE => 1,
@@ -181,50 +182,56 @@ impl ControllerManager {
                 .into());
             }
             fid::HOST_BEHAVIOR => return Ok(Response::data(&[], HOST_BEHAVIOR_BYTES).into()),
-            fid::HOST_ID => return host_id(&self.controller(cntlid).connect_host_id.0, sqe),
+            fid::HOST_ID => return host_id(&self.controller(key).connect_host_id.0, sqe),
             _ => 0,
         };
         Ok(Response::value(value).into())
     }
 
     /// Executes Set Features.
-    pub(super) fn set_features(&mut self, cntlid: u16, sqe: &Sqe, data: &[u8], now: Instant) -> Outcome {
+    pub(super) fn set_features(
+        &mut self,
+        key: ControllerKey,
+        sqe: &Sqe,
+        data: &[u8],
+        now: Instant,
+    ) -> Outcome {
         const SAVE: u32 = 1 << 31;
         let feature = sqe.cdw10.get() as u8;
         let value = sqe.cdw11.get();
-        self.feature_capabilities(cntlid, feature)?;
+        self.feature_capabilities(key, feature)?;
         if sqe.cdw10.get() & SAVE != 0 {
             return Err(Status::FEATURE_NOT_SAVEABLE);
         }
         match feature {
-            fid::QUEUES => return self.set_queues(cntlid, value),
+            fid::QUEUES => return self.set_queues(key, value),
             fid::KEEP_ALIVE => {
-                self.controller_mut(cntlid).keep_alive_ms = round_timeout(value);
-                self.restart_keep_alive(cntlid, now);
+                self.controller_mut(key).keep_alive_ms = round_timeout(value);
+                self.restart_keep_alive(key, now);
             }
-            fid::ASYNC_EVENTS => self.controller_mut(cntlid).events.configure(value)?,
-            fid::TIMESTAMP => self.controller_mut(cntlid).features.timestamp = Clock::set(data, now)?,
-            fid::RESERVATION_MASK => return self.set_reservation_mask(cntlid, sqe),
+            fid::ASYNC_EVENTS => self.controller_mut(key).events.configure(value)?,
+            fid::TIMESTAMP => self.controller_mut(key).features.timestamp = Clock::set(data, now)?,
+            fid::RESERVATION_MASK => return self.set_reservation_mask(key, sqe),
             fid::RESERVATION_PERSISTENCE => {
-                return self.reservation_persistence(cntlid, sqe, Persistence::Set);
+                return self.reservation_persistence(key, sqe, Persistence::Set);
             }
             // The Host Identifier is fixed by Connect.
             fid::HOST_ID => return Err(Status::COMMAND_SEQUENCE_ERROR),
             // The host cannot disable the volatile write cache.
             fid::WRITE_CACHE if value & 1 == 0 => return Err(Status::FEATURE_NOT_CHANGEABLE),
             fid::WRITE_CACHE => {}
-            _ => self.controller_mut(cntlid).features.set(feature, value, data)?,
+            _ => self.controller_mut(key).features.set(feature, value, data)?,
         }
         Ok(Response::DONE.into())
     }
 
-    fn set_queues(&mut self, cntlid: u16, value: u32) -> Outcome {
+    fn set_queues(&mut self, key: ControllerKey, value: u32) -> Outcome {
         let (submission, completion) = (value as u16, (value >> 16) as u16);
         if submission == u16::MAX || completion == u16::MAX {
             return Err(Status::INVALID_FIELD);
         }
         let io_queues_max = self.config.limits.io_queues_max;
-        let controller = self.controller_mut(cntlid);
+        let controller = self.controller_mut(key);
         if !controller.io.is_empty() {
             return Err(Status::COMMAND_SEQUENCE_ERROR);
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ashlar_env::clock::Instant;
 
-use super::controller::Controller;
+use super::controller::{Controller, ControllerKey};
 
 /// Timer granularity in units of 100 ms (KAS): 1 s.
 pub(super) const KAS: u16 = 10;
@@ -39,12 +39,12 @@ struct Timer {
     is_extended: bool,
 }
 
-/// The running timers of all controllers, by CNTLID.
+/// The running timers of all controllers.
 #[derive(Debug, Default)]
 pub(super) struct KeepAliveTimers {
-    timers: BTreeMap<u16, Timer>,
+    timers: BTreeMap<ControllerKey, Timer>,
     /// One entry per timer. A restart that only postpones the deadline leaves it in place.
-    queue: BTreeSet<(Instant, u16)>,
+    queue: BTreeSet<(Instant, ControllerKey)>,
 }
 
 impl KeepAliveTimers {
@@ -58,48 +58,51 @@ impl KeepAliveTimers {
         controller.shared.keep_alive_ms.store(controller.keep_alive_ms, Ordering::Relaxed);
         let timeout = match controller.keep_alive_ms {
             0 if controller.discovery || !controller.shared.is_ready() => IDLE_TIMEOUT,
-            0 => return self.stop(controller.cntlid),
+            0 => return self.stop(controller.key),
             ms => Duration::from_millis(u64::from(ms)),
         };
         let deadline = now.plus(timeout);
-        match self.timers.get_mut(&controller.cntlid) {
+        match self.timers.get_mut(&controller.key) {
             Some(timer) if timer.check_at <= deadline => {
                 (timer.deadline, timer.is_extended) = (deadline, false)
             }
-            _ => self.start(controller.cntlid, deadline, false),
+            _ => self.start(controller.key, deadline, false),
         }
     }
 
-    fn start(&mut self, cntlid: u16, deadline: Instant, is_extended: bool) {
-        self.stop(cntlid);
-        self.timers.insert(cntlid, Timer { deadline, check_at: deadline, is_extended });
-        self.queue.insert((deadline, cntlid));
+    fn start(&mut self, key: ControllerKey, deadline: Instant, is_extended: bool) {
+        self.stop(key);
+        self.timers.insert(key, Timer { deadline, check_at: deadline, is_extended });
+        self.queue.insert((deadline, key));
     }
 
-    pub fn stop(&mut self, cntlid: u16) {
-        if let Some(timer) = self.timers.remove(&cntlid) {
-            self.queue.remove(&(timer.check_at, cntlid));
+    pub fn stop(&mut self, key: ControllerKey) {
+        if let Some(timer) = self.timers.remove(&key) {
+            self.queue.remove(&(timer.check_at, key));
         }
     }
 
-    /// Stops the timers that have expired, and returns their CNTLIDs.
-    pub fn expire(&mut self, controllers: &BTreeMap<u16, Controller>, now: Instant) -> Vec<u16> {
+    /// Stops the timers that have expired, and returns their controllers.
+    pub fn expire(
+        &mut self,
+        controllers: &BTreeMap<ControllerKey, Controller>,
+        now: Instant,
+    ) -> Vec<ControllerKey> {
         let was_paused = now.since(self.next_deadline()) > PAUSE_THRESHOLD;
         let mut expired = Vec::new();
         // The loop terminates: each timer is either queued for the future or stopped.
-        while let Some(&(_, cntlid)) = self.queue.first().filter(|(at, _)| *at <= now) {
-            let (controller, Timer { deadline, is_extended, .. }) =
-                (&controllers[&cntlid], self.timers[&cntlid]);
-            self.stop(cntlid);
+        while let Some(&(_, key)) = self.queue.first().filter(|(at, _)| *at <= now) {
+            let (controller, Timer { deadline, is_extended, .. }) = (&controllers[&key], self.timers[&key]);
+            self.stop(key);
             if deadline > now {
-                self.start(cntlid, deadline, is_extended);
+                self.start(key, deadline, is_extended);
             } else if controller.shared.traffic.swap(false, Ordering::Relaxed) {
                 self.restart(controller, now);
             } else if was_paused && !is_extended {
                 self.restart(controller, now);
-                self.timers.entry(cntlid).and_modify(|timer| timer.is_extended = true);
+                self.timers.entry(key).and_modify(|timer| timer.is_extended = true);
             } else {
-                expired.push(cntlid);
+                expired.push(key);
             }
         }
         expired

@@ -9,7 +9,7 @@ use crate::wire::identify::CSI_NVM;
 use crate::wire::log::{ANA_GROUPS_ONLY, GetLogPage, SmartLog, lid};
 use crate::wire::{Sqe, Status, sqe};
 
-use super::controller::Controller;
+use super::controller::{Controller, ControllerKey};
 use super::events::{ChangedNamespaces, Event};
 use super::features::known_features;
 use super::identify::padded;
@@ -40,9 +40,9 @@ struct Window {
 
 impl ControllerManager {
     /// Executes Get Log Page.
-    pub(super) fn get_log_page(&mut self, cntlid: u16, sqe: &Sqe, now: Instant) -> Outcome {
+    pub(super) fn get_log_page(&mut self, key: ControllerKey, sqe: &Sqe, now: Instant) -> Outcome {
         let command = sqe.as_get_log_page();
-        let controller = self.controller(cntlid);
+        let controller = self.controller(key);
         let pages: &[u8] = if controller.discovery { &PAGES_DISCOVERY } else { &PAGES_IO };
         if !pages.contains(&command.lid) {
             return Err(Status::INVALID_LOG_PAGE);
@@ -52,7 +52,7 @@ impl ControllerManager {
         }
         let window = self.window(controller, sqe, &command, now)?;
         if !command.retain_event {
-            self.clear_on_read(cntlid, &command, window.page_bytes);
+            self.clear_on_read(key, &command, window.page_bytes);
         }
         Ok(Response::data(&window.bytes, command.bytes as u32).into())
     }
@@ -96,7 +96,7 @@ impl ControllerManager {
         command: &GetLogPage,
         now: Instant,
     ) -> Result<Vec<u8>, Status> {
-        let subsystem = self.subsystem_of(controller.cntlid);
+        let subsystem = self.subsystem_of(controller.key);
         Ok(match command.lid {
             lid::SUPPORTED if controller.discovery => supported(&PAGES_DISCOVERY),
             lid::SUPPORTED => supported(&PAGES_IO),
@@ -125,8 +125,8 @@ impl ControllerManager {
     }
 
     /// Handles a read with RAE = 0: clears the event and, for clear-on-read log pages, the entries returned.
-    fn clear_on_read(&mut self, cntlid: u16, command: &GetLogPage, page_bytes: u64) {
-        let controller = self.controller_mut(cntlid);
+    fn clear_on_read(&mut self, key: ControllerKey, command: &GetLogPage, page_bytes: u64) {
+        let controller = self.controller_mut(key);
         let end = command.offset.saturating_add(command.bytes);
         let entire_page = command.offset == 0 && end >= page_bytes;
         controller.events.log_read(command.lid, entire_page);

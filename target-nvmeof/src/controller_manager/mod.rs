@@ -18,6 +18,7 @@
 
 mod ana;
 mod authentication;
+mod cntlids;
 mod command;
 mod config;
 mod confirmation;
@@ -57,10 +58,11 @@ use crate::wire::authentication::AUTHENTICATION_REQUIRED;
 use crate::wire::{Cqe, Status};
 
 use authentication::Authentications;
+use cntlids::Cntlids;
 use config::SubsystemState;
 pub use confirmation::Ticket;
 pub use connect::{Endpoints, parse_nqns};
-use controller::Controller;
+use controller::{Controller, ControllerKey};
 use identify::Identify;
 use keep_alive::KeepAliveTimers;
 
@@ -74,7 +76,7 @@ pub use transfer::{QueueKind, data_transfer};
 pub struct ManagerConfig {
     /// Resource limits.
     pub limits: Limits,
-    /// Lowest CNTLID to assign. The ranges of different cluster nodes do not overlap.
+    /// Lowest CNTLID to assign in each subsystem. The ranges of different cluster nodes do not overlap.
     pub cntlid_min: u16,
     /// Highest CNTLID to assign, at most FFEFh.
     pub cntlid_max: u16,
@@ -204,7 +206,7 @@ pub struct ConnectError {
 /// The controller and queue ID of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Queue {
-    cntlid: u16,
+    key: ControllerKey,
     qid: u16,
 }
 
@@ -215,7 +217,8 @@ pub struct ControllerManager {
     started: Instant,
     targets: Arc<Targets>,
     subsystems: BTreeMap<String, SubsystemState>,
-    controllers: BTreeMap<u16, Controller>,
+    controllers: BTreeMap<ControllerKey, Controller>,
+    cntlids: Cntlids<ControllerKey>,
     queues: BTreeMap<ConnectionId, Queue>,
     authentications: Authentications,
     /// The I/O queues that a reset has closed and that may still have operations in flight, with their admin queues.
@@ -243,6 +246,7 @@ impl ControllerManager {
             targets: Arc::default(),
             subsystems: BTreeMap::new(),
             controllers: BTreeMap::new(),
+            cntlids: Cntlids::default(),
             queues: BTreeMap::new(),
             authentications: Authentications::default(),
             draining: BTreeMap::new(),
@@ -275,9 +279,9 @@ impl ControllerManager {
         self.authentications.remove(connection);
         match self.queues.remove(&connection) {
             None => {}
-            Some(Queue { cntlid, qid: 0 }) => self.terminate_controller(cntlid),
-            Some(Queue { cntlid, qid }) => {
-                self.controller_mut(cntlid).io.remove(&qid);
+            Some(Queue { key, qid: 0 }) => self.terminate_controller(key),
+            Some(Queue { key, qid }) => {
+                self.controller_mut(key).io.remove(&qid);
             }
         }
     }
@@ -295,23 +299,23 @@ impl ControllerManager {
 
     /// Terminates the controllers whose timers have expired.
     pub fn tick(&mut self, now: Instant) {
-        for cntlid in self.timers.expire(&self.controllers, now) {
-            self.terminate_controller(cntlid);
+        for key in self.timers.expire(&self.controllers, now) {
+            self.terminate_controller(key);
         }
     }
 
     /// Terminates the controller of `session`, if it still exists.
     pub fn end_session(&mut self, session: u64) {
-        if let Some(cntlid) = self.cntlid_of(session) {
-            self.terminate_controller(cntlid);
+        if let Some(key) = self.key_of(session) {
+            self.terminate_controller(key);
         }
     }
 
     /// Records a failed I/O command in the error log of the connection's controller.
     pub fn io_error(&mut self, connection: ConnectionId, entry: IoError, _now: Instant) {
         if let Some(queue) = self.queues.get(&connection) {
-            let cntlid = queue.cntlid;
-            self.controller_mut(cntlid).errors.add(&entry);
+            let key = queue.key;
+            self.controller_mut(key).errors.add(&entry);
         }
     }
 
@@ -325,7 +329,7 @@ impl ControllerManager {
         self.identify.set_allocated_blocks(volume, None);
     }
 
-    /// Returns the status of all controllers, ordered by CNTLID.
+    /// Returns the status of all controllers, oldest first.
     #[must_use]
     pub fn report(&self) -> Vec<ControllerReport> {
         self.controllers
@@ -334,22 +338,22 @@ impl ControllerManager {
             .collect()
     }
 
-    fn restart_keep_alive(&mut self, cntlid: u16, now: Instant) {
-        self.timers.restart(&self.controllers[&cntlid], now);
+    fn restart_keep_alive(&mut self, key: ControllerKey, now: Instant) {
+        self.timers.restart(&self.controllers[&key], now);
     }
 
-    fn cntlid_of(&self, session: u64) -> Option<u16> {
-        self.controllers.values().find(|it| it.session == session).map(|it| it.cntlid)
+    fn key_of(&self, session: u64) -> Option<ControllerKey> {
+        self.controllers.values().find(|it| it.session == session).map(|it| it.key)
     }
 
-    fn subsystem_of(&self, cntlid: u16) -> Option<&Subsystem> {
-        self.controller(cntlid).subsystem_in(&self.targets)
+    fn subsystem_of(&self, key: ControllerKey) -> Option<&Subsystem> {
+        self.controller(key).subsystem_in(&self.targets)
     }
 
     /// Returns an active namespace of the controller's subsystem. Fails with Invalid Namespace or Format for
     /// any other NSID, and with Invalid Field in Command on a discovery controller.
-    fn active_namespace(&self, cntlid: u16, nsid: u32) -> Result<&Namespace, Status> {
-        let subsystem = self.subsystem_of(cntlid).ok_or(Status::INVALID_FIELD)?;
+    fn active_namespace(&self, key: ControllerKey, nsid: u32) -> Result<&Namespace, Status> {
+        let subsystem = self.subsystem_of(key).ok_or(Status::INVALID_FIELD)?;
         identify::find(subsystem, nsid)?.ok_or(Status::INVALID_NAMESPACE)
     }
 
@@ -358,19 +362,20 @@ impl ControllerManager {
         self.effects.push_back(Effect::Close { connection });
     }
 
-    fn controller(&self, cntlid: u16) -> &Controller {
-        self.controllers.get(&cntlid).expect("every queue has a controller")
+    fn controller(&self, key: ControllerKey) -> &Controller {
+        self.controllers.get(&key).expect("every queue has a controller")
     }
 
-    fn controller_mut(&mut self, cntlid: u16) -> &mut Controller {
-        self.controllers.get_mut(&cntlid).expect("every queue has a controller")
+    fn controller_mut(&mut self, key: ControllerKey) -> &mut Controller {
+        self.controllers.get_mut(&key).expect("every queue has a controller")
     }
 
     /// Removes the controller and closes all its connections.
-    fn terminate_controller(&mut self, cntlid: u16) {
-        let Some(controller) = self.controllers.remove(&cntlid) else { return };
+    fn terminate_controller(&mut self, key: ControllerKey) {
+        let Some(controller) = self.controllers.remove(&key) else { return };
         controller.shared.terminate();
-        self.timers.stop(cntlid);
+        self.cntlids.remove(&controller.subsystem, controller.cntlid);
+        self.timers.stop(key);
         for &connection in controller.io.values().chain([&controller.admin]) {
             // A connection that has already disconnected is no longer in the map.
             if self.queues.remove(&connection).is_some() {
@@ -384,8 +389,8 @@ impl ControllerManager {
     }
 
     /// Closes the controller's I/O queues without terminating the controller.
-    fn close_io_queues(&mut self, cntlid: u16) {
-        let controller = self.controller_mut(cntlid);
+    fn close_io_queues(&mut self, key: ControllerKey) {
+        let controller = self.controller_mut(key);
         let (admin, io) = (controller.admin, std::mem::take(&mut controller.io));
         for connection in io.into_values() {
             self.queues.remove(&connection);

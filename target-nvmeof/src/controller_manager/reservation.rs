@@ -12,6 +12,7 @@ use crate::limits::ADMIN_QUEUE_ENTRIES_MAX;
 use crate::wire::log::ReservationNotification;
 use crate::wire::{Sqe, Status};
 
+use super::controller::ControllerKey;
 use super::events::Event;
 use super::response::{Outcome, Reply, Response};
 use super::{ConnectionId, ControllerManager, Effect, ana};
@@ -103,57 +104,62 @@ impl ControllerManager {
     /// Notifies the affected hosts of changes to their registrations and reservations.
     pub fn reservation_notices(&mut self, notices: &[Notice], _now: Instant) {
         for notice in notices {
-            let affected: Vec<u16> = (self.controllers.values())
+            let affected: Vec<ControllerKey> = (self.controllers.values())
                 .filter(|controller| !controller.discovery && controller.host == notice.host)
-                .map(|controller| controller.cntlid)
+                .map(|controller| controller.key)
                 .collect();
-            for cntlid in affected {
-                self.notify(cntlid, notice);
+            for key in affected {
+                self.notify(key, notice);
             }
         }
     }
 
-    fn notify(&mut self, cntlid: u16, notice: &Notice) {
+    fn notify(&mut self, key: ControllerKey, notice: &Notice) {
         let Self { targets, controllers, .. } = self;
-        let controller = controllers.get_mut(&cntlid).expect("the controller was just found");
+        let controller = controllers.get_mut(&key).expect("the controller was just found");
         let Some(subsystem) = targets.subsystems.get(&controller.subsystem) else { return };
         for (nsid, namespace) in ana::active_namespaces(subsystem) {
             if namespace.volume.id == notice.volume && controller.notifications.add(nsid, notice.kind) {
                 controller.events.raise(Event::Reservation);
             }
         }
-        self.deliver_events(cntlid);
+        self.deliver_events(key);
     }
 
-    pub(super) fn get_reservation_mask(&self, cntlid: u16, nsid: u32) -> Outcome {
-        self.active_namespace(cntlid, nsid)?;
-        Ok(Response::value(u32::from(self.controller(cntlid).notifications.mask(nsid))).into())
+    pub(super) fn get_reservation_mask(&self, key: ControllerKey, nsid: u32) -> Outcome {
+        self.active_namespace(key, nsid)?;
+        Ok(Response::value(u32::from(self.controller(key).notifications.mask(nsid))).into())
     }
 
-    pub(super) fn set_reservation_mask(&mut self, cntlid: u16, sqe: &Sqe) -> Outcome {
+    pub(super) fn set_reservation_mask(&mut self, key: ControllerKey, sqe: &Sqe) -> Outcome {
         let mask = sqe.cdw11.get() as u8 & MASK_BITS;
         let nsids: Vec<u32> = match sqe.nsid.get() {
             NSID_ALL => {
-                let subsystem = self.subsystem_of(cntlid).ok_or(Status::INVALID_NAMESPACE)?;
+                let subsystem = self.subsystem_of(key).ok_or(Status::INVALID_NAMESPACE)?;
                 ana::active_namespaces(subsystem).map(|(nsid, _)| nsid).collect()
             }
             nsid => {
-                self.active_namespace(cntlid, nsid)?;
+                self.active_namespace(key, nsid)?;
                 vec![nsid]
             }
         };
         for nsid in nsids {
-            self.controller_mut(cntlid).notifications.set_mask(nsid, mask);
+            self.controller_mut(key).notifications.set_mask(nsid, mask);
         }
         Ok(Response::DONE.into())
     }
 
     /// Executes Get or Set Features 83h. The volume stores the value, so the command completes in
     /// [`Self::reserved`].
-    pub(super) fn reservation_persistence(&mut self, cntlid: u16, sqe: &Sqe, what: Persistence) -> Outcome {
-        let volume = self.active_namespace(cntlid, sqe.nsid.get())?.volume.id;
+    pub(super) fn reservation_persistence(
+        &mut self,
+        key: ControllerKey,
+        sqe: &Sqe,
+        what: Persistence,
+    ) -> Outcome {
+        let volume = self.active_namespace(key, sqe.nsid.get())?.volume.id;
         let cid = sqe.cid.get();
-        let controller = self.controller_mut(cntlid);
+        let controller = self.controller_mut(key);
         if controller.pending_reservations.len() >= usize::from(ADMIN_QUEUE_ENTRIES_MAX) {
             return Err(Status::INTERNAL_ERROR);
         }
@@ -179,7 +185,7 @@ impl ControllerManager {
         now: Instant,
     ) {
         let Some(queue) = self.queues.get(&connection).copied() else { return };
-        let Some(what) = self.controller_mut(queue.cntlid).pending_reservations.remove(&cid) else { return };
+        let Some(what) = self.controller_mut(queue.key).pending_reservations.remove(&cid) else { return };
         match outcome {
             Ok(VolumeOutcome::Reservation { report, notices }) => {
                 let persist = report.is_some_and(|report| report.persist);

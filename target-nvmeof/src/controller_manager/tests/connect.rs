@@ -129,6 +129,30 @@ fn controllers_are_bounded() {
 }
 
 #[test]
+fn each_subsystem_has_all_cntlids() {
+    const OTHER: &str = "nqn.2026-01.com.example:other";
+    let mut fixture = Fixture::new();
+    fixture.change(|targets| {
+        drop(targets.subsystems.insert(OTHER.into(), targets.subsystems[SUBSYSTEM].clone()))
+    });
+    fixture.manager.set_cntlids(7..=8);
+    let admins = [SUBSYSTEM, OTHER].map(|subsystem| {
+        let admin = ConnectParams { subsystem: subsystem.into(), ..ConnectParams::admin() };
+        let mut both = [(); 2].map(|()| fixture.enabled(&admin));
+        both.sort_by_key(|(_, granted)| granted.cntlid);
+        let [first, second] = both;
+        assert_eq!((first.1.cntlid, second.1.cntlid), (7, 8));
+        assert_eq!(fixture.connect(&admin).unwrap_err().status, Status::CONNECT_BUSY);
+        first
+    });
+    fixture.disconnect(admins[0].0);
+    assert!(fixture.connect(&ConnectParams::io(7, 1)).is_err());
+    let (_, io) =
+        fixture.connect(&ConnectParams { subsystem: OTHER.into(), ..ConnectParams::io(7, 1) }).unwrap();
+    assert_eq!(io.session, admins[1].1.session);
+}
+
+#[test]
 fn discovery_cannot_take_all_controllers() {
     let mut fixture = Fixture::with(Limits { controllers_max: 100, ..Limits::default() }, targets());
     let discovery_host =

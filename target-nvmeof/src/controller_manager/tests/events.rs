@@ -146,7 +146,7 @@ fn the_changed_namespace_list_overflows() {
             let first = *subsystem.namespaces.keys().last().unwrap() + 1;
             subsystem.namespaces.extend((first..first + more).map(|nsid| (nsid, namespace(nsid, 1))));
         });
-        let data = fixture.manager.controller(0x100).events.changed.page();
+        let data = fixture.manager.controllers.values().next().unwrap().events.changed.page();
         assert_eq!(data.len(), if more == 1024 { 4096 } else { 4 });
     }
     events(&mut fixture);

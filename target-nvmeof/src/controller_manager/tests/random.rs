@@ -195,7 +195,7 @@ impl Model {
     }
 
     fn connect(&mut self, discovery: bool, host: bool, qid: u16, timeout_ms: u32, raw: Option<Vec<u8>>) {
-        let cntlid = self.fixture.manager.controllers.keys().next_back().copied().unwrap_or(1);
+        let cntlid = self.fixture.manager.controllers.values().next_back().map_or(1, |it| it.cntlid);
         let base = if qid == 0 { ConnectParams::admin() } else { ConnectParams::io(cntlid, qid) };
         let subsystem = if discovery { DISCOVERY_NQN } else { SUBSYSTEM };
         let host = if host { HOST } else { OTHER_HOST };

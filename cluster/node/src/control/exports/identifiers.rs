@@ -7,7 +7,7 @@ use ashlar_state::NODES_MAX;
 /// The highest controller id that the specification allows.
 const CNTLID_MAX: u16 = 0xFFEF;
 
-/// Tiers of slots: the number of slots, and the controller ids of each. There are too few ids to give every node
+/// Tiers of slots: the number of slots, and the controller ids that each has in every subsystem. There are too few ids to give every node
 /// of the largest cluster enough, so the first nodes get more.
 const CNTLID_TIERS: [(u16, u16); 3] = [(8, 4096), (32, 512), (NODES_MAX as u16 - 40, 16)];
 
