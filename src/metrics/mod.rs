@@ -12,7 +12,7 @@ use ashlar_api::LoadView;
 use ashlar_control::service::{Live, load_view};
 use ashlar_env::memcpy::{CopyPath, total_copied_bytes};
 use ashlar_node::{Counters, EngineCounters, StorageCounters, TargetCounters, ThrottleTable};
-use ashlar_runtime::ControllerReport;
+use ashlar_runtime::{ControllerReport, ReactorStats};
 use ashlar_state::State;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -41,13 +41,18 @@ struct Sample {
 }
 
 impl NodeMetrics {
-    /// Adds collectors for the node's `counters` to `registry`.
-    pub fn new(mut registry: Registry, counters: Counters) -> Self {
+    /// Adds collectors for the node's `counters`, and for its named `reactors`, to `registry`.
+    pub fn new(
+        mut registry: Registry,
+        counters: Counters,
+        reactors: Vec<(String, Arc<ReactorStats>)>,
+    ) -> Self {
         let sample = Arc::<Mutex<Sample>>::default();
         registry.register_collector(Box::new(Throttles(counters.throttles)));
         registry.register_collector(Box::new(Targets(counters.reactors)));
         registry.register_collector(Box::new(Reactors(counters.storage)));
         registry.register_collector(Box::new(Engine { counters: counters.engine }));
+        registry.register_collector(Box::new(Stalls(reactors)));
         registry.register_collector(Box::new(Controllers));
         registry.register_collector(Box::new(Copies));
         registry.register_collector(Box::new(Volumes(Arc::clone(&sample))));
@@ -295,6 +300,31 @@ impl Collector for Reactors {
     }
 }
 
+/// The long steps of each reactor.
+#[derive(Debug)]
+struct Stalls(Vec<(String, Arc<ReactorStats>)>);
+
+impl Collector for Stalls {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let help = "Steps in which one task has kept a reactor busy for 20 ms of processor time or more";
+        let mut metrics =
+            encoder.encode_descriptor("ashlar_reactor_stalls", help, None, MetricType::Counter)?;
+        for (name, stats) in &self.0 {
+            ConstCounter::new(stats.stalls.get())
+                .encode(metrics.encode_family(&[("reactor", name.as_str())])?)?;
+        }
+        let (help, unit) =
+            ("Processor time of the longest step of a reactor since the start", Some(&Unit::Seconds));
+        let mut metrics =
+            encoder.encode_descriptor("ashlar_reactor_longest_step", help, unit, MetricType::Gauge)?;
+        for (name, stats) in &self.0 {
+            let seconds = stats.step_ns_max.get() as f64 / 1e9;
+            ConstGauge::new(seconds).encode(metrics.encode_family(&[("reactor", name.as_str())])?)?;
+        }
+        Ok(())
+    }
+}
+
 /// The counters of both targets, by reactor.
 #[derive(Debug)]
 struct Targets(Vec<TargetCounters>);
@@ -366,7 +396,7 @@ mod tests {
             engine: Arc::default(),
             throttles: ThrottleTable::default(),
         };
-        let metrics = NodeMetrics::new(Registry::default(), counters);
+        let metrics = NodeMetrics::new(Registry::default(), counters, Vec::new());
         for (live, is_up) in [(Some(Live::default()), 1), (None, 0)] {
             let text = metrics.render(&State::default(), live.as_ref());
             assert!(text.contains(&format!("ashlar_data_path_up {is_up}\n")), "{text}");

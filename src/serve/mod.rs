@@ -122,7 +122,7 @@ fn serve(
     key_reader.configure(&config.security).map_err(|error| failed("start the master key thread", &error))?;
     let setup = ControlSetup { store, config: control_config, startup, metrics: control_metrics };
     let Some(node) = NodeHandle::spawn(&machine, settings, setup, &mut signals)? else { return Ok(()) };
-    let metrics = NodeMetrics::new(registry, node.counters.clone());
+    let metrics = NodeMetrics::new(registry, node.counters.clone(), machine.reactor_stats());
     let backups = ashlar_backup::Service::start(node.control.clone())
         .map_err(|error| failed("start the backup thread", &error))?;
     let keyring = Keyring::new(data, &node.control);

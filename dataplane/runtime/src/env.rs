@@ -63,6 +63,11 @@ impl ReactorEnv {
         &self.inner.reactor.stats
     }
 
+    /// Spawns `task`, whose stalls are reported under `name`.
+    pub(crate) fn spawn_as(&self, name: &'static str, task: std::pin::Pin<Box<dyn Future<Output = ()>>>) {
+        task::spawn_boxed(&self.inner.reactor, name, task);
+    }
+
     pub(crate) fn disks(&self) -> &DiskQueues {
         &self.inner.disks
     }

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 use std::task::Poll;
@@ -250,7 +250,7 @@ impl<M: Send + 'static> ReactorHandle<M> {
 
     /// Returns the reactor's statistics.
     #[must_use]
-    pub fn stats(&self) -> &ReactorStats {
+    pub fn stats(&self) -> &Arc<ReactorStats> {
         &self.stats
     }
 
@@ -265,7 +265,7 @@ impl<M: Send + 'static> ReactorHandle<M> {
     where
         F: Future<Output = ()> + 'static,
     {
-        let job: Job<M> = Box::new(move |env, mesh| env.spawn(boxed(begin(env.clone(), mesh.clone()))));
+        let job: Job<M> = Box::new(move |env, mesh| env.spawn(begin(env.clone(), mesh.clone())));
         self.inbox.push(job)
     }
 
@@ -280,7 +280,8 @@ impl<M: Send + 'static> ReactorHandle<M> {
         let (error_sender, error_receiver) = reply();
         let job: Job<M> = Box::new(move |env, mesh| {
             let (task_env, task_mesh) = (env.clone(), mesh.clone());
-            env.spawn(boxed(reply_with(sender, async move { begin(task_env, task_mesh).await })));
+            let task = reply_with(sender, async move { begin(task_env, task_mesh).await });
+            env.spawn_as(std::any::type_name::<F>(), Box::pin(task));
         });
         match self.inbox.push(job) {
             Ok(()) => receiver,
@@ -290,12 +291,6 @@ impl<M: Send + 'static> ReactorHandle<M> {
             }
         }
     }
-}
-
-/// Erases a task's type. Requests from other threads are rare but have many types, and boxing them saves 10 %
-/// of the code to compile.
-fn boxed(task: impl Future<Output = ()> + 'static) -> Pin<Box<dyn Future<Output = ()>>> {
-    Box::pin(task)
 }
 
 /// Runs `task` and replies with its output, or with an error if it panics.

@@ -39,6 +39,10 @@ pub struct ReactorStats {
     pub parks: Counter,
     /// Loop iterations of the poller.
     pub iterations: Counter,
+    /// Polls of a task that took 20 ms of processor time or more.
+    pub stalls: Counter,
+    /// The processor time of the longest poll of a task, in nanoseconds; 0 if none took more than 1 ms.
+    pub step_ns_max: Counter,
     /// Tasks started.
     pub tasks_spawned: Counter,
     /// Tasks alive.

@@ -37,6 +37,13 @@ pub struct Machine {
 }
 
 impl Machine {
+    /// Returns the counters of each data reactor under its number, and those of the control reactor.
+    pub fn reactor_stats(&self) -> Vec<(String, Arc<ashlar_runtime::ReactorStats>)> {
+        let data = self.data.reactors().iter().map(|it| (it.id().0.to_string(), it));
+        let control = self.control.reactors().iter().map(|it| ("control".to_owned(), it));
+        data.chain(control).map(|(name, reactor)| (name, Arc::clone(reactor.stats()))).collect()
+    }
+
     /// Starts the control reactor, and the data reactors of `config` close to the devices of `state` and
     /// `config`.
     ///

@@ -2,6 +2,7 @@
 
 mod random;
 pub(crate) mod readiness;
+mod stalls;
 pub(crate) mod task;
 pub(crate) mod timers;
 mod yield_queue;

@@ -22,6 +22,7 @@ use glommio::TaskQueueHandle;
 
 use crate::messaging::doorbell::Doorbell;
 use crate::reactor::Reactor;
+use crate::reactor::stalls::StallDetector;
 
 /// A unique thread id; never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -182,6 +183,7 @@ pub(crate) struct Tasks {
     runnable: Rc<Cell<usize>>,
     polls: Cell<u64>,
     cancelled: Cell<bool>,
+    stalls: StallDetector,
 }
 
 impl Tasks {
@@ -223,12 +225,17 @@ impl Tasks {
 
 /// Spawns a task on the current executor, which belongs to `reactor`. It first runs after the spawning task
 /// yields.
-pub(crate) fn spawn(reactor: &Rc<Reactor>, task: impl Future<Output = ()> + 'static) {
+pub(crate) fn spawn<F: Future<Output = ()> + 'static>(reactor: &Rc<Reactor>, task: F) {
     // Without the box, glommio's task machinery would be compiled for each of over 100 types of task.
-    spawn_boxed(reactor, Box::pin(task));
+    spawn_boxed(reactor, std::any::type_name::<F>(), Box::pin(task));
 }
 
-fn spawn_boxed(reactor: &Rc<Reactor>, mut task: Pin<Box<dyn Future<Output = ()>>>) {
+/// Spawns like [`spawn`]. Stalls are reported under `name`.
+pub(crate) fn spawn_boxed(
+    reactor: &Rc<Reactor>,
+    name: &'static str,
+    mut task: Pin<Box<dyn Future<Output = ()>>>,
+) {
     if reactor.tasks.cancelled.get() {
         return;
     }
@@ -242,7 +249,8 @@ fn spawn_boxed(reactor: &Rc<Reactor>, mut task: Pin<Box<dyn Future<Output = ()>>
             if tasks.cancelled.get() {
                 return Poll::Ready(());
             }
-            task.as_mut().poll(&mut Context::from_waker(&waker))
+            let step = || task.as_mut().poll(&mut Context::from_waker(&waker));
+            tasks.stalls.measure(&this.reactor.stats, name, this.reactor.now_ns(), step)
         })
         .await;
     };

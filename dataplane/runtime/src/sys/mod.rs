@@ -26,7 +26,16 @@ pub(crate) fn check(result: libc::c_int) -> io::Result<libc::c_int> {
 /// Returns the monotonic clock in nanoseconds since boot. Unlike `CLOCK_MONOTONIC`, it includes the time for
 /// which the machine was suspended, during which a lease must expire.
 pub(crate) fn monotonic_ns() -> u64 {
-    let time = clock_gettime(ClockId::Boottime);
+    read_ns(ClockId::Boottime)
+}
+
+/// Returns the processor time that this thread has used, in nanoseconds. Makes a system call.
+pub(crate) fn thread_cpu_ns() -> u64 {
+    read_ns(ClockId::ThreadCPUTime)
+}
+
+fn read_ns(clock: ClockId) -> u64 {
+    let time = clock_gettime(clock);
     (time.tv_sec as u64).wrapping_mul(1_000_000_000).wrapping_add(time.tv_nsec as u64)
 }
 

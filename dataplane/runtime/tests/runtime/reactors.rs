@@ -390,3 +390,21 @@ fn the_control_reactor_is_unpinned_has_no_slabs_and_is_woken_by_other_threads() 
     let expected = (Some("control".to_owned()), ashlar_runtime::usable_cores(), None, true);
     assert_eq!(reply.wait_timeout(Duration::from_secs(60)), Some(Ok(expected)));
 }
+
+#[test]
+fn only_processor_time_makes_a_step_a_stall() {
+    let cpu_time =
+        || Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime)).unwrap();
+    let runtime = runtime::<()>(1, Spin::NEVER);
+    let (reactor, time) = (&runtime.reactors()[0], Duration::from_millis(30));
+    let stalls = || reactor.call(|env, _| async move { env.stats().stalls.get() }).wait().unwrap();
+    reactor.call(move |_, _| async move { std::thread::sleep(time) }).wait().unwrap();
+    assert_eq!(stalls(), 0);
+    let spin = reactor.call(move |_, _| async move {
+        let end = cpu_time() + time;
+        while cpu_time() < end {}
+    });
+    spin.wait().unwrap();
+    assert_eq!(stalls(), 1);
+    assert!(reactor.stats().step_ns_max.get() >= time.as_nanos() as u64);
+}
