@@ -121,7 +121,7 @@ impl<P: Platform> Snapshots<P> {
         if self.is_striped(group) {
             return self.restore_striped(group, number).await;
         }
-        self.on_lanes(group, async move |lane| lane.restore(number).await).await
+        self.on_lanes(group, async move |lane| lane.restore(number).await).await.map_err(retry_deletion)
     }
 
     /// Restores a striped group. If that is interrupted, the group is reopened, which completes it.
@@ -185,9 +185,18 @@ async fn lane_space<P: Platform>(
     space.collect()
 }
 
+/// Lets clients retry a restore that a lane has refused. Only the deletion of a later snapshot causes that, and it ends
+/// by itself.
+fn retry_deletion(mut reason: Reason) -> Reason {
+    if reason.kind == ApiErrorKind::InUse {
+        reason.kind = ApiErrorKind::Unavailable;
+    }
+    reason
+}
+
 fn restore_reason(error: RestoreError) -> Reason {
     match error {
-        RestoreError::NotStarted(error) => reason(error),
+        RestoreError::NotStarted(error) => retry_deletion(reason(error)),
         // Whether the restore has begun is unknown, and it may be repeated.
         RestoreError::Incomplete(ref cause) if is_outage(cause) => {
             Reason::new(ApiErrorKind::Unavailable, error.to_string()).hint("see `ashlar status`, then retry")
@@ -206,5 +215,11 @@ mod tests {
         let kind = |cause| restore_reason(RestoreError::Incomplete(cause)).into_error("restore").kind;
         assert_eq!(kind(LaneError::Closed), ApiErrorKind::Unavailable);
         assert_eq!(kind(LaneError::NoSnapshot), ApiErrorKind::Failed);
+    }
+
+    #[test]
+    fn restore_that_meets_the_deletion_of_a_later_snapshot_may_be_retried() {
+        let refused = RestoreError::NotStarted(LaneError::InUse("snapshot 3 is being deleted".into()));
+        assert_eq!(restore_reason(refused).kind, ApiErrorKind::Unavailable);
     }
 }
