@@ -123,9 +123,18 @@ impl OperationKind {
         if let Self::Backup(job) = self { Some(job) } else { None }
     }
 
-    /// Returns true if any node can do the work, so that it outlives the removal of its runner.
+    /// Returns true if another node can continue the work, so that it outlives the removal of its runner.
     pub(crate) fn is_portable(&self) -> bool {
-        matches!(self, Self::OptimizeGroup { .. } | Self::Backup(_) | Self::MirrorTransfer { .. })
+        match self {
+            Self::DrainDevice { .. }
+            | Self::DrainNode { .. }
+            | Self::RebuildReplicas {}
+            | Self::CheckGroups { .. } => false,
+            Self::OptimizeGroup { .. }
+            | Self::FlattenVolume { .. }
+            | Self::Backup(_)
+            | Self::MirrorTransfer { .. } => true,
+        }
     }
 
     /// Returns true for periodic work, whose success would displace other entries of the event log.

@@ -96,6 +96,30 @@ fn recovery_waits_for_all_devices_and_the_newest_copy_wins() {
 }
 
 #[test]
+fn flattening_continues_after_a_reinstallation_and_a_recovery() {
+    let mut state = cluster_with_db();
+    let (id, from, volume) = (VolumeId(id_of("clone")), "db@a/db".parse().unwrap(), volume_name("db/clone"));
+    for action in [
+        Action::CreateSnapshot { snapshot: snapshot_name("db@a"), id: None },
+        Action::CloneVolume(NewClone { id, from, name: volume.clone(), is_base: false }),
+        Action::FlattenVolume { volume },
+    ] {
+        perform(&mut state, N1, action);
+    }
+    let mut recovered = begin(state.clone());
+    step(&mut recovered, NEW[0], RecoveryAction::Resume).unwrap();
+    // The group keeps its owner, because no other node is live.
+    for node in [N2, N3, N1] {
+        state.end_incarnation(node);
+    }
+    join(&mut state, N2, reinstalled(N1, NEW[0])).unwrap();
+    for state in [recovered, state] {
+        assert_eq!(state.flattening_of(id).map(Operation::runner), Some(NEW[0]));
+        assert_eq!(state.check(), Ok(()));
+    }
+}
+
+#[test]
 fn copies_of_other_clusters_and_histories_are_not_adopted() {
     let old = cluster_with_db();
     let mut foreign = State::default();
