@@ -55,6 +55,7 @@ use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::volume::Operation;
 
 pub use finish::Finish;
+pub(crate) use finish::failure;
 pub use nexus::{Nexus, NexusName};
 pub use shared::Shared;
 pub use units::Units;

@@ -346,7 +346,7 @@ impl Session {
             !matches!(state, State::Incoming(_)),
             "a command must not complete while it is receiving Data-Out"
         );
-        self.end(id, completion, now);
+        self.end(id, self.final_completion(id, completion), now);
     }
 
     fn end(&mut self, id: TaskId, completion: Completion, now: Instant) {

@@ -6,13 +6,15 @@
 //! immediately.
 
 use ashlar_env::clock::Instant;
+use ashlar_env::volume::VolumeError;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::reply::Reply;
 use super::tasks::{State, Task};
 use super::{Event, Management, Session, TaskId};
 use crate::limits::TASK_MANAGEMENT_MAX;
-use crate::scsi::{Completion, Data, Status, lun};
+use crate::scsi::sense::{Asc, Failure, Key, Sense};
+use crate::scsi::{Completion, Data, Status, failure, lun};
 use crate::wire::bhs::FINAL;
 use crate::wire::request::{TaskManagement, function};
 use crate::wire::response::{RejectReason, TmfStatus};
@@ -88,12 +90,30 @@ impl Session {
     #[must_use]
     pub fn aborted_completion(&self, id: TaskId) -> Option<Completion> {
         let task = self.tasks.get(id);
-        match (task.aborted, task.cleared) {
+        match (task.aborted, task.cleared && !task.begun) {
             // A placeholder: no response is sent for an aborted task.
             (true, _) => Some(Completion::good(Data::None)),
             (false, true) => Some(ABORTED),
             (false, false) => None,
         }
+    }
+
+    /// Returns the completion to send for task `id`, which has ended with `completion`.
+    ///
+    /// A write across lanes that is aborted halfway has an unknown outcome, as if its path had failed. If another
+    /// session is the cause, the initiator must repeat the write instead of giving up the path. TASK ABORTED is
+    /// reserved for commands that had no effect.
+    pub(super) fn final_completion(&self, id: TaskId, completion: Completion) -> Completion {
+        if !self.tasks.get(id).cleared {
+            return completion;
+        }
+        let is_unknown =
+            |descriptor: &bool| failure(&VolumeError::NotServed).completion(*descriptor) == completion;
+        let cleared = Failure::Check(Sense::new(Key::AbortedCommand, Asc::COMMANDS_CLEARED));
+        [false, true]
+            .into_iter()
+            .find(is_unknown)
+            .map_or(completion, |descriptor| cleared.completion(descriptor))
     }
 
     /// Marks a command as started.
@@ -157,7 +177,7 @@ impl Session {
         tasks.retain(|&id| match &self.tasks.get(id).state {
             State::Executing => {
                 let task = self.tasks.get_mut(id);
-                task.cleared = !task.begun;
+                task.cleared = true;
                 task.begun
             }
             State::Incoming(_) => {

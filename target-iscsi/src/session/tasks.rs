@@ -36,7 +36,7 @@ pub(super) struct Task {
     pub begun: bool,
     /// True if this session aborted the task; no response is sent.
     pub aborted: bool,
-    /// True if another session aborted the task before it started; it completes with TASK ABORTED.
+    /// True if another session aborted the task. Unless it has started, it completes with TASK ABORTED.
     pub cleared: bool,
     /// The arrival number, assigned by [`Tasks::insert`].
     pub number: u64,

@@ -1,6 +1,10 @@
 //! Task management and logout.
 
+use ashlar_env::volume::VolumeError;
+
 use super::*;
+use crate::scsi::failure;
+use crate::scsi::sense::{Asc, Key, Sense};
 use crate::wire::request::function;
 use crate::wire::response::{LogoutResponse, TaskManagementResponse};
 
@@ -140,6 +144,26 @@ fn quiesce_waits_for_started_tasks_and_aborts_the_others() {
     host.session.quiesce(10, |_| true, host.now);
     host.work();
     assert_eq!(host.quiesced, [9, 10]);
+}
+
+#[test]
+fn a_command_that_another_session_interrupts_does_not_fail_the_path() {
+    for (is_quiesced, descriptor) in [(false, false), (true, false), (true, true)] {
+        let mut host = busy_host();
+        if is_quiesced {
+            host.session.quiesce(9, |_| true, host.now);
+            host.work();
+            host.take(opcode::SCSI_RESPONSE);
+        }
+        let unknown = failure(&VolumeError::NotServed).completion(descriptor);
+        host.session.complete(host.running.remove(0), unknown, host.now);
+        host.work();
+        let expected = match is_quiesced {
+            true => Sense::new(Key::AbortedCommand, Asc::COMMANDS_CLEARED),
+            false => Sense::new(Key::NotReady, Asc::PORT_UNAVAILABLE),
+        };
+        assert_eq!(host.take(opcode::SCSI_RESPONSE).data[2..], expected.bytes(descriptor)[..]);
+    }
 }
 
 #[test]

@@ -245,6 +245,8 @@ impl<'a> IscsiInitiator<'a> {
         let error = format!("{what}: {reply:?}");
         match (reply.key(), reply.sense.get(14)) {
             _ if reply.is_path_error() => self.host.check_path_error(error),
+            // Unlike TASK ABORTED, this says that the command may have taken effect.
+            (Some(0xB), Some(0x2F)) => self.env.marks().hit("host: interrupted by another host"),
             (Some(3), _) => _ = self.host.check_media_error(error),
             (Some(5), Some(0x25)) => self.host.check_unknown_volume(error),
             (Some(5), Some(0x21)) => self.host.check_out_of_range(error),
