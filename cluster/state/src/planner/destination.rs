@@ -166,6 +166,9 @@ impl<'a> Pass<'a> {
         if request.part == Part::Shard {
             return group.shard_index(node).is_none();
         }
+        if self.is_held_on(group, node) {
+            return false;
+        }
         let may_merge = !extends && node != from && matches!(cause, MoveCause::Heal | MoveCause::Drain);
         group.replica_index(node).is_none_or(|index| may_merge && Some(index) == group.replica_index(from))
     }

@@ -122,6 +122,7 @@ impl<'a> Pass<'a> {
     fn apply_all_rules(&mut self) {
         self.follow_keys();
         self.heal();
+        self.replace_held();
         self.heal_shards();
         self.swap_back();
         self.hand_over();

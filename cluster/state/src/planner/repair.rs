@@ -50,6 +50,33 @@ impl<'a> Pass<'a> {
         }
     }
 
+    /// Replaces the replicas that take no writes because their node cannot compare them with a cut. The node retains them.
+    pub fn replace_held(&mut self) {
+        let (state, seen, settings) = (self.state, self.seen, self.settings);
+        for (&node, _) in
+            seen.unchecked_ms.iter().filter(|(_, it)| settings.heal && **it >= settings.grace_ms)
+        {
+            if state.nodes().get(&node).is_none_or(|it| it.maintenance_until_ms.is_some()) {
+                continue;
+            }
+            for (name, group) in self.movable_groups(node) {
+                let is_due = group.writable_index(node).is_some() && self.is_held_on(group, node);
+                if is_due && state.divergence(group).is_none() && self.is_idle(name) {
+                    let reason = format!(
+                        "node {} cannot use its replica while a device is missing",
+                        state.node_name(node)
+                    );
+                    self.evacuate(name, self.request(group, node, MoveCause::Heal, FULL_PERCENT), reason);
+                }
+            }
+        }
+    }
+
+    /// Returns true if `node` may not change its chunks of `group`. See [`crate::State::is_held`].
+    pub fn is_held_on(&self, group: &Group, node: NodeId) -> bool {
+        group.lanes().flat_map(|lane| self.state.lanes.cuts_of(lane)).any(|cut| cut.node == node)
+    }
+
     /// Describes why `node` is not working.
     pub fn loss_reason(&self, node: NodeId) -> String {
         match self.state.incarnation_of(node) {
@@ -104,7 +131,10 @@ impl<'a> Pass<'a> {
 
     pub fn can_take_back(&self, request: Request<'_>, node: NodeId) -> bool {
         let view = self.node(node);
-        view.is_eligible && view.free_bytes(HEAL_PERCENT) >= request.bytes && self.is_permitted(request, node)
+        view.is_eligible
+            && view.free_bytes(HEAL_PERCENT) >= request.bytes
+            && !self.is_held_on(request.group, node)
+            && self.is_permitted(request, node)
     }
 
     /// Gives a replica back to a node that was replaced, if it has returned before half of it was rebuilt.

@@ -3,7 +3,7 @@
 //! 1. **Safety.** Nodes and devices are lost, and nodes return late, join, drain and leave, while the tenants
 //!    and the nemesis run.
 //! 2. **Healing.** Without an operator, all groups must return to their replica counts, all obsolete chunks must
-//!    be deleted, and the planner must stop.
+//!    be deleted, and the planner must stop. [`remove_blocking_devices`] is the one exception.
 //! 3. **Audit.** The operator removes the records of lost nodes and devices. The rest is as in the cluster
 //!    scenario.
 //!
@@ -21,12 +21,14 @@ use std::time::Duration;
 
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Failure, Report};
+use ashlar_state::NodeRole;
 use futures_lite::future::{or, zip};
 
 use super::Scenario;
 use super::testbed::{Testbed, simulate};
 use crate::host::Tolerance;
 use crate::nodes::Planted;
+use crate::nodes::disks::DiskAdmin;
 use admin::Admin;
 use filler::Filler;
 use plan::HealingPlan;
@@ -107,7 +109,7 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
         })
         .await;
     scenario.calm_disks();
-    checks::await_quiet(bed).await;
+    or(checks::await_quiet(bed), remove_blocking_devices(bed, &mut scenario.disks)).await;
     checks::await_exact_chunks(bed).await;
     for machine in bed.machines.iter().filter(|machine| !machine.is_member()) {
         bed.in_time("removing a lost node", admin::remove(bed, machine, false)).await;
@@ -118,6 +120,25 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
     checks::await_repair(bed).await;
     scenario.audit().await;
     join_all(filler.iter().map(Filler::verify)).await;
+}
+
+/// Declares the disks of a node lost if one may have the proof of a rollback, and no other node can take the replica.
+/// Only an operator knows that such a disk will not return. Never returns.
+async fn remove_blocking_devices(bed: &Testbed, disks: &mut [DiskAdmin]) {
+    loop {
+        bed.sleep(Duration::from_secs(1)).await;
+        for admin in &mut *disks {
+            let (label, Some(state)) = (admin.machine().plan.label, admin.machine().state()) else {
+                continue;
+            };
+            let peers = bed.with_role(NodeRole::Storage).into_iter().filter(|it| it.plan.label == label);
+            let peers: Vec<_> = peers.filter_map(|it| admin::id_in(&state, &it)).collect();
+            let mut held = state.unchecked_cuts().filter_map(|(lane, _)| state.group_of_lane(lane));
+            if held.any(|(_, group)| peers.iter().all(|node| group.replica_index(*node).is_some())) {
+                admin.replace_lost_devices().await;
+            }
+        }
+    }
 }
 
 /// Records the cause of each change of a group's holders as a mark. Never returns.

@@ -222,6 +222,24 @@ fn healing_waits_for_the_grace_period_unless_no_redundancy_is_left() {
 }
 
 #[test]
+fn a_replica_is_replaced_if_its_node_cannot_check_a_cut() {
+    let (mut world, mut observer) = (World::of(&[100; 4]), Observer::default());
+    world.create(N1, "db", THREE, GIB);
+    let lane = world.group("db").id;
+    let update = LaneUpdate::Cut { epoch: 5, replicas: 0b010, segment: 3, length: 512, sequence: 9 };
+    world.run(Action::UpdateLane { group: lane, lane: 0, update });
+    for (elapsed_ms, nodes) in
+        [(0, [N1, N2, N3]), (GRACE_MS - 1, [N1, N2, N3]), (GRACE_MS, [N1, NodeId(4), N3])]
+    {
+        world.seen.unchecked_ms = observer.observe(&world.state, 7 + elapsed_ms, 0).unchecked_ms;
+        world.settle();
+        assert_eq!(world.group("db").replica_nodes, nodes);
+    }
+    world.state.set_local_node(N2);
+    assert!(world.state.is_held(lane), "the device may return with the proof of a divergence");
+}
+
+#[test]
 fn removed_nodes_are_not_replaced_while_the_remaining_replica_may_be_stale() {
     let mut world = World::of(&[100; 5]);
     world.create(N1, "db", THREE, GIB);
