@@ -49,7 +49,7 @@ pub struct CreateVolumeRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure_domain: Option<String>,
     /// Number of reactors that the volume's group is striped over, 1 to 16; by default that of the existing
-    /// group, otherwise 1. Log-structured volumes only. Fixed when the group is created.
+    /// group, otherwise 1 per 256 GiB. Log-structured volumes only. Fixed when the group is created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lanes: Option<u8>,
     /// The dedup domain of the volume's group, which stores identical blocks once; by default that of the existing

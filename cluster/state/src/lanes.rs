@@ -320,6 +320,19 @@ mod tests {
     }
 
     #[test]
+    fn the_lane_count_follows_from_the_size_that_a_node_could_store() {
+        let lanes = |device_tib: u64, volume_gib: u64| {
+            let device = NewDevice { size_bytes: Some(device_tib << 40), ..new_device("/d") };
+            let volume = NewVolume { size_bytes: Some(volume_gib << 30), ..log_volume("db") };
+            let mut state = State::default();
+            run(&mut state, [Action::AddDevice(device), Action::CreateVolume(volume)]);
+            state.groups()[&name("db")].policy.lanes
+        };
+        assert_eq!([1, 511, 512, 4096, 65_536].map(|gib| lanes(100, gib)), [1, 1, 2, 16, 16]);
+        assert_eq!(lanes(1, 65_536), 4);
+    }
+
+    #[test]
     fn only_lazy_lanes_start_unwritten() {
         let mut state = State::default();
         let new = NewVolume { lazy: true, lanes: Some(2), size_bytes: Some(1 << 30), ..log_volume("new") };

@@ -165,7 +165,7 @@ struct Settings {
     #[arg(long, value_name = "DOMAIN")]
     failure_domain: Option<String>,
     /// Stripe the volume's group over this many reactors, for volumes that need more than one CPU core; by
-    /// default that of the existing group, otherwise 1. Fixed by the group's first volume
+    /// default that of the existing group, otherwise 1 per 256 GiB. Fixed by the group's first volume
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=16))]
     lanes: Option<u8>,
     /// Store blocks only once among all groups of this dedup domain, which is created with its first group; by

@@ -251,6 +251,21 @@ fn preparing_a_clone_does_not_block_other_requests() {
 }
 
 #[test]
+fn a_new_group_of_clones_has_the_lanes_of_its_source() {
+    let (_server, client) = start();
+    for (name, lanes) in [("vm/boot", 3), ("db", 1)] {
+        let mut request = log(name);
+        (request.lanes, request.size_bytes) = (Some(lanes), Some(1 << 30));
+        client.create_volume(&request).unwrap();
+    }
+    for (snapshot, group, lanes) in [("vm@a", "x", 3), ("db@a", "y", 1)] {
+        client.create_snapshot(snapshot).unwrap();
+        client.clone_volume(snapshot, group).unwrap();
+        assert_eq!(client.group(group).unwrap().lanes, lanes);
+    }
+}
+
+#[test]
 fn clones_outlive_their_snapshot() {
     let (server, client) = start();
     for name in ["vm/boot", "vm/data", "db"] {

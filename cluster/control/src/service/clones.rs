@@ -55,6 +55,8 @@ impl ControlHandle {
             size_bytes: Some(base.size_bytes),
             block_size_bytes: Some(base.block_size_bytes),
             compression: new.compression.or(is_new_group.then_some(inherited)),
+            // All volumes of the source are large enough for these.
+            lanes: new.lanes.or(is_new_group.then_some(state.groups()[group].policy.lanes)),
             parent: Some(base.id),
             encrypt: new.encrypt || (is_new_group && state.groups()[group].is_encrypted()),
             ..new

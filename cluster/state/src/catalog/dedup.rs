@@ -127,6 +127,8 @@ impl Catalog {
             min_replicas: Some(model.policy.min_replicas)
                 .filter(|min| *min > 1 || model.policy.replicas != 2),
             failure_domain: Some(model.failure_domain.clone()),
+            // One writer looks up and counts all blocks of the domain.
+            lanes: Some(1),
             dedup: Some(DedupRole::Store(domain.clone())),
             encrypt: model.is_encrypted(),
             ..NewVolume::thin(id, name)

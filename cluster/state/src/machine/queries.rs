@@ -59,6 +59,12 @@ impl State {
         Placer { membership, master_keys, tombstones, intents, devices, catalog, lanes }
     }
 
+    /// Returns the lane count of the group of `new`, which need not exist yet.
+    pub fn lanes_for(&self, new: &NewVolume) -> u8 {
+        let existing = self.groups().get(&new.name.group()).map(|group| group.policy.lanes);
+        existing.or(new.lanes).unwrap_or_else(|| crate::placer::new_group::default_lanes(new, &self.devices))
+    }
+
     /// Returns the event log.
     pub fn event_log(&self) -> &EventLog {
         &self.event_log

@@ -200,7 +200,7 @@ impl State {
             true => {}
             // Only a command that is applied at once gets here. An intent creates the group when it is queued.
             false if new.backing.is_log() => {
-                events.push(self.create_group(new, Plan::on_devices(new, node)?))
+                events.push(self.create_group(new, Plan::on_devices(new, node, &self.devices)?))
             }
             false => {
                 let group = self.catalog.new_group(&self.tombstones, node, new, Policy::default());

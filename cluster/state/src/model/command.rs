@@ -59,8 +59,8 @@ pub struct NewVolume {
     /// [`Placement::spread`](crate::Placement::spread) for a new one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure_domain: Option<FailureDomain>,
-    /// Number of reactors that the group is striped over; by default that of the existing group, otherwise 1.
-    /// Log-structured volumes only.
+    /// Number of reactors that the group is striped over; by default that of the existing group, otherwise it follows
+    /// from the size. Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lanes: Option<u8>,
     /// The part of the group in a dedup domain; by default that of the existing group, otherwise none.

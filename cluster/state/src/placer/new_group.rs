@@ -4,16 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Placer;
 use crate::Backing;
+use crate::devices::Devices;
 use crate::model::security::data_key::KEY_HOLDERS_MIN;
 use crate::model::storage::erasure::requested_replicas;
 use crate::model::storage::group::{avoids_single_copy, check_replica_counts, default_min_replicas};
 use crate::{
-    Action, ApiErrorKind, FailureDomain, Group, HolderRole, NewVolume, NodeId, Placement, Policy, Reason,
-    Tombstone,
+    Action, ApiErrorKind, FailureDomain, Group, HolderRole, LANES_MAX, NewVolume, NodeId, Placement, Policy,
+    Reason, Tombstone,
 };
 
 /// Replica count of a new group that spans nodes, if there are enough failure domains.
 const REPLICAS_DEFAULT: u8 = 3;
+
+/// A new group gets one lane for this many bytes of its first volume.
+const BYTES_PER_LANE: u64 = 256 << 30;
 
 /// The order of the candidates for a new replica: the replicas in the node's domain, whether it is down, whether it is
 /// avoided, its provisioned share, its number of groups, and its id.
@@ -32,10 +36,10 @@ pub(crate) struct Plan {
 
 impl Plan {
     /// Returns the placement of the group of `new` on the devices of `node`. The rules for the volume count these.
-    pub fn on_devices(new: &NewVolume, node: NodeId) -> Result<Self, Reason> {
+    pub fn on_devices(new: &NewVolume, node: NodeId, devices: &Devices) -> Result<Self, Reason> {
         let failure_domain = FailureDomain::Device;
         let replicas = requested_replicas(new.replicas, new.erasure_code, &failure_domain)?.unwrap_or(1);
-        let policy = policy_of(new, &failure_domain, replicas)?;
+        let policy = policy_of(new, &failure_domain, replicas, devices)?;
         Ok(Self {
             failure_domain,
             policy,
@@ -47,7 +51,12 @@ impl Plan {
 }
 
 /// Returns the policy of the group that `new` creates with `replicas` in `domain`.
-fn policy_of(new: &NewVolume, domain: &FailureDomain, replicas: u8) -> Result<Policy, Reason> {
+fn policy_of(
+    new: &NewVolume,
+    domain: &FailureDomain,
+    replicas: u8,
+    devices: &Devices,
+) -> Result<Policy, Reason> {
     let min_replicas = new.min_replicas.unwrap_or(default_min_replicas(domain, replicas));
     check_replica_counts(replicas, min_replicas)?;
     Ok(Policy {
@@ -55,9 +64,17 @@ fn policy_of(new: &NewVolume, domain: &FailureDomain, replicas: u8) -> Result<Po
         replicas,
         min_replicas,
         avoids_single_copy: new.min_replicas.is_none() && avoids_single_copy(domain, replicas),
-        lanes: new.lanes.unwrap_or(1),
+        lanes: new.lanes.unwrap_or_else(|| default_lanes(new, devices)),
         erasure_code: new.erasure_code,
     })
+}
+
+/// Returns the lane count that suits the size of `new`. Each lane takes space of its own, so a thin volume counts only as
+/// far as a node could store it.
+pub(crate) fn default_lanes(new: &NewVolume, devices: &Devices) -> u8 {
+    let capacity_bytes = devices.capacities().values().copied().max().unwrap_or(0);
+    let bytes = capacity_bytes.min(new.size_bytes.unwrap_or(0).into());
+    (bytes / u128::from(BYTES_PER_LANE)).clamp(1, LANES_MAX.into()) as u8
 }
 
 impl Placer<'_> {
@@ -83,7 +100,7 @@ impl Placer<'_> {
         };
         if failure_domain.is_device() {
             let node = owner.map_or_else(|| self.place(new, proposer, placement), Ok)?;
-            return Plan::on_devices(new, node).map(Some);
+            return Plan::on_devices(new, node, self.devices).map(Some);
         }
         let erasure_code = new.erasure_code;
         erasure_code.map_or(Ok(()), |code| self.check_domain_count(code, &failure_domain))?;
@@ -95,7 +112,7 @@ impl Placer<'_> {
                 domains.filter(|domain| seen.insert(*domain)).take(REPLICAS_DEFAULT.into()).count().max(1)
                     as u8
             });
-        let policy @ Policy { min_replicas, .. } = policy_of(new, &failure_domain, replicas)?;
+        let policy @ Policy { min_replicas, .. } = policy_of(new, &failure_domain, replicas, self.devices)?;
 
         let is_up = |node: NodeId| {
             self.membership.incarnation_of(node).is_some()

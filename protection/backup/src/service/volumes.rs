@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use ashlar_api::ExtentView;
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{
-    Action, ApiErrorKind, Group, GroupId, Name, NewVolume, Reason, Snapshot, SnapshotName, State, VolumeId,
-    VolumeName,
+    Action, ApiErrorKind, Group, GroupId, Name, NewVolume, Reason, STRIPED_BYTES_MIN, Snapshot, SnapshotName,
+    State, VolumeId, VolumeName,
 };
 use futures_util::future::LocalBoxFuture;
 use uuid::Uuid;
@@ -195,6 +195,8 @@ impl Sink for ImportSink<'_> {
                              configure one, or restore with --no-encrypt";
                 return Err(Error::Refused(ApiErrorKind::Conflict, cause.into()));
             }
+            // The lane count follows from the first volume, and every volume needs a stripe in each lane.
+            let may_stripe = manifest.volumes.iter().all(|it| it.size_bytes >= STRIPED_BYTES_MIN);
             for volume in &manifest.volumes {
                 let (state, name) = (self.control.state(), moved(&volume.name, self.group)?);
                 if state.volume(&name).is_none() {
@@ -204,6 +206,7 @@ impl Sink for ImportSink<'_> {
                         block_size_bytes: Some(volume.block_size_bytes),
                         compression: is_first.then_some(manifest.compression),
                         replicas: self.replicas.filter(|_| is_first),
+                        lanes: (is_first && !may_stripe).then_some(1),
                         encrypt,
                         ..NewVolume::thin(VolumeId(Uuid::new_v4()), name.clone())
                     };

@@ -68,7 +68,7 @@ fn lanes_added(state: &State, new: &NewVolume) -> Option<usize> {
     if !new.backing.is_log() || state.volumes_of(&name).any(|volume| volume.backing.is_log()) {
         return None;
     }
-    Some(state.groups().get(&name).map(|group| group.policy.lanes).or(new.lanes).unwrap_or(1).into())
+    Some(state.lanes_for(new).into())
 }
 
 #[cfg(test)]
@@ -88,12 +88,12 @@ mod tests {
             ("a/1", "log", Some(16), Some(16)),
             ("a/2", "log", None, None),
             ("b/1", "null", None, None),
-            ("d", "log", None, Some(17)),
-            ("c", "log", Some(3), Some(20)),
+            ("d", "log", None, Some(20)),
+            ("c", "log", Some(3), Some(23)),
         ];
         for (id, (name, backing, lanes, total)) in (1..).zip(volumes) {
             let new = json!({
-                "id": Uuid::from_u128(id), "name": name, "backing": { "type": backing }, "size_bytes": 1 << 30,
+                "id": Uuid::from_u128(id), "name": name, "backing": { "type": backing }, "size_bytes": 1_u64 << 40,
                 "read_only": false, "lanes": lanes,
             });
             let new: NewVolume = from_value(new).unwrap();

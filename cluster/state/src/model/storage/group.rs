@@ -116,6 +116,9 @@ pub const REPLICAS_MAX: u8 = 4;
 /// Maximum number of lanes in a group.
 pub const LANES_MAX: u8 = PARTS_MAX as u8;
 
+/// The size in bytes from which a volume fits into a group with any number of lanes.
+pub const STRIPED_BYTES_MIN: u64 = STRIPE_BYTES * LANES_MAX as u64;
+
 /// The epoch of a new group.
 pub(crate) const FIRST_EPOCH: u64 = 1;
 
