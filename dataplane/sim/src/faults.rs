@@ -70,6 +70,8 @@ pub struct NetFaults {
 pub struct DiskFaults {
     /// Mean latency of an operation.
     pub latency_mean: Duration,
+    /// The bytes per second that reads and writes transfer, one after another; 0 is unlimited.
+    pub bytes_per_second: u64,
     /// Rate of slow operations, which take up to `slow_max`.
     pub slow: Rate,
     /// Maximum latency of a slow operation.
@@ -142,6 +144,7 @@ impl Profile {
             },
             disk: DiskFaults {
                 latency_mean: Duration::from_micros(80),
+                bytes_per_second: 0,
                 slow: Rate::NEVER,
                 slow_max: Duration::from_millis(500),
                 latent_read_error: Rate::NEVER,

@@ -123,6 +123,18 @@ impl SimDisk {
         Timing { operation: media.next_operation_id(), effect_ns, rest_ns: total - effect_ns }
     }
 
+    /// Returns the timing of an operation that transfers `bytes` once the earlier transfers have ended.
+    fn transfer_timing(&self, bytes: u64) -> Timing {
+        let mut timing = self.timing();
+        if let Some(transfer_ns) = (bytes * 1_000_000_000).checked_div(self.faults().bytes_per_second) {
+            let (now, mut disks) = (self.world().now.get(), self.world().disks.borrow_mut());
+            let media = disks.media(self.id);
+            media.busy_until = media.busy_until.max(now) + transfer_ns;
+            timing.effect_ns += media.busy_until - now;
+        }
+        timing
+    }
+
     fn log(&self, kind: Kind, operation: u64, what: u64) {
         self.world().log(kind, u64::from(self.id.0), operation, what);
     }
@@ -190,7 +202,7 @@ impl SimDisk {
     fn change(&self, change: Change) -> Operation<()> {
         let world = Rc::clone(self.world());
         let faults = self.faults();
-        let timing = self.timing();
+        let timing = self.transfer_timing(change.contents.iter().flatten().map(|it| it.len() as u64).sum());
         let operation = timing.operation;
         let (first, count) = (change.first, change.contents.len() as u64);
         let planted = world.planted;
@@ -322,7 +334,7 @@ impl Disk for SimDisk {
         if let Err(error) = fits {
             return self.fail(error);
         }
-        let timing = self.timing();
+        let timing = self.transfer_timing(len);
         self.log(Kind::DiskIssue, timing.operation, start);
         let faults = self.faults();
         let read = move |disk: &Self| {

@@ -57,6 +57,8 @@ pub(crate) struct Media {
     pub epoch: u32,
     /// Incremented by every hot removal, which fails all operations of earlier handles.
     pub removals: u32,
+    /// The time in nanoseconds at which the transfers so far end, if the bandwidth is limited.
+    pub busy_until: u64,
     durable: BTreeMap<u64, Rc<[u8]>>,
     pending: BTreeMap<u64, Vec<Version>>,
     overlay: BTreeMap<u64, Overlay>,
@@ -93,6 +95,7 @@ impl Media {
             faults: None,
             epoch: 0,
             removals: 0,
+            busy_until: 0,
             durable: BTreeMap::new(),
             pending: BTreeMap::new(),
             overlay: BTreeMap::new(),

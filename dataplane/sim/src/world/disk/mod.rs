@@ -14,6 +14,8 @@
 //! **Hot removal** is a power failure of the disk alone. All operations of the handles that were open,
 //! including those in flight, fail with `DiskError::Gone`.
 //!
+//! **Bandwidth** is unlimited by default. With a limit, reads and writes first wait for each other's transfers.
+//!
 //! **A hang** delays the effect of all operations until it ends, or until the disk is removed.
 //!
 //! **Dropped futures.** The operation owns the buffer and continues without its future, as in the kernel.
