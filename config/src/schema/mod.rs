@@ -147,19 +147,22 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// The size of `buffers = "auto"` on a machine with enough memory.
-    pub const AUTO_BUFFERS_MAX: Bytes = Bytes::from_mib(512);
-    /// The size of `map_cache = "auto"` on a machine with enough memory.
-    pub const AUTO_MAP_CACHE_MAX: Bytes = Bytes::from_mib(256);
+    /// With less than this, `buffers = "auto"` counts as reduced.
+    pub const AUTO_BUFFERS: Bytes = Bytes::from_mib(512);
+    /// With less than this, `map_cache = "auto"` counts as reduced.
+    pub const AUTO_MAP_CACHE: Bytes = Bytes::from_mib(256);
 }
 
 /// `[scrub]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Scrub {
-    /// `rate`: maximum bytes read per second, over all devices. 0 disables scrubbing.
+    /// `rate`: bytes read per second, over all devices, unless `period` needs more. 0 disables scrubbing.
     #[serde(deserialize_with = "value::rate")]
     pub rate: Bytes,
+    /// `period`: the time in which all data of the node's groups is to be verified.
+    #[serde(deserialize_with = "value::seconds::<_, 1, YEAR_SECONDS>")]
+    pub period: Duration,
 }
 
 /// `[space]`
@@ -351,7 +354,7 @@ impl Default for Repair {
         Self {
             automatic: true,
             grace: Duration::from_secs(600),
-            bandwidth: Some(Bytes::from_mib(256)),
+            bandwidth: None,
             device_timeout: Duration::from_secs(10),
         }
     }
@@ -503,7 +506,7 @@ impl Default for Reactors {
 
 impl Default for Scrub {
     fn default() -> Self {
-        Self { rate: Bytes::from_mib(16) }
+        Self { rate: Bytes::from_mib(16), period: Duration::from_secs(2 * WEEK_SECONDS) }
     }
 }
 
@@ -528,9 +531,9 @@ impl Default for Nvmeof {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            max_connections: 8192,
-            max_connections_per_host: 1024,
-            max_controllers: 4096,
+            max_connections: 32768,
+            max_connections_per_host: 2048,
+            max_controllers: 8192,
             max_handshakes_per_address: 64,
             handshake_timeout: Duration::from_secs(10),
             io_queues: 64,
@@ -550,8 +553,8 @@ impl Default for IscsiLimits {
     fn default() -> Self {
         Self {
             max_connections: 8192,
-            max_sessions: 4096,
-            max_sessions_per_host: 256,
+            max_sessions: 8192,
+            max_sessions_per_host: 512,
             max_logins_per_address: 64,
             login_timeout: Duration::from_secs(15),
             queue_depth: 128,

@@ -26,6 +26,10 @@ const CONTROL_REACTORS: u64 = 1;
 const PROCESS_BYTES: u64 = 24 * MIB;
 /// A reactor's rings, links and small heap pools.
 const REACTOR_BYTES: u64 = 4 * MIB;
+/// The host I/O buffers that a reactor gets on a machine with many cores and enough memory.
+const REACTOR_BUFFER_BYTES: u64 = 64 * MIB;
+/// The tables of chunks and segments and the inner map nodes take 1 byte for this many bytes of a full device.
+const DEVICE_BYTES_PER_TABLE_BYTE: u64 = (1 << 40) / (128 * MIB);
 /// Stacks, which count against an address space limit although they are barely touched.
 const STACK_BYTES: u64 = 2 * MIB;
 /// A connection's staging buffer and command table.
@@ -80,6 +84,8 @@ pub struct Budget {
     pub buffer_bytes: u64,
     /// Size of the cache of map leaves, in bytes.
     pub map_cache_bytes: u64,
+    /// The peak use with full devices, in bytes. Connections, dedup indexes and memory volumes come on top.
+    pub planned_bytes: u64,
     /// Memory for the index of one dedup domain.
     dedup_index_bytes: u64,
     /// Fixed size of each socket buffer in bytes; `None` leaves it to the kernel.
@@ -140,17 +146,26 @@ struct MemoryPlan {
     reactors: u64,
     buffer_bytes: u64,
     map_cache_bytes: u64,
+    table_bytes: u64,
     connection_bytes: u64,
 }
 
 impl MemoryPlan {
     /// Returns the largest plan that fits, or else the smallest one, which [`Self::fits`] rejects.
-    fn choose(config: &Config, resources: &Resources, reactors: u64, connection_bytes: u64) -> Self {
+    fn choose(
+        config: &Config,
+        resources: &Resources,
+        reactors: u64,
+        connection_bytes: u64,
+        table_bytes: u64,
+    ) -> Self {
         let limit = MemoryLimit::of(resources, reactors);
         let buffers_min = config.nvmeof.limits.buffers_min().get();
         let whole_mib = |bytes: u64| bytes / MIB * MIB;
-        let mut buffers = (limit.bytes / 8).max(limit.hugepage_bytes / 2).min(Memory::AUTO_BUFFERS_MAX.get());
-        let mut map_cache = (limit.bytes / 16).min(Memory::AUTO_MAP_CACHE_MAX.get());
+        let buffers_wanted = Memory::AUTO_BUFFERS.get().max(reactors * REACTOR_BUFFER_BYTES);
+        let mut buffers = (limit.bytes / 8).max(limit.hugepage_bytes / 2).min(buffers_wanted);
+        let mut map_cache =
+            if limit.bytes == u64::MAX { Memory::AUTO_MAP_CACHE.get() } else { limit.bytes / 16 };
         loop {
             let Memory { buffers: set_buffers, map_cache: set_map_cache, .. } = config.memory;
             let plan = Self {
@@ -159,10 +174,13 @@ impl MemoryPlan {
                 buffer_bytes: set_buffers.map_or(whole_mib(buffers).max(buffers_min), Bytes::get),
                 map_cache_bytes: set_map_cache
                     .map_or(whole_mib(map_cache).max(MAP_CACHE_BYTES_MIN), Bytes::get),
+                table_bytes: 0,
                 connection_bytes,
             };
-            if plan.fits() || buffers == 0 {
-                return plan;
+            // The devices may be sparse or nearly empty, so their tables never keep the node from starting.
+            let spare = limit.usable_bytes().saturating_sub(plan.needed_bytes());
+            if (plan.fits() && spare >= table_bytes.min(limit.bytes / 2)) || buffers == 0 {
+                return Self { table_bytes: table_bytes.min(spare), ..plan };
             }
             (buffers, map_cache) = (buffers / 2, map_cache / 2);
         }
@@ -186,6 +204,7 @@ impl MemoryPlan {
             + (self.reactors + CONTROL_REACTORS) * REACTOR_BYTES
             + self.slab_bytes()
             + self.map_bytes()
+            + self.table_bytes
     }
 
     fn needed_bytes(&self) -> u64 {
@@ -274,11 +293,18 @@ impl FilePlan {
 }
 
 impl Budget {
-    /// Sizes a node with `config`, which selects `cores` cores, and with `disks` known devices and images.
+    /// Sizes a node with `config`, which selects `cores` cores, and with `disks` known devices and images. The devices
+    /// have `device_bytes` in all.
     ///
     /// # Errors
     /// The limit that is too low, with the figures and the settings to change.
-    pub fn fit(config: &Config, resources: &Resources, cores: usize, disks: usize) -> Result<Self, Reason> {
+    pub fn fit(
+        config: &Config,
+        resources: &Resources,
+        cores: usize,
+        disks: usize,
+        device_bytes: u64,
+    ) -> Result<Self, Reason> {
         let (cores, disks) = (cores as u64, disks as u64);
         let mut reduced = Vec::new();
         let is_automatic = config.reactors.cores == Cores::All;
@@ -296,7 +322,8 @@ impl Budget {
             }
         }
         check_reactors(config, resources, reactors, &mut reduced)?;
-        let memory = MemoryPlan::choose(config, resources, reactors, connection_bytes);
+        let table_bytes = device_bytes / DEVICE_BYTES_PER_TABLE_BYTE;
+        let memory = MemoryPlan::choose(config, resources, reactors, connection_bytes, table_bytes);
         if !memory.fits() {
             return Err(memory.error(config));
         }
@@ -305,9 +332,14 @@ impl Budget {
             return Err(files.error());
         }
         let limit = memory.limit;
+        if memory.table_bytes < table_bytes {
+            let (usable, all) = (size(memory.table_bytes * DEVICE_BYTES_PER_TABLE_BYTE), size(device_bytes));
+            reduced
+                .push(format!("memory suffices for the metadata of {usable} of the devices' {all}: {limit}"));
+        }
         let sizes = [
-            ("memory.buffers", config.memory.buffers, memory.buffer_bytes, Memory::AUTO_BUFFERS_MAX),
-            ("memory.map_cache", config.memory.map_cache, memory.map_cache_bytes, Memory::AUTO_MAP_CACHE_MAX),
+            ("memory.buffers", config.memory.buffers, memory.buffer_bytes, Memory::AUTO_BUFFERS),
+            ("memory.map_cache", config.memory.map_cache, memory.map_cache_bytes, Memory::AUTO_MAP_CACHE),
         ];
         for (key, _, bytes, most) in
             sizes.iter().filter(|(_, set, bytes, most)| set.is_none() && *bytes < most.get())
@@ -331,12 +363,16 @@ impl Budget {
         }
         let first_bursts = memory.buffer_bytes / reactors / BUFFER_BYTES_PER_FIRST_BURST;
         targets.iscsi.first_bursts_max = first_bursts.max(FIRST_BURSTS_MIN) as usize;
+        // A node may serve many domains, so beyond a small size their indexes grow slowly.
+        let dedup_index_bytes =
+            (memory.map_cache_bytes.min(Memory::AUTO_MAP_CACHE.get()) / 4).max(memory.map_cache_bytes / 32);
         let workers = |threads: u64| (threads - PROCESS_THREADS) / reactors - REACTOR_THREADS;
         Ok(Self {
             reactors: reactors as usize,
             buffer_bytes: memory.buffer_bytes,
             map_cache_bytes: memory.map_cache_bytes,
-            dedup_index_bytes: config.memory.dedup_index.map_or(memory.map_cache_bytes / 4, Bytes::get),
+            planned_bytes: memory.fixed_bytes(),
+            dedup_index_bytes: config.memory.dedup_index.map_or(dedup_index_bytes, Bytes::get),
             socket_buffer_bytes,
             ring_workers_max: resources.threads.and_then(|threads| workers(threads).try_into().ok()),
             api_connections: files.api_connections as usize,

@@ -16,7 +16,7 @@ fn files(limit: u64) -> Resources {
 
 fn fit(config: &str, resources: &Resources, cores: usize) -> Result<Budget, String> {
     let config = Config::parse("test.toml", config).unwrap();
-    Budget::fit(&config, resources, cores, 1).map_err(|reason| {
+    Budget::fit(&config, resources, cores, 1, 0).map_err(|reason| {
         let error = reason.into_error("start");
         format!("{}; {}", error.cause, error.hint)
     })
@@ -33,18 +33,42 @@ fn assert_says(text: &str, parts: &[&str]) {
 
 #[test]
 fn a_large_or_unknown_machine_runs_the_defaults() {
-    for resources in [server(), Resources::default()] {
+    for (resources, map_cache_bytes) in [(server(), 4 * GIB), (Resources::default(), 256 * MIB)] {
         let budget = fit("", &resources, 64).unwrap();
         assert_eq!(budget.reduced, [""; 0]);
         assert_eq!(
             (budget.reactors, budget.buffer_bytes, budget.map_cache_bytes),
-            (64, 512 * MIB, 256 * MIB)
+            (64, 4 * GIB, map_cache_bytes)
         );
-        assert_eq!((connections(&budget), budget.api_connections), ((8192, 8192), api::CONNECTIONS_MAX));
+        assert_eq!((connections(&budget), budget.api_connections), ((32768, 8192), api::CONNECTIONS_MAX));
         assert_eq!(budget.socket_buffer_bytes, None);
         assert!(budget.targets.iscsi.unsolicited_data);
         assert_eq!(budget.lane_config().scratch_bytes, LaneConfig::default().scratch_bytes);
     }
+}
+
+/// Each volume has 3 gateways, so all may use the same one. The drivers open 5 connections per controller.
+#[test]
+fn a_server_admits_5000_attached_volumes() {
+    let TargetLimits { nvmeof, iscsi } = fit("", &server(), 32).unwrap().targets;
+    assert!(
+        nvmeof.connections_max >= 5 * 5000 && nvmeof.controllers_max >= 5000 && iscsi.sessions_max >= 5000
+    );
+    assert!(nvmeof.connections_per_host_max >= 5 * 250 && iscsi.sessions_per_initiator_max >= 250);
+}
+
+#[test]
+fn the_metadata_of_the_devices_is_counted() {
+    let fit = |memory_gib, device_tib: u64| {
+        Budget::fit(&Config::default(), &cgroup(memory_gib * GIB), 32, 12, device_tib << 40).unwrap()
+    };
+    let (empty, full) = (fit(64, 0), fit(64, 164));
+    assert_eq!(full.planned_bytes - empty.planned_bytes, 164 * 128 * MIB);
+    assert_eq!(empty.memory_volume_bytes - full.memory_volume_bytes, 164 * 128 * MIB);
+    assert_eq!(full.reduced, [""; 0]);
+    let small = fit(8, 164);
+    assert_says(&small.reduced[0], &["metadata of", "devices' 164 TiB", "limit is 8 GiB"]);
+    assert!(small.planned_bytes <= 7 * GIB);
 }
 
 #[test]
@@ -130,13 +154,13 @@ fn connections_get_the_descriptors_that_are_left() {
     assert!(nvme > 2500 && iscsi > 800, "{budget:?}");
     assert_says(
         &budget.reduced[0],
-        &["nvmeof.limits.max_connections", "instead of 8192", "open files is 4096"],
+        &["nvmeof.limits.max_connections", "instead of 32768", "open files is 4096"],
     );
     assert!(connections(&fit("iscsi.listen = []", &files(4096), 2).unwrap()).0 > nvme + iscsi);
     let few = "[nvmeof.limits]\nmax_connections = 100\nmax_connections_per_host = 100";
     assert_eq!(connections(&fit(few, &files(4096), 2).unwrap()), (100, nvme + iscsi - 100));
 
-    let many_images = Budget::fit(&Config::default(), &files(4096), 2, 1000).unwrap();
+    let many_images = Budget::fit(&Config::default(), &files(4096), 2, 1000, 0).unwrap();
     assert!(connections(&many_images).0 < 1200);
     assert!(many_images.check_disk(1000).is_ok() && budget.check_disk(1000).is_err());
 }
@@ -147,7 +171,7 @@ fn a_node_starts_with_all_the_disks_that_it_accepted() {
         let resources = Resources { open_files: Some(limit), ..server() };
         let mut disks = 0;
         for _restart in 0..100 {
-            disks = Budget::fit(&Config::default(), &resources, 1, disks).unwrap().disks_max as usize;
+            disks = Budget::fit(&Config::default(), &resources, 1, disks, 0).unwrap().disks_max as usize;
         }
     }
 }

@@ -57,7 +57,16 @@ impl Machine {
         let topology = Topology::read(recorded.map(|device| Path::new(&device.path)).chain(configured()));
         let mut cores = placement::place(&config.reactors, &usable, &topology).map_err(failed)?;
         let new_disks = configured().filter(|path| state.device_at(&path.to_string_lossy()).is_none());
-        let budget = Budget::fit(config, resources, cores.len(), state.disks().count() + new_disks.count())?;
+        let open = state.local_devices().filter(|device| device.is_open());
+        let device_bytes = open.fold(0, |sum, device| device.size_bytes.saturating_add(sum));
+        let budget = Budget::fit(
+            config,
+            resources,
+            cores.len(),
+            state.disks().count() + new_disks.count(),
+            device_bytes,
+        )?;
+        tracing::info!(planned_mib = budget.planned_bytes >> 20, "sized the buffers and caches");
         if budget.reactors < cores.len() {
             let fewer = Reactors { cores: Cores::Count(budget.reactors as u32), ..config.reactors.clone() };
             cores = placement::place(&fewer, &usable, &topology).map_err(failed)?;
