@@ -177,7 +177,7 @@ pub(crate) fn scrub(scrub: ScrubView) -> String {
     }
     parts.push(match scrub.last_pass_age_ms {
         Some(ended) => format!("last pass ended {} ago", age(ended)),
-        None => "no pass completed since startup".to_owned(),
+        None => "no pass completed yet".to_owned(),
     });
     parts.push(match scrub.corruptions {
         0 => "no corruption".to_owned(),
@@ -256,7 +256,7 @@ mod tests {
             ScrubView { running: true, done_bytes: 1 << 30, total_bytes: 3 << 30, corruptions: 2, ..idle };
         assert_eq!(scrub(running), "33 % of 3 GiB verified, last pass ended 2 h ago, 2 corruptions");
         let first = ScrubView { running: true, ..ScrubView::default() };
-        assert_eq!(scrub(first), "0 % of 0 B verified, no pass completed since startup, no corruption");
+        assert_eq!(scrub(first), "0 % of 0 B verified, no pass completed yet, no corruption");
     }
 
     #[test]

@@ -94,7 +94,7 @@ impl Engine {
         let help = "Total bytes that the running scrub passes will verify";
         gauge("ashlar_scrub_size", help, Some(&Unit::Bytes), scrub.map(|scrub| scrub.total_bytes))?;
         let age_ms = scrub.and_then(|scrub| scrub.last_pass_age_ms);
-        let help = "Time since the last scrub pass ended; absent if none has ended since startup";
+        let help = "Time since the last scrub pass ended; absent if none has ended yet";
         gauge("ashlar_scrub_last_pass_age", help, Some(&Unit::Seconds), age_ms.map(|age_ms| age_ms / 1000))
     }
 }

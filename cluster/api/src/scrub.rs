@@ -13,7 +13,7 @@ pub struct ScrubView {
     pub done_bytes: u64,
     /// Total bytes of the current pass; 0 if no pass is running.
     pub total_bytes: u64,
-    /// Milliseconds since the last pass ended; null if none has ended since node startup.
+    /// Milliseconds since the last pass ended; null if none has ended yet.
     pub last_pass_age_ms: Option<u64>,
     /// Number of known corruptions that the current or previous pass found and that still exist.
     pub corruptions: u64,

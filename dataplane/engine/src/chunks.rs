@@ -5,12 +5,15 @@
 //! continues. `docs/design/replication.md` lists what a store on another node must guarantee.
 
 use std::future::{Future, pending, ready};
+use std::hash::{Hash, Hasher};
 
 use ashlar_env::BufPool;
 use ashlar_env::buf::{Buf, BufMut, PoolPlan};
 use ashlar_env::disk::DiskError;
+use rustc_hash::FxHasher;
 
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId};
+use crate::slices::walk;
 
 /// An error from a chunk store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -356,6 +359,26 @@ pub trait Chunks: Clone + 'static {
     /// Returns the chunks of lane `key`, or of all lanes, ordered by ID.
     fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat>;
 
+    /// Returns `count` chunks of `lane` that follow `after`, ordered by ID, or fewer at the end. A store that can be
+    /// large must implement this.
+    fn list_after(&self, lane: LaneId, after: Option<ChunkId>, count: usize) -> Vec<ChunkStat> {
+        let all = self.list(Some(lane.key)).into_iter();
+        all.filter(|stat| stat.id.lane == lane && Some(stat.id) > after).take(count).collect()
+    }
+
+    /// Returns the number of chunks of `lane`, which may include those that are being created or deleted. A store that
+    /// can be large must implement this.
+    fn chunk_count(&self, lane: LaneId) -> usize {
+        self.list_after(lane, None, usize::MAX).len()
+    }
+
+    /// Returns a number that changes whenever chunks of lane `key` may have failed, left or returned without a
+    /// request of its owner.
+    fn revision(&self, key: LaneKey) -> u64 {
+        let _ = key;
+        self.info().failed.into()
+    }
+
     /// Deletes a chunk. Completes when the deletion is durable; only then can its slot be reused.
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static;
 
@@ -405,6 +428,24 @@ pub trait Chunks: Clone + 'static {
 /// Returns the error for a store that has timed out.
 pub(crate) fn timeout_error() -> StoreError {
     StoreError::Disk(DiskError::Medium("the device timed out".into()))
+}
+
+/// Returns the chunks of `lane` in `store` that satisfy `condition`. Visits them in slices of `slice_items`.
+pub(crate) async fn select_chunks(
+    store: &impl Chunks,
+    lane: LaneId,
+    slice_items: usize,
+    mut condition: impl FnMut(&ChunkStat) -> bool,
+) -> Vec<ChunkStat> {
+    let following = |last: Option<&ChunkStat>, count| store.list_after(lane, last.map(|it| it.id), count);
+    walk(slice_items, following, |stat| condition(stat).then_some(*stat)).await
+}
+
+/// Combines `values` into one [revision](Chunks::revision).
+pub(crate) fn revision_of<T: Hash>(values: impl IntoIterator<Item = T>) -> u64 {
+    let mut hasher = FxHasher::default();
+    values.into_iter().for_each(|value| (true, value).hash(&mut hasher));
+    hasher.finish()
 }
 /// Allocates a read buffer outside the shared pools, whose buffers may all be held by tasks waiting for a
 /// device.

@@ -35,6 +35,7 @@ pub mod remote;
 mod rw_lock;
 mod salvage;
 pub mod segment;
+mod slices;
 pub mod span;
 pub mod store;
 pub mod stripe;

@@ -19,6 +19,7 @@ use ashlar_env::Clock;
 use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
+use crate::chunks::revision_of;
 use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Inventory, Reservation, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::segment::probe;
@@ -104,11 +105,11 @@ impl<C: Chunks> SpanStore<C> {
         Self(Rc::new(Inner { holders: holders.collect(), epoch: Cell::new(Epoch(0)) }))
     }
 
-    /// Returns the number of chunks of lane `key` on each holder, in the order of [`Self::new`]. An invisible
+    /// Returns the number of chunks of `lane` on each holder, in the order of [`Self::new`]. An invisible
     /// holder has none.
     #[must_use]
-    pub fn chunk_counts(&self, key: LaneKey) -> Vec<usize> {
-        let count = |holder| if self.is_visible(holder) { holder.store.list(Some(key)).len() } else { 0 };
+    pub fn chunk_counts(&self, lane: LaneId) -> Vec<usize> {
+        let count = |holder| if self.is_visible(holder) { holder.store.chunk_count(lane) } else { 0 };
         self.0.holders.iter().map(count).collect()
     }
 
@@ -124,10 +125,13 @@ impl<C: Chunks> SpanStore<C> {
         !holder.is_draining || holder.listed_under.get() == Some(self.0.epoch.get())
     }
 
+    fn visible(&self) -> impl Iterator<Item = &Holder<C>> {
+        self.0.holders.iter().filter(|holder| self.is_visible(holder))
+    }
+
     /// Returns the visible holders that have chunk `id`.
     fn holders_of(&self, id: ChunkId) -> impl Iterator<Item = (&Holder<C>, ChunkStat)> {
-        let visible = self.0.holders.iter().filter(|holder| self.is_visible(holder));
-        visible.filter_map(move |holder| Some((holder, holder.store.stat(id)?)))
+        self.visible().filter_map(move |holder| Some((holder, holder.store.stat(id)?)))
     }
 
     /// Returns the holder whose chunk stands for `id`. A duplicate arises when the lane rebuilds a chunk of
@@ -175,7 +179,7 @@ impl<C: Chunks> SpanStore<C> {
         holder.store.fence(key, epoch).await?;
         let inventory = holder.store.refresh_listing(key).await?;
         // Recovery would wait for a hung device.
-        probe(&holder.store, key).await?;
+        probe(&holder.store, LaneId { key, index: 0 }).await?;
         holder.listed_under.set(holder.listed_under.get().max(Some(epoch)));
         holder.inventory.set(inventory);
         Ok(inventory)
@@ -223,7 +227,7 @@ impl<C: Chunks> Chunks for SpanStore<C> {
     ) -> impl Future<Output = Result<(), u32>> + 'static {
         let holders: Vec<C> = self.active().cloned().collect();
         boxed(async move {
-            let held: Vec<_> = holders.iter().map(|store| store.list(Some(lane.key)).len() as u32).collect();
+            let held: Vec<_> = holders.iter().map(|store| store.chunk_count(lane) as u32).collect();
             let mut granted = 0u32;
             for (at, store) in holders.iter().enumerate() {
                 let reserve = |segments, force| {
@@ -296,10 +300,24 @@ impl<C: Chunks> Chunks for SpanStore<C> {
     }
 
     fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
-        let visible = self.0.holders.iter().filter(|holder| self.is_visible(holder));
         let ids: BTreeSet<_> =
-            visible.flat_map(|holder| holder.store.list(key)).map(|stat| stat.id).collect();
+            self.visible().flat_map(|holder| holder.store.list(key)).map(|stat| stat.id).collect();
         ids.into_iter().filter_map(|id| self.stat(id)).collect()
+    }
+
+    fn list_after(&self, lane: LaneId, after: Option<ChunkId>, count: usize) -> Vec<ChunkStat> {
+        let listed = self.visible().flat_map(|holder| holder.store.list_after(lane, after, count));
+        let ids: BTreeSet<_> = listed.map(|stat| stat.id).collect();
+        ids.into_iter().take(count).filter_map(|id| self.stat(id)).collect()
+    }
+
+    /// A chunk that has been moved counts on both holders, which both store it.
+    fn chunk_count(&self, lane: LaneId) -> usize {
+        self.chunk_counts(lane).into_iter().sum()
+    }
+
+    fn revision(&self, key: LaneKey) -> u64 {
+        revision_of(self.0.holders.iter().map(|it| (self.is_visible(it), it.store.revision(key))))
     }
 
     /// Deletes the chunk on every visible holder that has it. It may remain on a draining holder.

@@ -206,6 +206,7 @@ impl NodePlan {
             free_share_min: if rng.hits(Rate::percent(50)) { 250 } else { 1 },
             encode_delay: Duration::from_secs(1),
             encode_live_percent_min: 0,
+            slice_items: 8,
             ..LaneConfig::default()
         };
         lanes.log.record_bytes_max = 96 << 10;

@@ -160,7 +160,7 @@ fn relocated(tail: &[u8]) {
     let all: Vec<_> = decoded.into_iter().map(|(_, runs)| runs).collect();
     for runs in all.iter().cloned().chain([Runs::merged(all.clone())]) {
         assert!(runs.targets().iter().all(|(host, _)| *host == SEGMENT));
-        for run in runs.excluding_target(SegmentId(0)) {
+        for run in runs.all() {
             let to = Address { segment: SEGMENT, position: run.to };
             assert_eq!(runs.translate(run.from), Some(to), "{run:?}");
         }

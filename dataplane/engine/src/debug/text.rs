@@ -379,7 +379,7 @@ pub(super) fn put_lists(out: &mut String, state: &Checkpoint) {
 fn segment_text(segment: &SegmentRecord) -> String {
     let length = segment.sealed.map_or("open".to_owned(), |length| format!("sealed at {length} bytes"));
     let target = segment.targets.as_ref().map_or(String::new(), |targets| {
-        let targets: Vec<_> = targets.iter().map(|target| target.0.to_string()).collect();
+        let targets: Vec<_> = targets.iter().map(|target| target.segment.0.to_string()).collect();
         format!(", relocated to {}", if targets.is_empty() { "none".into() } else { targets.join(", ") })
     });
     let (id, kind, live) = (segment.id.0, kind(segment.kind), segment.live);

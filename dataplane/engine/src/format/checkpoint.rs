@@ -16,6 +16,7 @@ use super::compression::Compression;
 use super::lineage::Lineage;
 use super::map_entry::{Address, Entry};
 use super::stripe::StripeSource;
+use super::translation::{Target, Targets};
 use super::wire::{Reader, Writer};
 use crate::ids::{Birth, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKind, SnapshotNumber};
 
@@ -23,7 +24,7 @@ use crate::ids::{Birth, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKi
 pub const HEADER_BYTES: usize = 32;
 
 const MAGIC: [u8; 8] = *b"ASHLchk\n";
-const VERSION: u32 = 10;
+const VERSION: u32 = 11;
 const CRC_AT: usize = 24;
 const DUPLICATE_AT: usize = 28;
 const FLAGS_AT: usize = 29;
@@ -88,6 +89,8 @@ pub struct Checkpoint {
     pub restoring: bool,
     /// The binary logarithm of the maps' fan-out.
     pub fanout_bits: u8,
+    /// The progress of scrubbing.
+    pub scrub: ScrubCursor,
     /// The volumes.
     pub volumes: Vec<VolumeRecord>,
     /// The snapshots.
@@ -112,6 +115,17 @@ pub struct Checkpoint {
     pub delta: Vec<u8>,
     /// Branches, base volumes and retained snapshots.
     pub lineage: Lineage,
+}
+
+/// The progress of a lane's scrubbing. Times are in milliseconds since 1970 UTC, and 0 means never.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScrubCursor {
+    /// When the current or last pass started.
+    pub started_ms: u64,
+    /// When the last complete pass ended.
+    pub ended_ms: u64,
+    /// The lowest segment or stripe number that the current pass has not verified, or 0 between passes.
+    pub next: u32,
 }
 
 /// The root of a map.
@@ -195,7 +209,7 @@ pub struct SegmentRecord {
     /// The kind of data that the segment stores.
     pub kind: SegmentKind,
     /// The relocation targets, if the segment no longer has chunks of its own.
-    pub targets: Option<Vec<SegmentId>>,
+    pub targets: Option<Targets>,
     /// The stripe that stores the segment instead of replicas. A relocated segment has none.
     pub stripe: Option<StripeSource>,
     /// The length in bytes, once the segment is sealed.
@@ -232,7 +246,7 @@ impl SegmentRecord {
     #[must_use]
     pub fn bytes(&self) -> usize {
         SEGMENT_BYTES
-            + self.targets.as_ref().map_or(0, |targets| 4 + 4 * targets.len())
+            + self.targets.as_ref().map_or(0, |targets| 4 + 12 * targets.len())
             + self.stripe.as_ref().map_or(0, StripeSource::bytes)
     }
 }
@@ -262,6 +276,7 @@ impl Checkpoint {
             .u32(self.next_volume)
             .u8(self.compression.code())
             .u8(self.fanout_bits);
+        out.u64(self.scrub.started_ms).u64(self.scrub.ended_ms).u32(self.scrub.next);
         out.u32(self.volumes.len() as u32);
         for volume in &self.volumes {
             let (snapshot, of) = volume.origin.unwrap_or((SnapshotNumber::NONE, 0));
@@ -288,7 +303,9 @@ impl Checkpoint {
         for segment in &self.segments {
             out.u32(segment.id.0).u8(segment.kind as u8);
             if let Some(targets) = &segment.targets {
-                targets.iter().fold(out.u8(1).u32(targets.len() as u32), |out, target| out.u32(target.0));
+                targets.iter().fold(out.u8(1).u32(targets.len() as u32), |out, it| {
+                    out.u32(it.segment.0).u32(it.granules).u32(it.end)
+                });
             } else if let Some(source) = &segment.stripe {
                 source.encode(out.u8(ENCODED));
             } else {
@@ -435,6 +452,7 @@ impl Checkpoint {
             compression: Compression::from_code(fields.u8()?)?,
             restoring: false,
             fanout_bits: fields.u8()?,
+            scrub: ScrubCursor { started_ms: fields.u64()?, ended_ms: fields.u64()?, next: fields.u32()? },
             volumes: list(fields, VOLUME_BYTES, volume)?,
             snapshots: list(fields, SNAPSHOT_BYTES, snapshot)?,
             discarded: list(fields, 29, discarded)?,
@@ -529,7 +547,7 @@ fn discarded(fields: &mut Reader<'_>) -> Option<DiscardedVersionRecord> {
 fn segment(fields: &mut Reader<'_>) -> Option<SegmentRecord> {
     let id = SegmentId(fields.u32()?);
     let kind = SegmentKind::from_code(fields.u8()?).filter(|kind| *kind != SegmentKind::Shard)?;
-    let target = |fields: &mut Reader<'_>| fields.u32().map(SegmentId);
+
     let mut stripe = None;
     let targets = match fields.u8()? {
         0 => None,
@@ -537,7 +555,7 @@ fn segment(fields: &mut Reader<'_>) -> Option<SegmentRecord> {
             stripe = Some(StripeSource::decode(fields)?);
             None
         }
-        _ => Some(list(fields, 4, target)?),
+        _ => Some((0..fields.count(12)?).map(|_| target(fields)).collect::<Option<_>>()?),
     };
     let sealed = Some(fields.u32()?).filter(|len| *len != OPEN);
     Some(SegmentRecord {
@@ -549,6 +567,10 @@ fn segment(fields: &mut Reader<'_>) -> Option<SegmentRecord> {
         birth: Birth(fields.u32()?),
         live: fields.u64()? as i64,
     })
+}
+
+fn target(fields: &mut Reader<'_>) -> Option<Target> {
+    Some(Target { segment: SegmentId(fields.u32()?), granules: fields.u32()?, end: fields.u32()? })
 }
 
 fn reflinks(fields: &mut Reader<'_>) -> Option<ReflinkRecord> {
@@ -598,6 +620,7 @@ pub(crate) mod tests {
             compression: Compression::Zstd,
             restoring: true,
             fanout_bits: 9,
+            scrub: ScrubCursor { started_ms: 2000, ended_ms: 1000, next: 5 },
             volumes: vec![
                 VolumeRecord {
                     number: 1,
@@ -630,7 +653,9 @@ pub(crate) mod tests {
                 SegmentRecord {
                     id: SegmentId(1),
                     kind: SegmentKind::Log,
-                    targets: Some(vec![SegmentId(5), SegmentId(6)]),
+                    targets: Some(
+                        [5, 6].map(|it| Target { segment: SegmentId(it), granules: 32, end: 40 }).into(),
+                    ),
                     stripe: None,
                     sealed: Some(65536),
                     birth: Birth(1),
@@ -718,7 +743,9 @@ pub(crate) mod tests {
     fn any_number_of_relocation_targets_round_trips() {
         for count in [0, 1, 254, 255, 256, 70_000] {
             let mut record = sample();
-            record.segments[0].targets = Some((0..count).map(SegmentId).collect());
+            record.segments[0].targets = Some(
+                (0..count).map(|it| Target { segment: SegmentId(it), granules: it, end: !it }).collect(),
+            );
             assert_eq!(Checkpoint::decode(&record.encode()), Some(record), "{count}");
         }
     }

@@ -9,19 +9,15 @@ use crate::format::checkpoint::{
     Checkpoint, SNAPSHOT_VOLUME_BYTES, SegmentRecord, SnapshotRecord, VOLUME_BYTES,
 };
 use crate::format::lineage::Lineage;
+use crate::slices::{SLICE_ITEMS, pace};
 
 impl Checkpoint {
-    /// Splits off the parts to write before this record: all of the segment table except its last `bytes_max`
-    /// bytes, and all volumes and snapshots if together they exceed `bytes_max`. Each part's list takes at
-    /// most `bytes_max` bytes, unless it has a single element.
+    /// Splits off all volumes and snapshots as parts to write before this record, if together they exceed
+    /// `bytes_max`. Each part's list takes at most `bytes_max` bytes, unless it has a single element.
     pub fn split_parts(&mut self, bytes_max: usize) -> Vec<Self> {
         let member: usize = self.snapshots.iter().map(SnapshotRecord::bytes).sum();
         let lists = self.volumes.len() * VOLUME_BYTES + member;
-        let mut parts = if lists > bytes_max { self.take_lists(bytes_max) } else { Vec::new() };
-        let mut table = split(std::mem::take(&mut self.segments), bytes_max, SegmentRecord::bytes);
-        self.segments = table.pop().unwrap_or_default();
-        parts.extend(table.into_iter().map(|segments| self.part(segments)));
-        parts
+        if lists > bytes_max { self.take_lists(bytes_max) } else { Vec::new() }
     }
 
     /// Moves the volume and snapshot lists out into parts.
@@ -60,7 +56,7 @@ impl Checkpoint {
 
     /// Merges `parts` into this record. For each segment, the record's own entry takes precedence over the
     /// parts, and a later part over an earlier one.
-    pub fn merge_parts(&mut self, mut parts: Vec<Self>) {
+    pub async fn merge_parts(&mut self, mut parts: Vec<Self>) {
         // Otherwise the lists are inline, and those of the base checkpoint among the parts are duplicates.
         if std::mem::take(&mut self.lists_in_parts) {
             for part in &mut parts {
@@ -70,9 +66,17 @@ impl Checkpoint {
         }
         let own = std::mem::take(&mut self.segments);
         let all = parts.into_iter().flat_map(|part| part.segments).chain(own);
-        let mut all: BTreeMap<_, _> = all.map(|segment| (segment.id, segment)).collect();
-        self.removed_segments.drain(..).for_each(|removed_segments| drop(all.remove(&removed_segments)));
-        self.segments = all.into_values().collect();
+        let mut merged = BTreeMap::new();
+        for (at, segment) in all.enumerate() {
+            merged.insert(segment.id, segment);
+            pace(at, SLICE_ITEMS).await;
+        }
+        self.removed_segments.drain(..).for_each(|removed| drop(merged.remove(&removed)));
+        self.segments.reserve_exact(merged.len());
+        for (at, segment) in merged.into_values().enumerate() {
+            self.segments.push(segment);
+            pace(at, SLICE_ITEMS).await;
+        }
         self.parts.clear();
     }
 
@@ -118,6 +122,11 @@ mod tests {
     use crate::format::checkpoint::{SnapshotVolumeRecord, VolumeRecord};
     use crate::ids::SegmentId;
     use crate::ids::SnapshotNumber;
+
+    fn merge(record: &mut Checkpoint, parts: Vec<Checkpoint>) {
+        let merged = std::pin::pin!(record.merge_parts(parts));
+        assert!(merged.poll(&mut std::task::Context::from_waker(std::task::Waker::noop())).is_ready());
+    }
 
     /// Builds a state with `snapshots` snapshots, each of all `volumes` volumes.
     fn with_snapshots(volumes: u32, snapshots: u32) -> Checkpoint {
@@ -166,7 +175,7 @@ mod tests {
                 (volumes * 69 + snapshots * (9 + 53 * volumes)) as usize > bytes_max,
                 "{case}"
             );
-            record.merge_parts(parts);
+            merge(&mut record, parts);
             assert_eq!(record, original, "{case}");
         }
     }
@@ -179,7 +188,7 @@ mod tests {
             let mut parts = base.split_parts(bytes_max);
             let mut incrementals = Checkpoint { segments: Vec::new(), ..base.clone() };
             parts.push(base);
-            incrementals.merge_parts(parts);
+            merge(&mut incrementals, parts);
             assert_eq!(incrementals, original);
         }
     }
@@ -193,10 +202,13 @@ mod tests {
             ..sample()
         };
         let mut last = record(vec![segment(2, 30), segment(9, 31)], &[3, 8]);
-        last.merge_parts(vec![
-            record(vec![segment(1, 10), segment(2, 11)], &[]),
-            record(vec![segment(1, 20), segment(3, 21), segment(4, 22)], &[]),
-        ]);
+        merge(
+            &mut last,
+            vec![
+                record(vec![segment(1, 10), segment(2, 11)], &[]),
+                record(vec![segment(1, 20), segment(3, 21), segment(4, 22)], &[]),
+            ],
+        );
         assert_eq!(
             last,
             Checkpoint {

@@ -1,8 +1,8 @@
 //! The relocation index: a compact footer that lists the data compaction moved into a segment.
 //!
-//! Recovery needs the new location of all relocated data. The batches record it with 40 bytes per block,
+//! A read needs the new location of relocated data. The batches record it with 40 bytes per block,
 //! spread over 16 places in a segment; the index has the same information in 2 to 3 bytes per block and takes
-//! one read. Recovery falls back to the batches if the index is missing, because the segment was not finished
+//! one read. The lane falls back to the batches if the index is missing, because the segment was not finished
 //! or its contents are too fragmented.
 //!
 //! To a batch scanner the index is a batch without items whose payload ends the segment. `FORMATS.md`
@@ -55,24 +55,35 @@ impl RelocationIndex {
         if self.0.len() > ITEMS_INDEXED_MAX {
             return None;
         }
-        let sources = by_source(self.0);
-        let mut out = Writer(vec![0; HEADER_BYTES]);
-        out.u32(sources.len() as u32);
-        for (source, runs) in sources {
-            runs.put(out.u32(source.0));
-        }
-        let len = (out.0.len() + END_BYTES).next_multiple_of(align_bytes);
-        if len > bytes_max {
-            return None;
-        }
-        out.0.resize(len - END_BYTES, 0);
-        let payload_bytes = (len - HEADER_BYTES) as u32;
-        out.u32(payload_bytes);
-        let crc = crc32c(&out.0[HEADER_BYTES..]);
-        out.u32(crc).bytes(&MAGIC);
-        out.0[..HEADER_BYTES].copy_from_slice(&batch_header(lane, target, payload_bytes));
-        Some(out.0)
+        encode(&by_source(self.0), lane, target, bytes_max, align_bytes)
     }
+}
+
+/// Encodes the index of `target`, which has the runs of each of `sources`, like [`RelocationIndex::encode`].
+#[must_use]
+pub fn encode(
+    sources: &[(SegmentId, Runs)],
+    lane: LaneId,
+    target: SegmentId,
+    bytes_max: usize,
+    align_bytes: usize,
+) -> Option<Vec<u8>> {
+    let mut out = Writer(vec![0; HEADER_BYTES]);
+    out.u32(sources.len() as u32);
+    for (source, runs) in sources {
+        runs.put(out.u32(source.0));
+    }
+    let len = (out.0.len() + END_BYTES).next_multiple_of(align_bytes);
+    if len > bytes_max {
+        return None;
+    }
+    out.0.resize(len - END_BYTES, 0);
+    let payload_bytes = (len - HEADER_BYTES) as u32;
+    out.u32(payload_bytes);
+    let crc = crc32c(&out.0[HEADER_BYTES..]);
+    out.u32(crc).bytes(&MAGIC);
+    out.0[..HEADER_BYTES].copy_from_slice(&batch_header(lane, target, payload_bytes));
+    Some(out.0)
 }
 
 /// Encodes the header of the batch that holds the index of `target`.

@@ -19,13 +19,25 @@ pub struct Run {
     pub to: u32,
 }
 
-/// The relocation targets of a segment, with the number of granules moved to each.
-pub type Targets = SmallVec<[(SegmentId, u32); 2]>;
+/// A segment that stores some of the data of a relocated one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Target {
+    /// Its number.
+    pub segment: SegmentId,
+    /// The granules that were moved there.
+    pub granules: u32,
+    /// The position after the last of them. A compaction that a crash has interrupted may have left further copies
+    /// beyond it, with too few replicas.
+    pub end: u32,
+}
+
+/// The relocation targets of a segment.
+pub type Targets = SmallVec<[Target; 2]>;
 
 /// Translates a relocated segment's positions, in granules. Positions that were dead at relocation have no
 /// translation.
 ///
-/// After random writes a device has one run per 4 blocks, and all runs are held in memory. The encoding is
+/// After random writes a device has one run per 4 blocks, and all of them compete for the cache. The encoding is
 /// therefore compact: a run takes 2 bytes if it follows the previous one in the target, even with a gap in
 /// the source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -109,15 +121,16 @@ impl Runs {
         Some(Address { segment: run.target, position: run.to + into })
     }
 
-    /// Returns the runs that were relocated to segments other than `target`.
-    pub fn excluding_target(&self, target: SegmentId) -> impl Iterator<Item = Run> {
-        self.all().filter(move |run| run.target != target)
+    /// Returns the memory that the runs take on the heap, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        size_of_val(&*self.groups) + self.steps.len()
     }
 
     /// Returns the relocation targets in ascending order, with the granules moved to each.
     #[must_use]
-    pub fn targets(&self) -> Targets {
-        let mut targets = Targets::new();
+    pub fn targets(&self) -> Vec<(SegmentId, u32)> {
+        let mut targets: Vec<(SegmentId, u32)> = Vec::new();
         for run in self.all() {
             match targets.iter_mut().find(|(target, _)| *target == run.target) {
                 Some((_, granules)) => *granules += run.granules,
@@ -163,7 +176,8 @@ impl Runs {
         are_disjoint.then_some(runs)
     }
 
-    fn all(&self) -> impl Iterator<Item = Run> {
+    /// Returns the runs in ascending order.
+    pub fn all(&self) -> impl Iterator<Item = Run> {
         self.all_with_empty().filter(|run| run.granules > 0)
     }
 
@@ -309,8 +323,7 @@ mod tests {
             prop_assert_eq!(runs.translate(2), None);
             let total: u32 = runs.targets().iter().map(|(_, granules)| granules).sum();
             prop_assert_eq!(total, moves.iter().map(|run| run.granules).sum::<u32>());
-            let rest = Runs::new(runs.excluding_target(SegmentId(1)).collect());
-            prop_assert!(rest.targets().iter().all(|(target, _)| target.0 != 1));
+
         }
     }
 
@@ -356,7 +369,7 @@ mod tests {
     fn alternating_live_blocks_take_under_3_bytes_each() {
         let run = |nth| Run { from: nth * 128, granules: 64, target: SegmentId(7), to: nth * 64 };
         let runs = Runs::new((0..8192_u32).map(run).collect());
-        let bytes = size_of_val(&*runs.groups) + runs.steps.len();
+        let bytes = runs.bytes();
         assert!(bytes < 8192 * 3, "{bytes} bytes for 8192 runs");
     }
 }

@@ -44,13 +44,21 @@ pub struct Activity {
     pub relocated_for_reflinks: u64,
     /// Blocks whose map entries were rewritten to their current address.
     pub readdressed: u64,
-    /// Relocation targets that recovery loaded from their relocation index.
+    /// Relocation targets that were loaded from their relocation index.
     pub targets_loaded_from_index: u64,
-    /// Relocation targets that recovery loaded by scanning all of their batches.
+    /// Relocation targets that were loaded by scanning all of their batches.
     pub targets_loaded_from_batches: u64,
+    /// Segments and stripes that were visited for a status.
+    pub summarized: u64,
 }
 
 impl Activity {
+    /// Returns the number of times that the relocations into a target were loaded.
+    #[must_use]
+    pub const fn targets_loaded(&self) -> u64 {
+        self.targets_loaded_from_index + self.targets_loaded_from_batches
+    }
+
     /// Returns each counter with a human-readable name.
     #[must_use]
     pub fn named(&self) -> [(&'static str, u64); 25] {
@@ -78,8 +86,8 @@ impl Activity {
             ("reflink fell back to a data copy", self.reflink_fallbacks),
             ("block relocated only for its reflinks", self.relocated_for_reflinks),
             ("relocated block readdressed", self.readdressed),
-            ("recovery read a relocation index", self.targets_loaded_from_index),
-            ("recovery scanned a relocation target", self.targets_loaded_from_batches),
+            ("relocation index read", self.targets_loaded_from_index),
+            ("relocation target scanned", self.targets_loaded_from_batches),
         ]
     }
 }

@@ -86,7 +86,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
     pub(super) async fn optimize(&self) -> Result<(), LaneError> {
         self.requests.execute(Request::Checkpoint).await?;
         // Hosts may produce garbage as fast as it is reclaimed.
-        let rounds_max = self.base.state().table.all().count();
+        let rounds_max = self.base.state().table.len();
         for _ in 0..rounds_max {
             let before = self.space.reclaimed_bytes();
             self.requests.execute(Request::Space).await?;

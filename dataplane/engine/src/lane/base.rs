@@ -10,9 +10,11 @@ use std::time::Duration;
 
 use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
-use ashlar_env::sync::WaitList;
+use ashlar_env::spawn::yield_now;
+use ashlar_env::sync::{Detacher, WaitList};
 
 use crate::chunks::{Chunks, StoreError};
+use crate::format::relocation_index;
 use crate::ids::{Epoch, LaneId, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::activity::ActivityCounters;
@@ -20,8 +22,10 @@ use crate::lane::config::LaneConfig;
 use crate::lane::error::disk_error;
 use crate::lane::shared::Shared;
 use crate::lane::state::LaneState;
+use crate::lane::state::segment_table::{Segment, Table};
 use crate::log::Log;
 use crate::segment::Segments;
+use crate::slices;
 
 /// The state of the background task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,6 +58,18 @@ pub(crate) struct Base<E: Env, C: Chunks> {
     progressed: WaitList,
     /// The components' own wait lists, which are notified when the lane stops.
     wait_lists: RefCell<Vec<Rc<WaitList>>>,
+    /// Frees the lane's tables once it is gone.
+    detacher: Rc<Detacher>,
+}
+
+impl<E: Env, C: Chunks> Drop for Base<E, C> {
+    fn drop(&mut self) {
+        let (table, segments) = (std::mem::take(&mut self.state().table), self.segments.clear());
+        slices::dispose(&self.detacher, async move {
+            table.drain().await;
+            segments.await;
+        });
+    }
 }
 
 impl<E: Env, C: Chunks> Base<E, C> {
@@ -62,6 +78,7 @@ impl<E: Env, C: Chunks> Base<E, C> {
         Self {
             id: segments.lane(),
             align_bytes: segments.align_bytes() as usize,
+            detacher: Detacher::start(&env),
             env,
             epoch: segments.epoch(),
             config,
@@ -180,6 +197,35 @@ impl<E: Env, C: Chunks> Base<E, C> {
     /// Returns the size of each read and write of a shard, in bytes.
     pub(super) fn shard_piece_bytes(&self) -> usize {
         (self.config.batch_bytes / self.align_bytes).max(1) * self.align_bytes
+    }
+
+    /// Returns the bytes that a relocation target reserves for its relocation index.
+    pub(super) fn index_bytes_max(&self) -> usize {
+        relocation_index::bytes_max(self.segments.segment_bytes(), self.align_bytes)
+            .min(self.config.batch_bytes)
+    }
+
+    /// Returns what `select` makes of the entries of the segment table, which it gets in ascending order and in
+    /// slices. It must not borrow the state.
+    pub(super) async fn select_segments<T>(
+        &self,
+        mut select: impl FnMut(&Table, SegmentId, &Segment) -> Option<T>,
+    ) -> Vec<T> {
+        let (mut selected, mut last, count) = (Vec::new(), None, self.segments.slice_items());
+        loop {
+            let mut visited = 0;
+            {
+                let table = &self.state().table;
+                for (id, segment) in table.after(last).take(count) {
+                    selected.extend(select(table, id, segment));
+                    (last, visited) = (Some(id), visited + 1);
+                }
+            }
+            if visited < count {
+                return selected;
+            }
+            yield_now().await;
+        }
     }
 
     /// Installs the log, once it has been created or recovered.

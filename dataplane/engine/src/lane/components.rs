@@ -19,6 +19,7 @@ use crate::lane::dedup::DedupService;
 use crate::lane::dedup::client::DedupClient;
 use crate::lane::erasure::Encoder;
 use crate::lane::erasure::repair::ShardRepair;
+use crate::lane::integrity::census::Census;
 use crate::lane::integrity::findings::Findings;
 use crate::lane::integrity::health::Health;
 use crate::lane::integrity::minimum::ReplicaMinimum;
@@ -36,6 +37,7 @@ use crate::lane::io::fetch::Fetcher;
 use crate::lane::io::parent::Parents;
 use crate::lane::io::range_guard::RangeLocks;
 use crate::lane::io::read::Reader;
+use crate::lane::io::translator::Translator;
 use crate::lane::io::write::Writer;
 use crate::lane::maps::Maps;
 use crate::lane::requests::Requests;
@@ -63,23 +65,23 @@ pub(crate) struct Components<E: Env, C: Chunks> {
     pub findings: Rc<Findings<E, C>>,
     pub space: Rc<FreeSpace<E, C>>,
     pub committer: Rc<Committer<E, C>>,
+    pub translator: Rc<Translator<E, C>>,
     pub fetcher: Rc<Fetcher<E, C>>,
     pub maps: Rc<Maps<E, C>>,
     pub segment_reader: Rc<SegmentReader<E, C>>,
     pub dedup: Rc<DedupClient<E, C>>,
     pub reader: Rc<Reader<E, C>>,
     pub reservation: Rc<SpaceReservation<E, C>>,
-    pub batches: Rc<BatchWriter<E, C>>,
     pub appender: Rc<Appender<E, C>>,
     pub writer: Rc<Writer<E, C>>,
     pub shards: Rc<ShardRepair<E, C>>,
     pub encoder: Rc<Encoder<E, C>>,
     pub checkpointer: Rc<Checkpointer<E, C>>,
-    pub victims: Rc<VictimSelector<E, C>>,
     pub repair: Rc<Repair<E, C>>,
     pub stores: Rc<StoreWatcher<E, C>>,
     pub minimum: Rc<ReplicaMinimum<E, C>>,
     pub rebuilder: Rc<Rebuilder<E, C>>,
+    pub census: Rc<Census<E, C>>,
     pub health: Health<E, C>,
     pub scrubber: Rc<Scrubber<E, C>>,
     pub verifier: Verifier<E, C>,
@@ -112,7 +114,8 @@ impl<E: Env, C: Chunks> Components<E, C> {
         let findings = Rc::new(Findings::new(&base));
         let space = Rc::new(FreeSpace::new(&base, &requests));
         let committer = Rc::new(Committer::new(&base, Rc::clone(coordinator)));
-        let fetcher = Rc::new(Fetcher::new(&base, &pools, &findings));
+        let translator = Rc::new(Translator::new(&base, &pools, &budget));
+        let fetcher = Rc::new(Fetcher::new(&base, &pools, &findings, &translator));
         let maps = Rc::new(Maps::new(&base, &budget, &fetcher));
         let segment_reader = Rc::new(SegmentReader::new(&base, &pools, &findings));
         let dedup = Rc::new(DedupClient::new(&base, &maps));
@@ -166,6 +169,7 @@ impl<E: Env, C: Chunks> Components<E, C> {
             &base,
             &pools,
             &throttle,
+            &budget,
             &findings,
             &space,
             &maps,
@@ -175,7 +179,8 @@ impl<E: Env, C: Chunks> Components<E, C> {
             &shards,
             &victims,
         ));
-        let readdresser = Rc::new(Readdresser::new(&base, &budget, &range_locks, &maps, &relocations));
+        let readdresser =
+            Rc::new(Readdresser::new(&base, &budget, &range_locks, &fetcher, &maps, &relocations));
         let reclaimer = Rc::new(Reclaimer::new(&base, &maps, &checkpointer));
         let repair = Rc::new(Repair::new(&base, &pools, &findings, &committer, &segment_reader, &shards));
         let stores = Rc::new(StoreWatcher::new(&base, &committer, &reservation, &shards));
@@ -193,8 +198,9 @@ impl<E: Env, C: Chunks> Components<E, C> {
             &stores,
             &minimum,
         ));
+        let census = Rc::new(Census::new(&base, &victims, &rebuilder));
         let health =
-            Health::new(&base, &findings, &shards, &encoder, &checkpointer, &victims, &minimum, &rebuilder);
+            Health::new(&base, &findings, &shards, &encoder, &checkpointer, &census, &minimum, &rebuilder);
         let scrubber = Rc::new(Scrubber::new(
             &base,
             &pools,
@@ -208,7 +214,8 @@ impl<E: Env, C: Chunks> Components<E, C> {
             &minimum,
             &rebuilder,
         ));
-        let verifier = Verifier::new(&base, &pools, &requests, &findings, &maps, &dedup, &shards, &repair);
+        let verifier =
+            Verifier::new(&base, &pools, &requests, &findings, &fetcher, &maps, &dedup, &shards, &repair);
         let checker = OfflineChecker::new(&base, &requests, &fetcher, &maps, &appender, &shards);
         let volumes = Rc::new(Volumes::new(&base, &parents, &range_locks, &reservation, &appender, &writer));
         let snapshots =
@@ -244,23 +251,23 @@ impl<E: Env, C: Chunks> Components<E, C> {
             findings,
             space,
             committer,
+            translator,
             fetcher,
             maps,
             segment_reader,
             dedup,
             reader,
             reservation,
-            batches,
             appender,
             writer,
             shards,
             encoder,
             checkpointer,
-            victims,
             repair,
             stores,
             minimum,
             rebuilder,
+            census,
             health,
             scrubber,
             verifier,

@@ -6,6 +6,7 @@ use crate::dedup::DedupConfig;
 use crate::log::LogConfig;
 use crate::map::Shape;
 use crate::planted::Planted;
+use crate::slices::SLICE_ITEMS;
 
 /// The time for which a store on another node may lag behind the others.
 const LAG_TIMEOUT: Duration = Duration::from_millis(150);
@@ -26,7 +27,7 @@ pub struct LaneConfig {
     pub checkpoint_bytes_min: u64,
     /// Bytes logged since the last checkpoint at which writers stall.
     pub checkpoint_bytes_max: u64,
-    /// Maximum number of map leaves cached in memory (8 KiB each).
+    /// The size of the map cache, in leaves (8 KiB each). Up to half of it holds the translations of relocated blocks.
     pub leaves_max: usize,
     /// Maximum size of each of the lane's private buffer pools, in bytes.
     pub scratch_bytes: usize,
@@ -54,8 +55,15 @@ pub struct LaneConfig {
     /// Maximum size of the segment table, or of the volume and snapshot lists, in one checkpoint record, in
     /// bytes. Capped at 1/4 of a segment.
     pub table_bytes_max: usize,
-    /// The scrub read rate for all groups of a node together, in bytes per second; 0 disables scrubbing.
+    /// The number of segments or chunks that a walk over all of them visits before other tasks run.
+    pub slice_items: usize,
+    /// The number of segments that each status examines although they are not known to have changed. The status of a
+    /// smaller lane is exact, and the estimate of the garbage in a larger one lags behind.
+    pub sample_segments: usize,
+    /// The lowest scrub read rate for all groups of a node together, in bytes per second; 0 disables scrubbing.
     pub scrub_bytes_per_second: u64,
+    /// The time in which all lanes are to be scrubbed. The rate rises as far as that takes.
+    pub scrub_period: Duration,
     /// Maximum number of reflinked blocks; beyond it, copies fall back to copying data. Each takes about 64
     /// bytes of memory and 13 bytes in every checkpoint, which must fit in a segment.
     pub shared_blocks_max: usize,
@@ -115,8 +123,11 @@ impl Default for LaneConfig {
             victims_max: 8,
             slots_per_stream: 128,
             relocated_ratio_max: 2,
-            table_bytes_max: 4 << 20,
+            table_bytes_max: 256 << 10,
+            slice_items: SLICE_ITEMS,
+            sample_segments: 2048,
             scrub_bytes_per_second: 0,
+            scrub_period: Duration::from_secs(14 * 86_400),
             shared_blocks_max: 256 << 10,
             dedup: DedupConfig::default(),
             encode_live_percent_min: 25,

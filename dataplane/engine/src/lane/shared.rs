@@ -52,7 +52,7 @@ impl Sink for Rc<Shared> {
         self.delta.borrow_mut().add(Event::Applied(*op));
         let applied = self.apply(op);
         if applied.is_err() {
-            // Not expected: a volume's inner map pages are loaded before the volume is opened.
+            // Not expected: an operation's inner map pages are loaded before it is logged.
             self.failed
                 .borrow_mut()
                 .get_or_insert(LaneError::Corrupt("an inner map page is not in memory".into()));
@@ -74,9 +74,7 @@ impl Sink for Rc<Shared> {
 
     fn segment_sealed(&self, segment: SegmentId, length: u32) {
         self.delta.borrow_mut().add(Event::Sealed(segment, length));
-        if let Some(segment) = self.state.borrow_mut().table.get_mut(segment) {
-            segment.sealed = Some(length);
-        }
+        self.state.borrow_mut().table.seal(segment, length);
     }
 
     fn fenced(&self, fence: u64) {

@@ -7,15 +7,16 @@
 mod budget;
 mod dedup;
 mod placement;
+mod scrub;
 mod unwritten;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::{Rc, Weak};
-use std::time::Duration;
+use std::rc::Rc;
 
+use ashlar_env::spawn::yield_now;
 use ashlar_env::units::VolumeId;
-use ashlar_env::{Disk, Env, Instant};
+use ashlar_env::{Disk, Env};
 use placement::Opening;
 use uuid::Uuid;
 
@@ -35,12 +36,6 @@ use crate::stripe::Code;
 pub use placement::{LanePlacement, ReplicaHolder, ShardNode, ShardRole};
 use unwritten::Unwritten;
 pub use unwritten::{UnwrittenDisk, UnwrittenLane};
-
-/// Minimum interval between the starts of two scrubs of a lane.
-const SCRUB_PERIOD: Duration = Duration::from_secs(24 * 3600);
-
-/// Interval at which the scrub task checks for a lane that is due.
-const SCRUB_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A lane in a pool, with one store per replica.
 pub type PoolLane<E, D> = Lane<E, AnyStore<E, D>>;
@@ -106,7 +101,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         });
         inner.env.spawn(budget::run(inner.env.clone(), Rc::downgrade(&inner)));
         if config.scrub_bytes_per_second > 0 {
-            inner.env.spawn(scrub(inner.env.clone(), Rc::downgrade(&inner), config.scrub_bytes_per_second));
+            inner.env.spawn(scrub::run(inner.env.clone(), Rc::downgrade(&inner)));
         }
         Self { inner }
     }
@@ -138,7 +133,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// If the pool is on another reactor.
     #[must_use]
     pub fn stored_lanes(&self) -> BTreeSet<LaneKey> {
-        self.pool().list(None).into_iter().map(|stat| stat.id.lane.key).collect()
+        self.pool().lane_keys()
     }
 
     /// Returns the open lanes, including those that were never written.
@@ -401,10 +396,20 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         }
     }
 
-    /// Returns the replication status of each open lane.
-    #[must_use]
-    pub fn replication(&self) -> BTreeMap<LaneKey, ReplicationStatus> {
-        self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.replication_status())).collect()
+    /// Returns the replication status of each open lane. Other tasks run meanwhile.
+    pub async fn replication(&self) -> BTreeMap<LaneKey, ReplicationStatus> {
+        let mut all = BTreeMap::new();
+        for key in self.open_lanes() {
+            all.extend(self.updated_lane(key).await.map(|lane| (key, lane.replication_status())));
+        }
+        all
+    }
+
+    /// Returns lane `key` like [`Self::lane`], in a new step and after [`Lane::update_status`].
+    pub async fn updated_lane(&self, key: LaneKey) -> Option<PoolLane<E, D>> {
+        yield_now().await;
+        self.lane(key)?.update_status().await;
+        self.lane(key)
     }
 
     /// Rebuilds lane `key` like [`Lane::rebuild_within`], on the devices that the pool has now.
@@ -443,43 +448,14 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.lane(key).map(|lane| lane.report()).or_else(|| Some(self.unwritten(key)?.report()))
     }
 
-    /// Returns a report for each open lane.
-    #[must_use]
-    pub fn reports(&self) -> BTreeMap<LaneKey, LaneReport> {
-        let (lanes, unwritten) = (self.inner.lanes.borrow(), self.inner.unwritten.borrow());
-        let unwritten = unwritten.iter().map(|(key, unwritten)| (*key, unwritten.report()));
-        unwritten.chain(lanes.iter().map(|(key, lane)| (*key, lane.report()))).collect()
-    }
-}
-
-/// Scrubs the lanes one at a time, repeatedly, until `lane_set` is dropped.
-async fn scrub<E: Env, D: Disk>(env: E, lane_set: Weak<Inner<E, D>>, bytes_per_second: u64) {
-    let mut started = BTreeMap::new();
-    loop {
-        env.sleep_until(env.now().plus(SCRUB_POLL_INTERVAL)).await;
-        let Some(inner) = lane_set.upgrade() else { return };
-        started.retain(|key, _| inner.lanes.borrow().contains_key(key));
-        let last = |key: &LaneKey| started.get(key).copied();
-        let is_due = |(key, _): &(&LaneKey, &PoolLane<E, D>)| {
-            last(key).is_none_or(|last: Instant| env.now().since(last) >= SCRUB_PERIOD)
-        };
-        // Pick the least recently scrubbed lane. If a full pass exceeds the period, the first lane would
-        // otherwise starve the last.
-        let next = {
-            let lanes = inner.lanes.borrow();
-            let next = lanes.iter().filter(is_due).min_by_key(|(key, _)| last(key));
-            next.map(|(key, lane)| (*key, lane.clone()))
-        };
-        // This reactor's share of the scrub rate is proportional to its number of lanes.
-        let (local_lane_count, remote_lane_count) =
-            (inner.lanes.borrow().len() as u64, inner.remote_lane_count.get() as u64);
-        // Do not keep the lanes alive during the scrub or the sleep.
-        drop(inner);
-        if let Some((key, lane)) = next {
-            started.insert(key, env.now());
-            lane.scrub((bytes_per_second * local_lane_count / (local_lane_count + remote_lane_count)).max(1))
-                .await;
+    /// Returns a report for each open lane. Other tasks run meanwhile.
+    pub async fn reports(&self) -> BTreeMap<LaneKey, LaneReport> {
+        let mut all = BTreeMap::new();
+        for key in self.open_lanes() {
+            self.updated_lane(key).await;
+            all.extend(self.report(key).map(|report| (key, report)));
         }
+        all
     }
 }
 

@@ -151,8 +151,8 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let Some((placement, lane)) = self.placement(key).ok().zip(self.lane(key)) else { return bytes };
         for (replica_index, store) in (0..placement.nodes.len() as u8).zip(lane.stores()) {
             let counts = match store {
-                AnyStore::Span(store) => store.chunk_counts(key),
-                store => vec![store.list(Some(key)).len()],
+                AnyStore::Span(store) => store.chunk_counts(lane_of(key)),
+                store => vec![store.chunk_count(lane_of(key))],
             };
             let (active, draining) = placement.nodes_of(replica_index);
             for (node, count) in active.into_iter().chain(draining).zip(counts) {

@@ -5,6 +5,7 @@
 //! page that is not in memory as [`Missing`], and the caller loads and installs it.
 
 mod changes;
+mod children;
 pub mod node;
 pub mod save;
 mod tree;
@@ -12,6 +13,7 @@ mod tree;
 pub use crate::format::map_entry::{Address, Entry};
 pub use crate::format::map_page::Shape;
 pub use changes::Changes;
+pub use children::Children;
 pub use tree::{MapAccounting, Missing, NotAPage, Tree, merge_with};
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use super::changes::Changes;
+use super::children::Children;
 use crate::format::map_entry::Entry;
 use crate::ids::{Birth, Generation};
 
@@ -79,7 +80,7 @@ pub enum Body {
     /// Block entries.
     Leaf(RefCell<Leaf>),
     /// Child nodes.
-    Inner(RefCell<Box<[Slot]>>),
+    Inner(RefCell<Children>),
 }
 
 /// The entries of a leaf.
@@ -196,7 +197,7 @@ impl Node {
     /// # Panics
     /// If this is a leaf.
     #[must_use]
-    pub fn children(&self) -> &RefCell<Box<[Slot]>> {
+    pub fn children(&self) -> &RefCell<Children> {
         match &self.body {
             Body::Inner(children) => children,
             Body::Leaf(_) => panic!("not an inner node"),

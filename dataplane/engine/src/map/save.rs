@@ -38,7 +38,7 @@ fn gather(shape: Shape, node: &Rc<Node>, level: u32, first: u64, levels: &mut [V
         && level > 1
     {
         let span = shape.span(level - 1);
-        for (at, child) in children.borrow().iter().enumerate() {
+        for (at, child) in children.borrow().listed() {
             if let Slot::Loaded(child) = child {
                 gather(shape, child, level - 1, first + at as u64 * span, levels);
             }
@@ -51,9 +51,10 @@ fn gather(shape: Shape, node: &Rc<Node>, level: u32, first: u64, levels: &mut [V
 #[must_use]
 pub fn unsaved_leaves(shape: Shape, parent: &Unsaved) -> Vec<Unsaved> {
     let children = parent.node.children().borrow();
-    let below = (parent.first..).step_by(shape.fanout()).zip(children.iter());
-    let unsaved = below.filter_map(|(first, child)| match child {
-        Slot::Loaded(node) if node.is_dirty() => Some(Unsaved { first, node: Rc::clone(node) }),
+    let unsaved = children.listed().filter_map(|(at, child)| match child {
+        Slot::Loaded(node) if node.is_dirty() => {
+            Some(Unsaved { first: parent.first + (at * shape.fanout()) as u64, node: Rc::clone(node) })
+        }
         _ => None,
     });
     unsaved.collect()
@@ -74,7 +75,7 @@ pub fn encode(node: &Node, out: &mut Vec<u8>) -> usize {
         Body::Inner(children) => {
             let children = children.borrow();
             let page_of = |child: &Slot| child.saved().expect("children are written before their parents");
-            encode_entries(children.iter().map(page_of), out)
+            encode_entries(children.map(page_of).iter().copied(), out)
         }
     }
 }

@@ -1,8 +1,10 @@
 //! A volume's map: a radix tree over its blocks.
 
 use std::cell::RefCell;
+use std::ops::Range;
 use std::rc::Rc;
 
+use super::children::Children;
 use super::node::{Base, Body, Leaf, Node, Slot};
 use crate::format::map_entry::{ENTRY_BYTES, Entry};
 use crate::format::map_page;
@@ -103,7 +105,7 @@ impl Tree {
             if matches!(old, Slot::Empty) {
                 continue;
             }
-            let mut children = children_like(&Slot::Empty, self.shape);
+            let mut children = Children::of_hole(Slot::Empty, self.shape.fanout());
             children[0] = old;
             let mut node = Rc::new(Node::changed(Entry::EMPTY, Body::Inner(RefCell::new(children))));
             Node::make_mut(&mut node, birth, generation);
@@ -282,29 +284,31 @@ impl Tree {
         }
     }
 
-    /// Returns up to `count` inner pages that are not in memory. Their descendants are unknown until they are
-    /// loaded.
+    /// Returns an inner page that is not in memory, but that a change of `blocks` needs. A loaded inner page is
+    /// never evicted.
     #[must_use]
-    pub fn missing_inner(&self, count: usize) -> Vec<Missing> {
-        let mut missing = Vec::new();
-        if self.level > 0 {
-            self.gather_missing(&self.root, self.level, 0, count, &mut missing);
-        }
-        missing
+    pub fn missing_inner(&self, blocks: Range<u64>) -> Option<Missing> {
+        self.missing_below(&self.root, self.level, blocks.start..blocks.end.min(self.shape.span(self.level)))
     }
 
-    fn gather_missing(&self, slot: &Slot, level: u32, first: u64, count: usize, missing: &mut Vec<Missing>) {
+    fn missing_below(&self, slot: &Slot, level: u32, mut blocks: Range<u64>) -> Option<Missing> {
         match slot {
-            Slot::Stored(page) if missing.len() < count => {
-                missing.push(Missing { level, block: first, page: *page });
+            Slot::Stored(page) if level > 0 && !blocks.is_empty() => {
+                Some(Missing { level, block: blocks.start, page: *page })
             }
             Slot::Loaded(node) if level > 1 => {
-                let span = self.shape.span(level - 1);
-                for (at, child) in node.children().borrow().iter().enumerate() {
-                    self.gather_missing(child, level - 1, first + at as u64 * span, count, missing);
+                let (children, span) = (node.children().borrow(), self.shape.span(level - 1));
+                while !blocks.is_empty() {
+                    let end = blocks.end.min((blocks.start | (span - 1)).saturating_add(1));
+                    let child = &children[self.shape.index(level, blocks.start)];
+                    if let Some(missing) = self.missing_below(child, level - 1, blocks.start..end) {
+                        return Some(missing);
+                    }
+                    blocks.start = end;
                 }
+                None
             }
-            _ => {}
+            _ => None,
         }
     }
 
@@ -377,11 +381,6 @@ impl Tree {
 #[error("not a valid map page")]
 pub struct NotAPage;
 
-/// Returns the children of `hole`, an empty or inherited subtree.
-fn children_like(hole: &Slot, shape: Shape) -> Box<[Slot]> {
-    vec![hole.clone(); shape.fanout()].into()
-}
-
 /// Returns a subtree at `level` whose first `blocks` blocks are inherited, and whose others are empty.
 fn inherited_prefix(shape: Shape, level: u32, blocks: u64, birth: Birth, generation: Generation) -> Slot {
     if blocks == 0 {
@@ -396,8 +395,11 @@ fn inherited_prefix(shape: Shape, level: u32, blocks: u64, birth: Birth, generat
         Body::Leaf(RefCell::new(Leaf::merged(entries.collect())))
     } else {
         let left = |at: u64| blocks.saturating_sub(at.saturating_mul(shape.span(level - 1)));
-        let children = indexes.map(|at| inherited_prefix(shape, level - 1, left(at), birth, generation));
-        Body::Inner(RefCell::new(children.collect()))
+        let mut children = Children::of_hole(Slot::Empty, shape.fanout());
+        for at in indexes.take_while(|at| left(*at) > 0) {
+            children[at as usize] = inherited_prefix(shape, level - 1, left(at), birth, generation);
+        }
+        Body::Inner(RefCell::new(children))
     };
     let mut node = Rc::new(Node::changed(Entry::EMPTY, body));
     Node::make_mut(&mut node, birth, generation);
@@ -406,7 +408,7 @@ fn inherited_prefix(shape: Shape, level: u32, blocks: u64, birth: Birth, generat
 
 fn load(missing: Missing, entries: Box<[Entry]>, accounting: &mut impl MapAccounting) -> Node {
     if missing.level > 0 {
-        let children = entries.iter().map(|entry| Slot::from_entry(*entry)).collect();
+        let children = Children::from_entries(&entries);
         return Node::loaded(missing.page, Body::Inner(RefCell::new(children)));
     }
     let leaf = Node::loaded(missing.page, Body::Leaf(RefCell::new(Leaf::merged(entries))));
@@ -454,7 +456,7 @@ fn make_inner_mut(
     generation: Generation,
 ) -> Result<&mut Node, Entry> {
     if matches!(slot, Slot::Empty | Slot::Inherited) {
-        let body = Body::Inner(RefCell::new(children_like(slot, shape)));
+        let body = Body::Inner(RefCell::new(Children::of_hole(slot.clone(), shape.fanout())));
         *slot = Slot::Loaded(Rc::new(Node::changed(Entry::EMPTY, body)));
     }
     match slot {

@@ -232,6 +232,18 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         query!(self, store => store.list(key))
     }
 
+    fn list_after(&self, lane: LaneId, after: Option<ChunkId>, count: usize) -> Vec<ChunkStat> {
+        query!(self, store => store.list_after(lane, after, count))
+    }
+
+    fn chunk_count(&self, lane: LaneId) -> usize {
+        query!(self, store => store.chunk_count(lane))
+    }
+
+    fn revision(&self, key: LaneKey) -> u64 {
+        query!(self, store => store.revision(key))
+    }
+
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         begin!(self, store => store.delete(id, epoch))
     }

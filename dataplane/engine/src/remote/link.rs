@@ -5,6 +5,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_env::Env;
+use ashlar_env::sync::Detacher;
 use ashlar_env::sync::{Call, CallTable, WaitList};
 use ashlar_env::timeout::within;
 
@@ -36,6 +37,8 @@ pub struct Link {
     /// True if the status or a listing may be outdated.
     needs_update: Cell<bool>,
     update_needed: WaitList,
+    /// Frees the listings of closed stores.
+    pub(super) detacher: Rc<Detacher>,
 }
 
 impl Link {
@@ -51,6 +54,7 @@ impl Link {
             status,
             needs_update,
             update_needed,
+            detacher: Detacher::start(env),
         });
         env.spawn(Rc::clone(&link).keep_current(env.clone(), transport));
         link

@@ -4,7 +4,7 @@
 //! reloaded when the pool's generation changes, and after a change with an unknown outcome.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 use std::future::{Future, pending};
 use std::ops::Bound;
 use std::rc::Rc;
@@ -22,6 +22,7 @@ use crate::protocol::{
     ChunkState, Detail, FailedAt, GONE, IoOperation, IoReply, IoRequest, NoReply, PoolReply, PoolRequest,
     PoolStatus,
 };
+use crate::slices::{self, dispose, drain};
 
 /// The number of times that a listing starts, if the node's devices keep changing between its pages.
 const LISTING_ATTEMPTS_MAX: usize = 3;
@@ -39,6 +40,8 @@ pub(super) struct Store {
     chunk_bytes: Option<u32>,
     unblock: UnblockDrain,
     chunks: RefCell<BTreeMap<ChunkId, Rc<Entry>>>,
+    /// Counts the changes of the cache that no request of the lane has caused.
+    revision: Cell<u64>,
     /// The epoch of the last fence that succeeded.
     epoch: Cell<Epoch>,
     listing: Cell<Listing>,
@@ -114,6 +117,7 @@ impl RemoteStore {
             chunk_bytes,
             unblock,
             chunks: RefCell::default(),
+            revision: Cell::new(0),
             epoch: Cell::new(Epoch(0)),
             listing: Cell::new(Listing::Unused),
             reserved_segments: Cell::new(0),
@@ -138,6 +142,12 @@ impl RemoteStore {
             store.apply_change(id, response)?;
             store.open(id).ok_or(GONE)
         })
+    }
+}
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        dispose(&self.link.detacher, drain(self.chunks.take()));
     }
 }
 
@@ -256,21 +266,36 @@ impl Store {
         let is_unlisted = |id: &ChunkId| listed.binary_search_by_key(id, |state| state.stat.id).is_err();
         let unlisted: Vec<_> =
             self.chunks.borrow().range(range).map(|(id, _)| *id).filter(is_unlisted).collect();
+        let mut has_changed = !unlisted.is_empty();
         unlisted.into_iter().for_each(|id| self.note_absent(id, inventory));
-        listed.iter().for_each(|state| self.note_present(*state));
+        listed.iter().for_each(|state| has_changed |= self.note_present(*state));
+        self.note_change(has_changed);
     }
 
-    fn note_present(&self, state: ChunkState) {
-        let entry = self.chunks.borrow().get(&state.stat.id).cloned();
+    fn note_change(&self, has_changed: bool) {
+        self.revision.update(|revision| revision + u64::from(has_changed));
+    }
+
+    /// Caches the `state` of a chunk. Returns true if the chunk is new.
+    fn note_present(&self, state: ChunkState) -> bool {
+        let (mut chunks, (is_deleted, is_locating, failed_at)) =
+            (self.chunks.borrow_mut(), Default::default());
+        let new = || Rc::new(Entry { state: Cell::new(state), is_deleted, is_locating, failed_at });
         // A returning device may have an older chunk of this ID, which the existing handles must not pass for.
         let is_same = |old: ChunkStat| old == state.stat || old == ChunkStat { sealed: None, ..state.stat };
-        if let Some(entry) = entry.filter(|entry| is_same(entry.state.get().stat)) {
-            return entry.state.set(state);
+        match chunks.entry(state.stat.id) {
+            btree_map::Entry::Occupied(entry) if is_same(entry.get().state.get().stat) => {
+                self.set_state(entry.get(), state);
+                return false;
+            }
+            btree_map::Entry::Occupied(mut entry) => entry.insert(new()).is_deleted.set(true),
+            btree_map::Entry::Vacant(entry) => _ = entry.insert(new()),
         }
-        self.remove(state.stat.id);
-        let (is_deleted, is_locating, failed_at) = Default::default();
-        let entry = Entry { state: Cell::new(state), is_deleted, is_locating, failed_at };
-        self.chunks.borrow_mut().insert(state.stat.id, Rc::new(entry));
+        true
+    }
+
+    fn set_state(&self, entry: &Entry, state: ChunkState) {
+        self.note_change(entry.state.replace(state).is_failing != state.is_failing);
     }
 
     /// Records that the pool does not list chunk `id`. While a device of another node is missing the chunk stays, as a
@@ -280,7 +305,7 @@ impl Store {
         if inventory == Inventory::Complete || self.link.is_local() {
             self.remove(id);
         } else if let Some(entry) = self.chunks.borrow().get(&id) {
-            entry.state.update(|state| ChunkState { is_failing: true, ..state });
+            self.set_state(entry, ChunkState { is_failing: true, ..entry.state.get() });
         }
     }
 
@@ -303,7 +328,7 @@ impl Store {
         match response {
             Ok((reply, status)) => {
                 match reply.chunks.first() {
-                    Some(state) => self.note_present(*state),
+                    Some(state) => _ = self.note_present(*state),
                     None => self.note_absent(id, status.inventory),
                 }
                 reply.error.map_or(Ok(()), Err)
@@ -438,6 +463,21 @@ impl Chunks for RemoteStore {
         chunks.values().filter(|entry| !entry.is_deleted.get()).map(|entry| entry.state.get().stat).collect()
     }
 
+    fn list_after(&self, lane: LaneId, after: Option<ChunkId>, count: usize) -> Vec<ChunkStat> {
+        let chunks = self.0.chunks.borrow();
+        let entries =
+            chunks.range(slices::after(after)).take_while(|_| lane == self.0.lane).map(|(_, it)| it);
+        entries.filter(|it| !it.is_deleted.get()).map(|it| it.state.get().stat).take(count).collect()
+    }
+
+    fn chunk_count(&self, lane: LaneId) -> usize {
+        if lane == self.0.lane { self.0.chunks.borrow().len() } else { 0 }
+    }
+
+    fn revision(&self, _: LaneKey) -> u64 {
+        self.0.revision.get() << 1 | u64::from(self.0.link.status().is_some())
+    }
+
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         if let Some(entry) = self.0.find(id) {
             entry.is_deleted.set(true);
@@ -487,7 +527,8 @@ impl RemoteChunk {
 
     /// Records that an append or a read has failed. The cause may be a device that has failed or left.
     pub(super) fn note_error(&self, is_failing: bool) {
-        self.entry.state.update(|state| ChunkState { is_failing: state.is_failing || is_failing, ..state });
+        let state = self.state();
+        self.store.set_state(&self.entry, ChunkState { is_failing: state.is_failing || is_failing, ..state });
         self.store.link.request_update();
     }
 
@@ -506,11 +547,11 @@ impl RemoteChunk {
     /// Asks the pool for the chunk's state, and caches it.
     fn locate(&self) -> Call<Option<ChunkState>> {
         let entry = Rc::clone(&self.entry);
-        self.store.request(PoolRequest::Locate { id: self.state().stat.id }, move |_, response| {
+        self.store.request(PoolRequest::Locate { id: self.state().stat.id }, move |store, response| {
             entry.is_locating.set(false);
             let state = *response.ok()?.0.chunks.first()?;
             if state.stat == entry.state.get().stat {
-                entry.state.set(state);
+                store.set_state(&entry, state);
             }
             Some(state)
         })

@@ -18,7 +18,9 @@ use ashlar_env::timeout::with_deadline;
 
 use super::Segments;
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError, heap_buffer, timeout_error};
-use crate::ids::{Epoch, LaneKey, ReplicaSet, SegmentId};
+use crate::chunks::{ChunkStat, select_chunks};
+use crate::ids::{Epoch, LaneId, ReplicaSet, SegmentId};
+use crate::slices::SLICE_ITEMS;
 use crate::stripe::is_outage;
 
 /// Reserves a range of segment numbers that starts at the given one or above.
@@ -150,7 +152,7 @@ impl<C: Chunks> Segments<C> {
             store.fence(key, fencing.epoch).await?;
             let inventory = store.refresh_listing(key).await?;
             if mode == FenceMode::Probe && !self.inner.colocated.contains(replica_index) {
-                probe(store, key).await?;
+                probe(store, self.lane()).await?;
             }
             Ok(inventory)
         };
@@ -216,13 +218,13 @@ impl<C: Chunks> Segments<C> {
         loop {
             timeout().await;
             let can_spare_one = self.visible().len() > self.min_replicas();
-            let stores = self.visible().iter().map(|replica_index| self.store(replica_index));
+            let stores = self.visible().iter().filter(|at| can_spare_one && self.store(*at).is_local());
             let mut by_device = BTreeMap::new();
-            for store in stores.filter(|store| can_spare_one && store.is_local()) {
-                let chunks =
-                    store.list(Some(self.lane().key)).into_iter().filter_map(|stat| store.open(stat.id));
-                by_device.extend(chunks.map(|chunk| (chunk.device(), chunk)));
-            }
+            let note_device = |at, stat: &ChunkStat| {
+                by_device.extend(self.store(at).open(stat.id).map(|chunk| (chunk.device(), chunk)));
+                false
+            };
+            self.list_on(stores.collect(), note_device).await;
             let reads = by_device.into_values().map(|chunk| async move {
                 drop(chunk.read(0, heap_buffer(self.align_bytes() as usize).await).await);
             });
@@ -250,9 +252,9 @@ impl<C: Chunks> Segments<C> {
     }
 }
 
-/// Reads the start of the newest open chunks of lane `key` on `store`. Fails only if the store is unreachable.
-pub(crate) async fn probe<C: Chunks>(store: &C, key: LaneKey) -> Result<(), StoreError> {
-    let open = store.list(Some(key)).into_iter().rev().filter(|stat| stat.sealed.is_none());
+/// Reads the start of the newest open chunks of `lane` on `store`. Fails only if the store is unreachable.
+pub(crate) async fn probe<C: Chunks>(store: &C, lane: LaneId) -> Result<(), StoreError> {
+    let open = select_chunks(store, lane, SLICE_ITEMS, |stat| stat.sealed.is_none()).await.into_iter().rev();
     let chunks = open.filter_map(|stat| store.open(stat.id)).filter(|chunk| !chunk.is_failing());
     let reads = chunks.take(PROBED_CHUNKS_MAX).map(|chunk| async move {
         chunk.read(0, heap_buffer(store.info().align_bytes as usize).await).await.err()

@@ -14,6 +14,7 @@
 
 mod availability;
 mod degraded;
+mod delete;
 mod failover;
 mod fencing;
 mod redundancy;
@@ -22,27 +23,28 @@ mod sites;
 mod writer;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
-use std::future::{Future, ready};
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::Poll;
 
 use ashlar_env::BufPool;
 use ashlar_env::buf::{BufMut, PoolPlan};
-use ashlar_env::join::{join, join_until};
+use ashlar_env::join::join;
 use ashlar_env::sync::WaitList;
 use ashlar_env::timeout::with_deadline;
 use availability::LagTimeout;
 use degraded::DecodeBuffers;
 use failover::ReadWatchdog;
-use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError, heap_buffer, timeout_error};
+use crate::chunks::{revision_of, select_chunks};
 use crate::encryption::LaneCipher;
 use crate::ids::{ChunkId, Epoch, LaneId, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
-use crate::stripe::{ShardStore, Stripes, is_outage};
+use crate::slices::{self, ChangedRanges, SLICE_ITEMS, SegmentRange};
+use crate::stripe::{ShardStore, Stripes};
 pub(crate) use fencing::{FenceBug, probe};
 pub use fencing::{FenceMode, Fencing, Listings};
 pub use sites::Sites;
@@ -50,9 +52,6 @@ pub use writer::SegmentWriter;
 
 /// Maximum number of segment numbers that [`Segments::create`] tries when a store reports that they exist.
 const CREATE_ATTEMPTS_MAX: u32 = 64;
-
-/// Maximum number of deletions that [`Segments::delete_chunks`] has in flight.
-const CONCURRENT_DELETES: usize = 12;
 
 /// A store error and the replica index of that store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -102,7 +101,11 @@ struct Inner<C: Chunks> {
     next: Cell<u32>,
     /// The segments that are being created, and so are not registered yet.
     creating: RefCell<Vec<SegmentId>>,
-    registry: RefCell<FxHashMap<SegmentId, SegmentHandles<C::Chunk>>>,
+    registry: RefCell<BTreeMap<SegmentId, SegmentHandles<C::Chunk>>>,
+    /// The number of registered segments that have a replica.
+    count: Cell<usize>,
+    changed_ranges: ChangedRanges,
+    slice_items: Cell<usize>,
     stripes: Stripes<C>,
     decode_buffers: DecodeBuffers,
     timer_factory: RefCell<Option<TimerFactory>>,
@@ -117,6 +120,35 @@ impl<C: Chunks> Inner<C> {
     fn nth(&self, segment: SegmentId, nth: usize) -> Option<Replica<C::Chunk>> {
         let registry = self.registry.borrow();
         registry.get(&segment).and_then(|entry| entry.nth(nth, self)).cloned()
+    }
+
+    /// Replaces the handles of `segment`, and returns the previous ones.
+    fn set(
+        &self,
+        segment: SegmentId,
+        handles: Option<SegmentHandles<C::Chunk>>,
+    ) -> Option<SegmentHandles<C::Chunk>> {
+        let weight = |it: &Option<SegmentHandles<_>>| {
+            usize::from(it.as_ref().is_some_and(|it| !it.replicas.is_empty()))
+        };
+        let (added, mut registry) = (weight(&handles), self.registry.borrow_mut());
+        let previous = match handles {
+            Some(handles) => registry.insert(segment, handles),
+            None => registry.remove(&segment),
+        };
+        self.count.update(|count| count + added - weight(&previous));
+        self.changed_ranges.mark(segment);
+        previous
+    }
+
+    /// Changes the replicas of `segment`, if it is registered.
+    fn update(&self, segment: SegmentId, change: impl FnOnce(&mut Replicas<C::Chunk>)) {
+        if let Some(SegmentHandles { replicas, .. }) = self.registry.borrow_mut().get_mut(&segment) {
+            let had_any = !replicas.is_empty();
+            change(replicas);
+            self.count.update(|count| count + usize::from(!replicas.is_empty()) - usize::from(had_any));
+            self.changed_ranges.mark(segment);
+        }
     }
 }
 
@@ -213,6 +245,9 @@ impl<C: Chunks> Segments<C> {
             next,
             creating: RefCell::default(),
             registry,
+            count: Cell::new(0),
+            changed_ranges: ChangedRanges::default(),
+            slice_items: Cell::new(SLICE_ITEMS),
             stripes: Stripes::new(lane, shards),
             decode_buffers: DecodeBuffers::new(make_pool(plan)),
             timer_factory: RefCell::default(),
@@ -390,9 +425,10 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the stores whose replica of the segment is on a draining holder.
     pub(crate) fn draining_replicas(&self, segment: SegmentId) -> ReplicaSet {
-        let Some(kind) = self.inner.registry.borrow().get(&segment).map(|entry| entry.kind) else {
+        if self.inner.draining.is_empty() {
             return ReplicaSet::EMPTY;
-        };
+        }
+        let Some(kind) = self.kind(segment) else { return ReplicaSet::EMPTY };
         let is_draining = |at: &u8| self.store(*at).is_draining(self.find(segment, kind, *at));
         self.inner.draining.iter().filter(is_draining).collect()
     }
@@ -543,7 +579,7 @@ impl<C: Chunks> Segments<C> {
     /// Registers an existing segment.
     pub fn insert(&self, segment: SegmentId, kind: SegmentKind, replicas: Replicas<C::Chunk>) {
         self.skip_to(segment.0);
-        self.inner.registry.borrow_mut().insert(segment, SegmentHandles { kind, replicas });
+        self.inner.set(segment, Some(SegmentHandles { kind, replicas }));
     }
 
     /// Opens the existing replicas of a segment on `replica_set` and registers them. Returns their number.
@@ -559,17 +595,64 @@ impl<C: Chunks> Segments<C> {
         count
     }
 
-    /// Returns all known segments, in ascending order.
-    #[must_use]
-    pub fn ids(&self) -> Vec<SegmentId> {
-        let mut ids: Vec<_> = self.inner.registry.borrow().keys().copied().collect();
-        ids.sort_unstable();
-        ids
+    /// Returns the number of items that a walk visits in one step.
+    pub(crate) fn slice_items(&self) -> usize {
+        self.inner.slice_items.get()
+    }
+
+    /// Sets [`Self::slice_items`].
+    pub(crate) fn set_slice_items(&self, count: usize) {
+        self.inner.slice_items.set(count.max(1));
+        self.inner.stripes.set_slice_items(count.max(1));
+    }
+
+    /// Returns what `select` makes of the registered segments, which it gets in ascending order and in slices.
+    pub(crate) async fn select<T>(&self, mut select: impl FnMut(SegmentId) -> Option<T>) -> Vec<T> {
+        let following =
+            |last: Option<&_>, count| slices::keys_after(&self.inner.registry.borrow(), last, count);
+        slices::walk(self.slice_items(), following, |segment| select(*segment)).await
+    }
+
+    /// Returns true if a registered segment satisfies `condition`.
+    pub(crate) async fn any(&self, condition: impl Fn(SegmentId) -> bool) -> bool {
+        !self.select(|segment| condition(segment).then_some(())).await.is_empty()
+    }
+
+    /// Returns the registered segments in `range`.
+    pub(crate) fn in_range(&self, range: SegmentRange) -> Vec<SegmentId> {
+        self.inner.registry.borrow().range(range.ids()).map(|(segment, _)| *segment).collect()
+    }
+
+    /// Returns the ranges in which replicas or stripes have changed since the last call.
+    pub(crate) fn take_changed_ranges(&self) -> impl Iterator<Item = SegmentRange> + use<C> {
+        self.inner.changed_ranges.take().into_iter().chain(self.inner.stripes.take_changed_ranges())
+    }
+
+    /// Returns a number that changes whenever the state of any number of replicas or shards may have.
+    pub(crate) fn revision(&self) -> u64 {
+        let stores = self.stores().iter().map(|store| store.revision(self.lane().key));
+        let sets = [self.absent(), self.placeable(ReplicaSet::EMPTY)].map(|set| u64::from(set.0));
+        revision_of(stores.chain(sets).chain([self.inner.stripes.revision()]))
+    }
+
+    /// Forgets all segments and stripes. The future frees their memory.
+    pub(crate) fn clear(&self) -> impl Future<Output = ()> + use<C> {
+        self.inner.count.set(0);
+        let (registry, stripes) = (self.inner.registry.take(), self.inner.stripes.clear());
+        async move {
+            slices::drain(registry).await;
+            stripes.await;
+        }
     }
 
     /// Returns the number of segments that have a replica.
     pub(crate) fn count(&self) -> usize {
-        self.inner.registry.borrow().values().filter(|entry| !entry.replicas.is_empty()).count()
+        self.inner.count.get()
+    }
+
+    /// Returns the number of the lane's replicas on the visible stores, including stale ones.
+    pub(crate) fn chunk_count(&self) -> usize {
+        self.visible().iter().map(|replica_index| self.store(replica_index).chunk_count(self.lane())).sum()
     }
 
     /// Returns true if the segment is registered.
@@ -636,18 +719,26 @@ impl<C: Chunks> Segments<C> {
 
     /// Unregisters the segment's replicas on the stores in `without`.
     pub fn drop_replicas(&self, segment: SegmentId, without: ReplicaSet) {
-        if let Some(entry) = self.inner.registry.borrow_mut().get_mut(&segment) {
-            entry.replicas.retain(|replica| !without.contains(replica.replica_index));
-        }
+        self.inner.update(segment, |replicas| replicas.retain(|it| !without.contains(it.replica_index)));
     }
 
-    /// Returns the lane's chunks on the visible stores, each with its store's replica index.
-    pub fn list(&self) -> Vec<(u8, ChunkStat)> {
-        let lane = self.inner.lane;
+    /// Returns the lane's chunks on the visible stores that satisfy `condition`, each with its store's replica
+    /// index. Visits them in slices.
+    pub async fn list(&self, condition: impl FnMut(u8, &ChunkStat) -> bool) -> Vec<(u8, ChunkStat)> {
+        self.list_on(self.all(), condition).await
+    }
+
+    /// Returns what [`Self::list`] would if the lane had only `stores`.
+    pub(crate) async fn list_on(
+        &self,
+        stores: ReplicaSet,
+        mut condition: impl FnMut(u8, &ChunkStat) -> bool,
+    ) -> Vec<(u8, ChunkStat)> {
         let mut all = Vec::new();
-        for replica_index in self.visible().iter() {
-            let chunks = self.store(replica_index).list(Some(lane.key)).into_iter();
-            all.extend(chunks.filter(|stat| stat.id.lane == lane).map(|stat| (replica_index, stat)));
+        for at in self.visible().and(stores).iter() {
+            let chunks =
+                select_chunks(self.store(at), self.lane(), self.slice_items(), |it| condition(at, it));
+            all.extend(chunks.await.into_iter().map(|stat| (at, stat)));
         }
         all
     }
@@ -759,7 +850,7 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Returns the segment's chunk on store `replica_index`, if there is one.
-    fn chunk_on(&self, segment: SegmentId, replica_index: u8) -> Option<C::Chunk> {
+    pub(crate) fn chunk_on(&self, segment: SegmentId, replica_index: u8) -> Option<C::Chunk> {
         let replica =
             self.replicas(segment).into_iter().find(|replica| replica.replica_index == replica_index);
         replica.map(|replica| replica.chunk)
@@ -767,11 +858,11 @@ impl<C: Chunks> Segments<C> {
 
     /// Registers `replica`, replacing any previous replica with the same index.
     pub fn replace(&self, segment: SegmentId, replica: Replica<C::Chunk>) {
-        if let Some(entry) = self.inner.registry.borrow_mut().get_mut(&segment) {
-            entry.replicas.retain(|other| other.replica_index != replica.replica_index);
-            entry.replicas.push(replica);
-            entry.replicas.sort_by_key(|replica| replica.replica_index);
-        }
+        self.inner.update(segment, |replicas| {
+            replicas.retain(|other| other.replica_index != replica.replica_index);
+            replicas.push(replica);
+            replicas.sort_by_key(|replica| replica.replica_index);
+        });
     }
 
     /// Returns true if chunk `id` is the registered replica `replica_index` of its segment.
@@ -779,112 +870,5 @@ impl<C: Chunks> Segments<C> {
     pub fn is_replica(&self, replica_index: u8, id: ChunkId) -> bool {
         self.replica_set(id.segment).contains(replica_index)
             && self.find(id.segment, id.kind, replica_index) == id
-    }
-
-    /// Unregisters a segment and deletes its replicas. Later reads fail. Completes when the deletion is
-    /// durable.
-    ///
-    /// # Errors
-    /// The first store error. The next recovery finds the chunks that remain.
-    pub async fn delete(&self, segment: SegmentId, epoch: Epoch) -> Result<(), ReplicaError> {
-        self.delete_all([segment], epoch).await
-    }
-
-    /// Deletes unreferenced `chunks`, several at a time. Skips the stores that are absent,
-    /// unreachable or lag; their chunks are found again when they return.
-    ///
-    /// # Errors
-    /// [`StoreError::Fenced`] if a newer writer has taken over.
-    pub(crate) async fn delete_chunks(
-        &self,
-        chunks: &[(u8, ChunkStat)],
-        epoch: Epoch,
-    ) -> Result<(), StoreError> {
-        for batch in chunks.chunks(CONCURRENT_DELETES) {
-            let batch = batch.iter().filter(|(replica_index, _)| !self.absent().contains(*replica_index));
-            let deletes = batch.map(|(index, stat)| {
-                let deleted = self.store(*index).delete(stat.id, epoch);
-                // A failed device keeps its chunks until it is drained. Its store may have other devices.
-                let is_harmless = |error: &StoreError| error.is_device_error() && !is_outage(error);
-                (*index, async move {
-                    deleted.await.or_else(|error| if is_harmless(&error) { Ok(()) } else { Err(error) })
-                })
-            });
-            for (_, deleted) in self.join_stores(self.timer(), deletes).await {
-                if let Err(fenced @ StoreError::Fenced { .. }) = deleted {
-                    return Err(fenced);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Deletes several segments in sequence. Waits out the timeout of an unresponsive store only once.
-    ///
-    /// # Errors
-    /// As [`Self::delete`]; the remaining segments are not deleted.
-    pub async fn delete_all(
-        &self,
-        segments: impl IntoIterator<Item = SegmentId>,
-        epoch: Epoch,
-    ) -> Result<(), ReplicaError> {
-        let mut has_timed_out = false;
-        for segment in segments {
-            let deadline: Timer = match has_timed_out {
-                true => Box::pin(ready(())),
-                false => self.delete_timer(),
-            };
-            has_timed_out |= !self.delete_until(deadline, segment, epoch).await?;
-        }
-        Ok(())
-    }
-
-    /// Returns a timer after which a deletion no longer waits for a store.
-    pub(crate) fn delete_timer(&self) -> Timer {
-        self.lag_timer(1).unwrap_or_else(|| self.timer())
-    }
-
-    /// Deletes a segment. Once `deadline` has completed and one store has responded, the remaining deletes
-    /// continue in the background. Returns true if all stores responded.
-    async fn delete_until(
-        &self,
-        deadline: impl Future<Output = ()>,
-        segment: SegmentId,
-        epoch: Epoch,
-    ) -> Result<bool, ReplicaError> {
-        let Some(entry) = self.inner.registry.borrow_mut().remove(&segment) else { return Ok(true) };
-        // In a replicated lane, any store may still hold an excluded replica.
-        let replica_set: Vec<u8> = match self.is_replicated() {
-            true => self.all().iter().collect(),
-            false => entry.replicas.iter().map(|replica| replica.replica_index).collect(),
-        };
-        let chunk_ids: Vec<(u8, ChunkId)> = replica_set
-            .into_iter()
-            // The chunks on an absent store are deleted when it returns.
-            .filter(|replica_index| !self.absent().contains(*replica_index))
-            .flat_map(|replica_index| {
-                let (first, alternate) = (
-                    self.chunk_id(segment, entry.kind, replica_index),
-                    self.alternate_id(segment, entry.kind, replica_index),
-                );
-                [(replica_index, first), (replica_index, alternate)]
-            })
-            .filter(|(replica_index, id)| {
-                !self.is_replicated() || self.store(*replica_index).stat(*id).is_some()
-            })
-            .collect();
-        let deletes =
-            chunk_ids.iter().map(|(replica_index, id)| self.store(*replica_index).delete(*id, epoch));
-        let deletes = join_until(deadline, deletes).await;
-        let mut result = Ok(deletes.iter().all(Option::is_some));
-        for ((replica_index, _), deletes) in chunk_ids.iter().zip(deletes) {
-            match deletes.unwrap_or_else(|| Err(timeout_error())) {
-                Ok(()) | Err(StoreError::NotFound) => {}
-                // The leftover chunk is found when the device returns.
-                Err(error) if error.is_device_error() => {}
-                Err(error) => result = result.and(Err(ReplicaError { replica_index: *replica_index, error })),
-            }
-        }
-        result
     }
 }

@@ -21,12 +21,11 @@ const SWEEP_INTERVAL_PER_SEGMENT: Duration = Duration::from_millis(20);
 impl<C: Chunks> Segments<C> {
     /// Returns the stores that have a replica of `segment` on a healthy device.
     pub(crate) fn healthy_replicas(&self, segment: SegmentId) -> ReplicaSet {
-        let replicas = self.replicas(segment);
-        replicas
-            .iter()
-            .filter(|replica| !replica.chunk.is_failing() && !self.absent().contains(replica.replica_index))
-            .map(|replica| replica.replica_index)
-            .collect()
+        let registry = self.inner.registry.borrow();
+        let replicas = registry.get(&segment).into_iter().flat_map(|entry| &entry.replicas);
+        let working: ReplicaSet =
+            replicas.filter(|it| !it.chunk.is_failing()).map(|it| it.replica_index).collect();
+        working.without(self.absent())
     }
 
     /// Returns true if `segment` has a replica whose device is not known to reject writes.
@@ -42,11 +41,12 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the stores on which a missing, failed or draining replica of `segment` could be rebuilt.
     pub(crate) fn missing_replicas(&self, segment: SegmentId) -> ReplicaSet {
-        if self.replica_set(segment).is_empty() {
+        let healthy = self.healthy_replicas(segment);
+        let placed = healthy.without(self.draining_replicas(segment));
+        if placed.with(self.absent()) == self.all() || self.replica_set(segment).is_empty() {
             return ReplicaSet::EMPTY;
         }
-        let healthy = self.healthy_replicas(segment);
-        self.placeable(healthy).without(healthy.without(self.draining_replicas(segment)))
+        self.placeable(healthy).without(placed)
     }
 
     /// Returns false if the lane has only 1 replica, and that one stays where it is.
@@ -58,6 +58,30 @@ impl<C: Chunks> Segments<C> {
     pub(crate) fn sealed_on(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> Option<u32> {
         let stat = self.store(replica_index).stat(self.find(segment, kind, replica_index));
         stat?.sealed.map(|seal| seal.length)
+    }
+
+    /// Returns a store's chunk of `segment` if it is reachable, is not in use, and has the epoch of a healthy replica.
+    pub(crate) fn stale_chunk(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        replica_index: u8,
+    ) -> Option<C::Chunk> {
+        let epoch_on = |at: u8| self.store(at).stat(self.find(segment, kind, at)).map(|it| it.epoch);
+        if self.absent().with(self.replica_set(segment)).contains(replica_index)
+            || self.healthy_replicas(segment).iter().all(|valid| epoch_on(valid) != epoch_on(replica_index))
+        {
+            return None;
+        }
+        let chunk = self.store(replica_index).open(self.find(segment, kind, replica_index));
+        chunk.filter(|chunk| !chunk.is_failing())
+    }
+
+    /// Returns each [`Self::stale_chunk`] of `segment`. It has a prefix of the segment, and is the last source of a
+    /// read or a repair.
+    pub(crate) fn stale_chunks(&self, segment: SegmentId) -> Vec<C::Chunk> {
+        let chunk_on = |at| self.stale_chunk(segment, self.kind(segment)?, at);
+        self.all().iter().filter_map(chunk_on).collect()
     }
 
     /// Returns true if `segment` is encoded, and neither its data shard nor k others are available.
@@ -86,10 +110,10 @@ impl<C: Chunks> Segments<C> {
         chunk: &C::Chunk,
         epoch: Epoch,
         segment: Option<SegmentId>,
+        mut offset: u32,
         bytes: &[u8],
     ) -> Result<(), StoreError> {
         let align = self.align_bytes() as usize;
-        let mut offset = 0;
         for part in bytes.chunks(APPEND_BYTES) {
             let mut buf = pool.alloc(part.len().next_multiple_of(align)).await;
             buf[..part.len()].copy_from_slice(part);

@@ -51,7 +51,7 @@ pub(crate) struct ChunkEntry {
     data_start: u64,
     pub state: Cell<State>,
     /// The lane's fence, so that an append need not look it up.
-    pub fence: Cell<Epoch>,
+    fence: Rc<Cell<Epoch>>,
     /// Offset of the next append, counting appends in flight. `None` if unknown because the chunk was already
     /// open when the store was opened.
     end: Cell<Option<u32>>,
@@ -81,7 +81,7 @@ impl ChunkEntry {
         slot: u32,
         data_start: u64,
         state: State,
-        fence: Epoch,
+        fence: Rc<Cell<Epoch>>,
         end: Option<u32>,
     ) -> Self {
         Self {
@@ -89,7 +89,7 @@ impl ChunkEntry {
             slot,
             data_start,
             state: Cell::new(state),
-            fence: Cell::new(fence),
+            fence,
             end: Cell::new(end),
             gap: Cell::new(None),
             last: Cell::default(),
@@ -127,7 +127,9 @@ impl ChunkEntry {
 
     /// Fails with `StoreError::Fenced` if a newer writer has superseded `epoch`.
     pub fn admit(&self, epoch: Epoch) -> Result<(), StoreError> {
-        let epoch_min = self.label.epoch.max(self.fence.get());
+        // A copy writes no new data.
+        let fence = if self.state.get() == State::Copying { Epoch(0) } else { self.fence.get() };
+        let epoch_min = self.label.epoch.max(fence);
         if epoch < epoch_min { Err(StoreError::Fenced { fence: epoch_min.0 }) } else { Ok(()) }
     }
 
@@ -450,6 +452,7 @@ async fn restore_header<E: Env, D: Disk>(
         }
         store.detacher.wait_until(&entry.changed, || !entry.writing_header.replace(true)).await;
         let written = if entry.state.get() == State::Sealed(seal) {
+            store.table.borrow_mut().active.insert(entry.label.id);
             // The damaged copy comes first, so that a torn write cannot destroy the only intact one.
             match side {
                 Side::A => store.table.borrow_mut().second_first.remove(&entry.slot),
@@ -520,8 +523,7 @@ async fn write_seal<E: Env, D: Disk>(
     match written {
         Ok(()) => {
             entry.state.set(State::Sealed(seal));
-            // The fence did not apply while the chunk was being copied.
-            entry.fence.set(store.fences.get(entry.label.id.lane.key));
+            store.table.borrow_mut().active.remove(&entry.label.id);
         }
         Err(_) => {
             // The store has failed, or the chunk has a gap. The chunk stays readable but accepts no appends.

@@ -74,7 +74,8 @@ pub(crate) use self::reserve::compaction_slots;
 pub use self::reserve::reserve_slots;
 use crate::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
 use crate::format::store::{Content, FenceEntry, Label, SlotHeader, Superblock};
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentKind};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
+use crate::slices::SLICE_ITEMS;
 pub use backing::BackingReport;
 use backing::{Backing, Priority};
 pub use chunk::LocalChunk;
@@ -290,6 +291,9 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// the store has chunks of the lane.
     pub fn forget_fence(&self, key: LaneKey) -> impl Future<Output = Result<bool, StoreError>> + 'static {
         let used = self.has_lane(key);
+        if !used {
+            self.inner.table.borrow_mut().fences.remove(&key);
+        }
         let none = self.inner.fences.get(key) == Epoch(0);
         let entry = if used || none { None } else { self.inner.fences.set(key, None) };
         let inner = Rc::clone(&self.inner);
@@ -332,12 +336,12 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         self.begin(Label { id, epoch }, State::Open, reserve, priority)
     }
 
-    /// Returns true if the writer of `lane` with `epoch` has a chunk in this store.
+    /// Returns true if the writer of `lane` with `epoch` has one of the lane's newest chunks in this store.
     fn has_chunks_of(&self, lane: LaneId, epoch: Epoch) -> bool {
         let table = self.inner.table.borrow();
-        table
-            .lane_chunks(Some(lane.key))
-            .any(|entry| entry.label.id.lane == lane && entry.label.epoch == epoch)
+        let bound = |segment| ChunkId { lane, segment: SegmentId(segment), ..table::first_of(lane.key) };
+        let mut newest = table.chunks.range(bound(0)..bound(u32::MAX)).rev().take(SLICE_ITEMS);
+        newest.any(|(_, entry)| entry.label.epoch == epoch)
     }
 
     fn begin(
@@ -398,7 +402,7 @@ async fn create<E: Env, D: Disk>(
     inner.preallocate_slot(slot, priority).await?;
     let content = if state == State::Copying { Content::Copying(label) } else { Content::Open(label) };
     inner.write_header(slot, content).await?;
-    let fence = if state == State::Copying { Epoch(0) } else { inner.fences.get(label.id.lane.key) };
+    let fence = inner.table.borrow_mut().fence_of(label.id.lane.key, inner.fences.get(label.id.lane.key));
     let data_start = inner.superblock.get().geometry.data_start(slot);
     let entry = Rc::new(ChunkEntry::new(label, slot, data_start, state, fence, Some(0)));
     inner.table.borrow_mut().insert(Rc::clone(&entry));
@@ -424,12 +428,14 @@ async fn delete<E: Env, D: Disk>(
         return Ok(());
     }
     entry.state.set(State::Deleting);
+    inner.table.borrow_mut().active.insert(entry.label.id);
     inner.detacher.wait_until(&entry.changed, || !entry.is_appending() && !entry.is_reading()).await;
     let written = inner.write_header(entry.slot, Content::Free).await;
     match &written {
         Ok(()) => {
             entry.state.set(State::Deleted);
             inner.table.borrow_mut().chunks.remove(&entry.label.id);
+            inner.table.borrow_mut().active.remove(&entry.label.id);
             trim::release(inner, entry.slot);
             inner.count_freed();
         }
@@ -452,7 +458,7 @@ async fn fence<E: Env, D: Disk>(
     inner.detacher.wait_until(&inner.released, || !inner.table.borrow().is_creating(key, epoch)).await;
     let older = |entry: &&Rc<ChunkEntry>| entry.label.epoch < epoch && entry.is_appending();
     let busy: Vec<Rc<ChunkEntry>> =
-        inner.table.borrow().lane_chunks(Some(key)).filter(older).map(Rc::clone).collect();
+        inner.table.borrow().active_chunks(key).filter(older).map(Rc::clone).collect();
     for entry in busy.iter().filter(|entry| entry.state.get() != State::Copying) {
         inner.detacher.wait_until(&entry.changed, || !entry.is_appending()).await;
     }
@@ -573,7 +579,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         };
         let is_older = |entry: &&Rc<ChunkEntry>| entry.label.epoch < epoch && is_busy(entry);
         let busy: Vec<_> =
-            self.inner.table.borrow().lane_chunks(Some(key)).filter(is_older).map(Rc::clone).collect();
+            self.inner.table.borrow().active_chunks(key).filter(is_older).map(Rc::clone).collect();
         for entry in busy {
             self.inner.detacher.wait_until(&entry.changed, || !is_busy(&entry)).await;
         }
@@ -590,11 +596,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             return Ok(None);
         }
         let at = self.inner.fences.set(key, Some(epoch)).ok_or(StoreError::Full)?;
-        for entry in self.inner.table.borrow().lane_chunks(Some(key)) {
-            if entry.state.get() != State::Copying {
-                entry.fence.set(epoch);
-            }
-        }
+        self.inner.table.borrow().fences.get(&key).inspect(|fence| fence.set(epoch));
         Ok(Some(at))
     }
 }

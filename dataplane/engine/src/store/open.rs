@@ -6,6 +6,7 @@
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::future::poll_fn;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -28,6 +29,7 @@ use crate::format::store::{
     Content, DecodeError, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader,
     Superblock,
 };
+use crate::slices::{SLICE_ITEMS, pace};
 use crate::timeout::with_progress_timeout;
 
 /// Response timeout while opening a device. A device that times out stays excluded until the next startup if
@@ -283,8 +285,8 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             completions,
         };
         let fences = read_fences(&reader, &superblock, &mut report).await;
-        let headers = read_headers(&reader, &superblock).await;
-        if headers.iter().any(|pair| pair.newest.is_none()) {
+        let (table, sequence) = read_table(&reader, &superblock, &fences, &mut report).await;
+        if !table.lost.is_empty() {
             // Do not declare slots lost if the whole device has become unreadable.
             self::superblock(&device.disk).await?;
         }
@@ -293,7 +295,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
                 "both copies of fence page {page} are unreadable: stale writers cannot be fenced"
             ));
         }
-        let (table, sequence) = build(headers, &superblock, &fences, &mut report);
+
         let detacher = Detacher::start(&env);
         let inner = StoreInner {
             env,
@@ -348,8 +350,12 @@ async fn read_fences<D: Disk>(
     fences
 }
 
-/// Reads the headers of all slots, in slot order.
-async fn read_headers<D: Disk>(reader: &Reader<'_, D>, superblock: &Superblock) -> Vec<Pair<SlotHeader>> {
+/// Reads the headers of `slots`, in slot order.
+async fn read_headers<D: Disk>(
+    reader: &Reader<'_, D>,
+    superblock: &Superblock,
+    slots: Range<u32>,
+) -> Vec<Pair<SlotHeader>> {
     let read = |slot: u32| async move {
         let decode = |bytes: &[u8]| {
             let bytes = bytes[..HEADER_BYTES].try_into().expect("a page is larger than a header");
@@ -365,16 +371,16 @@ async fn read_headers<D: Disk>(reader: &Reader<'_, D>, superblock: &Superblock) 
         let copies = reader.pair(superblock.geometry.slot_start(slot), decode).await;
         (slot, Pair::from_reads(copies, |header| header.sequence))
     };
-    let mut pairs: Vec<_> = (0..superblock.geometry.slots).map(|_| None).collect();
+    let mut pairs: Vec<_> = slots.clone().map(|_| None).collect();
     let mut in_flight = Slots::new(READS_MAX);
-    let mut next = 0;
+    let mut next = slots.start;
     loop {
-        while next < superblock.geometry.slots && !in_flight.is_full() {
+        while next < slots.end && !in_flight.is_full() {
             let _ = in_flight.insert(read(next));
             next += 1;
         }
         let Some((_, (slot, pair))) = poll_fn(|cx| in_flight.poll_next(cx)).await else { break };
-        pairs[slot as usize] = Some(pair);
+        pairs[(slot - slots.start) as usize] = Some(pair);
     }
     pairs.into_iter().map(|pair| pair.expect("each slot was read")).collect()
 }
@@ -384,17 +390,22 @@ fn check_identity(matches: bool) -> Result<(), DecodeError> {
     if matches { Ok(()) } else { Err(DecodeError::Field("location or device UUID")) }
 }
 
-/// Builds the slot table. Also returns the highest sequence number seen.
-fn build(
-    headers: Vec<Pair<SlotHeader>>,
+/// Reads the slot table. Also returns the highest sequence number seen.
+async fn read_table<D: Disk>(
+    reader: &Reader<'_, D>,
     superblock: &Superblock,
     fences: &Fences,
     report: &mut OpenReport,
 ) -> (Table, u64) {
-    let mut table = Table::default();
-    let mut sequence = 0;
-    let mut sequences = vec![0; headers.len()];
-    for (slot, pair) in (0_u32..).zip(headers) {
+    let (slots, mut table, mut sequence) = (superblock.geometry.slots, Table::default(), 0);
+    let (mut sequences, mut headers) = (vec![0; slots as usize], Vec::new().into_iter());
+    for slot in 0..slots {
+        if headers.len() == 0 {
+            pace(slot as usize, SLICE_ITEMS).await;
+            let end = slots.min(slot.saturating_add(SLICE_ITEMS as u32));
+            headers = read_headers(reader, superblock, slot..end).await.into_iter();
+        }
+        let pair = headers.next().expect("the slot was read");
         if pair.first == Side::B {
             table.second_first.insert(slot);
         }
@@ -417,7 +428,8 @@ fn build(
                 continue;
             }
         };
-        let (data_start, fence) = (superblock.geometry.data_start(slot), fences.get(label.id.lane.key));
+        let (data_start, key) = (superblock.geometry.data_start(slot), label.id.lane.key);
+        let fence = table.fence_of(key, fences.get(key));
         let entry = Rc::new(ChunkEntry::new(label, slot, data_start, state, fence, None));
         register_chunk(&mut table, report, &sequences, entry);
     }

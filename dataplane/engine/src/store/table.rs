@@ -1,5 +1,6 @@
 //! The slot table of a store: chunk locations and free slot allocation.
 
+use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::rc::{Rc, Weak};
@@ -21,6 +22,10 @@ pub(crate) struct Table {
     pub chunks: BTreeMap<ChunkId, Rc<ChunkEntry>>,
     /// The last chunk of each slot, up to the highest slot that has had one.
     by_slot: Vec<Weak<ChunkEntry>>,
+    /// The chunks that may be changing: all but those that are sealed and idle.
+    pub active: BTreeSet<ChunkId>,
+    /// The fence of each lane that has had a chunk, which all its chunks share.
+    pub fences: BTreeMap<LaneKey, Rc<Cell<Epoch>>>,
     /// Chunks whose first header is being written, or that wait for a slot.
     pub creating: BTreeMap<ChunkId, Epoch>,
     pub free: BinaryHeap<Reverse<u32>>,
@@ -41,7 +46,21 @@ impl Table {
         let slot = entry.slot as usize;
         self.by_slot.resize(self.by_slot.len().max(slot + 1), Weak::new());
         self.by_slot[slot] = Rc::downgrade(&entry);
+        if entry.stat().sealed.is_none() {
+            self.active.insert(entry.label.id);
+        }
         self.chunks.insert(entry.label.id, entry)
+    }
+
+    /// Returns the fence for a new chunk of lane `key`, which is `current` now.
+    pub fn fence_of(&mut self, key: LaneKey, current: Epoch) -> Rc<Cell<Epoch>> {
+        Rc::clone(self.fences.entry(key).or_insert_with(|| Rc::new(Cell::new(current))))
+    }
+
+    /// Returns the chunks of lane `key` that may be changing.
+    pub fn active_chunks(&self, key: LaneKey) -> impl Iterator<Item = &Rc<ChunkEntry>> {
+        let ids = self.active.range(first_of(key)..).take_while(move |id| id.lane.key == key);
+        ids.filter_map(|id| self.chunks.get(id))
     }
 
     /// Returns the last chunk of `slot`, which may have been deleted.

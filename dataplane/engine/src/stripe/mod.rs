@@ -10,7 +10,7 @@ mod status;
 mod stores;
 mod write;
 
-use std::cell::{Ref, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::rc::Rc;
@@ -19,16 +19,20 @@ use std::sync::Arc;
 use ashlar_env::join::join;
 use ashlar_env::sync::WaitList;
 use ashlar_env::timeout::with_deadline;
-use rustc_hash::FxHashMap;
 
-use crate::chunks::{Chunk, Chunks, Inventory, StoreError, StoreInfo};
+use crate::chunks::revision_of;
+use crate::chunks::{Chunk, ChunkStat, Chunks, Inventory, StoreError, StoreInfo};
 use crate::format::stripe::{StripeRecord, StripeSource};
 use crate::ids::{ChunkId, Epoch, LaneId, SegmentId};
+use crate::slices::{self, ChangedRanges, SLICE_ITEMS, SegmentRange};
 pub use ashlar_erasure::{Code, SHARDS_MAX};
 pub use status::ShardStatus;
 pub use stores::ShardStore;
 use stores::TrackedStore;
 pub(crate) use stores::is_outage;
+
+/// The number of items of a slice that a stripe counts as.
+const STRIPE_ITEMS: usize = 4;
 
 /// The chunk that stores a shard.
 #[derive(Clone)]
@@ -73,13 +77,10 @@ pub(crate) struct Stripe<K> {
     shards: RefCell<Vec<Option<Shard<K>>>>,
     /// True if it was written since the lane was opened. A shard that it lacks has then never existed.
     is_new: bool,
+    changed_ranges: Rc<ChangedRanges>,
 }
 
 impl<K: Chunk> Stripe<K> {
-    fn new(record: Arc<StripeRecord>, shards: Vec<Option<Shard<K>>>, is_new: bool) -> Rc<Self> {
-        Rc::new(Self { record, sources: RefCell::default(), shards: RefCell::new(shards), is_new })
-    }
-
     pub fn record(&self) -> &StripeRecord {
         &self.record
     }
@@ -131,6 +132,11 @@ impl<K: Chunk> Stripe<K> {
     fn update(&self, id: ChunkId, change: impl FnOnce(&mut Shard<K>)) {
         let mut shards = self.shards.borrow_mut();
         shards.iter_mut().flatten().find(|it| it.id == id).map(change);
+        self.mark_changed();
+    }
+
+    fn mark_changed(&self) {
+        self.changed_ranges.mark(self.record.number);
     }
 }
 
@@ -143,7 +149,11 @@ pub(crate) struct Stripes<C: Chunks> {
     lane: LaneId,
     stores: Vec<TrackedStore<C>>,
     all: RefCell<BTreeMap<SegmentId, Rc<Stripe<C::Chunk>>>>,
-    by_source: RefCell<FxHashMap<SegmentId, ShardRef<C::Chunk>>>,
+    by_source: RefCell<BTreeMap<SegmentId, ShardRef<C::Chunk>>>,
+    /// The codes in use, each with its number of stripes.
+    codes: RefCell<Vec<(Code, u64)>>,
+    changed_ranges: Rc<ChangedRanges>,
+    slice_items: Cell<usize>,
     /// The shards that are being written, by stripe number and index. None of their chunks is garbage.
     claimed: RefCell<BTreeSet<(SegmentId, u8)>>,
     /// The stripes that have returned corrupt data or a read error, and await verification.
@@ -155,9 +165,49 @@ pub(crate) struct Stripes<C: Chunks> {
 impl<C: Chunks> Stripes<C> {
     /// Creates the empty set of the stripes of `lane`. No store is visible yet.
     pub fn new(lane: LaneId, stores: Vec<ShardStore<C>>) -> Self {
-        let (all, by_source, claimed, suspects, work) = Default::default();
+        let (all, by_source, codes, changed_ranges, claimed, suspects, work) = Default::default();
         let stores = stores.into_iter().map(TrackedStore::new).collect();
-        Self { lane: lane.shards(), stores, all, by_source, claimed, suspects, work }
+        let (lane, slice_items) = (lane.shards(), Cell::new(SLICE_ITEMS));
+        Self { lane, stores, all, by_source, codes, changed_ranges, slice_items, claimed, suspects, work }
+    }
+
+    /// Sets the number of stripes or chunks that a walk visits in one step.
+    pub fn set_slice_items(&self, count: usize) {
+        self.slice_items.set(count);
+    }
+
+    /// Returns a stripe without sources, which is not registered yet.
+    fn new_stripe(
+        &self,
+        record: Arc<StripeRecord>,
+        shards: Vec<Option<Shard<C::Chunk>>>,
+        is_new: bool,
+    ) -> Rc<Stripe<C::Chunk>> {
+        let (shards, changed_ranges) = (RefCell::new(shards), Rc::clone(&self.changed_ranges));
+        Rc::new(Stripe { record, sources: RefCell::default(), shards, is_new, changed_ranges })
+    }
+
+    /// Returns the ranges of stripe and segment numbers in which something has changed since the last call.
+    pub fn take_changed_ranges(&self) -> BTreeSet<SegmentRange> {
+        self.changed_ranges.take()
+    }
+
+    /// Returns a number that changes whenever the state of any number of shards may have.
+    pub fn revision(&self) -> u64 {
+        let key = self.lane.key;
+        revision_of(
+            self.stores.iter().map(|it| (it.is_visible(), it.store.can_hold(0), it.store.revision(key))),
+        )
+    }
+
+    /// Forgets all stripes. The future frees their memory.
+    pub fn clear(&self) -> impl Future<Output = ()> + use<C> {
+        self.codes.take();
+        let (by_source, all) = (self.by_source.take(), self.all.take());
+        async move {
+            slices::drain(by_source).await;
+            slices::drain(all).await;
+        }
     }
 
     /// Returns true if the lane has stores for shards.
@@ -206,7 +256,7 @@ impl<C: Chunks> Stripes<C> {
         }
         let has_timed_out = with_deadline(expiry, join(stores.into_iter().map(refresh))).await.is_none();
         if all || visible() > visible_before {
-            self.locate_all();
+            self.locate_all().await;
             self.work.notify();
         }
         fenced.take().map_or(Ok(has_timed_out), Err)
@@ -235,14 +285,21 @@ impl<C: Chunks> Stripes<C> {
     }
 
     /// Returns the highest stripe number on any visible store.
-    pub fn last_number(&self) -> u32 {
-        let chunks = self.stores.iter().flat_map(|store| store.list(self.lane));
-        chunks.map(|stat| stat.id.segment.0).max().unwrap_or(0)
+    pub async fn last_number(&self) -> u32 {
+        let mut last = 0;
+        for store in &self.stores {
+            let note = |stat: &ChunkStat| {
+                last = last.max(stat.id.segment.0);
+                false
+            };
+            store.list(self.lane, self.slice_items.get(), note).await;
+        }
+        last
     }
 
     /// Returns the number of chunks on the visible stores.
     pub fn chunk_count(&self) -> usize {
-        self.stores.iter().map(|store| store.list(self.lane).len()).sum()
+        self.stores.iter().filter(|it| it.is_visible()).map(|it| it.store.chunk_count(self.lane)).sum()
     }
 
     /// Returns the state of the working stores on which compaction of the stripes would free space.
@@ -264,9 +321,34 @@ impl<C: Chunks> Stripes<C> {
         self.all.borrow().len()
     }
 
+    /// Returns the codes in use, each with its number of stripes.
+    pub fn codes(&self) -> Vec<(Code, u64)> {
+        self.codes.borrow().clone()
+    }
+
+    fn count_code(&self, code: Code, change: i64) {
+        let mut codes = self.codes.borrow_mut();
+        let before = codes.extract_if(.., |(other, _)| *other == code).next().map_or(0, |(_, count)| count);
+        codes.extend(Some((code, before.saturating_add_signed(change))).filter(|(_, count)| *count > 0));
+    }
+
+    /// Returns what `select` makes of the stripes, which it gets in ascending order and in slices.
+    pub async fn select<T>(&self, select: impl FnMut(&Rc<Stripe<C::Chunk>>) -> Option<T>) -> Vec<T> {
+        let following = |last: Option<&Rc<Stripe<_>>>, count| {
+            let range = slices::after(last.map(|stripe| stripe.record.number));
+            self.all.borrow().range(range).map(|(_, stripe)| Rc::clone(stripe)).take(count).collect()
+        };
+        slices::walk(self.slice_items.get().div_ceil(STRIPE_ITEMS), following, select).await
+    }
+
     /// Returns the stripes, in ascending order.
-    pub fn all(&self) -> Vec<Rc<Stripe<C::Chunk>>> {
-        self.all.borrow().values().cloned().collect()
+    pub async fn all(&self) -> Vec<Rc<Stripe<C::Chunk>>> {
+        self.select(|stripe| Some(Rc::clone(stripe))).await
+    }
+
+    /// Returns the stripes whose numbers are in `range`.
+    pub fn in_range(&self, range: SegmentRange) -> Vec<Rc<Stripe<C::Chunk>>> {
+        self.all.borrow().range(range.ids()).map(|(_, stripe)| Rc::clone(stripe)).collect()
     }
 
     /// Returns stripe `number`, unless it has been freed.
@@ -289,7 +371,7 @@ impl<C: Chunks> Stripes<C> {
     pub fn restore(&self, segment: SegmentId, source: &StripeSource) -> bool {
         let stripe = self.get(source.stripe.number).unwrap_or_else(|| {
             let stripe =
-                Stripe::new(Arc::clone(&source.stripe), vec![None; source.stripe.code.shards()], false);
+                self.new_stripe(Arc::clone(&source.stripe), vec![None; source.stripe.code.shards()], false);
             self.locate(&stripe);
             stripe
         });
@@ -302,14 +384,22 @@ impl<C: Chunks> Stripes<C> {
 
     fn add_source(&self, stripe: &Rc<Stripe<C::Chunk>>, index: u8, segment: SegmentId) {
         stripe.sources.borrow_mut().push(segment);
-        self.all.borrow_mut().insert(stripe.record.number, Rc::clone(stripe));
+        if self.all.borrow_mut().insert(stripe.record.number, Rc::clone(stripe)).is_none() {
+            self.count_code(stripe.record.code, 1);
+        }
+        stripe.mark_changed();
+        self.changed_ranges.mark(segment);
         let previous = self.by_source.borrow_mut().insert(segment, (Rc::clone(stripe), index));
         assert!(previous.is_none(), "segment {} is encoded twice", segment.0);
     }
 
     /// Looks for all shards again, which finds those on stores and devices that have returned.
-    pub fn locate_all(&self) {
-        self.all.borrow().values().for_each(|stripe| self.locate(stripe));
+    async fn locate_all(&self) {
+        self.select(|stripe| {
+            self.locate(stripe);
+            None::<()>
+        })
+        .await;
     }
 
     /// Chooses the best chunk for each shard of `stripe`. Retains the last handle of a shard that no store lists.
@@ -332,6 +422,10 @@ impl<C: Chunks> Stripes<C> {
             if let Some((_, best)) = found.max_by_key(|(rank, _)| *rank)
                 && !self.claimed.borrow().contains(&(number, index))
             {
+                if current.as_ref().is_none_or(|it| !it.is_same(&best) || it.is_usable() != best.is_usable())
+                {
+                    stripe.mark_changed();
+                }
                 *current = Some(best);
             }
         }

@@ -1,6 +1,8 @@
 //! The redundancy of a lane's stripes.
 
-use super::{Shard, Stripes};
+use std::rc::Rc;
+
+use super::{Shard, Stripe, Stripes};
 use crate::chunks::Chunks;
 
 /// The state of a lane's stripes, as far as it is known without device I/O.
@@ -33,11 +35,28 @@ pub struct ShardStatus {
     pub outdated_stripes: u64,
 }
 
+impl ShardStatus {
+    /// Adds the status of further stripes.
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.stripes += other.stripes;
+        self.degraded_stripes += other.degraded_stripes;
+        self.degraded_bytes += other.degraded_bytes;
+        self.undersized_stripes += other.undersized_stripes;
+        self.unreadable_stripes += other.unreadable_stripes;
+        self.spare_min = self.spare_min.into_iter().chain(other.spare_min).min();
+        self.incomplete |= other.incomplete;
+        self.unplaced |= other.unplaced;
+        self.rebuild_bytes += other.rebuild_bytes;
+        self.moving_bytes += other.moving_bytes;
+        self.rebuildable_shards += other.rebuildable_shards;
+    }
+}
+
 impl<C: Chunks> Stripes<C> {
-    /// Returns the status, except for [`ShardStatus::outdated_stripes`].
-    pub fn status(&self) -> ShardStatus {
+    /// Returns the status of `stripes`, except for [`ShardStatus::outdated_stripes`].
+    pub fn status(&self, stripes: &[Rc<Stripe<C::Chunk>>]) -> ShardStatus {
         let mut status = ShardStatus::default();
-        for stripe in self.all.borrow().values() {
+        for stripe in stripes {
             let (code, length) = (stripe.record.code, u64::from(stripe.record.length));
             let usable = stripe.count(Shard::is_usable);
             let spare = usable.saturating_sub(code.data());

@@ -8,6 +8,7 @@ use std::cell::Cell;
 
 use ashlar_env::disk::DiskError;
 
+use crate::chunks::select_chunks;
 use crate::chunks::{ChunkStat, Chunks, Indexes, Inventory, StoreError};
 use crate::ids::{Epoch, LaneId};
 
@@ -68,15 +69,22 @@ impl<C: Chunks> TrackedStore<C> {
             self.store.fence(lane.key, epoch).await?;
         }
         self.inventory.set(Some(self.store.refresh_listing(lane.key).await?));
-        self.may_have_garbage.set(!self.list(lane).is_empty());
+        self.may_have_garbage.set(self.store.chunk_count(lane) > 0);
         Ok(())
     }
 
-    /// Returns the store's chunks of `lane`; none while it is invisible.
-    pub fn list(&self, lane: LaneId) -> Vec<ChunkStat> {
-        let mut all = if self.is_visible() { self.store.list(Some(lane.key)) } else { Vec::new() };
-        all.retain(|stat| stat.id.lane == lane);
-        all
+    /// Returns the store's chunks of `lane` that satisfy `condition`; none while it is invisible.
+    pub async fn list(
+        &self,
+        lane: LaneId,
+        slice_items: usize,
+        condition: impl FnMut(&ChunkStat) -> bool,
+    ) -> Vec<ChunkStat> {
+        if self.is_visible() {
+            select_chunks(&self.store, lane, slice_items, condition).await
+        } else {
+            Vec::new()
+        }
     }
 }
 

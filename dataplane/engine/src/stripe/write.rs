@@ -54,6 +54,7 @@ impl<C: Chunks> Claim<'_, C> {
     /// Makes the sealed `chunk` the shard of `stripe`, in place of any other. Returns its ID.
     pub fn replace(mut self, stripe: &Stripe<C::Chunk>, chunk: C::Chunk) -> ChunkId {
         let old = stripe.shards.borrow_mut()[usize::from(self.id.position())].replace(self.shard(chunk));
+        stripe.mark_changed();
         self.leaves_garbage = old.is_some_and(|old| old.store == self.store) || stripe.sources().is_empty();
         self.id
     }
@@ -90,7 +91,7 @@ impl<C: Chunks> Stripes<C> {
             claim.leaves_garbage = sources.is_empty();
             by_index[usize::from(claim.id.position())] = Some(claim.shard(chunk));
         }
-        let stripe = Stripe::new(Arc::new(record), by_index, true);
+        let stripe = self.new_stripe(Arc::new(record), by_index, true);
         sources.iter().for_each(|(index, segment)| self.add_source(&stripe, *index, *segment));
     }
 
@@ -109,10 +110,12 @@ impl<C: Chunks> Stripes<C> {
         for segment in segments {
             let Some((stripe, _)) = self.by_source.borrow_mut().remove(segment) else { continue };
             stripe.sources.borrow_mut().retain(|source| source != segment);
+            stripe.mark_changed();
             if !stripe.sources().is_empty() {
                 continue;
             }
             self.all.borrow_mut().remove(&stripe.record.number);
+            self.count_code(stripe.record.code, -1);
             for (at, store) in self.stores.iter().enumerate() {
                 let indexes = stripe.indexes().filter(|index| store.may_have(*index));
                 let name = |index, is_alternate| {
@@ -148,7 +151,8 @@ impl<C: Chunks> Stripes<C> {
             if !store.may_have_garbage.take() {
                 continue;
             }
-            for stat in store.list(self.lane) {
+            for stat in store.list(self.lane, self.slice_items.get(), |stat| self.is_garbage(at, stat)).await
+            {
                 // A rebuild may take the name into use during the previous deletion.
                 if self.is_garbage(at, &stat) {
                     self.delete(&[(at, stat.id)], epoch, &timer).await?;

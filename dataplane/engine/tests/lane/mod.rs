@@ -9,6 +9,7 @@ mod formats;
 pub mod harness;
 mod recovery;
 pub mod replication;
+mod scale;
 mod snapshots;
 pub mod space;
 mod volumes;

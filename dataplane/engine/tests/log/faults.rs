@@ -138,7 +138,7 @@ impl World {
             error @ RecoverError::Interrupted { .. } => format!("store: {error}"),
             other => other.to_string(),
         })?;
-        open_sealed(&segments);
+        open_sealed(&segments).await;
         let order = sink.inner.borrow().order.clone();
         self.model.recovered(epoch.0, &order)?;
         let recording = sink.inner.borrow().clone();
@@ -388,9 +388,9 @@ impl World {
 }
 
 /// Opens the sealed segments before the recovery start position, as a lane would from its checkpoint.
-fn open_sealed(segments: &Segments<Store>) {
+async fn open_sealed(segments: &Segments<Store>) {
     let mut replica_set: BTreeMap<SegmentId, ReplicaSet> = BTreeMap::new();
-    for (replica_index, stat) in segments.list() {
+    for (replica_index, stat) in segments.list(|_, _| true).await {
         let counts = segments.find(stat.id.segment, SegmentKind::Log, replica_index) == stat.id;
         if counts && stat.sealed.is_some() && !segments.contains(stat.id.segment) {
             let set = replica_set.entry(stat.id.segment).or_default();

@@ -138,7 +138,8 @@ impl<P: Platform> CloneMonitor<P> {
         // The engine must have seen the deletion of every snapshot that the state no longer lists.
         let is_pending =
             |it: &Tombstone| matches!(it, Tombstone::Snapshot { group: id, .. } if *id == group.id);
-        if state.tombstones_of(state.local_node()).any(is_pending) {
+        // After a recovery, the state may not yet list all snapshots that depend on the origin.
+        if group.is_unconfirmed || state.tombstones_of(state.local_node()).any(is_pending) {
             return false;
         }
         let Some(&Attempt { ended_at, snapshots }) = last else { return true };

@@ -28,13 +28,13 @@ struct Sample {
 }
 
 impl Sample {
-    fn take<P: Platform>(engine: &Engine<P>) -> Self {
-        let (lanes, now) = (engine.lanes(), engine.env().now());
-        let ((scrubbed_bytes, corruptions), replication) = (lanes.scrub_totals(), lanes.replication());
+    async fn take<P: Platform>(engine: &Engine<P>) -> Self {
+        let (lanes, now_ms) = (engine.lanes(), engine.env().wall_ms());
+        let ((scrubbed_bytes, corruptions), replication) = (lanes.scrub_totals(), lanes.replication().await);
         Self {
             scrubbed_bytes,
             corruptions,
-            scrubs: lanes.scrubs().into_iter().map(|(key, scrub)| (key, scrub_view(scrub, now))).collect(),
+            scrubs: lanes.scrubs().into_iter().map(|(key, scrub)| (key, scrub_view(scrub, now_ms))).collect(),
             repaired: replication.values().map(|status| status.repaired).sum(),
             unrepaired: replication.values().map(|status| status.unrepaired).sum(),
         }
@@ -69,7 +69,7 @@ pub(super) async fn sample<P: Platform>(
         if !has_lanes && !had_lanes {
             continue;
         }
-        let Ok(samples) = dispatcher.on_all(async |engine| Sample::take(engine)).await else { return };
+        let Ok(samples) = dispatcher.on_all(async |engine| Sample::take(engine).await).await else { return };
         let sum = |field: fn(&Sample) -> u64| samples.iter().map(field).sum::<u64>();
         scrubbed.add_to(&counters.scrubbed_bytes, sum(|sample| sample.scrubbed_bytes));
         repaired.add_to(&counters.repaired, sum(|sample| sample.repaired));

@@ -157,7 +157,8 @@ impl<P: Platform> Devices<P> {
     /// Returns true if a device has data of a group that has no replica on another node, or is still being opened.
     async fn may_have_local_data(&self, id: Uuid) -> Result<bool, Stopped> {
         let lanes = self.dispatcher.on_pool(async move |pool| {
-            pool.devices().iter().any(|store| store.device() == id).then(|| pool.chunks().lanes_on(id))
+            let lanes = pool.chunks().lanes_on(id).await;
+            pool.devices().iter().any(|store| store.device() == id).then_some(lanes)
         });
         let Some(lanes) = lanes.await? else { return Ok(true) };
         let state = self.control.state();
@@ -175,10 +176,27 @@ impl<P: Platform> Devices<P> {
     ///
     /// With `drop_newer`, a device is used even if it is ahead of the state.
     pub async fn open_all(&self, state: &State, drop_newer: bool) {
-        for device in ownership::devices(state).filter(|device| device.is_open()) {
-            if !self.missing.contains(device.id)
-                && let Err(cause) = self.open(device, drop_newer).await
-            {
+        let devices: Vec<_> = ownership::devices(state).filter(|device| device.is_open()).collect();
+        let attach = async |device: &&Device| {
+            if self.missing.contains(device.id) {
+                return None;
+            }
+            Some(match self.disks.open_device(&device.path, Wait::ForPredecessor).await {
+                Ok(disk) => self.attach(device, &disk, Some(drop_newer)).await.map(|store| (disk, store)),
+                Err(error) => Err(error.to_string()),
+            })
+        };
+        // Reading the slot headers takes long. The devices join in order, because the first sets the pool's geometry.
+        for (device, attached) in devices.iter().zip(join(devices.iter().map(attach)).await) {
+            let added = match attached {
+                // A failed device that is being drained is not in the state `Failed`.
+                Some(Ok((disk, (store, position)))) => {
+                    self.join_pool(device.id, disk, store, device.failure.is_some(), position).await
+                }
+                Some(Err(cause)) => Err(cause),
+                None => Ok(()),
+            };
+            if let Err(cause) = added {
                 tracing::error!(path = device.path, "cannot open device: {cause}");
                 self.missing.insert(device.id, cause);
             }
@@ -201,30 +219,23 @@ impl<P: Platform> Devices<P> {
         self.recorder.set_started();
     }
 
-    async fn open(&self, device: &Device, drop_newer: bool) -> Result<(), String> {
-        let disk = self.disks.open_device(&device.path, Wait::ForPredecessor).await;
-        // A failed device that is being drained is not in the state `Failed`.
-        self.open_disk(
-            device,
-            disk.map_err(|error| error.to_string())?,
-            device.failure.is_some(),
-            Some(drop_newer),
-        )
-        .await
+    /// Opens `disk` as `device`, which has returned, and adds it to the pool.
+    async fn open_disk(&self, device: &Device, disk: P::OpenDisk, is_closed: bool) -> Result<(), String> {
+        let (attachment, position) = self.attach(device, &disk, None).await?;
+        self.join_pool(device.id, disk, attachment, is_closed, position).await
     }
 
-    /// Opens `disk` as `device`, and adds it to the pool. At startup, `drop_newer` is present.
-    async fn open_disk(
+    /// Opens `disk` as `device` on its driver. At startup, `drop_newer` is present.
+    async fn attach(
         &self,
         device: &Device,
-        disk: P::OpenDisk,
-        is_closed: bool,
+        disk: &P::OpenDisk,
         drop_newer: Option<bool>,
-    ) -> Result<(), String> {
+    ) -> Result<(Attachment, Option<Position>), String> {
         let (id, is_returning) = (device.id, drop_newer.is_none());
-        self.disks.register(id, &disk);
+        self.disks.register(id, disk);
         let open = async |history: Option<History>| {
-            let opened = self.on_driver(id, &disk, async move |devices, disk| {
+            let opened = self.on_driver(id, disk, async move |devices, disk| {
                 devices.open(disk, id, is_returning, history.as_ref()).await
             });
             opened.await?
@@ -240,8 +251,7 @@ impl<P: Platform> Devices<P> {
                 opened = open(None).await?;
             }
         }
-        let (attachment, position) = opened.ok_or(AHEAD)?;
-        self.join_pool(id, disk, attachment, is_closed, position).await
+        Ok(opened.ok_or(AHEAD)?)
     }
 
     /// Commits a `finding` about a device. The control plane logs a failure, and the next startup tries again.
@@ -285,7 +295,7 @@ impl<P: Platform> Devices<P> {
     pub async fn adopt(&self, device: &Device, new: &mut NewDevice) -> Result<(), Reason> {
         new.size_bytes = None;
         let (disk, _) = self.disks.open_new_device(new).await?;
-        self.open_disk(device, disk, true, None).await.map_err(|cause| {
+        self.open_disk(device, disk, true).await.map_err(|cause| {
             self.placement.borrow_mut().remove(device.id);
             self.disks.unregister(device.id);
             Reason::new(ApiErrorKind::Conflict, cause)
@@ -391,7 +401,7 @@ impl<P: Platform> Devices<P> {
             return Err(Reason::new(ApiErrorKind::Unavailable, HUNG));
         }
         let disk = self.disks.open_device(&device.path, Wait::ForClose).await?;
-        if let Err(cause) = self.open_disk(device, disk, has_failed, None).await {
+        if let Err(cause) = self.open_disk(device, disk, has_failed).await {
             self.missing.insert(id, cause.clone());
             return Err(Reason::new(ApiErrorKind::Conflict, cause)
                 .hint("check that this is the right disk, and see `ashlar status`"));
@@ -433,7 +443,7 @@ impl<P: Platform> Devices<P> {
 
     /// Returns the groups that have chunks on a device.
     pub async fn groups_on<'a>(&self, state: &'a State, id: Uuid) -> Result<Vec<&'a Group>, Stopped> {
-        let lanes = self.dispatcher.on_pool(async move |pool| pool.chunks().lanes_on(id)).await?;
+        let lanes = self.dispatcher.on_pool(async move |pool| pool.chunks().lanes_on(id).await).await?;
         let groups = state.stored_groups().map(|(_, group)| group);
         Ok(groups.filter(|group| lane_keys(group).any(|key| lanes.contains(&key))).collect())
     }

@@ -159,7 +159,12 @@ impl<P: Platform> Dispatcher<P> {
 
     /// Returns the replication status of all open lanes.
     pub async fn replication(&self) -> Result<BTreeMap<LaneKey, ReplicationStatus>, Stopped> {
-        Ok(self.on_all(async |engine| engine.lanes().replication()).await?.into_iter().flatten().collect())
+        Ok(self
+            .on_all(async |engine| engine.lanes().replication().await)
+            .await?
+            .into_iter()
+            .flatten()
+            .collect())
     }
 
     /// Closes the lanes of an open group without a checkpoint. Its task then opens it again.

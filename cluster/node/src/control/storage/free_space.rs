@@ -21,7 +21,7 @@ use crate::platform::Platform;
 /// Maximum lifetime of a cached count of reclaimable bytes.
 const RECLAIMABLE_LIFETIME_MAX: Duration = Duration::from_secs(60);
 
-/// Counting reclaimable bytes visits every segment while host I/O waits. The result is cached for 100x the
+/// Counting reclaimable bytes visits every lane. The result is cached for 100x the
 /// time that it took, which limits the cost to 1 %.
 const RECLAIMABLE_LIFETIME_FACTOR: u32 = 100;
 
@@ -159,11 +159,12 @@ impl<P: Platform> FreeSpace<P> {
             return Ok(cached.clone());
         }
         let by_lane = self.dispatcher.on_all(async |engine| {
-            let reports = engine.lanes().reports().into_iter();
+            let reports = engine.lanes().reports().await.into_iter();
             reports.map(|(key, lane)| (key, lane.reclaimable_bytes)).collect::<Vec<_>>()
         });
         let by_lane: BTreeMap<_, _> = by_lane.await?.into_iter().flatten().collect();
-        let by_device = self.dispatcher.on_pool(async move |pool| pool.chunks().apportion(&by_lane)).await?;
+        let by_device =
+            self.dispatcher.on_pool(async move |pool| pool.chunks().apportion(&by_lane).await).await?;
         let now = self.env.now();
         let lifetime = (now.since(started) * RECLAIMABLE_LIFETIME_FACTOR).min(RECLAIMABLE_LIFETIME_MAX);
         self.reclaimable.replace(Some((by_device.clone(), now.plus(lifetime))));

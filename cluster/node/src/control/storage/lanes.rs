@@ -294,7 +294,7 @@ impl<P: Platform> GroupLanes<P> {
         }
         let is_complete = self.on_lanes(id, async move |lane| {
             let _ = lane.prepare_close().await;
-            !matches!(mode, CloseMode::CompleteOn(replicas) if !lane.is_complete_on(replicas.into()))
+            !matches!(mode, CloseMode::CompleteOn(replicas) if !lane.is_complete_on(replicas.into()).await)
         });
         if is_complete.await?.contains(&Some(false)) {
             return Err(incomplete());

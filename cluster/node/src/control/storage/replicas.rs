@@ -5,13 +5,12 @@
 //! time, so sweeps also repeat.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{ChunkId, Epoch, LaneKey};
+use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
 use ashlar_state::{GroupId, State};
@@ -143,14 +142,7 @@ impl<P: Platform> StoredReplicas<P> {
     /// Deletes the stored lanes that do not belong on this node. Those of unknown groups must be among `deleted` while a
     /// device is missing, because only that device may show that the state is outdated. Returns false after a failure.
     pub async fn sweep(&self, deleted: &BTreeSet<LaneKey>) -> bool {
-        let listing = self.dispatcher.on_pool(async |pool| {
-            // One chunk stands for all those with its replica or shard index.
-            let mut parts = BTreeMap::<LaneKey, BTreeMap<_, ChunkId>>::new();
-            for id in pool.chunks().list(None).into_iter().map(|stat| stat.id) {
-                parts.entry(id.lane.key).or_default().insert((id.lane, id.position()), id);
-            }
-            parts
-        });
+        let listing = self.dispatcher.on_pool(async |pool| pool.chunks().parts().await);
         let Ok(parts) = listing.await else { return true };
         let mut stored: BTreeSet<_> = parts.keys().copied().collect();
         let is_garbage = |state: &State, key: &LaneKey| match state.group_of_lane(GroupId(key.0)) {
@@ -165,7 +157,7 @@ impl<P: Platform> StoredReplicas<P> {
         let has_lost_part = |key: &LaneKey| {
             lost_part(&state, *key)
                 .zip(parts.get(key))
-                .is_some_and(|(is_lost, ids)| ids.values().copied().any(is_lost))
+                .is_some_and(|(is_lost, ids)| ids.iter().copied().any(is_lost))
         };
         stored.retain(|key| deleted.contains(key) || is_garbage(&state, key) || has_lost_part(key));
         let is_careful = !self.planted.delete_on_lagging_state();

@@ -8,7 +8,7 @@ use ashlar_control::service::{LiveStorage, Progress};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{LaneReport, ReplicationStatus, ScrubProgress, VolumeReport};
 use ashlar_engine::store::StoreStatus;
-use ashlar_env::{Clock, Instant};
+use ashlar_env::Clock;
 use ashlar_state::{GroupId, VolumeId};
 use uuid::Uuid;
 
@@ -23,13 +23,20 @@ pub(super) async fn collect<P: Platform>(
 ) -> LiveStorage {
     let lanes_of = |group: &GroupId| dispatcher.placement().lanes(*group);
     let keys: Option<Vec<_>> = only.map(|only| only.iter().flat_map(lanes_of).map(|lane| lane.key).collect());
-    let Ok(reactors) = dispatcher.on_all(async move |engine| EngineStatus::read(engine, keys)).await else {
+    let Ok(reactors) = dispatcher.on_all(async move |engine| EngineStatus::read(engine, keys).await).await
+    else {
         return LiveStorage { is_incomplete: true, ..LiveStorage::default() };
     };
     let mut live = LiveStorage::default();
+    // For each volume, the number of lanes that have not reported it.
+    let mut unreported = BTreeMap::new();
     for status in reactors {
         for lane in status.lanes {
             let group = dispatcher.placement().lane(lane.key).group;
+            for volume in &lane.report.volumes {
+                let lanes = unreported.entry(VolumeId(volume.id.0)).or_insert_with(|| lanes_of(&group).len());
+                *lanes = lanes.saturating_sub(1);
+            }
             lane.add_to(&mut live, group);
         }
         for device in status.devices {
@@ -42,6 +49,7 @@ pub(super) async fn collect<P: Platform>(
             sum.total_bytes += progress.total_bytes;
         }
     }
+    live.volumes.retain(|volume, _| unreported.get(volume) == Some(&0));
     live
 }
 
@@ -60,10 +68,14 @@ struct DeviceStatus {
 
 impl EngineStatus {
     /// Reads the status of the reactor's lanes among `only`, or of all its lanes.
-    fn read<P: Platform>(engine: &Engine<P>, only: Option<Vec<LaneKey>>) -> Self {
+    async fn read<P: Platform>(engine: &Engine<P>, only: Option<Vec<LaneKey>>) -> Self {
         let is_full_report = only.is_none();
         let keys = only.unwrap_or_else(|| engine.lanes().open_lanes());
-        let lanes: Vec<_> = keys.into_iter().filter_map(|key| LaneStatus::read(engine, key)).collect();
+        let mut lanes = Vec::new();
+        for key in keys {
+            engine.lanes().updated_lane(key).await;
+            lanes.extend(LaneStatus::read(engine, key));
+        }
         // A refresh visits every lane, which a report on unshared volumes does not need.
         if is_full_report || lanes.iter().flat_map(|lane| &lane.report.volumes).any(|volume| volume.may_share)
         {
@@ -133,7 +145,7 @@ impl LaneStatus {
                 .map(|it| engine.shared_space().shared_bytes(key, it))
                 .collect(),
             report,
-            scrub: scrub.map(|scrub| scrub_view(scrub, engine.env().now())),
+            scrub: scrub.map(|scrub| scrub_view(scrub, engine.env().wall_ms())),
             degraded_bytes: replication.filter(is_degraded).map(|it| it.degraded_bytes),
             moving_bytes: replication.map_or(0, |it| it.moving_bytes),
             outdated_stripes: replication.map_or(0, |it| it.shards.outdated_stripes),
@@ -237,13 +249,13 @@ fn add_space<K: Ord>(totals: &mut BTreeMap<K, SpaceView>, key: K, part: SpaceVie
     totals.entry(key).and_modify(|total| *total = total.plus(part)).or_insert(part);
 }
 
-/// Converts a lane's scrub progress. `now` is the time of the lane's reactor.
-pub(super) fn scrub_view(scrub: ScrubProgress, now: Instant) -> ScrubView {
+/// Converts a lane's scrub progress. `now_ms` is the wall-clock time.
+pub(super) fn scrub_view(scrub: ScrubProgress, now_ms: u64) -> ScrubView {
     ScrubView {
         running: scrub.running,
         done_bytes: scrub.done_bytes,
         total_bytes: scrub.total_bytes,
-        last_pass_age_ms: scrub.ended.map(|ended| now.since(ended).as_millis() as u64),
+        last_pass_age_ms: scrub.ended_ms.map(|ended_ms| now_ms.saturating_sub(ended_ms)),
         corruptions: scrub.corruptions,
     }
 }

@@ -20,7 +20,7 @@ const STALL_POLLS: u64 = 3;
 
 /// Adds the warnings and impairments of all reactors to `live`.
 pub(super) async fn collect<P: Platform>(dispatcher: &Dispatcher<P>, state: &State, live: &mut Live) {
-    let findings = dispatcher.on_all(async |engine| findings(engine)).await.unwrap_or_default();
+    let findings = dispatcher.on_all(async |engine| findings(engine).await).await.unwrap_or_default();
     let placement = dispatcher.placement();
     for finding in findings.into_iter().flatten() {
         let sentences = if finding.is_impairment() { &mut live.impairments } else { &mut live.warnings };
@@ -38,7 +38,7 @@ enum Finding {
     Failure { lane: LaneKey, error: LaneError },
 }
 
-fn findings<P: Platform>(engine: &Engine<P>) -> Vec<Finding> {
+async fn findings<P: Platform>(engine: &Engine<P>) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(pool) = engine.local_pool() {
         for store in pool.devices() {
@@ -51,7 +51,7 @@ fn findings<P: Platform>(engine: &Engine<P>) -> Vec<Finding> {
     }
     let stalled = engine.devices().stalled_devices().into_iter().filter(|(_, polls)| *polls >= STALL_POLLS);
     findings.extend(stalled.map(|(device, polls)| Finding::Stall { device, polls }));
-    for (lane, report) in engine.lanes().reports() {
+    for (lane, report) in engine.lanes().reports().await {
         let unlisted = report.scrub.corruptions.len().saturating_sub(CORRUPTIONS_LISTED_MAX);
         let listed = report.scrub.corruptions.into_iter().take(CORRUPTIONS_LISTED_MAX);
         findings.extend(listed.map(|corruption| Finding::Corruption { lane, corruption }));

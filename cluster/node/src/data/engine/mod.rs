@@ -93,6 +93,7 @@ impl<P: Platform> EngineSetup<P> {
     ) -> Self {
         let mut config = settings.lanes;
         config.scrub_bytes_per_second = settings.config.scrub.rate.get();
+        config.scrub_period = settings.config.scrub.period;
         config.log.latency_floor = SLOW_DEVICE_LATENCY;
         config.log.response_timeout = SLOW_DEVICE_LATENCY;
         let (slot_bytes, warn_below_percent) =

@@ -45,7 +45,7 @@ impl SharedSpace {
         env.spawn(async move {
             let started = clock.now();
             let mut measured = BTreeMap::new();
-            for (key, report) in lanes.reports() {
+            for (key, report) in lanes.reports().await {
                 let Some(lane) = lanes.lane(key) else { continue };
                 for volume in report.volumes.iter().filter(|volume| volume.may_share) {
                     if let Ok(exclusive) = lane.exclusive_bytes_of(volume.number).await {

@@ -10,10 +10,12 @@ use ashlar_engine::format::control::Control;
 use ashlar_engine::format::delta;
 use ashlar_engine::format::lineage::Lineage;
 use ashlar_engine::format::map_page;
+use ashlar_engine::format::record::decode_header;
 use ashlar_engine::format::record::{BlockChecksum, Extent, Header, encode_header};
 use ashlar_engine::format::relocation_index::RelocationIndex;
 use ashlar_engine::format::scan::scan;
 use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
+use ashlar_engine::format::translation::Target;
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Birth, ChunkId, Epoch, GRANULE_BYTES, SegmentId, SegmentKind, SnapshotNumber};
 use ashlar_engine::lane::Compression;
@@ -34,7 +36,7 @@ pub fn all() {
         super::structure("segment_format", name, (kind as u8 - 1, 4), bytes);
     };
     save("log-data", SegmentKind::Log, &data());
-    save("log-controls", SegmentKind::Log, &record(2, &controls()));
+    save("log-controls", SegmentKind::Log, &record(2, 6, &controls()));
     save("pages", SegmentKind::Map, &pages());
     let (blocks, index) = relocated();
     save("relocated", SegmentKind::Relocated, &[&blocks[..], &index].concat());
@@ -60,7 +62,7 @@ fn entry(position: u32) -> Entry {
 }
 
 /// Encodes a record from `extents`, each with its part of the payload.
-fn record(sequence: u64, extents: &[(Extent<'_>, Vec<u8>)]) -> Vec<u8> {
+fn record(sequence: u64, previous: u32, extents: &[(Extent<'_>, Vec<u8>)]) -> Vec<u8> {
     let mut payload = Vec::new();
     for (_, bytes) in extents {
         payload.extend_from_slice(bytes);
@@ -71,7 +73,7 @@ fn record(sequence: u64, extents: &[(Extent<'_>, Vec<u8>)]) -> Vec<u8> {
         segment: SEGMENT,
         epoch: Epoch(5),
         sequence,
-        previous: 6,
+        previous,
         in_flight: 1,
         payload_bytes: payload.len() as u32,
         align_shift: ALIGN.ilog2() as u8,
@@ -93,7 +95,9 @@ fn data() -> Vec<u8> {
         (Extent::Unmap { volume: VOLUME, first: 11, count: 1 << 20 }, Vec::new()),
     ];
     let next = [(Extent::Next(SegmentId(SEGMENT.0 + 1)), Vec::new())];
-    [record(2, &extents), record(3, &next)].concat()
+    let first = record(2, 6, &extents);
+    let previous = decode_header(&first).expect("a valid record").crc;
+    [first, record(3, previous, &next)].concat()
 }
 
 fn controls() -> Vec<(Extent<'static>, Vec<u8>)> {
@@ -221,6 +225,7 @@ fn checkpoint() -> Checkpoint {
         next_volume: 6,
         compression: Compression::Lz4,
         restoring: false,
+        scrub: Default::default(),
         fanout_bits: 9,
         volumes: vec![volume],
         snapshots: vec![SnapshotRecord { number: SnapshotNumber(1), deleted: false, volumes: vec![held] }],
@@ -231,7 +236,12 @@ fn checkpoint() -> Checkpoint {
         },
         discarded: vec![DiscardedVersionRecord { volume: 3, floor: Birth(0), birth: Birth(1), root }],
         segments: vec![
-            segment(SegmentId(1), SegmentKind::Log, Some(vec![SegmentId(6)]), Some(65536)),
+            segment(
+                SegmentId(1),
+                SegmentKind::Log,
+                Some([Target { segment: SegmentId(6), granules: 64, end: 72 }].into_iter().collect()),
+                Some(65536),
+            ),
             segment(SegmentId(2), SegmentKind::Log, None, None),
             SegmentRecord {
                 stripe: Some(StripeSource { stripe: stripe.into(), index: 1 }),

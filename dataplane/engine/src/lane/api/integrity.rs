@@ -103,7 +103,20 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.scrubber.verify_remaining(count, timeout).await
     }
 
-    /// Returns the replication status, as far as it is known without device I/O.
+    /// Catches up with the changes of the segments and stores, while other tasks run. After an opening or a failure,
+    /// [`Self::replication_status`] and [`Self::lost_segments`] would otherwise visit all segments in one step.
+    pub async fn update_status(&self) {
+        self.0.census.update().await;
+    }
+
+    /// Makes the next status visit all segments, so that tests can compare it with the previous one.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub fn forget_status(&self) {
+        self.0.census.forget();
+    }
+
+    /// Returns the replication status, as far as it is known without device I/O. See [`Self::update_status`].
     #[must_use]
     pub fn replication_status(&self) -> ReplicationStatus {
         self.0.health.replication_status()
@@ -122,9 +135,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 
     /// Returns true if each of the first `count` stores has a healthy replica of every segment, so that the
     /// lane would lose no redundancy but that of the other stores if it were reopened without them.
-    #[must_use]
-    pub fn is_complete_on(&self, count: usize) -> bool {
-        self.0.health.is_complete_on(count)
+    pub async fn is_complete_on(&self, count: usize) -> bool {
+        self.0.health.is_complete_on(count).await
     }
 
     /// Returns true if devices left the pool with every healthy replica of a segment that is in use. That
@@ -137,13 +149,23 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns the number of segments with live data that have no replica on any device in the pool.
     #[must_use]
     pub fn lost_segments(&self) -> usize {
-        self.0.health.lost_segments()
+        self.0.census.current().lost_segments
     }
 
     /// Verifies every segment once, reading at most `bytes_per_second`. Stops early if the lane is closed.
     /// [`Self::report`] has the findings.
     pub async fn scrub(&self, bytes_per_second: u64) {
         self.0.scrubber.scrub(bytes_per_second).await;
+    }
+
+    /// Scrubs like [`Self::scrub`], but continues a pass that this or an earlier owner has left unfinished.
+    pub(crate) async fn resume_scrub(&self, bytes_per_second: u64) {
+        self.0.scrubber.resume(bytes_per_second).await;
+    }
+
+    /// Returns the position and the times of scrubbing.
+    pub(crate) fn scrub_cursor(&self) -> crate::format::checkpoint::ScrubCursor {
+        self.0.scrubber.cursor()
     }
 
     /// Returns the progress of scrubbing.
@@ -165,8 +187,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     #[must_use]
     pub fn miscount(&self, granules: i64) -> Option<crate::ids::SegmentId> {
         let mut state = self.0.base.state();
-        let complete = state.table.sorted().into_iter().find(|(_, segment)| segment.sealed.is_some())?.0;
-        state.table.get_mut(complete)?.live.add(granules, true);
+        let complete = state.table.after(None).find(|(_, segment)| segment.sealed.is_some())?.0;
+        state.table.count(complete, granules, true);
         Some(complete)
     }
 

@@ -168,7 +168,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if is_log_settled
             && lane.committer.is_committed()
             && replays_one_segment
-            && self.is_complete_on(count)
+            && self.is_complete_on(count).await
         {
             return Ok(());
         }

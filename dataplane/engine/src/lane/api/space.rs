@@ -9,6 +9,7 @@ use ashlar_env::{Env, Instant};
 use crate::chunks::Chunks;
 use crate::format::compression::Compression;
 use crate::ids::{BLOCK_BYTES, GRANULE_BYTES, SnapshotNumber};
+use crate::lane::compaction::victims::Garbage;
 use crate::lane::components::Components;
 use crate::lane::integrity::scrub::ScrubReport;
 use crate::lane::space::budget::Usage;
@@ -100,6 +101,8 @@ pub struct MapMemory {
     pub inner: usize,
     /// The size of the entries of all these nodes, in bytes.
     pub bytes: usize,
+    /// The size of the cached translations of relocated blocks, in bytes.
+    pub translation_bytes: usize,
 }
 
 impl MapMemory {
@@ -117,8 +120,8 @@ impl MapMemory {
         }
         self.inner += 1;
         let children = node.children().borrow();
-        self.bytes += size_of_val(&**children);
-        children.iter().for_each(|child| self.add(child, level - 1, seen));
+        self.bytes += children.bytes();
+        children.listed().for_each(|(_, child)| self.add(child, level - 1, seen));
     }
 }
 
@@ -137,21 +140,21 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             state.volumes.values().map(|volume| &volume.tree).chain(member.map(|member| &member.tree));
         let (mut memory, mut seen) = (MapMemory::default(), BTreeSet::new());
         trees.for_each(|tree| memory.add(tree.root(), tree.level(), &mut seen));
-        memory
+        MapMemory { translation_bytes: state.table.translation_bytes(), ..memory }
     }
 
     /// Returns the lane's current status. Counts reflect only changes that are merged into the maps, so a
     /// block overwritten since the last checkpoint may be counted twice until the next one.
     #[must_use]
     pub fn report(&self) -> LaneReport {
-        let Components { base, victims, reservation, scrubber, .. } = &*self.0;
-        let segment_bytes = u64::from(base.segments.segment_bytes());
-        let listed = base.segments.list();
-        let chunks = listed.len() as u64;
-        let segments = listed.iter().map(|(_, stat)| stat.id.segment).collect::<BTreeSet<_>>().len() as u64;
-        let reclaimable_chunks = self.reclaimable_chunks(chunks) + victims.reclaimable_stripes().1;
-        let (shards, stripes) = (base.segments.stripes().chunk_count() as u64, base.segments.stripes().all());
-        let parity = shards.min(stripes.iter().map(|stripe| stripe.record().code.parity() as u64).sum());
+        let Components { base, census, reservation, scrubber, .. } = &*self.0;
+        let (segment_bytes, garbage) = (u64::from(base.segments.segment_bytes()), census.garbage());
+        let chunks = base.segments.chunk_count() as u64;
+        let segments = chunks.min(base.segments.count() as u64);
+        let reclaimable_chunks =
+            self.reclaimable_chunks(chunks, garbage) + garbage.stripe_bytes / segment_bytes;
+        let (shards, codes) = (base.segments.stripes().chunk_count() as u64, base.segments.stripes().codes());
+        let parity = shards.min(codes.iter().map(|(code, stripes)| code.parity() as u64 * stripes).sum());
         let state = base.state();
         let volumes = state.volumes.iter().map(|(&number, volume)| {
             let (mapped_bytes, stored_bytes) = volume.space.bytes();
@@ -200,7 +203,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             reclaimable_bytes: reclaimable_chunks * segment_bytes,
             replicas: base.segments.stores().len() as u8,
             reserved_segments: reservation.segments(),
-            known_segments: state.table.all().count(),
+            known_segments: state.table.len(),
             logged_bytes: base.shared.logged_bytes.get(),
             backlog: base.log().backlog(),
             compression: state.compression,
@@ -210,8 +213,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 
     /// Returns how many of the lane's `chunks` compaction can release. Slots that would only return to the
     /// lane's own reservation do not count.
-    fn reclaimable_chunks(&self, chunks: u64) -> u64 {
-        let released = self.0.victims.reclaimable_segments();
+    fn reclaimable_chunks(&self, chunks: u64, garbage: Garbage) -> u64 {
+        let released = self.0.health.reclaimable_segments(garbage);
         let reserved = u64::from(self.0.reservation.segments()) * self.0.base.segments.stores().len() as u64;
         (released * self.0.base.log().replica_set().len() as u64).min(chunks.saturating_sub(reserved))
     }

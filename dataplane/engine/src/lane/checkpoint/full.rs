@@ -20,6 +20,7 @@ use crate::format::checkpoint::{
 };
 use crate::format::compression::Compression;
 use crate::format::lineage::Lineage;
+use crate::format::translation::Targets;
 use crate::ids::{Birth, GRANULE_BYTES, Generation, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::LaneError;
 use crate::lane::checkpoint::Checkpointer;
@@ -30,6 +31,7 @@ use crate::lane::state::{Space, VolumeNumber};
 use crate::log::Position;
 use crate::map::save::unsaved;
 use crate::map::{Address, Tree};
+use crate::slices::{pace, walk};
 
 /// A volume as of the checkpoint barrier.
 struct FrozenVolume {
@@ -101,7 +103,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         self.headroom.set_out_of_space(written == Err(LaneError::Full));
         match &written {
             Ok(()) => {
-                self.complete_checkpoint(&frozen);
+                self.complete_checkpoint(&frozen).await;
                 self.reservation.adjust(false).await;
                 self.base.activity.update(|activity| activity.checkpoints += 1);
             }
@@ -174,7 +176,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             None if !frozen.volumes.is_empty()
                 && frozen.trees().all(|tree| tree.root().saved().is_some()) =>
             {
-                return self.write_full(self.build_record(frozen)).await;
+                return self.write_full(frozen).await;
             }
             None => self.batches.open_stream(SegmentKind::Map).await?,
         };
@@ -187,13 +189,16 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         }
         *self.pages.borrow_mut() = Some(stream);
         saved?;
-        let record = self.build_record(frozen);
-        self.write_full(record).await
+        self.write_full(frozen).await
     }
 
     /// Durably writes the record of a full checkpoint, preceded by parts for any lists that do not fit in it.
-    async fn write_full(&self, mut record: Checkpoint) -> Result<(), LaneError> {
+    async fn write_full(&self, frozen: &Frozen) -> Result<(), LaneError> {
         let bytes_max = self.base.config.table_bytes_max.min(self.base.segments.segment_bytes() as usize / 4);
+        self.find_lost_segments().await;
+        let mut record = self.build_record(frozen);
+        self.save_table(&mut record, bytes_max).await?;
+        (record.lost, record.next_segment) = (self.lost_segment_count(), self.base.segments.next_number());
         for mut part in record.split_parts(bytes_max) {
             let (address, _) = self.write_record(&mut part).await?;
             record.parts.push(address);
@@ -209,6 +214,34 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         self.base_bytes.set(bytes - table_bytes);
         self.delta_bytes.set(self.interim.borrow().delta_bytes);
         *self.base_record.borrow_mut() = Some(record);
+        Ok(())
+    }
+
+    /// Writes the segment table in parts of up to `bytes_max` bytes, and leaves its end in `record`.
+    ///
+    /// Only the log and the encoder change entries meanwhile. A recovery replays the former, and each source of a
+    /// stripe is valid whether or not its entry names that yet.
+    async fn save_table(&self, record: &mut Checkpoint, bytes_max: usize) -> Result<(), LaneError> {
+        self.base.state().table.begin_save();
+        self.encoder.checkpoint_built();
+        let (mut last, mut bytes) = (None, 0);
+        for at in 1.. {
+            let entry = {
+                let table = &mut self.base.state().table;
+                let Some((id, _)) = table.after(last).next() else { break };
+                table.save(id);
+                self.segment_record((id, table.get(id).expect("it was just found")), false)
+            };
+            (last, bytes) = (Some(entry.id), bytes + entry.bytes());
+            if bytes > bytes_max && !record.segments.is_empty() {
+                let segments = std::mem::take(&mut record.segments);
+                let (address, _) = self.write_record(&mut record.part(segments)).await?;
+                record.parts.push(address);
+                bytes = entry.bytes();
+            }
+            record.segments.push(entry);
+            pace(at, self.base.segments.slice_items()).await;
+        }
         Ok(())
     }
 
@@ -255,11 +288,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         self.batches.finish_stream(stream).await
     }
 
-    /// Builds the checkpoint record for the barrier. All maps in `frozen` must have been saved.
+    /// Builds the checkpoint record for the barrier, without the segment table. All maps in `frozen` must have been saved.
     fn build_record(&self, frozen: &Frozen) -> Checkpoint {
-        self.base.state().table.save();
-        self.encoder.checkpoint_built();
-        let lost = self.lost_segment_count();
         let interim = self.interim.borrow();
         let state = self.base.state();
         let member = |snapshot: SnapshotNumber, (volume, size_bytes, tree): &(VolumeNumber, u64, Tree)| {
@@ -304,7 +334,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             is_part: false,
             lists_in_parts: false,
             has_duplicate: true,
-            lost,
+            lost: 0,
             sequence: 0,
             epoch: self.base.epoch,
             position: interim.position,
@@ -314,15 +344,11 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             compression: frozen.compression,
             restoring: frozen.restoring,
             fanout_bits: state.shape.bits() as u8,
+            scrub: state.scrub,
             volumes: volumes.collect(),
             snapshots: snapshots.collect(),
             discarded: discarded.collect(),
-            segments: state
-                .table
-                .sorted()
-                .into_iter()
-                .map(|entry| self.segment_record(entry, false))
-                .collect(),
+            segments: Vec::new(),
             reflinks: state.table.reflinks.at_barrier().collect(),
             thick: frozen.volumes.iter().filter(|volume| volume.thick).map(|volume| volume.number).collect(),
             open: self.unsealed_segments(),
@@ -343,16 +369,14 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         (id, segment): (SegmentId, &Segment),
         has_old_addresses: bool,
     ) -> SegmentRecord {
-        let is_referenced = has_old_addresses || segment.saved > 0 || segment.live.now() > 0;
+        let is_referenced = has_old_addresses || segment.saved > 0 || segment.live > 0;
         SegmentRecord {
             id,
             kind: segment.kind,
             targets: match &segment.location {
                 Location::OwnChunks => None,
-                Location::Relocated { targets, .. } if is_referenced => {
-                    Some(targets.iter().map(|(target, _)| *target).collect())
-                }
-                Location::Relocated { .. } => Some(Vec::new()),
+                Location::Relocated { targets } if is_referenced => Some(targets.clone()),
+                Location::Relocated { .. } => Some(Targets::new()),
             },
             stripe: self
                 .base
@@ -366,9 +390,16 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         }
     }
 
-    /// Updates the in-memory state after the checkpoint has become durable.
-    fn complete_checkpoint(&self, frozen: &Frozen) {
-        self.base.state().finish_checkpoint(frozen.position.segment);
+    /// Updates the in-memory state after the checkpoint has become durable, and queues the segments that it does not
+    /// need for deletion.
+    async fn complete_checkpoint(&self, frozen: &Frozen) {
+        let following = |last: Option<&_>, count| self.base.state().table.dead_after(last, count);
+        let remove = |id: &SegmentId| {
+            self.base.state().remove_if_dead(*id, frozen.position.segment);
+            None::<()>
+        };
+        walk(self.base.segments.slice_items(), following, remove).await;
+        self.base.state().finish_checkpoint();
         // An interim checkpoint, if there was one, has already subtracted these bytes.
         if self.interim.borrow().since.is_empty() {
             self.base.shared.logged_bytes.set(self.base.shared.logged_bytes.get() - frozen.logged_bytes);

@@ -42,6 +42,9 @@ pub(super) const DELTA_BYTES_PER_WRITE: usize = 28;
 /// Metadata deltas may grow to the size of the maps divided by this value.
 const MAP_DIVISOR: usize = 32;
 
+/// They stop growing with the maps at this size, in bytes, because a takeover applies them all.
+const DELTA_BYTES_CEILING: usize = 32 << 20;
+
 impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Returns true if the next checkpoint may be incremental: there is a valid base, the deltas are within
     /// their limits, and nothing else requires a full checkpoint.
@@ -99,7 +102,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         let dense_changes =
             memory.saturating_sub(mapped / fanout * CHANGED_LEAF_BYTES) / Changes::CHANGE_BYTES;
         let fitting_bytes = sparse_changes.max(dense_changes) * DELTA_BYTES_PER_WRITE;
-        self.base.config.delta_bytes_max.max(fitting_bytes.min(mapped * size_of::<Entry>() / MAP_DIVISOR))
+        let worthwhile_bytes = (mapped * size_of::<Entry>() / MAP_DIVISOR).min(DELTA_BYTES_CEILING);
+        self.base.config.delta_bytes_max.max(fitting_bytes.min(worthwhile_bytes))
     }
 
     /// Returns true if a segment that the next incremental checkpoint would depend on has fewer replicas than
@@ -195,6 +199,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             epoch: self.base.epoch,
             position,
             next_segment: self.base.segments.next_number(),
+            scrub: state.scrub,
             segments,
             removed_segments,
             open: self.unsealed_segments(),

@@ -26,15 +26,19 @@ use crate::ids::Birth;
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::compaction::relocations::Relocations;
+use crate::lane::io::fetch::Fetcher;
 use crate::lane::io::range_guard::RangeLocks;
 use crate::lane::maps::Maps;
 use crate::lane::maps::diff::Visit;
 use crate::lane::space::budget::Budget;
 use crate::lane::state::{LaneState, VolumeNumber, blocks_of};
-use crate::map::{Entry, Missing, Tree};
+use crate::map::{Address, Entry, Missing, Tree};
 
 /// Leaves scanned before a checkpoint. They cover 4 GiB of a volume; checkpoints are rarer than that.
 const LEAVES_PER_PASS: usize = 2048;
+
+/// The number of relocation indexes after whose loading a pass ends with its leaf.
+const INDEXES_PER_PASS: u64 = 4096;
 
 /// Blocks readdressed between yields.
 const BLOCKS_PER_YIELD: usize = 64;
@@ -47,6 +51,7 @@ pub(crate) struct Readdresser<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
     budget: Rc<Budget<E, C>>,
     range_locks: Rc<RangeLocks<E, C>>,
+    fetcher: Rc<Fetcher<E, C>>,
     maps: Rc<Maps<E, C>>,
     relocations: Rc<Relocations<E, C>>,
 
@@ -59,6 +64,7 @@ impl<E: Env, C: Chunks> Readdresser<E, C> {
         base: &Rc<Base<E, C>>,
         budget: &Rc<Budget<E, C>>,
         range_locks: &Rc<RangeLocks<E, C>>,
+        fetcher: &Rc<Fetcher<E, C>>,
         maps: &Rc<Maps<E, C>>,
         relocations: &Rc<Relocations<E, C>>,
     ) -> Self {
@@ -66,6 +72,7 @@ impl<E: Env, C: Chunks> Readdresser<E, C> {
             base: Rc::clone(base),
             budget: Rc::clone(budget),
             range_locks: Rc::clone(range_locks),
+            fetcher: Rc::clone(fetcher),
             maps: Rc::clone(maps),
             relocations: Rc::clone(relocations),
             cursor: Cell::default(),
@@ -87,9 +94,11 @@ impl<E: Env, C: Chunks> Readdresser<E, C> {
         {
             return Ok(());
         }
-        let mut left = LEAVES_PER_PASS.min(self.budget.leaves_max() / 4).max(1);
-        let mut wraps = 0;
-        while left > 0 && wraps < 2 {
+        // The leaves that change stay in the cache until the checkpoint has saved them.
+        let (mut left, mut changes_left) = (LEAVES_PER_PASS, (self.budget.leaves_max() / 4).max(4));
+        let loads = || self.base.activity.get().targets_loaded();
+        let (mut wraps, loads_end) = (0, loads() + INDEXES_PER_PASS);
+        while left > 0 && changes_left > 0 && wraps < 2 && loads() < loads_end {
             let (from, first) = self.cursor.get();
             let next = self
                 .base
@@ -106,6 +115,7 @@ impl<E: Env, C: Chunks> Readdresser<E, C> {
             let first = if number == from { first } else { 0 };
             let (relocated, end) = self.find_relocated(number, &tree, first, &mut left).await;
             drop(tree);
+            changes_left -= usize::from(!relocated.is_empty());
             self.cursor.set(end.map_or((number + 1, 0), |end| (number, end)));
             self.readdress_all(number, &relocated).await?;
         }
@@ -125,7 +135,7 @@ impl<E: Env, C: Chunks> Readdresser<E, C> {
         let visit = |visited: Visit<'_>| {
             let Visit::Leaf { first, this, .. } = visited else { return ControlFlow::Continue(()) };
             let state = self.base.state();
-            let is_relocated = |(_, entry): &(u64, Entry)| state.current_entry(volume, *entry).is_some();
+            let is_relocated = |(_, entry): &(u64, Entry)| state.is_readdressable(volume, *entry);
             relocated.extend((first..).zip(this.iter().copied()).filter(is_relocated));
             *left -= 1;
             if *left == 0 || !relocated.is_empty() {
@@ -143,11 +153,12 @@ impl<E: Env, C: Chunks> Readdresser<E, C> {
     async fn readdress_all(&self, volume: VolumeNumber, relocated: &[(u64, Entry)]) -> Result<(), LaneError> {
         for group in relocated.chunks(BLOCKS_PER_YIELD) {
             for (block, entry) in group {
+                // Only this task relocates blocks, so the location stays valid.
+                let Some(location) = self.fetcher.locate(*entry).await else { continue };
                 loop {
-                    let done = self
-                        .base
-                        .state()
-                        .readdress(volume, *block, *entry, |range| self.range_locks.is_available(range));
+                    let done = self.base.state().readdress(volume, *block, *entry, location, |range| {
+                        self.range_locks.is_available(range)
+                    });
                     match done {
                         Ok(false) => break,
                         Ok(true) => {
@@ -170,20 +181,19 @@ impl LaneState {
         !self.has_pending_deletions() && self.table.has_excess_relocated(relocated_ratio_max)
     }
 
-    /// Returns `entry` with its current address, if it has been relocated and `volume` owns it exclusively.
-    fn current_entry(&self, volume: VolumeNumber, entry: Entry) -> Option<Entry> {
-        if entry.is_empty() || entry.is_reflink() {
-            return None;
+    /// Returns true if `entry` has been relocated, and `volume` owns it exclusively.
+    fn is_readdressable(&self, volume: VolumeNumber, entry: Entry) -> bool {
+        let is_relocated = || self.table.get(entry.address().segment).is_some_and(|it| !it.has_chunks());
+        if !entry.is_local() || entry.is_reflink() || !is_relocated() {
+            return false;
         }
-        let address = self.table.resolve(entry.address()).filter(|address| *address != entry.address())?;
         let latest = self.snapshots.iter().rev().find(|(_, snapshot)| snapshot.volumes.contains_key(&volume));
         let floor = self.origins.get(&volume).map_or(Birth::NONE, |origin| origin.birth());
         let is_own = entry.birth() > floor.max(latest.map_or(Birth::NONE, |(number, _)| number.birth()));
-        (is_own && !self.table.reflinks.contains(entry.address()))
-            .then(|| Entry::new(address, entry.granules(), entry.crc(), entry.birth()))
+        is_own && !self.table.reflinks.contains(entry.address())
     }
 
-    /// Gives `block` its current address if it still maps to `entry`. Returns true if the map changed.
+    /// Gives `block` the address `location` if it still maps to `entry`. Returns true if the map changed.
     ///
     /// # Errors
     /// [`Missing`] with the map page that must be loaded first.
@@ -192,6 +202,7 @@ impl LaneState {
         number: VolumeNumber,
         block: u64,
         entry: Entry,
+        location: Address,
         is_unlocked: impl FnOnce(LockRange) -> bool,
     ) -> Result<bool, Missing> {
         let Some(volume) = self.volumes.get(&number) else { return Ok(false) };
@@ -203,9 +214,10 @@ impl LaneState {
         }
         // A reflink in flight refers to the block by its old address.
         let range = LockRange { volume: number, first: block, end: block + 1, mode: LockMode::Shared };
-        let Some(current_entry) = self.current_entry(number, entry).filter(|_| is_unlocked(range)) else {
+        if !self.is_readdressable(number, entry) || !is_unlocked(range) {
             return Ok(false);
-        };
-        self.write(number, block, &[current_entry]).map(|()| true)
+        }
+        self.write(number, block, &[Entry::new(location, entry.granules(), entry.crc(), entry.birth())])
+            .map(|()| true)
     }
 }

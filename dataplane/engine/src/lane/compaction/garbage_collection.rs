@@ -31,6 +31,7 @@ use crate::lane::io::Pools;
 use crate::lane::io::batch_stream::BatchWriter;
 use crate::lane::maps::Maps;
 use crate::lane::maps::liveness::Versions;
+use crate::lane::space::budget::Budget;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::lane::space::write_throttle::WriteThrottle;
 use crate::lane::{LaneError, RebuildBudget};
@@ -57,6 +58,7 @@ pub(crate) struct Compactor<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
     pools: Rc<Pools>,
     throttle: Rc<WriteThrottle>,
+    budget: Rc<Budget<E, C>>,
     findings: Rc<Findings<E, C>>,
     space: Rc<FreeSpace<E, C>>,
     maps: Rc<Maps<E, C>>,
@@ -73,6 +75,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
         base: &Rc<Base<E, C>>,
         pools: &Rc<Pools>,
         throttle: &Rc<WriteThrottle>,
+        budget: &Rc<Budget<E, C>>,
         findings: &Rc<Findings<E, C>>,
         space: &Rc<FreeSpace<E, C>>,
         maps: &Rc<Maps<E, C>>,
@@ -86,6 +89,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
             base: Rc::clone(base),
             pools: Rc::clone(pools),
             throttle: Rc::clone(throttle),
+            budget: Rc::clone(budget),
             findings: Rc::clone(findings),
             space: Rc::clone(space),
             maps: Rc::clone(maps),
@@ -166,13 +170,6 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
         if self.base.state().table.live_in(victim) == 0 {
             return Ok(Vec::new());
         }
-        if self.base.state().table.is_unindexed(victim) {
-            // Without the index, its live blocks would pass for dead.
-            return Err(LaneError::Corrupt(format!(
-                "the relocation index of segment {} is not loaded",
-                victim.0
-            )));
-        }
         self.read_segment(victim, bytes).await?;
         self.throttle.step();
         let items = self.segment_reader.parse_items(victim, bytes)?;
@@ -221,6 +218,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
             activity.relocated_again += u64::from(relocated && !live.is_empty());
         });
         self.base.state().record_relocation(victim, moves);
+        self.budget.limit_translations();
         if self.base.config.planted.delete_early() {
             self.base.state().dead.retain(|segment| *segment != victim);
             self.base.segments.delete(victim, self.base.epoch).await?;
@@ -253,21 +251,27 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
         Ok(())
     }
 
-    /// Returns the `items` of `victim` that some version still references.
+    /// Returns the `items` of `victim` that some version still references, in storage order.
     async fn live_items(&self, victim: SegmentId, items: &[Item]) -> Result<Vec<Item>, LaneError> {
-        let mut live = Vec::new();
-        let mut versions = Versions::new();
-        for (at, group) in items.chunks(ITEMS_PER_YIELD).enumerate() {
-            self.throttle.within_step(at * ITEMS_PER_YIELD, items.len());
+        // In this order, each map page is read once. Of two copies of a block, the first suffices.
+        let mut sorted: Vec<_> = items.iter().collect();
+        sorted.sort_by_key(|item| (item.volume, item.block, item.address));
+        let is_direct = self.base.state().table.get(victim).is_some_and(|segment| segment.live > 0);
+        sorted.dedup_by(|next, last| !is_direct && next.address == last.address);
+        let (mut live, mut versions, count) = (Vec::new(), Versions::new(), self.maps.prefetch_items());
+        for (at, group) in sorted.chunks(count).enumerate() {
+            self.throttle.within_step(at * count, sorted.len());
             let uncertain: Vec<_> = {
                 let state = self.base.state();
-                group.iter().filter(|item| !state.is_dead(victim, item)).collect()
+                group.iter().copied().filter(|item| !state.is_dead(victim, item)).collect()
             };
+            self.maps.prefetch(&uncertain, &mut versions).await;
             for item in uncertain {
                 live.extend(self.maps.live_item(victim, item, &mut versions).await?);
             }
             yield_now().await;
         }
+        live.sort_unstable_by_key(|item| item.position);
         Ok(live)
     }
 

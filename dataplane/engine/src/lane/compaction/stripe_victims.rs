@@ -29,7 +29,7 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
     }
 
     /// Returns the average live granules of the k data shards of `stripe`, or `None` if compaction cannot free it.
-    fn live_per_source(&self, state: &LaneState, stripe: &Stripe<C::Chunk>) -> Option<i64> {
+    pub(super) fn live_per_source(&self, state: &LaneState, stripe: &Stripe<C::Chunk>) -> Option<i64> {
         let live: i64 = stripe.sources().iter().map(|source| state.table.live_in(*source).max(0)).sum();
         // Until it is encoded again, the live data takes more slots on each replica's store than the stripe did.
         let gains_space = live * GRANULE_BYTES as i64 <= i64::from(self.base.segments.segment_bytes())
@@ -67,20 +67,5 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
             }
         }
         chosen
-    }
-
-    /// Returns by how many stripes, and by how many shards, compaction can shrink the lane.
-    pub(crate) fn reclaimable_stripes(&self) -> (u64, u64) {
-        let state = self.base.state();
-        let capacity = i64::from(self.base.segments.segment_bytes()) / GRANULE_BYTES as i64;
-        let (mut stripes, mut shards) = (0, 0);
-        for stripe in self.base.segments.stripes().all() {
-            let live = self.live_per_source(&state, &stripe);
-            let garbage =
-                live.and_then(|live| self.size_as_victim(live, None)).map_or(0, |size| capacity - size);
-            stripes += garbage;
-            shards += garbage * stripe.record().code.shards() as i64;
-        }
-        ((stripes / capacity) as u64, (shards / capacity) as u64)
     }
 }

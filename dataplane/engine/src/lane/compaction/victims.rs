@@ -14,6 +14,7 @@ use crate::lane::checkpoint::Checkpointer;
 use crate::lane::erasure::Encoder;
 use crate::lane::integrity::findings::Findings;
 use crate::lane::space::watermarks::{FreeSpace, GARBAGE_SHARE_MIN, WHOLE};
+use crate::stripe::Stripe;
 
 /// Lower bound on a round's victim limit when few slots are free.
 const VICTIMS_MIN: usize = 2;
@@ -35,6 +36,17 @@ pub(crate) enum Victims {
     Emptiest,
     /// The segments of stripes whose erasure code is not the lane's, however little garbage they have.
     Outdated,
+}
+
+/// The space that compaction can free, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Garbage {
+    /// In one replica of the replicated segments.
+    pub replica_bytes: u64,
+    /// In one shard of each stripe.
+    pub shard_bytes: u64,
+    /// In all shards.
+    pub stripe_bytes: u64,
 }
 
 /// Chooses the segments to compact, and estimates the space that compaction can free.
@@ -67,16 +79,23 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
         }
     }
 
-    /// Returns by how many replicated segments compaction can shrink the lane. Open segments do not count however empty
-    /// they are.
-    pub(crate) fn reclaimable_segments(&self) -> u64 {
-        let mut segments: Vec<_> = self.base.state().table.all().map(|(id, _)| id).collect();
-        segments.retain(|id| self.base.segments.stripes().of(*id).is_none());
+    /// Returns the garbage in the replicated `segments` and in `stripes`. Open segments do not count however empty they
+    /// are.
+    pub(crate) fn garbage_in(&self, segments: &[SegmentId], stripes: &[Rc<Stripe<C::Chunk>>]) -> Garbage {
+        let replicated = segments.iter().copied().filter(|id| self.base.segments.stripes().of(*id).is_none());
         let mut victims = Vec::new();
-        self.score_victims(&segments, Victims::Emptiest, &mut victims);
-        let live_bytes = victims.iter().map(|(score, _)| -score as u64).sum::<u64>() * GRANULE_BYTES as u64;
-        let needed = live_bytes.div_ceil(self.base.segments.segment_bytes().into());
-        ((victims.len() + self.base.state().dead.len()) as u64).saturating_sub(needed)
+        self.score_victims(&replicated.collect::<Vec<_>>(), Victims::Emptiest, &mut victims);
+        let (state, mut garbage) = (self.base.state(), Garbage::default());
+        let capacity = i64::from(self.base.segments.segment_bytes()) / GRANULE_BYTES as i64;
+        let bytes_beside = |size: i64| (capacity - size) as u64 * GRANULE_BYTES as u64;
+        garbage.replica_bytes = victims.iter().map(|(score, _)| bytes_beside(-score as i64)).sum();
+        for stripe in stripes {
+            let live = self.live_per_source(&state, stripe);
+            let bytes = live.and_then(|live| self.size_as_victim(live, None)).map_or(0, bytes_beside);
+            garbage.shard_bytes += bytes;
+            garbage.stripe_bytes += bytes * stripe.record().code.shards() as u64;
+        }
+        garbage
     }
 
     /// Returns true if a round that the watermarks call for would find a victim.
@@ -90,7 +109,7 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
     /// scores all segments, because a recent good candidate is still a good one.
     pub(super) async fn choose_victims(&self, choice: Victims) -> Vec<SegmentId> {
         if choice == Victims::Outdated {
-            return self.with_whole_stripes(self.encoder.outdated_victims(), self.victims_per_round());
+            return self.with_whole_stripes(self.encoder.outdated_victims().await, self.victims_per_round());
         }
         let is_large = self.base.segments.slots() as usize > SCORED_PER_YIELD;
         let known = self.candidates.take();
@@ -100,7 +119,7 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
                 return victims;
             }
         }
-        let all = self.base.state().table.all().map(|(id, _)| id).collect();
+        let all = self.base.select_segments(|_, id, segment| segment.has_chunks().then_some(id)).await;
         self.best_of(all, choice, is_large).await
     }
 
@@ -112,14 +131,21 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
         choice: Victims,
         cache_candidates: bool,
     ) -> Vec<SegmentId> {
-        let mut scored = Vec::new();
+        let by_score = |one: &(f64, SegmentId), other: &(f64, SegmentId)| {
+            other.0.total_cmp(&one.0).then(one.1.cmp(&other.1))
+        };
+        let (mut scored, kept) = (Vec::new(), CANDIDATES_MAX + 2 * self.base.config.victims_max);
         for group in segments.chunks(SCORED_PER_YIELD) {
             self.score_victims(group, choice, &mut scored);
+            if scored.len() > 2 * kept {
+                scored.select_nth_unstable_by(kept, by_score);
+                scored.truncate(kept);
+            }
             if segments.len() > SCORED_PER_YIELD {
                 yield_now().await;
             }
         }
-        scored.sort_unstable_by(|one, other| other.0.total_cmp(&one.0).then(one.1.cmp(&other.1)));
+        scored.sort_unstable_by(by_score);
         let mut best = scored.into_iter().map(|(_, id)| id);
         let victims = self.with_whole_stripes(best.by_ref(), self.victims_per_round());
         if cache_candidates {

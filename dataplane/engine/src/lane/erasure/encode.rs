@@ -111,14 +111,14 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         }
     }
 
-    /// Returns the segments below `horizon` that are worth encoding, oldest first. Segments of similar age tend to
+    /// Returns up to `count` segments below `horizon` that are worth encoding, oldest first. Segments of similar age tend to
     /// become garbage together.
-    pub(super) fn encodable(&self, horizon: SegmentId) -> Vec<SegmentId> {
+    pub(super) async fn encodable(&self, horizon: SegmentId, count: usize) -> Vec<SegmentId> {
         let segments = &self.base.segments;
-        let (state, failures) = (self.base.state(), self.read_failures.borrow());
         let capacity = i64::from(segments.segment_bytes()) / GRANULE_BYTES as i64;
         let live_min = (capacity * i64::from(self.base.config.encode_live_percent_min) / 100).max(1);
         let is_encodable = |id: &SegmentId| {
+            let (state, failures) = (self.base.state(), self.read_failures.borrow());
             let is_final = state.table.get(*id).is_some_and(|segment| match segment.kind {
                 SegmentKind::Log => segment.sealed.is_some() && *id < self.committer.replay_start(),
                 kind => segment.sealed.is_some() && kind == SegmentKind::Relocated,
@@ -131,7 +131,13 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
                 && !segments.replica_set(*id).is_empty()
                 && failures.get(id).is_none_or(|count| *count < READ_FAILURES_MAX)
         };
-        segments.ids().into_iter().filter(is_encodable).collect()
+        let mut left = count;
+        let select = |id| {
+            let is_selected = left > 0 && is_encodable(&id);
+            left -= usize::from(is_selected);
+            is_selected.then_some(id)
+        };
+        segments.select(select).await
     }
 
     /// Writes a few stripes of segments below `horizon`, and returns their number.
@@ -144,7 +150,9 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         let Some(ShardSet { code, .. }) = self.writable_shards() else { return Ok(0) };
         self.read_failures.borrow_mut().retain(|segment, _| self.base.segments.contains(*segment));
         let mut count = 0;
-        for sources in self.encodable(horizon).chunks_exact(code.data()).take(STRIPES_PER_CHECKPOINT) {
+        for sources in
+            self.encodable(horizon, STRIPES_PER_CHECKPOINT * code.data()).await.chunks_exact(code.data())
+        {
             let Some(shards) = self.writable_shards().filter(|shards| shards.code == code) else { break };
             let attempt = Attempt { shards, failed: Cell::new(0) };
             let written = self.write_stripe(&attempt, sources).await;

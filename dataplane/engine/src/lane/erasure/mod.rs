@@ -114,7 +114,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
     }
 
     /// Returns true if stripes with `code` must be converted.
-    pub(super) fn is_outdated(&self, code: Code) -> bool {
+    fn is_outdated(&self, code: Code) -> bool {
         ![Layout::Unknown, Layout::Encoded(code)].contains(&self.layout.get())
     }
 
@@ -140,7 +140,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         // Only log segments that no recovery replays are encoded.
         self.requests.execute(Request::Log).await?;
         self.encode_and_convert(SegmentId(self.base.segments.next_number())).await?;
-        match self.has_erasure_work() && !self.can_reach_layout() {
+        match self.has_erasure_work().await && !self.can_reach_layout() {
             true => Err(LaneError::Unavailable("a store for the group's shards is unavailable".into())),
             false => Ok(()),
         }
@@ -150,9 +150,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
     pub(super) async fn run(&self) {
         while self.base.unless_stopped(self.changed.wait_until(|| self.may_have_work.take())).await {
             // A stripe that is unreadable now must be converted when its shards return, which wakes nothing.
-            let is_converting =
-                self.base.segments.stripes().all().iter().any(|it| self.is_outdated(it.record().code));
-            if !is_converting && !self.has_erasure_work() {
+            if self.outdated_stripes() == 0 && !self.has_erasure_work().await {
                 continue;
             }
             // Data that is overwritten soon is not worth encoding.
@@ -165,9 +163,13 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         }
     }
 
-    fn has_erasure_work(&self) -> bool {
-        let is_full_stripe = |code: Code| self.encodable(SegmentId(u32::MAX)).len() >= code.data();
-        self.code().is_some_and(is_full_stripe) || self.outdated_sources() > 0
+    async fn has_erasure_work(&self) -> bool {
+        if let Some(code) = self.code()
+            && self.encodable(SegmentId(u32::MAX), code.data()).await.len() == code.data()
+        {
+            return true;
+        }
+        self.outdated_sources().await > 0
     }
 
     /// Returns false if the lane should have stripes, but cannot write complete ones now.
@@ -182,17 +184,17 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
                 self.requests.execute(Request::Log).await?;
                 continue;
             }
-            let before = self.outdated_sources();
+            let before = self.outdated_sources().await;
             // A wider stripe pins draining nodes, which may be the only successors of a lost home.
             let width = self.code().map_or(0, Code::shards);
             let pins_nodes =
-                self.base.segments.stripes().all().iter().any(|it| it.record().code.shards() > width);
+                self.base.segments.stripes().codes().iter().any(|(code, _)| code.shards() > width);
             if before == 0 || !(pins_nodes || self.can_reach_layout()) || !self.has_room_to_convert() {
                 return Ok(());
             }
             self.wants_conversion.set(true);
             self.requests.execute(Request::Log).await?;
-            if self.outdated_sources() >= before {
+            if self.outdated_sources().await >= before {
                 return Ok(());
             }
             horizon = SegmentId(self.base.segments.next_number());
@@ -224,20 +226,39 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
     }
 
     /// Returns the sources of the stripes that await conversion, except those that cannot be compacted.
-    pub(super) fn outdated_victims(&self) -> Vec<SegmentId> {
-        let mut stripes = self.base.segments.stripes().all();
-        stripes.retain(|stripe| self.is_outdated(stripe.record().code) && self.can_dissolve(stripe));
-        stripes.iter().flat_map(|stripe| stripe.sources().to_vec()).collect()
+    pub(super) async fn outdated_victims(&self) -> Vec<SegmentId> {
+        let mut victims = Vec::new();
+        if self.outdated_stripes() > 0 {
+            let collect = |stripe: &Rc<Stripe<_>>| {
+                let is_victim = self.is_outdated(stripe.record().code) && self.can_dissolve(stripe);
+                is_victim.then(|| victims.extend_from_slice(&stripe.sources()))
+            };
+            self.base.segments.stripes().select(collect).await;
+        }
+        victims
     }
 
-    fn outdated_sources(&self) -> usize {
-        self.outdated_victims().len()
+    /// Returns the number of stripes that await conversion.
+    pub(super) fn outdated_stripes(&self) -> u64 {
+        let codes = self.base.segments.stripes().codes().into_iter();
+        codes.filter(|(code, _)| self.is_outdated(*code)).map(|(_, count)| count).sum()
+    }
+
+    async fn outdated_sources(&self) -> usize {
+        self.outdated_victims().await.len()
     }
 
     /// Returns true if the replicas' stores can take the data of one more stripe without becoming short of space.
     fn has_room_to_convert(&self) -> bool {
-        let widest =
-            self.base.segments.stripes().all().iter().map(|it| it.sources().len() as u32).max().unwrap_or(0);
+        let widest = self
+            .base
+            .segments
+            .stripes()
+            .codes()
+            .iter()
+            .map(|(code, _)| code.data() as u32)
+            .max()
+            .unwrap_or(0);
         self.base.segments.infos().all(|info| info.free > widest + info.slots / CONVERSION_FREE_DIVISOR)
     }
 }

@@ -5,6 +5,7 @@
 //! move is copied with its damage. It stays corrupt, and reads of the affected blocks keep failing.
 
 use std::future::pending;
+use std::iter::once;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::chunks::{Chunk, Chunks, Seal, StoreError, heap_buffer};
 use crate::ids::{ChunkId, REPLICAS_MAX, SegmentId};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
-use crate::lane::integrity::budget::RebuildBudget;
+use crate::lane::integrity::budget::{Direction, RebuildBudget};
 use crate::lane::integrity::damage::READS;
 use crate::lane::integrity::findings::Findings;
 use crate::lane::io::Pools;
@@ -85,7 +86,8 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
 
     /// Returns true if a stripe cannot be decoded because devices have left the pool with its shards.
     pub(crate) async fn has_unreachable_stripe(&self) -> bool {
-        for stripe in self.base.segments.stripes().all().into_iter().filter(|stripe| !stripe.is_decodable()) {
+        let undecodable = |stripe: &Rc<Stripe<_>>| (!stripe.is_decodable()).then(|| Rc::clone(stripe));
+        for stripe in self.base.segments.stripes().select(undecodable).await {
             for shard in stripe.indexes().filter_map(|index| stripe.shard(index)) {
                 if shard.chunk.device_slot().await.is_none() && !stripe.sources().is_empty() {
                     return true;
@@ -97,19 +99,19 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
 
     /// Returns the shards that can be rebuilt now. Each ranks like a replica: by the number of failures that would
     /// destroy its stripe before it is written. Moves come last.
-    pub(crate) fn shards_to_rebuild(&self) -> Vec<(usize, ShardRef<C::Chunk>)> {
+    pub(crate) async fn shards_to_rebuild(&self) -> Vec<(usize, ShardRef<C::Chunk>)> {
         let (stripes, mut shards) = (self.base.segments.stripes(), Vec::new());
-        for stripe in stripes.all() {
+        let collect = |stripe: &Rc<Stripe<_>>| {
             let copies = (stripe.count(Shard::is_usable) + 1).saturating_sub(stripe.record().code.data());
             let (moving, lacking): (Vec<u8>, Vec<u8>) = stripe
                 .indexes()
-                .filter(|index| {
-                    !stripes.is_placed(&stripe, *index) && stripes.is_rebuildable(&stripe, *index)
-                })
+                .filter(|index| !stripes.is_placed(stripe, *index) && stripes.is_rebuildable(stripe, *index))
                 .partition(|index| stripe.shard(*index).is_some_and(|shard| shard.is_usable()));
             let ranked = (copies..).zip(lacking).chain(moving.into_iter().map(|index| (REPLICAS_MAX, index)));
-            shards.extend(ranked.map(|(rank, index)| (rank, (Rc::clone(&stripe), index))));
-        }
+            shards.extend(ranked.map(|(rank, index)| (rank, (Rc::clone(stripe), index))));
+            None::<()>
+        };
+        stripes.select(collect).await;
         shards
     }
 
@@ -139,7 +141,12 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         self.base.check()?;
         let written = async {
             let chunk = segments.with_timeout(claim.create(self.base.epoch, false)).await?;
-            segments.append_all(self.pools.device(), &chunk, self.base.epoch, None, &bytes).await?;
+            for (piece, offset) in bytes.chunks(budget.piece_bytes()).zip((0..).step_by(budget.piece_bytes()))
+            {
+                let append =
+                    segments.append_all(self.pools.device(), &chunk, self.base.epoch, None, offset, piece);
+                budget.paced(&self.base.env, (chunk.device(), Direction::Write), piece.len(), append).await?;
+            }
             let seal = Seal { length: stripe.record().length, next: None };
             segments.with_timeout(chunk.seal(self.base.epoch, seal)).await.map(|()| chunk)
         };
@@ -215,10 +222,15 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         let read = async || {
             let (mut bytes, mut checksum) = (Vec::with_capacity(record.length as usize), 0);
             while bytes.len() < record.length as usize {
-                let len = self.base.shard_piece_bytes().min(record.length as usize - bytes.len());
+                let len = self.base.shard_piece_bytes().min(budget.piece_bytes());
+                let len = len.min(record.length as usize - bytes.len());
                 budget.acquire(&self.base.env, len as u32).await;
-                let piece =
-                    self.base.segments.read_shard(shard, 0, bytes.len() as u32, heap_buffer(len).await).await;
+                // One source stands for all: the devices of their nodes share the load alike.
+                let source = once(shard.1).chain(stripe.indexes()).filter_map(|index| stripe.shard(index));
+                let device = source.filter(Shard::is_usable).find_map(|source| source.chunk.device());
+                let (buf, offset) = (heap_buffer(len).await, bytes.len() as u32);
+                let read = async { self.base.segments.read_shard(shard, 0, offset, buf).await };
+                let piece = budget.paced(&self.base.env, (device, Direction::Read), len, read).await;
                 let piece = piece.ok().filter(|_| self.base.check().is_ok())?;
                 checksum = crc32c_append(checksum, &piece);
                 bytes.extend_from_slice(&piece);
@@ -260,7 +272,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
     /// Verifies all stripes without repairing them, and describes each corrupt shard.
     pub(crate) async fn find_corrupt_shards(&self) -> Vec<String> {
         let mut found = Vec::new();
-        for stripe in self.base.segments.stripes().all() {
+        for stripe in self.base.segments.stripes().all().await {
             self.verify_stripe(&stripe, async |_, _| {}).await;
             let corrupt =
                 stripe.indexes().filter(|index| stripe.shard(*index).is_some_and(|it| it.is_corrupt));
@@ -314,11 +326,13 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
     pub(crate) async fn verify_shard_release(&self, indexes: u32) -> Result<(), LaneError> {
         self.refresh_stores(true).await;
         self.base.check()?;
-        match self.base.segments.stripes().status().unplaced & indexes {
-            0 => Ok(()),
-            left => {
-                Err(LaneError::Unavailable(format!("shard {} is not complete yet", left.trailing_zeros())))
-            }
+        let stripes = self.base.segments.stripes();
+        let is_unplaced =
+            |stripe: &Stripe<_>, index: u8| indexes >> index & 1 == 1 && !stripes.is_placed(stripe, index);
+        let left = stripes.select(|stripe| stripe.indexes().find(|index| is_unplaced(stripe, *index))).await;
+        match left.into_iter().min() {
+            None => Ok(()),
+            Some(index) => Err(LaneError::Unavailable(format!("shard {index} is not complete yet"))),
         }
     }
 }

@@ -132,6 +132,11 @@ impl<E: Env, C: Chunks> Findings<E, C> {
         self.corruptions.borrow().len() as u64
     }
 
+    /// Returns the lowest number of a segment or stripe with a known corruption.
+    pub(super) fn first_corrupt(&self) -> Option<SegmentId> {
+        self.corruptions.borrow().keys().next().map(|(segment, ..)| *segment)
+    }
+
     /// Removes the corruption records of the segments and stripes for which `is_retained` returns false.
     pub(super) fn retain_corruptions(&self, is_retained: impl Fn(SegmentId) -> bool) {
         self.corruptions.borrow_mut().retain(|(segment, ..), _| is_retained(*segment));

@@ -1,21 +1,20 @@
 //! The redundancy that a lane's data has now, as far as it is known without reading the data.
 
-use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use ashlar_env::Env;
 
 use crate::chunks::{Chunk, Chunks};
-use crate::ids::{ReplicaSet, SegmentId};
+use crate::ids::ReplicaSet;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
-use crate::lane::compaction::victims::VictimSelector;
+use crate::lane::compaction::victims::Garbage;
 use crate::lane::erasure::Encoder;
 use crate::lane::erasure::repair::ShardRepair;
+use crate::lane::integrity::census::{Census, Summary};
 use crate::lane::integrity::findings::Findings;
 use crate::lane::integrity::minimum::ReplicaMinimum;
 use crate::lane::integrity::rebuild::Rebuilder;
-use crate::lane::state::segment_table::Segment;
 use crate::stripe::ShardStatus;
 
 /// The replication status of a lane.
@@ -70,7 +69,7 @@ pub(crate) struct Health<E: Env, C: Chunks> {
     shards: Rc<ShardRepair<E, C>>,
     encoder: Rc<Encoder<E, C>>,
     checkpointer: Rc<Checkpointer<E, C>>,
-    victims: Rc<VictimSelector<E, C>>,
+    census: Rc<Census<E, C>>,
     minimum: Rc<ReplicaMinimum<E, C>>,
     rebuilder: Rc<Rebuilder<E, C>>,
 }
@@ -83,7 +82,7 @@ impl<E: Env, C: Chunks> Health<E, C> {
         shards: &Rc<ShardRepair<E, C>>,
         encoder: &Rc<Encoder<E, C>>,
         checkpointer: &Rc<Checkpointer<E, C>>,
-        victims: &Rc<VictimSelector<E, C>>,
+        census: &Rc<Census<E, C>>,
         minimum: &Rc<ReplicaMinimum<E, C>>,
         rebuilder: &Rc<Rebuilder<E, C>>,
     ) -> Self {
@@ -93,17 +92,15 @@ impl<E: Env, C: Chunks> Health<E, C> {
             shards: Rc::clone(shards),
             encoder: Rc::clone(encoder),
             checkpointer: Rc::clone(checkpointer),
-            victims: Rc::clone(victims),
+            census: Rc::clone(census),
             minimum: Rc::clone(minimum),
             rebuilder: Rc::clone(rebuilder),
         }
     }
 
     /// Adds the state of the stripes to `status`, which has that of the replicas.
-    fn add_shard_status(&self, status: &mut ReplicationStatus) {
-        let stripes = self.base.segments.stripes();
-        let outdated = stripes.all().into_iter().filter(|it| self.encoder.is_outdated(it.record().code));
-        let shards = ShardStatus { outdated_stripes: outdated.count() as u64, ..stripes.status() };
+    fn add_shard_status(&self, status: &mut ReplicationStatus, summary: &Summary) {
+        let shards = ShardStatus { outdated_stripes: self.encoder.outdated_stripes(), ..summary.shards };
         status.degraded_segments += shards.degraded_stripes;
         status.degraded_bytes += shards.degraded_bytes;
         status.rebuild_bytes += shards.rebuild_bytes;
@@ -113,15 +110,16 @@ impl<E: Env, C: Chunks> Health<E, C> {
             let equivalent = if shards.unreadable_stripes > 0 { 0 } else { spare + 1 };
             status.replicas_min = status.replicas_min.min(equivalent);
         }
-        let compacted = shards.stripes.saturating_sub(self.victims.reclaimable_stripes().0);
-        status.shard_bytes = compacted * u64::from(self.base.segments.segment_bytes());
+        let segment_bytes = u64::from(self.base.segments.segment_bytes());
+        status.shard_bytes =
+            shards.stripes.saturating_sub(summary.garbage.shard_bytes / segment_bytes) * segment_bytes;
         status.shards = shards;
     }
 
     /// Returns the replication status, as far as it is known without device I/O.
     pub(crate) fn replication_status(&self) -> ReplicationStatus {
         let segments = &self.base.segments;
-        let wanted = segments.stores().len();
+        let (wanted, summary) = (segments.stores().len(), self.census.current());
         let mut status = ReplicationStatus {
             wanted,
             min_replicas: self.minimum.hard_minimum(),
@@ -132,7 +130,8 @@ impl<E: Env, C: Chunks> Health<E, C> {
             unrepaired: self.findings.unrepaired(),
             replicas_min: wanted,
             replica_bytes: segments.count() as u64 * u64::from(segments.segment_bytes()),
-            compacted_bytes: (segments.count() as u64).saturating_sub(self.victims.reclaimable_segments())
+            compacted_bytes: (segments.count() as u64)
+                .saturating_sub(self.reclaimable_segments(summary.garbage))
                 * u64::from(segments.segment_bytes()),
             ..ReplicationStatus::default()
         };
@@ -140,23 +139,11 @@ impl<E: Env, C: Chunks> Health<E, C> {
         if !segments.may_need_rebuild() {
             return status;
         }
-        for (segment, has_chunks, len) in self.rebuilder.segments_with_chunks() {
-            let (healthy, len) = (segments.healthy_replicas(segment), u64::from(len));
-            if healthy.len() < wanted {
-                status.degraded_segments += 1;
-                status.degraded_bytes += len;
-                status.incomplete = status.incomplete.with(segments.all().without(healthy));
-            }
-            // A lane opens without any replica of a dead segment.
-            if !segments.replica_set(segment).is_empty() || !self.base.state().table.is_empty(segment) {
-                status.replicas_min = status.replicas_min.min(healthy.len());
-            }
-            if has_chunks {
-                let moving = healthy.and(segments.draining_replicas(segment)).len();
-                status.moving_bytes += len * moving as u64;
-                status.rebuild_bytes += len * (wanted - healthy.len() + moving) as u64;
-            }
-        }
+        (status.degraded_segments, status.degraded_bytes) =
+            (summary.degraded_segments, summary.degraded_bytes);
+        (status.rebuild_bytes, status.moving_bytes) = (summary.rebuild_bytes, summary.moving_bytes);
+        status.incomplete = status.incomplete.with(summary.incomplete);
+        status.replicas_min = wanted - summary.lacking_max;
         // Checkpoint segments are not in the segment table.
         let records = self.checkpointer.record_segments().into_iter();
         let lacking = records.map(|segment| segments.all().without(segments.healthy_replicas(segment)));
@@ -164,29 +151,36 @@ impl<E: Env, C: Chunks> Health<E, C> {
         status.degraded_segments += u64::from(!lacking.is_empty());
         status.incomplete = status.incomplete.with(lacking);
         status.replicas_min = status.replicas_min.min(wanted - usize::from(status.degraded_segments > 0));
-        let rebuildable: BTreeSet<_> =
-            self.rebuilder.to_rebuild().iter().map(|(_, replica)| replica.segment).collect();
-        status.rebuildable_segments = rebuildable.len() as u64
-            + u64::from(
-                self.rebuilder.has_under_replicated_stream()
-                    || self.rebuilder.has_obsolete_degraded_segment(),
-            );
-        let draining = segments.with_draining_holders().iter();
-        status.releasable = draining.filter(|at| self.rebuilder.is_complete_without_draining(*at)).collect();
-        self.add_shard_status(&mut status);
+        let needs_checkpoint = self.rebuilder.has_under_replicated_stream()
+            || summary.has_degraded_victim
+            || (summary.has_unstored_segment && !self.rebuilder.has_dropped_obsolete());
+        status.rebuildable_segments = summary.rebuildable_segments + u64::from(needs_checkpoint);
+        let complete = segments.all().without(segments.absent()).without(summary.unreleasable);
+        status.releasable =
+            segments.with_draining_holders().and(match self.base.config.planted.release_early() {
+                true => segments.all(),
+                false => complete,
+            });
+        self.add_shard_status(&mut status, &summary);
         status.rebuildable_segments *= u64::from(!self.minimum.postpones_rebuild());
         status
     }
 
+    /// Returns by how many replicated segments compaction can shrink a lane with `garbage`.
+    pub(crate) fn reclaimable_segments(&self, garbage: Garbage) -> u64 {
+        garbage.replica_bytes / u64::from(self.base.segments.segment_bytes())
+            + self.base.state().dead.len() as u64
+    }
+
     /// Returns true if each of the first `count` stores has a healthy replica of every segment, so that the
     /// lane would lose no redundancy but that of the other stores if it were reopened without them.
-    pub(crate) fn is_complete_on(&self, count: usize) -> bool {
+    pub(crate) async fn is_complete_on(&self, count: usize) -> bool {
         let segments = &self.base.segments;
         let kept = ReplicaSet::first(count.min(segments.stores().len()));
         // A segment that is lost already does not depend on the other stores.
         let is_complete =
             |id| segments.replica_set(id).is_empty() || segments.placed_replicas(id).and(kept) == kept;
-        segments.absent().and(kept).is_empty() && segments.ids().into_iter().all(is_complete)
+        !segments.any(|id| !is_complete(id)).await && segments.absent().and(kept).is_empty()
     }
 
     /// Returns true if devices left the pool with every healthy replica of a segment that is in use. See
@@ -196,9 +190,7 @@ impl<E: Env, C: Chunks> Health<E, C> {
         if self.shards.has_unreachable_stripe().await {
             return true;
         }
-        for segment in
-            segments.ids().into_iter().filter(|segment| segments.healthy_replicas(*segment).is_empty())
-        {
+        for segment in segments.select(|id| segments.healthy_replicas(id).is_empty().then_some(id)).await {
             for replica in segments.replicas(segment) {
                 if replica.chunk.device_slot().await.is_none() && segments.contains(segment) {
                     return true;
@@ -206,21 +198,5 @@ impl<E: Env, C: Chunks> Health<E, C> {
             }
         }
         false
-    }
-
-    /// Returns the number of segments with live data that have no replica on any device in the pool.
-    pub(crate) fn lost_segments(&self) -> usize {
-        let (state, segments) = (self.base.state(), &self.base.segments);
-        let is_lost = |(id, segment): &(SegmentId, &Segment)| {
-            let is_present = |replica_index| {
-                segments.store(replica_index).stat(segments.find(*id, segment.kind, replica_index)).is_some()
-            };
-            state.table.has_chunks(*id)
-                && self.base.segments.healthy_replicas(*id).is_empty()
-                && !segments.replica_set(*id).iter().any(is_present)
-                && (segments.stripes().of(*id).is_none() || self.base.segments.is_undecodable(*id))
-                && !state.table.is_empty(*id)
-        };
-        state.table.all().filter(is_lost).count()
     }
 }

@@ -6,11 +6,13 @@
 //! the result.
 
 pub(super) mod budget;
+pub(super) mod census;
 pub(super) mod damage;
 pub(super) mod findings;
 pub(super) mod health;
 pub(super) mod minimum;
 pub(super) mod offline_check;
+mod pace;
 pub(super) mod rebuild;
 pub(super) mod remaining;
 pub(super) mod repair;

@@ -178,8 +178,8 @@ impl<E: Env, C: Chunks> OfflineChecker<E, C> {
         let state = self.base.state();
         counts.compare_shared(&state, &mut report);
         let mut counts = counts.granules;
-        for (id, segment) in state.table.sorted() {
-            let (counted, found) = (segment.live.now(), counts.remove(&id).unwrap_or(0));
+        for (id, segment) in state.table.after(None) {
+            let (counted, found) = (segment.live, counts.remove(&id).unwrap_or(0));
             if counted != found {
                 report.miscounted.push((id, counted, found));
             }
@@ -292,7 +292,7 @@ impl<E: Env, C: Chunks> OfflineChecker<E, C> {
             report.blocks += 1;
             // `page` reads and verifies any stored bytes, including data blocks.
             if self.fetcher.read_page(entry).await.is_err() {
-                let location = self.base.state().table.resolve(entry.address());
+                let location = self.fetcher.locate(entry).await;
                 let location = location.map(|at| (at.segment, at.position * GRANULE_BYTES as u32));
                 let (volume, snapshot) = (*volume, *snapshot);
                 report.corrupt_blocks.push(CorruptBlock { volume, snapshot, block, location });

@@ -5,14 +5,16 @@
 //! If that source turns out to be corrupt, `repair` assembles the segment from all replicas instead.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
+use ashlar_env::sync::WaitList;
 
-use super::budget::RebuildBudget;
+use super::budget::{RebuildBudget, STREAMS_MAX};
 use super::repair::MissingReplica;
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
 use crate::ids::{REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
@@ -28,12 +30,9 @@ use crate::lane::integrity::stores::StoreWatcher;
 use crate::lane::requests::{Request, Requests};
 use crate::lane::space::reservation::SpaceReservation;
 use crate::lane::space::watermarks::FreeSpace;
-use crate::lane::state::segment_table::Segment;
+use crate::lane::state::segment_table::{Segment, Table};
+use crate::slices::pace;
 use crate::stripe::ShardRef;
-
-/// The number of replicas that one rebuild copies concurrently. Each holds 2 buffers of 1 MiB. A shard
-/// is held in memory as a whole.
-const REPLICAS_IN_FLIGHT: usize = 4;
 
 /// A chunk to rebuild.
 enum Work<K> {
@@ -73,7 +72,6 @@ pub(crate) struct Rebuilder<E: Env, C: Chunks> {
     stores: Rc<StoreWatcher<E, C>>,
     minimum: Rc<ReplicaMinimum<E, C>>,
 
-    /// True once a rebuild has checkpointed, so that a segment without any replica is lost and not obsolete.
     has_dropped_obsolete: Cell<bool>,
 }
 
@@ -125,18 +123,28 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         if !segments.stripes().is_empty() {
             self.shards.refresh_stores(true).await;
         }
-        let replicas = self.to_rebuild().into_iter().map(|(rank, it)| (rank, Work::Replica(it)));
-        let shards = self.shards.shards_to_rebuild().into_iter().map(|(rank, it)| (rank, Work::Shard(it)));
-        let mut to_rebuild: Vec<_> = replicas.chain(shards).collect();
+        let replicas = self.to_rebuild().await.into_iter().map(|(rank, it)| (rank, Work::Replica(it)));
+        let shards =
+            self.shards.shards_to_rebuild().await.into_iter().map(|(rank, it)| (rank, Work::Shard(it)));
         // Replicas come first within a rank: they include the maps, without which no stripe can be read.
-        to_rebuild.sort_by_key(|(rank, _)| *rank);
-        let total: Cell<u64> = Cell::new(to_rebuild.iter().map(|(_, work)| work.bytes()).sum());
-        let (queue, progress) = (RefCell::new(to_rebuild.into_iter()), RefCell::new(progress));
-        let next = || queue.borrow_mut().next().map(|(_, work)| work);
+        let (mut by_rank, total) = (BTreeMap::<_, Vec<_>>::new(), Cell::new(0));
+        for (at, (rank, work)) in replicas.chain(shards).enumerate() {
+            total.update(|total| total + work.bytes());
+            by_rank.entry(rank).or_default().push(work);
+            pace(at, segments.slice_items()).await;
+        }
+        let (queue, progress) = (RefCell::new(by_rank.into_values().flatten()), RefCell::new(progress));
+        // Streams join and pause as other lanes end and start.
+        let (streams_changed, has_ended) = (WaitList::default(), Cell::new(false));
+        let next = async |stream: usize| {
+            streams_changed.wait_until(|| has_ended.get() || stream < budget.lane_streams()).await;
+            queue.borrow_mut().next().filter(|_| !has_ended.get())
+        };
         let (done, rebuilt_count, full) = (Cell::new(0u64), Cell::new(0u64), Cell::new(0u32));
-        let copy_all = async || {
+        let copy_all = async |stream| {
             let mut result: Result<(), LaneError> = Ok(());
-            while let Some(work) = next() {
+            while let Some(work) = next(stream).await {
+                streams_changed.notify();
                 let is_full = || full.get() & work.store_bit() != 0;
                 // The slots that are reserved for the lane do not count as free.
                 let may_wait = !self.reservation.is_active();
@@ -169,7 +177,13 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             }
             result
         };
-        join((0..REPLICAS_IN_FLIGHT).map(|_| copy_all())).await.into_iter().collect::<Result<(), _>>()?;
+        let run_stream = async |stream| {
+            let result = copy_all(stream).await;
+            has_ended.set(true);
+            streams_changed.notify();
+            result
+        };
+        join((0..STREAMS_MAX).map(&run_stream)).await.into_iter().collect::<Result<(), _>>()?;
         if full.get() == 0 { Ok(rebuilt_count.get()) } else { Err(LaneError::Full) }
     }
 
@@ -207,11 +221,11 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         self.stores.refresh_replicas().await;
         // Replay trusts only the replicas that a segment was closed with, not rebuilt ones.
         let replays_older = || self.committer.replay_start() < current;
-        if self.is_complete_without_draining(replica_index) && replays_older() {
+        if replays_older() && self.is_complete_without_draining(replica_index).await {
             self.requests.execute(Request::Log).await?;
         }
         self.base.check()?;
-        if self.is_complete_without_draining(replica_index) && !replays_older() {
+        if self.is_complete_without_draining(replica_index).await && !replays_older() {
             return Ok(());
         }
         Err(LaneError::Unavailable(format!("replica {replica_index} of the group is not complete yet")))
@@ -219,25 +233,25 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
 
     /// Returns true if the active holders of `replica_index` have a valid replica of every segment, including
     /// the open ones and those with checkpoints.
-    pub(super) fn is_complete_without_draining(&self, replica_index: u8) -> bool {
-        if self.base.config.planted.release_early() {
-            return true;
-        }
+    async fn is_complete_without_draining(&self, replica_index: u8) -> bool {
         let segments = &self.base.segments;
-        let is_valid = |id| {
-            let is_complete = |(kind, len)| segments.sealed_on(id, kind, replica_index) == Some(len);
-            segments.placed_replicas(id).contains(replica_index)
-                && self.base.sealed_at(id).is_none_or(is_complete)
-        };
+        self.base.config.planted.release_early()
+            || (!segments.any(|id| self.lacks_active_replica(id, replica_index)).await
+                && segments.all().without(segments.absent()).contains(replica_index))
+    }
+
+    /// Returns true if segment `id` is needed, and no active holder of `replica_index` has a valid replica of it.
+    pub(super) fn lacks_active_replica(&self, id: SegmentId, replica_index: u8) -> bool {
+        let segments = &self.base.segments;
+        let is_complete = |(kind, len)| segments.sealed_on(id, kind, replica_index) == Some(len);
+        let is_valid = segments.placed_replicas(id).contains(replica_index)
+            && self.base.sealed_at(id).is_none_or(is_complete);
         // The log's next segment is empty and on active holders. It is never rebuilt, and an idle log keeps
         // it.
-        let current = self.base.log().segment();
-        let is_preallocated = |id| id > current && segments.kind(id) == Some(SegmentKind::Log);
+        let is_preallocated = id > self.base.log().segment() && segments.kind(id) == Some(SegmentKind::Log);
         // A segment without any replica is dead or lost: the lane would not have opened without a holder
         // that may have its live data.
-        let is_needed = |id: &SegmentId| !segments.replica_set(*id).is_empty() && !is_preallocated(*id);
-        segments.all().without(segments.absent()).iter().any(|present| present == replica_index)
-            && segments.ids().into_iter().filter(is_needed).all(is_valid)
+        !is_valid && !is_preallocated && !segments.replica_set(id).is_empty()
     }
 
     /// Prepares for a checkpoint: rebuilds the segments that were written with too few replicas, and leaves
@@ -276,26 +290,6 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         if segments.below_minimum().is_empty() { Ok(()) } else { Err(StoreError::NoDevice.into()) }
     }
 
-    /// Returns the sealed segments that have chunks: (number, kind, length in bytes).
-    fn sealed_with_chunks(&self) -> Vec<(SegmentId, SegmentKind, u32)> {
-        let state = self.base.state();
-        let sealed = |(id, segment): (SegmentId, &Segment)| {
-            let len =
-                segment.sealed.filter(|_| state.table.has_chunks(id) && self.base.segments.contains(id))?;
-            Some((id, segment.kind, len))
-        };
-        state.table.sorted().into_iter().filter_map(sealed).collect()
-    }
-
-    /// Returns all segments that have chunks: (number, false if relocated, length in bytes or 0 if unsealed).
-    /// Includes open segments, and those that compaction has emptied, which the last checkpoint may still
-    /// need.
-    pub(super) fn segments_with_chunks(&self) -> Vec<(SegmentId, bool, u32)> {
-        let state = self.base.state();
-        let known = state.table.sorted().into_iter().filter(|(id, _)| self.base.segments.contains(*id));
-        known.map(|(id, segment)| (id, state.table.has_chunks(id), segment.sealed.unwrap_or(0))).collect()
-    }
-
     /// Moves all open streams to segments with as many replicas as the devices allow, and checkpoints so that
     /// recovery no longer needs the degraded ones.
     async fn roll_degraded_streams(&self) -> Result<(), LaneError> {
@@ -307,12 +301,12 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
                 self.requests.execute(Request::Checkpoint).await?;
             }
         }
-        if self.to_rebuild().iter().any(|(_, replica)| replica.kind == SegmentKind::Log) {
+        if self.to_rebuild().await.iter().any(|(_, replica)| replica.kind == SegmentKind::Log) {
             // Log replay trusts only the replicas that a segment was closed with, not rebuilt ones, so move
             // past it.
             self.requests.execute(Request::Log).await?;
         }
-        if self.has_obsolete_degraded_segment() {
+        if self.has_obsolete_degraded_segment().await {
             // Deleting emptied segments with a checkpoint is faster than rebuilding them.
             self.requests.execute(Request::Checkpoint).await?;
             self.has_dropped_obsolete.set(true);
@@ -322,12 +316,19 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
 
     /// Returns true if a checkpoint would drop a segment that lacks replicas: compaction has emptied it, or the
     /// previous writer deleted it after its last full checkpoint.
-    pub(super) fn has_obsolete_degraded_segment(&self) -> bool {
+    async fn has_obsolete_degraded_segment(&self) -> bool {
         let segments = &self.base.segments;
-        self.segments_with_chunks().iter().any(|(id, has_chunks, _)| match has_chunks {
-            true => segments.replica_set(*id).is_empty() && !self.has_dropped_obsolete.get(),
-            false => segments.placed_replicas(*id).len() < segments.stores().len(),
-        })
+        let is_obsolete = |id| match self.base.state().table.get(id).map(Segment::has_chunks) {
+            Some(true) => segments.replica_set(id).is_empty() && !self.has_dropped_obsolete.get(),
+            Some(false) => segments.placed_replicas(id) != segments.all(),
+            None => false,
+        };
+        segments.any(is_obsolete).await
+    }
+
+    /// Returns true once a rebuild has checkpointed, so that a segment without any replica is lost and not obsolete.
+    pub(super) fn has_dropped_obsolete(&self) -> bool {
+        self.has_dropped_obsolete.get()
     }
 
     /// Tries to continue the log with as many replicas as the devices allow.
@@ -363,13 +364,11 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     }
 
     /// Returns the replicas to rebuild for which a device is available, each with its rank. Lower is more urgent.
-    pub(super) fn to_rebuild(&self) -> Vec<(usize, MissingReplica)> {
+    async fn to_rebuild(&self) -> Vec<(usize, MissingReplica)> {
         let mut to_rebuild = Vec::new();
-        for (segment, kind, len) in self.sealed_with_chunks() {
+        let collect = |_: &Table, segment, entry: &Segment| {
+            let (kind, len) = (entry.kind, entry.sealed.filter(|_| entry.has_chunks())?);
             let missing = self.base.segments.missing_replicas(segment);
-            if missing.is_empty() {
-                continue;
-            }
             let healthy = self.base.segments.healthy_replicas(segment);
             // Each copy ranks by the number of replicas that the segment has before it. Moves add none.
             let lacking = (healthy.len()..).zip(missing.without(healthy).iter());
@@ -377,7 +376,9 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             let replica =
                 |(rank, replica_index)| (rank, MissingReplica { segment, kind, len, replica_index });
             to_rebuild.extend(lacking.chain(moving).map(replica));
-        }
+            None::<()>
+        };
+        self.base.select_segments(collect).await;
         to_rebuild
     }
 

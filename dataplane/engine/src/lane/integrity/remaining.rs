@@ -62,7 +62,7 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
     /// Returns true if every replica on `stores` is intact or has been repaired.
     async fn verify_stores(&self, stores: ReplicaSet) -> bool {
         let intact = &self.remaining.intact;
-        for (segment, kind, len, _) in self.to_scrub() {
+        for (segment, kind, len, _) in self.to_scrub().await {
             for replica_index in self.base.segments.replica_set(segment).and(stores).iter() {
                 let key = (segment, replica_index, len as u32);
                 if intact.borrow().contains(&key) {

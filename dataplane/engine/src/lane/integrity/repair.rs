@@ -13,10 +13,10 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use ashlar_env::Env;
-use ashlar_env::buf::{Buf, CLASS_BYTES, MAX_BYTES, PoolPlan};
+use ashlar_env::buf::{Buf, CLASS_BYTES, PoolPlan};
 use ashlar_env::spawn::yield_now;
 
-use super::budget::RebuildBudget;
+use super::budget::{Direction, RebuildBudget};
 use crate::chunks::{Chunk, Chunks, Seal, StoreError, timeout_error};
 use crate::ids::{ChunkId, ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::LaneError;
@@ -280,7 +280,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         match source {
             Source::Assembled(bytes) => {
                 segments
-                    .append_all(self.pools.device(), &chunk, self.base.epoch, Some(what.segment), bytes)
+                    .append_all(self.pools.device(), &chunk, self.base.epoch, Some(what.segment), 0, bytes)
                     .await?
             }
             Source::Nearest(budget) if self.stream_replica(what, &chunk, budget).await? => {}
@@ -323,17 +323,25 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         let Some(source) = segments.replica_index_of(segment, 0) else { return Ok(false) };
         // A slow target must not hold the lane's buffers, which compaction needs.
         let buffers = self.base.env.pool(PoolPlan { limits: [2; CLASS_BYTES.len()] });
+        let env = &self.base.env;
         let read = async |offset: u32| {
-            let bytes = (len - offset).min(MAX_BYTES as u32).next_multiple_of(segments.align_bytes());
-            budget.acquire(&self.base.env, bytes).await;
-            let read = segments.read_replica(segment, source, offset, buffers.alloc(bytes as usize).await);
-            segments.read_unless_unresponsive(segment, source, read).await?.ok()
+            let bytes =
+                (len - offset).min(budget.piece_bytes() as u32).next_multiple_of(segments.align_bytes());
+            budget.acquire(env, bytes).await;
+            let device = segments.chunk_on(segment, source).and_then(|chunk| chunk.device());
+            let buf = buffers.alloc(bytes as usize).await;
+            let read = async {
+                let read = segments.read_replica(segment, source, offset, buf);
+                segments.read_unless_unresponsive(segment, source, read).await
+            };
+            budget.paced(env, (device, Direction::Read), bytes as usize, read).await?.ok()
         };
-        let append = async |piece: Option<(u32, Buf)>| match piece {
-            Some((offset, piece)) => {
-                segments.with_timeout(target.append(self.base.epoch, offset, &[piece])).await
-            }
-            None => Ok(()),
+        let append = async |piece: Option<(u32, Buf)>| {
+            let Some((offset, piece)) = piece else { return Ok(()) };
+            let bytes = piece.len();
+            let append =
+                async { segments.with_timeout(target.append(self.base.epoch, offset, &[piece])).await };
+            budget.paced(env, (target.device(), Direction::Write), bytes, append).await
         };
         let mut verifier = StreamVerifier::new(&self.segment_reader, segment, what.kind, len);
         let (mut offset, mut previous) = (0, None);

@@ -6,36 +6,38 @@
 //! All data in a segment is verified, live or dead, because its records and batches contain every checksum:
 //! no map page is read and no cached leaf is evicted. The maps are consulted only to check whether corrupt
 //! data is still referenced. A pass handles one record or batch at a time, in reads of [`PIECE_BYTES`] that
-//! interleave with host I/O. Segments that are compacted during the pass are skipped, because relocation
+//! yield to host I/O. Segments that are compacted during the pass are skipped, because relocation
 //! verifies their blocks.
 //!
 //! Every replica of a segment is verified, and a corrupt one is rebuilt from the others. An open segment is
 //! closed first. The shards of a stripe are compared with their checksums in the checkpoint.
 //!
 //! Checkpoints are not read but rewritten to a new segment, because all of their contents are in memory.
+//! They save the position of a pass, which therefore continues after a restart or a move.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_codec::crc32c;
+use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::spawn::yield_now;
-use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunks, StoreError, timeout_error};
 use crate::format::batch::{self, HEADER_BYTES};
+use crate::format::checkpoint::ScrubCursor;
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::format::relocation_index;
 use crate::format::scan::{CorruptRange, scan};
-use crate::format::stripe::StripeRecord;
 use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::erasure::repair::ShardRepair;
 use crate::lane::integrity::findings::{Findings, ScrubCorruption};
 use crate::lane::integrity::minimum::ReplicaMinimum;
+use crate::lane::integrity::pace::Pace;
 use crate::lane::integrity::rebuild::Rebuilder;
 use crate::lane::integrity::remaining::Verification;
 use crate::lane::integrity::repair::Repair;
@@ -43,11 +45,15 @@ use crate::lane::integrity::segment_reader::SegmentReader;
 use crate::lane::io::Pools;
 use crate::lane::maps::Maps;
 use crate::lane::requests::{Request, Requests};
-use crate::lane::state::segment_table::Segment;
+use crate::lane::state::segment_table::{Segment, Table};
+use crate::slices::{drain, pace};
 use crate::stripe::Stripe;
 
 /// Maximum size of one read, in bytes.
 const PIECE_BYTES: usize = 64 << 10;
+
+/// The interval at which a pass asks for a checkpoint, in case the lane is idle. A crash repeats this much of it.
+const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The progress and findings of scrubbing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,8 +80,8 @@ pub struct ScrubProgress {
     pub done_bytes: u64,
     /// Total bytes of the current pass, over all replicas; 0 if none is running.
     pub total_bytes: u64,
-    /// When the last pass ended, if one has since the lane was opened.
-    pub ended: Option<Instant>,
+    /// When the last complete pass ended, in milliseconds since 1970 UTC.
+    pub ended_ms: Option<u64>,
     /// The number of known corruptions.
     pub corruptions: u64,
 }
@@ -96,6 +102,13 @@ impl Counters {
         self.segments_done += 1;
         self.progress.done_bytes += bytes;
     }
+}
+
+/// The unit of a pass.
+enum Item<K> {
+    /// A replicated segment, with its length in bytes.
+    Segment(SegmentKind, usize),
+    Stripe(Rc<Stripe<K>>),
 }
 
 /// Why the verification of a segment stopped early.
@@ -123,6 +136,7 @@ pub(crate) struct Scrubber<E: Env, C: Chunks> {
     pub(super) rebuilder: Rc<Rebuilder<E, C>>,
 
     counters: RefCell<Counters>,
+    cursor: Cell<ScrubCursor>,
     pub(super) remaining: Verification,
 }
 
@@ -154,53 +168,118 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
             minimum: Rc::clone(minimum),
             rebuilder: Rc::clone(rebuilder),
             counters: RefCell::default(),
+            cursor: Cell::new(base.state().scrub),
             remaining: Verification::default(),
         }
     }
 
     /// Verifies every segment once, reading at most `bytes_per_second`. See [`crate::lane::Lane::scrub`].
     pub(crate) async fn scrub(&self, bytes_per_second: u64) {
-        let (segments, stripes) = (self.to_scrub(), self.base.segments.stripes().all());
-        let bytes_of = |record: &StripeRecord| u64::from(record.length) * record.code.shards() as u64;
+        self.set_cursor(ScrubCursor { next: 0, ..self.cursor() });
+        self.resume(bytes_per_second).await;
+    }
+
+    /// Completes the current pass, or performs a new one.
+    pub(crate) async fn resume(&self, bytes_per_second: u64) {
+        let (env, first) = (&self.base.env, SegmentId(self.cursor().next));
+        if first.0 == 0 {
+            self.set_cursor(ScrubCursor { started_ms: env.wall_ms(), ..self.cursor() });
+        }
+        let (segments, stripes) = (self.to_scrub().await, self.base.segments.stripes().all().await);
+        let mut items = Vec::with_capacity(segments.len() + stripes.len());
+        let (mut segments, mut stripes) = (segments.into_iter().peekable(), stripes.into_iter().peekable());
+        let mut progress = ScrubProgress { running: true, ..ScrubProgress::default() };
+        loop {
+            let is_next =
+                |stripe: &Rc<Stripe<_>>| segments.peek().is_none_or(|it| stripe.record().number < it.0);
+            let (number, bytes, item) = if let Some(stripe) = stripes.next_if(is_next) {
+                let record = stripe.record();
+                (record.number, u64::from(record.length) * record.code.shards() as u64, Item::Stripe(stripe))
+            } else if let Some((segment, kind, len, bytes)) = segments.next() {
+                (segment, bytes, Item::Segment(kind, len))
+            } else {
+                break;
+            };
+            progress.total_bytes += bytes;
+            progress.done_bytes += if number < first { bytes } else { 0 };
+            items.push((number, bytes, item));
+            pace(items.len(), self.base.segments.slice_items()).await;
+        }
+        let skipped = items.partition_point(|(number, ..)| *number < first);
         {
-            let mut scrub = self.counters.borrow_mut();
-            (scrub.segments, scrub.segments_done) = ((segments.len() + stripes.len()) as u64, 0);
-            let stripe_bytes = stripes.iter().map(|stripe| bytes_of(stripe.record()));
-            let total_bytes = segments.iter().map(|(.., bytes)| *bytes).chain(stripe_bytes).sum();
-            let ended = scrub.progress.ended;
-            scrub.progress = ScrubProgress { running: true, total_bytes, ended, ..ScrubProgress::default() };
+            let mut counters = self.counters.borrow_mut();
+            (counters.progress, counters.segments) = (progress, items.len() as u64);
+            counters.segments_done = skipped as u64;
         }
-        for (segment, kind, len, bytes) in segments {
-            for replica_index in self.base.segments.replica_set(segment).iter() {
-                let pass = Pass { scrubber: self, segment, kind, len, replica_index, bytes_per_second };
-                pass.run().await;
-                // After a failure, the next pass retries.
-                self.repair.restore_header(segment, kind, replica_index).await;
+        let mut saved = env.now();
+        for (number, bytes, item) in &items[skipped..] {
+            self.scrub_item(*number, item, bytes_per_second).await;
+            if self.base.check().is_err() {
+                break;
             }
-            if !self.continue_scrub(bytes).await {
-                return;
+            self.set_cursor(ScrubCursor { next: number.0.saturating_add(1), ..self.cursor() });
+            self.counters.borrow_mut().segment_done(*bytes);
+            if env.now().since(saved) >= SAVE_INTERVAL {
+                // After a failure, a later checkpoint saves the position.
+                let _ = self.requests.execute_optional(Request::Log).await;
+                saved = env.now();
             }
+            yield_now().await;
         }
-        for stripe in stripes {
-            self.scrub_stripe(&stripe, bytes_per_second).await;
-            if !self.continue_scrub(bytes_of(stripe.record())).await {
-                return;
-            }
+        drain(items).await;
+        if self.base.check().is_ok() {
+            self.finish_pass().await;
         }
+        self.counters.borrow_mut().progress = ScrubProgress::default();
+    }
+
+    async fn scrub_item(&self, number: SegmentId, item: &Item<C::Chunk>, bytes_per_second: u64) {
+        let (kind, len) = match item {
+            Item::Stripe(stripe) => return self.scrub_stripe(stripe, bytes_per_second).await,
+            Item::Segment(kind, len) => (*kind, *len),
+        };
+        for replica_index in self.base.segments.replica_set(number).iter() {
+            let pace = RefCell::default();
+            Pass { scrubber: self, segment: number, kind, len, replica_index, bytes_per_second, pace }
+                .run()
+                .await;
+            // After a failure, the next pass retries.
+            self.repair.restore_header(number, kind, replica_index).await;
+        }
+    }
+
+    async fn finish_pass(&self) {
         self.base.segments.stripes().request_sweep();
         self.checkpointer.close_record_segment();
+        self.findings.forget_freed();
+        self.set_cursor(ScrubCursor { ended_ms: self.base.env.wall_ms(), next: 0, ..self.cursor() });
         // A failure means that the lane has failed or is out of space. The next pass retries.
         let _ = self.requests.execute_optional(Request::Checkpoint).await;
-        let mut scrub = self.counters.borrow_mut();
-        scrub.progress = ScrubProgress { ended: Some(self.base.env.now()), ..ScrubProgress::default() };
         self.findings.forget_freed();
-        scrub.passes += 1;
+        self.counters.borrow_mut().passes += 1;
+    }
+
+    /// Returns the position and the times of scrubbing.
+    pub(crate) fn cursor(&self) -> ScrubCursor {
+        self.cursor.get()
+    }
+
+    /// Findings are not persistent. Checkpoints therefore save a pass that has not reached the first one yet.
+    fn set_cursor(&self, cursor: ScrubCursor) {
+        self.cursor.set(cursor);
+        let rewound = self.findings.first_corrupt().map(|first| ScrubCursor {
+            next: if cursor.next == 0 { first.0 } else { cursor.next.min(first.0) },
+            ended_ms: 0,
+            ..cursor
+        });
+        self.base.state().scrub = rewound.unwrap_or(cursor);
     }
 
     /// Returns the progress of scrubbing.
     pub(crate) fn progress(&self) -> ScrubProgress {
         let scrub = self.counters.borrow();
-        ScrubProgress { corruptions: self.findings.corruption_count(), ..scrub.progress }
+        let ended_ms = Some(self.cursor().ended_ms).filter(|ended_ms| *ended_ms > 0);
+        ScrubProgress { corruptions: self.findings.corruption_count(), ended_ms, ..scrub.progress }
     }
 
     /// Returns the bytes scrubbed since the lane was opened, and the number of known corruptions.
@@ -209,43 +288,32 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
         (scrub.bytes, self.findings.corruption_count())
     }
 
-    /// Records a completed segment or stripe of `bytes` bytes. Returns false, and ends the pass, if the lane has
-    /// stopped.
-    async fn continue_scrub(&self, bytes: u64) -> bool {
-        if self.base.check().is_err() {
-            let progress = &mut self.counters.borrow_mut().progress;
-            *progress = ScrubProgress { ended: progress.ended, ..ScrubProgress::default() };
-            return false;
-        }
-        self.counters.borrow_mut().segment_done(bytes);
-        yield_now().await;
-        true
-    }
-
     /// Verifies the data and parity shards of `stripe`, and reports those that cannot be repaired.
     async fn scrub_stripe(&self, stripe: &Rc<Stripe<C::Chunk>>, bytes_per_second: u64) {
-        let pace = async |len: usize, took: Duration| {
-            self.counters.borrow_mut().bytes += len as u64;
-            let rest = read_time(len, bytes_per_second).saturating_sub(took);
-            self.base.sleep(rest).await;
-        };
+        let device_pace = RefCell::default();
+        let pace = async |len, took| self.pause(&device_pace, bytes_per_second, len, took).await;
         let (segment, corrupt) =
             (stripe.record().number, self.shards.verify_and_repair_stripe(stripe, pace).await);
         self.findings.retain_corruptions(|other| other != segment);
         corrupt.into_iter().for_each(|index| self.findings.record_corrupt_shard(segment, index));
     }
 
+    /// Counts a read of `len` bytes that `took` so long, and waits until the next may start.
+    async fn pause(&self, pace: &RefCell<Pace>, bytes_per_second: u64, len: usize, took: Duration) {
+        self.counters.borrow_mut().bytes += len as u64;
+        let interval = pace.borrow_mut().interval(len, took).max(read_time(len, bytes_per_second));
+        self.base.sleep(interval.saturating_sub(took)).await;
+    }
+
     /// Returns the segments to scrub: (number, kind, length in bytes, total bytes of all replicas).
-    pub(super) fn to_scrub(&self) -> Vec<(SegmentId, SegmentKind, usize, u64)> {
+    pub(super) async fn to_scrub(&self) -> Vec<(SegmentId, SegmentKind, usize, u64)> {
         let open = self.durable();
-        let state = self.base.state();
-        let durable = |(id, segment): (SegmentId, &Segment)| {
-            let len =
-                segment.sealed.or_else(|| open.get(&id).copied()).filter(|_| state.table.has_chunks(id))?;
+        let durable = |_: &Table, id, segment: &Segment| {
+            let len = segment.sealed.or_else(|| open.get(&id).copied()).filter(|_| segment.has_chunks())?;
             let replicas = self.base.segments.replica_set(id).len() as u64;
             Some((id, segment.kind, len as usize, replicas * u64::from(len)))
         };
-        state.table.sorted().into_iter().filter_map(durable).collect()
+        self.base.select_segments(durable).await
     }
 
     /// Returns the durable length of each open segment, in bytes. Segments that are being sealed, or that a
@@ -282,6 +350,15 @@ struct Pass<'a, E: Env, C: Chunks> {
     len: usize,
     replica_index: u8,
     bytes_per_second: u64,
+    pace: RefCell<Pace>,
+}
+
+/// The part of a segment that was read last.
+#[derive(Default)]
+struct Window {
+    /// Its offset in the segment, in bytes.
+    start: usize,
+    bytes: Vec<u8>,
 }
 
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
@@ -328,18 +405,17 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Verifies a log segment, record by record.
     async fn records(&self) -> Step<()> {
-        let (mut at, mut bytes, mut previous) = (0, Vec::new(), None);
+        let (mut at, mut window, mut previous) = (0, Window::default(), None);
         while at < self.len {
-            bytes.clear();
             let mut need = FIXED_BYTES;
             let (total, crc) = loop {
-                self.fill(at, need, &mut bytes).await?;
-                match decode_header(&bytes) {
+                let bytes = self.read(at, need, &mut window).await?;
+                match decode_header(bytes) {
                     Ok(record) if record.header.lane != self.scrubber.base.id => return Err(Stop::Corrupt),
                     Ok(record) if record.header.segment != self.segment => return Err(Stop::Corrupt),
                     Ok(record) if !record.follows(previous) => return Err(Stop::Corrupt),
                     Ok(record) if record.total_bytes() > bytes.len() => need = record.total_bytes(),
-                    Ok(record) => match verify_payload(&record, &bytes) {
+                    Ok(record) => match verify_payload(&record, bytes) {
                         Ok(()) => break (record.total_bytes(), record.crc),
                         Err(_) => return Err(Stop::Corrupt),
                     },
@@ -356,14 +432,12 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Verifies a batch segment, batch by batch.
     async fn batches(&self) -> Step<()> {
-        let (mut at, mut bytes) = (0, Vec::new());
+        let (mut at, mut window) = (0, Window::default());
         while at < self.len {
-            bytes.clear();
-            self.fill(at, HEADER_BYTES, &mut bytes).await?;
-            let header = batch::peek(&bytes)
+            let header = batch::peek(self.read(at, HEADER_BYTES, &mut window).await?)
                 .filter(|header| header.lane == self.scrubber.base.id && header.segment == self.segment);
             let header = header.ok_or(Stop::Corrupt)?;
-            self.fill(at, header.bytes(), &mut bytes).await?;
+            let bytes = self.read(at, header.bytes(), &mut window).await?;
             // A batch without items is the relocation index, whose payload has its own checksum.
             if header.items == 0
                 && relocation_index::decode(&bytes[..header.bytes()], header.lane, header.segment).is_none()
@@ -384,20 +458,22 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         Ok(())
     }
 
-    /// Extends `bytes`, which starts at byte `at` of the segment, to at least `need` bytes.
-    async fn fill(&self, at: usize, need: usize, bytes: &mut Vec<u8>) -> Step<()> {
-        while bytes.len() < need {
-            let from = at + bytes.len();
-            if at + need > self.len {
-                return Err(Stop::Corrupt);
-            }
-            let len =
-                (self.len - from).min(PIECE_BYTES.min((need - bytes.len()).next_multiple_of(self.align())));
-            if !self.piece(from, len, bytes).await? {
+    /// Returns `need` bytes from byte `at` of the segment, rounded up to the alignment. Reads ahead, because most
+    /// records are small.
+    async fn read<'w>(&self, at: usize, need: usize, window: &'w mut Window) -> Step<&'w [u8]> {
+        if at + need > self.len {
+            return Err(Stop::Corrupt);
+        }
+        let end = self.len.min(at + need.next_multiple_of(self.align()));
+        while window.start + window.bytes.len() < end {
+            window.bytes.drain(..window.bytes.len().min(at - window.start));
+            window.start = at;
+            let from = at + window.bytes.len();
+            if !self.piece(from, PIECE_BYTES.min(self.len - from), &mut window.bytes).await? {
                 return Err(Stop::Corrupt);
             }
         }
-        Ok(())
+        Ok(&window.bytes[at - window.start..end - window.start])
     }
 
     /// Appends `len` bytes from offset `from` to `bytes`, within the rate limit. Returns false on a read
@@ -411,8 +487,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             .segments
             .read_replica_with_timeout(self.segment, self.replica_index, from as u32, buf)
             .await;
-        scrubber.counters.borrow_mut().bytes += len as u64;
-        scrubber.base.env.sleep_until(began.plus(read_time(len, self.bytes_per_second))).await;
+        scrubber.pause(&self.pace, self.bytes_per_second, len, scrubber.base.env.now().since(began)).await;
         if scrubber.base.check().is_err() || !scrubber.base.state().table.has_chunks(self.segment) {
             return Err(Stop::Gone);
         }

@@ -23,7 +23,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         previous: &mut Option<u32>,
     ) -> Option<Vec<u8>> {
         let segments = &self.base.segments;
-        for chunk in segments.all().iter().filter_map(|at| self.stale_chunk(segment, kind, at)) {
+        for chunk in segments.stale_chunks(segment) {
             let mut bytes = Vec::new();
             loop {
                 let need = match self.check_unit(segment, kind, within.clone(), previous, &bytes) {
@@ -58,22 +58,6 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         };
         stat.sealed.is_none_or(is_complete)
             && stat.id == segments.find(segment, kind, replica_index)
-            && self.stale_chunk(segment, kind, replica_index).is_some()
-    }
-
-    /// Returns a store's chunk of `segment` if it is reachable, is not in use, and has the epoch of a healthy replica.
-    fn stale_chunk(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> Option<C::Chunk> {
-        let segments = &self.base.segments;
-        let epoch_on = |at: u8| segments.store(at).stat(segments.find(segment, kind, at)).map(|it| it.epoch);
-        if segments.absent().with(segments.replica_set(segment)).contains(replica_index)
-            || segments
-                .healthy_replicas(segment)
-                .iter()
-                .all(|valid| epoch_on(valid) != epoch_on(replica_index))
-        {
-            return None;
-        }
-        let chunk = segments.store(replica_index).open(segments.find(segment, kind, replica_index));
-        chunk.filter(|chunk| !chunk.is_failing())
+            && segments.stale_chunk(segment, kind, replica_index).is_some()
     }
 }

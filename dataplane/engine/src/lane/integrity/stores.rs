@@ -55,7 +55,7 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
         let listings = present.iter().map(|at| (at, segments.store(at).refresh_listing(self.base.id.key)));
         segments.join_stores(segments.timer(), listings).await;
         self.list_draining(present).await;
-        self.adopt_listings(present);
+        self.adopt_listings(present).await;
         self.shards.refresh_stores(true).await;
     }
 
@@ -124,7 +124,7 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
         if segments.absent().contains(replica_index) {
             return false;
         }
-        self.adopt_listings(store);
+        self.adopt_listings(store).await;
         self.reservation.renew().await;
         true
     }
@@ -139,11 +139,11 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
 
     /// Adopts the valid replicas on `stores` that the lane does not use, so that they need no rebuild, and
     /// drops those of sealed segments that the stores no longer have.
-    fn adopt_listings(&self, stores: ReplicaSet) {
+    async fn adopt_listings(&self, stores: ReplicaSet) {
         let segments = &self.base.segments;
-        let stores = stores.without(segments.absent());
-        for segment in segments.ids() {
-            let Some((kind, length)) = self.base.sealed_at(segment) else { continue };
+        let adopt = |segment| {
+            let (kind, length) = self.base.sealed_at(segment)?;
+            let stores = stores.without(segments.absent());
             // Replay trusts only the replicas that a segment was closed with.
             let is_replayed = kind == SegmentKind::Log && segment >= self.committer.replay_start();
             for replica_index in stores.iter() {
@@ -167,14 +167,16 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
                     segments.replace(segment, Replica { replica_index, chunk });
                 }
             }
-        }
+            None::<()>
+        };
+        segments.select(adopt).await;
     }
 
     /// Adopts the valid replicas on `stores`, and deletes the chunks that the lane does not need.
     pub(super) async fn reconcile_chunks(&self, stores: ReplicaSet) {
         let segments = &self.base.segments;
-        self.adopt_listings(stores);
-        let chunks = segments.list();
+        self.adopt_listings(stores).await;
+        let chunks = segments.list_on(stores, |at, stat| segments.is_garbage(at, stat.id)).await;
         for (replica_index, stat) in chunks {
             let is_reachable = stores.without(segments.absent()).contains(replica_index);
             if self.base.check().is_err() || !is_reachable || !segments.is_garbage(replica_index, stat.id) {

@@ -10,7 +10,7 @@ use ashlar_env::buf::{BufMut, BufPool, CLASS_BYTES, PoolPlan};
 
 use crate::chunks::{Chunks, heap_buffer};
 use crate::format::batch::{self, Header, ITEM_BYTES, ITEMS_MAX, Item};
-use crate::format::relocation_index::{self, RelocationIndex};
+use crate::format::relocation_index::RelocationIndex;
 use crate::format::translation::granules;
 use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::LaneError;
@@ -83,7 +83,7 @@ impl<E: Env, C: Chunks> BatchWriter<E, C> {
             _ => batch::HEADER_BYTES,
         };
         let index_reserve_bytes = match kind {
-            SegmentKind::Relocated => self.index_bytes_max(),
+            SegmentKind::Relocated => self.base.index_bytes_max(),
             _ => 0,
         };
         Ok(Stream {
@@ -194,7 +194,7 @@ impl<E: Env, C: Chunks> BatchWriter<E, C> {
             "a stream is sealed before it is flushed"
         );
         let index = std::mem::take(&mut stream.index);
-        // A failed device takes no index. Recovery then reads the batch descriptors instead.
+        // A failed device takes no index. The lane then reads the batch descriptors instead.
         if self.base.segments.is_writable(stream.segment())
             && let Some(decoded) = index.encode(
                 self.base.id,
@@ -209,17 +209,8 @@ impl<E: Env, C: Chunks> BatchWriter<E, C> {
             stream.writer.append(&[batch.freeze()]).await?;
         }
         let (segment, len) = stream.writer.seal().await?;
-        if let Some(segment) = self.base.state().table.get_mut(segment) {
-            segment.sealed = Some(len);
-        }
+        self.base.state().table.seal(segment, len);
         Ok(())
-    }
-
-    /// Returns the bytes that a relocation target reserves for its relocation index.
-    pub(crate) fn index_bytes_max(&self) -> usize {
-        let align = self.base.segments.align_bytes() as usize;
-        relocation_index::bytes_max(self.base.segments.segment_bytes(), align)
-            .min(self.base.config.batch_bytes)
     }
 }
 

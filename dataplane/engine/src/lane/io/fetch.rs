@@ -1,5 +1,6 @@
 //! Reads of stored blocks and map pages by their map entries, from any replica or shard that has them intact.
 
+use std::ops::Range;
 use std::rc::Rc;
 
 use ashlar_codec::crc32c;
@@ -8,7 +9,7 @@ use ashlar_env::buf::BufMut;
 use ashlar_env::disk::DiskError;
 use ashlar_env::memcpy::{self, CopyPath};
 
-use crate::chunks::{Chunks, StoreError};
+use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES, SegmentId};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
@@ -16,8 +17,9 @@ use crate::lane::integrity::findings::Findings;
 use crate::lane::io::Pools;
 use crate::lane::io::compression::decompress;
 use crate::lane::io::object_pools::PooledVec;
+use crate::lane::io::translator::Translator;
 use crate::lane::io::zstd::Zstd;
-use crate::map::Entry;
+use crate::map::{Address, Entry};
 
 /// Maximum read attempts before data is reported as corrupt. Compaction may relocate a block and reuse its
 /// old location during a read.
@@ -57,11 +59,18 @@ pub(crate) struct Fetcher<E: Env, C: Chunks> {
     pub(super) base: Rc<Base<E, C>>,
     pub(super) pools: Rc<Pools>,
     findings: Rc<Findings<E, C>>,
+    translator: Rc<Translator<E, C>>,
 }
 
 impl<E: Env, C: Chunks> Fetcher<E, C> {
-    pub(crate) fn new(base: &Rc<Base<E, C>>, pools: &Rc<Pools>, findings: &Rc<Findings<E, C>>) -> Self {
-        Self { base: Rc::clone(base), pools: Rc::clone(pools), findings: Rc::clone(findings) }
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        pools: &Rc<Pools>,
+        findings: &Rc<Findings<E, C>>,
+        translator: &Rc<Translator<E, C>>,
+    ) -> Self {
+        let (findings, translator) = (Rc::clone(findings), Rc::clone(translator));
+        Self { base: Rc::clone(base), pools: Rc::clone(pools), findings, translator }
     }
 
     /// Reads the blocks of `entries`, which must be local, whichever version has them. Returns `None` if that fails.
@@ -74,6 +83,11 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
             }
         }
         None
+    }
+
+    /// Returns where the data of `entry` is stored, unless that cannot be found out.
+    pub(crate) async fn locate(&self, entry: Entry) -> Option<Address> {
+        self.translator.locate(entry.address()).await.ok()
     }
 
     /// Returns the number of failed attempts that establishes corruption. The replica order may change
@@ -106,15 +120,22 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     /// Returns true if a node that is unreachable may have `entries` intact. A failed read is then an outage, which
     /// hosts retry, and not a loss. Callers ask after every attempt, because the node may return during the last one.
     pub(super) fn may_be_intact_elsewhere(&self, entries: &[Entry]) -> bool {
-        let runs = self.contiguous_runs(entries);
-        runs.is_some_and(|runs| runs.iter().any(|run| self.base.segments.has_unreachable_source(run.segment)))
+        let (table, segments) = (&self.base.state().table, &self.base.segments);
+        entries.iter().filter(|entry| entry.is_local()).any(|entry| match table.resolve(entry.address()) {
+            Some(location) => segments.has_unreachable_source(location.segment),
+            None => {
+                let mut targets = table.uncached_targets(entry.address().segment);
+                targets.any(|target| segments.has_unreachable_source(target.segment))
+            }
+        })
     }
 
     /// Reads and verifies a map page, retrying across replicas.
     pub(crate) async fn read_page(&self, page: Entry) -> Result<BufMut, LaneError> {
         let (mut last, mut is_outage) = (Fault::Checksum, false);
-        let location = self.base.state().table.resolve(page.address());
-        let sources = location.map_or(1, |location| self.base.segments.read_attempts(location.segment));
+        let location = self.translator.locate(page.address()).await;
+        let sources =
+            location.as_ref().map_or(1, |location| self.base.segments.read_attempts(location.segment));
         for attempts in 0..ATTEMPTS_MAX.max(sources) {
             let replica = attempts % sources.max(self.base.segments.all().len());
             match self.read_stored(page, replica).await {
@@ -126,13 +147,20 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
                 }
             }
         }
+        if let Ok(location) = location {
+            let start = location.position as usize * GRANULE_BYTES;
+            let end = start + usize::from(page.granules()) * GRANULE_BYTES;
+            let is_intact = |stored: &[u8]| crc32c(stored) == page.crc();
+            if let Some(bytes) = Box::pin(self.read_stale(location.segment, start..end, is_intact)).await {
+                return Ok(bytes);
+            }
+        }
         Err(last.into_error(is_outage, format_args!("a map page")))
     }
 
     /// Reads the stored bytes of `entry` from one replica and verifies their checksum.
     async fn read_stored(&self, entry: Entry, replica: usize) -> Result<BufMut, Fault> {
-        let location =
-            self.base.state().table.resolve(entry.address()).ok_or(Fault::Store(StoreError::NotFound))?;
+        let location = self.translator.locate(entry.address()).await.map_err(Fault::Store)?;
         let start = location.position as usize * GRANULE_BYTES;
         let len = usize::from(entry.granules()) * GRANULE_BYTES;
         let (from, to) = self.base.aligned_range(start, start + len);
@@ -153,11 +181,15 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         mut buf: BufMut,
         replica: usize,
     ) -> (BufMut, Option<Fault>) {
-        let Some(runs) = self.contiguous_runs(entries) else {
-            return (buf, Some(Fault::Store(StoreError::NotFound)));
+        let runs = match self.contiguous_runs(entries) {
+            Some(runs) => runs,
+            None => match Box::pin(self.locate_runs(entries)).await {
+                Ok(runs) => runs,
+                Err(error) => return (buf, Some(Fault::Store(error))),
+            },
         };
         if let [run] = &runs[..]
-            && (replica == 0 || self.base.segments.stripes().of(run.segment).is_none())
+            && replica == 0
             && run.count == entries.len()
             && run.end - run.start == buf.len()
             && self.base.aligned_range(run.start, run.end) == (run.start, run.end)
@@ -181,7 +213,9 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
                 self.findings.suspect(run.segment, replica + nth - 1);
                 fetched = self.fetch_run(entries, run, out, replica + nth).await;
             }
-            if let Err(fault) = fetched {
+            if let Err(fault) = fetched
+                && !Box::pin(self.fetch_stale_run(entries, run, out)).await
+            {
                 return (buf, Some(fault));
             }
         }
@@ -203,6 +237,37 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         let stored = &stored[run.start - from..run.end - from];
         decode_blocks(entries, stored, out, &mut self.pools.zstd.borrow_mut(), self.skips_checksums())
             .ok_or(Fault::Checksum)
+    }
+
+    /// Fills `out` with the blocks of one run from a stale replica. Returns false if none has them intact.
+    async fn fetch_stale_run(&self, entries: &[Entry], run: &Run, out: &mut [u8]) -> bool {
+        let decode = |stored: &[u8]| {
+            decode_blocks(entries, stored, out, &mut self.pools.zstd.borrow_mut(), false).is_some()
+        };
+        self.read_stale(run.segment, run.start..run.end, decode).await.is_some()
+    }
+
+    /// Returns the `bytes` of `segment` from the first stale replica in which they satisfy `is_intact`. A read cannot
+    /// leave that to the repair, which may take longer than its attempts.
+    async fn read_stale(
+        &self,
+        segment: SegmentId,
+        bytes: Range<usize>,
+        mut is_intact: impl FnMut(&[u8]) -> bool,
+    ) -> Option<BufMut> {
+        let (segments, (from, to)) = (&self.base.segments, self.base.aligned_range(bytes.start, bytes.end));
+        for chunk in segments.stale_chunks(segment) {
+            let read = chunk.read(from as u32, heap_buffer(to - from).await);
+            let Ok(cover) = segments.with_timeout(read).await else { continue };
+            let mut stored = segments.cipher().decrypted(segment, from as u32, cover);
+            // architecture: allows copy_within, because this follows a failed read
+            stored.copy_within(bytes.start - from..bytes.end - from, 0);
+            stored.truncate(bytes.len());
+            if is_intact(&stored) {
+                return Some(stored);
+            }
+        }
+        None
     }
 
     /// Reads a single run of uncompressed blocks directly into `buf` (zero-copy).
@@ -229,29 +294,36 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         self.base.config.planted.skip_checksums()
     }
 
-    /// Groups the local `entries` into physically contiguous runs. Returns `None` if an address does not
-    /// resolve.
+    /// Groups the local `entries` into physically contiguous runs. Returns `None` if the location of one is not
+    /// cached.
     fn contiguous_runs(&self, entries: &[Entry]) -> Option<PooledVec<Run>> {
-        let state = self.base.state();
-        let mut runs = self.pools.runs.take();
-        for (at, entry) in entries.iter().enumerate() {
-            if !entry.is_local() {
-                continue;
-            }
-            let location = state.table.resolve(entry.address())?;
-            let start = location.position as usize * GRANULE_BYTES;
-            let end = start + usize::from(entry.granules()) * GRANULE_BYTES;
-            match runs.last_mut() {
-                Some(run)
-                    if run.segment == location.segment && run.end == start && run.first + run.count == at =>
-                {
-                    run.count += 1;
-                    run.end = end;
-                }
-                _ => runs.push(Run { first: at, count: 1, segment: location.segment, start, end }),
-            }
+        let (state, mut runs) = (self.base.state(), self.pools.runs.take());
+        for (at, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.is_local()) {
+            extend_runs(&mut runs, at, *entry, state.table.resolve(entry.address())?);
         }
         Some(runs)
+    }
+
+    /// Groups `entries` like [`Self::contiguous_runs`], and loads the relocation indexes for that.
+    async fn locate_runs(&self, entries: &[Entry]) -> Result<PooledVec<Run>, StoreError> {
+        let mut runs = self.pools.runs.take();
+        for (at, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.is_local()) {
+            extend_runs(&mut runs, at, *entry, self.translator.locate(entry.address()).await?);
+        }
+        Ok(runs)
+    }
+}
+
+/// Adds block `at` of a read to `runs`. Its `entry` is stored at `location`.
+fn extend_runs(runs: &mut Vec<Run>, at: usize, entry: Entry, location: Address) {
+    let start = location.position as usize * GRANULE_BYTES;
+    let end = start + usize::from(entry.granules()) * GRANULE_BYTES;
+    match runs.last_mut() {
+        Some(run) if run.segment == location.segment && run.end == start && run.first + run.count == at => {
+            run.count += 1;
+            run.end = end;
+        }
+        _ => runs.push(Run { first: at, count: 1, segment: location.segment, start, end }),
     }
 }
 

@@ -16,6 +16,7 @@ pub(super) mod read;
 mod read_failover;
 mod read_fast_path;
 mod reflink;
+pub(super) mod translator;
 pub(super) mod volume_disk;
 pub(super) mod write;
 mod zstd;

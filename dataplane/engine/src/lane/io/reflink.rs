@@ -105,6 +105,8 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         let len = blocks << BLOCK_SHIFT;
         self.check_bounds(piece.from, piece.start, len)?;
         self.check_bounds(piece.to, piece.at, len)?;
+        // Nothing may wait between the lookup and the log, or the entries could be freed.
+        self.maps.load_inner_pages(piece.to, target..target + blocks).await?;
         let entries = self.maps.lookup(piece.from, source, blocks as usize).await?;
         if entries.iter().all(|entry| entry.is_zero()) {
             return self.clear_blocks(piece.to, target, target + blocks, Clear::Unmap).await;

@@ -99,6 +99,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
     ) -> Result<(), LaneError> {
         assert!(data.len().is_multiple_of(BLOCK_BYTES), "the log takes only whole blocks");
         let count = data.len() / BLOCK_BYTES;
+        self.maps.load_inner_pages(volume, first..first + count as u64).await?;
         let (zeros, longest_zero_run) = count_zero_blocks(&data);
         if zeros == count {
             return self.appender.append_locked(|| Op::Zero { volume, first, count: count as u32 }).await;
@@ -159,17 +160,19 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         how: Clear,
     ) -> Result<(), LaneError> {
         loop {
+            let count = end.saturating_sub(first).min(CLEAR_BLOCKS_MAX) as u32;
+            self.maps.load_inner_pages(volume, first..first + u64::from(count)).await?;
             // Skip unmapped ranges: a thin volume may be far larger than the data ever written to it.
-            first = self
-                .base
-                .state()
-                .volumes
-                .get(&volume)
-                .map_or(end, |found| found.tree.empty_subtree_end(first));
-            if first >= end {
-                return Ok(());
+            let mapped =
+                self.base.state().volumes.get(&volume).map(|found| found.tree.empty_subtree_end(first));
+            match mapped.filter(|mapped| *mapped < end) {
+                None => return Ok(()),
+                Some(mapped) if mapped > first => {
+                    first = mapped;
+                    continue;
+                }
+                Some(_) => {}
             }
-            let count = (end - first).min(CLEAR_BLOCKS_MAX) as u32;
             self.appender
                 .append_locked(|| match how {
                     Clear::Zero => Op::Zero { volume, first, count },

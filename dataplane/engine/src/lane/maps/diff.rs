@@ -242,7 +242,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
     pub(crate) async fn children(&self, slot: &Slot, fanout: usize) -> Result<Vec<Slot>, LaneError> {
         match slot {
             Slot::Empty | Slot::Inherited => Ok(vec![slot.clone(); fanout]),
-            Slot::Loaded(node) => Ok(node.children().borrow().to_vec()),
+            Slot::Loaded(node) => Ok(node.children().borrow().map(Slot::clone)),
             Slot::Stored(page) => {
                 let entries = self.read_node(*page, fanout).await?;
                 Ok(entries.iter().map(|entry| Slot::from_entry(*entry)).collect())

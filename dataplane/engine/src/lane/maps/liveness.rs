@@ -6,14 +6,18 @@
 use std::collections::BTreeMap;
 
 use ashlar_env::Env;
+use ashlar_env::join::join;
 
 use crate::chunks::Chunks;
 use crate::format::batch::{Item, ItemKind};
-use crate::ids::{Birth, SegmentId, SnapshotNumber};
+use crate::ids::{SegmentId, SnapshotNumber};
 use crate::lane::LaneError;
 use crate::lane::maps::Maps;
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::map::{Address, Missing, Tree};
+
+/// Maximum number of items whose map pages are read concurrently.
+const PREFETCH_ITEMS_MAX: usize = 64;
 
 /// Cache of the map versions consulted so far, so that their pages are read only once per victim.
 pub(crate) type Versions = BTreeMap<(VolumeNumber, Option<SnapshotNumber>, usize), Tree>;
@@ -36,18 +40,55 @@ impl<E: Env, C: Chunks> Maps<E, C> {
         versions: &mut Versions,
     ) -> Result<Option<Item>, LaneError> {
         let here = Address { segment, position: item.position };
-        // An aborted relocation leaves stale duplicates of data that is stored elsewhere.
-        let has_chunks = self.base.state().table.resolve(item.address) == Some(here);
-        if has_chunks && self.is_live(item, versions).await? {
+        // An aborted relocation leaves copies that no read uses.
+        let target = self.base.state().table.target(item.address.segment, segment);
+        let is_listed = item.address == here || target.is_some_and(|it| item.position < it.end);
+        if is_listed && self.is_live(item, versions).await? {
             return Ok(Some(*item));
         }
         let is_addressed_directly =
-            self.base.state().table.get(segment).is_some_and(|segment| segment.live.now() > 0);
+            self.base.state().table.get(segment).is_some_and(|segment| segment.live > 0);
         if item.address == here || !is_addressed_directly {
             return Ok(None);
         }
         let readdressed = Item { address: here, ..*item };
         Ok(self.is_live(&readdressed, versions).await?.then_some(readdressed))
+    }
+
+    /// Concurrently loads the map pages that [`Self::live_item`] needs first for `items`, which must be sorted by
+    /// volume and block. That reports any error.
+    pub(crate) async fn prefetch(&self, items: &[&Item], versions: &mut Versions) {
+        let mut wanted = Vec::new();
+        for item in items {
+            let state = self.base.state();
+            let (key, found) = match state.first_candidate(item, false) {
+                Candidate::Head => {
+                    (None, state.volumes.get(&item.volume).map(|it| references(&it.tree, item)))
+                }
+                Candidate::Version(key, tree) => {
+                    (Some(key), Some(references(versions.entry(key).or_insert(tree), item)))
+                }
+            };
+            wanted.extend(found.and_then(Result::err).map(|missing| (item.volume, key, missing)));
+        }
+        wanted.dedup_by_key(|(volume, key, missing)| (*volume, *key, missing.page));
+        let pages =
+            join(wanted.iter().map(|(.., missing)| self.fetcher.read_page(missing.page)).map(async |read| {
+                // A buffer that is held until all reads have ended could keep one of them from starting.
+                read.await.map(|page| page.to_vec())
+            }));
+        for ((volume, key, missing), page) in wanted.iter().copied().zip(pages.await) {
+            let Ok(page) = page else { continue };
+            match key.and_then(|key| versions.get_mut(&key)) {
+                Some(tree) => _ = tree.install(missing, &page, &mut self.base.state().accounting_for(volume)),
+                None => _ = self.install(volume, missing, &page),
+            }
+        }
+    }
+
+    /// Returns the number of items that one [`Self::prefetch`] should get.
+    pub(crate) fn prefetch_items(&self) -> usize {
+        PREFETCH_ITEMS_MAX.min(self.budget.leaves_max().div_ceil(2))
     }
 
     /// Returns true if a version or a reflink still references `item`.
@@ -144,17 +185,19 @@ impl LaneState {
     /// and later snapshots say nothing about them.
     fn candidates(&self, item: &Item, ignore_snapshots: bool) -> Vec<Candidate> {
         let volume = item.volume;
-        let first_from = |birth: Birth| {
-            let mut later = self.snapshots.range(birth.first_snapshot()..).filter(|_| !ignore_snapshots);
-            let member = later.find_map(|(number, member)| Some((*number, member.volumes.get(&volume)?)));
-            member.map_or(Candidate::Head, |(number, member)| {
-                Candidate::Version((volume, Some(number), 0), member.tree.clone())
-            })
-        };
-        let mut all = vec![first_from(item.birth)];
+        let mut all = vec![self.first_candidate(item, ignore_snapshots)];
         let discarded = self.deletions.versions().enumerate().filter(|(_, (of, _))| *of == volume);
         let discarded = discarded.map(|(at, (_, tree))| Candidate::Version((volume, None, at), tree.clone()));
         all.extend(discarded);
         all
+    }
+
+    /// Returns the first version after the birth of `item`.
+    fn first_candidate(&self, item: &Item, ignore_snapshots: bool) -> Candidate {
+        let mut later = self.snapshots.range(item.birth.first_snapshot()..).filter(|_| !ignore_snapshots);
+        let member = later.find_map(|(number, member)| Some((*number, member.volumes.get(&item.volume)?)));
+        member.map_or(Candidate::Head, |(number, member)| {
+            Candidate::Version((item.volume, Some(number), 0), member.tree.clone())
+        })
     }
 }

@@ -8,6 +8,7 @@ pub(super) mod diff;
 mod exclusive;
 pub(super) mod liveness;
 
+use std::ops::Range;
 use std::rc::Rc;
 
 use ashlar_env::Env;
@@ -26,9 +27,6 @@ use crate::map::{Entry, Missing, Tree, merge_with};
 
 /// Leaves examined for eviction each time a page is loaded.
 const EVICTION_SCAN_LEAVES: usize = 64;
-
-/// Map pages loaded concurrently.
-const PAGES_PER_LOAD: usize = 16;
 
 /// Looks up and traverses the maps of a lane, and loads their pages as needed.
 pub(crate) struct Maps<E: Env, C: Chunks> {
@@ -139,51 +137,62 @@ impl<E: Env, C: Chunks> Maps<E, C> {
                 return if still == Some(Err(missing)) { Err(error) } else { Ok(()) };
             }
         };
+        self.install(volume, missing, &page)
+    }
+
+    /// Puts the contents of a missing page into the map of `volume`.
+    fn install(&self, volume: VolumeNumber, missing: Missing, page: &[u8]) -> Result<(), LaneError> {
         self.budget.note_page_load();
         let mut state = self.base.state();
         // Evict first: the new page must stay cached until the caller has repeated its lookup.
         state.evict_leaves(self.budget.leaves_max(), EVICTION_SCAN_LEAVES);
-        if state.install(volume, missing, &page) {
+        if state.install(volume, missing, page) {
             return Ok(());
         }
         Err(LaneError::Corrupt(format!("invalid map page in volume {volume}")))
     }
 
-    /// Loads all inner pages of the map of `volume`, so that applying a log operation never waits for one.
-    pub(super) async fn load_inner_pages(&self, volume: VolumeNumber) -> Result<(), LaneError> {
+    /// Loads the inner pages that a change of `blocks` in `volume` needs, because applying a log operation cannot
+    /// wait for one. They stay in memory until a restore replaces the map.
+    pub(super) async fn load_inner_pages(
+        &self,
+        volume: VolumeNumber,
+        blocks: Range<u64>,
+    ) -> Result<(), LaneError> {
+        while let Some(missing) = self.missing_inner(volume, blocks.clone()) {
+            Box::pin(self.load_page(volume, missing)).await?;
+        }
+        Ok(())
+    }
+
+    /// Loads the inner pages for `changes` concurrently. Leaves any error to [`Self::load_inner_pages`].
+    pub(super) async fn prefetch_inner_pages(
+        &self,
+        changes: impl Iterator<Item = (VolumeNumber, Range<u64>)> + Clone,
+    ) {
         loop {
-            let missing = {
-                let state = self.base.state();
-                state
-                    .volumes
-                    .get(&volume)
-                    .map_or(Vec::new(), |volume| volume.tree.missing_inner(PAGES_PER_LOAD))
-            };
-            if missing.is_empty() {
-                return Ok(());
-            }
-            for loaded in join(missing.into_iter().map(|missing| self.load_page(volume, missing))).await {
-                loaded?;
+            let missing = |(volume, blocks)| Some((volume, self.missing_inner(volume, blocks)?));
+            let mut pages: Vec<_> = changes.clone().filter_map(missing).collect();
+            pages.sort_unstable_by_key(|(volume, missing)| (*volume, missing.page.address()));
+            pages.dedup_by_key(|(volume, missing)| (*volume, missing.page));
+            let loaded =
+                join(pages.into_iter().map(|(volume, missing)| self.load_page(volume, missing))).await;
+            if loaded.is_empty() || loaded.iter().any(Result::is_err) {
+                return;
             }
         }
     }
 
-    /// Reads all inner pages of `tree`, a saved version of `volume`, to check that a volume can be based on
-    /// it.
-    pub(super) async fn check_inner_pages(
-        &self,
-        volume: VolumeNumber,
-        mut tree: Tree,
-    ) -> Result<(), LaneError> {
-        loop {
-            let missing = tree.missing_inner(PAGES_PER_LOAD);
-            if missing.is_empty() {
-                return Ok(());
-            }
-            for missing in missing {
-                self.load_version(volume, &mut tree, missing).await?;
-            }
+    fn missing_inner(&self, volume: VolumeNumber, blocks: Range<u64>) -> Option<Missing> {
+        self.base.state().volumes.get(&volume)?.tree.missing_inner(blocks)
+    }
+
+    /// Checks that the inner pages on the way to the first block of `tree`, a saved version of `volume`, are readable.
+    pub(super) async fn check_root(&self, volume: VolumeNumber, mut tree: Tree) -> Result<(), LaneError> {
+        while let Some(missing) = tree.missing_inner(0..1) {
+            self.load_version(volume, &mut tree, missing).await?;
         }
+        Ok(())
     }
 
     /// Loads a missing page into `tree`, an immutable version of `volume`.

@@ -168,7 +168,9 @@ fn count_missing<C: Chunks>(segments: &Segments<C>, record: &Checkpoint) -> usiz
     };
     let is_replayed = |it: &SegmentRecord| it.kind == SegmentKind::Log && it.id >= record.position.segment;
     let lacks = |it: &&SegmentRecord| match &it.targets {
-        Some(targets) => !targets.iter().all(|id| table.get(id).is_some_and(|it| is_present(it))),
+        Some(targets) => {
+            !targets.iter().all(|target| table.get(&target.segment).is_some_and(|it| is_present(it)))
+        }
         None => !is_replayed(it) && !is_present(it),
     };
     // The counts of live data do not include the deltas.

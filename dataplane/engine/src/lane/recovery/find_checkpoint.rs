@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_env::buf::{BufPool, MAX_BYTES, PoolPlan};
 use ashlar_env::join::join;
+use ashlar_env::spawn::yield_now;
 use ashlar_env::{DiskError, Env};
 
 use crate::chunks::{Chunk, Chunks, StoreError};
@@ -28,6 +29,9 @@ const SEARCHED_BYTES: usize = 1 << 20;
 
 /// Minimum size of a read from a checkpoint segment, in bytes.
 const READ_AHEAD_BYTES_MIN: usize = 64 << 10;
+
+/// A larger record is decoded in a step of its own, in bytes.
+const DECODED_PER_STEP_BYTES: usize = 16 << 10;
 
 /// Maximum number of checkpoint chunks that are read concurrently.
 const CONCURRENT_LISTS: usize = 9;
@@ -77,7 +81,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
     /// Rejects a superseded checkpoint: a newer one is unreadable, and segments that this one needs are gone.
     /// `applied` is the result of loading its maps. With 1 replica, a segment is deleted only after a
     /// checkpoint that does not need it is durable, so the unreadable one must have been committed.
-    pub(super) fn reject_superseded(
+    pub(super) async fn reject_superseded(
         &self,
         found: &Found,
         applied: Result<(), LaneError>,
@@ -85,16 +89,11 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         if !found.is_torn || self.base.segments.is_replicated() {
             return applied;
         }
-        // The contents of a missing relocation target are unknown, so rely on the checkpoint's list of
-        // targets.
-        let live_sources = found.record.segments.iter().filter(|segment| segment.live > 0);
-        let targets = live_sources.flat_map(|segment| segment.targets.iter().flatten().copied());
-        let is_complete = || {
-            self.checkpointer.count_lost(|_| targets.collect()) <= found.record.lost
-                && self.has_log_from(found.record.position.segment)
-        };
+        self.checkpointer.find_lost_segments().await;
+        let is_complete = self.checkpointer.lost_segment_count() <= found.record.lost
+            && self.has_log_from(found.record.position.segment).await;
         match applied {
-            Ok(()) if is_complete() => return Ok(()),
+            Ok(()) if is_complete => return Ok(()),
             Ok(()) | Err(LaneError::Store(StoreError::NotFound)) => {}
             failed => return failed,
         }
@@ -105,10 +104,10 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
     }
 
     /// Returns true if the chain of log segments that starts at `segment` has no missing link.
-    fn has_log_from(&self, mut segment: SegmentId) -> bool {
-        let all = self.base.segments.list();
-        let log = all.iter().filter(|(_, stat)| stat.id.kind == SegmentKind::Log);
-        let seals: BTreeMap<_, _> = log.map(|(_, stat)| (stat.id.segment, stat.sealed)).collect();
+    async fn has_log_from(&self, mut segment: SegmentId) -> bool {
+        let log =
+            self.base.segments.list(|_, it| it.id.kind == SegmentKind::Log && it.id.segment >= segment).await;
+        let seals: BTreeMap<_, _> = log.iter().map(|(_, stat)| (stat.id.segment, stat.sealed)).collect();
         while let Some(seal) = seals.get(&segment) {
             match seal.and_then(|seal| seal.next).filter(|next| *next > segment) {
                 Some(next) => segment = next,
@@ -158,8 +157,7 @@ pub(super) async fn newest_up_to<C: Chunks>(
     sequence_max: u64,
 ) -> Result<Found, LaneError> {
     let is_only_copy = !segments.is_replicated();
-    let mut chunks = segments.list();
-    chunks.retain(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
+    let chunks = segments.list(|_, stat| stat.id.kind == SegmentKind::Checkpoint).await;
     let listed = &chunks;
     let mut lasts = Vec::new();
     for batch in chunks.chunks(CONCURRENT_LISTS) {
@@ -212,7 +210,7 @@ pub(super) async fn newest_up_to<C: Chunks>(
     };
     let mut parts = Vec::new();
     each_dependency(segments, &record.parts, record.sequence, |part| parts.insert(0, part)).await?;
-    record.merge_parts(parts);
+    record.merge_parts(parts).await;
     let is_lagging = |(segment, _, last): &&(SegmentId, u8, Option<u64>)| {
         *segment == record.segment && *last != Some(record.sequence)
     };
@@ -469,6 +467,9 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
         }
         let is_in_order = |record: &Checkpoint| self.successor.is_none_or(|next| record.sequence < next);
         let is_original = |record: &Checkpoint| record.offset as usize == original;
+        if len > DECODED_PER_STEP_BYTES {
+            yield_now().await;
+        }
         Ok(Checkpoint::decode(&bytes).filter(is_original).filter(is_in_order).map(|record| (record, len)))
     }
 

@@ -11,7 +11,7 @@ use crate::segment::Segments;
 /// Returns false if the visible chunks are provably the remains of an interrupted lane creation, which logs no
 /// record and seals at most an empty log segment. A log that was written with another key proves nothing.
 pub(super) async fn may_hold_data<C: Chunks>(segments: &Segments<C>) -> bool {
-    let chunks = segments.list();
+    let chunks = segments.list(|_, _| true).await;
     // For the first open log segment of each epoch, whether any replica could be read. It would name the next one.
     let mut first_segments = BTreeMap::new();
     for (replica_index, stat) in &chunks {
@@ -37,13 +37,13 @@ pub(super) async fn may_hold_data<C: Chunks>(segments: &Segments<C>) -> bool {
     // Nothing is logged before the first checkpoint.
     let is_unreadable = first_segments.values().any(|(_, is_readable)| !is_readable)
         && chunks.iter().any(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
-    is_unreadable || segments.stripes().last_number() > 0
+    is_unreadable || segments.stripes().last_number().await > 0
 }
 
 /// Deletes the remains of an interrupted creation. A failed device keeps its chunks and may be unreadable, so their
 /// other log replicas are retained as the proof for the next [`may_hold_data`]. The open lane deletes them.
 pub(super) async fn delete_remains<C: Chunks>(segments: &Segments<C>) -> Result<(), StoreError> {
-    let mut chunks = segments.list();
+    let mut chunks = segments.list(|_, _| true).await;
     let is_stuck = |(replica_index, stat): &&(u8, ChunkStat)| {
         let chunk = segments.store(*replica_index).open(stat.id);
         stat.id.kind == SegmentKind::Log && chunk.is_none_or(|chunk| chunk.is_failing())

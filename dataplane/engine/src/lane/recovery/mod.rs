@@ -5,7 +5,7 @@
 //!
 //! 1. Find the newest valid checkpoint in the lane's checkpoint segments. The coordinator holds the lowest
 //!    acceptable checkpoint number; an older one is a returning device's.
-//! 2. Load its segment table, and read the relocation indexes from the segments that compaction wrote.
+//! 2. Load its segment table. Relocation indexes and map pages are read when a block needs them.
 //! 3. Commit the choice of checkpoint under the new epoch, before anything is changed on a device.
 //! 4. Apply the deltas of incremental checkpoints. Recover the log from the checkpoint's position:
 //!    determine its end, and replay it.
@@ -54,6 +54,7 @@ use crate::log::recover::{RecoverError, recover};
 use crate::log::{Coordinator, Inventory, LocalCoordinator, Log, LogError};
 use crate::map::Shape;
 use crate::segment::{ReplicaError, Segments};
+use crate::slices::drain;
 use crate::stripe::ShardStore;
 use crate::timeout::pause_tolerant_sleep;
 
@@ -152,7 +153,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         config: LaneConfig,
     ) -> Result<Self, LaneError> {
         let (segments, _) = take_over(&env, &stores.into(), id, &coordinator, &config).await?;
-        let is_stored = segments.list().iter().any(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
+        let is_stored = !segments.list(|_, stat| stat.id.kind == SegmentKind::Checkpoint).await.is_empty();
         if is_stored || committed_checkpoint(&*coordinator, id).is_some() {
             return Err(LaneError::InUse("the group already has data; nothing was changed".into()));
         }
@@ -269,7 +270,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if committed_checkpoint(&*coordinator, id).is_none() && coordinator.doubt(id).is_none() {
             let listings = join(stores.replicas.iter().map(|store| store.refresh_listing(id.key)));
             with_deadline(pause_tolerant_sleep(env.clone(), config.log.fence_timeout), listings).await;
-            if stores.replicas.iter().all(|store| store.list(Some(id.key)).is_empty()) {
+            let has_chunks =
+                |store: &C| [id, id.shards()].iter().any(|it| !store.list_after(*it, None, 1).is_empty());
+            if !stores.replicas.iter().any(has_chunks) {
                 return Ok(None);
             }
         }
@@ -391,17 +394,16 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let lane = Components::new(base, &coordinator, sequence, found.segments.clone());
         let recoverer = Recoverer::new(
             &lane.base,
-            &lane.pools,
             &lane.findings,
             &lane.maps,
             &lane.segment_reader,
-            &lane.batches,
+            &lane.translator,
             &lane.checkpointer,
         );
         let deltas = read_deltas(&segments, record).await?;
         // Recovery has finished reading this segment, so its lagging replicas can be dropped.
         segments.drop_replicas(record.segment, found.lagging);
-        recoverer.load_stripes(record)?;
+        recoverer.load_stripes(record).await?;
         let unsealed = recoverer.load_segment_table(record, inventory).await?;
 
         // Recovery now seals and deletes by this checkpoint, which invalidates any newer one on a missing
@@ -417,9 +419,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             recoverer.seal_complete_replicas(&unsealed).await?;
         }
         let applied = recoverer.apply_deltas(deltas).await;
-        recoverer.reject_superseded(&found, applied)?;
+        recoverer.reject_superseded(&found, applied).await?;
         // The deltas have made log segments live that the last full checkpoint did not count.
-        recoverer.check_reachable(record, inventory, &[])?;
+        recoverer.check_reachable(record, inventory, &[]).await?;
         if !segments.is_replicated() {
             recoverer.seal_open_segments(record, inventory).await?;
         }
@@ -431,12 +433,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let each = |event: Event<'_>| events.push(DeltaEvent::from_event(event));
         let from = record.position;
         let recovered = recover(&segments, &*coordinator, from, &config.log, each).await?;
-        let mut recovery = Recovery { checkpoint: record.sequence, ..Recovery::default() };
-        for event in events {
-            // Open and seal events are reported even for empty segments, so they do not count as operations.
-            recovery.replayed += u64::from(!matches!(event, DeltaEvent::Opened(_) | DeltaEvent::Sealed(..)));
-            recoverer.replay(event).await?;
-        }
+        recoverer.replay_all(&events).await?;
+        // Open and seal events are reported even for empty segments, so they do not count as operations.
+        let operations =
+            events.iter().filter(|it| !matches!(it, DeltaEvent::Opened(_) | DeltaEvent::Sealed(..)));
+        let mut recovery =
+            Recovery { checkpoint: record.sequence, replayed: operations.count() as u64, orphans: 0 };
+        drain(found.record.segments).await;
         lane.base.state().count_unshared();
         lane.reservation.adjust(true).await;
         recovery.orphans = unfinished + recoverer.delete_orphans(recovered.position.segment).await?;
@@ -445,7 +448,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         lane.base.set_log(log);
         if superseding.is_some()
             || lane.checkpointer.should_release_empty_log_segments()
-            || recoverer.has_dead_stripe()
+            || recoverer.has_dead_stripe().await
         {
             lane.requests.submit(Request::Checkpoint);
         }
@@ -461,6 +464,7 @@ fn state_from_checkpoint(record: &Checkpoint, shape: Shape) -> LaneState {
     state.next_volume = record.next_volume;
     state.compression = record.compression;
     state.restoring = record.restoring;
+    state.scrub = record.scrub;
     state.generation = Generation::FIRST;
     for volume in &record.volumes {
         let tree = tree_of(shape, volume.root);

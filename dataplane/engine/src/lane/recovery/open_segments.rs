@@ -10,6 +10,7 @@ use crate::format::checkpoint::{Checkpoint, SegmentRecord};
 use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::recovery::recoverer::Recoverer;
+use crate::slices::pace;
 
 /// A sealed segment whose only reachable replicas are complete, but open.
 pub(super) struct Unsealed {
@@ -24,7 +25,9 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
     pub(super) async fn find_complete_replicas(&self, record: &Checkpoint) -> Vec<Unsealed> {
         let segments = &self.base.segments;
         let mut found = Vec::new();
-        for it in record.segments.iter().filter(|_| segments.is_replicated()) {
+        let stored = record.segments.iter().filter(|it| it.targets.is_none() && segments.is_replicated());
+        for (at, it) in stored.enumerate() {
+            pace(at, segments.slice_items()).await;
             let (segment, kind) = (it.id, it.kind);
             let is_replayed = kind == SegmentKind::Log && segment >= record.position.segment;
             let Some(length) = it.sealed.filter(|_| !is_replayed) else { continue };
@@ -123,8 +126,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         if replica_set == ReplicaSet::EMPTY {
             // Checkpoints drop only sealed segments, and this one would count as under-replicated for good.
             if self.is_dead(segment) {
-                let table = &mut self.base.state().table;
-                table.get_mut(segment).expect("the segment is in the checkpoint's table").sealed = Some(0);
+                self.base.state().table.seal(segment, 0);
             }
             return Ok(());
         }
@@ -137,7 +139,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         let limit = sealed.or(durable).unwrap_or_else(|| segments.segment_bytes());
         let length = match segments.is_replicated() {
             true => self.keep_longest(segment, kind, length_min, limit).await,
-            false => self.each_batch(segment, limit, |_| {}).await.unwrap_or(0),
+            false => self.translator.each_batch(segment, limit, |_| {}).await.unwrap_or(0),
         };
         if length < length_min {
             if inventory == Inventory::Partial && !self.base.state().table.is_empty(segment) {
@@ -166,9 +168,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
             last?;
         }
         segments.drop_replicas(segment, failed);
-        if let Some(segment) = self.base.state().table.get_mut(segment) {
-            segment.sealed = Some(length);
-        }
+        self.base.state().table.seal(segment, length);
         self.require_minimum(segment, kind, length).await;
         Ok(())
     }

@@ -7,15 +7,17 @@ use crate::format::checkpoint::Checkpoint;
 use crate::ids::SegmentId;
 use crate::lane::LaneError;
 use crate::lane::recovery::recoverer::Recoverer;
+use crate::slices::pace;
 
 impl<E: Env, C: Chunks> Recoverer<E, C> {
     /// Registers the stripes that `record` names.
-    pub(super) fn load_stripes(&self, record: &Checkpoint) -> Result<(), LaneError> {
+    pub(super) async fn load_stripes(&self, record: &Checkpoint) -> Result<(), LaneError> {
         let segments = &self.base.segments;
         let stripes = segments.stripes();
         // An interrupted encoding may have used a number after the checkpoint.
-        segments.skip_to(stripes.last_number());
-        for segment in &record.segments {
+        segments.skip_to(stripes.last_number().await);
+        for (at, segment) in record.segments.iter().enumerate() {
+            pace(at, segments.slice_items()).await;
             let Some(source) = &segment.stripe else { continue };
             let length = source.stripe.length;
             let fits = segment.sealed.is_some_and(|len| len <= length)
@@ -29,12 +31,13 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
     }
 
     /// Fails if live data cannot be decoded, but may be once other stores or devices are available.
-    pub(super) fn check_stripes_reachable(&self) -> Result<(), LaneError> {
+    pub(super) async fn check_stripes_reachable(&self) -> Result<(), LaneError> {
         let segments = &self.base.segments;
         let is_needed =
             |id: &SegmentId| segments.is_undecodable(*id) && !self.base.state().table.is_empty(*id);
-        let stripes = segments.stripes().all();
-        match stripes.iter().filter(|stripe| stripe.sources().iter().any(is_needed)).count() {
+        let unreachable =
+            segments.stripes().select(|stripe| stripe.sources().iter().any(is_needed).then_some(()));
+        match unreachable.await.len() {
             count if count == 0 || segments.shard_inventory() != Inventory::Partial => Ok(()),
             count => {
                 Err(LaneError::Unavailable(format!("too few shards of {count} of its stripes are reachable")))
@@ -44,9 +47,10 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
 
     /// Returns true if a stripe has no live data. The previous owner may have deleted some of its shards, so a
     /// checkpoint should free it before it is rebuilt.
-    pub(super) fn has_dead_stripe(&self) -> bool {
-        let state = self.base.state();
-        let stripes = self.base.segments.stripes().all();
-        stripes.iter().any(|stripe| stripe.sources().iter().all(|source| state.table.is_empty(*source)))
+    pub(super) async fn has_dead_stripe(&self) -> bool {
+        let is_empty = |source: &SegmentId| self.base.state().table.is_empty(*source);
+        let dead =
+            self.base.segments.stripes().select(|stripe| stripe.sources().iter().all(is_empty).then_some(()));
+        !dead.await.is_empty()
     }
 }

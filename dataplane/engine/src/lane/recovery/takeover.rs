@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_env::Env;
 
 use super::Stores;
-use crate::chunks::{Chunks, StoreError};
+use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::encryption::LaneCipher;
 use crate::ids::{Epoch, LaneId};
 use crate::lane::integrity::stores::fence_deadline;
@@ -77,6 +77,7 @@ fn segments_of<E: Env, C: Chunks>(
 ) -> Segments<C> {
     let segments =
         Segments::with_shards(lane, stores.replicas, stores.shards, fencing, cipher, |plan| env.pool(plan));
+    segments.set_slice_items(config.slice_items);
     segments.set_min_replicas(config.log.min_replicas);
     if let Some(time) = config.log.lag_timeout {
         segments.set_lag_timeout(env.clone(), time, config.log.stand_in_timeout);
@@ -107,11 +108,12 @@ async fn fence_and_list<E: Env, C: Chunks>(
     let lag = pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
     listings.has_timed_out |=
         segments.stripes().refresh_stores(segments.epoch(), true, lag, fence_deadline(env, config)).await?;
-    for (_, stat) in segments.list() {
-        if stat.epoch >= segments.epoch() {
-            return Err(StoreError::Fenced { fence: stat.epoch.0 }.into());
-        }
+    let is_newer = |_, stat: &ChunkStat| {
         segments.skip_to(stat.id.segment.0);
+        stat.epoch >= segments.epoch()
+    };
+    if let Some((_, stat)) = segments.list(is_newer).await.first() {
+        return Err(StoreError::Fenced { fence: stat.epoch.0 }.into());
     }
     // The control state of a single node may be an old copy, which does not know the numbers on a missing device.
     if listings.inventory != Inventory::Complete && segments.stores().iter().all(C::is_local) {

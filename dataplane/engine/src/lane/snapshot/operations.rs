@@ -183,19 +183,17 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
         self.appender.log_control(Control::Clone { volume, id, snapshot: number, of, is_base }).await?;
         // The snapshot may have been deleted concurrently.
         self.volumes.check_created(volume).or_else(|exists| self.check_snapshot(number).and(Err(exists)))?;
-        self.maps.load_inner_pages(volume).await?;
         Ok(volume)
     }
 
-    /// Checks that the inner map pages of `volume` in snapshot `number` are readable. This must precede
-    /// logging a clone or restore: the record cannot be undone, and without those pages the whole group is
-    /// unusable.
+    /// Checks that the root of the map of `volume` in snapshot `number` is readable. This must precede logging a clone
+    /// or restore: the record cannot be undone, and without that page the whole volume is unusable.
     pub(super) async fn check_version_readable(
         &self,
         volume: VolumeNumber,
         number: SnapshotNumber,
     ) -> Result<(), LaneError> {
-        let read = self.maps.check_inner_pages(volume, self.version(volume, Some(number))?).await;
+        let read = self.maps.check_root(volume, self.version(volume, Some(number))?).await;
         // The read also fails if the snapshot was reclaimed concurrently; report that instead.
         self.check_snapshot(number).and(read)
     }

@@ -73,10 +73,6 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
     /// Rolls the volumes back to snapshot `number`. The caller must hold the write lock exclusively.
     pub(super) async fn restore_locked(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.appender.log_control_locked(Control::Restore { number }).await?;
-        let volumes: Vec<_> = self.base.state().volumes.keys().copied().collect();
-        for volume in volumes {
-            self.maps.load_inner_pages(volume).await?;
-        }
         self.base.shared.work.notify();
         Ok(())
     }

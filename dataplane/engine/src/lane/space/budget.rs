@@ -7,11 +7,15 @@ use ashlar_env::Env;
 
 use crate::chunks::Chunks;
 use crate::lane::base::Base;
+use crate::map::Entry;
+
+/// The number of leaves that translations never displace.
+const LEAVES_MIN: usize = 16;
 
 /// A sample of a lane's use of the budgets.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Usage {
-    /// The map leaves in memory.
+    /// The map leaves in memory, and as many more as the cached translations displace.
     pub leaves: usize,
     /// True if the lane has missed the map cache since the previous sample.
     pub has_loaded_pages: bool,
@@ -24,8 +28,10 @@ pub(crate) struct Budget<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
 
     checkpoint_bytes: Cell<u64>,
-    /// Maximum number of map leaves cached in memory.
-    leaves_max: Cell<usize>,
+    /// The size of the map cache, in leaves.
+    cache_leaves: Cell<usize>,
+    /// The part of it that the translations of relocated blocks take.
+    translation_leaves: Cell<usize>,
     has_loaded_pages: Cell<bool>,
     /// The log's sequence number at the last sample.
     sequence: Cell<Option<u64>>,
@@ -36,7 +42,8 @@ impl<E: Env, C: Chunks> Budget<E, C> {
         Self {
             base: Rc::clone(base),
             checkpoint_bytes: Cell::new(base.config.checkpoint_bytes),
-            leaves_max: Cell::new(base.config.leaves_max),
+            cache_leaves: Cell::new(base.config.leaves_max),
+            translation_leaves: Cell::new(0),
             has_loaded_pages: Cell::default(),
             sequence: Cell::default(),
         }
@@ -49,7 +56,17 @@ impl<E: Env, C: Chunks> Budget<E, C> {
 
     /// Returns the maximum number of map leaves cached in memory.
     pub(crate) fn leaves_max(&self) -> usize {
-        self.leaves_max.get()
+        let all = self.cache_leaves.get();
+        (all - self.translation_leaves.get().min(all / 2)).max(all.min(LEAVES_MIN))
+    }
+
+    /// Limits the cached translations to half of the map cache, and leaves the rest to the leaves. Must follow any
+    /// addition of translations.
+    pub(crate) fn limit_translations(&self) {
+        let mut state = self.base.state();
+        let leaf_bytes = state.shape.fanout() * size_of::<Entry>();
+        state.table.evict_translations((self.cache_leaves.get() / 2).saturating_mul(leaf_bytes));
+        self.translation_leaves.set(state.table.translation_bytes() / leaf_bytes);
     }
 
     /// Records a miss of the map cache.
@@ -61,7 +78,7 @@ impl<E: Env, C: Chunks> Budget<E, C> {
     pub(crate) fn sample_usage(&self) -> Usage {
         let sequence = self.base.log().position().sequence;
         Usage {
-            leaves: self.base.state().leaves.len(),
+            leaves: self.base.state().leaves.len() + self.translation_leaves.get(),
             has_loaded_pages: self.has_loaded_pages.take(),
             has_written: self.sequence.replace(Some(sequence)).is_some_and(|before| before != sequence),
         }
@@ -75,8 +92,10 @@ impl<E: Env, C: Chunks> Budget<E, C> {
 
     /// Sets the leaf cache limit to `leaves`. See [`crate::lane::Lane::set_leaves_max`].
     pub(crate) fn set_leaves_max(&self, leaves: usize) {
-        if self.leaves_max.replace(leaves) > leaves {
-            self.base.state().evict_leaves(leaves, usize::MAX);
+        let has_shrunk = self.cache_leaves.replace(leaves) > leaves;
+        self.limit_translations();
+        if has_shrunk {
+            self.base.state().evict_leaves(self.leaves_max(), usize::MAX);
         }
     }
 

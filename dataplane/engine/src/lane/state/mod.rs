@@ -8,12 +8,14 @@ mod relocation;
 mod retention;
 pub(super) mod segment_table;
 pub(super) mod thick;
+mod translations;
 pub(super) mod versions;
 
 use std::collections::{BTreeMap, VecDeque};
 
 use ashlar_env::units::VolumeId;
 
+use crate::format::checkpoint::ScrubCursor;
 use crate::format::checkpoint::{Root, SnapshotRecord, SnapshotVolumeRecord, VolumeRecord};
 use crate::format::compression::Compression;
 use crate::format::control::Control;
@@ -156,6 +158,8 @@ pub struct LaneState {
     pub compression: Compression,
     /// True while a restore of all lanes of the group is in progress: see [`crate::lane::multi_lane`].
     pub restoring: bool,
+    /// The progress of scrubbing, which every checkpoint saves.
+    pub scrub: ScrubCursor,
     /// Map pages at or after this address may not be durable yet, so they cannot be read back.
     pub volatile_from: Option<Address>,
     /// Versions of thick volumes whose exclusive blocks have been counted, each with the generation that
@@ -304,6 +308,7 @@ impl LaneState {
             next_volume: 1,
             compression: Compression::None,
             restoring: false,
+            scrub: ScrubCursor::default(),
             volatile_from: None,
             counted: Vec::new(),
             dead: Vec::new(),
@@ -674,35 +679,6 @@ impl LaneState {
         self.table.release_all(released, true);
     }
 
-    /// Removes dead segments from the table and returns those that have chunks to delete.
-    ///
-    /// A segment is dead if it is sealed and has no live data, neither now nor at the checkpoint barrier. Log
-    /// segments from `position` on, where replay starts, are retained.
-    fn remove_dead_segments(&mut self, position: SegmentId) -> Vec<SegmentId> {
-        if self.is_reclaiming_snapshots() {
-            return Vec::new();
-        }
-        let mut dead = Vec::new();
-        for (id, segment) in self.table.sorted() {
-            let replayed = segment.kind == SegmentKind::Log && id >= position;
-            if segment.sealed.is_none() || replayed {
-                continue;
-            }
-            let own = segment.live.now() == 0 && segment.live.at_barrier() == 0;
-            if own && self.table.is_empty(id) && self.table.live_at_barrier(id) == 0 {
-                dead.push(id);
-            }
-        }
-        let mut chunks = Vec::new();
-        for id in dead {
-            if self.table.has_chunks(id) {
-                chunks.push(id);
-            }
-            self.table.remove(id);
-        }
-        chunks
-    }
-
     /// Returns true from the barrier of a full checkpoint until it is durable or aborted.
     #[must_use]
     pub const fn is_checkpoint_running(&self) -> bool {
@@ -718,14 +694,12 @@ impl LaneState {
         std::mem::take(&mut self.dirty_map_bytes)
     }
 
-    /// Updates the state after the running full checkpoint has become durable, and queues the segments that
-    /// it does not need for deletion. `replay_start` is the log segment of its barrier.
-    pub fn finish_checkpoint(&mut self, replay_start: SegmentId) {
+    /// Updates the state after the running full checkpoint has become durable.
+    pub fn finish_checkpoint(&mut self) {
         let barrier = self.barrier.take().expect("a checkpoint is running").generation;
         assert!(barrier > self.checkpointed, "the generations of full checkpoints must increase");
         self.checkpointed = barrier;
-        let dead = self.remove_dead_segments(replay_start);
-        self.dead.extend(dead);
+
         self.fold_counters();
         self.counted.retain(|(since, _)| *since > barrier);
         self.mark_deletions_checkpointed(barrier);

@@ -1,11 +1,14 @@
 //! How compaction and checkpoints free the chunks of a segment that stays in the table.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use crate::format::translation::{Run, Runs};
+use crate::format::translation::Run;
 use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::state::LaneState;
-use crate::lane::state::segment_table::{Location, Segment};
+use crate::lane::state::segment_table::Segment;
+
+/// The number of segments whose chunks one incremental checkpoint frees at most: 16 GiB.
+const FREED_MAX: usize = 1024;
 
 impl LaneState {
     /// Records that the live data of `victim` has been relocated, and queues its chunks for deletion. `moves`
@@ -13,32 +16,37 @@ impl LaneState {
     pub fn record_relocation(&mut self, victim: SegmentId, mut moves: BTreeMap<SegmentId, Vec<Run>>) {
         let mut sources = self.table.sources(victim).to_vec();
         sources.push(victim);
-        self.table.release_unindexed(victim);
         for source in sources {
-            let mut runs = moves.remove(&source).unwrap_or_default();
             // Data that was not relocated is dead. Data in other relocation targets stays there.
-            if let Some(Location::Relocated { runs: before, .. }) =
-                self.table.get(source).map(|segment| &segment.location)
-            {
-                runs.extend(before.excluding_target(victim));
-            }
-            self.table.move_to(source, Runs::new(runs));
+            self.table.relocate(source, victim, moves.remove(&source).unwrap_or_default());
         }
         assert!(moves.is_empty(), "segment {} is freed without recording all of its relocations", victim.0);
         self.dead.push(victim);
     }
 
-    /// Queues the chunks of sealed segments without live data for deletion, but leaves the segments in the
-    /// table. Log segments from `position` on, where replay starts, are retained.
+    /// Queues the chunks of up to [`FREED_MAX`] sealed segments without live data for deletion, but leaves the
+    /// segments in the table. Log segments from `position` on, where replay starts, are retained.
     pub fn free_empty_chunks(&mut self, position: SegmentId) {
-        let is_empty = |id: SegmentId, segment: &Segment| {
-            let replayed = segment.kind == SegmentKind::Log && id >= position;
-            segment.sealed.is_some() && !replayed && self.table.has_chunks(id) && self.table.is_empty(id)
-        };
-        let empty = self.table.all().filter(|(id, segment)| is_empty(*id, segment));
-        let empty: BTreeSet<_> = empty.map(|(id, _)| id).collect();
-        for id in empty {
+        let empty = self.table.emptied().filter(|(id, segment)| is_final(*id, segment, position));
+        for id in empty.map(|(id, _)| id).take(FREED_MAX).collect::<Vec<_>>() {
             self.record_relocation(id, BTreeMap::new());
         }
     }
+
+    /// Removes segment `id` from the table and queues its chunks for deletion, if it has no live data, neither now nor
+    /// at the checkpoint barrier. Log segments from `position` on are retained.
+    pub fn remove_if_dead(&mut self, id: SegmentId, position: SegmentId) {
+        let Some(segment) = self.table.get(id).filter(|segment| is_final(id, segment, position)) else {
+            return;
+        };
+        if !self.is_reclaiming_snapshots() && self.table.is_dead(id) {
+            self.dead.extend(segment.has_chunks().then_some(id));
+            self.table.remove(id);
+        }
+    }
+}
+
+/// Returns true if a segment is sealed, and a replay that starts in the log segment `position` does not read it.
+fn is_final(id: SegmentId, segment: &Segment, position: SegmentId) -> bool {
+    segment.sealed.is_some() && (segment.kind != SegmentKind::Log || id < position)
 }

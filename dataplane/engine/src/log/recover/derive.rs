@@ -13,6 +13,7 @@ use super::{RecoverError, Recovery};
 use crate::chunks::{ChunkStat, Chunks, Seal};
 use crate::format::applied::Position;
 use crate::format::record::decode_header;
+use crate::ids::ChunkId;
 use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
 use crate::log::{Coordinator, Decision, Planted};
 use crate::segment::{Replica, Segments};
@@ -66,10 +67,9 @@ pub(crate) async fn derive_log<C: Chunks>(
     let (epoch, reachable, planted) = (segments.epoch(), segments.visible(), Planted::default());
     let recovery = Recovery { segments, coordinator, epoch, reachable, planted };
     let mut chunks = BTreeMap::<_, Vec<_>>::new();
-    for (replica_index, stat) in segments.list() {
-        if stat.id.kind == SegmentKind::Log && stat.id.segment >= from.segment {
-            chunks.entry(stat.id.segment).or_default().push((replica_index, stat));
-        }
+    let is_replayed = |id: ChunkId| id.kind == SegmentKind::Log && id.segment >= from.segment;
+    for (replica_index, stat) in segments.list(|_, stat| is_replayed(stat.id)).await {
+        chunks.entry(stat.id.segment).or_default().push((replica_index, stat));
     }
     Derivation { recovery, chunks, from, are_binding }.run().await
 }

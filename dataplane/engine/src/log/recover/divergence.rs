@@ -9,11 +9,13 @@ use super::scan::{Chain, Scan};
 use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
 use crate::chunks::Chunks;
+use crate::chunks::{ChunkStat, select_chunks};
 use crate::encryption::{LaneCipher, XtsKey};
 use crate::format::applied::Position;
 use crate::ids::{LaneId, SegmentKind};
 use crate::log::{Cut, Planted};
 use crate::segment::{Replica, Replicas};
+use crate::slices::SLICE_ITEMS;
 
 impl<C: Chunks> Recovery<'_, C> {
     /// Commits a cut if the `end` of the log rests on one replica, although the last segment has others.
@@ -43,10 +45,11 @@ pub async fn has_diverged<E: Env, C: Chunks>(
     cut: Cut,
 ) -> bool {
     let Ok(cipher) = LaneCipher::of(env, lane, key) else { return false };
-    for stat in store.list(Some(lane.key)) {
-        let (id, is_earlier) = (stat.id, stat.epoch < cut.epoch);
-        let is_candidate = id.lane == lane && id.kind == SegmentKind::Log && id.segment >= cut.segment;
-        let Some(chunk) = store.open(id).filter(|_| is_candidate && is_earlier) else { continue };
+    let is_candidate = |stat: &ChunkStat| {
+        stat.id.kind == SegmentKind::Log && stat.id.segment >= cut.segment && stat.epoch < cut.epoch
+    };
+    for stat @ ChunkStat { id, .. } in select_chunks(store, lane, SLICE_ITEMS, is_candidate).await {
+        let Some(chunk) = store.open(id) else { continue };
         let limit = stat.sealed.map_or(store.info().chunk_bytes, |seal| seal.length);
         let mut chain = Chain {
             lane,

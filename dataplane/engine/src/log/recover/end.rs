@@ -6,6 +6,7 @@ use ashlar_env::join::join;
 
 use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
+use crate::chunks::ChunkStat;
 use crate::chunks::Chunks;
 use crate::format::applied::Position;
 use crate::format::record::{FIXED_BYTES, HEADER_BYTES_MAX, RecordError, decode_header};
@@ -38,7 +39,7 @@ impl<C: Chunks> Recovery<'_, C> {
             return Err(corrupt);
         }
 
-        for probes in self.probes_after_end(walked, last).chunks(CONCURRENT_PROBES) {
+        for probes in self.probes_after_end(walked, last).await.chunks(CONCURRENT_PROBES) {
             if join(probes.iter().map(|probe| self.proves_loss(probe, end.sequence))).await.contains(&true) {
                 return Err(corrupt);
             }
@@ -81,7 +82,7 @@ impl<C: Chunks> Recovery<'_, C> {
         false
     }
 
-    fn probes_after_end(&self, walked: &[WalkedSegment], last: &WalkedSegment) -> Vec<Probe> {
+    async fn probes_after_end(&self, walked: &[WalkedSegment], last: &WalkedSegment) -> Vec<Probe> {
         let mut probes = Vec::new();
         if !last.is_sealed {
             let (segment, offset) = (last.segment, last.end);
@@ -93,8 +94,11 @@ impl<C: Chunks> Recovery<'_, C> {
         }
         // Missing records of an earlier epoch were dropped by the recovery that has decided on the last segment, or
         // has created it. After a salvage, that includes acknowledged records.
-        let (chunks, decision) =
-            (self.segments.list(), self.coordinator.decision(self.segments.lane(), last.segment));
+        let may_continue = |_, stat: &ChunkStat| {
+            stat.id.kind == SegmentKind::Log && (stat.sealed.is_none() || stat.id.segment >= last.segment)
+        };
+        let chunks = self.segments.list(may_continue).await;
+        let decision = self.coordinator.decision(self.segments.lane(), last.segment);
         let created =
             chunks.iter().filter(|(_, stat)| stat.id.segment == last.segment).map(|(_, stat)| stat.epoch);
         let epoch_min = created.min().max(decision.map(|decision| decision.epoch));

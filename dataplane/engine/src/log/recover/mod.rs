@@ -217,9 +217,10 @@ impl<C: Chunks> Recovery<'_, C> {
         let last = walked.last().expect("the walk has at least one segment");
         let may_be_named = self.segments.replica_set(last.segment) != last.members;
         let mut unused = Vec::new();
-        for (replica_index, stat) in self.segments.list() {
-            let is_passed = walked.iter().any(|visited| visited.segment == stat.id.segment);
-            let is_unused = if is_passed {
+        let is_passed = |segment| walked.iter().any(|visited| visited.segment == segment);
+        let chunks = self.segments.list(|_, stat| stat.sealed.is_none() || is_passed(stat.id.segment));
+        for (replica_index, stat) in chunks.await {
+            let is_unused = if is_passed(stat.id.segment) {
                 // Delete an incomplete rebuild, or the chunk that a complete one replaces: its device may be
                 // needed for another replica. Keep an excluded replica, whose data may still be needed.
                 self.segments.find(stat.id.segment, SegmentKind::Log, replica_index) != stat.id

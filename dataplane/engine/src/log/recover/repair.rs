@@ -175,7 +175,9 @@ impl<C: Chunks> Recovery<'_, C> {
 
     /// Reads the whole segment up to its agreed end, taking each record from any replica that has it.
     pub async fn read_segment(&self, visited: &WalkedSegment) -> Result<Vec<u8>, RecoverError> {
-        let mut scan = self.scan(visited.segment, visited.members, visited.end);
+        // A record that the walk has found in one replica only may be unreadable now, and torn in the others.
+        let complete_bytes = if visited.is_sealed { visited.end } else { visited.unacknowledged.offset };
+        let mut scan = self.scan(visited.segment, visited.members, complete_bytes);
         let mut chain = visited.chain_from_start();
         let mut contents = Vec::with_capacity(visited.end as usize);
         scan.run(&mut chain, |record, bytes| contents.extend_from_slice(&bytes[..record.total_bytes()]))

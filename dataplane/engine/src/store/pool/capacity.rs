@@ -6,8 +6,16 @@ use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
 use super::Pool;
+use super::lane_ops::LANES_PER_SLICE;
 use super::reservation::{max_additional_segments, max_segments};
-use crate::ids::{LaneId, LaneKey};
+use crate::chunks::Chunks;
+use crate::ids::{ChunkId, LaneId, LaneKey, SegmentId};
+use crate::slices::pace;
+use crate::store::table::first_of;
+
+/// The number of places at which a large lane is sampled, and the number of consecutive chunks at each.
+const SAMPLES: u32 = 32;
+const SAMPLE_CHUNKS: usize = 32;
 
 /// The capacity of a pool for one replica count, in raw device bytes (all replicas counted). It excludes the
 /// part of a large device for which the other devices cannot hold the remaining replicas.
@@ -44,19 +52,41 @@ impl<E: Env, D: Disk> Pool<E, D> {
         }
     }
 
-    /// Apportions each lane's bytes to the devices, by the number of the lane's chunks on each. Visits
-    /// every chunk of the pool.
-    #[must_use]
-    pub fn apportion(&self, bytes_by_group: &BTreeMap<LaneKey, u64>) -> BTreeMap<Uuid, u64> {
-        let locations = self.inner.locations.borrow();
+    /// Apportions each lane's bytes to the devices, by the number of the lane's chunks on each. Of a large lane, only
+    /// a sample of the chunks is visited.
+    pub async fn apportion(&self, bytes_by_lane: &BTreeMap<LaneKey, u64>) -> BTreeMap<Uuid, u64> {
         let mut bytes_by_device = BTreeMap::new();
-        for (id, location) in locations.iter() {
-            let Some(bytes) = bytes_by_group.get(&id.lane.key) else { continue };
-            let lane = LaneId { index: 0, ..id.lane };
-            let count = |lane| locations.chunk_count(lane, u32::MAX);
-            let share = bytes.div_ceil((count(lane) + count(lane.shards())).into());
-            *bytes_by_device.entry(location.device()).or_default() += share;
+        for (at, (&key, bytes)) in bytes_by_lane.iter().filter(|(_, bytes)| **bytes > 0).enumerate() {
+            let lane = LaneId { key, index: 0 };
+            let samples =
+                [lane, lane.shards()].map(|lane| (self.chunk_count(lane), self.sample_devices(lane)));
+            let chunks: usize = samples.iter().map(|(count, _)| count).sum();
+            for (count, devices) in samples {
+                for device in &devices {
+                    let share =
+                        (u128::from(*bytes) * count as u128).div_ceil((chunks * devices.len()) as u128);
+                    *bytes_by_device.entry(*device).or_default() += share as u64;
+                }
+            }
+            pace(at, LANES_PER_SLICE).await;
         }
         bytes_by_device
+    }
+
+    /// Returns the devices of all chunks of `lane`, or of a sample that is spread over its segment numbers.
+    fn sample_devices(&self, lane: LaneId) -> Vec<Uuid> {
+        let locations = self.inner.locations.borrow();
+        let bound = |segment| ChunkId { lane, segment: SegmentId(segment), ..first_of(lane.key) };
+        let from = |segment| locations.range(bound(segment)..bound(u32::MAX));
+        if self.chunk_count(lane) <= SAMPLES as usize * SAMPLE_CHUNKS {
+            return from(0).map(|(_, location)| location.device()).collect();
+        }
+        let number = |found: Option<(&ChunkId, _)>| found.map_or(0, |(id, _)| id.segment.0);
+        let (first, last) = (number(from(0).next()), number(from(0).next_back()));
+        let starts = (0..SAMPLES).map(|nth| first + (last - first) / SAMPLES * nth);
+        starts
+            .flat_map(|start| from(start).take(SAMPLE_CHUNKS))
+            .map(|(_, location)| location.device())
+            .collect()
     }
 }

@@ -81,6 +81,11 @@ impl<E: Env, D: Disk> ChunkLocation<E, D> {
         self.stat().is_some_and(|stat| stat.sealed.is_some())
     }
 
+    /// Returns true if the chunk is on `device`, or is being created or copied there.
+    pub(super) fn is_on(&self, device: Uuid) -> bool {
+        self.device() == device || self.pending_device.get() == Some(device)
+    }
+
     fn stored(&self) -> Option<Ref<'_, Stored<E, D>>> {
         Ref::filter_map(self.stored.borrow(), Option::as_ref).ok()
     }

@@ -14,6 +14,7 @@ use uuid::Uuid;
 use super::{ChunkLocation, Creation, PlacementHint, Pool, PoolError, PoolInner};
 use crate::chunks::StoreError;
 use crate::ids::ChunkId;
+use crate::slices::drain;
 use crate::store::copy::{CopyError, Source};
 use crate::store::status::ChunkRecord;
 
@@ -68,8 +69,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     ) -> Result<Drained, PoolError> {
         let store = self.inner.store(device)?;
         store.set_closed(true);
-        let sealed: Vec<_> =
-            self.inner.on(device).into_iter().filter(|location| location.is_sealed()).collect();
+        let sealed = self.inner.select_on(device, |it| it.is_sealed().then(|| Rc::clone(it))).await;
         let mut drained = Drained::default();
         drained.progress.chunks_total = sealed.len();
         for (index, location) in sealed.iter().enumerate() {
@@ -91,15 +91,32 @@ impl<E: Env, D: Disk> Pool<E, D> {
             }
             progress(drained.progress);
         }
+        drain(sealed).await;
+        self.inner.select_on(device, |location| self.inner.forget_if_abandoned(location)).await;
+        // Owners on other reactors and nodes list their chunks again, and replace those that are still here.
+        self.inner.note_change();
+        let is_readable = |id: &ChunkId| !drained.unreadable.contains(id);
+        drained.open = self.inner.select_on(device, |location| Some(location.id).filter(is_readable)).await;
         if store.is_removed() {
             return Err(PoolError::Unknown { device });
         }
-        self.inner.forget_abandoned(device);
-        // Owners on other reactors and nodes list their chunks again, and replace those that are still here.
-        self.inner.note_change();
-        let left = self.inner.on(device).into_iter().map(|location| location.id);
-        drained.open = left.filter(|id| !drained.unreadable.contains(id)).collect();
         Ok(drained)
+    }
+
+    /// Closes a store to new chunks if it has none. Otherwise returns the number of lanes that have some.
+    ///
+    /// # Errors
+    /// [`PoolError::Unknown`]
+    pub async fn close_if_empty(&self, device: Uuid) -> Result<usize, PoolError> {
+        let store = self.inner.store(device)?;
+        let was_open = store.is_open();
+        // First, because a lane that the walk has passed could create a chunk.
+        store.set_closed(true);
+        let lanes = self.lanes_on(device).await.len();
+        if lanes > 0 && was_open {
+            store.set_closed(false);
+        }
+        Ok(lanes)
     }
 
     /// Lets a store accept new chunks again after an aborted drain.
@@ -113,15 +130,13 @@ impl<E: Env, D: Disk> Pool<E, D> {
 }
 
 impl<E: Env, D: Disk> PoolInner<E, D> {
-    /// Forgets the chunks that their lanes have deleted, but that stay on `device` because it rejects writes.
+    /// Forgets a chunk that its lane has deleted, but that stays on its device because that rejects writes.
     /// An unsealed one can be neither sealed nor moved, so it would keep a drain from ever finishing.
-    fn forget_abandoned(&self, device: Uuid) {
-        for location in self.on(device) {
-            if location.is_abandoned.get() && !location.busy.get() {
-                location.clear();
-                self.locations.borrow_mut().remove(&location.id);
-            }
-        }
+    fn forget_if_abandoned(&self, location: &ChunkLocation<E, D>) -> Option<()> {
+        (location.is_abandoned.get() && !location.busy.get()).then(|| {
+            location.clear();
+            self.locations.borrow_mut().remove(&location.id);
+        })
     }
 
     async fn relocate(&self, location: &ChunkLocation<E, D>, from: Uuid) -> MoveResult {

@@ -3,17 +3,22 @@
 //! A pool cannot tell which chunks of a lane are obsolete. It deletes only what the lane's owner asks for, and
 //! what [`Pool::discard`] is told to.
 
-use std::hash::{Hash, Hasher};
+use std::collections::BTreeMap;
 
 use ashlar_env::disk::DiskError;
 use ashlar_env::{Disk, Env};
-use rustc_hash::FxHasher;
 use uuid::Uuid;
 
 use super::timeouts::DeviceTimeouts;
 use super::{Pool, PoolInner};
+use crate::chunks::revision_of;
 use crate::chunks::{Chunk, Chunks, Inventory, Reservation, StoreError};
+use crate::chunks::{ChunkStat, select_chunks};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
+use crate::slices::{SLICE_ITEMS, pace};
+
+/// The number of lanes that are visited in one step.
+pub(super) const LANES_PER_SLICE: usize = 16;
 
 impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns the replica count of `lane`, as inferred from its chunks.
@@ -39,10 +44,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// leaves, and after each pass of a drain.
     #[must_use]
     pub fn generation(&self) -> u64 {
-        let mut hasher = FxHasher::default();
-        self.inner.changes.get().hash(&mut hasher);
-        self.inner.stores.borrow().iter().for_each(|store| store.info().failed.hash(&mut hasher));
-        hasher.finish()
+        let stores = self.inner.stores.borrow();
+        revision_of(stores.iter().map(|store| store.info().failed.into()).chain([self.inner.changes.get()]))
     }
 
     /// Returns up to `count` IDs of the chunks of `lane` that follow `after`, in ascending order. Some may be
@@ -53,6 +56,40 @@ impl<E: Env, D: Disk> Pool<E, D> {
         let first = after.unwrap_or(ChunkId { lane, ..super::first_of(lane.key) });
         let ids = locations.range(first..).map(|(id, _)| *id).filter(|id| Some(*id) != after);
         ids.take_while(|id| id.lane == lane).take(count).collect()
+    }
+
+    /// Implements [`Chunks::list_after`] for the chunks whose IDs satisfy `condition`.
+    pub(super) fn select_after(
+        &self,
+        lane: LaneId,
+        after: Option<ChunkId>,
+        count: usize,
+        condition: impl Fn(ChunkId) -> bool,
+    ) -> Vec<ChunkStat> {
+        let locations = self.inner.locations.borrow();
+        let first = after.unwrap_or(ChunkId { lane, ..super::first_of(lane.key) });
+        let following = locations.range(first..).take_while(|(id, _)| id.lane == lane);
+        let selected = following.filter(|(id, _)| Some(**id) != after && condition(**id));
+        selected.filter_map(|(_, location)| self.inner.visible_stat(location)).take(count).collect()
+    }
+
+    /// Returns one chunk for each replica index and each shard index that a lane has in the pool.
+    pub async fn parts(&self) -> BTreeMap<LaneKey, Vec<ChunkId>> {
+        let (lanes, mut parts): (Vec<_>, BTreeMap<_, Vec<_>>) =
+            (self.inner.locations.borrow().lanes().collect(), BTreeMap::new());
+        for (at, lane) in lanes.into_iter().enumerate() {
+            let mut seen = 0_u32;
+            let is_first = |stat: &ChunkStat| {
+                let before = seen;
+                seen |= 1 << stat.id.position();
+                seen != before
+            };
+            for stat in select_chunks(self, lane, SLICE_ITEMS, is_first).await {
+                parts.entry(lane.key).or_default().push(stat.id);
+            }
+            pace(at, LANES_PER_SLICE).await;
+        }
+        parts
     }
 
     /// Deletes the chunks, the fences and the space reservation of lane `key`, once the control state
@@ -106,7 +143,12 @@ impl<E: Env, D: Disk> Pool<E, D> {
         matches: impl Fn(ChunkId) -> bool,
         timeouts: &mut DeviceTimeouts<'_, E>,
     ) -> Result<(), StoreError> {
-        for stat in self.list(Some(key)).into_iter().filter(|stat| matches(stat.id)) {
+        let lanes: Vec<_> = self.inner.locations.borrow().lanes().filter(|lane| lane.key == key).collect();
+        let mut chunks = Vec::new();
+        for lane in lanes {
+            chunks.append(&mut select_chunks(self, lane, SLICE_ITEMS, |stat| matches(stat.id)).await);
+        }
+        for stat in chunks {
             if self.fence_of(key) > last_epoch {
                 break;
             }

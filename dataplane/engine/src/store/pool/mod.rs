@@ -31,6 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, ready};
 use std::rc::Rc;
 
+use ashlar_env::spawn::yield_now;
 use ashlar_env::sync::{DetachOnDrop, Detacher, WaitList};
 use ashlar_env::{Disk, Env};
 use smallvec::SmallVec;
@@ -39,9 +40,11 @@ use uuid::Uuid;
 use super::status::ChunkRecord;
 use super::table::first_of;
 use super::{Attachment, ChunkStore, Driver};
+use crate::chunks::revision_of;
 use crate::chunks::{ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, ReplicaSet};
 use crate::protocol::PAGE_CHUNKS_MAX;
+use crate::slices::{self, SLICE_ITEMS};
 pub use capacity::Capacity;
 use chunk::ChunkLocation;
 pub use chunk::PoolChunk;
@@ -51,10 +54,13 @@ pub use drain::{Drained, Progress};
 pub use error::PoolError;
 use fencing::LaneFences;
 use gc_requests::GcRequests;
-use placement::{Candidate, FreeSlots, Pin, Request, choose};
+use placement::{Candidate, FreeSlots, Pin, RecentChunks, Request, choose};
 pub use replica_store::ReplicaStore;
 use reservation::{ChunkLocations, Reservations};
 use timeouts::DeviceTimeouts;
+
+/// A device with more than its slots divided by this free takes chunks in the place of an overused one.
+const ROOM_DIVISOR: u32 = 8;
 
 /// A pool of chunk stores. Clones refer to the same pool.
 pub struct Pool<E, D> {
@@ -79,6 +85,7 @@ struct PoolInner<E, D> {
     detached: WaitList,
     locations: RefCell<ChunkLocations<E, D>>,
     reservations: RefCell<Reservations>,
+    recent: RefCell<RecentChunks>,
     gc_requests: Rc<GcRequests>,
     /// Unused chunks that are shadowed by a chunk with the same ID on another store.
     shadowed: RefCell<Vec<(Uuid, ChunkId)>>,
@@ -133,6 +140,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             detached: WaitList::default(),
             locations: RefCell::default(),
             reservations: RefCell::default(),
+            recent: RefCell::default(),
             gc_requests: Rc::default(),
             shadowed: RefCell::default(),
             fences: LaneFences::default(),
@@ -232,6 +240,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             page.iter().for_each(|record| inner.register_chunk(&store, *record, &mut added));
             let Some(last) = page.get(PAGE_CHUNKS_MAX - 1) else { break };
             after = Some(last.stat.id);
+            yield_now().await;
         }
         let mut timeouts = DeviceTimeouts::new(&inner.env);
         for &(unused, id) in &added.deleted {
@@ -254,9 +263,10 @@ impl<E: Env, D: Disk> Pool<E, D> {
     }
 
     /// Returns the lanes that have chunks on `device`, including chunks being created there.
-    #[must_use]
-    pub fn lanes_on(&self, device: Uuid) -> BTreeSet<LaneKey> {
-        self.inner.on(device).iter().map(|location| location.id.lane.key).collect()
+    pub async fn lanes_on(&self, device: Uuid) -> BTreeSet<LaneKey> {
+        let mut lanes = BTreeSet::new();
+        self.inner.select_on(device, |location| lanes.insert(location.id.lane.key).then_some(())).await;
+        lanes
     }
 
     /// Removes a store from the pool. Without `force` the store must be empty. With `force` the pool forgets
@@ -397,11 +407,22 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
 
     /// Returns the chunks on `device`, including those being created there.
     fn on(&self, device: Uuid) -> Vec<Rc<ChunkLocation<E, D>>> {
-        let locations = self.locations.borrow();
-        let is_on = |location: &&Rc<ChunkLocation<E, D>>| {
-            location.device() == device || location.pending_device.get() == Some(device)
+        self.locations.borrow().values().filter(|location| location.is_on(device)).map(Rc::clone).collect()
+    }
+
+    /// Returns what `select` makes of the chunks of [`Self::on`], which it visits in slices.
+    async fn select_on<T>(
+        &self,
+        device: Uuid,
+        mut select: impl FnMut(&Rc<ChunkLocation<E, D>>) -> Option<T>,
+    ) -> Vec<T> {
+        let following = |last: Option<&Rc<ChunkLocation<E, D>>>, count| {
+            let locations = self.locations.borrow();
+            let rest = locations.range(slices::after(last.map(|location| location.id)));
+            rest.take(count).map(|(_, location)| Rc::clone(location)).collect()
         };
-        locations.values().filter(is_on).map(Rc::clone).collect()
+        slices::walk(SLICE_ITEMS, following, |location| select(Some(location).filter(|it| it.is_on(device))?))
+            .await
     }
 
     /// Registers a chunk of a store that is being added. Of two chunks with the same ID the pool prefers, in
@@ -477,6 +498,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
                 return Err(StoreError::Exists);
             }
             tried.push(store.device());
+            self.recent.borrow_mut().record(store.device(), self.stores.borrow().len());
             // Publish the device, so that concurrently created replicas of the segment avoid it.
             location.pending_device.set(Some(store.device()));
             match store.create(creation).await {
@@ -518,12 +540,16 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             (is_usable && has_slot).then(|| Candidate {
                 device,
                 free,
+                has_room: for_hosts > store.info().slots / ROOM_DIVISOR,
                 is_busy: store.is_creating(),
                 is_lagging: store.is_lagging(),
             })
         };
         let candidates: Vec<_> = self.stores.borrow().iter().filter_map(candidate).collect();
         let pins = self.pins(id, hint);
+        // The replicas of a segment are spread anyway, and need the emptiest devices to fill the pool.
+        let is_alone = self.indexes.borrow().get(&id.lane).is_none_or(|it| it.replicas() == 1);
+        let overused = self.recent.borrow().overused(candidates.len()).filter(|_| is_alone);
         let apart_from = |indexes| {
             let mut excluded = self.siblings(id, indexes);
             excluded.extend(tried);
@@ -534,6 +560,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
                 replicas: hint.log.map_or(ReplicaSet::EMPTY, |(_, replicas)| replicas),
                 excluded: &excluded,
                 pins: &pins,
+                overused,
             };
             choose(&request, &candidates)
         };
@@ -660,6 +687,20 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
         let from = locations.range(first_of(key.unwrap_or(LaneKey(0)))..);
         let of = from.take_while(|(id, _)| key.is_none_or(|key| id.lane.key == key));
         of.filter_map(|(_, location)| self.inner.visible_stat(location)).collect()
+    }
+
+    fn list_after(&self, lane: LaneId, after: Option<ChunkId>, count: usize) -> Vec<ChunkStat> {
+        self.select_after(lane, after, count, |_| true)
+    }
+
+    fn chunk_count(&self, lane: LaneId) -> usize {
+        self.inner.locations.borrow().chunk_count(lane, u32::MAX) as usize
+    }
+
+    fn revision(&self, key: LaneKey) -> u64 {
+        let devices = self.inner.stores.borrow();
+        let hidden = devices.iter().map(|it| u64::from(self.inner.fences.hides(key, it.device())));
+        revision_of(hidden.chain([self.generation()]))
     }
 
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {

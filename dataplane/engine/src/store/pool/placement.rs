@@ -4,11 +4,16 @@
 //! far as the replica count allows, for any mix of device sizes (see `reservation.rs`). The rule stays close
 //! to that.
 //!
+//! **Bandwidth.** A new device would be the emptiest for terabytes, and take all writes. While others have room, a
+//! device therefore gets at most 3/(n+2) of the recent chunks of a pool with n devices.
+//!
 //! **Safety.** The log tracks failures by replica index, and it has several segments open at a time: the
 //! current one, the preallocated one, and earlier ones with records in flight. If one device held replica 0
 //! of one of them and replica 1 of another, its failure would take out both replicas. So a device that holds
 //! an open log chunk is *pinned* to that chunk's replica index. A replica moves only to a device that no
 //! other replica pins, and its old device becomes available to the others once its segments there are sealed.
+
+use std::collections::VecDeque;
 
 use uuid::Uuid;
 
@@ -28,6 +33,8 @@ pub(super) struct FreeSlots {
 pub(super) struct Candidate {
     pub device: Uuid,
     pub free: FreeSlots,
+    /// True if the device is far from full.
+    pub has_room: bool,
     /// True while the device is creating another chunk. It may be hanging, so idle devices are preferred: a
     /// segment whose other replicas timed out on a device must not have its only replica there.
     pub is_busy: bool,
@@ -57,6 +64,29 @@ pub(super) struct Request<'a> {
     pub excluded: &'a [Uuid],
     /// For a new log segment, the open chunks of the log, newest first. Empty for all other chunks.
     pub pins: &'a [Pin],
+    /// A device that has had its share of the recent chunks.
+    pub overused: Option<Uuid>,
+}
+
+/// The devices of the most recent chunks, oldest first.
+#[derive(Default)]
+pub(super) struct RecentChunks(VecDeque<Uuid>);
+
+impl RecentChunks {
+    /// The number of chunks that a device may have among the last `n + 2`, in a pool of n devices.
+    const SHARE: usize = 3;
+
+    /// Records that `device`, one of `devices`, gets a chunk.
+    pub fn record(&mut self, device: Uuid, devices: usize) {
+        self.0.push_back(device);
+        self.0.drain(..self.0.len().saturating_sub(devices + 1));
+    }
+
+    /// Returns a device that would exceed its share with the next chunk, in a pool of `devices`.
+    pub fn overused(&self, devices: usize) -> Option<Uuid> {
+        let recent = || self.0.iter().rev().take(devices + 1);
+        recent().find(|device| recent().filter(|other| other == device).count() >= Self::SHARE).copied()
+    }
 }
 
 impl Request<'_> {
@@ -87,9 +117,10 @@ impl Request<'_> {
 /// Returns the device for a chunk, or `None` if no candidate may hold it.
 pub(super) fn choose(request: &Request<'_>, candidates: &[Candidate]) -> Option<Uuid> {
     let allowed = candidates.iter().filter(|candidate| request.allows(candidate.device));
+    let is_preferred =
+        |it: &Candidate| request.overused.is_some_and(|other| other != it.device && it.has_room);
     // Reversed, so that the first of equal devices wins.
-    let best =
-        allowed.rev().max_by_key(|candidate| (!candidate.is_lagging, !candidate.is_busy, candidate.free))?;
+    let best = allowed.rev().max_by_key(|it| (!it.is_lagging, !it.is_busy, is_preferred(it), it.free))?;
     let current = request.current(request.replica, candidates);
     let Some(current) = current.filter(|current| request.allows(current.device)) else {
         return Some(best.device);
@@ -104,8 +135,6 @@ pub(super) fn choose(request: &Request<'_>, candidates: &[Candidate]) -> Option<
 
 #[cfg(test)]
 mod tests {
-    use std::collections::VecDeque;
-
     use proptest::prelude::*;
 
     use super::super::reservation::max_segments;
@@ -115,6 +144,7 @@ mod tests {
         let candidate = |(at, &slots): (usize, &u32)| Candidate {
             device: Uuid::from_u128(at as u128),
             free: FreeSlots { for_hosts: slots, for_chunk: slots },
+            has_room: slots > 10,
             is_busy: false,
             is_lagging: false,
         };
@@ -136,6 +166,7 @@ mod tests {
                 is_urgent: false,
                 excluded: &excluded,
                 pins: &pins,
+                overused: None,
             };
             let device = choose(&request, &candidates(&left))?;
             left[device.as_u128() as usize] -= 1;
@@ -189,6 +220,31 @@ mod tests {
     }
 
     #[test]
+    fn an_empty_device_takes_a_bounded_share_while_others_have_room() {
+        let share_percent = |others: usize, slots: u32| {
+            let (mut free, mut recent) = (vec![slots; others + 1], RecentChunks::default());
+            free[0] = 100_000;
+            for _ in 0..1000 {
+                let request = Request {
+                    segment: SegmentId(1),
+                    replica: 0,
+                    replicas: ReplicaSet::EMPTY,
+                    is_urgent: false,
+                    excluded: &[],
+                    pins: &[],
+                    overused: recent.overused(free.len()),
+                };
+                let device = choose(&request, &candidates(&free)).unwrap();
+                recent.record(device, free.len());
+                free[device.as_u128() as usize] -= 1;
+            }
+            (100_000 - free[0]) / 10
+        };
+        assert_eq!([1, 3, 11].map(|others| share_percent(others, 1000)), [75, 50, 21]);
+        assert_eq!(share_percent(3, 10), 100);
+    }
+
+    #[test]
     fn the_last_replica_of_a_degraded_log_stays_on_its_device() {
         let pin = |device, segment, replica| Pin {
             device: Uuid::from_u128(device),
@@ -203,6 +259,7 @@ mod tests {
                 is_urgent,
                 excluded: &[],
                 pins,
+                overused: None,
             };
             choose(&request, &candidates(free)).map(|device| device.as_u128())
         };

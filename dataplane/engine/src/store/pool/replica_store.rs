@@ -215,6 +215,18 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
         all
     }
 
+    fn list_after(&self, lane: LaneId, after: Option<ChunkId>, count: usize) -> Vec<ChunkStat> {
+        self.pool.select_after(lane, after, count, |id| self.is_own(id))
+    }
+
+    fn chunk_count(&self, lane: LaneId) -> usize {
+        self.pool.inner.locations.borrow().chunk_count(lane, 1 << self.replica_index) as usize
+    }
+
+    fn revision(&self, key: LaneKey) -> u64 {
+        self.pool.revision(key)
+    }
+
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         self.pool.delete(id, epoch)
     }

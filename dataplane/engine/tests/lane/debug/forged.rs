@@ -9,6 +9,7 @@ use ashlar_codec::crc32c;
 use ashlar_engine::debug::Finding;
 use ashlar_engine::format::checkpoint::{Checkpoint, Root, SegmentRecord};
 use ashlar_engine::format::map_page;
+use ashlar_engine::format::translation::Target;
 use ashlar_engine::ids::{LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use ashlar_engine::lane::{Compression, LaneConfig, LaneError};
 use ashlar_engine::lane_set::LaneSet;
@@ -227,7 +228,15 @@ fn mutate(rng: &mut Prng, state: &mut Checkpoint) {
         19 => mutate_u32(rng, &mut segment.id.0),
         20 => segment.kind = SegmentKind::from_code(1 + rng.below(4) as u8).unwrap(),
         21 => {
-            segment.targets = Some((0..rng.below(3)).map(|_| SegmentId(edge_value(rng, 3) as u32)).collect())
+            segment.targets = Some(
+                (0..rng.below(3))
+                    .map(|_| Target {
+                        segment: SegmentId(edge_value(rng, 3) as u32),
+                        granules: edge_value(rng, 64) as u32,
+                        end: edge_value(rng, 64) as u32,
+                    })
+                    .collect(),
+            )
         }
         22 => segment.sealed = Some(edge_value(rng, 4096) as u32),
         23 => mutate_u32(rng, &mut segment.birth.0),

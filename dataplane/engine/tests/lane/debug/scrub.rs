@@ -25,7 +25,10 @@ const FAST: u64 = 1 << 40;
 impl World {
     /// Recovers the lane. Everything it wrote earlier is then in sealed segments.
     async fn lane_set(&self, scrub_bytes_per_second: u64) -> SimLaneSet {
-        let config = LaneConfig { scrub_bytes_per_second, ..LaneConfig::default() };
+        self.lane_set_with(LaneConfig { scrub_bytes_per_second, ..LaneConfig::default() }).await
+    }
+
+    async fn lane_set_with(&self, config: LaneConfig) -> SimLaneSet {
         let lane_set = LaneSet::new(self.env.clone(), CLUSTER, config);
         declare(&lane_set, KEY);
         lane_set.add(ChunkStore::open(self.env.clone(), self.open()).await.unwrap()).await.unwrap();
@@ -65,6 +68,49 @@ fn healthy_store_has_no_findings() {
     });
 }
 
+/// Each run of the node is too short for a whole pass, and the configured rate would take weeks.
+#[test]
+fn a_pass_takes_one_period_across_restarts() {
+    const PERIOD: Duration = Duration::from_secs(6 * 3600);
+    run(|world| async move {
+        world.fill(true).await;
+        let config = LaneConfig { scrub_bytes_per_second: 1, scrub_period: PERIOD, ..LaneConfig::default() };
+        let (began, mut runs) = (world.env.now(), 0);
+        let ended_ms = loop {
+            let lane_set = world.lane_set_with(config).await;
+            world.env.sleep_until(world.env.now().plus(PERIOD / 6)).await;
+            let ended_ms = lane_set.scrubs()[&KEY].ended_ms;
+            lane_set.close().await;
+            runs += 1;
+            assert!(world.env.now().since(began) < PERIOD + PERIOD / 12, "no pass has ended");
+            if ended_ms.is_some() {
+                break ended_ms;
+            }
+        };
+        assert!(runs > 1);
+        let lane_set = world.lane_set(1 << 20).await;
+        world.env.sleep_until(world.env.now().plus(Duration::from_secs(60))).await;
+        assert_eq!(
+            (lane_set.scrubs()[&KEY].ended_ms, lane_set.scrub_totals().0),
+            (ended_ms, 0),
+            "it is not due"
+        );
+    });
+}
+
+#[test]
+fn corruption_is_reported_again_after_a_restart() {
+    run(|world| async move {
+        world.fill(true).await;
+        world.flip(world.find(25)).await;
+        assert_eq!(world.scrubbed().await.corruptions.len(), 1);
+        let lane_set = world.lane_set(1 << 20).await;
+        assert_eq!(lane_set.scrubs()[&KEY].ended_ms, None, "nothing is known yet");
+        world.env.sleep_until(world.env.now().plus(Duration::from_secs(60))).await;
+        assert_eq!(lane_set.scrubs()[&KEY].corruptions, 1);
+    });
+}
+
 #[test]
 fn progress_is_reported() {
     run(|world| async move {
@@ -80,14 +126,14 @@ fn progress_is_reported() {
             let progress = lane_set.scrubs()[&KEY];
             if progress.running {
                 assert!(
-                    progress.done_bytes <= progress.total_bytes && progress.ended.is_none(),
+                    progress.done_bytes <= progress.total_bytes && progress.ended_ms.is_none(),
                     "{progress:?}"
                 );
                 assert!(total == 0 || total == progress.total_bytes, "{progress:?}");
                 total = progress.total_bytes;
                 halfway += u32::from(progress.done_bytes > 0);
-            } else if let Some(ended) = progress.ended {
-                assert_eq!(progress, ScrubProgress { ended: Some(ended), ..ScrubProgress::default() });
+            } else if let Some(ended) = progress.ended_ms {
+                assert_eq!(progress, ScrubProgress { ended_ms: Some(ended), ..ScrubProgress::default() });
                 break ended;
             }
         };
@@ -97,7 +143,7 @@ fn progress_is_reported() {
         world.flip(at).await;
         lane.scrub(FAST).await;
         let progress = lane.scrub_progress();
-        assert!(progress.ended > Some(ended) && progress.corruptions == 1, "{progress:?}");
+        assert!(progress.ended_ms > Some(ended) && progress.corruptions == 1, "{progress:?}");
     });
 }
 

@@ -145,7 +145,8 @@ fn run(seed: u64, replicas: usize, marks: &mut Marks) -> Result<u64, Failure> {
 ///   Recovery failed although the other disk accepted the seal.
 /// * 813: recovery read an unacknowledged record that only the faulty disk had. A second read of it failed,
 ///   and recovery did not retry without the record.
-const REGRESSION_SEEDS: [u64; 6] = [110, 243, 147, 1_000_006, 722, 813];
+/// * 5: likewise, but recovery took that record for damaged in all replicas, and kept its torn blocks.
+const REGRESSION_SEEDS: [u64; 7] = [110, 243, 147, 1_000_006, 722, 813, 5];
 
 fn all(replicas: usize) -> u64 {
     scenario::all(REGRESSION_SEEDS.into_iter().chain(seeds()), |seed, marks| run(seed, replicas, marks)).0

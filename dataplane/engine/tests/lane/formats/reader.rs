@@ -59,7 +59,7 @@ pub struct Reader<'a> {
     volumes: Volumes,
     snapshots: BTreeMap<u64, Volumes>,
     /// The relocation targets of each compacted segment.
-    targets: BTreeMap<u64, Vec<u64>>,
+    targets: BTreeMap<u64, Vec<(u64, u64)>>,
     /// The valid length, in bytes, of each segment that was open.
     open: BTreeMap<u64, usize>,
     /// How often each format feature was encountered.
@@ -200,7 +200,8 @@ impl<'a> Reader<'a> {
             segments.remove(&removed.get("segment"));
         }
         let relocated = segments.iter().filter(|(_, segment)| segment.get("relocated") == 1);
-        let targets = |of: &Values| of.list("targets").iter().map(|target| target.get("segment")).collect();
+        let targets =
+            |of: &Values| of.list("targets").iter().map(|it| (it.get("segment"), it.get("end"))).collect();
         self.targets = relocated.map(|(number, segment)| (*number, targets(segment))).collect();
         self.open =
             newest.list("open").iter().map(|of| (of.get("segment"), of.get("length") as usize)).collect();
@@ -357,7 +358,7 @@ impl<'a> Reader<'a> {
         let Some(targets) = self.targets.get(&entry.segment) else { return (entry.segment, entry.position) };
         self.cover("relocated");
         let mut found = None;
-        for target in targets {
+        for (target, end_position) in targets {
             let data = self.chunks[target].data;
             let end = self.open.get(target).copied().unwrap_or(data.len());
             let mut at = 0;
@@ -365,6 +366,7 @@ impl<'a> Reader<'a> {
                 let is_it = |item: &&Values| {
                     (item.get("virtual segment"), item.get("virtual position"))
                         == (entry.segment, entry.position)
+                        && item.get("position") < *end_position
                 };
                 found = items.iter().rfind(is_it).map(|item| (*target, item.get("position"))).or(found);
                 at += length;

@@ -18,6 +18,7 @@ use ashlar_engine::format::store::{
     Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, SlotHeader, StateFrame, Superblock,
 };
 use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
+use ashlar_engine::format::translation::Target;
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Birth, ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use ashlar_engine::lane::Compression;
@@ -484,6 +485,7 @@ fn checkpoint() -> Checkpoint {
         next_volume: 21,
         compression: Compression::Zstd,
         restoring: true,
+        scrub: ashlar_engine::format::checkpoint::ScrubCursor { started_ms: 22, ended_ms: 23, next: 24 },
         fanout_bits: 9,
         volumes: vec![volume],
         snapshots: vec![SnapshotRecord { number: SnapshotNumber(40), deleted: true, volumes: vec![held] }],
@@ -494,7 +496,17 @@ fn checkpoint() -> Checkpoint {
             root: root(5, 54).0,
         }],
         segments: vec![
-            segment(61, Some(vec![SegmentId(62), SegmentId(63)]), Some(64), Birth(65), 66),
+            segment(
+                61,
+                Some(
+                    [62, 63]
+                        .map(|it| Target { segment: SegmentId(it), granules: it + 100, end: it + 200 })
+                        .into(),
+                ),
+                Some(64),
+                Birth(65),
+                66,
+            ),
             segment(67, None, None, Birth(68), 69),
         ],
         reflinks: vec![ReflinkRecord {
@@ -540,6 +552,9 @@ fn checkpoint_with_every_field() {
         ("next volume", 21),
         ("compression", 2),
         ("fan-out", 9),
+        ("scrub started", 22),
+        ("scrub ended", 23),
+        ("scrub next", 24),
         ("volumes 0 number", 31),
         ("volumes 0 id", uuid(DEVICE)),
         ("volumes 0 size", 32),
@@ -568,7 +583,11 @@ fn checkpoint_with_every_field() {
         ("segments 0 kind", 1),
         ("segments 0 relocated", 1),
         ("segments 0 targets 0 segment", 62),
+        ("segments 0 targets 0 granules", 162),
+        ("segments 0 targets 0 end", 262),
         ("segments 0 targets 1 segment", 63),
+        ("segments 0 targets 1 granules", 163),
+        ("segments 0 targets 1 end", 263),
         ("segments 0 length", 64),
         ("segments 0 birth", 65),
         ("segments 0 live", 66),

@@ -88,6 +88,7 @@ pub fn tiny(seed: u64) -> LaneConfig {
         slots_per_stream: 32,
         relocated_ratio_max: (seed % 2) as usize * 2,
         table_bytes_max: [1500, 4 << 20][(seed / 2 % 2) as usize],
+        slice_items: [3, 512, 7][(seed / 4 % 3) as usize],
         free_share_min: 64,
         victims_max: 4,
         encode_delay: Duration::from_millis(5),

@@ -167,6 +167,25 @@ fn lane_does_not_open_from_a_stale_device_only() {
     });
 }
 
+/// The repair of the segment would take longer than the attempts of the read.
+#[test]
+fn a_read_takes_a_damaged_block_from_a_stale_replica() {
+    run(2, |world, _| async move {
+        let lane = world.create(&world.format().await).await;
+        let volume = lane.create_volume(id(1), 1 << 20).await.unwrap();
+        write(&lane, volume, 4096, 4096, 8).await;
+        drop(lane);
+        restart(&world, &[1]).await.unwrap().close().await.unwrap();
+
+        let bytes = world.control.image(world.disks[0]).read(0, 8 << 20);
+        let at = bytes.chunks_exact(512).position(|sector| sector == [8; 512]).expect("it is there") * 512;
+        world.disk(0).write(at as u64, filled(512, 9), Durability::Fua).await.unwrap();
+        let lane = restart(&world, &[]).await.unwrap();
+        world.disk_states.iter().for_each(|disk| disk.holds_data.set(true));
+        assert_eq!(read(&lane, volume, 4096, 4096).await, &filled(4096, 8)[..]);
+    });
+}
+
 /// After the power failure one replica of the open log segment may be shorter, and only the reserve has a
 /// slot for its replacement.
 #[test]

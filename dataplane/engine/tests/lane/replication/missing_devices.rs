@@ -263,8 +263,8 @@ fn relocated_blocks_survive_a_foreign_index_in_one_replica() {
             }
             drop(disk);
             let lane = restart(&world, &BTreeSet::new()).await.unwrap();
-            assert!(lane.activity().targets_loaded_from_index > 0);
             verify(&lane, volume, &patterns).await;
+            assert!(lane.activity().targets_loaded_from_index > 0);
         });
     }
 }

@@ -164,7 +164,11 @@ fn segment_table_stays_bounded_under_overwrites() {
             }
             most = most.max(lane.report().known_segments);
         }
-        assert!(most <= 64 * 3, "{most} segments in the table for a device of 64 slots");
+        assert!(
+            most <= 64 * 3,
+            "{most} segments in the table for a device of 64 slots: {:?}",
+            lane.activity()
+        );
         assert!(lane.activity().readdressed > 0);
         for cold in 0..COLD {
             assert_eq!(read(&lane, volume, (HOT + cold) * 4096, 4096).await, &filled(4096, cold as u8)[..]);

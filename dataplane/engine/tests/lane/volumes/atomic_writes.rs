@@ -87,5 +87,5 @@ fn maximum_size_atomic_writes_are_never_torn() {
 #[test]
 fn skipped_payload_verification_is_detected() {
     let planted = Planted { skip_payload: true, ..Planted::default() };
-    assert!((0..6).any(|seed| run(seed, planted).is_err()), "the planted bug was not detected");
+    assert!((0..32).any(|seed| run(seed, planted).is_err()), "the planted bug was not detected");
 }

@@ -189,7 +189,7 @@ fn only_a_write_allocates_slots_and_it_fails_until_it_is_committed() {
         write(&lane_set, KEY).await.unwrap();
         assert!(node.state.is_written.get());
 
-        let report = node.restart().await.reports().remove(&KEY).unwrap();
+        let report = node.restart().await.reports().await.remove(&KEY).unwrap();
         let volumes: Vec<_> = report.volumes.iter().map(|volume| (volume.id, volume.size_bytes)).collect();
         assert_eq!(volumes, [(id(1), 2 * SIZE_BYTES), (id(3), 4096)]);
         assert_eq!(report.compression, Compression::Lz4);
@@ -314,7 +314,7 @@ fn the_first_write_succeeds_while_a_device_is_missing() {
         node.world.absent.borrow_mut().clear();
         let lane_set = node.restart().await;
         lane_set.rebuild_lane(KEY, &RebuildBudget::default(), |_, _| {}).await.unwrap();
-        assert_eq!(lane_set.replication()[&KEY].degraded_segments, 0);
+        assert_eq!(lane_set.replication().await[&KEY].degraded_segments, 0);
         drop(lane_set);
         node.world.absent.borrow_mut().insert(1);
         assert_eq!(node.read(&node.restart().await, 1).await, &filled(4096, 7)[..]);
@@ -359,7 +359,7 @@ fn first_writes_to_a_full_pool_fail_without_using_the_gc_reserve() {
         );
         assert_eq!(written.iter().flatten().count(), free / 4);
         assert_eq!((chunks(&lane_set), lane_set.pool().reserved_chunks()), (free / 4 * 4, 0));
-        assert!(lane_set.reports().values().all(|report| report.reclaimable_bytes == 0));
+        assert!(lane_set.reports().await.values().all(|report| report.reclaimable_bytes == 0));
 
         assert_eq!(write(&lane_set, KEY).await, Err(DiskError::NoSpace));
         let first_written = all[written.iter().position(Result::is_ok).unwrap()];
@@ -384,13 +384,13 @@ fn reclaimable_space_is_reclaimed_for_a_first_write() {
         for start in (0..end).step_by(64 << 10) {
             disk.discard(ByteRange { start, len: 32 << 10 }).await.unwrap();
         }
-        let before = lane_set.reports().remove(&busy).unwrap();
+        let before = lane_set.reports().await.remove(&busy).unwrap();
         assert!(before.reclaimable_bytes > before.physical_bytes / 4, "{before:?}");
         write(&lane_set, KEY).await.unwrap();
         for _ in 0..20 {
             lane_set.reclaim_space(None).await;
         }
-        let after = lane_set.reports().remove(&busy).unwrap();
+        let after = lane_set.reports().await.remove(&busy).unwrap();
         assert!(
             after.physical_bytes <= before.physical_bytes - before.reclaimable_bytes,
             "{before:?} {after:?}"

@@ -87,7 +87,8 @@ impl<P: Platform> Drainer<P> {
     /// them are writable.
     pub async fn admit(&self, device: Uuid, replicas: usize) -> Result<(), Reason> {
         let usage = self.dispatcher.on_all(async |engine| {
-            let stored = engine.lanes().reports().into_iter().filter(|(_, lane)| lane.physical_bytes > 0);
+            let stored =
+                engine.lanes().reports().await.into_iter().filter(|(_, lane)| lane.physical_bytes > 0);
             stored.map(|(key, lane)| (key, lane.live_bytes)).collect::<Vec<_>>()
         });
         let (lanes, state) = (usage.await?.concat(), self.control.state());
@@ -103,12 +104,11 @@ impl<P: Platform> Drainer<P> {
 
     /// Checks that a drained device is empty, and closes it to new chunks. The control plane removes it next.
     pub async fn confirm_empty(&self, device: Uuid) -> Result<(), String> {
-        let confirmed =
-            self.dispatcher.on_pool(async move |pool| match pool.chunks().lanes_on(device).len() {
-                0 => pool.chunks().close(device).map_err(|error| error.to_string()),
-                lanes => Err(format!("{lanes} group(s) wrote to the device again during the drain")),
-            });
-        confirmed.await?
+        let lanes = self.dispatcher.on_pool(async move |pool| pool.chunks().close_if_empty(device).await);
+        match lanes.await?.map_err(|error| error.to_string())? {
+            0 => Ok(()),
+            lanes => Err(format!("{lanes} group(s) wrote to the device again during the drain")),
+        }
     }
 
     /// Starts to drain `device` in the background.

@@ -1,7 +1,7 @@
 //! Rebuilds the replicas that lanes lack, and moves those on draining holders.
 //!
 //! A node has one rebuild operation at a time, which lasts while its [`RebuildQueue`] has a lane that is due. All
-//! its lanes share one bandwidth budget.
+//! its lanes share one budget.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,16 +25,16 @@ use crate::control::storage::dispatch::Dispatcher;
 use crate::data::Stopped;
 use crate::platform::Platform;
 
-/// Lanes that have copied nothing for this time, plus the time for [`IN_FLIGHT_BYTES`], have failed. They may be
+/// Lanes that have copied nothing for this time, plus the time for [`GRANT_BYTES_MAX`], have failed. They may be
 /// waiting for a checkpoint, and must not hold up the others.
 const STALL_TIME: Duration = Duration::from_secs(30);
 
-/// An upper bound on the size of the segments that are copied concurrently.
-const IN_FLIGHT_BYTES: u64 = 512 << 20;
+/// The most that one copy takes from the bandwidth at once: a segment that is assembled from several replicas.
+const GRANT_BYTES_MAX: u64 = 16 << 20;
 
 /// Returns the time without progress after which lanes that copy at `bytes_per_second` have failed.
 fn stall_time(bytes_per_second: u64) -> Duration {
-    STALL_TIME + Duration::from_secs(IN_FLIGHT_BYTES.checked_div(bytes_per_second).unwrap_or(0))
+    STALL_TIME + Duration::from_secs(GRANT_BYTES_MAX.checked_div(bytes_per_second).unwrap_or(0))
 }
 
 /// The running operation.
@@ -42,7 +42,7 @@ struct Run {
     operation: u64,
     /// The value of [`Rebuilder::rebuilt_bytes`] at its start.
     first_byte: u64,
-    /// That value at its last change, or at the last start of a lane, and the time of that.
+    /// The bytes that the budget had granted when that last changed or a lane started, and the time of that.
     last_progress: (u64, Instant),
     /// The running lanes. Dropping a sender preempts its lane, and sending fails it.
     jobs: BTreeMap<LaneKey, Option<oneshot::Sender<()>>>,
@@ -95,8 +95,9 @@ impl<P: Platform> Rebuilder<P> {
     /// Schedules the open `lanes`. Returns true if that takes a new operation.
     pub fn update(&self, lanes: &BTreeMap<LaneKey, ReplicationStatus>) -> bool {
         self.queue.borrow_mut().update(lanes);
+        self.budget.set_devices(self.control.state().local_devices().filter(|it| it.is_open()).count());
         self.notify();
-        self.run.borrow().is_none() && !self.queue.borrow().select(self.env.now()).is_empty()
+        self.run.borrow().is_none() && !self.queue.borrow().select(self.env.now(), 1).is_empty()
     }
 
     /// Adds the progress of the operation and of each group to `live`.
@@ -124,7 +125,8 @@ impl<P: Platform> Rebuilder<P> {
             return pending.is_some();
         };
         let first_byte = self.rebuilt_bytes.load(Ordering::Relaxed);
-        let (last_progress, (jobs, failures)) = ((first_byte, self.env.now()), Default::default());
+        let (last_progress, (jobs, failures)) =
+            ((self.budget.granted_bytes(), self.env.now()), Default::default());
         self.run.replace(Some(Run { operation, first_byte, last_progress, jobs, failures }));
         let rebuilder = Rc::clone(self);
         self.env.spawn(async move {
@@ -154,13 +156,14 @@ impl<P: Platform> Rebuilder<P> {
     fn schedule(self: &Rc<Self>) -> bool {
         let (mut queue, mut run) = (self.queue.borrow_mut(), self.run.borrow_mut());
         let Run { jobs, last_progress, .. } = run.as_mut().expect("an operation is running");
-        let (bytes, now) = (self.rebuilt_bytes.load(Ordering::Relaxed), self.env.now());
+        let (bytes, now) = (self.budget.granted_bytes(), self.env.now());
         if bytes != last_progress.0 {
             *last_progress = (bytes, now);
         } else if now.since(last_progress.1) > self.stall_time.get() {
             jobs.values_mut().filter_map(Option::take).for_each(|job| _ = job.send(()));
         }
-        let selected = queue.select(now);
+        let selected = queue.select(now, self.budget.lanes_max());
+        self.budget.set_lanes(selected.len());
         jobs.iter_mut().filter(|(key, _)| !selected.contains(key)).for_each(|(_, job)| *job = None);
         for key in selected {
             let Some(done_bytes) = queue.start(key) else { continue };

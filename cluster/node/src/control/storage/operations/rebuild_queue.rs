@@ -10,9 +10,6 @@ use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::Instant;
 
-/// Maximum number of lanes that are rebuilt at a time.
-const PARALLEL_MAX: usize = 4;
-
 /// The first delay after a rebuild that failed or copied nothing. It is short, because a reset connection suffices
 /// to fail a rebuild, and one that only replaces open segments copies nothing.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -68,15 +65,15 @@ impl RebuildQueue {
         }
     }
 
-    /// Returns the lanes that should be rebuilt now: only those with the fewest replicas, so that they get all the
-    /// bandwidth. Among these, running ones continue, and short ones come first.
-    pub fn select(&self, now: Instant) -> BTreeSet<LaneKey> {
+    /// Returns up to `count_max` lanes that should be rebuilt now: only those with the fewest replicas, so that they get
+    /// all the bandwidth. Among these, running ones continue, and short ones come first.
+    pub fn select(&self, now: Instant, count_max: usize) -> BTreeSet<LaneKey> {
         let due =
             self.0.iter().filter(|(_, it)| it.is_running || (!it.awaits_status && it.not_before <= now));
         let fewest = due.clone().map(|(_, entry)| entry.replicas).min();
         let mut due: Vec<_> = due.filter(|(_, entry)| Some(entry.replicas) == fewest).collect();
         due.sort_by_cached_key(|(_, entry)| (!entry.is_running, entry.progress().left_bytes()));
-        due.into_iter().take(PARALLEL_MAX).map(|(key, _)| *key).collect()
+        due.into_iter().take(count_max).map(|(key, _)| *key).collect()
     }
 
     /// Marks a selected lane as running. Returns its counter of the bytes done, unless it is running already.
@@ -124,7 +121,7 @@ mod tests {
     }
 
     fn selected(queue: &RebuildQueue, seconds: u64) -> Vec<u64> {
-        queue.select(Instant(0).plus(Duration::from_secs(seconds))).into_iter().map(|key| key.0).collect()
+        queue.select(Instant(0).plus(Duration::from_secs(seconds)), 4).into_iter().map(|key| key.0).collect()
     }
 
     #[test]

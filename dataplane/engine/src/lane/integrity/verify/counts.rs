@@ -18,6 +18,7 @@ use crate::lane::integrity::verify::Verifier;
 use crate::lane::requests::Request;
 use crate::lane::state::versions::Versions;
 use crate::map::Entry;
+use crate::slices::pace;
 
 /// The live counts at the start of a verification, and the references found since.
 pub(super) struct CountCheck {
@@ -32,18 +33,18 @@ pub(super) struct CountCheck {
 impl<E: Env, C: Chunks> Verifier<E, C> {
     /// Records the current live counts.
     pub(super) async fn begin_count_check(&self) -> Result<CountCheck, LaneError> {
-        let complete: Vec<_> = {
-            let state = self.base.state();
-            let sorted = state.table.sorted().into_iter();
-            sorted.filter(|(_, segment)| segment.sealed.is_some()).map(|(id, _)| id).collect()
-        };
+        let complete = self.base.select_segments(|_, id, segment| segment.sealed.map(|_| id)).await;
         // The checkpoint merges the maps, which accounts for overwrites of blocks in these segments.
         self.requests.execute(Request::Checkpoint).await?;
-        let state = self.base.state();
-        let live = |id: SegmentId| Some((id, state.table.get(id)?.live.now()));
-        let before = state
-            .steady_versions()
-            .map(|versions| (complete.into_iter().filter_map(live).collect(), versions));
+        let Some(versions) = self.base.state().steady_versions() else {
+            return Ok(CountCheck { before: None, found: FxHashMap::default(), uncertain: BTreeSet::new() });
+        };
+        let mut counts = BTreeMap::new();
+        for (at, id) in complete.into_iter().enumerate() {
+            counts.extend(self.base.state().table.get(id).map(|segment| (id, segment.live)));
+            pace(at, self.base.segments.slice_items()).await;
+        }
+        let before = Some((counts, versions));
         Ok(CountCheck { before, found: FxHashMap::default(), uncertain: BTreeSet::new() })
     }
 }
@@ -86,7 +87,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         }
         let mut report = self.report.borrow_mut();
         for (id, counted) in before {
-            let now = state.table.get(id).map(|segment| segment.live.now());
+            let now = state.table.get(id).map(|segment| segment.live);
             if now != Some(counted) || self.counted.uncertain.contains(&id) {
                 continue;
             }

@@ -35,6 +35,7 @@ use crate::lane::erasure::repair::ShardRepair;
 use crate::lane::integrity::findings::Findings;
 use crate::lane::integrity::repair::Repair;
 use crate::lane::io::Pools;
+use crate::lane::io::fetch::Fetcher;
 use crate::lane::maps::Maps;
 use crate::lane::maps::diff::{Holes, Visit};
 use crate::lane::requests::{Request, Requests};
@@ -173,6 +174,7 @@ pub(crate) struct Verifier<E: Env, C: Chunks> {
     pools: Rc<Pools>,
     requests: Rc<Requests<E, C>>,
     findings: Rc<Findings<E, C>>,
+    fetcher: Rc<Fetcher<E, C>>,
     maps: Rc<Maps<E, C>>,
     dedup: Rc<DedupClient<E, C>>,
     shards: Rc<ShardRepair<E, C>>,
@@ -186,6 +188,7 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
         pools: &Rc<Pools>,
         requests: &Rc<Requests<E, C>>,
         findings: &Rc<Findings<E, C>>,
+        fetcher: &Rc<Fetcher<E, C>>,
         maps: &Rc<Maps<E, C>>,
         dedup: &Rc<DedupClient<E, C>>,
         shards: &Rc<ShardRepair<E, C>>,
@@ -196,6 +199,7 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
             pools: Rc::clone(pools),
             requests: Rc::clone(requests),
             findings: Rc::clone(findings),
+            fetcher: Rc::clone(fetcher),
             maps: Rc::clone(maps),
             dedup: Rc::clone(dedup),
             shards: Rc::clone(shards),

@@ -62,7 +62,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         version: Version,
         items: &[Reference],
     ) -> Result<(), LaneError> {
-        let (pieces, lost) = self.pieces(version, items);
+        let (pieces, lost) = self.pieces(version, items).await;
         let mut suspects: Vec<(usize, u8)> = lost.into_iter().map(|at| (at, 0)).collect();
         for group in pieces.chunks(PIECES_READ_CONCURRENTLY) {
             let began = self.verifier.base.env.now();
@@ -95,17 +95,17 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Groups `items` into contiguous pieces, sorted by address. Also returns the items whose address does
     /// not resolve.
-    fn pieces(&self, version: Version, items: &[Reference]) -> (Vec<Piece>, Vec<usize>) {
-        let state = self.verifier.base.state();
+    async fn pieces(&self, version: Version, items: &[Reference]) -> (Vec<Piece>, Vec<usize>) {
+        let volatile_from = self.verifier.base.state().volatile_from;
         let (mut locations, mut lost) = (Vec::with_capacity(items.len()), Vec::new());
         for (at, item) in items.iter().enumerate().filter(|(_, item)| item.entry.store_block().is_none()) {
             // Skip pages that a checkpoint is still writing, and a snapshot's dirty pages, which it will
             // save.
-            let is_coming = state.volatile_from.is_some_and(|from| item.entry.address() >= from);
+            let is_coming = volatile_from.is_some_and(|from| item.entry.address() >= from);
             if item.level.is_some() && (is_coming || !(item.saved || version.snapshot.is_none())) {
                 continue;
             }
-            match state.table.resolve(item.entry.address()) {
+            match self.verifier.fetcher.locate(item.entry).await {
                 Some(place) => locations.push((place, at)),
                 None => lost.push(at),
             }
@@ -160,7 +160,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let mut last = (None, ReadOutcome::Mismatch);
         for _ in 0..ATTEMPTS_MAX {
             self.verifier.base.check()?;
-            let place = self.verifier.base.state().table.resolve(item.entry.address());
+            let place = self.verifier.fetcher.locate(item.entry).await;
             let outcome = match place {
                 Some(place) => self.verifier.read_and_verify(item.entry, place, replica_index).await,
                 None => ReadOutcome::Unreadable(StoreError::NotFound),
@@ -190,8 +190,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                     _ => {}
                 }
             }
-            let is_unmoved =
-                place.is_some() && self.verifier.base.state().table.resolve(item.entry.address()) == place;
+            let is_unmoved = place.is_some() && self.verifier.fetcher.locate(item.entry).await == place;
             // A replica is briefly missing while it is rebuilt, and permanently once it is dropped.
             let exists = !matches!(outcome, ReadOutcome::Unreadable(StoreError::NotFound));
             last = (place, outcome);

@@ -15,7 +15,7 @@ use crate::stripe::Stripe;
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Verifies the reachable shards of all stripes, and rebuilds the corrupt ones where possible.
     pub(super) async fn verify_shards(&self) -> Result<(), LaneError> {
-        for stripe in self.verifier.base.segments.stripes().all() {
+        for stripe in self.verifier.base.segments.stripes().all().await {
             // A read error may be transient, so a second read must confirm it.
             if !self.corrupt_shards(&stripe).await.is_empty() {
                 for index in self.corrupt_shards(&stripe).await {

@@ -57,15 +57,16 @@ const FAULT_DURATION_MAX: Duration = Duration::from_secs(5);
 /// A duration below that timeout, so that no replica is dropped.
 const SHORT: Duration = Duration::from_secs(1);
 
-/// The number of nodes, and the size of each one's disk.
+/// The number of nodes, the number of devices of each, and their size.
 #[derive(Clone, Copy)]
 struct Size {
     nodes: usize,
+    devices: usize,
     slots: u32,
     slot_bytes: u32,
 }
 
-const THREE_NODES: Size = Size { nodes: 3, slots: 120, slot_bytes: 64 << 10 };
+const THREE_NODES: Size = Size { nodes: 3, devices: 1, slots: 120, slot_bytes: 64 << 10 };
 
 struct Cluster {
     env: SimEnv,
@@ -102,22 +103,30 @@ impl Cluster {
         }
     }
 
+    /// Returns the indexes in `world.disks` of the disks of node `at`. The first is `at` itself.
+    fn disks_of(&self, at: usize) -> impl Iterator<Item = usize> + use<> {
+        (at..self.world.disks.len()).step_by(self.nodes.len())
+    }
+
     async fn format_node(&self, at: usize) {
         let env = self.world.control.env(self.nodes[at], 0);
-        let options = FormatOptions {
-            slot_bytes: self.world.slot_bytes,
-            fence_entries: 4,
-            ..FormatOptions::new(Uuid::from_u128(1 + at as u128), Uuid::from_u128(99))
-        };
-        let disk = env.open_disk(self.world.disks[at]);
-        let store = ChunkStore::format(env, disk, options).await.expect("the disk is blank");
-        self.info.set(Some(store.info()));
+        for index in self.disks_of(at) {
+            let options = FormatOptions {
+                slot_bytes: self.world.slot_bytes,
+                fence_entries: 4,
+                ..FormatOptions::new(Uuid::from_u128(1 + index as u128), Uuid::from_u128(99))
+            };
+            let disk = env.open_disk(self.world.disks[index]);
+            let store = ChunkStore::format(env.clone(), disk, options).await.expect("the disk is blank");
+            self.info.set(Some(store.info()));
+        }
     }
 
     /// Starts the process of a freshly started node.
     fn start(&self, at: usize) {
         let env = self.world.control.env(self.nodes[at], 0);
-        self.processes.borrow_mut()[at] = Some(Process::start(env.clone(), at, self.world.disk_on(at, env)));
+        let disks = self.disks_of(at).map(|index| self.world.disk_on(index, env.clone())).collect();
+        self.processes.borrow_mut()[at] = Some(Process::start(env, at, disks));
     }
 
     fn process(&self, at: usize) -> Rc<Process> {
@@ -572,7 +581,7 @@ fn simulate_on<F: Future<Output = ()> + 'static>(
     // Any of the stores may be on another node.
     config.log.last_store_timeout = Some(config.log.response_timeout);
     config.remote_gc_timeout = config.across_nodes().remote_gc_timeout;
-    let mut world = World::with_disks(&control, config, &vec![geometry; size.nodes]);
+    let mut world = World::with_disks(&control, config, &vec![geometry; size.nodes * size.devices]);
     world.encrypt_some_seeds(seed);
     world.slot_bytes = size.slot_bytes;
     let hosts = vec![Host::new(&world, 1, 512, 8 * 30), Host::new(&world, 2, 4096, 40)];

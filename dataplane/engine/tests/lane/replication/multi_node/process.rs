@@ -1,4 +1,4 @@
-//! The process of one node: a pool of one device, the chunk service, and the links of its lanes to all pools.
+//! The process of one node: a pool, the chunk service, and the links of its lanes to all pools.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -56,8 +56,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts node `at`, which serves the store on `disk` until it crashes.
-    pub fn start(env: SimEnv, at: usize, disk: TestDisk) -> Rc<Self> {
+    /// Starts node `at`, which serves the stores on `disks` until it crashes.
+    pub fn start(env: SimEnv, at: usize, disks: Vec<TestDisk>) -> Rc<Self> {
         let key = |number: usize| PrivateKey::from_secret_bytes([number as u8 + 1; 32]);
         let credentials = ClusterCa::create(ClusterId(1), key(99)).issue(peer_id(at), &key(at).public_key());
         let identity = Identity::new(credentials, key(at)).expect("the key is that of the certificate");
@@ -74,9 +74,11 @@ impl Process {
         let this = Rc::clone(&process);
         process.env.spawn(async move {
             let (Self { pool, env, endpoint, .. }, _server) = (&*this, server);
-            let store = ChunkStore::open(env.clone(), disk).await.expect("it was formatted");
-            store.set_reserve(reserve_slots(store.info().slots));
-            pool.add(store).await.expect("the pool is empty");
+            for disk in disks {
+                let store = ChunkStore::open(env.clone(), disk).await.expect("it was formatted");
+                store.set_reserve(reserve_slots(store.info().slots));
+                pool.add(store).await.expect("the pool lacks it");
+            }
             inventory.set(Some(Inventory::Complete));
             let listener = env.listen(([0, 0, 0, 0], PORT).into()).expect("a fresh node has its ports free");
             let acceptor = endpoint.clone();

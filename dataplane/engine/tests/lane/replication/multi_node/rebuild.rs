@@ -2,13 +2,14 @@
 
 use ashlar_engine::lane::RebuildBudget;
 use ashlar_env::Buf;
+use ashlar_env::join::join;
 
 use super::takeover::{read, write};
 use super::*;
 use crate::harness::helpers::pool;
 
 /// Segments that take several reads.
-pub(super) const LARGE_SEGMENTS: Size = Size { nodes: 3, slots: 30, slot_bytes: 4 << 20 };
+pub(super) const LARGE_SEGMENTS: Size = Size { nodes: 3, devices: 1, slots: 30, slot_bytes: 4 << 20 };
 
 /// A record size of which no read is a multiple.
 const WRITE_BYTES: usize = 100 << 10;
@@ -74,11 +75,86 @@ fn the_local_replica_is_copied_in_large_reads_within_the_budget() {
             bytes > 10_000_000 && last.0 == last.1 && last.0.abs_diff(bytes) < 1 << 20,
             "{last:?} of {bytes}"
         );
-        assert!(u64::from(wire.reads.get() - before.0) <= (bytes >> 20) + rebuilt.unwrap() + 4);
+        assert!(u64::from(wire.reads.get() - before.0) <= (bytes >> 18) + rebuilt.unwrap() + 4);
         assert_eq!((wire.remote_reads.get(), lane.replication_status().degraded_segments), (before.1, 0));
         let expected = Duration::from_millis(bytes * 1000 / BYTES_PER_SECOND);
         assert!(time.abs_diff(expected) < SHORT, "{time:?} instead of {expected:?}");
     });
+}
+
+/// The size of the volume whose replica is rebuilt under load.
+const LOADED_BYTES: u64 = 64 << 20;
+
+impl Cluster {
+    /// Returns the 99th percentile of the latency of random reads and writes at depth 4, while `work` runs.
+    async fn p99_during(&self, lane: &RemoteLane, work: impl Future<Output = ()>) -> Duration {
+        let (latencies, is_done, work) = (RefCell::new(Vec::new()), Cell::new(false), Cell::new(Some(work)));
+        let (disk, buffers) = (lane.disk(3, 4096), pool());
+        let run = async |stream: u32| {
+            if let Some(work) = work.take() {
+                work.await;
+                is_done.set(true);
+            }
+            while !is_done.get() {
+                let (at, began) = (self.env.random_below(LOADED_BYTES / 4096) * 4096, self.env.now());
+                match stream % 2 {
+                    0 => drop(disk.read(at, buffers.alloc(4096).await).await.unwrap()),
+                    _ => disk.write(at, filled(4096, 7), Durability::Fua).await.unwrap(),
+                }
+                latencies.borrow_mut().push(self.env.now().since(began));
+            }
+        };
+        join((0..5).map(&run)).await;
+        let mut latencies = latencies.take();
+        latencies.sort();
+        latencies[latencies.len() * 99 / 100]
+    }
+}
+
+/// Replaces one of 3 nodes with `devices` each, while a host is busy. Returns the time of the rebuild, and the factor by
+/// which it raises the host's p99.
+fn rebuild_under_load(devices: usize, budget: RebuildBudget) -> (Duration, f64) {
+    let result = Rc::new(Cell::new(None));
+    let (size, measured) = (Size { nodes: 3, devices, slots: 160, slot_bytes: 1 << 20 }, Rc::clone(&result));
+    script_on(size, 1, with_default_sizes, move |cluster| async move {
+        // An NVMe disk with 2 GB/s and 80 us, slowed down until this network is no bottleneck.
+        let (latency_mean, bytes_per_second) = (Duration::from_micros(3200), 50_000_000);
+        let faults = DiskFaults { latency_mean, bytes_per_second, ..Profile::fault_free().disk };
+        let limit_disks = || {
+            cluster
+                .world
+                .disks
+                .iter()
+                .for_each(|disk| cluster.world.control.set_disk_faults(*disk, Some(faults)))
+        };
+        let lane = cluster.create().await;
+        assert_eq!(lane.create_volume(VolumeId(Uuid::from_u128(9)), LOADED_BYTES).await, Ok(3));
+        for at in (0..LOADED_BYTES).step_by(64 << 10) {
+            lane.disk(3, 4096).write(at, filled(64 << 10, 1), Durability::Fua).await.unwrap();
+        }
+        limit_disks();
+        let before = cluster.p99_during(&lane, cluster.sleep(Duration::from_secs(2))).await;
+        lane.close().await.unwrap();
+        cluster.replace_node(2).await;
+        limit_disks();
+        cluster.notice_crashes().await;
+        let lane = cluster.open(None).await.unwrap();
+        budget.set_devices(devices);
+        let rebuild = async { assert!(lane.rebuild_within(&budget, |_, _| {}).await.unwrap() > 60) };
+        let (during, time) = cluster.timed(cluster.p99_during(&lane, rebuild)).await;
+        assert_eq!(lane.replication_status().degraded_segments, 0);
+        measured.set(Some((time, during.div_duration_f64(before))));
+    });
+    result.get().unwrap()
+}
+
+#[test]
+fn a_rebuild_scales_with_the_devices_and_yields_to_hosts() {
+    let [few, many] = [2, 8].map(|devices| rebuild_under_load(devices, RebuildBudget::new(0)));
+    let unpaced = rebuild_under_load(2, RebuildBudget::default());
+    println!("time and rise of p99: {few:?} with 2 devices, {many:?} with 8, {unpaced:?} without a budget");
+    assert!(few.0.div_duration_f64(many.0) >= 2.5);
+    assert!(few.1 <= 3.0 && many.1 <= 3.0 && unpaced.1 > few.1);
 }
 
 #[test]

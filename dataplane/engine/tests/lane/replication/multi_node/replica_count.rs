@@ -8,7 +8,7 @@ impl Cluster {
     /// Gives node `at` an empty store.
     pub async fn replace_node(&self, at: usize) {
         self.crash(at);
-        self.world.control.replace_disk(self.world.disks[at]);
+        self.disks_of(at).for_each(|index| self.world.control.replace_disk(self.world.disks[index]));
         self.world.control.restart(self.nodes[at]);
         self.format_node(at).await;
         self.start(at);
@@ -90,7 +90,7 @@ fn empty_stores_are_no_evidence() {
             let lane = cluster.open(None).await.unwrap();
             assert_eq!(read(&lane, 0).await, Ok(1));
             write(&lane, 1, 2).await.unwrap();
-            assert!(lane.is_complete_on(1) && !lane.is_complete_on(2));
+            assert!(lane.is_complete_on(1).await && !lane.is_complete_on(2).await);
             if round == 1 {
                 cluster.rebuild_all(&lane).await;
             }

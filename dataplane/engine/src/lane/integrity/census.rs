@@ -1,0 +1,245 @@
+//! The totals of a lane's segments and stripes, which are kept up to date without visiting all of them.
+//!
+//! The census has a summary of each range of segment numbers. A summary is outdated when the segment table, a replica
+//! or a stripe in its range changes, and all are when the [revision](crate::segment::Segments::revision) of the
+//! stores does. Live counts change with every write, so they outdate nothing. Instead, each query summarizes a few
+//! more ranges in turn.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use ashlar_env::Env;
+use ashlar_env::spawn::yield_now;
+
+use crate::chunks::Chunks;
+use crate::ids::{ReplicaSet, SegmentId};
+use crate::lane::base::Base;
+use crate::lane::compaction::victims::{Garbage, VictimSelector};
+use crate::lane::integrity::rebuild::Rebuilder;
+use crate::slices::{self, SegmentRange};
+use crate::stripe::ShardStatus;
+
+/// The state of some segments and stripes. [`super::health::ReplicationStatus`] describes the fields of the same names.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Summary {
+    pub degraded_segments: u64,
+    pub degraded_bytes: u64,
+    pub incomplete: ReplicaSet,
+    /// The highest number of replicas that any segment lacks.
+    pub lacking_max: usize,
+    pub rebuild_bytes: u64,
+    pub moving_bytes: u64,
+    pub rebuildable_segments: u64,
+    /// The stores whose active holders lack a valid replica of some segment.
+    pub unreleasable: ReplicaSet,
+    /// True if a segment lacks replicas although compaction has emptied it.
+    pub has_degraded_victim: bool,
+    /// True if a replicated segment has no replica.
+    pub has_unstored_segment: bool,
+    /// The segments with live data that have no replica on any device.
+    pub lost_segments: usize,
+    pub shards: ShardStatus,
+    pub garbage: Garbage,
+}
+
+impl Summary {
+    fn add(&mut self, other: &Self) {
+        self.degraded_segments += other.degraded_segments;
+        self.degraded_bytes += other.degraded_bytes;
+        self.incomplete = self.incomplete.with(other.incomplete);
+        self.lacking_max = self.lacking_max.max(other.lacking_max);
+        self.rebuild_bytes += other.rebuild_bytes;
+        self.moving_bytes += other.moving_bytes;
+        self.rebuildable_segments += other.rebuildable_segments;
+        self.unreleasable = self.unreleasable.with(other.unreleasable);
+        self.has_degraded_victim |= other.has_degraded_victim;
+        self.has_unstored_segment |= other.has_unstored_segment;
+        self.lost_segments += other.lost_segments;
+        self.shards.add(&other.shards);
+        self.garbage.replica_bytes += other.garbage.replica_bytes;
+        self.garbage.shard_bytes += other.garbage.shard_bytes;
+        self.garbage.stripe_bytes += other.garbage.stripe_bytes;
+    }
+}
+
+/// Summarizes a lane's segments and stripes.
+pub(crate) struct Census<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    victims: Rc<VictimSelector<E, C>>,
+    rebuilder: Rc<Rebuilder<E, C>>,
+
+    /// Has every range that is not known to be empty.
+    summaries: RefCell<BTreeMap<SegmentRange, Summary>>,
+    outdated: RefCell<BTreeSet<SegmentRange>>,
+    /// The sum of `summaries`, unless one has changed since.
+    total: Cell<Option<Summary>>,
+    revision: Cell<u64>,
+    /// The range that was sampled last.
+    sampled: Cell<Option<SegmentRange>>,
+}
+
+impl<E: Env, C: Chunks> Census<E, C> {
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        victims: &Rc<VictimSelector<E, C>>,
+        rebuilder: &Rc<Rebuilder<E, C>>,
+    ) -> Self {
+        let (summaries, outdated, total, revision, sampled) = Default::default();
+        let (base, victims, rebuilder) = (Rc::clone(base), Rc::clone(victims), Rc::clone(rebuilder));
+        Self { base, victims, rebuilder, summaries, outdated, total, revision, sampled }
+    }
+
+    /// Renews the outdated summaries in slices, so that [`Self::current`] has little to do in the same step.
+    pub(crate) async fn update(&self) {
+        let (mut visited, slice_items) = (0, self.base.segments.slice_items());
+        self.note_changes();
+        // A store that keeps failing and returning must not keep the caller waiting.
+        let mut left = 2 * self.summaries.borrow().len() + 1;
+        while let Some(count) = self.renew_next().filter(|_| left > 0) {
+            (visited, left) = (visited + count, left - 1);
+            if visited >= slice_items {
+                visited = 0;
+                yield_now().await;
+                self.note_changes();
+            }
+        }
+    }
+
+    /// Returns the totals. Only their garbage may lag behind.
+    pub(crate) fn current(&self) -> Summary {
+        self.sample();
+        while self.renew_next().is_some() {}
+        self.total()
+    }
+
+    /// Returns the garbage that is known, after a bounded amount of work.
+    pub(crate) fn garbage(&self) -> Garbage {
+        self.sample();
+        self.total().garbage
+    }
+
+    /// Makes all summaries outdated.
+    pub(crate) fn forget(&self) {
+        self.outdated.replace(self.summaries.borrow().keys().copied().collect());
+    }
+
+    fn note_changes(&self) {
+        let changed = self.base.state().table.take_changed_ranges();
+        for range in self.base.segments.take_changed_ranges().chain(changed) {
+            self.summaries.borrow_mut().entry(range).or_default();
+            self.outdated.borrow_mut().insert(range);
+        }
+        let revision = self.base.segments.revision();
+        if self.revision.replace(revision) != revision {
+            self.forget();
+        }
+    }
+
+    /// Renews the summaries that follow the last sample.
+    fn sample(&self) {
+        self.note_changes();
+        let (mut visited, ranges) = (0, self.summaries.borrow().len());
+        for _ in 0..ranges {
+            let summaries = self.summaries.borrow();
+            let next = summaries.range(slices::after(self.sampled.get())).chain(&*summaries).next();
+            let next = next.map(|(range, _)| *range).filter(|_| visited < self.base.config.sample_segments);
+            drop(summaries);
+            let Some(range) = next else { return };
+            self.sampled.set(Some(range));
+            visited += self.renew(range);
+        }
+    }
+
+    /// Renews an outdated summary, and returns the number of items in it.
+    fn renew_next(&self) -> Option<usize> {
+        let range = self.outdated.borrow().first().copied()?;
+        Some(self.renew(range))
+    }
+
+    fn renew(&self, range: SegmentRange) -> usize {
+        let segments = &self.base.segments;
+        let (registered, stripes) = (segments.in_range(range), segments.stripes().in_range(range));
+        let (mut summary, mut stored) = (Summary::default(), Vec::new());
+        let mut count = registered.len().max(stripes.len());
+        for (id, segment) in self.base.state().table.in_range(range) {
+            stored.extend(segment.has_chunks().then_some(id));
+            count += 1;
+        }
+        summary.shards = segments.stripes().status(&stripes);
+        summary.garbage = self.victims.garbage_in(&stored, &stripes);
+        summary.lost_segments = stored.iter().filter(|id| self.is_lost(**id)).count();
+        if segments.may_need_rebuild() {
+            registered.into_iter().for_each(|id| self.add_replicas(&mut summary, id));
+        }
+        self.base.activity.update(|activity| activity.summarized += count as u64);
+        self.outdated.borrow_mut().remove(&range);
+        let mut summaries = self.summaries.borrow_mut();
+        let previous = if count == 0 { summaries.remove(&range) } else { summaries.insert(range, summary) };
+        if previous != Some(summary) {
+            self.total.set(None);
+        }
+        count
+    }
+
+    fn total(&self) -> Summary {
+        let total = self.total.get().unwrap_or_else(|| {
+            let mut total = Summary::default();
+            self.summaries.borrow().values().for_each(|summary| total.add(summary));
+            total
+        });
+        self.total.set(Some(total));
+        total
+    }
+
+    /// Adds the state of the replicas of the registered segment `id` to `summary`.
+    fn add_replicas(&self, summary: &mut Summary, id: SegmentId) {
+        let segments = &self.base.segments;
+        let draining = segments.with_draining_holders().iter();
+        let lacking = draining.filter(|at| self.rebuilder.lacks_active_replica(id, *at));
+        summary.unreleasable = summary.unreleasable.with(lacking.collect());
+        let healthy = segments.healthy_replicas(id);
+        let moving = healthy.and(segments.draining_replicas(id)).len();
+        let lacking = segments.all().without(healthy);
+        if lacking.is_empty() && moving == 0 {
+            return;
+        }
+        // Checkpoint segments are not in the segment table.
+        let table = &self.base.state().table;
+        let Some(segment) = table.get(id) else { return };
+        let (len, is_stored) = (u64::from(segment.sealed.unwrap_or(0)), !segments.replica_set(id).is_empty());
+        if !lacking.is_empty() {
+            summary.degraded_segments += 1;
+            summary.degraded_bytes += len;
+            summary.incomplete = summary.incomplete.with(lacking);
+        }
+        // A lane opens without any replica of a dead segment.
+        if is_stored || !table.is_empty(id) {
+            summary.lacking_max = summary.lacking_max.max(lacking.len());
+        }
+        // The last checkpoint may still need a segment that compaction has emptied, but it is never rebuilt.
+        if !segment.has_chunks() {
+            summary.has_degraded_victim = true;
+            return;
+        }
+        summary.has_unstored_segment |= !is_stored;
+        summary.moving_bytes += len * moving as u64;
+        summary.rebuild_bytes += len * (lacking.len() + moving) as u64;
+        let is_rebuildable = segment.sealed.is_some() && !segments.missing_replicas(id).is_empty();
+        summary.rebuildable_segments += u64::from(is_rebuildable);
+    }
+
+    /// Returns true if segment `id` has live data, but no replica on any device and no stripe that can be decoded.
+    fn is_lost(&self, id: SegmentId) -> bool {
+        let segments = &self.base.segments;
+        let is_present = |at| {
+            segments
+                .kind(id)
+                .is_some_and(|kind| segments.store(at).stat(segments.find(id, kind, at)).is_some())
+        };
+        segments.healthy_replicas(id).is_empty()
+            && !segments.replica_set(id).iter().any(is_present)
+            && (segments.stripes().of(id).is_none() || segments.is_undecodable(id))
+            && !self.base.state().table.is_empty(id)
+    }
+}

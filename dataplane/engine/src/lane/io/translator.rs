@@ -1,0 +1,177 @@
+//! Finds relocated blocks, and loads the relocation indexes for that on demand.
+
+use std::rc::Rc;
+
+use ashlar_env::Env;
+
+use crate::chunks::{Chunks, StoreError};
+use crate::format::batch::{self, HEADER_BYTES, ITEM_BYTES, Item};
+use crate::format::relocation_index;
+use crate::format::translation::Runs;
+use crate::ids::SegmentId;
+use crate::lane::base::Base;
+use crate::lane::io::Pools;
+use crate::lane::space::budget::Budget;
+use crate::map::Address;
+
+/// What could be read of the relocations into a target.
+struct Index {
+    /// The runs of each source.
+    sources: Vec<(SegmentId, Runs)>,
+    /// The position up to which they are complete.
+    end: u32,
+    /// The error that has ended the reading there.
+    error: Option<StoreError>,
+}
+
+/// Translates logical addresses to the physical ones.
+pub(crate) struct Translator<E: Env, C: Chunks> {
+    base: Rc<Base<E, C>>,
+    pools: Rc<Pools>,
+    budget: Rc<Budget<E, C>>,
+}
+
+impl<E: Env, C: Chunks> Translator<E, C> {
+    pub(crate) fn new(base: &Rc<Base<E, C>>, pools: &Rc<Pools>, budget: &Rc<Budget<E, C>>) -> Self {
+        Self { base: Rc::clone(base), pools: Rc::clone(pools), budget: Rc::clone(budget) }
+    }
+
+    /// Returns where the data at `address` is stored. Compaction may move it again at the caller's next await.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if it has no location, or the error that keeps an index from being read.
+    pub(crate) async fn locate(&self, address: Address) -> Result<Address, StoreError> {
+        let cached = self.base.state().table.resolve(address);
+        match cached {
+            Some(location) => Ok(location),
+            None => Box::pin(self.load_and_locate(address)).await,
+        }
+    }
+
+    async fn load_and_locate(&self, address: Address) -> Result<Address, StoreError> {
+        let (source, mut tried, mut error) = (address.segment, Vec::new(), None);
+        loop {
+            let target = {
+                let table = &self.base.state().table;
+                if let Some(location) = table.resolve(address) {
+                    return Ok(location);
+                }
+                let untried = table.uncached_targets(source).filter(|it| !tried.contains(&it.segment));
+                untried.max_by_key(|it| it.granules).map(|it| it.segment)
+            };
+            let Some(target) = target else { return Err(error.unwrap_or(StoreError::NotFound)) };
+            tried.push(target);
+            let index = self.read_relocations(target).await;
+            // Compaction may have moved the data on.
+            let Some(listed) = self.base.state().table.target(source, target) else { continue };
+            let runs = index.sources.iter().find(|(other, _)| *other == source);
+            let found = runs.and_then(|(_, runs)| runs.translate(address.position));
+            self.base.state().table.cache_index(target, index.sources, index.end);
+            self.budget.note_page_load();
+            self.budget.limit_translations();
+            if let Some(location) = found.filter(|it| it.position < listed.end) {
+                return Ok(location);
+            }
+            error = error.or(index.error.filter(|_| index.end < listed.end));
+        }
+    }
+
+    /// Reads the relocation index of `target`, or else the descriptors of its batches.
+    async fn read_relocations(&self, target: SegmentId) -> Index {
+        let sealed = self.base.sealed_at(target).map(|(_, length)| length);
+        if let Some(length) = sealed
+            && let Some(sources) = self.read_index(target, length).await
+        {
+            self.base.activity.update(|activity| activity.targets_loaded_from_index += 1);
+            return Index { sources, end: u32::MAX, error: None };
+        }
+        self.base.activity.update(|activity| activity.targets_loaded_from_batches += 1);
+        let mut moved = Vec::new();
+        let collect = |items: Vec<Item>| {
+            moved.extend(items.iter().map(|item| relocation_index::relocation_of(target, item)));
+        };
+        let limit = sealed.unwrap_or(self.base.segments.segment_bytes());
+        let error = self.each_batch(target, limit, collect).await.err();
+        let end = moved.last().map_or(0, |(_, run)| run.to + run.granules);
+        Index { sources: relocation_index::by_source(moved), end, error }
+    }
+
+    /// Reads the relocation index at the end of `target`, which is `end` bytes long. Returns `None` if no
+    /// replica has a valid one.
+    async fn read_index(&self, target: SegmentId, end: u32) -> Option<Vec<(SegmentId, Runs)>> {
+        let len = self.base.index_bytes_max().min(end as usize);
+        for nth in (0..self.base.segments.source_count(target)).filter(|_| len > 0) {
+            let buf = self.pools.device().alloc(len).await;
+            let read = self.base.segments.read_from(target, nth, end - len as u32, buf).await;
+            if let Some(decoded) =
+                read.ok().and_then(|tail| relocation_index::decode(&tail, self.base.id, target))
+            {
+                return Some(decoded);
+            }
+        }
+        None
+    }
+
+    /// Calls `each` with the items of every batch of `segment` that ends within `limit` bytes. Returns the
+    /// byte offset at which those batches end.
+    pub(crate) async fn each_batch(
+        &self,
+        segment: SegmentId,
+        limit: u32,
+        mut each: impl FnMut(Vec<Item>),
+    ) -> Result<u32, StoreError> {
+        let align = self.base.segments.align_bytes() as usize;
+        let limit = limit as usize;
+        let mut at = 0;
+        while at + align <= limit {
+            let mut found = Ok(None);
+            // Read a single replica twice: one transient bad read would otherwise lose all following batches.
+            for nth in 0..self.base.segments.source_count(segment).max(2) {
+                match self.batch_at(segment, nth, at, limit).await {
+                    // Keep an earlier read error: that replica may have the batch.
+                    Ok(None) => {}
+                    read => found = read,
+                }
+                if matches!(found, Ok(Some(_))) {
+                    break;
+                }
+            }
+            let Some((header, items)) = found? else { break };
+            each(items);
+            at += header.bytes().next_multiple_of(align);
+        }
+        Ok(at as u32)
+    }
+
+    /// Reads the header and items of the batch at byte `at` of replica `nth`; `None` if there is no valid
+    /// batch.
+    async fn batch_at(
+        &self,
+        segment: SegmentId,
+        nth: usize,
+        at: usize,
+        limit: usize,
+    ) -> Result<Option<(batch::Header, Vec<Item>)>, StoreError> {
+        let segments = &self.base.segments;
+        let align = segments.align_bytes() as usize;
+        let buf = self.pools.device().alloc(align).await;
+        let first = segments.read_from(segment, nth, at as u32, buf).await?;
+        let header = batch::peek(&first).filter(|header| {
+            let own = header.lane == self.base.id && header.segment == segment;
+            own && at + header.bytes() <= limit
+        });
+        let Some(header) = header else { return Ok(None) };
+        let head: [u8; HEADER_BYTES] =
+            first[..HEADER_BYTES].try_into().expect("an aligned read covers the header");
+        drop(first);
+        if header.items == 0 {
+            return Ok(batch::decode(&head, &[]).map(|items| (header, items)));
+        }
+        let start = at + header.items_at();
+        let (from, to) = self.base.aligned_range(start, start + header.items as usize * ITEM_BYTES);
+        let buf = self.pools.device().alloc(to - from).await;
+        let read = segments.read_from(segment, nth, from as u32, buf).await?;
+        let items = batch::decode(&head, &read[start - from..]);
+        Ok(items.filter(|items| header.belongs_at(at, items)).map(|items| (header, items)))
+    }
+}
