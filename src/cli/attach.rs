@@ -43,6 +43,10 @@ pub(super) struct HostArgs {
     /// Protocol: nvme (NVMe/TCP) or iscsi
     #[arg(long, env = "ASHLAR_TRANSPORT", hide_env_values = true, default_value_t, value_name = "PROTOCOL")]
     pub transport: Transport,
+    /// Number of gateways to connect each volume to. More are added while fewer than 2 of them work
+    #[arg(long, env = "ASHLAR_GATEWAYS", hide_env_values = true, default_value_t = ashlar_attach::GATEWAYS_DEFAULT)]
+    #[arg(value_name = "N", value_parser = clap::value_parser!(u8).range(1..=32))]
+    gateways: u8,
     /// Directory with this machine's NVMe keys (dhchap.key, dhchap-ctrl.key, tls.key); by default keys/ in the
     /// state directory, if it exists
     #[arg(long, env = "ASHLAR_KEY_DIR", hide_env_values = true, value_name = "DIR")]
@@ -56,6 +60,7 @@ impl HostArgs {
         Ok(self
             .identity
             .host(state_dir)?
+            .with_gateways(self.gateways)
             .with_keys(KeyDirectory { path, is_required: self.key_dir.is_some() }))
     }
 }

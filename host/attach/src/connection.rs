@@ -1,16 +1,8 @@
 //! The information with which a host reaches a published volume.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use ashlar_state::{Iqn, Nqn};
 use uuid::Uuid;
-
-use crate::names::Claim;
-use crate::{Error, ErrorKind, Result};
-
-/// Maximum number of paths per protocol. More would add sockets, but no availability.
-pub(crate) const PATHS_MAX: usize = 32;
 
 /// The target of one publication. It is never valid again once the host has been fenced off.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,50 +15,76 @@ pub struct Connection {
     pub iqn: String,
     /// The namespace ID and LUN.
     pub nsid: u32,
-    /// The NVMe/TCP addresses of the gateways, those of the volume's owner first.
-    pub nvme_addresses: Vec<SocketAddr>,
-    /// The iSCSI addresses of the gateways, those of the volume's owner first.
-    pub iscsi_addresses: Vec<SocketAddr>,
+    /// The NVMe/TCP addresses of each gateway, in the order of preference.
+    pub nvme_gateways: Vec<Vec<SocketAddr>>,
+    /// The iSCSI addresses of each gateway, in the order of preference.
+    pub iscsi_gateways: Vec<Vec<SocketAddr>>,
 }
 
-impl Connection {
-    /// Encodes it as strings, such as for a CSI publish context.
-    pub fn to_map(&self) -> BTreeMap<String, String> {
-        let list = |all: &[SocketAddr]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-        let pairs = [
-            ("nqn", self.nqn.clone()),
-            ("iqn", self.iqn.clone()),
-            ("nsid", self.nsid.to_string()),
-            ("nvme", list(&self.nvme_addresses)),
-            ("iscsi", list(&self.iscsi_addresses)),
-        ];
-        pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+/// The number of gateways that a host connects to by default. More would add sockets, but little availability.
+pub const GATEWAYS_DEFAULT: u8 = 3;
+
+/// A host adds gateways beyond its limit while fewer than this many of its own work.
+const LIVE_GATEWAYS_MIN: usize = 2;
+
+/// Decides which paths a host adds to those that it has.
+pub(crate) struct PathChoice<'a> {
+    gateways: &'a [Vec<SocketAddr>],
+    gateways_max: usize,
+    /// The address of each path, and whether it works.
+    paths: Vec<(SocketAddr, bool)>,
+}
+
+impl<'a> PathChoice<'a> {
+    pub fn new(gateways: &'a [Vec<SocketAddr>], gateways_max: u8, paths: Vec<(SocketAddr, bool)>) -> Self {
+        Self { gateways, gateways_max: gateways_max.into(), paths }
     }
 
-    /// Decodes the result of [`Self::to_map`], and ignores other keys.
-    pub fn from_map(pairs: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
-        let pairs: Vec<_> = pairs.into_iter().collect();
-        let get = |key: &str| pairs.iter().find(|pair| pair.0.as_ref() == key).map(|pair| pair.1.as_ref());
-        let list = |key| -> Option<Vec<SocketAddr>> {
-            get(key)?.split_terminator(',').take(PATHS_MAX).map(|address| address.parse().ok()).collect()
+    /// Returns true if a path to `address` is to be added. A gateway that has left the cluster does not count.
+    pub fn wants(&self, address: SocketAddr) -> bool {
+        let used = |must_work: bool| {
+            let has_path = move |gateway: &&Vec<_>| {
+                self.paths.iter().any(|(address, works)| gateway.contains(address) && (*works || !must_work))
+            };
+            self.gateways.iter().filter(has_path)
         };
-        let decode = || {
-            let (nqn, iqn) = (Nqn::parse(get("nqn")?).ok()?, Iqn::parse(get("iqn")?).ok()?);
-            // This also keeps further options out of the kernel's connect string.
-            let claim =
-                Claim::parse(nqn.as_str()).filter(|claim| Claim::parse(iqn.as_str()) == Some(*claim))?;
-            Some(Self {
-                volume_id: claim.volume_id,
-                nqn: nqn.into(),
-                iqn: iqn.into(),
-                nsid: get("nsid")?.parse().ok()?,
-                nvme_addresses: list("nvme")?,
-                iscsi_addresses: list("iscsi")?,
-            })
-        };
-        decode().ok_or_else(|| {
-            Error::new(ErrorKind::Invalid, "read the connection details", "they are missing or malformed")
-                .hint("publish the volume to this host first")
-        })
+        let has_room = used(false).count() < self.gateways_max
+            || used(true).count() < self.gateways_max.min(LIVE_GATEWAYS_MIN);
+        self.paths.iter().all(|path| path.0 != address)
+            && (has_room || used(false).any(|gateway| gateway.contains(&address)))
+    }
+
+    /// Records a new path.
+    pub fn add(&mut self, address: SocketAddr) {
+        self.paths.push((address, true));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the ports of the paths that a host with `paths` adds. Gateway n has the ports 10n and 10n + 1.
+    fn added(paths: &[(u16, bool)], unreachable: &[u16]) -> Vec<u16> {
+        let address = |port| SocketAddr::from(([192, 0, 2, 1], port));
+        let gateways: Vec<_> = (1..=20).map(|nth| vec![address(nth * 10), address(nth * 10 + 1)]).collect();
+        let paths = paths.iter().map(|(port, works)| (address(*port), *works)).collect();
+        let (mut choice, mut added) = (PathChoice::new(&gateways, GATEWAYS_DEFAULT, paths), Vec::new());
+        for address in gateways.iter().flatten().filter(|it| !unreachable.contains(&it.port())) {
+            if choice.wants(*address) {
+                choice.add(*address);
+                added.push(address.port());
+            }
+        }
+        added
+    }
+
+    #[test]
+    fn a_host_keeps_three_gateways_of_which_two_work() {
+        assert_eq!(added(&[], &[]), [10, 11, 20, 21, 30, 31]);
+        assert_eq!(added(&[], &[11, 20, 21]), [10, 30, 31, 40, 41]);
+        assert_eq!(added(&[(50, true), (60, true), (70, false)], &[61, 71]), [51]);
+        assert_eq!(added(&[(50, true), (60, false), (70, false)], &[51, 61, 71]), [10, 11]);
+        assert_eq!(added(&[(50, true), (60, true), (999, false)], &[51, 61]), [10, 11]);
     }
 }

@@ -17,7 +17,7 @@ mod options;
 
 pub use cluster::Cluster;
 pub use cluster::publish::{Publication, Takeover};
-pub use connection::Connection;
+pub use connection::{Connection, GATEWAYS_DEFAULT};
 pub use error::{Error, ErrorKind, Result};
 pub use fake::FakeHost;
 pub use host::{Host, Mount, Usage};

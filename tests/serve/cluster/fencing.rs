@@ -17,8 +17,8 @@ fn no_host_is_admitted_until_the_revocation_is_confirmed() {
         let mut connected = None;
         a.wait_until("the host is admitted", || {
             connected = publish(host, Takeover::Never).ok().and_then(|connection| {
-                assert_eq!(connection.nvme_addresses.len(), 3);
-                assert_eq!(connection.nvme_addresses[0].to_string(), c.nvme);
+                assert_eq!(connection.nvme_gateways.len(), 3);
+                assert_eq!(connection.nvme_gateways[0][0].to_string(), c.nvme);
                 connect(&c, &connection, host)
             });
             connected.is_some()

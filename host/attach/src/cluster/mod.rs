@@ -24,6 +24,11 @@ pub struct Cluster {
     preferred: Arc<AtomicUsize>,
 }
 
+/// Returns true if `address` belongs to this network namespace, and is not a loopback address.
+fn is_local(address: SocketAddr) -> bool {
+    !address.ip().is_loopback() && UdpSocket::bind((address.ip(), 0)).is_ok()
+}
+
 impl std::fmt::Debug for Cluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Cluster").finish_non_exhaustive()
@@ -81,15 +86,12 @@ impl Cluster {
             let volume = client.volume(name)?;
             let is_known = volume.id == volume_id && volume.backing.is_log() && volume.fault.is_none();
             let is_empty = volume.origin.is_none() && volume.space.logical_bytes == Some(0);
-            // The report of a striped volume omits the lanes that are closed.
-            Ok(is_known && is_empty && client.group(&volume.group)?.lanes == 1)
+            Ok(is_known && is_empty)
         })
     }
 
     /// Returns the storage node that has an address of this network namespace, if there is exactly one.
     pub fn local_node(&self) -> Option<String> {
-        let is_local =
-            |address: SocketAddr| !address.ip().is_loopback() && UdpSocket::bind((address.ip(), 0)).is_ok();
         let mut nodes = self.call(Client::nodes).ok()?.nodes;
         nodes.retain(|node| accepts_data(node) && node.peer_address.is_some_and(is_local));
         nodes.pop().filter(|_| nodes.is_empty()).map(|node| node.name)

@@ -10,7 +10,9 @@
 //! 3. It has all gateways confirm that they have applied the deletions so far.
 //! 4. It admits itself.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::thread::sleep;
@@ -20,8 +22,7 @@ use ashlar_api::{AttachVolumeRequest, CreateHostRequest, CreateTargetRequest, Ta
 use ashlar_client::Client;
 use uuid::Uuid;
 
-use super::{Cluster, find_volume};
-use crate::connection::PATHS_MAX;
+use super::{Cluster, find_volume, is_local};
 use crate::error::unless;
 use crate::names::Claim;
 use crate::{Access, Connection, Error, ErrorKind, Host, HostId, Result, Transport};
@@ -361,24 +362,37 @@ fn connection(client: &Client, target: TargetView) -> Result<Connection> {
             "it has no volume",
         ));
     };
-    let owner = target.node.as_deref().map(|node| client.node(node)).transpose()?;
-    let optimized = owner.map_or(Vec::new(), |node| [node.nvme_addresses, node.iscsi_addresses].concat());
-    let paths = |mut addresses: Vec<SocketAddr>| -> Result<_> {
-        for address in addresses.iter_mut().filter(|address| address.ip().is_unspecified()) {
-            address.set_ip(responding_address(client)?);
+    let nodes = client.nodes()?.nodes;
+    let group = target.groups.first().and_then(|it| client.group(&it.group).ok());
+    let replica_nodes = group.map(|group| group.replica_nodes).unwrap_or_default();
+    let gateways = |addresses: Vec<SocketAddr>| -> Result<_> {
+        let mut ranked = BTreeMap::<_, BTreeSet<_>>::new();
+        for mut address in addresses {
+            if address.ip().is_unspecified() {
+                address.set_ip(responding_address(client)?);
+            }
+            let node = nodes
+                .iter()
+                .find(|it| it.nvme_addresses.iter().chain(&it.iscsi_addresses).any(|it| *it == address));
+            let name = node.map_or_else(|| address.ip().to_string(), |node| node.name.clone());
+            // The group is most likely to move to this machine or to a replica. The hash spreads the other paths.
+            let is_likely_owner = [
+                target.node.as_ref() == Some(&name),
+                node.and_then(|node| node.peer_address).is_some_and(is_local),
+                replica_nodes.contains(&name),
+            ];
+            let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((namespace.volume_id, &name));
+            ranked.entry((Reverse(is_likely_owner), hash, name)).or_default().insert(address);
         }
-        addresses.sort_by_key(|address| (!optimized.contains(address), *address));
-        addresses.dedup();
-        addresses.truncate(PATHS_MAX);
-        Ok(addresses)
+        Ok(ranked.into_values().map(Vec::from_iter).collect())
     };
     Ok(Connection {
         volume_id: namespace.volume_id,
         nsid: namespace.nsid,
         nqn: target.nqn,
         iqn: target.iqn,
-        nvme_addresses: paths(target.nvme_addresses)?,
-        iscsi_addresses: paths(target.iscsi_addresses)?,
+        nvme_gateways: gateways(target.nvme_addresses)?,
+        iscsi_gateways: gateways(target.iscsi_addresses)?,
     })
 }
 

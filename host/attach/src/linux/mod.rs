@@ -17,6 +17,7 @@ use std::{io, thread};
 
 use uuid::Uuid;
 
+use crate::connection::{GATEWAYS_DEFAULT, PathChoice};
 use crate::host::{cannot_flush, not_mounted, prepare_mount, remove_mount_point, still_mounted};
 use crate::names::Claim;
 use crate::{
@@ -44,18 +45,25 @@ const INITIATORS: [&dyn Initiator; 2] = [&nvme::Nvme, &iscsi::Iscsi];
 pub struct LinuxHost {
     id: HostId,
     keys: Option<KeyDirectory>,
+    gateways_max: u8,
 }
 
 impl LinuxHost {
     /// Creates the host. Does not access the system yet.
     pub fn new(id: HostId) -> Self {
-        Self { id, keys: None }
+        Self { id, keys: None, gateways_max: GATEWAYS_DEFAULT }
     }
 
     /// Returns the host with the NVMe keys in `directory`.
     #[must_use]
     pub fn with_keys(self, directory: KeyDirectory) -> Self {
         Self { keys: Some(directory), ..self }
+    }
+
+    /// Returns the host that connects each volume to `count` gateways.
+    #[must_use]
+    pub fn with_gateways(self, count: u8) -> Self {
+        Self { gateways_max: count, ..self }
     }
 
     /// Returns the sessions of this identity. Another driver on the same machine has its own.
@@ -74,24 +82,31 @@ impl LinuxHost {
         Ok(None)
     }
 
-    /// Logs in at those of `addresses` that have no session. Fails only if there is no session afterwards.
+    /// Logs in at the first of `gateways` that respond, until there are enough. Fails only if there is no session afterwards.
     fn add_paths(
         &self,
         initiator: &dyn Initiator,
         keys: &HostKeys,
         target: &str,
-        addresses: &[SocketAddr],
+        gateways: &[Vec<SocketAddr>],
         present: &[Session],
     ) -> Result<()> {
-        let missing =
-            addresses.iter().filter(|address| present.iter().all(|it| it.address != Some(**address)));
+        let paths = present.iter().filter_map(|it| Some((it.address?, it.is_live))).collect();
+        let (mut choice, addresses) =
+            (PathChoice::new(gateways, self.gateways_max, paths), gateways.concat());
         let (mut has_path, mut failures) = (!present.is_empty(), Vec::new());
-        for (address, probed) in probe(missing.copied()) {
+        for (address, probed) in probe(addresses.iter().copied().filter(|address| choice.wants(*address))) {
             if has_path && !initiator.has_multipath() {
                 break;
             }
+            if !choice.wants(address) {
+                continue;
+            }
             match probed.map(|()| initiator.log_in(&self.id, keys, target, address)) {
-                Ok(Ok(())) => has_path = true,
+                Ok(Ok(())) => {
+                    choice.add(address);
+                    has_path = true;
+                }
                 Ok(Err(error)) => failures.push(format!("{address}: {error}")),
                 Err(error) => failures.push(format!("{address}: {error}")),
             }
@@ -191,9 +206,9 @@ impl Host for LinuxHost {
             Transport::Nvme => self.own_sessions(&iscsi::Iscsi, volume_id)?.is_empty(),
             Transport::Iscsi => !self.own_sessions(&nvme::Nvme, volume_id)?.is_empty(),
         };
-        let (initiator, target, addresses): (&dyn Initiator, _, _) = match is_nvme {
-            true => (&nvme::Nvme, &connection.nqn, &connection.nvme_addresses),
-            false => (&iscsi::Iscsi, &connection.iqn, &connection.iscsi_addresses),
+        let (initiator, target, gateways): (&dyn Initiator, _, _) = match is_nvme {
+            true => (&nvme::Nvme, &connection.nqn, &connection.nvme_gateways),
+            false => (&iscsi::Iscsi, &connection.iqn, &connection.iscsi_gateways),
         };
         let present = self.own_sessions(initiator, volume_id)?;
         if present.is_empty() {
@@ -207,7 +222,7 @@ impl Host for LinuxHost {
             return Err(Error::new(ErrorKind::Invalid, format!("connect to {target}"), cause)
                 .hint("use the transport nvme"));
         }
-        self.add_paths(initiator, &keys, target, addresses, &present).inspect_err(|_| {
+        self.add_paths(initiator, &keys, target, gateways, &present).inspect_err(|_| {
             if keys.tls.is_some() {
                 let _ = keyring::remove(target);
             }

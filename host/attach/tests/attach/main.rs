@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::process::Command;
 
 use ashlar_attach::{
-    Connection, Error, ErrorKind, FileSystem, Host, HostId, LinuxHost, Result, VolumeOptions, object_name,
+    Error, ErrorKind, FileSystem, Host, HostId, LinuxHost, Result, VolumeOptions, object_name,
 };
 use tempfile::NamedTempFile;
 
@@ -110,22 +110,4 @@ fn a_host_identity_is_stable_and_unique() {
     let [first, again, other] = [0, 0, 1].map(|index| HostId::load(dirs[index].path()).unwrap());
     assert_eq!(first, again);
     assert!(first.nqn() != other.nqn() && first.iqn() != other.iqn());
-}
-
-#[test]
-fn connection_details_cannot_inject_options() {
-    let target = format!("2026-11.io.ashlar:shared-{}-1-2", "a".repeat(32));
-    let decode = |suffix: &str| {
-        let (nqn, iqn) = (format!("nqn.{target}{suffix}"), format!("iqn.{target}"));
-        Connection::from_map([
-            ("nqn", &*nqn),
-            ("iqn", &iqn),
-            ("nsid", "1"),
-            ("nvme", "[::1]:4420"),
-            ("iscsi", ""),
-        ])
-    };
-    let connection = decode("").unwrap();
-    assert_eq!(Connection::from_map(connection.to_map()).unwrap(), connection);
-    assert_eq!(decode(",traddr=192.0.2.1").unwrap_err().kind(), ErrorKind::Invalid);
 }
