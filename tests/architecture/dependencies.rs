@@ -193,6 +193,7 @@ const TABLE: &[Row] = &[
             "ashlar-codec",
             "ashlar-config",
             "ashlar-consensus",
+            "ashlar-engine",
             "ashlar-env",
             "ashlar-initiator",
             "ashlar-nvmeof",
@@ -201,7 +202,7 @@ const TABLE: &[Row] = &[
             "ashlar-volume",
         ],
         // Benches measure the engine on a real reactor.
-        &["ashlar-sim", "ashlar-engine", "ashlar-erasure", "ashlar-runtime"],
+        &["ashlar-sim", "ashlar-erasure", "ashlar-runtime"],
         false,
     ),
     row(

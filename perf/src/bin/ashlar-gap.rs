@@ -9,6 +9,8 @@ use ashlar_perf::load::multipath::{HostPlan, Multipath, MultipathError, Paths, P
 use clap::Parser;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The time between two commands on a path, with one subsystem.
+const PAUSE: Duration = Duration::from_millis(2);
 /// More writes than can be in flight, so that some were submitted after the request.
 const WRITES: u64 = 200;
 
@@ -20,26 +22,35 @@ const WRITES: u64 = 200;
 #[derive(Parser)]
 #[command(name = "ashlar-gap", version)]
 struct Cli {
-    /// NQN of the subsystem.
-    nqn: String,
+    /// NQN of the subsystem, or several with commas between them. They share the load, and the longest interval of any
+    /// of them counts.
+    nqns: String,
     /// Address and port of each path.
     #[arg(required = true)]
     addresses: Vec<String>,
 }
 
-fn measure(Cli { nqn, addresses }: Cli) -> Result<(), MultipathError> {
-    let host = HostPlan { paths: Paths::Nvme { nqn, addresses }, writes: true, timeout: TIMEOUT / 2 };
-    let plan = Plan { hosts: vec![host], blocks: 1024, pause: Duration::from_millis(2), seed: 1 };
-    let load = Multipath::start(&plan);
+fn measure(Cli { nqns, addresses }: Cli) -> Result<(), MultipathError> {
+    let count = nqns.split(',').count() as u32;
+    let start = |nqn: &str| {
+        let paths = Paths::Nvme { nqn: nqn.into(), addresses: addresses.clone() };
+        let host = HostPlan { paths, writes: true, timeout: TIMEOUT / 2 };
+        Multipath::start(&Plan { hosts: vec![host], blocks: 1024, pause: PAUSE * count, seed: 1 })
+    };
+    let loads: Vec<_> = nqns.split(',').map(start).collect();
     for line in std::io::stdin().lines().map_while(Result::ok) {
-        if line == "all" {
-            load.wait_for_paths(10, TIMEOUT)?;
-        } else {
-            load.wait_for_hosts(WRITES, TIMEOUT)?;
-        }
-        println!("{:.1}", load.take_longest_gap().as_secs_f64() * 1e3);
+        let wait = |load: &Multipath| match line.as_str() {
+            "all" => load.wait_for_paths(10, TIMEOUT),
+            _ => load.wait_for_hosts(WRITES, TIMEOUT),
+        };
+        std::thread::scope(|scope| {
+            let waits: Vec<_> = loads.iter().map(|load| scope.spawn(move || wait(load))).collect();
+            waits.into_iter().try_for_each(|wait| wait.join().expect("a wait does not panic"))
+        })?;
+        let longest = loads.iter().map(Multipath::take_longest_gap).max().unwrap_or_default();
+        println!("{:.1}", longest.as_secs_f64() * 1e3);
     }
-    load.verify_all(TIMEOUT)
+    loads.iter().try_for_each(|load| load.verify_all(TIMEOUT))
 }
 
 fn main() -> ExitCode {

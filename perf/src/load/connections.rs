@@ -138,7 +138,7 @@ impl Connections {
     }
 
     fn conns(options: &Options, extent: Extent, ports: Vec<Port>) -> Result<Vec<Connection>> {
-        let units = units(options, extent)?;
+        let units = units(options, extent)?.div_ceil(options.stride);
         let conn = |(index, port): (usize, Port)| Connection {
             port,
             ops: vec![None; usize::from(options.depth)],

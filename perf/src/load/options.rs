@@ -94,6 +94,10 @@ pub struct Options {
     /// Limit I/O to this many bytes at the start of the namespace or logical unit.
     #[arg(long)]
     pub span: Option<Bytes>,
+    /// Access only every Nth block, so that little data has a large block map.
+    #[arg(long, value_name = "N", default_value_t = 1, conflicts_with = "verify")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    pub stride: u64,
     /// Seed of the random number generator.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,

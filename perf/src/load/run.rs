@@ -375,7 +375,7 @@ impl<'a> RunState<'a> {
         if kind == Kind::Flush {
             return Some(Op { kind, unit: 0, sequence: 0, at_ns });
         }
-        let mut unit = conn.cursor.advance(&mut self.random);
+        let mut unit = conn.cursor.advance(&mut self.random) * self.options.stride;
         if let Some(shadow) = &mut self.shadow {
             unit = shadow.claim(unit, kind != Kind::Read)?;
         }
