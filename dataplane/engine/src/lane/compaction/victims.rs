@@ -87,11 +87,11 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
         self.score_victims(&replicated.collect::<Vec<_>>(), Victims::Emptiest, &mut victims);
         let (state, mut garbage) = (self.base.state(), Garbage::default());
         let capacity = i64::from(self.base.segments.segment_bytes()) / GRANULE_BYTES as i64;
-        let bytes_beside = |size: i64| (capacity - size) as u64 * GRANULE_BYTES as u64;
-        garbage.replica_bytes = victims.iter().map(|(score, _)| bytes_beside(-score as i64)).sum();
+        let reclaimable_bytes_of = |size: i64| (capacity - size) as u64 * GRANULE_BYTES as u64;
+        garbage.replica_bytes = victims.iter().map(|(score, _)| reclaimable_bytes_of(-score as i64)).sum();
         for stripe in stripes {
             let live = self.live_per_source(&state, stripe);
-            let bytes = live.and_then(|live| self.size_as_victim(live, None)).map_or(0, bytes_beside);
+            let bytes = live.and_then(|live| self.size_as_victim(live, None)).map_or(0, reclaimable_bytes_of);
             garbage.shard_bytes += bytes;
             garbage.stripe_bytes += bytes * stripe.record().code.shards() as u64;
         }

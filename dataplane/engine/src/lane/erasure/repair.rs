@@ -152,6 +152,8 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         };
         let chunk = match written.await {
             Err(StoreError::NoDevice | StoreError::Exists | StoreError::NotFound) => return Ok(false),
+            // The stripe has been freed meanwhile.
+            Err(StoreError::Disk(_)) if stripe.sources().is_empty() => return Ok(false),
             written => self.base.check_fence(written)?,
         };
         let id = claim.replace(stripe, chunk);

@@ -224,6 +224,8 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             Err(StoreError::Full) => return Err(LaneError::Full),
             Err(StoreError::NoDevice) => return Ok(false),
             Err(fenced @ StoreError::Fenced { .. }) => return Err(self.base.fail(fenced.into())),
+            // A freed segment is deleted with its unfinished copy, whose next append looks like a device failure.
+            Err(_) if !segments.contains(segment) => return Ok(false),
             Err(error) => {
                 if error.is_device_error() {
                     segments.suspend(ReplicaSet::single(replica_index));

@@ -158,6 +158,25 @@ fn a_rebuild_scales_with_the_devices_and_yields_to_hosts() {
 }
 
 #[test]
+fn a_segment_that_is_freed_during_its_copy_fails_no_rebuild() {
+    script_on(LARGE_SEGMENTS, 1, with_default_sizes, |cluster| async move {
+        let lane = cluster.lose_large_replica().await;
+        // The next piece has then always been read, and waits for the append of the previous one.
+        let slow = DiskFaults { bytes_per_second: 5_000_000, ..Profile::fault_free().disk };
+        cluster.world.control.set_disk_faults(cluster.world.disks[2], Some(slow));
+        let run = async |is_rebuild: bool| {
+            if is_rebuild {
+                return lane.rebuild_within(&RebuildBudget::new(0), |_, _| {}).await.map(drop);
+            }
+            cluster.sleep(Duration::from_millis(300)).await;
+            lane.delete_volume(3).await?;
+            lane.optimize().await.map(drop)
+        };
+        assert_eq!(join([true, false].map(&run)).await[..], [Ok(()), Ok(())]);
+    });
+}
+
+#[test]
 fn a_corrupt_source_is_not_copied() {
     // The first record is within a read, and the second one spans two.
     for with in [3, 10] {
