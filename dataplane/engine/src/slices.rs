@@ -70,6 +70,17 @@ pub(crate) fn dispose(detacher: &Rc<Detacher>, work: impl Future<Output = ()> + 
     }));
 }
 
+/// Drops `items`: in the background if they exceed one slice, and otherwise at once.
+pub(crate) fn dispose_large(
+    detacher: &Rc<Detacher>,
+    items: impl IntoIterator<IntoIter: ExactSizeIterator + 'static>,
+) {
+    let items = items.into_iter();
+    if items.len() > SLICE_ITEMS {
+        dispose(detacher, drain(items));
+    }
+}
+
 /// Consecutive segment numbers, which are summarized together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentRange(u32);

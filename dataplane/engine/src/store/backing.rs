@@ -110,7 +110,7 @@ impl<E: Env, D: Disk> StoreInner<E, D> {
         let is_writing =
             |stat: ChunkStat| stat.id.lane == id.lane && stat.epoch == epoch && stat.sealed.is_none();
         let is_running =
-            || self.table.borrow().lane_chunks(Some(id.lane.key)).any(|entry| is_writing(entry.stat()));
+            || self.table.borrow().active_chunks(id.lane.key).any(|entry| is_writing(entry.stat()));
         match id.kind {
             SegmentKind::Log if !is_running() => Priority::Recovery,
             SegmentKind::Log | SegmentKind::Relocated | SegmentKind::Shard => Priority::Reclaim,

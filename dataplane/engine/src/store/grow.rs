@@ -16,6 +16,7 @@ use super::mkfs::{FLUSH_TIMEOUT, Writer};
 use super::{ChunkStore, OpenError, StoreInner};
 use crate::chunks::StoreError;
 use crate::format::store::Superblock;
+use crate::slices::{SLICE_ITEMS, pace};
 use crate::timeout::with_progress_timeout;
 
 impl<E: Env, D: Disk> ChunkStore<E, D> {
@@ -79,7 +80,10 @@ impl<E: Env, D: Disk> StoreInner<E, D> {
         let timeout = || Err(DiskError::Medium("the device timed out while it was being grown".into()));
         extended.unwrap_or_else(timeout).inspect_err(|error| self.device.fail(error))?;
         self.superblock.set(new);
-        self.table.borrow_mut().free.extend((old.geometry.slots..geometry.slots).map(Reverse));
+        for (at, slot) in (old.geometry.slots..geometry.slots).enumerate() {
+            pace(at, SLICE_ITEMS).await;
+            self.table.borrow_mut().free.push(Reverse(slot));
+        }
         Ok(())
     }
 }

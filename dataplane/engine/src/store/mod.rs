@@ -130,6 +130,12 @@ pub(crate) struct StoreInner<E, D> {
     released: WaitList,
 }
 
+impl<E, D> Drop for StoreInner<E, D> {
+    fn drop(&mut self) {
+        self.table.take().dispose(&self.detacher);
+    }
+}
+
 impl<E: Env, D: Disk> StoreInner<E, D> {
     /// Writes both copies of a header or fence page durably, `first` before the other.
     async fn write_pair(&self, start: u64, first: Side, page: BufMut) -> Result<(), StoreError> {
@@ -562,6 +568,12 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             }
             raised.into_iter().try_for_each(|raised| raised.map(drop))
         })
+    }
+
+    /// Returns true if the store has any chunk.
+    #[must_use]
+    pub fn has_chunks(&self) -> bool {
+        !self.inner.table.borrow().chunks.is_empty()
     }
 
     /// Returns true if the store has a chunk of lane `key`, or is creating one.

@@ -5,8 +5,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::rc::{Rc, Weak};
 
+use ashlar_env::sync::Detacher;
+
 use super::chunk::ChunkEntry;
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
+use crate::slices::dispose_large;
 
 /// The result of a slot allocation.
 pub(crate) enum Allocation {
@@ -50,6 +53,12 @@ impl Table {
             self.active.insert(entry.label.id);
         }
         self.chunks.insert(entry.label.id, entry)
+    }
+
+    /// Frees the entries in slices.
+    pub fn dispose(self, detacher: &Rc<Detacher>) {
+        dispose_large(detacher, self.chunks);
+        dispose_large(detacher, self.by_slot);
     }
 
     /// Returns the fence for a new chunk of lane `key`, which is `current` now.

@@ -9,6 +9,7 @@ mod model;
 mod ordering;
 mod pool;
 mod recorder;
+mod removal;
 mod semantics;
 mod state_area;
 

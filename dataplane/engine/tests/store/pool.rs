@@ -20,10 +20,10 @@ use super::model::{fill, id};
 use super::{SLOTS, geometry, options};
 use crate::harness::faulty_disk::{FaultSchedule, InjectedFault, TestDisk};
 
-type Store = ChunkStore<SimEnv, TestDisk>;
-type TestPool = Pool<SimEnv, TestDisk>;
+pub(super) type Store = ChunkStore<SimEnv, TestDisk>;
+pub(super) type TestPool = Pool<SimEnv, TestDisk>;
 
-fn device(number: usize) -> Uuid {
+pub(super) fn device(number: usize) -> Uuid {
     Uuid::from_u128(100 + number as u128)
 }
 
@@ -88,7 +88,7 @@ async fn pool_of(env: &SimEnv, faulty_disks: Vec<TestDisk>) -> TestPool {
 }
 
 /// Runs `test` with a pool of new stores, one on each disk.
-fn with<F: Future<Output = ()> + 'static>(
+pub(super) fn with<F: Future<Output = ()> + 'static>(
     geometries: &[DiskGeometry],
     test: impl FnOnce(SimEnv, TestPool, Vec<Store>) -> F + 'static,
 ) {
@@ -270,7 +270,7 @@ fn a_device_is_drained_while_it_is_used_and_then_removed() {
         assert_ne!(pool.create(chunk_id(99, 0), Epoch(1)).await.unwrap().device(), device(2));
         let drained = pool.drain(device(2), |_| ()).await.unwrap();
         assert!(drained.open.is_empty() && is_intact(&env, &pool, chunk_id(open, 0), 512).await);
-        assert_eq!(pool.remove(device(2), false), Ok(vec![]));
+        assert_eq!(pool.remove(device(2), false), Ok(0));
         assert_eq!(stores[2].info().free, stores[2].info().slots);
         assert_eq!(pool.delete(moving.id, Epoch(1)).await, Ok(()));
         assert!(matches!(pool.drain(device(2), |_| ()).await, Err(PoolError::Unknown { .. })));
@@ -323,7 +323,7 @@ fn drain_fails_if_the_device_is_removed() {
         assert_eq!(stores[0].list(None), held);
         // The aborted drain leaves nothing that blocks the next one.
         assert_eq!(pool.drain(device(0), |_| ()).await.unwrap().progress.chunks_moved, held.len());
-        assert_eq!(pool.remove(device(0), false), Ok(vec![]));
+        assert_eq!(pool.remove(device(0), false), Ok(0));
         for segment in 0..6 {
             assert!(is_intact(&env, &pool, chunk_id(segment, 0), 8192).await, "{segment}");
         }
@@ -394,7 +394,7 @@ fn failed_device_is_skipped_and_can_be_drained_and_removed() {
         assert_eq!(pool.fence(LaneKey(1), Epoch(1)).await, Ok(()), "the failed one cannot be written anyway");
         let drained = pool.drain(device(0), |_| ()).await.unwrap();
         assert_eq!((drained.progress.chunks_moved, drained.open.len()), (1, 0));
-        assert_eq!(pool.remove(device(0), false), Ok(vec![]));
+        assert_eq!(pool.remove(device(0), false), Ok(0));
         for segment in [1, 2, 4, 5, 6] {
             assert!(is_intact(&env, &pool, chunk_id(segment, 0), 512).await);
         }
@@ -593,7 +593,7 @@ fn rebuild_moves_to_another_device_if_its_target_is_removed() {
             while count.issued.get() < 2 {
                 env.sleep_until(env.now().plus(Duration::from_micros(1))).await;
             }
-            assert_eq!(taken.remove(device(0), true), Ok(vec![]));
+            assert_eq!(taken.remove(device(0), true), Ok(0));
             device(0)
         };
         let both = super::join(vec![Box::pin(create) as super::Boxed<_>, Box::pin(remove_device)]).await;

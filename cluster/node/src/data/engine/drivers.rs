@@ -155,7 +155,7 @@ impl<P: Platform> DrivenDevices<P> {
         };
         let store = ChunkStore::open_with(self.env.clone(), disk.clone(), options).await;
         let is_committed = |device| device != id && state.devices().contains_key(&device);
-        store.is_ok_and(|store| !is_committed(store.device()) && store.list(None).is_empty())
+        store.is_ok_and(|store| !is_committed(store.device()) && !store.has_chunks())
     }
 
     /// Reads the device id in the superblock of `disk`, without writing to it. Returns `None` if the disk

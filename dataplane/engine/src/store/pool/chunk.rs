@@ -23,7 +23,7 @@ pub(super) struct ChunkLocation<E, D> {
     stored: RefCell<Option<Stored<E, D>>>,
     /// The device that holds the chunk; nil until the chunk has been created.
     device: Cell<Uuid>,
-    /// The device that the chunk is being created on.
+    /// The device that the chunk is being created on. Only the table of locations, which counts it, may set it.
     pub pending_device: Cell<Option<Uuid>>,
     /// True while the chunk is being moved or deleted.
     pub busy: Cell<bool>,
@@ -50,7 +50,7 @@ impl<E: Env, D: Disk> ChunkLocation<E, D> {
         Rc::new(Self { id, stored, device, pending_device, busy, is_deleting, is_abandoned, is_unreadable })
     }
 
-    /// Records that the chunk is now on `device`.
+    /// Records that the chunk is now on `device`. Once it is in the table of locations, only that may call this.
     pub fn set(&self, device: &Rc<PoolDevice<E, D>>, record: ChunkRecord) {
         let local = device.local().and_then(|store| store.chunk_at(record.slot, self.id));
         self.device.set(device.device());
@@ -83,11 +83,16 @@ impl<E: Env, D: Disk> ChunkLocation<E, D> {
 
     /// Returns true if the chunk is on `device`, or is being created or copied there.
     pub(super) fn is_on(&self, device: Uuid) -> bool {
-        self.device() == device || self.pending_device.get() == Some(device)
+        (self.device() == device || self.pending_device.get() == Some(device)) && !self.is_orphan()
+    }
+
+    /// Returns true if the chunk's device has left the pool, and the record has not been cleared yet.
+    pub fn is_orphan(&self) -> bool {
+        self.stored.borrow().as_ref().is_some_and(|stored| stored.device.is_removed())
     }
 
     fn stored(&self) -> Option<Ref<'_, Stored<E, D>>> {
-        Ref::filter_map(self.stored.borrow(), Option::as_ref).ok()
+        Ref::filter_map(self.stored.borrow(), Option::as_ref).ok().filter(|it| !it.device.is_removed())
     }
 }
 
@@ -191,12 +196,12 @@ impl<E: Env, D: Disk> Chunk for PoolChunk<E, D> {
     }
 
     fn read_now(&self, offset: u32, out: &mut [u8]) -> bool {
-        let stored = self.location.stored.borrow();
+        let stored = self.location.stored();
         stored.as_ref().and_then(|it| it.local.as_ref()).is_some_and(|chunk| chunk.read_now(offset, out))
     }
 
     fn is_failing(&self) -> bool {
-        let stored = self.location.stored.borrow();
+        let stored = self.location.stored();
         stored
             .as_ref()
             .is_none_or(|it| it.local.as_ref().map_or_else(|| it.device.info().failed, Chunk::is_failing))

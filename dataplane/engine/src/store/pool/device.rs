@@ -16,6 +16,7 @@ use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Disk, Env, Instant};
 use uuid::Uuid;
 
+use super::shadowed::Shadowed;
 use crate::chunks::{ChunkStat, Chunks, Seal, StoreError, StoreInfo};
 use crate::format::store::FenceEntry;
 use crate::ids::{ChunkId, Epoch, LaneKey};
@@ -57,6 +58,7 @@ pub struct PoolDevice<E, D> {
     refreshes: Cell<u32>,
     is_closed: Cell<bool>,
     is_removed: Cell<bool>,
+    pub(super) shadowed: Shadowed,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -161,6 +163,7 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
             refreshes: Cell::new(0),
             is_closed: Cell::new(true),
             is_removed: Cell::new(false),
+            shadowed: Shadowed::default(),
         })
     }
 

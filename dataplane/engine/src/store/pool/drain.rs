@@ -134,8 +134,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// An unsealed one can be neither sealed nor moved, so it would keep a drain from ever finishing.
     fn forget_if_abandoned(&self, location: &ChunkLocation<E, D>) -> Option<()> {
         (location.is_abandoned.get() && !location.busy.get()).then(|| {
-            location.clear();
-            self.locations.borrow_mut().remove(&location.id);
+            self.locations.borrow_mut().remove(location);
         })
     }
 
@@ -143,7 +142,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         self.detacher.wait_until(&self.chunk_idle, || !location.busy.replace(true)).await;
         let moved = self.relocate_locked(location, from).await;
         location.is_unreadable.set(matches!(moved, MoveResult::Unreadable));
-        location.pending_device.set(None);
+        self.locations.borrow_mut().set_pending(location, None);
         location.busy.set(false);
         self.chunk_idle.notify();
         moved
@@ -167,7 +166,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
                 // The source store was removed during the copy. When it returns, the chunk would exist twice.
                 _ if device.is_removed() => Some(MoveResult::Skipped),
                 Ok(()) => {
-                    location.set(&target, ChunkRecord { stat, ..record });
+                    self.locations.borrow_mut().set_device(location, &target, ChunkRecord { stat, ..record });
                     device.evict(stat.id).await;
                     return MoveResult::Bytes(seal.length);
                 }

@@ -8,7 +8,7 @@
 //! lane the device is missing, until it has completed the fence and responded to a read.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -21,10 +21,11 @@ use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
 use super::timeouts::DeviceTimeouts;
-use super::{Pool, PoolChunk, PoolDevice, PoolInner, first_of};
+use super::{ChunkLocation, Pool, PoolChunk, PoolDevice, PoolInner, first_of};
 use crate::chunks::{Chunk, StoreError, heap_buffer};
 use crate::format::store::FenceEntry;
 use crate::ids::{Epoch, LaneKey};
+use crate::slices::SLICE_ITEMS;
 use crate::timeout::pause_tolerant_sleep;
 
 /// Time to wait for the remaining devices once a fence is durable on one. Much shorter than recovery's
@@ -153,15 +154,25 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         Ok(())
     }
 
-    /// Returns the devices that have chunks of lane `key`, or are creating one.
-    fn devices_of(&self, key: LaneKey) -> BTreeSet<Uuid> {
-        let (locations, shadowed) = (self.locations.borrow(), self.shadowed.borrow());
-        let chunks = locations.range(first_of(key)..).take_while(|(id, _)| id.lane.key == key);
-        let used = chunks.flat_map(|(_, location)| [Some(location.device()), location.pending_device.get()]);
-        let mut devices = BTreeSet::new();
-        devices.extend(used.flatten());
-        devices.extend(shadowed.iter().filter(|(_, id)| id.lane.key == key).map(|(device, _)| *device));
-        devices
+    /// Returns true if `store` has chunks of lane `key`, or is creating one.
+    fn is_used_by(&self, store: &PoolDevice<E, D>, key: LaneKey) -> bool {
+        self.locations.borrow().has_lane_on(key, store.device()) || store.shadowed.has_lane(key)
+    }
+
+    /// Returns one of the first chunks of lane `key` on `store`.
+    async fn any_chunk_on(&self, store: &PoolDevice<E, D>, key: LaneKey) -> Option<PoolChunk<E, D>> {
+        let open = |it: &Rc<ChunkLocation<E, D>>| {
+            let matches = it.id.lane.key == key && it.stat().is_some() && it.device() == store.device();
+            matches.then(|| PoolChunk { location: Rc::clone(it) })
+        };
+        let open_id = |id| self.locations.borrow().get(&id).and_then(open);
+        let slice = self.locations.borrow().slice(Some(first_of(key)), SLICE_ITEMS);
+        if let Some(chunk) = open_id(first_of(key)).or_else(|| slice.iter().find_map(open)) {
+            return Some(chunk);
+        }
+        // The store's own table leads past the chunks of the other devices.
+        let last = slice.get(SLICE_ITEMS - 1).filter(|last| last.id.lane.key == key)?;
+        store.page(Some(last.id)).await.ok()?.iter().find_map(|record| open_id(record.stat.id))
     }
 
     /// Waits until a fence is complete on `store`. With `must_read`, also until the device has responded to a read of
@@ -173,14 +184,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         epoch: Epoch,
         must_read: bool,
     ) -> Result<(), StoreError> {
-        let any_chunk = || {
-            let locations = self.locations.borrow();
-            let mut chunks = locations.range(first_of(key)..).take_while(|(id, _)| id.lane.key == key);
-            let found = chunks.find(|(_, it)| it.stat().is_some() && it.device() == store.device());
-            found.map(|(_, location)| PoolChunk { location: Rc::clone(location) })
-        };
         let read = async {
-            if let Some(chunk) = must_read.then(any_chunk).flatten() {
+            if must_read && let Some(chunk) = self.any_chunk_on(store, key).await {
                 drop(chunk.read(0, heap_buffer(store.info().align_bytes as usize).await).await);
             }
             Ok(())
@@ -205,8 +210,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         }
         self.persist_fence(key, epoch).await?;
         // Any other device receives the fence before the lane's next chunk, because its jobs start in order.
-        let (mut stores, used) = (self.stores.borrow().clone(), self.devices_of(key));
-        stores.retain(|store| used.contains(&store.device()));
+        let mut stores = self.stores.borrow().clone();
+        stores.retain(|store| self.is_used_by(store, key));
         let pending = RefCell::new(stores.iter().map(|store| store.device()).collect::<Vec<_>>());
         let progressed = WaitList::default();
         let all = join(stores.iter().map(async |store| {

@@ -7,14 +7,13 @@ use std::collections::BTreeMap;
 
 use ashlar_env::disk::DiskError;
 use ashlar_env::{Disk, Env};
-use uuid::Uuid;
 
 use super::timeouts::DeviceTimeouts;
 use super::{Pool, PoolInner};
 use crate::chunks::revision_of;
 use crate::chunks::{Chunk, Chunks, Inventory, Reservation, StoreError};
 use crate::chunks::{ChunkStat, select_chunks};
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX};
 use crate::slices::{SLICE_ITEMS, pace};
 
 /// The number of lanes that are visited in one step.
@@ -24,8 +23,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns the replica count of `lane`, as inferred from its chunks.
     #[must_use]
     pub fn replica_count(&self, lane: LaneId) -> usize {
-        let chunks = self.list(Some(lane.key)).into_iter().filter(|stat| stat.id.lane == lane);
-        chunks.map(|stat| usize::from(stat.id.store_index())).max().unwrap_or(0) + 1
+        let locations = self.inner.locations.borrow();
+        (0..REPLICAS_MAX).rfind(|index| locations.chunk_count(lane, 1 << index) > 0).unwrap_or(0) + 1
     }
 
     /// Sets the source of [`Self::inventory`].
@@ -53,9 +52,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     #[must_use]
     pub fn chunk_ids(&self, lane: LaneId, after: Option<ChunkId>, count: usize) -> Vec<ChunkId> {
         let locations = self.inner.locations.borrow();
-        let first = after.unwrap_or(ChunkId { lane, ..super::first_of(lane.key) });
-        let ids = locations.range(first..).map(|(id, _)| *id).filter(|id| Some(*id) != after);
-        ids.take_while(|id| id.lane == lane).take(count).collect()
+        locations.of_lane(lane, after).take(count).map(|location| location.id).collect()
     }
 
     /// Implements [`Chunks::list_after`] for the chunks whose IDs satisfy `condition`.
@@ -67,10 +64,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         condition: impl Fn(ChunkId) -> bool,
     ) -> Vec<ChunkStat> {
         let locations = self.inner.locations.borrow();
-        let first = after.unwrap_or(ChunkId { lane, ..super::first_of(lane.key) });
-        let following = locations.range(first..).take_while(|(id, _)| id.lane == lane);
-        let selected = following.filter(|(id, _)| Some(**id) != after && condition(**id));
-        selected.filter_map(|(_, location)| self.inner.visible_stat(location)).take(count).collect()
+        let selected = locations.of_lane(lane, after).filter(|location| condition(location.id));
+        selected.filter_map(|location| self.inner.visible_stat(location)).take(count).collect()
     }
 
     /// Returns one chunk for each replica index and each shard index that a lane has in the pool.
@@ -148,7 +143,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         for lane in lanes {
             chunks.append(&mut select_chunks(self, lane, SLICE_ITEMS, |stat| matches(stat.id)).await);
         }
-        for stat in chunks {
+        for (at, stat) in chunks.into_iter().enumerate() {
+            pace(at, SLICE_ITEMS).await;
             if self.fence_of(key) > last_epoch {
                 break;
             }
@@ -164,15 +160,17 @@ impl<E: Env, D: Disk> Pool<E, D> {
     }
 
     /// Starts to delete the chunks that are shadowed by a sealed chunk on a working device. Listings
-    /// omit them, so the sweep of a lane's owner cannot find them.
+    /// omit them, so the sweep of a lane's owner cannot find them. Each call visits the next slice of each device.
     pub fn sweep_shadowed(&self) {
-        let is_superseded = |(device, id): &mut (Uuid, ChunkId)| {
-            self.stat(*id).is_some_and(|stat| stat.sealed.is_some())
-                && self.open(*id).is_some_and(|chunk| chunk.device() != *device && !chunk.is_failing())
-        };
-        let superseded: Vec<_> = self.inner.shadowed.borrow_mut().extract_if(.., is_superseded).collect();
-        for (device, id) in superseded {
-            if let Ok(store) = self.inner.store(device) {
+        for store in self.devices() {
+            let is_superseded = |id: &ChunkId| {
+                self.stat(*id).is_some_and(|stat| stat.sealed.is_some())
+                    && self
+                        .open(*id)
+                        .is_some_and(|chunk| chunk.device() != store.device() && !chunk.is_failing())
+            };
+            for id in store.shadowed.next_slice().into_iter().filter(is_superseded) {
+                store.shadowed.remove(id);
                 drop(store.evict(id));
             }
         }
@@ -189,9 +187,9 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Deletes the duplicates of chunk `id`, which its owner has deleted. They would
     /// otherwise reappear at the next startup.
     pub(super) async fn delete_duplicates(&self, id: ChunkId) {
-        let duplicates: Vec<_> =
-            self.shadowed.borrow_mut().extract_if(.., |(_, other)| *other == id).collect();
-        for store in duplicates.into_iter().filter_map(|(device, _)| self.store(device).ok()) {
+        let stores: Vec<_> =
+            self.stores.borrow().iter().filter(|store| store.shadowed.remove(id)).cloned().collect();
+        for store in stores {
             store.evict(id).await;
         }
     }

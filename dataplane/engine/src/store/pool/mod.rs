@@ -21,9 +21,11 @@ mod error;
 mod fencing;
 mod gc_requests;
 mod lane_ops;
+mod locations;
 mod placement;
 mod replica_store;
 mod reservation;
+mod shadowed;
 mod timeouts;
 
 use std::cell::{Cell, RefCell};
@@ -54,9 +56,10 @@ pub use drain::{Drained, Progress};
 pub use error::PoolError;
 use fencing::LaneFences;
 use gc_requests::GcRequests;
+use locations::ChunkLocations;
 use placement::{Candidate, FreeSlots, Pin, RecentChunks, Request, choose};
 pub use replica_store::ReplicaStore;
-use reservation::{ChunkLocations, Reservations};
+use reservation::Reservations;
 use timeouts::DeviceTimeouts;
 
 /// A device with more than its slots divided by this free takes chunks in the place of an overused one.
@@ -82,13 +85,13 @@ struct PoolInner<E, D> {
     stores: RefCell<Vec<Rc<PoolDevice<E, D>>>>,
     /// The removed devices whose drivers may still start requests on them, each as the lanes that have chunks there.
     detaching: RefCell<Vec<Rc<BTreeSet<LaneKey>>>>,
+    /// The number of removed stores of this reactor that orphans still refer to.
+    unreleased: Cell<usize>,
     detached: WaitList,
     locations: RefCell<ChunkLocations<E, D>>,
     reservations: RefCell<Reservations>,
     recent: RefCell<RecentChunks>,
     gc_requests: Rc<GcRequests>,
-    /// Unused chunks that are shadowed by a chunk with the same ID on another store.
-    shadowed: RefCell<Vec<(Uuid, ChunkId)>>,
     fences: LaneFences,
     /// The indexes that each lane was last known to have here. If unknown, all count as active.
     indexes: RefCell<BTreeMap<LaneId, Indexes>>,
@@ -137,12 +140,12 @@ impl<E: Env, D: Disk> Pool<E, D> {
             id,
             stores: RefCell::default(),
             detaching: RefCell::default(),
+            unreleased: Cell::default(),
             detached: WaitList::default(),
             locations: RefCell::default(),
             reservations: RefCell::default(),
             recent: RefCell::default(),
             gc_requests: Rc::default(),
-            shadowed: RefCell::default(),
             fences: LaneFences::default(),
             indexes: RefCell::default(),
             inventory: RefCell::default(),
@@ -225,11 +228,13 @@ impl<E: Env, D: Disk> Pool<E, D> {
         let (inner, fences) = (&self.inner, std::mem::take(&mut attachment.fences));
         let store = PoolDevice::new(&inner.driver, &inner.detacher, attachment);
         let device = store.device();
-        inner.fits(&store.info()).inspect_err(|_| inner.detach(&store))?;
+        inner.fits(&store.info()).inspect_err(|_| inner.detach(&store, BTreeSet::new()))?;
         // From here on the store receives every new fence, but no chunks yet.
         inner.stores.borrow_mut().push(Rc::clone(&store));
         if let Err(error) = inner.share_fences(&fences).await {
-            inner.detach(&store);
+            if !store.is_removed() {
+                inner.remove(&store);
+            }
             return Err(PoolError::Fences { device, error });
         }
         store.start_serving();
@@ -243,7 +248,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
             yield_now().await;
         }
         let mut timeouts = DeviceTimeouts::new(&inner.env);
-        for &(unused, id) in &added.deleted {
+        for (at, &(unused, id)) in added.deleted.iter().enumerate() {
+            slices::pace(at, SLICE_ITEMS).await;
             // The device with the other chunk may have left meanwhile.
             let is_duplicate =
                 inner.locations.borrow().get(&id).is_some_and(|other| other.device() != unused);
@@ -270,37 +276,27 @@ impl<E: Env, D: Disk> Pool<E, D> {
     }
 
     /// Removes a store from the pool. Without `force` the store must be empty. With `force` the pool forgets
-    /// its chunks and returns their IDs.
+    /// all its chunks at once, and returns their number. Their records are freed in the background.
     ///
     /// # Errors
     /// [`PoolError`]; the pool is then unchanged.
-    pub fn remove(&self, device: Uuid, force: bool) -> Result<Vec<ChunkId>, PoolError> {
-        let inner = &self.inner;
-        let store = inner.store(device)?;
-        let mut left = inner.on(device);
-        if !force && !left.is_empty() {
-            return Err(PoolError::NotEmpty { device, chunks: left.len() });
+    pub fn remove(&self, device: Uuid, force: bool) -> Result<usize, PoolError> {
+        let store = self.inner.store(device)?;
+        let chunks = self.inner.locations.borrow().chunks_on(device);
+        if !force && chunks > 0 {
+            return Err(PoolError::NotEmpty { device, chunks });
         }
-        // Keep chunks that are only being created or copied there: that operation picks another store, or
-        // leaves the chunk at its source.
-        left.retain(|location| location.device() == device);
-        inner.detach(&store);
-        // If the device returns, its chunks may be the only ones.
-        inner.shadowed.borrow_mut().retain(|(other, _)| *other != device);
-        let mut locations = inner.locations.borrow_mut();
-        let removed: Vec<_> = left.iter().filter_map(|location| locations.remove(&location.id)).collect();
-        drop(locations);
-        for location in removed {
-            location.clear();
-        }
-        inner.fences.forget_device(device);
-        inner.note_change();
-        Ok(left.iter().map(|location| location.id).collect())
+        self.inner.note_change();
+        Ok(self.inner.remove(&store))
     }
 
     /// Waits until the drivers of the removed devices start no further request on them, and have released the idle ones.
     pub async fn wait_for_removals(&self) {
-        self.inner.detached.wait_until(|| self.inner.detaching.borrow().is_empty()).await;
+        let inner = &self.inner;
+        inner
+            .detached
+            .wait_until(|| inner.detaching.borrow().is_empty() && inner.unreleased.get() == 0)
+            .await;
     }
 
     fn begin_create(
@@ -315,14 +311,17 @@ impl<E: Env, D: Disk> Pool<E, D> {
         self.inner.detacher.run(async move {
             let location = location?;
             let from_reserve = from_reserve || inner.is_reserved(id);
-            match inner.try_stores(&location, Creation::Chunk { id, epoch, from_reserve }, &hint).await {
+            let created =
+                inner.try_stores(&location, Creation::Chunk { id, epoch, from_reserve }, &hint).await;
+            let mut locations = inner.locations.borrow_mut();
+            locations.set_pending(&location, None);
+            match created {
                 Ok((device, record)) => {
-                    location.set(&device, record);
-                    location.pending_device.set(None);
+                    locations.set_device(&location, &device, record);
                     Ok(PoolChunk { location })
                 }
                 Err(error) => {
-                    inner.locations.borrow_mut().remove(&id);
+                    locations.remove(&location);
                     Err(error)
                 }
             }
@@ -353,14 +352,44 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         }
     }
 
-    /// Takes `store` out of the pool, and releases it.
-    fn detach(self: &Rc<Self>, store: &Rc<PoolDevice<E, D>>) {
+    /// Takes `store` and its chunks out of the pool, and returns their number. A chunk that is only being created or
+    /// copied there stays: that operation picks another store, or leaves the chunk at its source.
+    fn remove(self: &Rc<Self>, store: &Rc<PoolDevice<E, D>>) -> usize {
+        let (device, is_local) = (store.device(), store.local().is_some());
+        let mut lanes = self.locations.borrow().lanes_on(device);
+        lanes.extend(store.shadowed.lanes());
         self.stores.borrow_mut().retain(|other| !Rc::ptr_eq(other, store));
+        self.detach(store, lanes);
+        self.fences.forget_device(device);
+        slices::dispose_large(&self.detacher, store.shadowed.take());
+        let orphans = self.locations.borrow_mut().forget_device(device);
+        if orphans > 0 {
+            self.start_purge(is_local);
+        }
+        orphans
+    }
+
+    /// Frees the orphans of a removed store in slices. If the store `is_local`, they keep its disk open.
+    fn start_purge(self: &Rc<Self>, is_local: bool) {
+        let mut after = self.locations.borrow_mut().purge(None);
+        if after.is_none() {
+            return;
+        }
+        self.unreleased.update(|count| count + usize::from(is_local));
+        let pool = Rc::clone(self);
+        self.env.spawn(async move {
+            while after.is_some() {
+                after = pool.locations.borrow_mut().purge(after);
+                yield_now().await;
+            }
+            pool.unreleased.update(|count| count - usize::from(is_local));
+            pool.detached.notify();
+        });
+    }
+
+    /// Releases `store`. The fences of `lanes` wait until its driver has confirmed that.
+    fn detach(self: &Rc<Self>, store: &PoolDevice<E, D>, lanes: BTreeSet<LaneKey>) {
         let Some(detached) = store.detach() else { return };
-        let mut lanes: BTreeSet<_> = self.on(store.device()).iter().map(|it| it.id.lane.key).collect();
-        lanes.extend(
-            self.shadowed.borrow().iter().filter(|it| it.0 == store.device()).map(|it| it.1.lane.key),
-        );
         let lanes = Rc::new(lanes);
         self.detaching.borrow_mut().push(Rc::clone(&lanes));
         let pool = Rc::clone(self);
@@ -405,21 +434,14 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         location.stat().filter(|_| !self.fences.hides(location.id.lane.key, location.device()))
     }
 
-    /// Returns the chunks on `device`, including those being created there.
-    fn on(&self, device: Uuid) -> Vec<Rc<ChunkLocation<E, D>>> {
-        self.locations.borrow().values().filter(|location| location.is_on(device)).map(Rc::clone).collect()
-    }
-
-    /// Returns what `select` makes of the chunks of [`Self::on`], which it visits in slices.
+    /// Returns what `select` makes of the chunks on `device`, including those being created there. Works in slices.
     async fn select_on<T>(
         &self,
         device: Uuid,
         mut select: impl FnMut(&Rc<ChunkLocation<E, D>>) -> Option<T>,
     ) -> Vec<T> {
         let following = |last: Option<&Rc<ChunkLocation<E, D>>>, count| {
-            let locations = self.locations.borrow();
-            let rest = locations.range(slices::after(last.map(|location| location.id)));
-            rest.take(count).map(|(_, location)| Rc::clone(location)).collect()
+            self.locations.borrow().slice(last.map(|location| location.id), count)
         };
         slices::walk(SLICE_ITEMS, following, |location| select(Some(location).filter(|it| it.is_on(device))?))
             .await
@@ -432,10 +454,10 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     fn register_chunk(&self, store: &Rc<PoolDevice<E, D>>, record: ChunkRecord, added: &mut Added) {
         let (stat, device) = (record.stat, store.device());
         let mut locations = self.locations.borrow_mut();
-        let Some(location) = locations.get(&stat.id) else {
+        let Some(location) = locations.get(&stat.id).map(Rc::clone) else {
             let location = ChunkLocation::new(stat.id);
             location.set(store, record);
-            return locations.insert(stat.id, location);
+            return locations.insert(location);
         };
         let other = location.get().map(|(_, other)| other.stat);
         let is_equal = stat.sealed.is_some() && other == Some(stat);
@@ -451,12 +473,14 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             > (is_other_sealed, other_epoch, is_other_writable);
         let unused = if is_better { location.device() } else { device };
         if is_better {
-            location.set(store, record);
+            locations.set_device(&location, store, record);
         }
         if is_equal {
             added.deleted.push((unused, stat.id));
         } else {
-            self.shadowed.borrow_mut().push((unused, stat.id));
+            if let Ok(store) = self.store(unused) {
+                store.shadowed.insert(stat.id);
+            }
             added.differing.push(stat.id);
         }
     }
@@ -468,7 +492,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             return Err(StoreError::Exists);
         }
         let location = ChunkLocation::new(id);
-        locations.insert(id, Rc::clone(&location));
+        locations.insert(Rc::clone(&location));
         Ok(location)
     }
 
@@ -500,7 +524,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             tried.push(store.device());
             self.recent.borrow_mut().record(store.device(), self.stores.borrow().len());
             // Publish the device, so that concurrently created replicas of the segment avoid it.
-            location.pending_device.set(Some(store.device()));
+            self.locations.borrow_mut().set_pending(location, Some(store.device()));
             match store.create(creation).await {
                 Err(error @ (StoreError::Full | StoreError::Disk(_))) => last = error,
                 created => return created.map(|record| (store, record)),
@@ -592,11 +616,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let outcome = self.delete_on_device(location, epoch).await;
         if outcome.is_ok() {
             self.delete_duplicates(location.id).await;
-            location.clear();
-            let mut locations = self.locations.borrow_mut();
-            if locations.get(&location.id).is_some_and(|present| Rc::ptr_eq(present, location)) {
-                locations.remove(&location.id);
-            }
+            self.locations.borrow_mut().remove(location);
         }
         if matches!(outcome, Err(StoreError::Disk(_))) {
             location.is_abandoned.set(location.get().is_some_and(|(device, _)| device.info().failed));

@@ -66,8 +66,9 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let bound = |segment| ChunkId { segment: SegmentId(segment), replica_index: 0, ..new };
         let locations = self.locations.borrow();
         let mut open: Vec<Pin> = Vec::new();
-        for (id, location) in locations.range(bound(0)..bound(u32::MAX)).rev() {
-            if id.kind != SegmentKind::Log || *id == new {
+        for location in locations.logs(bound(0)..bound(u32::MAX)).rev() {
+            let id = location.id;
+            if id == new {
                 continue;
             }
             if location.is_sealed() {

@@ -12,66 +12,13 @@
 //! linear and the right side concave, so it suffices to check those values.
 
 use std::collections::BTreeMap;
-use std::ops::Deref;
-use std::rc::Rc;
 
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::{ChunkLocation, PoolInner};
+use super::PoolInner;
 use crate::chunks::Reservation;
-use crate::ids::{ChunkId, LaneId, REPLICAS_MAX};
-
-/// The locations of all chunks, and the number of chunks per lane and replica index.
-pub(super) struct ChunkLocations<E, D> {
-    all: BTreeMap<ChunkId, Rc<ChunkLocation<E, D>>>,
-    chunk_counts: BTreeMap<LaneId, [u32; REPLICAS_MAX]>,
-}
-
-impl<E, D> Default for ChunkLocations<E, D> {
-    fn default() -> Self {
-        Self { all: BTreeMap::new(), chunk_counts: BTreeMap::new() }
-    }
-}
-
-impl<E, D> Deref for ChunkLocations<E, D> {
-    type Target = BTreeMap<ChunkId, Rc<ChunkLocation<E, D>>>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.all
-    }
-}
-
-impl<E, D> ChunkLocations<E, D> {
-    pub fn insert(&mut self, id: ChunkId, location: Rc<ChunkLocation<E, D>>) {
-        if self.all.insert(id, location).is_none() {
-            self.chunk_counts.entry(id.lane).or_default()[usize::from(id.store_index())] += 1;
-        }
-    }
-
-    pub fn remove(&mut self, id: &ChunkId) -> Option<Rc<ChunkLocation<E, D>>> {
-        let location = self.all.remove(id)?;
-        if let Some(counts) = self.chunk_counts.get_mut(&id.lane) {
-            counts[usize::from(id.store_index())] -= 1;
-            if *counts == [0; REPLICAS_MAX] {
-                self.chunk_counts.remove(&id.lane);
-            }
-        }
-        Some(location)
-    }
-
-    /// Returns the lanes that have chunks, including chunks being created.
-    pub fn lanes(&self) -> impl Iterator<Item = LaneId> {
-        self.chunk_counts.keys().copied()
-    }
-
-    /// Returns the number of chunks of `lane` with a replica index in the bit mask `indexes`, including those being
-    /// created.
-    pub fn chunk_count(&self, lane: LaneId, indexes: u32) -> u32 {
-        let counts = self.chunk_counts.get(&lane).into_iter().flatten();
-        counts.enumerate().filter(|(index, _)| indexes >> index & 1 == 1).map(|(_, count)| count).sum()
-    }
-}
+use crate::ids::{ChunkId, LaneId};
 
 /// The space reservation of each lane.
 pub(super) type Reservations = BTreeMap<LaneId, Reservation>;

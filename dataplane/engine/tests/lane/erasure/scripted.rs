@@ -346,7 +346,7 @@ fn a_drain_moves_a_shard_whose_damage_no_other_can_repair() {
             fixture.lane.unblock_drain(&left.collect::<Vec<_>>());
             fixture.settle().await;
         }
-        assert_eq!(fixture.pool.remove(device, false), Ok(vec![]));
+        assert_eq!(fixture.pool.remove(device, false), Ok(0));
         assert_eq!(fixture.read_errors().await.len(), 1);
     });
 }

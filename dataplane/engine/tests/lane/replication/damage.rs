@@ -165,7 +165,7 @@ fn drain_moves_a_segment_that_is_unreadable_in_all_replicas() {
                 lane.unblock_drain(&left.collect::<Vec<_>>());
                 env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
             }
-            assert_eq!(pool.remove(device, false), Ok(vec![]));
+            assert_eq!(pool.remove(device, false), Ok(0));
             assert_eq!(lost_blocks(&world, &lane, volume).await, [7]);
         });
     }

@@ -46,7 +46,7 @@ async fn drain(env: &SimEnv, pool: &TestPool, lane: &SimLane, device: usize) {
         lane.roll().await.unwrap();
         env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
     }
-    assert_eq!(pool.remove(device, false), Ok(vec![]));
+    assert_eq!(pool.remove(device, false), Ok(0));
 }
 
 /// Checks the data after a restart with only the device `survivor`.
