@@ -8,7 +8,10 @@ use super::{Driver, LocalChunk};
 use crate::chunks::{Chunk, ChunkStat, Seal, StoreError};
 use crate::protocol::{GONE, IoOperation, IoRequest, Place};
 
-/// Bytes copied per I/O. A reactor uses a single buffer of this size class for copying.
+/// The maximum number of chunks that a drain copies at a time. Each reactor has as many buffers for copies.
+pub(super) const COPIES_MAX: usize = 16;
+
+/// Bytes copied per I/O. A copy waits for a buffer only while it holds none.
 const PIECE_BYTES: u32 = 256 << 10;
 
 /// A sealed chunk on any reactor.
@@ -74,13 +77,12 @@ impl Source {
             let data = self.read(driver, at, buf).await.map_err(|_| CopyError::Source)?;
             crc = crc32c_append(crc, &data[..len as usize]);
             let data = data.freeze();
-            // Pad with zeros if the target has a larger alignment. The tail buffer is of another size class
-            // and only the holder of the main buffer allocates it, so that allocation never waits.
+            // Pad with zeros if the target has a larger alignment. Waiting for the tail buffer could deadlock.
             let pieces = if target_bytes <= source_bytes {
                 vec![data.slice(0, target_bytes as usize)]
             } else {
                 let aligned_bytes = source_bytes / to_align * to_align;
-                let mut tail = driver.scratch().alloc((target_bytes - aligned_bytes) as usize).await;
+                let mut tail = driver.scratch().alloc_now((target_bytes - aligned_bytes) as usize);
                 tail.fill(0);
                 tail[..(source_bytes - aligned_bytes) as usize]
                     .copy_from_slice(&data[aligned_bytes as usize..]);

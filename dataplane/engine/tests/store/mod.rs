@@ -7,6 +7,7 @@ mod full_file_system;
 mod grow;
 mod model;
 mod ordering;
+mod parallel_drain;
 mod pool;
 mod recorder;
 mod removal;

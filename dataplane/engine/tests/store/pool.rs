@@ -109,7 +109,7 @@ fn larger() -> DiskGeometry {
     DiskGeometry { size_bytes: geometry().size_bytes * 2, ..geometry() }
 }
 
-async fn write(
+pub(super) async fn write(
     env: &SimEnv,
     pool: &TestPool,
     id: ChunkId,
@@ -126,7 +126,7 @@ async fn write(
     }
 }
 
-async fn is_intact(env: &SimEnv, pool: &TestPool, id: ChunkId, len: u32) -> bool {
+pub(super) async fn is_intact(env: &SimEnv, pool: &TestPool, id: ChunkId, len: u32) -> bool {
     let Some(chunk) = pool.open(id) else { return false };
     let padded = len.next_multiple_of(pool.info().align_bytes.min(512));
     let buf = env.buffers().alloc(padded as usize).await;

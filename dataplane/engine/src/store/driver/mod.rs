@@ -27,6 +27,7 @@ pub use self::calls::{StoreMessage, Superseded};
 use self::order::ChangeOrder;
 use self::queue::RequestQueue;
 use self::sender::{Sender, spawn_sender};
+use super::copy::COPIES_MAX;
 use super::{ChunkStore, LocalChunk, StoreStatus};
 use crate::chunks::{Chunk, StoreError};
 use crate::format::store::FenceEntry;
@@ -73,7 +74,7 @@ pub struct Driver<E, D> {
     pending: RefCell<Pending>,
     order: RefCell<ChangeOrder<(ReactorId, Message)>>,
     io_calls: Rc<CallTable<IoReply>>,
-    /// Buffers for copying chunks to this reactor's stores, one I/O at a time.
+    /// Buffers for copying chunks to this reactor's stores, one for each copy.
     scratch: BufPool,
     counters: Arc<MessageCounters>,
 }
@@ -167,7 +168,7 @@ impl<E: Env, D: Disk> Driver<E, D> {
             pending: RefCell::default(),
             order: RefCell::default(),
             io_calls: Rc::default(),
-            scratch: env.pool(PoolPlan { limits: [1, 0, 0, 1, 0] }),
+            scratch: env.pool(PoolPlan { limits: [1, 0, 0, COPIES_MAX, 0] }),
             counters: Arc::default(),
         })
     }

@@ -1,25 +1,30 @@
 //! Draining a store: moves its chunks to the other stores.
 //!
-//! Chunks move one at a time. A chunk in state *copying* is created on another store, whose driver copies the data.
+//! Several chunks move at a time. A chunk in state *copying* is created on another store, whose driver copies the data.
 //! Source and target are read back and compared, the target is sealed, and handles switch to it. The source
 //! is deleted once its last read has completed. After a crash before the seal, the target slot is free. A
 //! crash after the seal leaves two identical chunks, one of which is deleted when its store is added to the
 //! pool.
 
+use std::future::poll_fn;
 use std::rc::Rc;
 
+use ashlar_env::slots::Slots;
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::{ChunkLocation, Creation, PlacementHint, Pool, PoolError, PoolInner};
+use super::{ChunkLocation, Creation, PlacementHint, Pool, PoolDevice, PoolError, PoolInner};
 use crate::chunks::StoreError;
 use crate::ids::ChunkId;
-use crate::slices::drain;
-use crate::store::copy::{CopyError, Source};
+use crate::slices::{SLICE_ITEMS, pace};
+use crate::store::copy::{COPIES_MAX, CopyError, Source};
 use crate::store::status::ChunkRecord;
 
 /// Maximum number of attempts to copy a chunk whose read-back does not match.
 const COPY_ATTEMPTS_MAX: u32 = 3;
+
+/// The number of concurrent copies per target device: one can write while the other reads.
+const COPIES_PER_TARGET: usize = 2;
 
 /// The progress of a drain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,7 +45,7 @@ pub struct Drained {
     /// Chunks that are still open or being created. Drain again once their writers have sealed them.
     pub open: Vec<ChunkId>,
     /// Chunks that could not be read or failed verification. They stay on the store and must be repaired from
-    /// another replica.
+    /// another replica. In ascending order.
     pub unreadable: Vec<ChunkId>,
 }
 
@@ -62,45 +67,73 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// * [`PoolError::Unknown`] if the store is not in the pool or was removed during the drain. Its
     ///   remaining chunks were then not moved, although the pool no longer lists them.
     /// * [`PoolError::NoTarget`] if no other store accepts a chunk.
-    pub async fn drain(
-        &self,
-        device: Uuid,
-        mut progress: impl FnMut(Progress),
-    ) -> Result<Drained, PoolError> {
+    pub async fn drain(&self, device: Uuid, progress: impl FnMut(Progress)) -> Result<Drained, PoolError> {
         let store = self.inner.store(device)?;
         store.set_closed(true);
-        let sealed = self.inner.select_on(device, |it| it.is_sealed().then(|| Rc::clone(it))).await;
-        let mut drained = Drained::default();
-        drained.progress.chunks_total = sealed.len();
-        for (index, location) in sealed.iter().enumerate() {
-            let inner = Rc::clone(&self.inner);
-            let at = Rc::clone(location);
-            // A move runs to completion even if this future is dropped.
-            let moved = self.inner.detacher.run(async move { inner.relocate(&at, device).await });
-            match moved.await {
-                MoveResult::Bytes(bytes) => {
-                    drained.progress.chunks_moved += 1;
-                    drained.progress.bytes_moved += u64::from(bytes);
-                }
-                MoveResult::Skipped => {}
-                MoveResult::Unreadable => drained.unreadable.push(location.id),
-                MoveResult::NoTarget(error) => {
-                    self.inner.note_change();
-                    return Err(PoolError::NoTarget { device, left: sealed.len() - index, error });
-                }
-            }
-            progress(drained.progress);
-        }
-        drain(sealed).await;
+        let mut drained =
+            self.move_sealed(&store, progress).await.inspect_err(|_| self.inner.note_change())?;
         self.inner.select_on(device, |location| self.inner.forget_if_abandoned(location)).await;
         // Owners on other reactors and nodes list their chunks again, and replace those that are still here.
         self.inner.note_change();
-        let is_readable = |id: &ChunkId| !drained.unreadable.contains(id);
+        let is_readable = |id: &ChunkId| drained.unreadable.binary_search(id).is_err();
         drained.open = self.inner.select_on(device, |location| Some(location.id).filter(is_readable)).await;
         if store.is_removed() {
             return Err(PoolError::Unknown { device });
         }
         Ok(drained)
+    }
+
+    /// Moves the sealed chunks of `store`. Starts no further move once one has found no target.
+    async fn move_sealed(
+        &self,
+        store: &PoolDevice<E, D>,
+        mut progress: impl FnMut(Progress),
+    ) -> Result<Drained, PoolError> {
+        let device = store.device();
+        let sealed = self.inner.select_on(device, |it| it.is_sealed().then_some(it.id)).await;
+        let mut drained = Drained::default();
+        drained.progress.chunks_total = sealed.len();
+        let (mut waiting, mut moves) = (sealed.iter().copied(), Slots::new(COPIES_MAX));
+        let (mut done, mut failure) = (0, None);
+        loop {
+            // Ramp up, so that a drain that cannot succeed takes few slots from the hosts.
+            let window = (COPIES_PER_TARGET * self.writable_devices()).clamp(1, COPIES_MAX).min(done + 1);
+            while moves.len() < window
+                && failure.is_none()
+                && !store.is_removed()
+                && let Some(id) = waiting.next()
+            {
+                let (inner, location) =
+                    (Rc::clone(&self.inner), self.inner.locations.borrow().get(&id).cloned());
+                let relocate = async move {
+                    let Some(location) = location else { return (id, MoveResult::Skipped) };
+                    (id, inner.relocate(&location, device).await)
+                };
+                // A move runs to completion even if this future is dropped.
+                moves.insert_with(|| self.inner.detacher.run(relocate));
+            }
+            let Some((_, (id, moved))) = poll_fn(|cx| moves.poll_next(cx)).await else { break };
+            match moved {
+                MoveResult::Bytes(bytes) => {
+                    drained.progress.chunks_moved += 1;
+                    drained.progress.bytes_moved += u64::from(bytes);
+                }
+                MoveResult::Skipped => {}
+                MoveResult::Unreadable => {
+                    drained.unreadable.insert(drained.unreadable.partition_point(|other| *other < id), id);
+                }
+                MoveResult::NoTarget(error) => {
+                    failure.get_or_insert(error);
+                    continue;
+                }
+            }
+            done += 1;
+            progress(drained.progress);
+            pace(done, SLICE_ITEMS).await;
+        }
+        failure.map_or(Ok(drained), |error| {
+            Err(PoolError::NoTarget { device, left: sealed.len() - done, error })
+        })
     }
 
     /// Closes a store to new chunks if it has none. Otherwise returns the number of lanes that have some.
@@ -140,9 +173,13 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
 
     async fn relocate(&self, location: &ChunkLocation<E, D>, from: Uuid) -> MoveResult {
         self.detacher.wait_until(&self.chunk_idle, || !location.busy.replace(true)).await;
+        let is_sealed = location.is_sealed();
         let moved = self.relocate_locked(location, from).await;
         location.is_unreadable.set(matches!(moved, MoveResult::Unreadable));
-        self.locations.borrow_mut().set_pending(location, None);
+        // A new chunk may have taken the ID since the drain has listed it. Its pending device is not this move's.
+        if is_sealed {
+            self.locations.borrow_mut().set_pending(location, None);
+        }
         location.busy.set(false);
         self.chunk_idle.notify();
         moved
