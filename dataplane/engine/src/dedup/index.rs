@@ -5,11 +5,14 @@
 //! that a block has a fingerprint.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
 
+use ashlar_env::sync::Detacher;
 use rustc_hash::FxHashMap;
 
 use super::sample::{Entry, Sample};
 use crate::format::extent_header::{EXTENT_BLOCKS, ExtentHeader, Fingerprint};
+use crate::slices::dispose_large;
 
 /// The memory for one cached header and its entries in the hash table, in bytes.
 const CACHED_HEADER_BYTES: usize = 10 << 10;
@@ -96,8 +99,8 @@ impl Index {
     }
 
     /// Drops all cached headers.
-    pub fn clear_cache(&mut self) {
-        self.headers.clear();
+    pub fn clear_cache(&mut self, detacher: &Rc<Detacher>) {
+        dispose_large(detacher, std::mem::take(&mut self.headers));
         self.order.clear();
         self.blocks.clear();
     }

@@ -22,6 +22,7 @@ use super::message::{LIST_MAX, Offered, Reply, Request, Status, Verdict};
 use super::{BlockStore, CallError, Caller, DedupConfig};
 use crate::format::extent_header::Fingerprint;
 use crate::ids::{LaneKey, SegmentId};
+use crate::slices::{SLICE_ITEMS, drain, pace};
 
 /// A background round pauses for this multiple of the time that each step took.
 const PAUSE_FACTOR: u32 = 9;
@@ -203,8 +204,12 @@ impl<E: Env, D: Disk> Rounds<E, D> {
                     result = result.and(self.scan(lane, scanned).await);
                 }
             }
-            for (lane, mut segments) in self.candidates.borrow_mut().take_revisits() {
-                history.participants.entry(lane).or_default().revisit.append(&mut segments);
+            let revisits = self.candidates.borrow_mut().take_revisits();
+            let revisits =
+                revisits.into_iter().flat_map(|(lane, all)| all.into_iter().map(move |it| (lane, it)));
+            for (at, (lane, segment)) in revisits.enumerate() {
+                pace(at, SLICE_ITEMS).await;
+                history.participants.entry(lane).or_default().revisit.insert(segment);
             }
         }
         result.and(self.collect(history).await)
@@ -243,7 +248,7 @@ impl<E: Env, D: Disk> Rounds<E, D> {
             cursor = next;
         }
         (scanned.status, scanned.since) = (Some(status), open_segment);
-        scanned.revisit.clear();
+        drain(std::mem::take(&mut scanned.revisit)).await;
         Ok(())
     }
 
@@ -268,7 +273,7 @@ impl<E: Env, D: Disk> Rounds<E, D> {
                 let Reply::References { runs, is_last } = self.step(lane, &request).await? else {
                     return Err(CallError::invalid());
                 };
-                runs.into_iter().for_each(|(first, count)| collection.mark(first, count));
+                collection.mark(&runs).await;
                 if is_last {
                     break;
                 }

@@ -9,11 +9,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
+use ashlar_env::sync::Detacher;
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, Env};
 
@@ -24,6 +26,7 @@ use crate::format::extent_header::{EXTENT_BLOCKS, ExtentHeader, Fingerprint};
 use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT, LaneKey};
 use crate::planted::Planted;
 use crate::rw_lock::RwLock;
+use crate::slices::{SLICE_ITEMS, pace};
 
 /// Maximum number of headers that one task reads at a time.
 const HEADER_READS_MAX: usize = 16;
@@ -47,6 +50,8 @@ pub struct BlockStore<D> {
     marks: RefCell<Option<Marks>>,
     /// The number of collections that have ended. Headers that were read before the end of one are stale.
     collections: Cell<u64>,
+    /// Frees the marks and the cached headers after a collection.
+    detacher: Rc<Detacher>,
     planted: Planted,
 }
 
@@ -80,6 +85,7 @@ impl<D: Disk> BlockStore<D> {
             header_lock: RwLock::default(),
             marks: RefCell::default(),
             collections: Cell::new(0),
+            detacher: Detacher::start(env),
             planted,
         }
     }
@@ -110,6 +116,7 @@ impl<D: Disk> BlockStore<D> {
     }
 
     /// Returns the next extents with a mapped block at or after `first`, and the block at which to continue.
+    /// One allocation query of a volume covers at most 64 MiB of mapped blocks.
     async fn mapped_from(&self, first: u64) -> Result<(Mapped, Option<u64>), DiskError> {
         let (mut mapped, mut next, end) = (Mapped::new(), first, self.end_block());
         for found in self.disk.allocation(bytes_of(first, end - first)).await? {
@@ -276,10 +283,12 @@ impl<D: Disk> Collection<'_, D> {
         std::cell::RefMut::map(self.0.marks.borrow_mut(), |marks| marks.as_mut().expect("a collection runs"))
     }
 
-    /// Marks `count` blocks from `first` as live.
-    pub fn mark(&self, first: u64, count: u32) {
-        let mut marks = self.marks();
-        (first..first + u64::from(count)).for_each(|block| marks.live.insert(block));
+    /// Marks `runs` of blocks as live, in slices. Each is a first block and a count.
+    pub async fn mark(&self, runs: &[(u64, u32)]) {
+        for (at, &(first, count)) in runs.iter().enumerate() {
+            pace(at, SLICE_ITEMS).await;
+            self.marks().live.insert_run(first..first + u64::from(count));
+        }
     }
 
     /// Frees all blocks that are not marked. Every participant must have reported its references.
@@ -324,8 +333,10 @@ impl<D: Disk> Collection<'_, D> {
 impl<D> Drop for Collection<'_, D> {
     fn drop(&mut self) {
         let store = self.0;
-        if store.marks.take().is_some_and(|marks| marks.is_complete) {
-            store.index.borrow_mut().clear_cache();
+        let Some(Marks { live, is_complete }) = store.marks.take() else { return };
+        live.dispose(&store.detacher);
+        if is_complete {
+            store.index.borrow_mut().clear_cache(&store.detacher);
             store.collections.set(store.collections.get() + 1);
         }
     }
@@ -348,4 +359,44 @@ pub async fn fingerprints_of(store: LaneKey, data: &[u8]) -> Vec<Fingerprint> {
         fingerprints.push(Fingerprint::of(store, block));
     }
     fingerprints
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use ashlar_sim::{DiskGeometry, Profile, Sim};
+
+    use super::*;
+
+    #[test]
+    fn the_marks_of_a_terabyte_are_set_and_freed_in_slices() {
+        let sim = Sim::new(1, Profile::fault_free());
+        let disk = sim.disk("disk", DiskGeometry::of_bytes(1 << 20));
+        sim.goal_on(sim.node("node", 1), 0, move |env| async move {
+            let (disk, config) = (env.open_disk(disk), DedupConfig::default());
+            let store = BlockStore::new(&env, LaneKey(1), disk, BLOCK_BYTES, &config, Planted::default());
+            // One run in every 16 MiB. Some cross words and pages of the bitmap.
+            let runs: Vec<_> =
+                (0..1_u32 << 16).map(|nth| (u64::from(nth) * 4097 + 1, 1 + nth % 200)).collect();
+            let (collection, mut steps) = (store.begin_collection(), 1);
+            {
+                let mut marking = pin!(collection.mark(&runs));
+                while marking.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+                    steps += 1;
+                }
+            }
+            assert_eq!(steps, runs.len() / SLICE_ITEMS);
+            for &(first, count) in runs.iter().step_by(7) {
+                let (run, marks) = (first..first + u64::from(count), collection.marks());
+                assert!(
+                    (first - 1..=run.end).all(|block| marks.live.contains(block) == run.contains(&block))
+                );
+            }
+            let frees = -allocation_counter::measure(|| drop(collection)).count_current;
+            assert!(frees < SLICE_ITEMS as i64, "{frees}");
+        });
+        sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+    }
 }
