@@ -10,11 +10,11 @@ mod tests;
 use ashlar_api as api;
 use ashlar_config::{Bytes, Config, Cores, Memory, Spin};
 use ashlar_engine::dedup::DedupConfig;
-use ashlar_engine::lane::LaneConfig;
+use ashlar_engine::lane::{LaneConfig, RebuildBudget};
 use ashlar_env::buf::PoolPlan;
 use ashlar_node::TargetLimits;
 use ashlar_runtime::Resources;
-use ashlar_state::{ApiErrorKind, Reason};
+use ashlar_state::{ApiErrorKind, Reason, State};
 
 const MIB: u64 = 1 << 20;
 
@@ -30,6 +30,8 @@ const REACTOR_BYTES: u64 = 4 * MIB;
 const REACTOR_BUFFER_BYTES: u64 = 64 * MIB;
 /// The tables of chunks and segments and the inner map nodes take 1 byte for this many bytes of a full device.
 const DEVICE_BYTES_PER_TABLE_BYTE: u64 = (1 << 40) / (128 * MIB);
+/// A shard, which its rebuild holds in memory as a whole.
+const SHARD_BYTES: u64 = 16 * MIB;
 /// Stacks, which count against an address space limit although they are barely touched.
 const STACK_BYTES: u64 = 2 * MIB;
 /// A connection's staging buffer and command table.
@@ -84,7 +86,7 @@ pub struct Budget {
     pub buffer_bytes: u64,
     /// Size of the cache of map leaves, in bytes.
     pub map_cache_bytes: u64,
-    /// The peak use with full devices, in bytes. Connections, dedup indexes and memory volumes come on top.
+    /// The peak use with full devices, in bytes. Connections and memory volumes come on top.
     pub planned_bytes: u64,
     /// Memory for the index of one dedup domain.
     dedup_index_bytes: u64,
@@ -102,6 +104,27 @@ pub struct Budget {
     memory_volume_bytes: u64,
     open_files: u64,
     disks_max: u64,
+}
+
+/// The consumers of memory that only a cluster with erasure coding or deduplication has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct FeatureUse {
+    /// The number of shards that the node may rebuild at a time.
+    shard_rebuilds: usize,
+    dedup_indexes: usize,
+}
+
+impl FeatureUse {
+    /// Returns the use by the local node, which may take over any erasure-coded group, or a first block store.
+    pub(crate) fn of(state: &State) -> Self {
+        let devices = state.local_devices().filter(|device| device.is_open()).count();
+        let has_shards = state.groups().values().any(|group| group.policy.erasure_code.is_some());
+        let block_stores = state.local_groups().filter(|(_, group)| group.is_block_store()).count();
+        Self {
+            shard_rebuilds: if has_shards { RebuildBudget::streams_for(devices) } else { 0 },
+            dedup_indexes: block_stores.max(state.catalog().has_dedup_domains().into()),
+        }
+    }
 }
 
 /// The tightest limit on memory.
@@ -383,6 +406,23 @@ impl Budget {
             open_files,
             disks_max: (files_for_disks_and_hosts - connections.max(CONNECTIONS_MIN)) / DISK_FILES,
         })
+    }
+
+    /// Adds the memory of `features` to the plan, at the expense of memory volumes. A shortfall is only reported: the
+    /// node must start to let the operator resolve it.
+    pub(crate) fn with_features(mut self, features: FeatureUse) -> Self {
+        let index_bytes = self.dedup_index_bytes.saturating_mul(features.dedup_indexes as u64);
+        let wanted = index_bytes.saturating_add(features.shard_rebuilds as u64 * SHARD_BYTES);
+        let granted = wanted.min(self.memory_volume_bytes);
+        self.planned_bytes += granted;
+        self.memory_volume_bytes -= granted;
+        if granted < wanted {
+            let (wanted, granted, limit) = (size(wanted), size(granted), self.memory);
+            self.reduced.push(format!(
+                "shard rebuilds and dedup indexes may need {wanted}, but {granted} is left: {limit}"
+            ));
+        }
+        self
     }
 
     /// Returns the engine's settings, with caches and per-lane buffers scaled to the budget.

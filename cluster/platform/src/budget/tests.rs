@@ -72,6 +72,22 @@ fn the_metadata_of_the_devices_is_counted() {
 }
 
 #[test]
+fn shard_rebuilds_and_dedup_indexes_are_counted_and_never_prevent_a_start() {
+    assert_eq!(FeatureUse::of(&State::default()), FeatureUse::default());
+    let features = FeatureUse { shard_rebuilds: RebuildBudget::streams_for(12), dedup_indexes: 2 };
+    for (config, index_bytes) in [("", 128 * MIB), ("memory.dedup_index = \"1GiB\"", GIB)] {
+        let plain = fit(config, &server(), 32).unwrap();
+        let (budget, bytes) = (plain.clone().with_features(features), 12 * 48 * MIB + 2 * index_bytes);
+        assert_eq!(budget.planned_bytes - plain.planned_bytes, bytes);
+        assert_eq!(plain.memory_volume_bytes - budget.memory_volume_bytes, bytes);
+        assert_eq!(budget.reduced, [""; 0]);
+    }
+    let small = fit("", &cgroup(256 * MIB), 2).unwrap().with_features(features);
+    assert_says(small.reduced.last().unwrap(), &["may need 584 MiB", "limit is 256 MiB"]);
+    assert!(small.planned_bytes <= 224 * MIB && small.memory_volume_bytes == 0);
+}
+
+#[test]
 fn defaults_fit_every_limit_from_128_mib_and_128_files() {
     for bytes in (0..40).map(|step| (128.0 * 1.17_f64.powi(step)) as u64 * MIB) {
         for open_files in [128, 200, 256, 1024, 4096, 20_000, 1 << 30] {

@@ -16,7 +16,7 @@ use ashlar_runtime::{
 use ashlar_state::{ApiErrorKind, Reason, State};
 use disks::PassthroughPaths;
 
-use crate::budget::Budget;
+use crate::budget::{Budget, FeatureUse};
 use crate::dh_worker::DhWorker;
 use crate::placement;
 use crate::watchdog::Watchdog;
@@ -65,7 +65,8 @@ impl Machine {
             cores.len(),
             state.disks().count() + new_disks.count(),
             device_bytes,
-        )?;
+        )?
+        .with_features(FeatureUse::of(state));
         tracing::info!(planned_mib = budget.planned_bytes >> 20, "sized the buffers and caches");
         if budget.reactors < cores.len() {
             let fewer = Reactors { cores: Cores::Count(budget.reactors as u32), ..config.reactors.clone() };

@@ -87,7 +87,13 @@ impl RebuildBudget {
 
     /// Sets the number of the node's devices, which determines how many chunks it copies at a time.
     pub fn set_devices(&self, count: usize) {
-        self.with(|limits| limits.streams = (count * STREAMS_PER_DEVICE).clamp(STREAMS_MIN, STREAMS_MAX));
+        self.with(|limits| limits.streams = Self::streams_for(count));
+    }
+
+    /// Returns the number of chunks that a node with `devices` copies at a time.
+    #[must_use]
+    pub fn streams_for(devices: usize) -> usize {
+        (devices * STREAMS_PER_DEVICE).clamp(STREAMS_MIN, STREAMS_MAX)
     }
 
     /// Returns the number of lanes that may be rebuilt at a time.
