@@ -14,6 +14,7 @@ use ashlar_state::{Action, ApiErrorKind, Group, MoveCause, Name, NodeId, Reason,
 use futures_lite::future::or;
 
 use super::Groups;
+use super::moves::CONCURRENT_MOVES_MAX;
 use super::task::Task;
 use crate::control::storage::CloseMode;
 use crate::platform::Platform;
@@ -30,7 +31,7 @@ const NOT_OPEN: &str = "the group is not open";
 const EVACUATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Number of moves that a shutdown has in flight. A move also waits for the new owner, which the next need not.
-const EVACUATION_DEPTH: usize = 8;
+const EVACUATION_DEPTH: usize = 2 * CONCURRENT_MOVES_MAX;
 
 /// Interval at which an evacuation checks that the node still has a quorum.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -63,7 +64,11 @@ impl<P: Platform> Groups<P> {
             _ if after.policy.replicas < group.policy.replicas => {
                 self.release_group(group, CloseMode::CompleteOn(after.policy.replicas)).await
             }
-            _ => self.release_group(group, CloseMode::Checkpoint).await,
+            _ => {
+                // Polled first, so that this move is among those that it starts.
+                let moves = async { match self.moves.start_queued(|id| self.wake(id)).await {} };
+                or(moves, self.release_group(group, CloseMode::Checkpoint)).await
+            }
         };
         if released.is_err() {
             self.resume(state, action);
@@ -77,7 +82,7 @@ impl<P: Platform> Groups<P> {
             return self.close_and_hold(&task, group.epoch, CloseMode::Abandon).await;
         }
         if task.is_open() {
-            let prepared = self.host.storage.lanes().prepare_close(group.id, mode);
+            let prepared = self.moves.prepare_close(group.id, mode);
             let prepared = within(&self.host.env, RELEASE_TIMEOUT, prepared).await;
             prepared.ok_or_else(|| unavailable("the group did not complete a checkpoint in time"))??;
         }

@@ -10,6 +10,7 @@
 //! | `task` | the task of one group: opening, serving, retrying and closing |
 //! | `admission` | the order in which groups are recovered |
 //! | `handover` | planned moves, changes of the replicas and holders, and the evacuation at shutdown |
+//! | `moves` | checkpointing and closing the groups of several moves concurrently |
 //! | `locality` | following a host to the node at which its I/O arrives |
 //! | `stalls` | handing over the groups that this node cannot open, or whose I/O is stuck |
 //! | `resignation` | giving up the lease if a reactor hangs, the node is cut off, or no handover completes |
@@ -17,6 +18,7 @@
 mod admission;
 mod handover;
 mod locality;
+mod moves;
 mod resignation;
 mod stalls;
 mod task;
@@ -34,6 +36,7 @@ use ashlar_env::{Instant, Spawn};
 use ashlar_state::{Event, GroupId, Name, State};
 use ashlar_volume::LeasePublisher;
 
+use super::groups::moves::Moves;
 use super::groups::task::{Host, Task};
 use super::storage::NodeStorage;
 use super::volumes::Volumes;
@@ -54,6 +57,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct Groups<P: Platform> {
     host: Rc<Host<P>>,
     tasks: Rc<RefCell<BTreeMap<GroupId, Rc<Task>>>>,
+    moves: Rc<Moves<P>>,
     /// False until the pool is open.
     is_started: Cell<bool>,
     /// Set when stalled groups cannot be handed over, until the next decision on a resignation.
@@ -74,7 +78,8 @@ impl<P: Platform> Groups<P> {
     ) -> Rc<Self> {
         let host = Rc::new(Host::new(env, control, reactors, storage, volumes));
         let (tasks, is_started, are_handovers_blocked, has_stalled_io) = Default::default();
-        Rc::new(Self { host, tasks, is_started, are_handovers_blocked, has_stalled_io, planted })
+        let moves = Moves::new(Rc::clone(&host));
+        Rc::new(Self { host, tasks, moves, is_started, are_handovers_blocked, has_stalled_io, planted })
     }
 
     /// Starts to follow the lease and the control state. The devices must be open.

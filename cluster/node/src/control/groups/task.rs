@@ -251,6 +251,9 @@ pub(super) struct Task {
     requested: Cell<u64>,
     served: Cell<u64>,
     hold: Cell<Option<Hold>>,
+    /// The epoch under which the group is closed for a move that awaits its turn. It is separate from `hold`, so that
+    /// its end cannot reopen a group whose move is being committed.
+    early_hold: Cell<Option<u64>>,
     /// The result of closing the group for the hold.
     released: RefCell<Option<Result<(), Reason>>>,
     have_replicas_changed: Cell<bool>,
@@ -267,12 +270,13 @@ pub(super) struct Task {
 impl Task {
     pub fn new(id: GroupId) -> Self {
         let (requested, served, hold, released, have_replicas_changed, changed) = Default::default();
-        let (open_epoch, recoveries, attempts, is_stalled) = Default::default();
+        let (open_epoch, recoveries, attempts, is_stalled, early_hold) = Default::default();
         Self {
             id,
             requested,
             served,
             hold,
+            early_hold,
             released,
             have_replicas_changed,
             open_epoch,
@@ -341,6 +345,20 @@ impl Task {
 
     pub fn resume(&self) {
         self.hold.set(None);
+        self.early_hold.set(None);
+    }
+
+    /// Has the group closed with a checkpoint while it has `epoch`, or ends that. No commit may rely on it.
+    pub fn set_early_hold(&self, epoch: Option<u64>) {
+        if self.early_hold.replace(epoch) != epoch {
+            self.wake();
+        }
+    }
+
+    /// Returns how the group must be closed, if it is held under `epoch`.
+    fn held_mode(&self, epoch: u64) -> Option<CloseMode> {
+        let early = (self.early_hold.get() == Some(epoch)).then_some(CloseMode::Checkpoint);
+        self.hold.get().filter(|hold| hold.epoch == epoch).map(|hold| hold.mode).or(early)
     }
 
     /// Runs until the group is closed and no longer belongs to this node.
@@ -469,8 +487,7 @@ impl Task {
 
     /// Returns the ownership under which the group should be open now.
     fn wanted<P: Platform>(&self, host: &Host<P>) -> Option<(Ownership, Lease)> {
-        let is_held =
-            |ownership: &Ownership| self.hold.get().is_some_and(|hold| hold.epoch == ownership.epoch);
+        let is_held = |ownership: &Ownership| self.held_mode(ownership.epoch).is_some();
         host.ownership(self.id).filter(|(ownership, _)| !host.is_stopping.get() && !is_held(ownership))
     }
 
@@ -483,7 +500,7 @@ impl Task {
         } else if host.is_stopping.get() {
             Some(if host.has_valid_lease() { CloseMode::Checkpoint } else { CloseMode::Abandon })
         } else {
-            self.hold.get().filter(|hold| hold.epoch == open.ownership.epoch).map(|hold| hold.mode)
+            self.held_mode(open.ownership.epoch)
         }
     }
 
