@@ -15,5 +15,6 @@ mod groups;
 mod links;
 pub(crate) mod node;
 mod report;
+mod slices;
 mod storage;
 mod volumes;

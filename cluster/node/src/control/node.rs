@@ -23,7 +23,7 @@ use super::exports::{Addresses, CannotListen, Exports};
 use super::groups::{Groups, is_attached};
 use super::storage::NodeStorage;
 use super::volumes::Volumes;
-use super::{disks, report};
+use super::{disks, report, slices};
 use crate::counters::Counters;
 use crate::data::{Common, PeerSetup, Reactor, Reactors, has_peers, open_data_port, report_power_loss};
 use crate::platform::Platform;
@@ -410,7 +410,7 @@ impl<P: Platform> Node<P> {
         };
         live.io = open.into_iter().map(|id| (id, VolumeCounts::default())).collect();
 
-        for target in state.local_targets() {
+        slices::for_each(state.local_targets(), |target| {
             let entry = live.targets.entry(target.name.clone()).or_default();
             (entry.nvme_addresses, entry.iscsi_addresses) = self.exports.announced_addresses(&target.listen);
             let mut others = state.gateways().filter(|node| node.node_id != state.local_node());
@@ -428,13 +428,15 @@ impl<P: Platform> Node<P> {
                     "target {name} is unreachable: this node listens on none of its addresses"
                 ));
             }
-        }
+        })
+        .await;
 
         let (mut nvme_connections, mut iscsi_connections) = (0, 0);
         for (id, report) in reports {
             nvme_connections += report.nvme_connections;
             iscsi_connections += report.iscsi_connections;
-            report::add_reactor(&mut live, state, id, self.platform.load(id), &report);
+            report::add_reactor(&mut live, state, id, self.platform.load(id), &report).await;
+            report::add_hosts(&mut live, state, &report).await;
         }
         live.warnings.extend(self.settings.targets.warnings(nvme_connections, iscsi_connections));
         live

@@ -1,5 +1,6 @@
 //! Adds the reports of the data reactors to the node's live report.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_api::ReactorLoadView;
@@ -10,6 +11,7 @@ use ashlar_state::{State, VolumeId};
 use ashlar_volume::Symptom;
 use futures_lite::future::or;
 
+use super::slices;
 use crate::data::{Reactor, ReactorReport, Reactors};
 use crate::platform::{Platform, ReactorLoad};
 
@@ -64,7 +66,7 @@ fn io_symptom(symptom: Symptom) -> IoSymptom {
 }
 
 /// Adds the connections, I/O counts, symptoms and load of one reactor to `live`.
-pub(crate) fn add_reactor(
+pub(crate) async fn add_reactor(
     live: &mut Live,
     state: &State,
     id: ReactorId,
@@ -82,19 +84,27 @@ pub(crate) fn add_reactor(
     live.connections += connections;
     live.controllers += report.controllers.len() as u64;
     live.sessions += report.sessions.len() as u64;
-    for (id, counts) in &report.volumes {
+    slices::for_each(&report.volumes, |(id, counts)| {
         live.io.entry(VolumeId(id.0)).or_default().add(counts);
-    }
+    })
+    .await;
     for (id, symptom) in &report.symptoms {
         live.symptoms.entry(VolumeId(id.0)).or_default().insert((io_symptom(*symptom), state.local_node()));
     }
     live.throttled.extend(report.throttled.iter().map(|id| VolumeId(id.0)));
+}
 
+/// Adds the controllers and sessions of one reactor to their targets in `live`.
+pub(crate) async fn add_hosts(live: &mut Live, state: &State, report: &ReactorReport) {
+    let targets_if = |is_needed: bool| state.targets().values().take_while(move |_| is_needed);
+    let by_nqn: BTreeMap<_, _> =
+        slices::collect(targets_if(!report.controllers.is_empty()).map(|it| (it.nqn.as_str(), it))).await;
+    let by_iqn: BTreeMap<_, _> =
+        slices::collect(targets_if(!report.sessions.is_empty()).map(|it| (it.iqn.as_str(), it))).await;
     // Discovery controllers and discovery sessions belong to no target.
     let age_ms = |start: Instant| report.now.since(start).as_millis() as u64;
-    for controller in &report.controllers {
-        let target = state.targets().values().find(|target| target.nqn.as_str() == controller.subsystem);
-        let Some(target) = target else { continue };
+    slices::for_each(&report.controllers, |controller| {
+        let Some(target) = by_nqn.get(controller.subsystem.as_str()) else { return };
         let entry = live.targets.entry(target.name.clone()).or_default();
         entry.connections += 1 + u64::from(controller.io_queues);
         entry.controllers.push(LiveController {
@@ -106,12 +116,10 @@ pub(crate) fn add_reactor(
             tls: controller.tls,
             uses_previous_key: controller.uses_previous_key || controller.uses_previous_tls_key,
         });
-    }
-    for session in &report.sessions {
-        let iqn = session.target.as_deref();
-        let Some(target) = state.targets().values().find(|target| Some(target.iqn.as_str()) == iqn) else {
-            continue;
-        };
+    })
+    .await;
+    slices::for_each(&report.sessions, |session| {
+        let Some(target) = session.target.as_deref().and_then(|iqn| by_iqn.get(iqn)) else { return };
         let entry = live.targets.entry(target.name.clone()).or_default();
         entry.connections += 1;
         entry.sessions.push(LiveSession {
@@ -121,5 +129,6 @@ pub(crate) fn add_reactor(
             portal: session.portal,
             age_ms: age_ms(session.since),
         });
-    }
+    })
+    .await;
 }

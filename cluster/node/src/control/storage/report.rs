@@ -13,6 +13,7 @@ use ashlar_state::{GroupId, VolumeId};
 use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
+use crate::control::slices;
 use crate::data::engine::{Engine, Lane};
 use crate::platform::Platform;
 
@@ -31,14 +32,15 @@ pub(super) async fn collect<P: Platform>(
     // For each volume, the number of lanes that have not reported it.
     let mut unreported = BTreeMap::new();
     for status in reactors {
-        for lane in status.lanes {
+        slices::for_each(status.lanes, |lane| {
             let group = dispatcher.placement().lane(lane.key).group;
             for volume in &lane.report.volumes {
                 let lanes = unreported.entry(VolumeId(volume.id.0)).or_insert_with(|| lanes_of(&group).len());
                 *lanes = lanes.saturating_sub(1);
             }
             lane.add_to(&mut live, group);
-        }
+        })
+        .await;
         for device in status.devices {
             live.devices.insert(device.id, device.space);
             live.faults.extend(device.failure.map(|failure| (device.id, failure)));
