@@ -12,6 +12,7 @@ use ashlar_iscsi::view::{
 };
 use ashlar_state::{self as state, AnaState, Backing, ChapSecret, GroupId, KeyRing, State};
 
+use crate::control::slices;
 use crate::data::port_groups::port_group_numbers;
 
 // LUNs have 14 bits (SAM-5, flat space addressing).
@@ -19,7 +20,7 @@ const _: () = assert!(state::NAMESPACES_PER_TARGET_MAX < 1 << 14);
 
 /// Returns the targets of `state`. `volumes` has the open volumes, and `offline` the groups that are
 /// temporarily unavailable. With `open_to_all`, every target admits any host.
-pub(super) fn targets(
+pub(super) async fn targets(
     state: &State,
     keys: &KeyRing,
     volumes: &BTreeMap<VolumeId, VolumeInfo>,
@@ -38,7 +39,7 @@ pub(super) fn targets(
         // The control state stores iSCSI names in lower case.
         (target.iqn.to_string(), self::target(state, volumes, offline, target, access))
     });
-    Targets { targets: targets.collect(), portals: portals.to_vec() }
+    Targets { targets: slices::collect(targets).await, portals: portals.to_vec() }
 }
 
 fn target(
@@ -154,6 +155,7 @@ fn alua_state(state: AnaState) -> AluaState {
 mod tests {
     use ashlar_env::units::BlockSize;
     use ashlar_state::{Action, Chap, Command, Iqn, Name, NewHost, NewTarget, NewVolume, VolumeName};
+    use futures_lite::future::block_on;
     use uuid::Uuid;
 
     use super::*;
@@ -255,14 +257,14 @@ mod tests {
         let state = bench();
         let listen: SocketAddr = "127.0.0.1:3260".parse().unwrap();
         let iscsi = Iscsi { listen: vec![listen], advertise: Vec::new(), ..Iscsi::default() };
-        let targets = targets(
+        let targets = block_on(targets(
             &state,
             &KeyRing::default(),
             &infos(&state),
             &BTreeSet::new(),
             false,
             &portals(&state, &[listen], &iscsi),
-        );
+        ));
         assert_eq!(targets.portals, [Portal { tag: 1, listen, advertise: None }]);
         let target = &targets.targets["iqn.2026-11.io.ashlar:vm"];
         assert_eq!((target.name.as_str(), target.alias.as_str()), ("iqn.2026-11.io.ashlar:vm", "Vm"));
@@ -273,27 +275,34 @@ mod tests {
         assert_eq!(target.port_groups, groups.into());
         // An offline group remains visible, as unavailable.
         let offline = state.groups().values().map(|group| group.id).collect();
-        let gone =
-            self::targets(&state, &KeyRing::default(), &infos(&state), &offline, false, &targets.portals);
+        let gone = block_on(self::targets(
+            &state,
+            &KeyRing::default(),
+            &infos(&state),
+            &offline,
+            false,
+            &targets.portals,
+        ));
         let gone = &gone.targets["iqn.2026-11.io.ashlar:vm"];
         assert_eq!(gone.units, target.units);
         assert!(gone.port_groups.values().all(|state| *state == AluaState::Unavailable));
         // A volume that is not open has no logical unit.
-        let none = self::targets(
+        let none = block_on(self::targets(
             &state,
             &KeyRing::default(),
             &BTreeMap::new(),
             &BTreeSet::new(),
             false,
             &targets.portals,
-        );
+        ));
         assert!(none.targets["iqn.2026-11.io.ashlar:vm"].units.is_empty());
     }
 
     #[test]
     fn ports_and_port_groups_of_a_volume_differ_from_target_to_target() {
         let mut state = bench();
-        let before = targets(&state, &KeyRing::default(), &infos(&state), &BTreeSet::new(), false, &[]);
+        let before =
+            block_on(targets(&state, &KeyRing::default(), &infos(&state), &BTreeSet::new(), false, &[]));
         // Ids that differ only in their upper half.
         for (text, id) in [("second", 9 | 1 << 64), ("third", 9 | 2 << 64)] {
             let (target, listen) = (name(text), Default::default());
@@ -310,7 +319,8 @@ mod tests {
                 state.apply(&Command { time_ms: 1, action }).unwrap();
             }
         }
-        let after = targets(&state, &KeyRing::default(), &infos(&state), &BTreeSet::new(), false, &[]);
+        let after =
+            block_on(targets(&state, &KeyRing::default(), &infos(&state), &BTreeSet::new(), false, &[]));
         let vm = "iqn.2026-11.io.ashlar:vm";
         assert_eq!(after.targets[vm], before.targets[vm]);
         let units = after.targets.values().flat_map(|target| target.units.values());
@@ -333,14 +343,16 @@ mod tests {
         assert_eq!(port_group_change(&state, "iqn.2026-11.io.ashlar:no", 10, AluaState::NonOptimized), None);
         let action = change(&state, 10, AluaState::NonOptimized).unwrap();
         state.apply(&Command { time_ms: 0, action }).unwrap();
-        let view = targets(&state, &KeyRing::default(), &infos(&state), &BTreeSet::new(), false, &[]);
+        let view =
+            block_on(targets(&state, &KeyRing::default(), &infos(&state), &BTreeSet::new(), false, &[]));
         assert_eq!(view.targets[iqn].port_groups[&10], AluaState::NonOptimized);
     }
 
     #[test]
     fn allowed_hosts_have_their_credentials() {
         let state = bench();
-        let view = targets(&state, &KeyRing::default(), &BTreeMap::new(), &BTreeSet::new(), false, &[]);
+        let view =
+            block_on(targets(&state, &KeyRing::default(), &BTreeMap::new(), &BTreeSet::new(), false, &[]));
         let target = &view.targets["iqn.2026-11.io.ashlar:vm"];
         let Access::Hosts(hosts) = &target.access else { panic!("{:?}", target.access) };
         assert_eq!(
@@ -367,7 +379,8 @@ mod tests {
         let mut state = bench();
         let action = Action::SetAnyHost { target: name("Vm"), any_host: true };
         state.apply(&Command { time_ms: 0, action }).unwrap();
-        let view = targets(&state, &KeyRing::default(), &BTreeMap::new(), &BTreeSet::new(), false, &[]);
+        let view =
+            block_on(targets(&state, &KeyRing::default(), &BTreeMap::new(), &BTreeSet::new(), false, &[]));
         let target = &view.targets["iqn.2026-11.io.ashlar:vm"];
         assert!(matches!(target.access, Access::AnyHost(_)));
         assert_eq!(target.access.allowed_host("iqn.2014-08.org.example:two"), Some(Host::default()));
@@ -380,7 +393,8 @@ mod tests {
     #[test]
     fn open_to_all_overrides_the_allow_list() {
         let state = bench();
-        let view = targets(&state, &KeyRing::default(), &BTreeMap::new(), &BTreeSet::new(), true, &[]);
+        let view =
+            block_on(targets(&state, &KeyRing::default(), &BTreeMap::new(), &BTreeSet::new(), true, &[]));
         assert!(view.targets.values().all(|target| matches!(target.access, Access::AnyHost(_))));
     }
 

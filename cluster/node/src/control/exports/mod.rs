@@ -28,6 +28,7 @@ use ashlar_volume::{Lease, LeasePublisher};
 
 use super::disks::POLL_INTERVAL;
 use super::exports::listen::PendingAddress;
+use super::slices;
 use super::storage::NodeStorage;
 use super::volumes::Volumes;
 pub use crate::control::exports::listen::{Addresses, CannotListen};
@@ -251,25 +252,17 @@ impl<P: Platform> Exports<P> {
         self.offline.borrow_mut().extend(&offline);
         let attached = state.local_targets().flat_map(|target| target.namespaces.values());
         let info = |id| routed_info(state, state.volumes().get(id)?).or_else(|| self.volumes.info(*id));
-        let open: BTreeMap<_, _> = attached.filter_map(|id| Some((VolumeId(id.0), info(id)?))).collect();
+        let open: BTreeMap<_, _> =
+            slices::collect(attached.filter_map(|id| Some((VolumeId(id.0), info(id)?)))).await;
+        let (ports, portals) = (self.ports.borrow().clone(), self.portals.borrow().clone());
         let (open_to_all, referrals) = (self.settings.open_to_all, &self.settings.config.nvmeof.referrals);
-        let nvmeof = Arc::new(nvmeof::targets(
-            state,
-            self.control.keys(),
-            &open,
-            &offline,
-            open_to_all,
-            &self.ports.borrow(),
-            referrals,
-        ));
-        let iscsi = Arc::new(iscsi::targets(
-            state,
-            self.control.keys(),
-            &open,
-            &offline,
-            open_to_all,
-            &self.portals.borrow(),
-        ));
+        let nvmeof = Arc::new(
+            nvmeof::targets(state, self.control.keys(), &open, &offline, open_to_all, &ports, referrals)
+                .await,
+        );
+        let iscsi = Arc::new(
+            iscsi::targets(state, self.control.keys(), &open, &offline, open_to_all, &portals).await,
+        );
         let controllers_max = self.settings.targets.nvmeof.controllers_max;
         let cntlids =
             identifiers::controller_ids(local_slot(state), state.nodes().len() <= 1, controllers_max);

@@ -11,6 +11,7 @@ use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, RemotePort, Subsyst
 use ashlar_state::{self as state, GroupId, KeyRing, State};
 
 use super::identifiers::port_id;
+use crate::control::slices;
 
 // The controller manager hides namespaces beyond its limits, so the control state must never produce one.
 const _: () = assert!(state::NAMESPACES_PER_TARGET_MAX <= NAMESPACES_MAX);
@@ -18,7 +19,7 @@ const _: () = assert!(state::ANA_GROUP_ID_MAX <= ANA_GROUPS_MAX);
 
 /// Returns the targets of `state`. `volumes` has the open volumes, and `offline` the groups that are
 /// temporarily unavailable. With `open_to_all`, every target admits any host.
-pub(super) fn targets(
+pub(super) async fn targets(
     state: &State,
     keys: &KeyRing,
     volumes: &BTreeMap<VolumeId, VolumeInfo>,
@@ -64,7 +65,7 @@ pub(super) fn targets(
         (target.nqn.to_string(), subsystem)
     });
     Targets {
-        subsystems: subsystems.collect(),
+        subsystems: slices::collect(subsystems).await,
         ports: ports.to_vec(),
         referrals: referrals.to_vec(),
         hosts: super::nvme_keys::credentials(state, keys),
@@ -105,6 +106,7 @@ fn ana_state(state: state::AnaState) -> AnaState {
 mod tests {
     use ashlar_env::units::BlockSize;
     use ashlar_state::testing::{name, new_target, new_volume, run, volume_name};
+    use futures_lite::future::block_on;
 
     use super::*;
 
@@ -122,7 +124,8 @@ mod tests {
 
         let null = ashlar_volume::Null::new(VolumeId(id), BlockSize::B512, 1).unwrap();
         let volumes = BTreeMap::from([(VolumeId(id), ashlar_env::Volume::info(&null))]);
-        let view = targets(&state, &KeyRing::default(), &volumes, &BTreeSet::new(), false, &[], &[]);
+        let view =
+            block_on(targets(&state, &KeyRing::default(), &volumes, &BTreeSet::new(), false, &[], &[]));
         let subsystem = view.subsystems.values().next().unwrap();
         assert_eq!(subsystem.namespaces[&1].ana_group, ANA_GROUPS_MAX);
         assert_eq!(subsystem.ana_groups, BTreeMap::from([(ANA_GROUPS_MAX, AnaState::Optimized)]));

@@ -5,6 +5,7 @@ use ashlar_iscsi::view::AluaState;
 use ashlar_nvmeof::view::AnaState as Ana;
 use ashlar_state::testing::*;
 use ashlar_state::{Action, NodeChange, NodeId, NodeRole};
+use futures_lite::future::block_on;
 
 use super::*;
 
@@ -53,8 +54,8 @@ fn views(state: &State, node: NodeId) -> (ashlar_nvmeof::view::Targets, ashlar_i
     let infos = exported.map(|volume| VolumeId(volume.id.0)).map(|id| (id, null(id))).collect();
     let offline = BTreeSet::new();
     (
-        nvmeof::targets(&state, &Default::default(), &infos, &offline, false, &[], &[]),
-        iscsi::targets(&state, &Default::default(), &infos, &offline, false, &[]),
+        block_on(nvmeof::targets(&state, &Default::default(), &infos, &offline, false, &[], &[])),
+        block_on(iscsi::targets(&state, &Default::default(), &infos, &offline, false, &[])),
     )
 }
 
