@@ -38,9 +38,11 @@ use ashlar_volume::LeasePublisher;
 
 use super::groups::moves::Moves;
 use super::groups::task::{Host, Task};
+use super::slices;
 use super::storage::NodeStorage;
 use super::volumes::Volumes;
 use crate::data::Reactors;
+use crate::ownership::lane_keys;
 use crate::platform::Platform;
 use crate::settings::Planted;
 
@@ -189,17 +191,20 @@ impl<P: Platform> Groups<P> {
             let OwnershipChanges { all, groups } = self.host.control.ownership().next_changes().await;
             let state = self.host.control.state();
             let mut affects_paths = all && state.nodes().len() > 1;
-            for id in groups {
+            let mut lanes = BTreeSet::new();
+            slices::for_each(groups, |id| {
                 self.wake(id);
-                let Some((_, group)) = state.group_by_id(id) else { continue };
-                affects_paths |= is_attached(&state, id);
+                let Some((_, group)) = state.group_by_id(id) else { return };
+                affects_paths = affects_paths || is_attached(&state, id);
                 if group.is_stored_on(state.local_node()) {
                     self.host.storage.count_replicas(group);
-                    self.host.storage.retry_rebuild_of(group);
+                    lanes.extend(lane_keys(group));
                 }
-            }
+            })
+            .await;
+            self.host.storage.retry_rebuild_of(&lanes);
             if all {
-                self.wake_all();
+                slices::for_each(self.all_groups(), |id| drop(self.wake(id))).await;
                 self.refresh_draining(&state);
                 self.host.storage.retry_rebuild();
             }

@@ -57,6 +57,7 @@ use ashlar_control::service::{
     CheckedGroup, ControlHandle, Diff, DiffQuery, DiskContents, FoundCopy, Live, LiveStorage, LocalBoxFuture,
     LogClone, LogVolume, Scope, SnapshotSpace, Storage, Transfers,
 };
+use ashlar_engine::ids::LaneKey;
 use ashlar_env::units::VolumeId as EngineVolumeId;
 use ashlar_env::{ReactorId, Spawn};
 use ashlar_state::{
@@ -83,7 +84,6 @@ pub(crate) use crate::control::storage::lanes::{CloseMode, GroupLanes, Status};
 use crate::counters::EngineCounters;
 use crate::data::engine::{EngineSetup, SharedInventory};
 use crate::data::{Part, Reactors, VolumeSpec};
-use crate::ownership;
 use crate::platform::Platform;
 use crate::settings::{Planted, Settings};
 
@@ -272,9 +272,9 @@ impl<P: Platform> NodeStorage<P> {
         self.rebuilder.reset_delays(|_| true);
     }
 
-    /// Lets a delayed rebuild of `group` start, because its holders may have changed.
-    pub fn retry_rebuild_of(&self, group: &Group) {
-        self.rebuilder.reset_delays(|key| ownership::lane_keys(group).any(|lane| lane == key));
+    /// Lets the delayed rebuilds of `lanes` start, because their holders may have changed.
+    pub fn retry_rebuild_of(&self, lanes: &BTreeSet<LaneKey>) {
+        self.rebuilder.reset_delays(|key| lanes.contains(&key));
     }
 
     /// Counts the lanes of `group` that this node may store since its latest reassignment.
@@ -345,7 +345,7 @@ impl<P: Platform> NodeStorage<P> {
     }
 
     #[cfg(feature = "testing")]
-    pub async fn scrub(&self, key: ashlar_engine::ids::LaneKey) {
+    pub async fn scrub(&self, key: LaneKey) {
         let scrubbed = self.dispatcher.on_all(async move |engine| {
             if let Some(lane) = engine.lanes().lane(key) {
                 lane.scrub(u64::MAX).await;
