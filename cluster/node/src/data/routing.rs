@@ -386,11 +386,11 @@ impl<P: Platform> Routing<P> {
 
     /// Applies the owners, sizes, attachments and incarnations of `state`.
     pub fn update(&self, state: &State) {
-        // Most changes are updates of lanes, which must not cost a scan of all volumes.
+        // Most changes are updates of lanes, usage reports and snapshots, which must not cost a scan of all volumes.
+        // The assignment version covers the owners and epochs of groups, and their lane counts are fixed.
         let is_same = |applied: &State| {
             applied.assignment_version() == state.assignment_version()
                 && applied.volumes().is_clone_of(state.volumes())
-                && applied.groups().is_clone_of(state.groups())
                 && applied.targets().is_clone_of(state.targets())
                 && applied.nodes().is_clone_of(state.nodes())
         };
