@@ -75,6 +75,16 @@ pub(crate) fn allowed_cores() -> Vec<usize> {
     (0..CpuSet::MAX_CPU).filter(|&core| set.is_set(core)).collect()
 }
 
+/// Turns off the fast bins of glibc's malloc. Small blocks that a task frees in slices would collect there, and a later
+/// allocation would merge them all in one step. The per-thread caches remain.
+pub(crate) fn disable_malloc_fast_bins() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: `mallopt` takes two integers and may be called at any time.
+    unsafe {
+        libc::mallopt(libc::M_MXFAST, 0);
+    }
+}
+
 /// Bounds the number of glibc's malloc arenas. Other C libraries have none.
 pub(crate) fn limit_malloc_arenas(count: u64) {
     #[cfg(target_env = "gnu")]

@@ -39,12 +39,13 @@ pub struct Resources {
 impl Resources {
     /// Raises the soft limits on open files and locked memory to the hard limits, then reads all limits.
     ///
-    /// Call this before the first thread starts: under an address space limit it also bounds the number of
-    /// malloc arenas, which would otherwise use up that space.
+    /// Call this before the first thread starts, because it configures malloc. Under an address space limit it bounds the
+    /// number of arenas, which would otherwise use up that space.
     #[must_use]
     pub fn acquire() -> Self {
         raise_soft_limit(Resource::Nofile);
         raise_soft_limit(Resource::Memlock);
+        sys::disable_malloc_fast_bins();
         let resources = Self::read(Path::new("/"), |resource| getrlimit(resource).current);
         if let Some(bytes) = resources.address_space_bytes {
             sys::limit_malloc_arenas((bytes / ADDRESS_SPACE_PER_ARENA_BYTES).max(1));
