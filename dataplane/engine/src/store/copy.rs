@@ -2,6 +2,7 @@
 
 use ashlar_codec::crc32c_append;
 use ashlar_env::buf::BufMut;
+use ashlar_env::spawn::yield_now;
 use ashlar_env::{Disk, Env};
 
 use super::{Driver, LocalChunk};
@@ -70,6 +71,8 @@ impl Source {
     ) -> Result<u32, CopyError> {
         let (to_align, mut crc) = (target.align_bytes(), 0);
         for at in (0..self.seal.length).step_by(PIECE_BYTES as usize) {
+            // A file in memory completes its I/O at once.
+            yield_now().await;
             let len = PIECE_BYTES.min(self.seal.length - at);
             let (source_bytes, target_bytes) =
                 (len.next_multiple_of(self.align_bytes), len.next_multiple_of(to_align));
@@ -101,6 +104,8 @@ impl Source {
     ) -> Result<u32, StoreError> {
         let (align, mut crc) = (target.map_or(self.align_bytes, LocalChunk::align_bytes), 0);
         for at in (0..self.seal.length).step_by(PIECE_BYTES as usize) {
+            // A file in memory completes its I/O at once.
+            yield_now().await;
             let len = PIECE_BYTES.min(self.seal.length - at);
             let buf = driver.scratch().alloc(len.next_multiple_of(align) as usize).await;
             let data = match target {

@@ -21,6 +21,7 @@ use crate::format::store::{
     Content, FENCE_PAGE_ENTRIES, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SLOT_HEADERS_BYTES,
     SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };
+use crate::slices::{SLICE_ITEMS, pace};
 use crate::timeout::with_progress_timeout;
 
 /// Maximum number of structure writes in flight.
@@ -184,7 +185,7 @@ impl<'a, D: Disk> Writer<'a, D> {
     async fn write_structures(&self, superblock: &Superblock, first: u64) -> Result<(), DiskError> {
         let count = u64::from(superblock.geometry.fence_pages) + u64::from(superblock.geometry.slots);
         let mut in_flight = Slots::new(WRITES_MAX);
-        let mut next = first;
+        let (mut next, mut done) = (first, 0);
         loop {
             while next < count && !in_flight.is_full() {
                 let _ = in_flight.insert(self.write_structure(superblock, next));
@@ -192,6 +193,8 @@ impl<'a, D: Disk> Writer<'a, D> {
             }
             let Some((_, written)) = poll_fn(|cx| in_flight.poll_next(cx)).await else { return Ok(()) };
             written?;
+            done += 1;
+            pace(done, SLICE_ITEMS).await;
         }
     }
 

@@ -14,7 +14,9 @@ use ashlar_env::{Disk, DiskError, Env};
 use super::placement::Pin;
 use super::reservation::max_segments;
 use super::{PlacementHint, Pool, PoolChunk, PoolInner};
-use crate::chunks::{ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, StoreError, StoreInfo};
+use crate::chunks::{
+    ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, StoreError, StoreInfo,
+};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
 
 /// The store of one replica index in a pool. Clones refer to the same store.
@@ -237,7 +239,11 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
         self.pool.inner.detacher.run(Rc::clone(&self.pool.inner).fence(key, epoch, spare))
     }
 
-    fn refresh_listing(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+    fn refresh_range(
+        &self,
+        key: LaneKey,
+        _: Numbers,
+    ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
         ready(self.inventory(key))
     }
 }
