@@ -20,6 +20,9 @@ const AGREED_SEARCH_BYTES: u32 = 2 * MAX_BYTES as u32;
 /// Maximum number of concurrent searches.
 const CONCURRENT_PROBES: usize = 8;
 
+/// The size of the reads of a search, in bytes. Each recovery takes fresh memory for them, which costs more than the I/O.
+const SEARCH_STEP_BYTES: usize = 256 << 10;
+
 /// A location to search for records.
 struct Probe {
     replica_index: u8,
@@ -124,7 +127,7 @@ impl<C: Chunks> Recovery<'_, C> {
         if self.segments.replica_set(probe.id.segment).len() > 1 {
             limit = limit.min(probe.offset.saturating_add(AGREED_SEARCH_BYTES));
         }
-        let step = if probe.to_end { MAX_BYTES } else { HEADER_BYTES_MAX } as u32;
+        let step = if probe.to_end { SEARCH_STEP_BYTES } else { HEADER_BYTES_MAX } as u32;
         let pool = BufPool::on_heap(PoolPlan { limits: [1, 1, 1, 1, 1] });
         let (mut at, mut bytes, mut missing) = (probe.offset, Vec::new(), 0);
         // Without a second replica, the contents of an unreadable range are unknown.
