@@ -55,6 +55,7 @@ impl Entry {
 
     /// Returns a hole created at `birth`, which an unmap leaves until the leaf is merged. Stored as
     /// [`Self::EMPTY`].
+    #[inline]
     #[must_use]
     pub const fn hole(birth: Birth) -> Self {
         Self { segment: 0, location: 0, crc: 0, birth }
@@ -64,6 +65,7 @@ impl Entry {
     ///
     /// # Panics
     /// If the segment or `granules` is 0, or the position is out of range.
+    #[inline]
     #[must_use]
     pub fn new(address: Address, granules: u8, crc: u32, birth: Birth) -> Self {
         assert!(address.segment.0 != 0 && granules != 0, "an entry must refer to data");
@@ -77,6 +79,7 @@ impl Entry {
     ///
     /// # Panics
     /// If `store_block` is not below [`STORE_BLOCK_END`].
+    #[inline]
     #[must_use]
     pub const fn deduplicated(store_block: u64, crc: u32, birth: Birth) -> Self {
         assert!(store_block < STORE_BLOCK_END, "the block is outside the block store");
@@ -85,6 +88,7 @@ impl Entry {
     }
 
     /// Returns the block of the block store to which a deduplicated entry refers.
+    #[inline]
     #[must_use]
     pub const fn store_block(self) -> Option<u64> {
         if self.location & DEDUPLICATED == 0 || self.segment == 0 {
@@ -94,30 +98,35 @@ impl Entry {
     }
 
     /// Returns true if the entry refers to data in the lane's own segments.
+    #[inline]
     #[must_use]
     pub const fn is_local(self) -> bool {
         !self.is_empty() && self.store_block().is_none()
     }
 
     /// Returns true if the entry refers to no data.
+    #[inline]
     #[must_use]
     pub const fn is_empty(self) -> bool {
         self.segment == 0
     }
 
     /// Returns true for [`Self::INHERITED`].
+    #[inline]
     #[must_use]
     pub const fn is_inherited(self) -> bool {
         self.segment == 0 && self.location == INHERITED
     }
 
     /// Returns true if the entry is a hole that reads as zeros.
+    #[inline]
     #[must_use]
     pub const fn is_zero(self) -> bool {
         self.is_empty() && !self.is_inherited()
     }
 
     /// Returns the virtual address of the stored bytes. Its segment is 0 unless the entry [`Self::is_local`].
+    #[inline]
     #[must_use]
     pub const fn address(self) -> Address {
         let segment = SegmentId(if self.is_local() { self.segment } else { 0 });
@@ -125,12 +134,14 @@ impl Entry {
     }
 
     /// Returns the stored size, in granules.
+    #[inline]
     #[must_use]
     pub const fn granules(self) -> u8 {
         (self.location >> POSITION_BITS) as u8
     }
 
     /// Returns true if the block is stored compressed.
+    #[inline]
     #[must_use]
     pub const fn is_compressed(self) -> bool {
         self.granules() < BLOCK_GRANULES
@@ -138,6 +149,7 @@ impl Entry {
 
     /// Returns the entry for a reflink copy of this block made at `birth`, which shares the stored bytes. The
     /// copy of a hole is a hole.
+    #[inline]
     #[must_use]
     pub const fn reflinked(self, birth: Birth) -> Self {
         if self.is_empty() {
@@ -148,18 +160,21 @@ impl Entry {
     }
 
     /// Returns true if the entry shares data that was written for another block.
+    #[inline]
     #[must_use]
     pub const fn is_reflink(self) -> bool {
         self.location & REFLINK != 0
     }
 
     /// Returns the CRC32C of the stored bytes.
+    #[inline]
     #[must_use]
     pub const fn crc(self) -> u32 {
         self.crc
     }
 
     /// Returns the birth of the entry.
+    #[inline]
     #[must_use]
     pub const fn birth(self) -> Birth {
         self.birth
