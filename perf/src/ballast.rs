@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ashlar_engine::chunks::Seal;
-use ashlar_engine::format::checkpoint::{Checkpoint, SegmentRecord};
+use ashlar_engine::format::checkpoint::{Checkpoint, SegmentRecord, TablePart};
 use ashlar_engine::format::relocation_index;
 use ashlar_engine::format::store::{Content, HEADER_BYTES, Label, PAGE_BYTES, SlotHeader, Superblock};
 use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
@@ -240,17 +240,17 @@ fn add_segments(
     Ok((table, first_stripe + count))
 }
 
-/// Writes `table` in new checkpoint segments, as the first parts of `record`.
+/// Writes `table` in new checkpoint segments, as the last table parts of `record`.
 fn add_parts(devices: &mut [Device], record: &mut Checkpoint, table: &[SegmentRecord]) -> Result<()> {
     let entry_bytes = table.iter().map(SegmentRecord::bytes).max().unwrap_or(1);
     let part_bytes = LaneConfig::default().table_bytes_max;
     let per_segment = devices[0].superblock.geometry.chunk_bytes() as usize / (part_bytes + PAGE);
-    let (parts, mut addresses): (Vec<_>, _) = (table.chunks(part_bytes / entry_bytes).collect(), Vec::new());
+    let parts: Vec<_> = table.chunks(part_bytes / entry_bytes).collect();
     for parts in parts.chunks(per_segment.max(1)) {
         let (segment, mut bytes) = (SegmentId(record.next_segment), Vec::new());
         record.next_segment += 1;
         for entries in parts {
-            let (offset, sequence) = (bytes.len() as u32, addresses.len() as u64 + 1);
+            let (offset, sequence) = (bytes.len() as u32, record.table_parts.len() as u64 + 1);
             let part = Checkpoint {
                 segment,
                 offset,
@@ -259,12 +259,13 @@ fn add_parts(devices: &mut [Device], record: &mut Checkpoint, table: &[SegmentRe
                 ..record.part(entries.to_vec())
             };
             bytes.append(&mut padded(part.encode()));
-            addresses.push((segment, offset));
+            record.table_parts.push(TablePart::of(&part));
         }
+        // A recovery reads beyond the last record.
+        bytes.resize(devices[0].superblock.geometry.chunk_bytes() as usize, 0);
         for device in &mut *devices {
             device.add_replica(segment, SegmentKind::Checkpoint, bytes.len() as u32, &bytes)?;
         }
     }
-    record.parts.splice(..0, addresses);
     Ok(())
 }

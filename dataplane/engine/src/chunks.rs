@@ -6,6 +6,7 @@
 
 use std::future::{Future, pending, ready};
 use std::hash::{Hash, Hasher};
+use std::ops::RangeInclusive;
 
 use ashlar_env::BufPool;
 use ashlar_env::buf::{Buf, BufMut, PoolPlan};
@@ -14,6 +15,12 @@ use rustc_hash::FxHasher;
 
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId};
 use crate::slices::walk;
+
+/// A range of segment or stripe numbers.
+pub type Numbers = RangeInclusive<u32>;
+
+/// Every segment and stripe number.
+pub const ALL_NUMBERS: Numbers = 0..=u32::MAX;
 
 /// An error from a chunk store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -386,15 +393,24 @@ pub trait Chunks: Clone + 'static {
     /// with [`StoreError::Fenced`].
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static;
 
-    /// Makes [`Self::list`], [`Self::stat`] and [`Self::open`] reflect the chunks of lane `key` as of some
-    /// time after this call. Returns whether they show every chunk of the store. A store that answers them
+    /// Makes [`Self::list`], [`Self::stat`] and [`Self::open`] reflect the chunks of lane `key` with these `numbers` as
+    /// of some time after this call. Returns whether they show every such chunk of the store. A store that answers them
     /// from a cache which another writer can outdate must implement this.
     ///
     /// # Errors
     /// [`DiskError::Gone`] if the store is unreachable. Its chunks are then unknown, not absent.
-    fn refresh_listing(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
-        let _ = key;
+    fn refresh_range(
+        &self,
+        key: LaneKey,
+        numbers: Numbers,
+    ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        let _ = (key, numbers);
         ready(Ok(Inventory::Complete))
+    }
+
+    /// Calls [`Self::refresh_range`] for all chunks of lane `key`.
+    fn refresh_listing(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        self.refresh_range(key, ALL_NUMBERS)
     }
 
     /// Returns true if the store [spans](crate::span) nodes whose chunks must be rebuilt on its other nodes.
@@ -414,13 +430,17 @@ pub trait Chunks: Clone + 'static {
         false
     }
 
-    /// Fences the draining holders under the epoch of the last [`Self::fence`], and then lists them, which
-    /// makes their chunks visible. No holder becomes visible after the future is dropped.
+    /// Fences the draining holders under the epoch of the last [`Self::fence`], and then lists them from segment
+    /// `first` on, which makes their chunks visible. No holder becomes visible after the future is dropped.
     ///
     /// # Errors
     /// The error of a holder. The others are visible nevertheless.
-    fn list_draining(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
-        let _ = key;
+    fn list_draining(
+        &self,
+        key: LaneKey,
+        first: u32,
+    ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        let _ = (key, first);
         ready(Ok(Inventory::Complete))
     }
 }
@@ -435,9 +455,22 @@ pub(crate) async fn select_chunks(
     store: &impl Chunks,
     lane: LaneId,
     slice_items: usize,
+    condition: impl FnMut(&ChunkStat) -> bool,
+) -> Vec<ChunkStat> {
+    select_chunks_from(store, lane, 0, slice_items, condition).await
+}
+
+/// Returns the result of [`select_chunks`] for the segments from number `first` on, without visiting the others.
+pub(crate) async fn select_chunks_from(
+    store: &impl Chunks,
+    lane: LaneId,
+    first: u32,
+    slice_items: usize,
     mut condition: impl FnMut(&ChunkStat) -> bool,
 ) -> Vec<ChunkStat> {
-    let following = |last: Option<&ChunkStat>, count| store.list_after(lane, last.map(|it| it.id), count);
+    let following = |last: Option<&ChunkStat>, count| {
+        store.list_after(lane, last.map(|it| it.id).or(ChunkId::before(lane, first)), count)
+    };
     walk(slice_items, following, |stat| condition(stat).then_some(*stat)).await
 }
 

@@ -20,7 +20,9 @@ use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
 use crate::chunks::revision_of;
-use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Inventory, Reservation, StoreError, StoreInfo};
+use crate::chunks::{
+    ALL_NUMBERS, Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Reservation, StoreError, StoreInfo,
+};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::segment::probe;
 
@@ -61,6 +63,8 @@ struct Holder<C> {
     listed_under: Cell<Option<Epoch>>,
     /// The result of the last listing of a draining holder.
     inventory: Cell<Inventory>,
+    /// True while a draining holder is visible, but only some of its chunks have been listed.
+    is_partly_listed: Cell<bool>,
     delete_timer: Box<dyn Fn() -> Boxed<()>>,
 }
 
@@ -80,6 +84,12 @@ fn delete_timer(clock: impl Clock + 'static) -> Box<dyn Fn() -> Boxed<()>> {
 }
 
 impl<C: Chunks> Holder<C> {
+    async fn refresh(&self, key: LaneKey, numbers: Numbers) -> Result<Inventory, StoreError> {
+        self.inventory.set(self.store.refresh_range(key, numbers.clone()).await?);
+        self.is_partly_listed.update(|is_partly_listed| is_partly_listed && numbers != ALL_NUMBERS);
+        Ok(self.inventory.get())
+    }
+
     fn is_failing(&self, id: ChunkId) -> bool {
         self.store.open(id).is_none_or(|chunk| chunk.is_failing())
     }
@@ -100,6 +110,7 @@ impl<C: Chunks> SpanStore<C> {
             is_draining,
             listed_under: Cell::new(None),
             inventory: Cell::default(),
+            is_partly_listed: Cell::new(false),
             delete_timer: delete_timer(clock.clone()),
         });
         Self(Rc::new(Inner { holders: holders.collect(), epoch: Cell::new(Epoch(0)) }))
@@ -171,15 +182,21 @@ impl<C: Chunks> SpanStore<C> {
     }
 
     /// Lists a draining holder, after fencing it unless it is visible already.
-    async fn list_holder(&self, holder: &Holder<C>, key: LaneKey) -> Result<Inventory, StoreError> {
+    async fn list_holder(
+        &self,
+        holder: &Holder<C>,
+        key: LaneKey,
+        first: u32,
+    ) -> Result<Inventory, StoreError> {
         let epoch = self.0.epoch.get();
         if self.is_visible(holder) {
-            return holder.store.refresh_listing(key).await.inspect(|it| holder.inventory.set(*it));
+            return holder.refresh(key, first..=u32::MAX).await;
         }
         holder.store.fence(key, epoch).await?;
-        let inventory = holder.store.refresh_listing(key).await?;
+        let inventory = holder.store.refresh_range(key, first..=u32::MAX).await?;
         // Recovery would wait for a hung device.
-        probe(&holder.store, LaneId { key, index: 0 }).await?;
+        probe(&holder.store, LaneId { key, index: 0 }, first).await?;
+        holder.is_partly_listed.set(first > 0);
         holder.listed_under.set(holder.listed_under.get().max(Some(epoch)));
         holder.inventory.set(inventory);
         Ok(inventory)
@@ -350,9 +367,18 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         boxed(async move { all_ok(join(fences).await).map(drop) })
     }
 
-    fn refresh_listing(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
-        let listings: Vec<_> = self.active().map(|store| store.refresh_listing(key)).collect();
-        boxed(async move { all_ok(join(listings).await).map(least_complete) })
+    /// Lists the active holders, and the draining ones whose unlisted chunks would otherwise look absent.
+    fn refresh_range(
+        &self,
+        key: LaneKey,
+        numbers: Numbers,
+    ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        let span = self.clone();
+        boxed(async move {
+            let holders =
+                span.visible().filter(|holder| !holder.is_draining || holder.is_partly_listed.get());
+            all_ok(join(holders.map(|holder| holder.refresh(key, numbers.clone()))).await).map(least_complete)
+        })
     }
 
     fn has_draining_holders(&self) -> bool {
@@ -360,21 +386,25 @@ impl<C: Chunks> Chunks for SpanStore<C> {
     }
 
     fn has_unlisted_holders(&self) -> bool {
-        self.0
-            .holders
-            .iter()
-            .any(|holder| !self.is_visible(holder) || holder.inventory.get() == Inventory::Partial)
+        self.0.holders.iter().any(|holder| {
+            !self.is_visible(holder) || (holder.is_draining && holder.inventory.get() == Inventory::Partial)
+        })
     }
 
     fn is_draining(&self, id: ChunkId) -> bool {
         self.holder_of(id).is_some_and(|(holder, _)| holder.is_draining)
     }
 
-    fn list_draining(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+    fn list_draining(
+        &self,
+        key: LaneKey,
+        first: u32,
+    ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
         let span = self.clone();
         boxed(async move {
             let draining = span.0.holders.iter().filter(|holder| holder.is_draining);
-            all_ok(join(draining.map(|holder| span.list_holder(holder, key))).await).map(least_complete)
+            all_ok(join(draining.map(|holder| span.list_holder(holder, key, first))).await)
+                .map(least_complete)
         })
     }
 }

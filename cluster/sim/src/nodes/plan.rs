@@ -210,6 +210,10 @@ impl NodePlan {
             ..LaneConfig::default()
         };
         lanes.log.record_bytes_max = 96 << 10;
+        if lanes.checkpoint_bytes.is_multiple_of(3) {
+            // These lanes are taken over like large ones.
+            (lanes.table_bytes_max, lanes.recent_segments) = (160, 0);
+        }
         Self {
             reactors,
             roles: &NodeRole::ALL,

@@ -136,6 +136,33 @@ fn a_listing_spans_pages_and_shows_only_its_replica_index() {
 }
 
 #[test]
+fn a_range_and_a_repeated_listing_read_only_some_pages() {
+    run_with_slots(1, 1800, async |cluster| {
+        let (server, store) = (cluster.node(1), cluster.store(0));
+        for segment in 1..=3300 {
+            server.pool().create(id(segment), FIRST).await.unwrap();
+        }
+        store.fence(LANE.key, FIRST).await.unwrap();
+        store.refresh_range(LANE.key, 3201..=u32::MAX).await.unwrap();
+        assert_eq!(store.chunk_count(LANE), 100);
+        store.refresh_range(LANE.key, 500..=1600).await.unwrap();
+        assert_eq!(store.chunk_count(LANE), 100 + 2 * 1024);
+        assert_eq!([499, 500, 1600].map(|segment| store.stat(id(segment)).is_some()), [false, true, true]);
+        store.refresh_listing(LANE.key).await.unwrap();
+        assert_eq!(store.list(None), server.pool().list(None));
+
+        // Only another writer could have deleted a chunk, and it would have raised the fence.
+        server.pool().delete(id(1500), FIRST).await.unwrap();
+        server.pool().create(id(3301), FIRST).await.unwrap();
+        store.refresh_listing(LANE.key).await.unwrap();
+        assert_eq!(store.chunk_count(LANE), 3301);
+        store.fence(LANE.key, Epoch(2)).await.unwrap();
+        store.refresh_listing(LANE.key).await.unwrap();
+        assert_eq!(store.list(None), server.pool().list(None));
+    });
+}
+
+#[test]
 fn replies_update_the_listing_after_their_futures_were_dropped() {
     run(1, async |cluster| {
         let store = cluster.take_over(0, FIRST).await;

@@ -309,8 +309,8 @@ impl<D: Disk> RawDevice<'_, D> {
         let mut out = String::new();
         line(&mut out, 0, format!("checkpoint in segment {}, at byte {at}", segment.0));
         put_state(&mut out, &state);
-        let parts =
-            state.parts.iter().map(|address| (address, "part", put_lists as fn(&mut String, &Checkpoint)));
+        let parts = state.table_parts.iter().map(|part| &part.address).chain(&state.parts);
+        let parts = parts.map(|address| (address, "part", put_lists as fn(&mut String, &Checkpoint)));
         let earlier = state.earlier_deltas.iter().map(|address| (address, "earlier delta", put_delta as _));
         for (address, name, put) in parts.chain(earlier) {
             line(&mut out, 0, format!("{name} in segment {}, at byte {}", address.0.0, address.1));

@@ -303,7 +303,7 @@ pub(super) fn put_state(out: &mut String, state: &Checkpoint) {
     for (segment, byte) in &state.earlier_deltas {
         line(out, 1, format!("earlier delta: in segment {}, at byte {byte}", segment.0));
     }
-    for (segment, byte) in &state.parts {
+    for (segment, byte) in state.table_parts.iter().map(|part| &part.address).chain(&state.parts) {
         line(out, 1, format!("part: in segment {}, at byte {byte}", segment.0));
     }
     put_delta(out, state);

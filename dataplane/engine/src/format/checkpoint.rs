@@ -24,7 +24,7 @@ use crate::ids::{Birth, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKi
 pub const HEADER_BYTES: usize = 32;
 
 const MAGIC: [u8; 8] = *b"ASHLchk\n";
-const VERSION: u32 = 11;
+const VERSION: u32 = 12;
 const CRC_AT: usize = 24;
 const DUPLICATE_AT: usize = 28;
 const FLAGS_AT: usize = 29;
@@ -97,7 +97,7 @@ pub struct Checkpoint {
     pub snapshots: Vec<SnapshotRecord>,
     /// Volume versions that await reclamation.
     pub discarded: Vec<DiscardedVersionRecord>,
-    /// The segment table. With parts, only the entries that the parts lack or that have changed.
+    /// The entries of the segment table that `table_parts` and `parts` lack, or that have changed.
     pub segments: Vec<SegmentRecord>,
     /// Reference counts of reflinked blocks.
     pub reflinks: Vec<ReflinkRecord>,
@@ -107,14 +107,40 @@ pub struct Checkpoint {
     pub open: Vec<(SegmentId, u32)>,
     /// The checkpoints that contain the earlier metadata deltas, oldest first.
     pub earlier_deltas: Vec<CheckpointAddress>,
-    /// The addresses of this checkpoint's parts.
+    /// The addresses of the parts with volumes and snapshots, and then that of the base.
     pub parts: Vec<CheckpointAddress>,
+    /// The parts with the older entries of the segment table, in ascending order. They are read on demand.
+    pub table_parts: Vec<TablePart>,
     /// Segments that the parts may list but that have since been removed.
     pub removed_segments: Vec<SegmentId>,
     /// The metadata delta: the operations logged since the previous checkpoint.
     pub delta: Vec<u8>,
     /// Branches, base volumes and retained snapshots.
     pub lineage: Lineage,
+}
+
+/// A reference to a part of the segment table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TablePart {
+    /// The address of its record.
+    pub address: CheckpointAddress,
+    /// Its highest segment number. It covers all numbers after that of the previous part.
+    pub last: SegmentId,
+    /// The live granules of its segments.
+    pub live: i64,
+}
+
+impl TablePart {
+    /// Returns the reference to `part`, which has at least one segment, and has been written.
+    #[must_use]
+    pub fn of(part: &Checkpoint) -> Self {
+        let last = part.segments.last().expect("a part of the table is not empty").id;
+        Self {
+            address: (part.segment, part.offset),
+            last,
+            live: part.segments.iter().map(|it| it.live).sum(),
+        }
+    }
 }
 
 /// The progress of a lane's scrubbing. Times are in milliseconds since 1970 UTC, and 0 means never.
@@ -327,6 +353,10 @@ impl Checkpoint {
             out.u32(addresses.len() as u32);
             addresses.iter().fold(&mut out, |out, (segment, byte)| out.u32(segment.0).u32(*byte));
         }
+        out.u32(self.table_parts.len() as u32);
+        for TablePart { address: (segment, byte), last, live } in &self.table_parts {
+            out.u32(segment.0).u32(*byte).u32(last.0).u64(*live as u64);
+        }
         self.removed_segments
             .iter()
             .fold(out.u32(self.removed_segments.len() as u32), |out, removed_segments| {
@@ -462,6 +492,7 @@ impl Checkpoint {
             open: list(fields, 8, segment_offset)?,
             earlier_deltas: list(fields, 8, segment_offset)?,
             parts: list(fields, 8, segment_offset)?,
+            table_parts: list(fields, 20, table_part)?,
             removed_segments: list(fields, 4, |fields| fields.u32().map(SegmentId))?,
             delta: Vec::new(),
             lineage: Lineage::default(),
@@ -489,6 +520,14 @@ fn list<T>(
 
 fn segment_offset(fields: &mut Reader<'_>) -> Option<(SegmentId, u32)> {
     Some((SegmentId(fields.u32()?), fields.u32()?))
+}
+
+fn table_part(fields: &mut Reader<'_>) -> Option<TablePart> {
+    Some(TablePart {
+        address: segment_offset(fields)?,
+        last: SegmentId(fields.u32()?),
+        live: fields.u64()? as i64,
+    })
 }
 
 fn put_root(out: &mut Writer, root: Root) {
@@ -681,6 +720,7 @@ pub(crate) mod tests {
             open: vec![(SegmentId(7), 8192)],
             earlier_deltas: vec![(SegmentId(5), 512)],
             parts: vec![(SegmentId(4), 0), (SegmentId(5), 0)],
+            table_parts: vec![TablePart { address: (SegmentId(6), 4096), last: SegmentId(2), live: 640 }],
             removed_segments: vec![SegmentId(2)],
             delta: vec![2, 1, 0, 0, 0, 0, 2, 0, 0],
             lineage: Lineage::default(),

@@ -47,6 +47,7 @@ impl Checkpoint {
             open: Vec::new(),
             earlier_deltas: Vec::new(),
             parts: Vec::new(),
+            table_parts: Vec::new(),
             removed_segments: Vec::new(),
             delta: Vec::new(),
             lineage: Lineage::default(),
@@ -71,7 +72,7 @@ impl Checkpoint {
             merged.insert(segment.id, segment);
             pace(at, SLICE_ITEMS).await;
         }
-        self.removed_segments.drain(..).for_each(|removed| drop(merged.remove(&removed)));
+        self.removed_segments.iter().for_each(|removed| drop(merged.remove(removed)));
         self.segments.reserve_exact(merged.len());
         for (at, segment) in merged.into_values().enumerate() {
             self.segments.push(segment);
@@ -213,7 +214,7 @@ mod tests {
             last,
             Checkpoint {
                 parts: Vec::new(),
-                ..record(vec![segment(1, 20), segment(2, 30), segment(4, 22), segment(9, 31)], &[],)
+                ..record(vec![segment(1, 20), segment(2, 30), segment(4, 22), segment(9, 31)], &[3, 8])
             }
         );
     }

@@ -198,6 +198,11 @@ impl ChunkId {
         Self { lane, segment: stripe, kind: SegmentKind::Shard, replica_index }
     }
 
+    /// Returns the highest ID in `lane` that precedes all those of segment `number`.
+    pub(crate) fn before(lane: LaneId, number: u32) -> Option<Self> {
+        Some(Self::shard(lane, SegmentId(number.checked_sub(1)?), SHARD_NAMES - 1, true))
+    }
+
     /// Returns the replica or shard index, which the primary and the alternate ID have in common.
     #[must_use]
     pub const fn position(self) -> u8 {

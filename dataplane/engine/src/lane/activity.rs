@@ -44,6 +44,8 @@ pub struct Activity {
     pub relocated_for_reflinks: u64,
     /// Blocks whose map entries were rewritten to their current address.
     pub readdressed: u64,
+    /// Entries of the segment table that were loaded from the checkpoint.
+    pub entries_loaded: u64,
     /// Relocation targets that were loaded from their relocation index.
     pub targets_loaded_from_index: u64,
     /// Relocation targets that were loaded by scanning all of their batches.

@@ -27,6 +27,9 @@ use crate::log::LogError;
 /// Back-off after a round failed for lack of space.
 const OUT_OF_SPACE_BACKOFF: Duration = Duration::from_millis(10);
 
+/// An idle log keeps its segment while at least this many others are created.
+const LOG_AGE_MIN: u32 = 64;
+
 /// Decides which background work is due, and runs it.
 pub(crate) struct Scheduler<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
@@ -170,6 +173,11 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
 
     async fn round(&self, full: bool, space: bool) -> Result<(), LaneError> {
         assert!(!self.base.state().is_checkpoint_running(), "a round begins during a full checkpoint");
+        let log_age = self.base.segments.next_number() - self.base.log().segment().0;
+        if log_age > self.base.config.recent_segments.max(LOG_AGE_MIN) && self.base.log().backlog() == 0 {
+            // A takeover loads all segments that are newer than the log's before it serves hosts.
+            drop(self.base.log().roll());
+        }
         let full = full || self.base.state().needs_recount() || !self.checkpointer.may_be_incremental();
         if full {
             // Readdressing is not logged, so only a full checkpoint can make it durable.

@@ -24,6 +24,7 @@ use crate::lane::shared::Shared;
 use crate::lane::state::LaneState;
 use crate::lane::state::segment_table::{Segment, Table};
 use crate::log::Log;
+use crate::map::drain_trees;
 use crate::segment::Segments;
 use crate::slices;
 
@@ -53,6 +54,8 @@ pub(crate) struct Base<E: Env, C: Chunks> {
     pub activity: ActivityCounters,
     /// Unset until the log has been created or recovered.
     log: OnceCell<Log<E, C, Rc<Shared>>>,
+    /// False while a lane serves hosts whose recovery is not complete.
+    is_loaded: Cell<bool>,
     task: Cell<TaskState>,
     /// Wakes the tasks that wait for progress of the background task.
     progressed: WaitList,
@@ -65,7 +68,9 @@ pub(crate) struct Base<E: Env, C: Chunks> {
 impl<E: Env, C: Chunks> Drop for Base<E, C> {
     fn drop(&mut self) {
         let (table, segments) = (std::mem::take(&mut self.state().table), self.segments.clear());
+        let trees = self.state().take_trees();
         slices::dispose(&self.detacher, async move {
+            drain_trees(trees).await;
             table.drain().await;
             segments.await;
         });
@@ -86,6 +91,7 @@ impl<E: Env, C: Chunks> Base<E, C> {
             shared: Rc::new(Shared::new(state)),
             activity: ActivityCounters::default(),
             log: OnceCell::default(),
+            is_loaded: Cell::new(true),
             task: Cell::default(),
             progressed: WaitList::default(),
             wait_lists: RefCell::default(),
@@ -166,6 +172,33 @@ impl<E: Env, C: Chunks> Base<E, C> {
     /// Returns a timer that expires `time` after this call.
     pub(super) fn sleep(&self, time: Duration) -> impl Future<Output = ()> {
         self.env.sleep_until(self.env.now().plus(time))
+    }
+
+    /// Waits for the time that the lane's size adds to a listing, and then for the `timer` of a single request.
+    pub(super) async fn listing_deadline<T: Future<Output = ()>>(&self, timer: impl FnOnce() -> T) {
+        let time = self.segments.listing_time();
+        if !time.is_zero() {
+            self.sleep(time).await;
+        }
+        timer().await;
+    }
+
+    /// Returns false until the lane knows all its segments and has compared them with its stores. Until then, nothing
+    /// but the log may create or delete chunks.
+    pub(super) fn is_loaded(&self) -> bool {
+        self.is_loaded.get()
+    }
+
+    /// Sets [`Self::is_loaded`].
+    pub(super) fn set_loaded(&self, is_loaded: bool) {
+        self.is_loaded.set(is_loaded);
+        self.notify_progress();
+    }
+
+    /// Waits until the lane [is loaded](Self::is_loaded). Fails if it stops before that.
+    pub(super) async fn loaded(&self) -> Result<(), LaneError> {
+        self.wait_until(|| self.is_loaded() || self.check().is_err()).await;
+        if self.is_loaded() { Ok(()) } else { self.check() }
     }
 
     /// Sleeps for `time`, or until the lane is closed or has failed.

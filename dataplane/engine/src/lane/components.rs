@@ -5,7 +5,6 @@ use std::rc::Rc;
 use ashlar_env::Env;
 
 use crate::chunks::Chunks;
-use crate::ids::SegmentId;
 use crate::lane::background::Scheduler;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
@@ -39,6 +38,7 @@ use crate::lane::io::range_guard::RangeLocks;
 use crate::lane::io::read::Reader;
 use crate::lane::io::translator::Translator;
 use crate::lane::io::write::Writer;
+use crate::lane::loading::TableLoader;
 use crate::lane::maps::Maps;
 use crate::lane::requests::Requests;
 use crate::lane::snapshot::deletion::Reclaimer;
@@ -65,6 +65,7 @@ pub(crate) struct Components<E: Env, C: Chunks> {
     pub findings: Rc<Findings<E, C>>,
     pub space: Rc<FreeSpace<E, C>>,
     pub committer: Rc<Committer<E, C>>,
+    pub loader: Rc<TableLoader<E, C>>,
     pub translator: Rc<Translator<E, C>>,
     pub fetcher: Rc<Fetcher<E, C>>,
     pub maps: Rc<Maps<E, C>>,
@@ -95,14 +96,9 @@ pub(crate) struct Components<E: Env, C: Chunks> {
 }
 
 impl<E: Env, C: Chunks> Components<E, C> {
-    /// Creates and connects the components of a lane whose checkpoints are all in the segments `old` and are
-    /// numbered up to `sequence`. Each component can use only those that precede it here.
-    pub fn new(
-        base: Base<E, C>,
-        coordinator: &Rc<dyn Coordinator>,
-        sequence: u64,
-        old: Vec<SegmentId>,
-    ) -> Rc<Self> {
+    /// Creates and connects the components of a lane whose checkpoints are numbered up to `sequence`.
+    /// Each component can use only those that precede it here.
+    pub fn new(base: Base<E, C>, coordinator: &Rc<dyn Coordinator>, sequence: u64) -> Rc<Self> {
         let base = Rc::new(base);
         let pools = Rc::new(Pools::new(&base.env, &base.config));
         let throttle = Rc::new(WriteThrottle::new(base.config.burst_bytes));
@@ -114,7 +110,8 @@ impl<E: Env, C: Chunks> Components<E, C> {
         let findings = Rc::new(Findings::new(&base));
         let space = Rc::new(FreeSpace::new(&base, &requests));
         let committer = Rc::new(Committer::new(&base, Rc::clone(coordinator)));
-        let translator = Rc::new(Translator::new(&base, &pools, &budget));
+        let loader = Rc::new(TableLoader::new(&base));
+        let translator = Rc::new(Translator::new(&base, &pools, &budget, &loader));
         let fetcher = Rc::new(Fetcher::new(&base, &pools, &findings, &translator));
         let maps = Rc::new(Maps::new(&base, &budget, &fetcher));
         let segment_reader = Rc::new(SegmentReader::new(&base, &pools, &findings));
@@ -162,7 +159,6 @@ impl<E: Env, C: Chunks> Components<E, C> {
             &relocations,
             &encoder,
             sequence,
-            old,
         ));
         let victims = Rc::new(VictimSelector::new(&base, &findings, &space, &encoder, &checkpointer));
         let compactor = Rc::new(Compactor::new(
@@ -251,6 +247,7 @@ impl<E: Env, C: Chunks> Components<E, C> {
             findings,
             space,
             committer,
+            loader,
             translator,
             fetcher,
             maps,

@@ -55,11 +55,15 @@ pub struct LaneConfig {
     /// Maximum size of the segment table, or of the volume and snapshot lists, in one checkpoint record, in
     /// bytes. Capped at 1/4 of a segment.
     pub table_bytes_max: usize,
+    /// A takeover first lists only the chunks from this many segment numbers before the start of the replay on.
+    pub recent_segments: u32,
     /// The number of segments or chunks that a walk over all of them visits before other tasks run.
     pub slice_items: usize,
     /// The number of segments that each status examines although they are not known to have changed. The status of a
     /// smaller lane is exact, and the estimate of the garbage in a larger one lags behind.
     pub sample_segments: usize,
+    /// The number of changed segments beyond which a status is unknown until they have been visited in slices.
+    pub status_segments_max: usize,
     /// The lowest scrub read rate for all groups of a node together, in bytes per second; 0 disables scrubbing.
     pub scrub_bytes_per_second: u64,
     /// The time in which all lanes are to be scrubbed. The rate rises as far as that takes.
@@ -124,8 +128,10 @@ impl Default for LaneConfig {
             slots_per_stream: 128,
             relocated_ratio_max: 2,
             table_bytes_max: 256 << 10,
+            recent_segments: 4096,
             slice_items: SLICE_ITEMS,
             sample_segments: 2048,
+            status_segments_max: 4096,
             scrub_bytes_per_second: 0,
             scrub_period: Duration::from_secs(14 * 86_400),
             shared_blocks_max: 256 << 10,

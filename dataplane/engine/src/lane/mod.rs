@@ -8,6 +8,7 @@
 //! * `maps`: lookups and traversals of the maps.
 //! * `io`: reads, writes, reflink copies and compression.
 //! * `checkpoint`, `recovery`: saving the state, and loading it after a restart or crash.
+//! * `loading`: reading the segment table of a checkpoint on demand.
 //! * `compaction`: garbage collection.
 //! * `dedup`: deduplication, as a participant in a domain or as its block store.
 //! * `erasure`: encoding sealed segments, and repairing their shards.
@@ -30,6 +31,7 @@ mod erasure;
 mod error;
 mod integrity;
 mod io;
+mod loading;
 mod maps;
 mod recovery;
 mod requests;

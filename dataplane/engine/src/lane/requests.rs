@@ -10,6 +10,7 @@ use crate::chunks::Chunks;
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::log::LogError;
+use crate::slices::SLICE_ITEMS;
 
 /// A request to the background task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +86,9 @@ impl<E: Env, C: Chunks> Requests<E, C> {
 
     /// Writes the checkpoint of a lane that is closing. Does not wait for stores to return.
     pub(super) async fn final_checkpoint(&self) -> Result<(), LaneError> {
-        self.execute_optional(Request::Checkpoint).await
+        // Hosts wait for it, and a full one writes the whole segment table.
+        let is_large = self.base.state().table.len() > SLICE_ITEMS;
+        self.execute_optional(if is_large { Request::Log } else { Request::Checkpoint }).await
     }
 
     /// Submits a request to the background task and returns its number.

@@ -396,11 +396,12 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         }
     }
 
-    /// Returns the replication status of each open lane. Other tasks run meanwhile.
+    /// Returns the replication status of each open lane, unless it is unknown. Other tasks run meanwhile.
     pub async fn replication(&self) -> BTreeMap<LaneKey, ReplicationStatus> {
         let mut all = BTreeMap::new();
         for key in self.open_lanes() {
-            all.extend(self.updated_lane(key).await.map(|lane| (key, lane.replication_status())));
+            let status = self.updated_lane(key).await.map(|lane| lane.replication_status());
+            all.extend(status.filter(|status| !status.is_unknown).map(|status| (key, status)));
         }
         all
     }

@@ -22,8 +22,10 @@ impl<E: Env, D: Disk> Inner<E, D> {
         let (now_ms, interval_ms) =
             (self.env.wall_ms(), INTERVAL_MIN.min(self.config.scrub_period).as_millis());
         let lanes = self.lanes.borrow();
-        let working =
-            lanes.values().filter(|lane| lane.failure().is_none()).map(|lane| (lane.scrub_cursor(), lane));
+        let working = lanes
+            .values()
+            .filter(|lane| lane.is_loaded() && lane.failure().is_none())
+            .map(|lane| (lane.scrub_cursor(), lane));
         let due = working
             .filter(|(it, _)| it.next != 0 || u128::from(now_ms.abs_diff(it.started_ms)) >= interval_ms);
         due.min_by_key(|(cursor, _)| (cursor.next == 0, cursor.started_ms)).map(|(_, lane)| lane.clone())

@@ -18,3 +18,4 @@ pub use tree::{MapAccounting, Missing, NotAPage, Tree, merge_with};
 
 #[cfg(test)]
 mod tests;
+pub(crate) use tree::drain_trees;

@@ -10,6 +10,7 @@ use crate::format::map_entry::{ENTRY_BYTES, Entry};
 use crate::format::map_page;
 use crate::format::map_page::Shape;
 use crate::ids::{Birth, GRANULE_BYTES, Generation};
+use crate::slices::{SLICE_ITEMS, pace};
 
 /// A leaf whose base is in memory is merged once it has `fanout / CHANGES_PART` changes.
 const MERGE_DIVISOR: usize = 8;
@@ -373,6 +374,19 @@ impl Tree {
         if let Some(page) = self.root.saved() {
             self.root = Slot::from_entry(page);
         }
+    }
+}
+
+/// Drops `trees`, and frees in slices the nodes that no other version shares.
+pub(crate) async fn drain_trees(trees: Vec<Tree>) {
+    let loaded = |slot: &Slot| if let Slot::Loaded(node) = slot { Some(Rc::clone(node)) } else { None };
+    let mut nodes: Vec<_> = trees.into_iter().filter_map(|tree| loaded(&tree.root)).collect();
+    for at in 0.. {
+        let Some(node) = nodes.pop() else { return };
+        if let Some(Node { body: Body::Inner(children), .. }) = Rc::into_inner(node) {
+            nodes.extend(children.borrow().listed().filter_map(|(_, child)| loaded(child)));
+        }
+        pace(at, SLICE_ITEMS).await;
     }
 }
 

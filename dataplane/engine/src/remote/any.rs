@@ -9,7 +9,8 @@ use uuid::Uuid;
 
 use super::{Link, RemoteChunk, RemoteStore};
 use crate::chunks::{
-    Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, Seal, StoreError, StoreInfo,
+    Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Seal, StoreError,
+    StoreInfo,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX};
 use crate::protocol::{BoxedFuture, ChunkState};
@@ -133,8 +134,8 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
                 Self::Remote(link, driver) => {
                     // The node tells its own lanes of a drain.
                     let store = RemoteStore::new(link, lane, index, indexes, chunk_bytes, Rc::new(|_| ()));
-                    // After an error the link's task repeats it.
-                    let _ = store.refresh_listing(lane.key).await;
+                    // One page brings the pool's status. After an error the link's task repeats it.
+                    let _ = store.refresh_range(lane.key, 0..=0).await;
                     AnyStore::Remote(store, Some(Rc::clone(driver)))
                 }
             });
@@ -252,8 +253,12 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         begin!(self, store => store.fence(key, epoch))
     }
 
-    fn refresh_listing(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
-        begin!(self, store => store.refresh_listing(key))
+    fn refresh_range(
+        &self,
+        key: LaneKey,
+        numbers: Numbers,
+    ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        begin!(self, store => store.refresh_range(key, numbers))
     }
 
     fn has_draining_holders(&self) -> bool {
@@ -268,8 +273,12 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         query!(self, store => store.is_draining(id))
     }
 
-    fn list_draining(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
-        begin!(self, store => store.list_draining(key))
+    fn list_draining(
+        &self,
+        key: LaneKey,
+        first: u32,
+    ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        begin!(self, store => store.list_draining(key, first))
     }
 }
 

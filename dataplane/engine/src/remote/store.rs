@@ -15,12 +15,13 @@ use uuid::Uuid;
 
 use super::{Link, UnblockDrain};
 use crate::chunks::{
-    Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, Seal, StoreError, StoreInfo,
+    ALL_NUMBERS, Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Seal,
+    StoreError, StoreInfo,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::protocol::{
-    ChunkState, Detail, FailedAt, GONE, IoOperation, IoReply, IoRequest, NoReply, PoolReply, PoolRequest,
-    PoolStatus,
+    ChunkState, Detail, FailedAt, GONE, IoOperation, IoReply, IoRequest, NoReply, PAGE_CHUNKS_MAX, PoolReply,
+    PoolRequest, PoolStatus,
 };
 use crate::slices::{self, dispose, drain};
 
@@ -45,6 +46,10 @@ pub(super) struct Store {
     /// The epoch of the last fence that succeeded.
     epoch: Cell<Epoch>,
     listing: Cell<Listing>,
+    /// Counts the times that the listing has become outdated.
+    doubts: Cell<u64>,
+    /// The fence and the inventory with which all chunks were last listed.
+    listed_under: Cell<Option<(Epoch, Inventory)>>,
     /// The granted space reservation, which another node forgets when it restarts.
     reserved_segments: Cell<u32>,
     gc: SharedGc,
@@ -55,8 +60,6 @@ enum Listing {
     /// The lane has not asked for one.
     Unused,
     Outdated,
-    /// A listing has started, and has not completed.
-    Loading,
     AsOf {
         generation: u64,
     },
@@ -120,6 +123,8 @@ impl RemoteStore {
             revision: Cell::new(0),
             epoch: Cell::new(Epoch(0)),
             listing: Cell::new(Listing::Unused),
+            doubts: Cell::new(0),
+            listed_under: Cell::new(None),
             reserved_segments: Cell::new(0),
             gc: SharedGc::default(),
         });
@@ -167,7 +172,7 @@ impl Store {
             is_restored &= self.reserve(self.reserved_segments.get(), true).await.is_ok();
         }
         if !is_restored {
-            self.listing.set(Listing::Outdated);
+            self.outdate();
         }
     }
 
@@ -212,27 +217,69 @@ impl Store {
     }
 
     /// Reloads the cache. Returns the last page.
+    ///
+    /// If only this writer can have changed the chunks since they were last listed, it skips all but the oldest and the
+    /// newest, among which a creation may have arrived late. Writes can be waiting for a listing.
     async fn list(self: &Rc<Self>) -> Result<Page, StoreError> {
         for _ in 0..LISTING_ATTEMPTS_MAX {
-            // A change with an unknown outcome during the listing outdates it again.
-            self.listing.set(Listing::Loading);
+            let doubts = self.doubts.get();
             let mut page = self.page(None).await?;
-            let (generation, mut blocking) = (page.generation, std::mem::take(&mut page.blocking));
-            while page.last.is_some() && page.generation == generation {
-                page = self.page(page.last).await?;
-                blocking.append(&mut page.blocking);
+            let listing = Listing::AsOf { generation: page.generation };
+            let under = Some((page.fence, page.inventory)).filter(|_| page.fence == self.epoch.get());
+            if under.is_some() && (self.listing.get(), self.listed_under.get()) == (listing, under) {
+                let newest = || self.chunks.borrow().keys().nth_back(PAGE_CHUNKS_MAX).copied();
+                page.last = page.last.and_then(|last| newest().max(Some(last)));
             }
-            if page.generation == generation {
-                if self.listing.get() != Listing::Outdated {
-                    self.listing.set(Listing::AsOf { generation });
-                }
-                if !blocking.is_empty() {
-                    (self.unblock)(&blocking);
+            if let Some(page) = self.following_pages(page, u32::MAX).await? {
+                if self.doubts.get() == doubts {
+                    self.listing.set(listing);
+                    self.listed_under.set(under);
                 }
                 return Ok(page);
             }
         }
+        self.outdate();
         Err(GONE)
+    }
+
+    /// Reloads the cached chunks with these `numbers`. Returns the last page.
+    async fn list_range(self: &Rc<Self>, numbers: Numbers) -> Result<Page, StoreError> {
+        if numbers == ALL_NUMBERS {
+            return self.list().await;
+        }
+        for _ in 0..LISTING_ATTEMPTS_MAX {
+            let page = self.page(ChunkId::before(self.lane, *numbers.start())).await?;
+            if self.listing.get() == Listing::Unused {
+                self.listing.set(Listing::AsOf { generation: page.generation });
+            }
+            if let Some(page) = self.following_pages(page, *numbers.end()).await? {
+                return Ok(page);
+            }
+        }
+        Err(GONE)
+    }
+
+    /// Continues a listing after `page`, up to segment `last`. Returns the last page, or `None` if the pool's
+    /// generation has changed.
+    async fn following_pages(self: &Rc<Self>, mut page: Page, last: u32) -> Result<Option<Page>, StoreError> {
+        let (generation, mut blocking) = (page.generation, std::mem::take(&mut page.blocking));
+        while page.last.is_some_and(|id| id.segment.0 <= last) {
+            page = self.page(page.last).await?;
+            if page.generation != generation {
+                return Ok(None);
+            }
+            blocking.append(&mut page.blocking);
+        }
+        if !blocking.is_empty() {
+            (self.unblock)(&blocking);
+        }
+        Ok(Some(page))
+    }
+
+    /// Has the link's task reload the cache, even if a listing is in progress.
+    fn outdate(&self) {
+        self.listing.set(Listing::Outdated);
+        self.doubts.update(|doubts| doubts + 1);
     }
 
     fn page(self: &Rc<Self>, after: Option<ChunkId>) -> Call<Result<Page, StoreError>> {
@@ -240,6 +287,7 @@ impl Store {
             let Ok((PoolReply { detail: Detail::Page { fence, last, inventory }, mut chunks, .. }, status)) =
                 response
             else {
+                store.outdate();
                 // A pool of this node that no longer suits the lane has lost its last device.
                 if store.link.is_local() && store.link.status().is_some() {
                     store.apply_page(after, None, &[], Inventory::Partial);
@@ -335,7 +383,7 @@ impl Store {
             }
             Err(NoReply::NotSent) => Err(GONE),
             Err(NoReply::OutcomeUnknown) => {
-                self.listing.set(Listing::Outdated);
+                self.outdate();
                 self.link.request_update();
                 Err(GONE)
             }
@@ -499,10 +547,14 @@ impl Chunks for RemoteStore {
         self.0.fence(epoch)
     }
 
-    fn refresh_listing(&self, _: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+    fn refresh_range(
+        &self,
+        _: LaneKey,
+        numbers: Numbers,
+    ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
         let store = Rc::clone(&self.0);
         Box::pin(async move {
-            let inventory = store.list().await?.inventory;
+            let inventory = store.list_range(numbers).await?.inventory;
             // This listing hides a restart of the node from `synchronize`.
             if store.reserved_segments.get() > 0 && !store.link.is_local() {
                 drop(store.reserve(store.reserved_segments.get(), true));

@@ -18,7 +18,7 @@ use ashlar_env::timeout::with_deadline;
 
 use super::Segments;
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError, heap_buffer, timeout_error};
-use crate::chunks::{ChunkStat, select_chunks};
+use crate::chunks::{ChunkStat, Numbers, select_chunks_from};
 use crate::ids::{Epoch, LaneId, ReplicaSet, SegmentId};
 use crate::slices::SLICE_ITEMS;
 use crate::stripe::is_outage;
@@ -60,6 +60,11 @@ pub struct Fencing {
     epoch: Epoch,
     /// The stores that have been fenced and then listed.
     fenced: Cell<ReplicaSet>,
+    /// See [`Segments::horizon`].
+    horizon: Cell<u32>,
+    inventory: Cell<Inventory>,
+    /// True once the lane serves hosts, which must not depend on every store that the takeover has reached.
+    is_serving: Cell<bool>,
     reserve: ReserveNumbers,
     /// The end of the reserved segment numbers.
     numbers_end: Cell<u32>,
@@ -76,7 +81,16 @@ pub(crate) enum FenceBug {
 impl Fencing {
     /// Creates the state of the writer with the issued `epoch`, which has fenced no store yet.
     pub(crate) fn new(epoch: Epoch, reserve: ReserveNumbers, bug: Option<FenceBug>) -> Self {
-        Self { epoch, fenced: Cell::default(), reserve, numbers_end: Cell::default(), bug }
+        Self {
+            epoch,
+            fenced: Cell::default(),
+            horizon: Cell::new(0),
+            inventory: Cell::default(),
+            is_serving: Cell::new(false),
+            reserve,
+            numbers_end: Cell::default(),
+            bug,
+        }
     }
 }
 
@@ -90,6 +104,67 @@ impl<C: Chunks> Segments<C> {
     /// Returns the stores whose chunks may be relied on.
     pub(crate) fn visible(&self) -> ReplicaSet {
         self.inner.fencing.fenced.get()
+    }
+
+    /// Returns the lowest segment number from which on the visible stores have been listed. Below it, a chunk that a
+    /// store does not show is unknown, unless [`Self::list_range`] has covered it. It is 0 once a lane is loaded.
+    pub(crate) fn horizon(&self) -> u32 {
+        self.inner.fencing.horizon.get()
+    }
+
+    /// Sets the [horizon](Self::horizon) of a takeover that has listed no store yet.
+    pub(crate) fn set_horizon(&self, first: u32) {
+        assert!(self.visible().is_empty(), "a store has been listed with another horizon");
+        self.inner.fencing.horizon.set(first);
+    }
+
+    /// Lowers the [horizon](Self::horizon) to `first`.
+    pub(crate) async fn lower_horizon(&self, first: u32) -> Result<(), StoreError> {
+        if first < self.horizon() {
+            self.list_range(first..=u32::MAX).await?;
+            self.list_stripes(first..=u32::MAX).await?;
+            self.inner.fencing.horizon.set(first);
+        }
+        Ok(())
+    }
+
+    /// Has a store whose listing fails from now on become invisible, as if the takeover had not reached it.
+    pub(crate) fn begin_serving(&self) {
+        self.inner.fencing.is_serving.set(true);
+    }
+
+    /// Lists the replicas with these `numbers` on the visible stores. Fails if one of those is unreachable before
+    /// [`Self::begin_serving`], or is the last.
+    pub(crate) async fn list_range(&self, numbers: Numbers) -> Result<(), StoreError> {
+        let (stores, key) = (self.visible(), self.lane().key);
+        let listings = join(stores.iter().map(|at| self.store(at).refresh_range(key, numbers.clone()))).await;
+        for (at, listed) in stores.iter().zip(listings) {
+            let others = self.visible().without(ReplicaSet::single(at));
+            if listed.is_err() && self.inner.fencing.is_serving.get() && !others.is_empty() {
+                self.restrict_to(others);
+                self.note_inventory(Inventory::Partial);
+                self.notify_change();
+            } else {
+                self.note_inventory(listed?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the shards of the stripes with these `numbers`, like [`Self::list_range`].
+    pub(crate) async fn list_stripes(&self, numbers: Numbers) -> Result<(), StoreError> {
+        let listed = self.stripes().list_range(numbers).await;
+        if self.inner.fencing.is_serving.get() { Ok(()) } else { listed }
+    }
+
+    /// Returns how complete the least complete listing of the lane's recovery was.
+    pub(crate) fn recovery_inventory(&self) -> Inventory {
+        self.inner.fencing.inventory.get()
+    }
+
+    /// Adds a listing to [`Self::recovery_inventory`].
+    pub(crate) fn note_inventory(&self, inventory: Inventory) {
+        self.inner.fencing.inventory.update(|earlier| earlier.max(inventory));
     }
 
     /// Treats all stores but `retained` as if they had not been reached.
@@ -143,24 +218,26 @@ impl<C: Chunks> Segments<C> {
         let fence = |replica_index| async move {
             let store = self.store(replica_index);
             if let Some(bug) = fencing.bug.filter(|_| cfg!(feature = "testing")) {
-                let inventory = store.refresh_listing(key).await?;
+                let inventory = store.refresh_range(key, self.horizon()..=u32::MAX).await?;
                 if bug == FenceBug::OnlyLists {
                     return Ok(inventory);
                 }
                 return store.fence(key, fencing.epoch).await.map(|()| inventory);
             }
             store.fence(key, fencing.epoch).await?;
-            let inventory = store.refresh_listing(key).await?;
+            let inventory = store.refresh_range(key, self.horizon()..=u32::MAX).await?;
             if mode == FenceMode::Probe && !self.inner.colocated.contains(replica_index) {
-                probe(store, self.lane()).await?;
+                probe(store, self.lane(), self.horizon()).await?;
             }
             Ok(inventory)
         };
         let fences = stores.iter().map(|replica_index| (replica_index, fence(replica_index)));
-        let mut listings = Listings::default();
+        let (mut listings, visible_before) = (Listings::default(), self.visible());
         for (replica_index, listed) in self.join_with_lag(lag, deadline, fences).await {
             let store = ReplicaSet::single(replica_index);
             match listed {
+                // Its listing may lack the range that has failed meanwhile.
+                Ok(_) if visible_before.without(self.visible()).contains(replica_index) => {}
                 Ok(listed) => {
                     fencing.fenced.set(fencing.fenced.get().with(store));
                     self.inner.suspended.set(self.inner.suspended.get().without(store));
@@ -194,7 +271,7 @@ impl<C: Chunks> Segments<C> {
         if stores.is_empty() {
             return Ok(());
         }
-        let list = |at| with_deadline(timer(), self.store(at).list_draining(self.lane().key));
+        let list = |at| with_deadline(timer(), self.store(at).list_draining(self.lane().key, self.horizon()));
         for listed in join(stores.iter().map(list)).await {
             listings.has_timed_out |= listed.is_none();
             let inventory = match listed {
@@ -252,9 +329,13 @@ impl<C: Chunks> Segments<C> {
     }
 }
 
-/// Reads the start of the newest open chunks of `lane` on `store`. Fails only if the store is unreachable.
-pub(crate) async fn probe<C: Chunks>(store: &C, lane: LaneId) -> Result<(), StoreError> {
-    let open = select_chunks(store, lane, SLICE_ITEMS, |stat| stat.sealed.is_none()).await.into_iter().rev();
+/// Reads the start of the newest open chunks of `lane` on `store`, from segment `first` on. Fails only if the store is
+/// unreachable.
+pub(crate) async fn probe<C: Chunks>(store: &C, lane: LaneId, first: u32) -> Result<(), StoreError> {
+    let open = select_chunks_from(store, lane, first, SLICE_ITEMS, |stat| stat.sealed.is_none())
+        .await
+        .into_iter()
+        .rev();
     let chunks = open.filter_map(|stat| store.open(stat.id)).filter(|chunk| !chunk.is_failing());
     let reads = chunks.take(PROBED_CHUNKS_MAX).map(|chunk| async move {
         chunk.read(0, heap_buffer(store.info().align_bytes as usize).await).await.err()

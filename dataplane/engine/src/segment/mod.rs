@@ -40,7 +40,7 @@ use failover::ReadWatchdog;
 use smallvec::SmallVec;
 
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError, heap_buffer, timeout_error};
-use crate::chunks::{revision_of, select_chunks};
+use crate::chunks::{revision_of, select_chunks_from};
 use crate::encryption::LaneCipher;
 use crate::ids::{ChunkId, Epoch, LaneId, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
 use crate::slices::{self, ChangedRanges, SLICE_ITEMS, SegmentRange};
@@ -723,7 +723,7 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Returns the lane's chunks on the visible stores that satisfy `condition`, each with its store's replica
-    /// index. Visits them in slices.
+    /// index. Visits them in slices, and omits those below the horizon of a lane that is not loaded yet.
     pub async fn list(&self, condition: impl FnMut(u8, &ChunkStat) -> bool) -> Vec<(u8, ChunkStat)> {
         self.list_on(self.all(), condition).await
     }
@@ -737,7 +737,9 @@ impl<C: Chunks> Segments<C> {
         let mut all = Vec::new();
         for at in self.visible().and(stores).iter() {
             let chunks =
-                select_chunks(self.store(at), self.lane(), self.slice_items(), |it| condition(at, it));
+                select_chunks_from(self.store(at), self.lane(), self.horizon(), self.slice_items(), |it| {
+                    condition(at, it)
+                });
             all.extend(chunks.await.into_iter().map(|stat| (at, stat)));
         }
         all

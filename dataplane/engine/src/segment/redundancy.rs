@@ -8,6 +8,7 @@ use ashlar_env::spawn::yield_now;
 use super::Segments;
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
 use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
+use crate::protocol::PAGE_CHUNKS_MAX;
 
 /// Size of each append to a replacement chunk, in bytes.
 const APPEND_BYTES: usize = 256 << 10;
@@ -17,6 +18,9 @@ const SWEEP_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 /// The share of that interval for each segment and stripe, which bounds the cost of listing a large lane.
 const SWEEP_INTERVAL_PER_SEGMENT: Duration = Duration::from_millis(20);
+
+/// A node that returns is listed by all its lanes at once.
+const LISTING_TIME_PER_PAGE: Duration = Duration::from_millis(100);
 
 impl<C: Chunks> Segments<C> {
     /// Returns the stores that have a replica of `segment` on a healthy device.
@@ -95,6 +99,11 @@ impl<C: Chunks> Segments<C> {
     pub(crate) fn sweep_interval(&self) -> Duration {
         let count = self.count() + self.stripes().count();
         SWEEP_INTERVAL_MIN.max(SWEEP_INTERVAL_PER_SEGMENT * count as u32)
+    }
+
+    /// Returns the time that a listing of all the lane's chunks may take in addition to that of a single request.
+    pub(crate) fn listing_time(&self) -> Duration {
+        LISTING_TIME_PER_PAGE * ((self.count() + self.stripes().count()) / PAGE_CHUNKS_MAX) as u32
     }
 
     /// Returns [`Inventory::Partial`] if a shard that no store lists may still exist.

@@ -21,7 +21,7 @@ use ashlar_env::sync::WaitList;
 use ashlar_env::timeout::with_deadline;
 
 use crate::chunks::revision_of;
-use crate::chunks::{Chunk, ChunkStat, Chunks, Inventory, StoreError, StoreInfo};
+use crate::chunks::{Chunk, ChunkStat, Chunks, Inventory, Numbers, StoreError, StoreInfo};
 use crate::format::stripe::{StripeRecord, StripeSource};
 use crate::ids::{ChunkId, Epoch, LaneId, SegmentId};
 use crate::slices::{self, ChangedRanges, SLICE_ITEMS, SegmentRange};
@@ -223,7 +223,7 @@ impl<C: Chunks> Stripes<C> {
             .fold(0, |mask, store| mask | store.indexes.active)
     }
 
-    /// Fences and lists the stores: `all`, or only the invisible ones. Waits until `deadline`, or
+    /// Fences and lists the stores from stripe `first` on: `all`, or only the invisible ones. Waits until `deadline`, or
     /// until `lag` completes, which starts once most stores are visible. Returns true if a store has not
     /// responded by then.
     ///
@@ -232,6 +232,7 @@ impl<C: Chunks> Stripes<C> {
     pub async fn refresh_stores(
         &self,
         epoch: Epoch,
+        first: u32,
         all: bool,
         lag: impl Future<Output = ()>,
         deadline: impl Future<Output = ()>,
@@ -240,7 +241,7 @@ impl<C: Chunks> Stripes<C> {
         let visible = || self.stores.iter().filter(|store| store.is_visible()).count();
         let visible_before = visible();
         let refresh = async |store: &TrackedStore<C>| {
-            if let Err(error @ StoreError::Fenced { .. }) = store.refresh(self.lane, epoch).await {
+            if let Err(error @ StoreError::Fenced { .. }) = store.refresh(self.lane, epoch, first).await {
                 fenced.replace(Some(error));
             }
             responded.notify();
@@ -260,6 +261,13 @@ impl<C: Chunks> Stripes<C> {
             self.work.notify();
         }
         fenced.take().map_or(Ok(has_timed_out), Err)
+    }
+
+    /// Lists the shards of the stripes with these `numbers` on the visible stores. Fails if one of those is unreachable,
+    /// which becomes invisible.
+    pub async fn list_range(&self, numbers: Numbers) -> Result<(), StoreError> {
+        let visible = self.stores.iter().filter(|store| store.is_visible());
+        join(visible.map(|store| store.refresh_range(self.lane, numbers.clone()))).await.into_iter().collect()
     }
 
     /// Returns true if a store has not been fenced and listed yet.
@@ -284,15 +292,15 @@ impl<C: Chunks> Stripes<C> {
         (0..record.checksums.len() as u8).filter(may_have_shard).count() >= record.code.data()
     }
 
-    /// Returns the highest stripe number on any visible store.
-    pub async fn last_number(&self) -> u32 {
+    /// Returns the highest stripe number on any visible store, or 0 if all are below `first`.
+    pub async fn last_number(&self, first: u32) -> u32 {
         let mut last = 0;
         for store in &self.stores {
             let note = |stat: &ChunkStat| {
                 last = last.max(stat.id.segment.0);
                 false
             };
-            store.list(self.lane, self.slice_items.get(), note).await;
+            store.list(self.lane, first, self.slice_items.get(), note).await;
         }
         last
     }
@@ -394,7 +402,7 @@ impl<C: Chunks> Stripes<C> {
     }
 
     /// Looks for all shards again, which finds those on stores and devices that have returned.
-    async fn locate_all(&self) {
+    pub async fn locate_all(&self) {
         self.select(|stripe| {
             self.locate(stripe);
             None::<()>

@@ -8,8 +8,7 @@ use std::cell::Cell;
 
 use ashlar_env::disk::DiskError;
 
-use crate::chunks::select_chunks;
-use crate::chunks::{ChunkStat, Chunks, Indexes, Inventory, StoreError};
+use crate::chunks::{ChunkStat, Chunks, Indexes, Inventory, Numbers, StoreError, select_chunks_from};
 use crate::ids::{Epoch, LaneId};
 
 /// A store for shards. It must list the chunks of [`LaneId::shards`].
@@ -63,25 +62,41 @@ impl<C: Chunks> TrackedStore<C> {
         self.inventory.get().unwrap_or(Inventory::Partial)
     }
 
-    /// Lists the store again, after fencing it unless it is visible already.
-    pub async fn refresh(&self, lane: LaneId, epoch: Epoch) -> Result<(), StoreError> {
+    /// Lists the store from stripe `first` on, after fencing it unless it is visible already.
+    pub async fn refresh(&self, lane: LaneId, epoch: Epoch, first: u32) -> Result<(), StoreError> {
         if !self.is_visible() {
             self.store.fence(lane.key, epoch).await?;
         }
-        self.inventory.set(Some(self.store.refresh_listing(lane.key).await?));
-        self.may_have_garbage.set(self.store.chunk_count(lane) > 0);
+        self.note_listing(lane, self.store.refresh_range(lane.key, first..=u32::MAX).await?);
         Ok(())
     }
 
-    /// Returns the store's chunks of `lane` that satisfy `condition`; none while it is invisible.
+    /// Lists the stripes with these `numbers` on a visible store. After an error, it stays invisible until the next
+    /// [`Self::refresh`].
+    pub async fn refresh_range(&self, lane: LaneId, numbers: Numbers) -> Result<(), StoreError> {
+        let inventory =
+            self.store.refresh_range(lane.key, numbers).await.inspect_err(|_| self.inventory.set(None))?;
+        if self.is_visible() {
+            self.note_listing(lane, inventory);
+        }
+        Ok(())
+    }
+
+    fn note_listing(&self, lane: LaneId, inventory: Inventory) {
+        self.inventory.set(Some(inventory));
+        self.may_have_garbage.set(self.store.chunk_count(lane) > 0);
+    }
+
+    /// Returns the store's chunks of `lane` from stripe `first` on that satisfy `condition`; none while it is invisible.
     pub async fn list(
         &self,
         lane: LaneId,
+        first: u32,
         slice_items: usize,
         condition: impl FnMut(&ChunkStat) -> bool,
     ) -> Vec<ChunkStat> {
         if self.is_visible() {
-            select_chunks(&self.store, lane, slice_items, condition).await
+            select_chunks_from(&self.store, lane, first, slice_items, condition).await
         } else {
             Vec::new()
         }

@@ -151,7 +151,8 @@ impl<C: Chunks> Stripes<C> {
             if !store.may_have_garbage.take() {
                 continue;
             }
-            for stat in store.list(self.lane, self.slice_items.get(), |stat| self.is_garbage(at, stat)).await
+            for stat in
+                store.list(self.lane, 0, self.slice_items.get(), |stat| self.is_garbage(at, stat)).await
             {
                 // A rebuild may take the name into use during the previous deletion.
                 if self.is_garbage(at, &stat) {

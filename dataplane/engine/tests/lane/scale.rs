@@ -4,7 +4,8 @@ use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::task::Poll;
 
-use ashlar_engine::lane::{LaneConfig, ReplicationStatus};
+use ashlar_engine::chunks::{Chunks, Inventory};
+use ashlar_engine::lane::{LaneConfig, LaneError, ReplicationStatus};
 use ashlar_engine::map::Shape;
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::stripe::Code;
@@ -81,6 +82,24 @@ impl Aged {
     async fn overwrite(&mut self, count: u64) {
         for _ in 0..count {
             self.write(self.env.random_below(BLOCKS)).await;
+        }
+    }
+
+    /// Has the lane save its table in parts of about 30 entries, write a little more, and be taken over.
+    async fn take_over_in_parts(mut self) -> Self {
+        (self.world.config.table_bytes_max, self.world.config.recent_segments) = (1000, 4);
+        (self.pool, self.lane) = reopen(&self.world).await;
+        self.lane.optimize().await.unwrap();
+        self.write(17).await;
+        (self.pool, self.lane) = reopen(&self.world).await;
+        assert!(!self.lane.is_loaded());
+        self
+    }
+
+    async fn verify(&self, blocks: impl Iterator<Item = u64>) {
+        for block in blocks {
+            let expected = filled(4096, self.patterns[block as usize]);
+            assert_eq!(read(&self.lane, 1, block * 4096, 4096).await, &expected[..], "block {block}");
         }
     }
 
@@ -187,5 +206,88 @@ fn a_device_takes_no_chunk_while_it_is_being_found_empty() {
         );
         assert!(!pool.accepts_chunks(device));
         assert_eq!((closing.await.unwrap(), pool.accepts_chunks(device)), (1, true));
+    });
+}
+
+#[test]
+fn a_takeover_serves_before_it_has_loaded_the_segment_table() {
+    for code in [None, Code::new(2, 1)] {
+        run(code, async |aged: Aged| {
+            let mut aged = aged.take_over_in_parts().await;
+            let (at_opening, live_bytes) =
+                (aged.lane.activity().entries_loaded, aged.lane.report().live_bytes);
+            aged.lane.update_status().await;
+            assert!(!aged.lane.replication_status().incomplete.is_empty(), "unknown is not healthy");
+            // With its leaf in memory, the write releases a block of a segment that need not be loaded.
+            aged.verify([BLOCKS - 1].into_iter()).await;
+            aged.write(BLOCKS - 40).await;
+            assert!(!aged.lane.is_loaded(), "the host has waited for the whole table");
+
+            aged.lane.loaded().await.unwrap();
+            let all = aged.lane.activity().entries_loaded;
+            assert!(at_opening <= 150 && all > 800, "{at_opening} of {all} entries");
+            assert!(aged.lane.report().live_bytes.abs_diff(live_bytes) < 64 << 10);
+            aged.verify(0..BLOCKS).await;
+            let report = aged.lane.check().await.unwrap();
+            assert!(report.is_valid(), "{report:?}");
+            assert_eq!(aged.checked_status().0.degraded_segments, 0);
+        });
+    }
+}
+
+#[test]
+fn a_lane_that_loses_devices_while_it_loads_stops_without_a_checkpoint() {
+    run(None, async |aged: Aged| {
+        let mut aged = aged.take_over_in_parts().await;
+        aged.write(5).await;
+        aged.pool.set_inventory_source(|| Some(Inventory::Partial));
+        for device in &aged.pool.devices()[1..] {
+            aged.pool.remove(device.device(), true).unwrap();
+        }
+        let chunks = aged.pool.list(None);
+        assert!(matches!(aged.lane.loaded().await, Err(LaneError::Unavailable(_))));
+        assert_eq!(aged.lane.activity().checkpoints, 0);
+        assert!(chunks.iter().all(|stat| stat.sealed.is_none() || aged.pool.stat(stat.id).is_some()));
+
+        (aged.pool, aged.lane) = reopen(&aged.world).await;
+        assert!(aged.lane.is_loaded(), "the next recovery defers nothing");
+        aged.verify(0..BLOCKS).await;
+        (aged.pool, aged.lane) = reopen(&aged.world).await;
+        assert!(!aged.lane.is_loaded(), "but the one after it does");
+    });
+}
+
+#[test]
+fn compaction_without_writes_does_not_lengthen_a_takeover() {
+    run(None, async |aged: Aged| {
+        let mut aged = aged.take_over_in_parts().await;
+        aged.overwrite(BLOCKS / 4).await;
+        aged.lane.optimize().await.unwrap();
+        assert!(aged.lane.activity().victims > 300, "{:?}", aged.lane.activity());
+        aged.lane.prepare_close().await;
+        aged.lane.close().await.unwrap();
+        (aged.pool, aged.lane) = reopen(&aged.world).await;
+        // The log has kept its segment, and then the preallocated one, for 64 others each.
+        assert!(aged.lane.activity().entries_loaded <= 200, "{:?}", aged.lane.activity());
+    });
+}
+
+#[test]
+fn neither_a_status_nor_a_close_visits_all_segments() {
+    run(None, async |mut aged: Aged| {
+        aged.world.config.status_segments_max = 100;
+        (aged.pool, aged.lane) = reopen(&aged.world).await;
+        assert!(aged.lane.replication_status().is_unknown);
+        assert!(aged.lane.activity().summarized <= 100 + 512, "{:?}", aged.lane.activity());
+        aged.lane.prepare_close().await;
+        aged.lane.update_status().await;
+        assert!(!aged.lane.replication_status().is_unknown);
+
+        aged.write(3).await;
+        let before = aged.lane.activity().checkpoints;
+        aged.lane.close().await.unwrap();
+        assert_eq!(aged.lane.activity().checkpoints, before, "the last checkpoint is incremental");
+        (aged.pool, aged.lane) = reopen(&aged.world).await;
+        aged.verify(0..8).await;
     });
 }

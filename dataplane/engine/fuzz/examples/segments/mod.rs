@@ -4,7 +4,7 @@ use ashlar_codec::crc32c;
 use ashlar_engine::format::batch::{self, Item, ItemKind};
 use ashlar_engine::format::checkpoint::{
     Checkpoint, DiscardedVersionRecord, ReflinkRecord, Root, SegmentRecord, SnapshotRecord,
-    SnapshotVolumeRecord, VolumeRecord,
+    SnapshotVolumeRecord, TablePart, VolumeRecord,
 };
 use ashlar_engine::format::control::Control;
 use ashlar_engine::format::delta;
@@ -258,6 +258,7 @@ fn checkpoint() -> Checkpoint {
         open: vec![(SegmentId(7), 8192)],
         earlier_deltas: vec![(SegmentId(5), 512)],
         parts: vec![(SegmentId(5), 0)],
+        table_parts: vec![TablePart { address: (SegmentId(9), 4096), last: SegmentId(3), live: 64 }],
         removed_segments: vec![SegmentId(4)],
         delta: delta_bytes(),
     }

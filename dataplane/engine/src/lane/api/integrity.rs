@@ -28,6 +28,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// [`LaneError::Unavailable`] if a store for shards is unavailable, [`LaneError::Full`], or any error from a store
     /// or a checkpoint. Completed stripes are kept.
     pub async fn encode_all(&self) -> Result<(), LaneError> {
+        self.loaded().await?;
         self.0.encoder.encode_all().await
     }
 
@@ -37,6 +38,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// # Errors
     /// [`LaneError::Unavailable`] if the rebuild or the conversion is not finished.
     pub async fn verify_shard_release(&self, indexes: u32) -> Result<(), LaneError> {
+        self.loaded().await?;
         self.0.shards.verify_shard_release(indexes).await
     }
 
@@ -45,6 +47,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// # Errors
     /// Any error from a checkpoint or a store. Corruption is not an error; it is listed in the report.
     pub async fn check(&self) -> Result<CheckReport, LaneError> {
+        self.loaded().await?;
         self.0.checker.check().await
     }
 
@@ -53,6 +56,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// # Errors
     /// Any error from a checkpoint or a read.
     pub async fn maps(&self) -> Result<MapReport, LaneError> {
+        self.loaded().await?;
         self.0.checker.scan_maps().await
     }
 
@@ -77,13 +81,18 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         budget: &RebuildBudget,
         progress: impl FnMut(u64, u64),
     ) -> Result<u64, LaneError> {
+        self.loaded().await?;
         self.0.rebuilder.rebuild_within(budget, progress).await
     }
 
     /// Starts to replace `chunks`, which the drain of their device cannot move. The open ones are sealed. The sealed
     /// ones are unreadable, and are rebuilt from the other replicas or shards, as far as those are intact.
     pub fn unblock_drain(&self, chunks: &[ChunkStat]) {
-        self.0.rebuilder.unblock_drain(chunks);
+        if self.is_loaded() {
+            return self.0.rebuilder.unblock_drain(chunks);
+        }
+        let chunks = chunks.to_vec();
+        self.spawn_once_loaded(async move |lane| lane.rebuilder.unblock_drain(&chunks));
     }
 
     /// Verifies that the lane does not depend on the draining holders of `replica_index`, whether or not they
@@ -94,17 +103,19 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// # Errors
     /// [`LaneError::Unavailable`] if the rebuild is not finished, or the error of a checkpoint.
     pub async fn verify_release(&self, replica_index: u8) -> Result<(), LaneError> {
+        self.loaded().await?;
         self.0.rebuilder.verify_release(replica_index).await
     }
 
     /// Verifies the replicas on the first `count` stores, and repairs them from all stores. Returns whether they are
     /// intact, or `None` after `timeout`. The verification then continues, and a later call uses its findings.
     pub async fn verify_remaining(&self, count: usize, timeout: Duration) -> Option<bool> {
+        self.loaded().await.ok()?;
         self.0.scrubber.verify_remaining(count, timeout).await
     }
 
     /// Catches up with the changes of the segments and stores, while other tasks run. After an opening or a failure,
-    /// [`Self::replication_status`] and [`Self::lost_segments`] would otherwise visit all segments in one step.
+    /// [`Self::replication_status`] and [`Self::lost_segments`] would otherwise be unknown.
     pub async fn update_status(&self) {
         self.0.census.update().await;
     }
@@ -136,31 +147,36 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns true if each of the first `count` stores has a healthy replica of every segment, so that the
     /// lane would lose no redundancy but that of the other stores if it were reopened without them.
     pub async fn is_complete_on(&self, count: usize) -> bool {
-        self.0.health.is_complete_on(count).await
+        self.loaded().await.is_ok() && self.0.health.is_complete_on(count).await
     }
 
     /// Returns true if devices left the pool with every healthy replica of a segment that is in use. That
     /// includes the segments that only a recovery would read. A replica on a failed device does not count as
     /// a substitute, because it may be unreadable.
     pub async fn has_unreachable_data(&self) -> bool {
-        self.0.health.has_unreachable_data().await
+        self.loaded().await.is_err() || self.0.health.has_unreachable_data().await
     }
 
-    /// Returns the number of segments with live data that have no replica on any device in the pool.
+    /// Returns the number of segments with live data that have no replica on any device in the pool, or 0 while the
+    /// [status is unknown](ReplicationStatus::is_unknown).
     #[must_use]
     pub fn lost_segments(&self) -> usize {
-        self.0.census.current().lost_segments
+        self.0.census.current().map_or(0, |summary| summary.lost_segments)
     }
 
     /// Verifies every segment once, reading at most `bytes_per_second`. Stops early if the lane is closed.
     /// [`Self::report`] has the findings.
     pub async fn scrub(&self, bytes_per_second: u64) {
-        self.0.scrubber.scrub(bytes_per_second).await;
+        if self.loaded().await.is_ok() {
+            self.0.scrubber.scrub(bytes_per_second).await;
+        }
     }
 
     /// Scrubs like [`Self::scrub`], but continues a pass that this or an earlier owner has left unfinished.
     pub(crate) async fn resume_scrub(&self, bytes_per_second: u64) {
-        self.0.scrubber.resume(bytes_per_second).await;
+        if self.loaded().await.is_ok() {
+            self.0.scrubber.resume(bytes_per_second).await;
+        }
     }
 
     /// Returns the position and the times of scrubbing.
@@ -206,6 +222,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         bytes_per_second: u64,
         report: &RefCell<VerifyReport>,
     ) -> Result<(), LaneError> {
+        self.loaded().await?;
         self.0.verifier.verify(bytes_per_second, report).await
     }
 
@@ -214,12 +231,15 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// # Errors
     /// Any error from the log or from a checkpoint.
     pub async fn roll(&self) -> Result<(), LaneError> {
+        self.loaded().await?;
         self.0.rebuilder.roll().await
     }
 
     /// Lists the chunks on the stores again, so that [`Self::replication_status`] reflects
     /// the devices that their nodes have lost or regained.
     pub async fn refresh_replicas(&self) {
-        self.0.stores.refresh_replicas().await;
+        if self.loaded().await.is_ok() {
+            self.0.stores.refresh_replicas().await;
+        }
     }
 }

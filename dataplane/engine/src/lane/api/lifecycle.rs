@@ -10,6 +10,7 @@ use crate::chunks::{Chunks, StoreError};
 use crate::ids::Epoch;
 use crate::lane::activity::Activity;
 use crate::lane::components::Components;
+use crate::lane::recovery::Deferred;
 use crate::lane::requests::Request;
 use crate::lane::{Lane, LaneError};
 use crate::log::LogError;
@@ -31,22 +32,27 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.base.shared.failed.borrow().clone()
     }
 
-    /// Spawns the lane's tasks.
-    pub(crate) fn start(components: Rc<Components<E, C>>) -> Self {
+    /// Spawns the lane's tasks. The background task begins with the `deferred` part of the recovery.
+    pub(crate) fn start(components: Rc<Components<E, C>>, deferred: Option<Box<Deferred>>) -> Self {
         let this = Self(components);
         let base = &this.0.base;
         base.task_started();
-        this.spawn(async |lane| lane.scheduler.run().await);
+        this.spawn(async |lane| {
+            if let Some(deferred) = deferred {
+                Box::pin(deferred.run(lane)).await;
+            }
+            lane.scheduler.run().await;
+        });
         this.spawn(async |lane| lane.checkpointer.run_timed_checkpoints().await);
         this.spawn(async |lane| lane.range_locks.release_orphaned_locks().await);
         if base.segments.is_replicated() {
-            this.spawn(async |lane| lane.repair.run_repairs().await);
+            this.spawn_once_loaded(async |lane| lane.repair.run_repairs().await);
         }
         this.spawn(async |lane| lane.fetcher.watch_reads().await);
         if base.segments.stripes().has_stores() {
-            this.spawn(async |lane| lane.encoder.run().await);
-            this.spawn(async |lane| lane.shards.maintain().await);
-            this.spawn(async |lane| lane.shards.list_periodically().await);
+            this.spawn_once_loaded(async |lane| lane.encoder.run().await);
+            this.spawn_once_loaded(async |lane| lane.shards.maintain().await);
+            this.spawn_once_loaded(async |lane| lane.shards.list_periodically().await);
         }
         if base.segments.configured_minimum() > 1 {
             this.spawn(async |lane| lane.minimum.watch().await);
@@ -62,6 +68,30 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     fn spawn(&self, task: impl AsyncFnOnce(&Components<E, C>) + 'static) {
         let components = Rc::clone(&self.0);
         self.0.base.env.spawn(async move { task(&components).await });
+    }
+
+    /// Spawns a task like [`Self::spawn`] that needs to know all segments.
+    pub(super) fn spawn_once_loaded(&self, task: impl AsyncFnOnce(&Components<E, C>) + 'static) {
+        self.spawn(async |lane| {
+            if lane.base.loaded().await.is_ok() {
+                task(lane).await;
+            }
+        });
+    }
+
+    /// Returns false while a large lane serves hosts, but is still loading its segment table. The redundancy and the
+    /// physical size of its data are unknown until then.
+    #[must_use]
+    pub fn is_loaded(&self) -> bool {
+        self.0.base.is_loaded()
+    }
+
+    /// Waits until the lane [is loaded](Self::is_loaded).
+    ///
+    /// # Errors
+    /// The error with which the lane has stopped before that. It must then be opened again.
+    pub async fn loaded(&self) -> Result<(), LaneError> {
+        self.0.base.loaded().await
     }
 
     /// Runs compaction to reclaim space, and waits for it to finish.
@@ -128,7 +158,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         })
     }
 
-    /// Writes a final checkpoint, so that the next recovery replays nothing, and stops the lane's tasks.
+    /// Writes a final checkpoint, so that the next recovery replays no log, and stops the lane's tasks.
     ///
     /// # Errors
     /// The checkpoint's error. No acknowledged write is lost.
@@ -158,7 +188,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// nevertheless, and must be opened with all stores again.
     pub async fn close_complete_on(&self, count: usize) -> Result<(), LaneError> {
         let lane = &*self.0;
-        lane.stores.refresh_replicas().await;
+        self.refresh_replicas().await;
         let saved = lane.requests.final_checkpoint().await;
         let is_log_settled = lane.base.log().stop();
         self.abandon().await;

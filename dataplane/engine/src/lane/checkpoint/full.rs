@@ -15,7 +15,7 @@ use ashlar_env::units::VolumeId;
 
 use crate::chunks::Chunks;
 use crate::format::checkpoint::{
-    Checkpoint, DiscardedVersionRecord, Root, SegmentRecord, SnapshotRecord, SnapshotVolumeRecord,
+    Checkpoint, DiscardedVersionRecord, Root, SegmentRecord, SnapshotRecord, SnapshotVolumeRecord, TablePart,
     VolumeRecord,
 };
 use crate::format::compression::Compression;
@@ -30,7 +30,7 @@ use crate::lane::state::segment_table::{Location, Segment};
 use crate::lane::state::{Space, VolumeNumber};
 use crate::log::Position;
 use crate::map::save::unsaved;
-use crate::map::{Address, Tree};
+use crate::map::{Address, Tree, drain_trees};
 use crate::slices::{pace, walk};
 
 /// A volume as of the checkpoint barrier.
@@ -118,7 +118,9 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         self.base.notify_progress();
         self.evict_all_excess().await;
         let replay_start = frozen.position.segment;
+        let trees = frozen.trees().cloned().collect();
         drop(frozen);
+        drain_trees(trees).await;
         written?;
         // Last, because a recovery may choose the previous checkpoint until this one is committed.
         self.commit_and_free_segments(replay_start).await
@@ -198,6 +200,10 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         self.find_lost_segments().await;
         let mut record = self.build_record(frozen);
         self.save_table(&mut record, bytes_max).await?;
+        if record.table_parts.len() * bytes_max > self.base.segments.segment_bytes() as usize / 4 {
+            // A takeover reads all of the segment that has the last record.
+            self.close_record_segment();
+        }
         (record.lost, record.next_segment) = (self.lost_segment_count(), self.base.segments.next_number());
         for mut part in record.split_parts(bytes_max) {
             let (address, _) = self.write_record(&mut part).await?;
@@ -209,6 +215,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         record.parts.push(address);
         if let Some(segments) = &mut *self.records.borrow_mut() {
             segments.parts.clone_from(&record.parts);
+            segments.parts.extend(record.table_parts.iter().map(|part| part.address));
             segments.incrementals.clone_from(&record.earlier_deltas);
         }
         self.base_bytes.set(bytes - table_bytes);
@@ -235,8 +242,9 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             (last, bytes) = (Some(entry.id), bytes + entry.bytes());
             if bytes > bytes_max && !record.segments.is_empty() {
                 let segments = std::mem::take(&mut record.segments);
-                let (address, _) = self.write_record(&mut record.part(segments)).await?;
-                record.parts.push(address);
+                let mut part = record.part(segments);
+                self.write_record(&mut part).await?;
+                record.table_parts.push(TablePart::of(&part));
                 bytes = entry.bytes();
             }
             record.segments.push(entry);
@@ -354,6 +362,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             open: self.unsealed_segments(),
             earlier_deltas: interim.since.clone(),
             parts: Vec::new(),
+            table_parts: Vec::new(),
             removed_segments: Vec::new(),
             delta: Vec::new(),
             lineage: frozen.lineage.clone(),

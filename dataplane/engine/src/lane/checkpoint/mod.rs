@@ -97,8 +97,8 @@ pub(crate) struct Checkpointer<E: Env, C: Chunks> {
 }
 
 impl<E: Env, C: Chunks> Checkpointer<E, C> {
-    /// Creates the checkpointer of a lane whose checkpoints are all in the segments `old` and are numbered up
-    /// to `sequence`. The first checkpoint will be a full one.
+    /// Creates the checkpointer of a lane whose checkpoints are numbered up to `sequence`.
+    /// The first checkpoint will be a full one.
     #[expect(clippy::too_many_arguments, reason = "one for each component that it uses")]
     pub(crate) fn new(
         base: &Rc<Base<E, C>>,
@@ -114,7 +114,6 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         relocations: &Rc<Relocations<E, C>>,
         encoder: &Rc<Encoder<E, C>>,
         sequence: u64,
-        old: Vec<SegmentId>,
     ) -> Self {
         Self {
             base: Rc::clone(base),
@@ -131,7 +130,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             encoder: Rc::clone(encoder),
             records: RefCell::new(Some(CheckpointSegments {
                 writer: None,
-                old,
+                old: Vec::new(),
                 sequence,
                 parts: Vec::new(),
                 incrementals: Vec::new(),
@@ -145,6 +144,11 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             unsealed_corrupt: RefCell::default(),
             lost: RefCell::default(),
         }
+    }
+
+    /// Takes over the checkpoint segments of earlier owners, which the first checkpoint frees.
+    pub(super) fn adopt_record_segments(&self, old: Vec<SegmentId>) {
+        self.records.borrow_mut().as_mut().expect("no checkpoint write is in flight").old = old;
     }
 
     /// Makes the next checkpoint a full one that leaves all open checkpoint, map and relocation segments.

@@ -80,8 +80,8 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
                 false => pending().await,
             }
         };
-        let _ =
-            self.base.check_fence(stripes.refresh_stores(self.base.epoch, all, lag, segments.timer()).await);
+        let deadline = self.base.listing_deadline(|| segments.timer());
+        let _ = self.base.check_fence(stripes.refresh_stores(self.base.epoch, 0, all, lag, deadline).await);
     }
 
     /// Returns true if a stripe cannot be decoded because devices have left the pool with its shards.

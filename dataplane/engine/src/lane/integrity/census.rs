@@ -92,6 +92,9 @@ impl<E: Env, C: Chunks> Census<E, C> {
 
     /// Renews the outdated summaries in slices, so that [`Self::current`] has little to do in the same step.
     pub(crate) async fn update(&self) {
+        if !self.base.is_loaded() {
+            return;
+        }
         let (mut visited, slice_items) = (0, self.base.segments.slice_items());
         self.note_changes();
         // A store that keeps failing and returning must not keep the caller waiting.
@@ -106,16 +109,28 @@ impl<E: Env, C: Chunks> Census<E, C> {
         }
     }
 
-    /// Returns the totals. Only their garbage may lag behind.
-    pub(crate) fn current(&self) -> Summary {
+    /// Returns the totals. Only their garbage may lag behind. Returns `None` if the lane is not loaded, or if more has
+    /// changed since [`Self::update`] than one step can visit.
+    pub(crate) fn current(&self) -> Option<Summary> {
+        if !self.base.is_loaded() {
+            return None;
+        }
         self.sample();
-        while self.renew_next().is_some() {}
-        self.total()
+        let mut visited = 0;
+        while let Some(count) = self.renew_next() {
+            visited += count;
+            if visited > self.base.config.status_segments_max {
+                return None;
+            }
+        }
+        Some(self.total())
     }
 
     /// Returns the garbage that is known, after a bounded amount of work.
     pub(crate) fn garbage(&self) -> Garbage {
-        self.sample();
+        if self.base.is_loaded() {
+            self.sample();
+        }
         self.total().garbage
     }
 

@@ -20,6 +20,8 @@ use crate::stripe::ShardStatus;
 /// The replication status of a lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicationStatus {
+    /// True if the segments have yet to be loaded or visited. No store counts as complete then.
+    pub is_unknown: bool,
     /// The configured number of replicas.
     pub wanted: usize,
     /// The number of replicas that new data must have.
@@ -119,7 +121,8 @@ impl<E: Env, C: Chunks> Health<E, C> {
     /// Returns the replication status, as far as it is known without device I/O.
     pub(crate) fn replication_status(&self) -> ReplicationStatus {
         let segments = &self.base.segments;
-        let (wanted, summary) = (segments.stores().len(), self.census.current());
+        let (wanted, known) = (segments.stores().len(), self.census.current());
+        let summary = known.unwrap_or_default();
         let mut status = ReplicationStatus {
             wanted,
             min_replicas: self.minimum.hard_minimum(),
@@ -136,6 +139,14 @@ impl<E: Env, C: Chunks> Health<E, C> {
             ..ReplicationStatus::default()
         };
         status.lacks_site = status.writable >= segments.min_replicas() && segments.lacks_stores();
+        if known.is_none() {
+            return ReplicationStatus {
+                is_unknown: true,
+                incomplete: segments.all(),
+                degraded_segments: 1,
+                ..status
+            };
+        }
         if !segments.may_need_rebuild() {
             return status;
         }

@@ -5,6 +5,7 @@ use std::future::pending;
 use std::rc::Rc;
 
 use ashlar_env::Env;
+use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
 use crate::chunks::{Chunk, Chunks, StoreError, timeout_error};
@@ -52,8 +53,12 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
     pub(crate) async fn refresh_replicas(&self) {
         let segments = &self.base.segments;
         let present = segments.all().without(segments.absent());
-        let listings = present.iter().map(|at| (at, segments.store(at).refresh_listing(self.base.id.key)));
-        segments.join_stores(segments.timer(), listings).await;
+        let list = |at| segments.store(at).refresh_listing(self.base.id.key);
+        if !segments.listing_time().is_zero() {
+            // A long listing must not pass for a store that lags. The next one is short.
+            with_deadline(self.base.sleep(segments.listing_time()), join(present.iter().map(list))).await;
+        }
+        segments.join_stores(segments.timer(), present.iter().map(|at| (at, list(at)))).await;
         self.list_draining(present).await;
         self.adopt_listings(present).await;
         self.shards.refresh_stores(true).await;
@@ -76,11 +81,15 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
             if !self.base.unless_stopped(async { _ = due.await }).await {
                 return;
             }
+            // The parts of the table that are loaded already would not know the chunks of a further store.
+            if !segments.visible().contains(replica_index) && self.base.loaded().await.is_err() {
+                return;
+            }
             let has_returned = self.fence_if_returned(replica_index).await;
             if !segments.absent().contains(replica_index) {
                 self.base.log().add_replicas().await;
             }
-            if has_returned {
+            if has_returned && self.base.is_loaded() {
                 self.list_draining(store).await;
                 self.reconcile_chunks(store).await;
             }
@@ -100,10 +109,11 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
             if with_deadline(due, segments.wait_until(&condition)).await.is_some() {
                 return;
             }
-            if segments
-                .with_timeout(segments.store(replica_index).refresh_listing(self.base.id.key))
-                .await
-                .is_ok()
+            if self.base.is_loaded()
+                && segments
+                    .with_timeout(segments.store(replica_index).refresh_listing(self.base.id.key))
+                    .await
+                    .is_ok()
             {
                 self.reconcile_chunks(ReplicaSet::single(replica_index)).await;
             }
@@ -117,7 +127,7 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
         if !segments.absent().contains(replica_index) || !segments.store(replica_index).can_hold(0) {
             return false;
         }
-        let deadline = fence_deadline(&self.base.env, &self.base.config);
+        let deadline = self.base.listing_deadline(|| fence_deadline(&self.base.env, &self.base.config));
         if let Err(fenced) = segments.fence(store, FenceMode::List, pending(), deadline).await {
             self.base.fail(fenced.into());
         }
@@ -132,6 +142,7 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
     /// Makes the draining holders of `stores` visible if they respond promptly.
     pub(super) async fn list_draining(&self, stores: ReplicaSet) {
         let lag = || pause_tolerant_sleep(self.base.env.clone(), self.base.config.log.fence_timeout);
+        let lag = || self.base.listing_deadline(lag);
         if let Err(fenced) = self.base.segments.list_draining(stores, lag, &mut Listings::default()).await {
             self.base.fail(fenced.into());
         }
@@ -139,7 +150,7 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
 
     /// Adopts the valid replicas on `stores` that the lane does not use, so that they need no rebuild, and
     /// drops those of sealed segments that the stores no longer have.
-    async fn adopt_listings(&self, stores: ReplicaSet) {
+    pub(crate) async fn adopt_listings(&self, stores: ReplicaSet) {
         let segments = &self.base.segments;
         let adopt = |segment| {
             let (kind, length) = self.base.sealed_at(segment)?;
@@ -174,6 +185,7 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
 
     /// Adopts the valid replicas on `stores`, and deletes the chunks that the lane does not need.
     pub(super) async fn reconcile_chunks(&self, stores: ReplicaSet) {
+        assert!(self.base.is_loaded(), "the chunks of a segment that is not loaded pass for garbage");
         let segments = &self.base.segments;
         self.adopt_listings(stores).await;
         let chunks = segments.list_on(stores, |at, stat| segments.is_garbage(at, stat.id)).await;

@@ -24,6 +24,9 @@ const STALLED_ROUNDS_MAX: u32 = 2;
 /// The limit on GC rounds without progress for a lane that has a space reservation.
 const STALLED_ROUNDS_MAX_RESERVED: u32 = 16;
 
+/// The factor by which the log may exceed its limit until the lane is loaded, and can write a checkpoint.
+const LOADING_LOG_FACTOR: u64 = 8;
+
 /// Appends operations to the log, subject to backpressure and to the write lock.
 pub(crate) struct Appender<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
@@ -126,7 +129,8 @@ impl<E: Env, C: Chunks> Appender<E, C> {
     /// Applies backpressure: waits while the log to replay or the dirty map pages exceed their limits.
     async fn wait_for_backpressure(&self) -> Result<(), LaneError> {
         let is_admitted = || {
-            self.base.shared.logged_bytes.get() < self.base.config.checkpoint_bytes_max
+            let factor = if self.base.is_loaded() { 1 } else { LOADING_LOG_FACTOR };
+            self.base.shared.logged_bytes.get() / factor < self.base.config.checkpoint_bytes_max
                 || self.base.check().is_err()
         };
         if !is_admitted() {

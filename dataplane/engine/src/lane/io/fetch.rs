@@ -120,6 +120,10 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     /// Returns true if a node that is unreachable may have `entries` intact. A failed read is then an outage, which
     /// hosts retry, and not a loss. Callers ask after every attempt, because the node may return during the last one.
     pub(super) fn may_be_intact_elsewhere(&self, entries: &[Entry]) -> bool {
+        if !self.base.is_loaded() {
+            // The recovery has yet to find out whether a device is missing.
+            return true;
+        }
         let (table, segments) = (&self.base.state().table, &self.base.segments);
         entries.iter().filter(|entry| entry.is_local()).any(|entry| match table.resolve(entry.address()) {
             Some(location) => segments.has_unreachable_source(location.segment),

@@ -11,8 +11,10 @@ use crate::format::translation::Runs;
 use crate::ids::SegmentId;
 use crate::lane::base::Base;
 use crate::lane::io::Pools;
+use crate::lane::loading::TableLoader;
 use crate::lane::space::budget::Budget;
 use crate::map::Address;
+use crate::protocol::GONE;
 
 /// What could be read of the relocations into a target.
 struct Index {
@@ -29,11 +31,22 @@ pub(crate) struct Translator<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
     pools: Rc<Pools>,
     budget: Rc<Budget<E, C>>,
+    loader: Rc<TableLoader<E, C>>,
 }
 
 impl<E: Env, C: Chunks> Translator<E, C> {
-    pub(crate) fn new(base: &Rc<Base<E, C>>, pools: &Rc<Pools>, budget: &Rc<Budget<E, C>>) -> Self {
-        Self { base: Rc::clone(base), pools: Rc::clone(pools), budget: Rc::clone(budget) }
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        pools: &Rc<Pools>,
+        budget: &Rc<Budget<E, C>>,
+        loader: &Rc<TableLoader<E, C>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            pools: Rc::clone(pools),
+            budget: Rc::clone(budget),
+            loader: Rc::clone(loader),
+        }
     }
 
     /// Returns where the data at `address` is stored. Compaction may move it again at the caller's next await.
@@ -50,6 +63,8 @@ impl<E: Env, C: Chunks> Translator<E, C> {
 
     async fn load_and_locate(&self, address: Address) -> Result<Address, StoreError> {
         let (source, mut tried, mut error) = (address.segment, Vec::new(), None);
+        // The recovery meets the same error, and reports it.
+        self.loader.load_entry(source).await.map_err(|_| GONE)?;
         loop {
             let target = {
                 let table = &self.base.state().table;
@@ -61,6 +76,7 @@ impl<E: Env, C: Chunks> Translator<E, C> {
             };
             let Some(target) = target else { return Err(error.unwrap_or(StoreError::NotFound)) };
             tried.push(target);
+            self.loader.load_entry(target).await.map_err(|_| GONE)?;
             let index = self.read_relocations(target).await;
             // Compaction may have moved the data on.
             let Some(listed) = self.base.state().table.target(source, target) else { continue };

@@ -40,6 +40,7 @@ pub(super) async fn resolve_doubt<E: Env, C: Chunks>(
     // A store that is merely slow may be the only one with the latest writes.
     let mut config = *config;
     config.log.fence_timeout = config.log.fence_timeout.max(config.log.response_timeout);
+    config.recent_segments = u32::MAX;
     let (segments, _) = take_over(env, stores, lane, coordinator, &config).await?;
     let Some(doubt) = coordinator.doubt(lane) else { return Ok(()) };
     let are_binding = matches!(doubt, Doubt::Outdated { .. }) && !config.planted.open_stale_replica();
@@ -103,7 +104,7 @@ async fn choose_checkpoint<C: Chunks>(
     while candidates.len() < CANDIDATES_MAX {
         // The known epoch rules out the checkpoints that its recovery has passed over.
         let record = match newest_up_to(segments, known.filter(|_| are_binding), sequence_max).await {
-            Ok(found) => found.record,
+            Ok(record) => record,
             Err(LaneError::Corrupt(_)) if !candidates.is_empty() => break,
             Err(LaneError::Corrupt(_)) if known.is_none() => return Ok(None),
             Err(LaneError::Corrupt(_)) if !are_binding => {

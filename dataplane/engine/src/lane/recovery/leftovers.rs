@@ -37,7 +37,7 @@ pub(super) async fn may_hold_data<C: Chunks>(segments: &Segments<C>) -> bool {
     // Nothing is logged before the first checkpoint.
     let is_unreadable = first_segments.values().any(|(_, is_readable)| !is_readable)
         && chunks.iter().any(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
-    is_unreadable || segments.stripes().last_number().await > 0
+    is_unreadable || segments.stripes().last_number(0).await > 0
 }
 
 /// Deletes the remains of an interrupted creation. A failed device keeps its chunks and may be unreadable, so their

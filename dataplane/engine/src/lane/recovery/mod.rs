@@ -15,7 +15,11 @@
 //!
 //! While devices are missing, an absent chunk is unreachable, not lost. The lane then opens only if every
 //! segment with live data has a valid replica, so no checkpoint is ever derived from a partial view.
+//!
+//! A lane whose segment table has parts lists and loads only its recent segments before it serves hosts. The rest of
+//! steps 2 and 5 is `deferred`, and precedes all background work.
 
+mod deferred;
 mod doubt;
 mod find_checkpoint;
 mod leftovers;
@@ -32,6 +36,7 @@ use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
+pub(super) use self::deferred::Deferred;
 use self::doubt::resolve_doubt;
 use self::leftovers::{delete_remains, may_hold_data};
 use self::takeover::take_over;
@@ -54,7 +59,6 @@ use crate::log::recover::{RecoverError, recover};
 use crate::log::{Coordinator, Inventory, LocalCoordinator, Log, LogError};
 use crate::map::Shape;
 use crate::segment::{ReplicaError, Segments};
-use crate::slices::drain;
 use crate::stripe::ShardStore;
 use crate::timeout::pause_tolerant_sleep;
 
@@ -86,7 +90,7 @@ pub struct Recovery {
     pub checkpoint: u64,
     /// The number of log operations replayed.
     pub replayed: u64,
-    /// The number of unreferenced chunks deleted.
+    /// The number of unreferenced chunks that were deleted before the lane opened.
     pub orphans: u64,
 }
 
@@ -94,6 +98,11 @@ fn unreachable_segments(count: usize) -> LaneError {
     LaneError::Unavailable(format!(
         "live data in {count} of its segments has no replica on the devices that are present"
     ))
+}
+
+/// Only the missing device can show that it has no later part of the log.
+fn only_replica_incomplete() -> LaneError {
+    LaneError::Unavailable("the group has 1 replica and a device is missing".into())
 }
 
 impl From<RecoverError> for LaneError {
@@ -171,7 +180,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         segments.set_minimum_waived(segments.visible().len() < segments.min_replicas());
         let base = Base::new(env.clone(), config, segments.clone(), LaneState::new(config.shape));
         // An earlier creator may have left a checkpoint.
-        let lane = Components::new(base, &coordinator, epoch.0 << 32, Vec::new());
+        let lane = Components::new(base, &coordinator, epoch.0 << 32);
         let log =
             Log::create(env, segments, coordinator, epoch, config.log, Rc::clone(&lane.base.shared)).await?;
         lane.base.set_log(log);
@@ -180,7 +189,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             // The next owner might not find the lane, and create it again.
             return Err(commit_failed());
         }
-        Ok(Self::start(lane))
+        Ok(Self::start(lane, None))
     }
 
     /// Creates a lane like [`Self::create_on`], after reserving its slots. Otherwise many concurrent first writes would
@@ -308,7 +317,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 let created = Self::create_in_reserved_space(env, segments, coordinator, config).await;
                 created.map(|lane| (lane, Recovery::default()))
             } else {
-                Self::open_on(env, segments, listings.inventory, coordinator, config).await
+                Self::open_on(env, segments, coordinator, config).await
             };
             let is_patient = fencing.log.fence_timeout >= config.log.response_timeout;
             match opened {
@@ -328,31 +337,28 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     async fn open_on(
         env: E,
         segments: Segments<C>,
-        inventory: Inventory,
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<(Self, Recovery), LaneError> {
-        if inventory == Inventory::Partial && !segments.is_replicated() {
-            // Only the missing device can show that it has no later part of the log.
-            return Err(LaneError::Unavailable("the group has 1 replica and a device is missing".into()));
+        let is_partial = || segments.recovery_inventory() == Inventory::Partial;
+        if is_partial() && !segments.is_replicated() {
+            return Err(only_replica_incomplete());
         }
-        if inventory == Inventory::Partial && committed_checkpoint(&*coordinator, segments.lane()).is_none() {
+        if is_partial() && committed_checkpoint(&*coordinator, segments.lane()).is_none() {
             // A stale checkpoint could pass for the newest.
             return Err(LaneError::Unavailable(
                 "the control state knows no checkpoint of the group, and a device is missing".into(),
             ));
         }
-        let recovery = Self::recover(env, segments.clone(), coordinator, config, inventory);
+        let recovery = Self::recover(env, segments.clone(), coordinator, config);
         let hung = async { _ = with_deadline(segments.run_watchdog(), segments.local_device_hung()).await };
         // The next takeover fences this one like any deposed owner, and leaves the hung store behind.
         match with_deadline(hung, recovery).await.unwrap_or_else(|| Err(timeout_error().into())) {
             // An intact replica may be on a missing device, so this must not be reported as corruption.
-            Err(LaneError::Corrupt(what)) if inventory == Inventory::Partial => Err(LaneError::Unavailable(
-                format!("the group cannot be recovered from the devices that are present ({what})"),
-            )),
-            Err(LaneError::Store(StoreError::NotFound)) if inventory == Inventory::Partial => {
-                Err(unreachable_segments(1))
-            }
+            Err(LaneError::Corrupt(what)) if is_partial() => Err(LaneError::Unavailable(format!(
+                "the group cannot be recovered from the devices that are present ({what})"
+            ))),
+            Err(LaneError::Store(StoreError::NotFound)) if is_partial() => Err(unreachable_segments(1)),
             recovered => recovered,
         }
     }
@@ -362,10 +368,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         segments: Segments<C>,
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
-        inventory: Inventory,
     ) -> Result<(Self, Recovery), LaneError> {
         let known = coordinator.checkpoint(segments.lane());
-        let found = newest(&segments, committed_checkpoint(&*coordinator, segments.lane())).await?;
+        let mut found = newest(&segments, committed_checkpoint(&*coordinator, segments.lane())).await?;
         let record = &found.record;
         let superseding = known.filter(|known| record.sequence < known.sequence);
         // With 1 replica, `reject_superseded` decides whether an older checkpoint can replace a corrupt one.
@@ -391,20 +396,33 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         // device.
         let sequence = record.sequence.max(epoch.0 << 32);
         let base = Base::new(env.clone(), config, segments.clone(), state);
-        let lane = Components::new(base, &coordinator, sequence, found.segments.clone());
-        let recoverer = Recoverer::new(
-            &lane.base,
-            &lane.findings,
-            &lane.maps,
-            &lane.segment_reader,
-            &lane.translator,
-            &lane.checkpointer,
-        );
+        let is_large = !record.table_parts.is_empty();
+        // Its recovery ends with a checkpoint. If the last one has not, it may have found data unreachable.
+        let is_deferred = is_large
+            && known.is_some_and(|known| known.sequence > 0 && known.epoch == record.epoch)
+            && !may_fall_back;
+        base.set_loaded(!is_deferred);
+        let lane = Components::new(base, &coordinator, sequence);
+        let recoverer = Recoverer::new(&lane);
+        lane.loader.begin(&mut found.record);
+        let record = &found.record;
         let deltas = read_deltas(&segments, record).await?;
-        // Recovery has finished reading this segment, so its lagging replicas can be dropped.
+        // An interrupted encoding may have used a number after the checkpoint.
+        segments.skip_to(segments.stripes().last_number(segments.horizon()).await);
+        segments.skip_to(record.next_segment.saturating_sub(1));
+        let mut unsealed = Vec::new();
+        if is_deferred {
+            lane.loader.load_listed().await?;
+        } else {
+            recoverer.load_segment_table().await?;
+            unsealed = recoverer.find_complete_replicas(record).await;
+            recoverer.check_reachable(record, &unsealed).await?;
+        }
+        // A later listing may have been less complete than the first.
+        if !segments.is_replicated() && segments.recovery_inventory() == Inventory::Partial {
+            return Err(only_replica_incomplete());
+        }
         segments.drop_replicas(record.segment, found.lagging);
-        recoverer.load_stripes(record).await?;
-        let unsealed = recoverer.load_segment_table(record, inventory).await?;
 
         // Recovery now seals and deletes by this checkpoint, which invalidates any newer one on a missing
         // device.
@@ -413,17 +431,19 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         {
             return Err(commit_failed());
         }
-        if segments.is_replicated() {
-            // Must come first: it determines which replicas are read from now on.
-            recoverer.seal_open_segments(record, inventory).await?;
+        if segments.is_replicated() && !is_deferred {
+            // Comes first, so that the replay reads no replica that lags.
+            recoverer.seal_open_segments(record).await?;
             recoverer.seal_complete_replicas(&unsealed).await?;
         }
         let applied = recoverer.apply_deltas(deltas).await;
         recoverer.reject_superseded(&found, applied).await?;
-        // The deltas have made log segments live that the last full checkpoint did not count.
-        recoverer.check_reachable(record, inventory, &[]).await?;
-        if !segments.is_replicated() {
-            recoverer.seal_open_segments(record, inventory).await?;
+        if !is_deferred {
+            // The deltas have made log segments live that the last full checkpoint did not count.
+            recoverer.check_reachable(record, &[]).await?;
+            if !segments.is_replicated() {
+                recoverer.seal_open_segments(record).await?;
+            }
         }
         // The replayed deltas are bounded by their own limit and must not count towards throttling writers.
         lane.base.shared.logged_bytes.set(0);
@@ -437,22 +457,29 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         // Open and seal events are reported even for empty segments, so they do not count as operations.
         let operations =
             events.iter().filter(|it| !matches!(it, DeltaEvent::Opened(_) | DeltaEvent::Sealed(..)));
-        let mut recovery =
-            Recovery { checkpoint: record.sequence, replayed: operations.count() as u64, orphans: 0 };
-        drain(found.record.segments).await;
+        let mut recovery = Recovery {
+            checkpoint: record.sequence,
+            replayed: operations.count() as u64,
+            orphans: unfinished,
+        };
         lane.base.state().count_unshared();
         lane.reservation.adjust(true).await;
-        recovery.orphans = unfinished + recoverer.delete_orphans(recovered.position.segment).await?;
+        let new_segment = recovered.position.segment;
+        if !is_deferred {
+            recovery.orphans += recoverer.delete_orphans(new_segment).await?;
+        }
         let shared = Rc::clone(&lane.base.shared);
         let log = Log::resume(env, segments, coordinator, epoch, config.log, shared, recovered);
         lane.base.set_log(log);
-        if superseding.is_some()
+        if is_large
+            || superseding.is_some()
             || lane.checkpointer.should_release_empty_log_segments()
             || recoverer.has_dead_stripe().await
         {
             lane.requests.submit(Request::Checkpoint);
         }
-        Ok((Self::start(lane), recovery))
+        let deferred = is_deferred.then(|| Box::new(Deferred { record: found.record, new_segment }));
+        Ok((Self::start(lane, deferred), recovery))
     }
 }
 

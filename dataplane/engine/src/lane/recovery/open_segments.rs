@@ -6,11 +6,11 @@ use ashlar_env::join::join;
 
 use super::unreachable_segments;
 use crate::chunks::{Chunks, Inventory, Seal, StoreError};
-use crate::format::checkpoint::{Checkpoint, SegmentRecord};
+use crate::format::checkpoint::Checkpoint;
 use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::recovery::recoverer::Recoverer;
-use crate::slices::pace;
+use crate::lane::state::segment_table::{Segment, Table};
 
 /// A sealed segment whose only reachable replicas are complete, but open.
 pub(super) struct Unsealed {
@@ -25,16 +25,23 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
     pub(super) async fn find_complete_replicas(&self, record: &Checkpoint) -> Vec<Unsealed> {
         let segments = &self.base.segments;
         let mut found = Vec::new();
-        let stored = record.segments.iter().filter(|it| it.targets.is_none() && segments.is_replicated());
-        for (at, it) in stored.enumerate() {
-            pace(at, segments.slice_items()).await;
-            let (segment, kind) = (it.id, it.kind);
-            let is_replayed = kind == SegmentKind::Log && segment >= record.position.segment;
-            let Some(length) = it.sealed.filter(|_| !is_replayed) else { continue };
-            let replica_set = segments.replica_set(segment);
-            if replica_set.iter().any(|at| segments.sealed_on(segment, kind, at) == Some(length)) {
-                continue;
+        if !segments.is_replicated() {
+            return found;
+        }
+        let lacks_seal = |_: &Table, id, &Segment { kind, sealed, .. }: &Segment| {
+            let is_replayed = kind == SegmentKind::Log && id >= record.position.segment;
+            let replica_set = segments.replica_set(id);
+            let length = sealed.filter(|_| !is_replayed && !replica_set.is_empty())?;
+            let others: ReplicaSet =
+                replica_set.iter().filter(|at| segments.sealed_on(id, kind, *at) != sealed).collect();
+            if others != replica_set && !others.is_empty() {
+                // The sealed replica was away when the entry was loaded.
+                segments.drop_replicas(id, others);
             }
+            (others == replica_set).then_some((id, kind, length))
+        };
+        for (segment, kind, length) in self.base.select_segments(lacks_seal).await {
+            let replica_set = segments.replica_set(segment);
             let mut complete = ReplicaSet::EMPTY;
             for at in replica_set.iter().filter(|at| segments.sealed_on(segment, kind, *at).is_none()) {
                 if self.segment_reader.verified_end(segment, kind, at, length).await == length {
@@ -62,23 +69,18 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
     }
 
     /// Seals the batch segments that were open at the checkpoint.
-    pub(super) async fn seal_open_segments(
-        &self,
-        record: &Checkpoint,
-        inventory: Inventory,
-    ) -> Result<(), LaneError> {
+    pub(super) async fn seal_open_segments(&self, record: &Checkpoint) -> Result<(), LaneError> {
         let durable =
             |id: SegmentId| record.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
-        let open = |segment: &&SegmentRecord| {
+        let open = |_: &Table, id, segment: &Segment| {
             let batches = matches!(segment.kind, SegmentKind::Map | SegmentKind::Relocated);
-            batches && segment.sealed.is_none() && segment.targets.is_none()
+            (batches && segment.sealed.is_none() && segment.has_chunks()).then_some((id, segment.kind))
         };
-        for segment in record.segments.iter().filter(open) {
-            let durable = durable(segment.id);
+        for (id, kind) in self.base.select_segments(open).await {
             // A corrupt segment would stay open, and could never be rebuilt or deleted.
-            let length_min = durable.filter(|_| !self.is_dead(segment.id)).unwrap_or(0);
-            self.drop_corrupt_replicas(segment.id, segment.kind, length_min).await;
-            self.seal_batches(segment.id, segment.kind, durable, length_min, inventory).await?;
+            let length_min = durable(id).filter(|_| !self.is_dead(id)).unwrap_or(0);
+            self.drop_corrupt_replicas(id, kind, length_min).await;
+            self.seal_batches(id, kind, durable(id), length_min).await?;
         }
         Ok(())
     }
@@ -119,7 +121,6 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         kind: SegmentKind,
         durable: Option<u32>,
         length_min: u32,
-        inventory: Inventory,
     ) -> Result<(), LaneError> {
         let segments = &self.base.segments;
         let replica_set = segments.replica_set(segment);
@@ -142,7 +143,9 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
             false => self.translator.each_batch(segment, limit, |_| {}).await.unwrap_or(0),
         };
         if length < length_min {
-            if inventory == Inventory::Partial && !self.base.state().table.is_empty(segment) {
+            if segments.recovery_inventory() == Inventory::Partial
+                && !self.base.state().table.is_empty(segment)
+            {
                 return Err(unreachable_segments(1));
             }
             self.findings.exclude(segment, u32::MAX);

@@ -1,6 +1,7 @@
 //! The steps of a recovery that rebuild the in-memory state from a checkpoint and the log, and delete the
 //! chunks that it does not need.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -8,23 +9,24 @@ use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
 
 use crate::chunks::{ChunkStat, Chunks};
-use crate::format::checkpoint::{Checkpoint, SegmentRecord};
+use crate::format::checkpoint::Checkpoint;
 use crate::format::control::Control;
 use crate::format::delta::{DeltaEvent, decode};
-use crate::ids::{ChunkId, ReplicaSet, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
+use crate::lane::components::Components;
 use crate::lane::integrity::findings::Findings;
 use crate::lane::integrity::segment_reader::SegmentReader;
 use crate::lane::io::translator::Translator;
+use crate::lane::loading::TableLoader;
 use crate::lane::maps::Maps;
 use crate::lane::recovery::open_segments::Unsealed;
 use crate::lane::recovery::unreachable_segments;
 use crate::lane::state::VolumeNumber;
-use crate::lane::state::segment_table::{Location, Segment, Table};
+use crate::lane::state::segment_table::{Segment, Table};
 use crate::log::Inventory;
-use crate::slices::pace;
 
 /// The number of events whose map pages are loaded together.
 const REPLAYED_PER_STEP: usize = 128;
@@ -47,10 +49,22 @@ fn changed_blocks(event: &DeltaEvent) -> impl Iterator<Item = (VolumeNumber, Ran
     whole.into_iter().chain(references.into_iter().flatten())
 }
 
-/// Loads a lane's state during its recovery, before its tasks run.
+/// Returns the segments that `event` refers to.
+fn named_segments(event: &DeltaEvent) -> impl Iterator<Item = SegmentId> {
+    let (own, entries) = match event {
+        DeltaEvent::Opened(segment) | DeltaEvent::Sealed(segment, _) => (Some(*segment), &[][..]),
+        DeltaEvent::Data { place, .. } => (Some(place.segment), &[][..]),
+        DeltaEvent::Control(Control::Reflink { entries, .. }) => (None, &entries[..]),
+        _ => (None, &[][..]),
+    };
+    own.into_iter().chain(entries.iter().filter(|it| it.is_local()).map(|it| it.address().segment))
+}
+
+/// Loads a lane's state during its recovery, before its background task runs.
 pub(crate) struct Recoverer<E: Env, C: Chunks> {
     pub(super) base: Rc<Base<E, C>>,
     pub(super) findings: Rc<Findings<E, C>>,
+    loader: Rc<TableLoader<E, C>>,
     maps: Rc<Maps<E, C>>,
     pub(super) segment_reader: Rc<SegmentReader<E, C>>,
     pub(super) translator: Rc<Translator<E, C>>,
@@ -58,57 +72,29 @@ pub(crate) struct Recoverer<E: Env, C: Chunks> {
 }
 
 impl<E: Env, C: Chunks> Recoverer<E, C> {
-    pub(crate) fn new(
-        base: &Rc<Base<E, C>>,
-        findings: &Rc<Findings<E, C>>,
-        maps: &Rc<Maps<E, C>>,
-        segment_reader: &Rc<SegmentReader<E, C>>,
-        translator: &Rc<Translator<E, C>>,
-        checkpointer: &Rc<Checkpointer<E, C>>,
-    ) -> Self {
+    pub(crate) fn new(lane: &Components<E, C>) -> Self {
         Self {
-            base: Rc::clone(base),
-            findings: Rc::clone(findings),
-            maps: Rc::clone(maps),
-            segment_reader: Rc::clone(segment_reader),
-            translator: Rc::clone(translator),
-            checkpointer: Rc::clone(checkpointer),
+            base: Rc::clone(&lane.base),
+            findings: Rc::clone(&lane.findings),
+            loader: Rc::clone(&lane.loader),
+            maps: Rc::clone(&lane.maps),
+            segment_reader: Rc::clone(&lane.segment_reader),
+            translator: Rc::clone(&lane.translator),
+            checkpointer: Rc::clone(&lane.checkpointer),
         }
     }
 
-    /// Loads the checkpoint's segment table. Writes nothing, and returns the replicas
-    /// that have yet to be sealed.
-    pub(super) async fn load_segment_table(
-        &self,
-        record: &Checkpoint,
-        inventory: Inventory,
-    ) -> Result<Vec<Unsealed>, LaneError> {
+    /// Loads the rest of the segment table, and registers all checkpoint segments. Writes nothing.
+    pub(super) async fn load_segment_table(&self) -> Result<(), LaneError> {
+        self.loader.load_all().await?;
         let segments = &self.base.segments;
-        segments.skip_to(record.next_segment.saturating_sub(1));
-        for (at, segment) in record.segments.iter().enumerate() {
-            pace(at, segments.slice_items()).await;
-            let SegmentRecord { id, kind, targets, stripe, sealed, birth, live } = segment.clone();
-            let location = match targets {
-                None if stripe.is_some() => Location::OwnChunks,
-                None => {
-                    let replica_set = self.usable_replicas(id, kind, sealed);
-                    if segments.open(id, kind, replica_set) == 0 {
-                        // The segment's live data is unreadable, but the rest of the group stays available.
-                        segments.drop_replicas(id, ReplicaSet::first(crate::ids::REPLICAS_MAX));
-                    }
-                    Location::OwnChunks
-                }
-                Some(targets) => Location::Relocated { targets },
-            };
-            // A segment with the checkpoint's birth was written after the last snapshot: see
-            // `state_from_checkpoint`.
-            let birth = if birth == record.birth { self.base.state().birth } else { birth };
-            let segment = Segment { kind, sealed, birth, live, saved: live, location };
-            self.base.state().table.restore(id, segment);
+        let chunks = segments.list(|_, stat| stat.id.kind == SegmentKind::Checkpoint).await;
+        let ids: BTreeSet<_> = chunks.iter().map(|(_, stat)| stat.id.segment).collect();
+        for id in ids.iter().filter(|id| !segments.contains(**id)) {
+            segments.open(*id, SegmentKind::Checkpoint, segments.all());
         }
-        let unsealed = self.find_complete_replicas(record).await;
-        self.check_reachable(record, inventory, &unsealed).await?;
-        Ok(unsealed)
+        self.checkpointer.adopt_record_segments(ids.into_iter().collect());
+        Ok(())
     }
 
     /// Fails if devices are missing and a segment with live data has no valid replica. Log recovery checks
@@ -116,11 +102,10 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
     pub(super) async fn check_reachable(
         &self,
         record: &Checkpoint,
-        inventory: Inventory,
         unsealed: &[Unsealed],
     ) -> Result<(), LaneError> {
         self.check_stripes_reachable().await?;
-        if inventory != Inventory::Partial {
+        if self.base.segments.recovery_inventory() != Inventory::Partial {
             return Ok(());
         }
         let segments = &self.base.segments;
@@ -143,25 +128,6 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         }
     }
 
-    /// Returns the replicas to use for a segment: for a sealed one, those sealed at the recorded length, or
-    /// all replicas if there are none.
-    fn usable_replicas(&self, id: SegmentId, kind: SegmentKind, sealed: Option<u32>) -> ReplicaSet {
-        let all = self.base.segments.all();
-        let Some(len) = sealed.filter(|_| self.base.segments.is_replicated()) else { return all };
-        let complete = self.sealed_replicas(id, kind, len);
-        if complete.is_empty() { all } else { complete }
-    }
-
-    /// Returns the replicas of a segment that are sealed at `length` bytes.
-    fn sealed_replicas(&self, id: SegmentId, kind: SegmentKind, length: u32) -> ReplicaSet {
-        self.base
-            .segments
-            .visible()
-            .iter()
-            .filter(|replica_index| self.base.segments.sealed_on(id, kind, *replica_index) == Some(length))
-            .collect()
-    }
-
     /// Applies the deltas of the checkpoint's incremental checkpoints.
     pub(super) async fn apply_deltas(&self, deltas: Vec<Vec<u8>>) -> Result<(), LaneError> {
         self.base
@@ -182,6 +148,9 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
             for event in events {
                 for (volume, blocks) in changed_blocks(event) {
                     self.maps.load_inner_pages(volume, blocks).await?;
+                }
+                for segment in named_segments(event) {
+                    self.loader.load_entry(segment).await?;
                 }
                 self.replay(event)?;
             }
@@ -222,7 +191,8 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         Ok(unfinished.len() as u64)
     }
 
-    /// Deletes unreferenced chunks, and the stale replicas that no repair can use. Returns the number of chunks deleted.
+    /// Deletes unreferenced chunks, and the stale replicas that no repair can use, of the segments before `new`, in
+    /// which the log continues. Returns the number of chunks deleted.
     pub(super) async fn delete_orphans(&self, new: SegmentId) -> Result<u64, LaneError> {
         let segments = &self.base.segments;
         let is_stale = |replica_index: u8, id: ChunkId, segment: &Segment| {
@@ -239,14 +209,14 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
                         || self.segment_reader.is_repair_source(replica_index, stat))
                     && segments.stripes().of(id.segment).is_none()
             });
-            id.kind != SegmentKind::Checkpoint && id.segment != new && !is_known
+            id.kind != SegmentKind::Checkpoint && id.segment < new && !is_known
         };
         let orphans = segments.list(is_orphan).await;
         segments.delete_chunks(&orphans, self.base.epoch).await?;
         // A dead segment may have had only a stale replica, which recovery has deleted. Its handle must not
         // pass for a replica on a device that left the pool.
         let state = self.base.state();
-        for (id, segment) in state.table.emptied() {
+        for (id, segment) in state.table.emptied().filter(|(id, _)| *id < new) {
             let is_deleted = |replica_index: &u8| {
                 segments.store(*replica_index).stat(segments.find(id, segment.kind, *replica_index)).is_none()
             };

@@ -15,6 +15,7 @@ use crate::format::delta::DeltaEvent;
 use crate::format::record::BLOCK_END_MAX;
 use crate::ids::{Birth, Epoch, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::LaneError;
+use crate::lane::loading::COUNT_END;
 use crate::lane::recovery::takeover::EPOCH_END;
 use crate::lane::shared::Shared;
 use crate::lane::state::{LaneState, Snapshot, VolumeNumber, blocks_of, tree_of};
@@ -162,13 +163,13 @@ fn check_saved(number: SnapshotNumber, snapshot: &Snapshot) -> Checked {
 /// The highest valid number. Unreachable in practice, it leaves headroom so that increments cannot overflow.
 const NUMBER_MAX: u32 = u32::MAX - (1 << 16);
 
-/// Exclusive upper bound on a map's counters: the number of blocks in a volume of 2^63 bytes.
-const COUNT_END: u64 = 1 << 51;
-
 /// Checks that the numbers and counters in a checkpoint are plausible. `epoch` is the highest known epoch.
 pub(super) fn check_numbers(record: &Checkpoint, epoch: Epoch) -> Result<(), LaneError> {
     let snapshots = record.snapshots.iter().map(|snapshot| snapshot.number.0);
     let segments = record.segments.iter().map(|segment| segment.id.0);
+    let segments = segments.chain(record.table_parts.iter().map(|part| part.last.0));
+    let in_parts =
+        record.table_parts.iter().map(|part| part.live.saturating_abs()).fold(0, i64::saturating_add);
     let others = [record.birth.0, record.next_volume, record.next_segment];
     let last = snapshots.chain(segments).chain(others).max().unwrap_or(0);
     let volumes = record.volumes.iter().flat_map(|volume| [volume.mapped, volume.stored]);
@@ -176,12 +177,15 @@ pub(super) fn check_numbers(record: &Checkpoint, epoch: Epoch) -> Result<(), Lan
     let member = member.flat_map(|member| [member.mapped, member.stored]);
     let mut counts = volumes
         .chain(member)
+        .chain([in_parts])
         .chain(record.deduplicated_counts())
         .chain(record.segments.iter().map(|segment| segment.live));
     let what = if last > NUMBER_MAX {
         format!("number {last}")
     } else if let Some(snapshot) = record.snapshots.iter().find(|it| it.number.birth() >= record.birth) {
         format!("snapshot {} at birth {}", snapshot.number, record.birth.0)
+    } else if !record.table_parts.is_sorted_by(|one, next| one.last < next.last) {
+        "the end of a part of the segment table".to_owned()
     } else if epoch.0 >= EPOCH_END || record.sequence >= 1 << 63 {
         format!("epoch {}, sequence number {}", epoch.0, record.sequence)
     } else if let Some(count) = counts.find(|count| count.unsigned_abs() >= COUNT_END) {

@@ -3,33 +3,11 @@
 use ashlar_env::Env;
 
 use crate::chunks::{Chunks, Inventory};
-use crate::format::checkpoint::Checkpoint;
 use crate::ids::SegmentId;
 use crate::lane::LaneError;
 use crate::lane::recovery::recoverer::Recoverer;
-use crate::slices::pace;
 
 impl<E: Env, C: Chunks> Recoverer<E, C> {
-    /// Registers the stripes that `record` names.
-    pub(super) async fn load_stripes(&self, record: &Checkpoint) -> Result<(), LaneError> {
-        let segments = &self.base.segments;
-        let stripes = segments.stripes();
-        // An interrupted encoding may have used a number after the checkpoint.
-        segments.skip_to(stripes.last_number().await);
-        for (at, segment) in record.segments.iter().enumerate() {
-            pace(at, segments.slice_items()).await;
-            let Some(source) = &segment.stripe else { continue };
-            let length = source.stripe.length;
-            let fits = segment.sealed.is_some_and(|len| len <= length)
-                && length <= segments.segment_bytes()
-                && length.is_multiple_of(segments.align_bytes());
-            if !fits || !stripes.restore(segment.id, source) {
-                return Err(LaneError::Corrupt(format!("segment {} has an invalid stripe", segment.id.0)));
-            }
-        }
-        Ok(())
-    }
-
     /// Fails if live data cannot be decoded, but may be once other stores or devices are available.
     pub(super) async fn check_stripes_reachable(&self) -> Result<(), LaneError> {
         let segments = &self.base.segments;

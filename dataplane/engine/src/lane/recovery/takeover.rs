@@ -10,6 +10,7 @@ use super::Stores;
 use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::encryption::LaneCipher;
 use crate::ids::{Epoch, LaneId};
+use crate::lane::checkpoint::committer::committed_checkpoint;
 use crate::lane::integrity::stores::fence_deadline;
 use crate::lane::{LaneConfig, LaneError};
 use crate::log::{Coordinator, Inventory, Remedy, fencing};
@@ -25,7 +26,7 @@ pub(super) const EPOCH_END: u64 = 1 << 31;
 /// Maximum number of epochs that one takeover obtains. Each store may reveal a higher fence.
 const EPOCHS_MAX: usize = crate::ids::REPLICAS_MAX + 2;
 
-/// Obtains an epoch, fences the stores, and then lists their chunks.
+/// Obtains an epoch, fences the stores, and then lists their recent chunks.
 ///
 /// A coordinator that was recovered, or that of an offline tool, may issue an epoch that has been used before. If its
 /// records are in doubt, or all stores are on this node, that writer is a predecessor, and the takeover is repeated
@@ -46,6 +47,8 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
         epochs += 1;
         let fencing = fencing(coordinator, lane, epoch, config.log.planted);
         let segments = segments_of(env, stores.clone(), lane, fencing, cipher.clone(), config);
+        let replay_start = committed_checkpoint(&**coordinator, lane).map_or(0, |it| it.segment.0);
+        segments.set_horizon(replay_start.saturating_sub(config.recent_segments));
         let source = Rc::clone(coordinator);
         segments.set_sites(move || source.sites(lane));
         let is_predecessor = || {
@@ -106,8 +109,10 @@ async fn fence_and_list<E: Env, C: Chunks>(
         .list_draining(segments.all(), || pause_tolerant_sleep(env.clone(), timeout), &mut listings)
         .await?;
     let lag = pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
-    listings.has_timed_out |=
-        segments.stripes().refresh_stores(segments.epoch(), true, lag, fence_deadline(env, config)).await?;
+    listings.has_timed_out |= segments
+        .stripes()
+        .refresh_stores(segments.epoch(), segments.horizon(), true, lag, fence_deadline(env, config))
+        .await?;
     let is_newer = |_, stat: &ChunkStat| {
         segments.skip_to(stat.id.segment.0);
         stat.epoch >= segments.epoch()
@@ -119,6 +124,7 @@ async fn fence_and_list<E: Env, C: Chunks>(
     if listings.inventory != Inventory::Complete && segments.stores().iter().all(C::is_local) {
         segments.skip_to(segments.next_number().saturating_add(UNSEEN_SEGMENTS_MAX));
     }
+    segments.note_inventory(listings.inventory);
     Ok(listings)
 }
 

@@ -12,6 +12,9 @@ use crate::map::Entry;
 /// The number of leaves that translations never displace.
 const LEAVES_MIN: usize = 16;
 
+/// The number of leaves that are examined for eviction when the limit is set. The next call continues.
+const EXAMINED_LEAVES_MAX: usize = 8192;
+
 /// A sample of a lane's use of the budgets.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Usage {
@@ -94,8 +97,8 @@ impl<E: Env, C: Chunks> Budget<E, C> {
     pub(crate) fn set_leaves_max(&self, leaves: usize) {
         let has_shrunk = self.cache_leaves.replace(leaves) > leaves;
         self.limit_translations();
-        if has_shrunk {
-            self.base.state().evict_leaves(self.leaves_max(), usize::MAX);
+        if has_shrunk || self.base.state().leaves.len() > self.leaves_max() + LEAVES_MIN {
+            self.base.state().evict_leaves(self.leaves_max(), EXAMINED_LEAVES_MAX);
         }
     }
 

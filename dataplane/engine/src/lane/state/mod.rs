@@ -317,6 +317,14 @@ impl LaneState {
         }
     }
 
+    /// Removes the volumes and snapshots of a lane that is gone, and returns their maps.
+    pub fn take_trees(&mut self) -> Vec<Tree> {
+        let members =
+            std::mem::take(&mut self.snapshots).into_values().flat_map(|it| it.volumes.into_values());
+        let volumes = std::mem::take(&mut self.volumes).into_values();
+        volumes.map(|volume| volume.tree).chain(members.map(|member| member.tree)).collect()
+    }
+
     /// Returns the number of the volume with UUID `id`, if it exists.
     #[must_use]
     pub fn number_of(&self, id: VolumeId) -> Option<VolumeNumber> {

@@ -82,6 +82,8 @@ pub struct Table {
     unreferenced: BTreeSet<SegmentId>,
     /// The part of each live count that has changed after the barrier of the running checkpoint.
     after_barrier: FxHashMap<SegmentId, i64>,
+    /// While entries have yet to be loaded: the changes of their live counts.
+    deferred: Option<BTreeMap<SegmentId, i64>>,
     changed_ranges: ChangedRanges,
     /// Reference counts of reflinked blocks.
     pub reflinks: ReflinkCounts,
@@ -128,12 +130,30 @@ impl Table {
         self.changed.insert(id);
     }
 
+    /// Announces that entries with `live` granules in total have yet to be [restored](Self::restore).
+    pub fn begin_loading(&mut self, live: i64) {
+        self.deferred = Some(BTreeMap::new());
+        self.live += live;
+    }
+
+    /// Records that announced entries with `live` granules have been restored.
+    pub const fn note_loaded(&mut self, live: i64) {
+        self.live -= live;
+    }
+
+    /// Records that the table is complete.
+    pub fn end_loading(&mut self) {
+        if let Some((id, by)) = self.deferred.take().and_then(|mut unknown| unknown.pop_first()) {
+            self.count(id, by, true);
+        }
+    }
+
     /// Adds a segment loaded from a checkpoint.
     pub fn restore(&mut self, id: SegmentId, segment: Segment) {
         for Target { segment: target, .. } in segment.targets() {
             self.sources.entry(*target).or_default().push(id);
-            if segment.live > 0 {
-                self.emptied.remove(target);
+            if segment.live > 0 && self.emptied.remove(target) {
+                self.changed_ranges.mark(*target);
             }
         }
         let is_live = segment.live > 0;
@@ -143,6 +163,10 @@ impl Table {
         self.changed_ranges.mark(id);
         if !is_live {
             self.classify(id);
+        }
+        if let Some(by) = self.deferred.as_mut().and_then(|deferred| deferred.remove(&id)) {
+            self.live -= by;
+            self.count(id, by, true);
         }
     }
 
@@ -241,6 +265,7 @@ impl Table {
 
     /// Begins to capture the table for a full checkpoint. Later changes also belong to the next incremental one.
     pub fn begin_save(&mut self) {
+        assert!(self.deferred.is_none(), "a checkpoint is derived from a partial table");
         self.changed.clear();
     }
 
@@ -357,6 +382,11 @@ impl Table {
 
     pub(in crate::lane) fn count(&mut self, id: SegmentId, by: i64, before_barrier: bool) {
         let Some(segment) = self.segments.get_mut(&id) else {
+            if let Some(deferred) = &mut self.deferred {
+                *deferred.entry(id).or_default() += by;
+                self.live += by;
+                return;
+            }
             let what = || format!("a map refers to segment {}, which is not in the segment table", id.0);
             self.corruption.get_or_insert_with(what);
             return;

@@ -168,7 +168,11 @@ impl<'a> Reader<'a> {
     /// Loads the lists from a checkpoint and its parts.
     fn begin(&mut self, newest: &Values) {
         let at = |part: &Values| self.checkpoint(part.get("segment"), part.get("byte") as usize);
-        let parts = newest.list("parts").iter().map(|part| at(part).expect("a part"));
+        let parts = newest
+            .list("table parts")
+            .iter()
+            .chain(newest.list("parts"))
+            .map(|part| at(part).expect("a part"));
         let all: Vec<_> = parts.chain([newest.clone()]).collect();
         self.fanout_bits = newest.get("fan-out");
         let lists_in_parts = newest.get("flags") & 8 != 0;

@@ -6,7 +6,7 @@ use ashlar_engine::chunks::Seal;
 use ashlar_engine::format::batch::{self, Item, ItemKind};
 use ashlar_engine::format::checkpoint::{
     Checkpoint, DiscardedVersionRecord, ReflinkRecord, Root, SegmentRecord, SnapshotRecord,
-    SnapshotVolumeRecord, VolumeRecord,
+    SnapshotVolumeRecord, TablePart, VolumeRecord,
 };
 use ashlar_engine::format::control::{Control, StoreReference};
 use ashlar_engine::format::delta::{self, DeltaEvent};
@@ -519,6 +519,7 @@ fn checkpoint() -> Checkpoint {
         open: vec![(SegmentId(75), 76)],
         earlier_deltas: vec![(SegmentId(77), 78)],
         parts: vec![(SegmentId(79), 80)],
+        table_parts: vec![TablePart { address: (SegmentId(201), 202), last: SegmentId(203), live: 204 }],
         removed_segments: vec![SegmentId(81)],
         delta: vec![82, 83],
         lineage: Lineage::default(),
@@ -609,6 +610,10 @@ fn checkpoint_with_every_field() {
         ("earlier deltas 0 byte", 78),
         ("parts 0 segment", 79),
         ("parts 0 byte", 80),
+        ("table parts 0 segment", 201),
+        ("table parts 0 byte", 202),
+        ("table parts 0 last", 203),
+        ("table parts 0 live", 204),
         ("removed segments 0 segment", 81),
         ("delta 0 byte", 82),
         ("delta 1 byte", 83),

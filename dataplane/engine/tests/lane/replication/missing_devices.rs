@@ -1,6 +1,6 @@
 //! Any subset of the devices is missing for any number of startups and then returns untouched.
 //!
-//! A lane may refuse to open while devices are missing. If it opens, all of its data is readable. Once all
+//! A lane may refuse to open or to load while devices are missing. If it loads, all of its data is readable. Once all
 //! devices are back, it opens and has every acknowledged write.
 
 use std::cell::RefCell;
@@ -72,8 +72,16 @@ impl Scenario {
         let exceeds_redundancy = missing.len() >= world.replicas;
         *world.absent.borrow_mut() = missing;
         let pool = world.open_pool().await;
-        let lane = match world.open_on(&pool).await {
-            Ok((lane, _)) => lane,
+        let opening = async {
+            let (lane, _) = world.open_on(&pool).await?;
+            // A lane that is certain to load must serve before that.
+            if !must_open {
+                lane.loaded().await?;
+            }
+            Ok::<_, LaneError>(lane)
+        };
+        let lane = match opening.await {
+            Ok(lane) => lane,
             Err(error) => {
                 if must_open {
                     workload.fail(format!("refused although every segment has a replica: {error}"));

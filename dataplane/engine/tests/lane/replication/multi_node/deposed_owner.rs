@@ -208,6 +208,8 @@ fn run_late_fences(seed: u64, planted: Planted) -> Result<u64, Failure> {
         (config.checkpoint_bytes, config.checkpoint_bytes_max) = (4 << 20, 4 << 20);
         config.free_share_min = 0;
         config.leaves_max = LaneConfig::default().leaves_max;
+        // A second listing would make up for the first.
+        config.recent_segments = u32::MAX;
         config.log.planted = planted;
     };
     simulate(seed, Profile::fault_free(), &mut Marks::default(), configure, Cluster::write_until_fenced)

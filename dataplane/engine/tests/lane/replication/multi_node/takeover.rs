@@ -317,3 +317,35 @@ fn idle_lane_deletes_the_chunk_of_a_create_whose_response_was_lost() {
         assert_eq!((read(&lane, 0).await, lane.replication_status().degraded_segments), (Ok(1), 0));
     });
 }
+
+#[test]
+fn takeover_of_a_large_lane_lists_on_demand_and_survives_the_loss_of_a_store() {
+    let configure = |config: &mut LaneConfig| {
+        as_on_a_node(config);
+        (config.table_bytes_max, config.recent_segments, config.free_share_min) = (100, 0, 0);
+    };
+    script(1, configure, |mut cluster| async move {
+        let old = cluster.create().await;
+        for block in 0..20 {
+            write(&old, block, 1 + block as u8).await.unwrap();
+            old.roll().await.unwrap();
+        }
+        cluster.set_owner(1);
+        let stores = cluster.clients();
+        cluster.wait_for("the stores", || stores.iter().all(|store| store.can_hold(0))).await;
+        let (env, coordinator) = (cluster.world.env(), cluster.coordinator(1));
+        let (new, _) =
+            Lane::open_with(env, stores.clone(), LANE, coordinator, cluster.world.config).await.unwrap();
+        assert!(stores[2].chunk_count(LANE) + 10 < cluster.chunks_on(2).len());
+        assert!(!new.is_loaded());
+        // The previous owner exits after a planned move.
+        cluster.crash(0);
+        for block in 0..20 {
+            assert_eq!(read(&new, block).await, Ok(1 + block as u8));
+        }
+        assert_eq!(new.loaded().await, Ok(()));
+        cluster.restart(0);
+        cluster.wait_for("the store's return", || new.replication_status().absent.is_empty()).await;
+        assert!(new.check().await.unwrap().is_valid());
+    });
+}

@@ -1,0 +1,60 @@
+//! The steps of a large lane's recovery that take time in proportion to its size. They run while it serves hosts.
+
+use ashlar_env::Env;
+use ashlar_env::timeout::with_deadline;
+
+use super::recoverer::Recoverer;
+use crate::chunks::{Chunks, timeout_error};
+use crate::format::checkpoint::Checkpoint;
+use crate::ids::SegmentId;
+use crate::lane::LaneError;
+use crate::lane::components::Components;
+
+/// The rest of a recovery.
+pub(crate) struct Deferred {
+    /// The recovered checkpoint, without its segment table.
+    pub(super) record: Checkpoint,
+    /// The segment in which the log has continued.
+    pub(super) new_segment: SegmentId,
+}
+
+impl Deferred {
+    /// Completes the recovery of `lane`, or fails the lane. Its next recovery then defers nothing.
+    pub(crate) async fn run<E: Env, C: Chunks>(&self, lane: &Components<E, C>) {
+        let base = &lane.base;
+        base.segments.begin_serving();
+        let attempt = async {
+            let result = with_deadline(base.segments.local_device_hung(), self.reconcile(lane)).await;
+            match result.unwrap_or_else(|| Err(timeout_error().into())) {
+                Ok(()) => {
+                    // The writers have had no checkpoint to wait for, and must not stall for all of the first one.
+                    base.shared.logged_bytes.update(|bytes| bytes.min(base.config.checkpoint_bytes));
+                    base.set_loaded(true);
+                }
+                Err(error) if error.is_fenced() || matches!(error, LaneError::Unavailable(_)) => {
+                    _ = base.fail(error)
+                }
+                Err(error) => {
+                    _ = base.fail(LaneError::Unavailable(format!("its recovery was interrupted ({error})")))
+                }
+            }
+        };
+        base.unless_stopped(attempt).await;
+    }
+
+    async fn reconcile<E: Env, C: Chunks>(&self, lane: &Components<E, C>) -> Result<(), LaneError> {
+        let (recoverer, segments) = (Recoverer::new(lane), &lane.base.segments);
+        recoverer.load_segment_table().await?;
+        // Devices may have left or returned since a part was loaded.
+        segments.list_range(self.new_segment.0..=u32::MAX).await?;
+        segments.list_stripes(self.new_segment.0..=u32::MAX).await?;
+        lane.stores.adopt_listings(segments.all()).await;
+        segments.stripes().locate_all().await;
+
+        let unsealed = recoverer.find_complete_replicas(&self.record).await;
+        recoverer.check_reachable(&self.record, &unsealed).await?;
+        recoverer.seal_open_segments(&self.record).await?;
+        recoverer.seal_complete_replicas(&unsealed).await?;
+        recoverer.delete_orphans(self.new_segment).await.map(drop)
+    }
+}
