@@ -37,6 +37,8 @@ enum Stage {
     Checkpointed,
     /// The group can be closed.
     Prepared,
+    /// The group has been opened since, so its intent must prepare it again.
+    Outdated,
 }
 
 /// The moves in progress.
@@ -78,12 +80,15 @@ impl<P: Platform> Moves<P> {
     /// # Errors
     /// If the close is bound to fail.
     pub async fn prepare_close(&self, id: GroupId, mode: CloseMode) -> Result<(), Reason> {
-        if mode != CloseMode::Checkpoint || !self.has_group(id) {
-            return self.host.storage.lanes().prepare_close(id, mode).await;
+        let stage =
+            || self.running.borrow().values().find(|(group, _)| *group == id).map(|(_, stage)| *stage);
+        if mode == CloseMode::Checkpoint {
+            self.changed.wait_until(|| stage().is_none_or(|stage| stage >= Stage::Prepared)).await;
+            if stage() == Some(Stage::Prepared) {
+                return Ok(());
+            }
         }
-        let is_preparing = |(group, stage): &(GroupId, Stage)| *group == id && *stage < Stage::Prepared;
-        self.changed.wait_until(|| !self.running.borrow().values().any(is_preparing)).await;
-        Ok(())
+        self.host.storage.lanes().prepare_close(id, mode).await
     }
 
     fn has_group(&self, id: GroupId) -> bool {
@@ -94,6 +99,10 @@ impl<P: Platform> Moves<P> {
     async fn run(self: Rc<Self>, intent: u64, id: GroupId, epoch: u64, task: Rc<Task>) {
         let (env, control) = (&self.host.env, &self.host.control);
         let close = async {
+            if !task.is_open() {
+                self.advance(intent, id, Stage::Outdated).await;
+                return std::future::pending().await;
+            }
             self.checkpoint(id, &task).await;
             let checkpointed_at = env.now();
             self.advance(intent, id, Stage::Checkpointed).await;
@@ -107,6 +116,7 @@ impl<P: Platform> Moves<P> {
                 task.pass().await;
                 env.sleep_until(env.now().plus(TURN_TIMEOUT)).await;
                 task.set_early_hold(None);
+                self.advance(intent, id, Stage::Outdated).await;
             }
             std::future::pending().await
         };
