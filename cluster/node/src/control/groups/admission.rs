@@ -4,12 +4,12 @@
 //! the I/O and the commits of all others.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_env::{Clock, Spawn};
+use ashlar_env::{Clock, Instant, Spawn};
 use ashlar_state::{GroupId, VolumeId};
 use futures_channel::oneshot;
 
@@ -21,6 +21,9 @@ const RECOVERIES_MAX: usize = 64;
 
 /// An idle group starts only while fewer recoveries than this are in progress.
 const IDLE_RECOVERIES_MAX: usize = 8;
+
+/// No idle group starts for this long after the first recovery of an awaited group has, unless that has ended.
+const HEAD_START: Duration = Duration::from_secs(1);
 
 /// The interval at which the reactors are asked for waiting I/O, while groups are queued.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -34,13 +37,15 @@ pub(super) struct Admission<P: Platform> {
     running: Cell<usize>,
     /// The groups that were awaited at the last poll.
     awaited: RefCell<BTreeSet<GroupId>>,
+    /// The end of the head start of each group that has had one since the queue was last empty.
+    head_starts: RefCell<BTreeMap<GroupId, Instant>>,
     is_polling: Cell<bool>,
 }
 
 impl<P: Platform> Admission<P> {
     pub fn new(env: P::Env, control: ControlHandle, reactors: Reactors<P>) -> Rc<Self> {
-        let (queue, running, awaited, is_polling) = Default::default();
-        Rc::new(Self { env, control, reactors, queue, running, awaited, is_polling })
+        let (queue, running, awaited, head_starts, is_polling) = Default::default();
+        Rc::new(Self { env, control, reactors, queue, running, awaited, head_starts, is_polling })
     }
 
     /// Runs the `recovery` of a group in its turn. The future must not be dropped before it completes.
@@ -54,6 +59,7 @@ impl<P: Platform> Admission<P> {
         // The sender is dropped only after it has sent.
         let _ = admitted.await;
         let output = recovery.await;
+        self.head_starts.borrow_mut().entry(id).and_modify(|end| *end = self.env.now());
         self.running.update(|count| count - 1);
         self.admit();
         output
@@ -62,10 +68,16 @@ impl<P: Platform> Admission<P> {
     /// Starts as many recoveries as the limits allow.
     fn admit(&self) {
         let (mut queue, awaited) = (self.queue.borrow_mut(), self.awaited.borrow());
+        let (mut head_starts, now) = (self.head_starts.borrow_mut(), self.env.now());
         while self.running.get() < RECOVERIES_MAX {
             let urgent = queue.iter().position(|(id, _)| awaited.contains(id));
-            let next = urgent.or((self.running.get() < IDLE_RECOVERIES_MAX).then_some(0));
-            let Some((_, admit)) = next.and_then(|at| queue.remove(at)) else { return };
+            let admits_idle =
+                || self.running.get() < IDLE_RECOVERIES_MAX && head_starts.values().all(|end| *end <= now);
+            let next = urgent.or_else(|| admits_idle().then_some(0));
+            let Some((id, admit)) = next.and_then(|at| queue.remove(at)) else { return };
+            if urgent.is_some() {
+                head_starts.entry(id).or_insert(now.plus(HEAD_START));
+            }
             self.running.update(|count| count + usize::from(admit.send(()).is_ok()));
         }
     }
@@ -84,6 +96,7 @@ impl<P: Platform> Admission<P> {
             self.env.sleep_until(self.env.now().plus(POLL_INTERVAL)).await;
         }
         self.awaited.take();
+        self.head_starts.take();
         self.is_polling.set(false);
     }
 }
