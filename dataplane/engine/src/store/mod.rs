@@ -120,8 +120,8 @@ pub(crate) struct StoreInner<E, D> {
     /// Slots that compaction has borrowed and not yet returned. They count towards the reserve, so that other
     /// writers keep the free space they had.
     borrowed_slots: Cell<u32>,
-    /// The lane that was last granted the first log segment of an epoch, and when.
-    last_recovery: Cell<Option<(LaneId, Instant)>>,
+    /// The chunk that was last granted as the first log segment of an epoch, and when.
+    last_recovery: Cell<Option<(ChunkId, Instant)>>,
     /// Number of chunk creations that were requested since the store was opened.
     creations: Cell<u64>,
     /// Sequence number of the last header written.
@@ -337,9 +337,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     ) -> DetachOnDrop<Result<LocalChunk<E, D>, StoreError>> {
         let reserve = match (from_reserve, id.kind) {
             (false, _) => self.inner.withheld_slots(),
-            (true, SegmentKind::Log) if !self.has_chunks_of(id.lane, epoch) => {
-                self.inner.admit_recovery(id.lane)
-            }
+            (true, SegmentKind::Log) if !self.has_chunks_of(id.lane, epoch) => self.inner.admit_recovery(id),
             (true, kind) => self.inner.withheld_from(kind),
         };
         let priority = if from_reserve { self.inner.reserved_priority(id, epoch) } else { Priority::Data };

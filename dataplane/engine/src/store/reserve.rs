@@ -7,10 +7,10 @@
 
 use std::time::Duration;
 
-use ashlar_env::Env;
+use ashlar_env::{Env, Instant};
 
 use super::StoreInner;
-use crate::ids::{LaneId, SegmentKind};
+use crate::ids::{ChunkId, SegmentKind};
 
 /// Minimum number of reserve slots available to compaction: enough for one round.
 const COMPACTED_SLOTS_MIN: u32 = 9;
@@ -28,19 +28,24 @@ pub(crate) fn compaction_slots(reserve_slots: u32) -> u32 {
 }
 
 impl<E: Env, D> StoreInner<E, D> {
-    /// Returns the number of slots that the first log segment of a writer of `lane` may not use.
+    /// Returns the number of slots that `id`, the first log segment of a writer, may not use.
     ///
     /// Without that segment the lane could neither be used nor free any space, so it may take the last slot. But a
     /// lane frees its previous segment only with a checkpoint, for which simultaneous recoveries must leave room.
-    pub fn admit_recovery(&self, lane: LaneId) -> u32 {
-        let now = self.env.now();
-        let is_recent = |(other, at)| other != lane && now.since(at) < FIRST_CHECKPOINT_TIME;
+    /// A recovery that has failed to create its segment on all replicas has deleted it, and needs no checkpoint.
+    pub fn admit_recovery(&self, id: ChunkId) -> u32 {
+        let (now, table) = (self.env.now(), self.table.borrow());
+        let is_recent = |(other, at): (ChunkId, Instant)| {
+            other.lane != id.lane
+                && now.since(at) < FIRST_CHECKPOINT_TIME
+                && (table.chunks.contains_key(&other) || table.creating.contains_key(&other))
+        };
         let withheld = match self.last_recovery.get().is_some_and(is_recent) {
             true => CHECKPOINT_SLOTS_MIN.min(self.reserve_slots_target.get() / 3),
             false => 0,
         };
-        if self.table.borrow().available() as u32 > withheld {
-            self.last_recovery.set(Some((lane, now)));
+        if table.available() as u32 > withheld {
+            self.last_recovery.set(Some((id, now)));
         }
         withheld
     }

@@ -228,6 +228,21 @@ fn a_lane_is_opened_and_compacted_on_a_store_with_less_than_its_reserve() {
 }
 
 #[test]
+fn a_failed_recovery_does_not_keep_other_lanes_from_the_last_slots() {
+    with(|_, store| async move {
+        for segment in 0..SLOTS as u32 - 2 {
+            store.create(id(1, segment), Epoch(1)).await.unwrap();
+        }
+        store.set_reserve(9);
+        store.create_reserved(id(2, 0), Epoch(1)).await.unwrap();
+        assert_eq!(store.create_reserved(id(3, 0), Epoch(1)).await.err(), Some(StoreError::Full));
+        // The store of another replica was full.
+        store.delete(id(2, 0), Epoch(1)).await.unwrap();
+        store.create_reserved(id(3, 0), Epoch(1)).await.unwrap();
+    });
+}
+
+#[test]
 fn compaction_finds_slots_after_a_checkpoint_has_taken_most_of_the_reserve() {
     const RESERVE: u32 = 30;
     fault_free_on(geometry_of(RESERVE.into()), |env, disk| async move {
