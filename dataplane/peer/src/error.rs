@@ -11,7 +11,7 @@ pub enum Refusal {
     /// The two nodes have no protocol version in common.
     #[error(
         "no common protocol version: the server supports {min} to {max}; run the same release on both nodes. A \
-         development build (below version 12) cannot be upgraded in place: back up its volumes and restore them \
+         development build cannot be upgraded in place: back up its volumes and restore them \
          into a new cluster"
     )]
     Version {

@@ -64,8 +64,10 @@ fn state_round_trips() {
 /// Golden hashes: the on-disk form must not change by accident.
 #[test]
 fn golden_state_hashes() {
+    // The hashes cover the version number, which also rises for changes of the peer protocol.
+    const LAST_CHANGED_IN: u16 = 13;
     assert_eq!(
-        [sample(), sample_with_chap()].map(|state| state.limited_to(CLUSTER_VERSION).hash().to_string()),
+        [sample(), sample_with_chap()].map(|state| state.limited_to(LAST_CHANGED_IN).hash().to_string()),
         [
             "3d35c751bdb73111c82c0dd7df8b0935634e4e13494a4d210760a4d69627a7c0",
             "c5e7d4e2c548f3e932730f534164098ff255320a4c317014144ae7f4edd17f93",
