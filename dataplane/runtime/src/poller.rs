@@ -17,9 +17,12 @@ use crate::messaging::mesh::MeshEnd;
 /// Spin times below this are rounded down to 0.
 const SPIN_MIN_NS: u64 = 1_000;
 
-/// The longest time between two polls of the sockets while tasks run. An I/O passes through several tasks, and a system
-/// call after each would take longer than they do.
+/// The longest time between two polls of the sockets while a spinning reactor has work, but no runnable task.
 const SOCKET_INTERVAL_NS: u64 = 10_000;
+
+/// The same while a task is runnable, or the reactor is about to sleep. A replicated write passes through 4 tasks between
+/// two events, and a system call after each would take as long as they do.
+const BUSY_SOCKET_INTERVAL_NS: u64 = 50_000;
 
 /// How long a stopping reactor waits for its disk operations.
 const DRAIN_MAX_NS: u64 = 5_000_000_000;
@@ -112,9 +115,13 @@ impl<M: Send + 'static> Poller<M> {
         did_work |= self.inbox.poll(&self.env, &self.mesh);
         did_work |= reactor.tasks.runnable() > 0;
         let now = reactor.now_ns();
-        let is_due = now >= self.sockets_polled_ns + SOCKET_INTERVAL_NS || !reactor.yield_queue.is_empty();
         // A sleep polls the sockets too.
-        if is_due || !(did_work || self.should_sleep(now)) {
+        let interval_ns = match reactor.tasks.runnable() > 0 || self.should_sleep(now) {
+            true => BUSY_SOCKET_INTERVAL_NS,
+            false if did_work => SOCKET_INTERVAL_NS,
+            false => 0,
+        };
+        if now >= self.sockets_polled_ns + interval_ns || !reactor.yield_queue.is_empty() {
             self.sockets_polled_ns = now;
             did_work |= reactor.poll_sockets();
         }
