@@ -173,10 +173,6 @@ impl Reactor {
         self.timers.borrow_mut().add(deadline_ns, waker)
     }
 
-    pub(crate) fn update_timer(&self, deadline_ns: u64, timer_id: u64, waker: &Waker) -> bool {
-        self.timers.borrow_mut().update(deadline_ns, timer_id, waker)
-    }
-
     /// Cancels a timer. If it was the earliest, its deadline still causes one spurious wakeup.
     pub(crate) fn remove_timer(&self, deadline_ns: u64, timer_id: u64) {
         let waker = self.timers.borrow_mut().remove(deadline_ns, timer_id);

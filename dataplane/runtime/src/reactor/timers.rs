@@ -24,11 +24,6 @@ impl Timers {
         self.last_id
     }
 
-    /// Replaces a timer's waker. Returns false if the timer has fired.
-    pub(crate) fn update(&mut self, deadline_ns: u64, timer_id: u64, waker: &Waker) -> bool {
-        self.waiting.get_mut(&(deadline_ns, timer_id)).map(|old| old.clone_from(waker)).is_some()
-    }
-
     /// Cancels a timer.
     pub(crate) fn remove(&mut self, deadline_ns: u64, timer_id: u64) -> Option<Waker> {
         self.waiting.remove(&(deadline_ns, timer_id))
@@ -51,14 +46,22 @@ pub(crate) fn sleep_until(
     reactor: &Rc<Reactor>,
     deadline_ns: u64,
 ) -> impl Future<Output = ()> + Unpin + use<> {
-    Sleep { reactor: Rc::clone(reactor), deadline_ns, timer_id: None }
+    Sleep { reactor: Rc::clone(reactor), deadline_ns, timer: None }
 }
 
 struct Sleep {
     reactor: Rc<Reactor>,
     deadline_ns: u64,
-    /// The timer's id, once it is registered.
-    timer_id: Option<u64>,
+    /// The timer's id and its waker, once it is registered.
+    timer: Option<(u64, Waker)>,
+}
+
+impl Sleep {
+    fn cancel(&mut self) {
+        if let Some((timer_id, _)) = self.timer.take() {
+            self.reactor.remove_timer(self.deadline_ns, timer_id);
+        }
+    }
 }
 
 impl Future for Sleep {
@@ -69,10 +72,10 @@ impl Future for Sleep {
         if self.reactor.now_ns() >= deadline {
             return Poll::Ready(());
         }
-        let updated =
-            self.timer_id.is_some_and(|timer_id| self.reactor.update_timer(deadline, timer_id, cx.waker()));
-        if !updated {
-            self.timer_id = Some(self.reactor.add_timer(deadline, cx.waker().clone()));
+        // A connection polls its timers with every message, and they cannot have fired before their deadline.
+        if !self.timer.as_ref().is_some_and(|(_, waker)| waker.will_wake(cx.waker())) {
+            self.cancel();
+            self.timer = Some((self.reactor.add_timer(deadline, cx.waker().clone()), cx.waker().clone()));
         }
         Poll::Pending
     }
@@ -80,15 +83,18 @@ impl Future for Sleep {
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        if let Some(timer_id) = self.timer_id {
-            self.reactor.remove_timer(self.deadline_ns, timer_id);
-        }
+        self.cancel();
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::task::Wake;
+
     use super::*;
+    use crate::messaging::doorbell::Doorbell;
 
     #[test]
     fn only_expired_timers_fire_in_deadline_order() {
@@ -101,9 +107,32 @@ mod tests {
         assert!(timers.pop_due(10).is_some());
         assert!(timers.pop_due(29).is_some());
         assert!(timers.pop_due(29).is_none());
-        assert!(timers.update(30, late, Waker::noop()));
         assert!(timers.remove(30, late).is_some());
-        assert!(!timers.update(30, late, Waker::noop()));
         assert_eq!(timers.next_ns(), None);
+    }
+
+    #[derive(Default)]
+    struct Count(AtomicUsize);
+
+    impl Wake for Count {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn a_sleep_registers_once_for_each_task_and_wakes_only_the_last() {
+        let reactor = Rc::new(Reactor::new(Arc::new(Doorbell::new().unwrap()), Arc::default()).unwrap());
+        let (deadline_ns, tasks) = (reactor.now_ns() + 1, [0; 2].map(|_| Arc::new(Count::default())));
+        let mut sleep = sleep_until(&reactor, deadline_ns);
+        for waker in tasks.clone().map(Waker::from) {
+            for _ in 0..3 {
+                assert!(Pin::new(&mut sleep).poll(&mut Context::from_waker(&waker)).is_pending());
+            }
+        }
+        assert_eq!(reactor.timers.borrow().last_id, 2);
+        reactor.now_ns.set(deadline_ns);
+        assert!(reactor.fire_timers());
+        assert_eq!(tasks.map(|task| task.0.load(Ordering::Relaxed)), [0, 1]);
     }
 }
