@@ -1,4 +1,4 @@
-//! The CRC32C of whole blocks on processors without AVX-512.
+//! The CRC32C of whole blocks on processors that lack AVX-512 or VPCLMULQDQ.
 //!
 //! The CRC32 instruction processes 8 bytes per cycle. With VPCLMULQDQ, a second execution unit folds vectors
 //! at the same rate, so each block is split between the two. The partial CRCs are then shifted to the end of
@@ -68,10 +68,12 @@ const TWO_LONG_STREAMS: i64 = power(2 * LONG_STREAM_WORDS * 64 - 33);
 fn implementations() -> Vec<BlocksCrc> {
     let has_words = is_x86_feature_detected!("pclmulqdq") && is_x86_feature_detected!("sse4.2");
     let mut implementations: Vec<BlocksCrc> = Vec::new();
-    if !has_words || is_x86_feature_detected!("avx512vl") {
+    let has_vectors = is_x86_feature_detected!("vpclmulqdq");
+    // The library is faster only with both. Otherwise it computes the powers anew for every block.
+    if !has_words || has_vectors && is_x86_feature_detected!("avx512vl") {
         return implementations;
     }
-    if is_x86_feature_detected!("vpclmulqdq") && is_x86_feature_detected!("avx2") {
+    if has_vectors && is_x86_feature_detected!("avx2") {
         implementations.push(by_both);
     }
     implementations.push(by_words);
