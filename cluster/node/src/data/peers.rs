@@ -63,18 +63,30 @@ impl PeerSetup {
 
 /// Admits only the members that the control state lists, each with its recorded key.
 struct Members {
-    /// The reactor's copy, which needs no lock.
-    state: RefCell<State>,
+    /// The reactor's copy, sorted by node. It is searched for every message, and needs no lock.
+    keys: RefCell<Vec<(NodeId, [u8; 32])>>,
     control: ControlHandle,
 }
 
 impl Members {
     fn key_of(&self, node: ashlar_peer::NodeId) -> Option<[u8; 32]> {
-        let key_in =
-            |state: &State| Some(state.nodes().get(&NodeId(node.0)).filter(|it| !it.removed)?.public_key?.0);
-        // The copy may not have a node that has just joined.
-        key_in(&self.state.borrow()).or_else(|| key_in(&self.control.state()))
+        let (node, keys) = (NodeId(node.0), self.keys.borrow());
+        match keys.binary_search_by_key(&node, |(id, _)| *id) {
+            Ok(at) => Some(keys[at].1),
+            // The copy may not have a node that has just joined.
+            Err(_) => key_in(&self.control.state(), node),
+        }
     }
+
+    fn update(&self, state: &State) {
+        let mut keys = self.keys.borrow_mut();
+        keys.clear();
+        keys.extend(state.nodes().keys().filter_map(|node| Some((*node, key_in(state, *node)?))));
+    }
+}
+
+fn key_in(state: &State, node: NodeId) -> Option<[u8; 32]> {
+    Some(state.nodes().get(&node).filter(|it| !it.removed)?.public_key?.0)
 }
 
 impl Membership for Members {
@@ -110,7 +122,7 @@ struct Connected<E> {
 impl<E: Env> Peers<E> {
     /// Creates the endpoint, unless the node has no peer port and `setup` is therefore `None`.
     pub(super) fn new(env: &E, control: ControlHandle, setup: Option<PeerSetup>) -> Rc<Self> {
-        let members = Rc::new(Members { state: RefCell::default(), control: control.clone() });
+        let members = Rc::new(Members { keys: RefCell::default(), control: control.clone() });
         let encryption = setup.as_ref().map_or(Encryption::Required, |setup| setup.encryption);
         let endpoint =
             setup.map(|setup| Endpoint::new(env.clone(), &setup.identity, members.clone(), setup.config));
@@ -135,7 +147,7 @@ impl<E: Env> Peers<E> {
 
     /// Applies the members and the addresses of `state`.
     pub(super) fn update(&self, state: &State) {
-        self.members.state.replace(state.clone());
+        self.members.update(state);
         for connected in self.clients.borrow_mut().iter_mut() {
             let address = address_of(state, connected.node);
             if std::mem::replace(&mut connected.address, address) != address
