@@ -135,7 +135,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         if level == 0 && node.list() {
             state.leaves.push_back((volume, unsaved.first));
         }
-        state.table.add_reference(page, true);
+        state.table.add_references(std::iter::once(page), true);
         state.accounting_for(volume).release(old, node.birth(), node.generation());
         Ok(())
     }

@@ -430,9 +430,7 @@ impl LaneState {
             evictable_before,
         };
         *dirty_map_bytes += volume.tree.set(block, entries.clone(), *birth, *generation, &mut accounting)?;
-        for entry in entries.filter(|entry| !entry.is_reflink()) {
-            table.add_reference(entry, before_barrier);
-        }
+        table.add_references(entries.filter(|entry| !entry.is_reflink()), before_barrier);
         Ok(())
     }
 

@@ -327,9 +327,16 @@ impl Table {
         self.translations.evict(bytes_max, is_reloadable);
     }
 
-    /// Counts `entry` as live. `before_barrier` is true if the running checkpoint includes the change.
-    pub fn add_reference(&mut self, entry: Entry, before_barrier: bool) {
-        self.change(entry, i64::from(entry.granules()), before_barrier);
+    /// Counts `entries` as live. `before_barrier` is true if the running checkpoint includes the change.
+    pub fn add_references(&mut self, entries: impl Iterator<Item = Entry>, before_barrier: bool) {
+        let mut entries = entries.filter(|entry| entry.is_local()).peekable();
+        while let Some(first) = entries.next() {
+            let (segment, mut granules) = (first.address().segment, i64::from(first.granules()));
+            while let Some(next) = entries.next_if(|next| next.address().segment == segment) {
+                granules += i64::from(next.granules());
+            }
+            self.count(segment, granules, before_barrier);
+        }
     }
 
     /// Adds a reflink to the block of `entry`. `before_barrier` is true if the running checkpoint includes
