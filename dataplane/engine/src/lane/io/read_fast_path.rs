@@ -13,7 +13,7 @@ use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, BLOCK_SHIFT, GRANULE_BYTES, Segmen
 use crate::lane::io::fetch::Fetcher;
 use crate::lane::io::object_pools::PooledVec;
 use crate::lane::state::VolumeNumber;
-use crate::map::{Address, Entry};
+use crate::map::Address;
 
 /// Maximum number of blocks that are copied from memory before they are verified. Each copy may be a system call.
 const COPY_BLOCKS_MAX: usize = 32;
@@ -76,25 +76,37 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         let skip_checksums = self.base.config.planted.skip_checksums();
         let first = start >> BLOCK_SHIFT;
         let blocks = out.as_chunks_mut::<BLOCK_BYTES>().0;
-        let locate = |entry: Entry| {
-            if entry.granules() == BLOCK_GRANULES { state.table.resolve(entry.address()) } else { None }
+        // The last segment that was found not to be relocated. Its further blocks need no translation.
+        let mut in_place = None;
+        let mut look_up = |at: usize| {
+            let entry = tree.find(first + at as u64).ok()?;
+            let address = entry.address();
+            let location = match entry.granules() {
+                BLOCK_GRANULES if in_place == Some(address.segment) => Some(address),
+                BLOCK_GRANULES => state.table.resolve(address),
+                _ => None,
+            };
+            in_place = (location == Some(address)).then_some(address.segment);
+            Some((entry, location))
         };
         let mut checksums = self.pools.checksums.take();
-        let (mut at, mut runs) = (0, 0);
+        // The block that has ended a run begins the next one.
+        let (mut at, mut runs, mut ahead) = (0, 0, None);
         while at < blocks.len() {
-            let entry = tree.find(first + at as u64).ok()?;
+            let (entry, location) = ahead.take().or_else(|| look_up(at))?;
             if entry.is_zero() {
                 blocks[at].fill(0);
                 at += 1;
                 continue;
             }
-            let location = locate(entry)?;
+            let location = location?;
             checksums.clear();
             checksums.push(entry.crc());
             for next in at + 1..blocks.len() {
-                let entry = tree.find(first + next as u64).ok()?;
+                let (entry, found) = look_up(next)?;
                 let position = location.position + checksums.len() as u32 * u32::from(BLOCK_GRANULES);
-                if locate(entry) != Some(Address { position, ..location }) {
+                if found != Some(Address { position, ..location }) {
+                    ahead = Some((entry, found));
                     break;
                 }
                 checksums.push(entry.crc());
