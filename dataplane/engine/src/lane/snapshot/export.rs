@@ -28,10 +28,13 @@ use crate::lane::state::{VolumeNumber, blocks_of};
 use crate::map::node::Slot;
 use crate::map::{Entry, Tree};
 
-/// Maximum size of one read, in bytes. A host's read may queue behind it on a device.
-const PIECE_BYTES: u64 = 128 << 10;
+/// Maximum size of one read, in bytes.
+const PIECE_BYTES: u64 = 64 << 10;
 /// Maximum number of concurrent reads of one call.
 const PIECES_IN_FLIGHT: usize = 4;
+/// The bytes in flight that the calls of a lane share equally. A host's read may queue behind them on a device. A call
+/// always gets one read, because waiting for the others would pass on their stalls.
+const BYTES_IN_FLIGHT: u64 = 256 << 10;
 /// Maximum number of leaves that one page of changes examines in each direction.
 const LEAVES_PER_PAGE: usize = 256;
 /// Maximum number of allocation queries to the parent for one page of changes.
@@ -74,6 +77,9 @@ pub(crate) struct Exporter<E: Env, C: Chunks> {
     maps: Rc<Maps<E, C>>,
     reader: Rc<Reader<E, C>>,
     snapshots: Rc<Snapshots<E, C>>,
+
+    /// Each call that is reading holds a clone.
+    calls: Rc<()>,
 }
 
 impl<E: Env, C: Chunks> Exporter<E, C> {
@@ -90,6 +96,7 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
             maps: Rc::clone(maps),
             reader: Rc::clone(reader),
             snapshots: Rc::clone(snapshots),
+            calls: Rc::default(),
         }
     }
 
@@ -121,12 +128,13 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
         &self,
         volume: VolumeNumber,
         number: SnapshotNumber,
-        pieces: &[ByteRange],
+        mut pieces: &[ByteRange],
     ) -> Result<Vec<u8>, LaneError> {
+        let _counted = Rc::clone(&self.calls);
         let mut data = vec![0; pieces.iter().map(|piece| piece.len as usize).sum()];
         let mut rest = &mut data[..];
         let mut cursor = Cursor::new(self.snapshots.version(volume, Some(number))?);
-        for batch in pieces.chunks(PIECES_IN_FLIGHT) {
+        while let Some(batch) = self.take_batch(&mut pieces) {
             let mut reads = Vec::new();
             for &piece in batch {
                 let mut attempts = 1;
@@ -145,6 +153,17 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
             yield_now().await;
         }
         Ok(data)
+    }
+
+    /// Removes the next of a call's `pieces` that it may read concurrently. Returns `None` if there are none.
+    fn take_batch<'a>(&self, pieces: &mut &'a [ByteRange]) -> Option<&'a [ByteRange]> {
+        let (share_bytes, mut bytes) = (BYTES_IN_FLIGHT / (Rc::strong_count(&self.calls) as u64 - 1), 0);
+        let fitting = pieces.iter().take(PIECES_IN_FLIGHT).take_while(|piece| {
+            bytes += piece.len;
+            bytes <= share_bytes
+        });
+        let count = fitting.count().max(1);
+        pieces.split_off(..count)
     }
 
     /// Returns the 4 KiB blocks of `volume` in snapshot `to`, from block `start` on, that may differ from

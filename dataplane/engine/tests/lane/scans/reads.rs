@@ -1,13 +1,16 @@
 //! The number, concurrency and copies of the device reads of a scan.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use ashlar_env::Clock;
+use ashlar_env::join::join;
 use ashlar_env::memcpy::{CopyPath, thread_copied_bytes};
 use ashlar_env::timeout::with_deadline;
 use ashlar_env::units::ByteRange;
+use ashlar_sim::{DiskFaults, Profile};
 
-use super::{BLOCK, Fixture, RANGE, RANGES, four_plus_two, run};
+use super::{BLOCK, BLOCKS, Fixture, RANGE, RANGES, four_plus_two, run};
 
 const LATENCY: Duration = Duration::from_millis(10);
 
@@ -21,9 +24,9 @@ async fn reads_a_scattered_range_at_once(mut fixture: Fixture) {
     assert_eq!(fixture.device_reads() - before, RANGE);
     assert!(fixture.env.now().since(began) < 2 * LATENCY);
 
-    let (began, range) = (fixture.env.now(), ByteRange { start: 0, len: (RANGE * BLOCK) as u64 });
+    let (began, range) = (fixture.env.now(), ByteRange { start: 0, len: (RANGE / 2 * BLOCK) as u64 });
     let exported = fixture.lane.read_snapshot(1, snapshot, &[range]).await.unwrap();
-    assert!(exported == fixture.contents[..RANGE * BLOCK]);
+    assert!(exported == fixture.contents[..RANGE / 2 * BLOCK]);
     assert!(fixture.env.now().since(began) < 2 * LATENCY);
 }
 
@@ -99,4 +102,43 @@ fn a_healthy_erasure_coded_read_is_one_request_without_a_copy() {
         assert_eq!(fixture.scan().await, RANGES);
         assert_eq!(CopyPath::ALL.map(thread_copied_bytes), copied);
     });
+}
+
+#[test]
+fn concurrent_exports_at_most_double_the_latency_of_a_single_reader() {
+    const READS: usize = 500;
+    const EXPORTS: usize = 4;
+    run(
+        1,
+        |_| {},
+        async |mut fixture: Fixture| {
+            fixture.fill(RANGE).await;
+            let snapshot = fixture.lane.snapshot().await.unwrap();
+            // An NVMe disk with 2 GB/s and 80 us, slowed down until the simulator's scheduling does not matter.
+            let (latency_mean, bytes_per_second) = (Duration::from_micros(3200), 50_000_000);
+            let faults = DiskFaults { latency_mean, bytes_per_second, ..Profile::fault_free().disk };
+            fixture.world.control.set_disk_faults(fixture.world.disks[0], Some(faults));
+            let p99 = async || {
+                let mut latencies = Vec::new();
+                for block in 0..READS {
+                    let began = fixture.env.now();
+                    fixture.read(block..block + 1).await;
+                    latencies.push(fixture.env.now().since(began));
+                }
+                latencies.sort();
+                latencies[READS * 99 / 100]
+            };
+            let exports = [(); EXPORTS].map(|()| Cell::new(0));
+            let export = async |count: &Cell<u32>| loop {
+                let range = ByteRange { start: 0, len: (BLOCKS / 4 * BLOCK) as u64 };
+                fixture.lane.read_snapshot(1, snapshot, &[range]).await.unwrap();
+                count.update(|count| count + 1);
+            };
+            let alone = p99().await;
+            let exporting = async { drop(join(exports.iter().map(&export)).await) };
+            let contended = with_deadline(exporting, p99()).await.unwrap();
+            assert!(contended <= 2 * alone, "{contended:?} against {alone:?}");
+            assert!(exports.iter().all(|count| count.get() >= 10), "an export is starved: {exports:?}");
+        },
+    );
 }
