@@ -284,7 +284,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
         let len = sealed.unwrap_or_else(|| segments.segment_bytes()) as usize;
         let verified = match segments.stripes().of(segment) {
             Some(shard) => self.read_encoded_segment(segment, &shard).await,
-            None => self.segment_reader.read_from_any_replica(segment).await,
+            None => self.segment_reader.read_from_any_replica(segment, bytes).await,
         };
         if let Some(verified) = verified {
             *bytes = verified;

@@ -159,7 +159,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
     pub(super) async fn rebuild_replica(&self, what: MissingReplica) -> Result<bool, LaneError> {
         let segments = &self.base.segments;
         let MissingReplica { segment, kind, len, replica_index } = what;
-        let mut bytes = self.segment_reader.assemble(segment, kind, len, false).await;
+        let mut bytes = self.segment_reader.assemble(segment, kind, len, false, Vec::new()).await;
         // Replacing one damaged replica by another would gain nothing.
         let must_move = !segments.placed_replicas(segment).contains(replica_index)
             || self.undrainable.borrow().contains(&(segment, replica_index));

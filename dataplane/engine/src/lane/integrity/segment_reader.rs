@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
+use ashlar_env::buf::BufMut;
 use ashlar_env::spawn::yield_now;
 
 use crate::chunks::Chunks;
@@ -34,13 +35,14 @@ pub(super) enum Unit {
 struct ReadAhead {
     /// Segment offset of `bytes`.
     start: usize,
-    bytes: Vec<u8>,
+    bytes: Option<BufMut>,
 }
 
 impl ReadAhead {
     /// Returns up to `len` bytes at segment offset `from`; none if they were not read.
     fn get(&self, from: usize, len: usize) -> &[u8] {
-        let rest = from.checked_sub(self.start).and_then(|at| self.bytes.get(at..)).unwrap_or_default();
+        let rest =
+            from.checked_sub(self.start).and_then(|at| self.bytes.as_ref()?.get(at..)).unwrap_or_default();
         &rest[..len.min(rest.len())]
     }
 }
@@ -116,37 +118,51 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
     }
 
     /// Reads a sealed, replicated segment, taking each record or batch from a replica in which it is intact.
-    /// Replicas with corrupt parts are marked as suspect. Returns `None` if the segment cannot be assembled.
-    pub(crate) async fn read_from_any_replica(&self, segment: SegmentId) -> Option<Vec<u8>> {
+    /// Replicas with corrupt parts are marked as suspect. Returns `None` if the segment cannot be assembled. It may take
+    /// the memory of `spare`.
+    pub(crate) async fn read_from_any_replica(
+        &self,
+        segment: SegmentId,
+        spare: &mut Vec<u8>,
+    ) -> Option<Vec<u8>> {
         if !self.base.segments.is_replicated() {
             return None;
         }
         let (kind, len) =
             self.base.sealed_at(segment).filter(|(kind, _)| *kind != SegmentKind::Checkpoint)?;
-        self.assemble(segment, kind, len, true).await
+        self.assemble(segment, kind, len, true, std::mem::take(spare)).await
     }
 
     /// Assembles a sealed segment from the intact records or batches of its replicas. Returns `None` if one
     /// is intact in no replica. With `suspects`, marks corrupt replicas as suspect, and waits for a slow
-    /// device that has the only intact copy.
+    /// device that has the only intact copy. The result reuses the memory of `bytes`.
     pub(super) async fn assemble(
         &self,
         segment: SegmentId,
         kind: SegmentKind,
         len: u32,
         suspects: bool,
+        mut bytes: Vec<u8>,
     ) -> Option<Vec<u8>> {
-        let mut bytes = Vec::with_capacity(len as usize);
+        bytes.clear();
+        bytes.reserve_exact(len as usize);
         let mut ahead: [ReadAhead; REPLICAS_MAX] = Default::default();
         let (mut previous, mut skip, mut unconfirmed) = (None, 0, None);
         while bytes.len() < len as usize {
-            let (at, mut found, mut source) = (bytes.len(), None, None);
+            let (at, mut source) = (bytes.len(), None);
             for (nth, replica_index) in
                 self.base.segments.read_order(segment).into_iter().enumerate().skip(skip)
             {
                 let ahead = &mut ahead[usize::from(replica_index)];
-                let unit = self.read_unit(segment, kind, replica_index, at as u32..len, &mut previous, ahead);
-                found = match suspects {
+                let unit = self.read_unit(
+                    (segment, replica_index),
+                    kind,
+                    at as u32..len,
+                    &mut previous,
+                    ahead,
+                    &mut bytes,
+                );
+                let found = match suspects {
                     true => unit.await,
                     false => self
                         .base
@@ -159,24 +175,25 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
                     source = Some(nth);
                     break;
                 }
+                bytes.truncate(at);
                 if suspects {
                     self.findings.suspect(segment, nth);
                 }
             }
-            if found.is_none() {
-                found = self.read_stale_unit(segment, kind, at as u32..len, &mut previous).await;
+            if source.is_none() {
+                let unit = self.read_stale_unit(segment, kind, at as u32..len, &mut previous).await;
+                bytes.append(&mut unit.unwrap_or_default());
             }
-            let Some(unit) = found else {
+            if bytes.len() == at {
                 // Nothing follows the previous unit. If that may be misplaced, take it from the next replica.
                 let (start, nth): (usize, usize) = unconfirmed.take()?;
                 bytes.truncate(start);
                 (previous, skip) = (None, nth + 1);
                 continue;
-            };
+            }
             // A first record or a relocation index turns out to be misplaced only when nothing can follow it.
-            let may_be_misplaced = batch::peek(&unit).map_or(at == 0, |header| header.items == 0);
+            let may_be_misplaced = batch::peek(&bytes[at..]).map_or(at == 0, |header| header.items == 0);
             (skip, unconfirmed) = (0, source.filter(|_| may_be_misplaced).map(|nth| (at, nth)));
-            bytes.extend_from_slice(&unit);
         }
         Some(bytes)
     }
@@ -190,35 +207,38 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         limit: u32,
     ) -> u32 {
         let (mut at, mut previous, mut ahead) = (0, None, ReadAhead::default());
-        while at < limit {
-            let unit = self.read_unit(segment, kind, replica_index, at..limit, &mut previous, &mut ahead);
-            let Some(unit) = unit.await else { break };
+        let (replica, mut unit) = ((segment, replica_index), Vec::new());
+        while at < limit
+            && self.read_unit(replica, kind, at..limit, &mut previous, &mut ahead, &mut unit).await.is_some()
+        {
             at += unit.len() as u32;
+            unit.clear();
         }
         at
     }
 
-    /// Reads the record or batch at byte `at` of a replica. Returns `None` unless it is intact and ends
-    /// within `limit`.
+    /// Appends the record or batch at byte `at` of a replica to `bytes`. Returns `None` unless it is intact and ends
+    /// within `limit`. Then, or if it is cancelled, it may have appended anything.
     async fn read_unit(
         &self,
-        segment: SegmentId,
+        replica @ (segment, _): (SegmentId, u8),
         kind: SegmentKind,
-        replica_index: u8,
         Range { start: at, end: limit }: Range<u32>,
         previous: &mut Option<u32>,
         ahead: &mut ReadAhead,
-    ) -> Option<Vec<u8>> {
-        let mut bytes = Vec::new();
+        bytes: &mut Vec<u8>,
+    ) -> Option<()> {
+        let start = bytes.len();
         loop {
-            match self.check_unit(segment, kind, at..limit, previous, &bytes) {
+            match self.check_unit(segment, kind, at..limit, previous, &bytes[start..]) {
                 Unit::Corrupt => return None,
                 Unit::Short(need) => {
-                    self.read_at_least((segment, replica_index), at, need, limit, &mut bytes, ahead).await?;
+                    let wanted = at as usize + bytes.len() - start..at as usize + need;
+                    self.read_at_least(replica, wanted, limit, bytes, ahead).await?;
                 }
                 Unit::Intact(total) => {
-                    bytes.truncate(total);
-                    return Some(bytes);
+                    bytes.truncate(start + total);
+                    return Some(());
                 }
             }
         }
@@ -284,35 +304,37 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         })
     }
 
-    /// Extends `bytes`, which starts at byte `at` of the replica, to at least `need` bytes.
+    /// Appends at least the bytes `from..end` of the replica to `bytes`.
     async fn read_at_least(
         &self,
         (segment, replica_index): (SegmentId, u8),
-        at: u32,
-        need: usize,
+        Range { start: mut from, end }: Range<usize>,
         limit: u32,
         bytes: &mut Vec<u8>,
         ahead: &mut ReadAhead,
     ) -> Option<()> {
         let segments = &self.base.segments;
         let align = segments.align_bytes() as usize;
-        while bytes.len() < need {
-            let from = at as usize + bytes.len();
+        let read = async |from: usize, len| {
+            let buf = self.pools.read_ahead_buffer(len);
+            segments.read_replica_with_timeout(segment, replica_index, from as u32, buf).await.ok()
+        };
+        while from < end {
             let left = (limit as usize - from).next_multiple_of(align);
-            let len = (need - bytes.len()).next_multiple_of(align).min(PIECE_BYTES).min(left);
-            let read = async |len| {
-                let buf = self.pools.device().alloc(len).await;
-                segments.read_replica_with_timeout(segment, replica_index, from as u32, buf).await
-            };
+            let len = (end - from).next_multiple_of(align).min(PIECE_BYTES).min(left);
             let must_read = ahead.get(from, len).is_empty();
-            if must_read && let Ok(piece) = read(PIECE_BYTES.min(left)).await {
-                *ahead = ReadAhead { start: from, bytes: piece.to_vec() };
+            if must_read {
+                ahead.bytes = None;
+                let piece = match read(from, PIECE_BYTES.min(left)).await {
+                    Some(piece) => piece,
+                    // An unreadable sector may have failed the larger read.
+                    None => read(from, len).await?,
+                };
+                *ahead = ReadAhead { start: from, bytes: Some(piece) };
             }
-            match ahead.get(from, len) {
-                // An unreadable sector may have failed the larger read.
-                [] => bytes.extend_from_slice(&read(len).await.ok()?),
-                known => bytes.extend_from_slice(known),
-            }
+            let known = ahead.get(from, len);
+            bytes.extend_from_slice(known);
+            from += known.len();
             if must_read {
                 yield_now().await;
             }

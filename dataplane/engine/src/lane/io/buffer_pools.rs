@@ -23,7 +23,8 @@ pub(super) struct Buffers {
     pub compressed: BufPool,
     /// For reads of partial blocks, and for reads whose buffer a device has kept. Nothing waits for it.
     pub spares: BufPool,
-    /// For the concurrent device reads of fragmented data. Nothing waits for it, so a hung device may keep all of it.
+    /// For the concurrent device reads of fragmented data, and for read-ahead. Nothing waits for it, so a hung device
+    /// may keep all of it.
     pub fragments: BufPool,
     /// For device I/O. The holder waits for nothing else.
     pub device: BufPool,

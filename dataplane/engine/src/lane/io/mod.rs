@@ -81,6 +81,11 @@ impl Pools {
         self.buffers.spares.alloc_now(len)
     }
 
+    /// Allocates `len` bytes for a device read whose buffer is kept during later ones. It never waits.
+    pub(crate) fn read_ahead_buffer(&self, len: usize) -> BufMut {
+        self.buffers.fragments.alloc_now(len)
+    }
+
     /// Returns the number of buffers that host operations hold.
     pub(crate) fn buffers_in_use(&self) -> usize {
         self.buffers.in_use()
