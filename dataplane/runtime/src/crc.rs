@@ -69,7 +69,7 @@ fn implementations() -> Vec<BlocksCrc> {
     let has_words = is_x86_feature_detected!("pclmulqdq") && is_x86_feature_detected!("sse4.2");
     let mut implementations: Vec<BlocksCrc> = Vec::new();
     let has_vectors = is_x86_feature_detected!("vpclmulqdq");
-    // The library is faster only with both. Otherwise it computes the powers anew for every block.
+    // The library is faster only with both. Otherwise it computes the powers again for every block.
     if !has_words || has_vectors && is_x86_feature_detected!("avx512vl") {
         return implementations;
     }

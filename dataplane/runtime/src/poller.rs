@@ -20,8 +20,8 @@ const SPIN_MIN_NS: u64 = 1_000;
 /// The longest time between two polls of the sockets while a spinning reactor has work, but no runnable task.
 const SOCKET_INTERVAL_NS: u64 = 10_000;
 
-/// The same while a task is runnable, or the reactor is about to sleep. A replicated write passes through 4 tasks between
-/// two events, and a system call after each would take as long as they do.
+/// The longest time between two polls of the sockets while a task is runnable, or the reactor is about to sleep. A
+/// replicated write passes through 4 tasks between two events, and a system call after each would take as long as they do.
 const BUSY_SOCKET_INTERVAL_NS: u64 = 50_000;
 
 /// How long a stopping reactor waits for its disk operations.
