@@ -7,13 +7,14 @@ use clap::{ArgGroup, Args, Subcommand};
 
 use super::error::CliError;
 use super::output::{bytes_or_dash, fields, or_dash, scrub, space_rows};
+use super::selector::{Filter, format_labels, parse_label_change};
 use super::{Global, operation, output};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
     /// List all groups
     #[command(visible_alias = "ls")]
-    List,
+    List(Filter),
     /// Show one group
     Show {
         /// The group
@@ -21,6 +22,14 @@ pub(crate) enum GroupCommand {
     },
     /// Change a group's compression, replication, erasure code or dedup domain, while hosts use it
     Set(Set),
+    /// Set or remove labels, by which other commands select groups with --selector
+    Label {
+        /// The group
+        group: String,
+        /// KEY=VALUE sets a label, and KEY- removes it
+        #[arg(required = true, value_name = "LABEL", value_parser = parse_label_change)]
+        labels: Vec<(String, Option<String>)>,
+    },
     /// Rename a group with all its volumes and snapshots; attached hosts do not notice
     Rename {
         /// The group
@@ -117,7 +126,15 @@ pub(crate) fn compression_parser() -> impl TypedValueParser<Value = Compression>
 pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
-        GroupCommand::List => output::show(global.output, &client.groups()?, list_table),
+        GroupCommand::List(Filter { selector }) => {
+            output::show(global.output, &client.select_groups(selector.as_ref())?, list_table)
+        }
+        GroupCommand::Label { group, labels } => {
+            let request = UpdateGroupRequest { labels: labels.into_iter().collect(), ..Default::default() };
+            output::show(global.output, &client.update_group(&group, &request)?, |group| {
+                format!("labels of {}: {}", group.name, format_labels(&group.labels, ","))
+            })
+        }
         GroupCommand::Salvage { group, keep, dry_run } => {
             let text = |it: &SalvageView| {
                 format!("Group {} is offline: {}\n{}", it.group, it.cause, it.effects.join("\n"))
@@ -143,6 +160,7 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
                 min_replicas,
                 failure_domain,
                 dedup,
+                ..Default::default()
             };
             let group = client.update_group(&group, &request)?;
             output::show(global.output, &group, |group| {
@@ -219,6 +237,7 @@ fn list_table(list: &GroupList) -> String {
             bytes_or_dash(group.space.physical_bytes),
             group.owner.clone(),
             if group.encrypted { "yes" } else { "no" }.to_owned(),
+            format_labels(&group.labels, ","),
         ]
     });
     let header = [
@@ -233,6 +252,7 @@ fn list_table(list: &GroupList) -> String {
         "PHYSICAL",
         "OWNER",
         "ENCRYPTED",
+        "LABELS",
     ];
     output::table(header, &[1, 2, 3, 7, 8], rows.collect())
 }
@@ -250,6 +270,7 @@ fn show_table(group: &GroupView) -> String {
         ("Health", group.health.as_str().to_owned()),
         ("Lanes", group.lanes.to_string()),
     ];
+    rows.extend((!group.labels.is_empty()).then(|| ("Labels", format_labels(&group.labels, "\n"))));
     let role = if group.is_block_store { "Block store of" } else { "Dedup domain" };
     rows.extend(group.dedup.clone().map(|domain| (role, domain)));
     rows.extend(group.pinned.clone().map(|node| ("Pinned to", node)));

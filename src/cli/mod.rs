@@ -18,6 +18,7 @@ mod placement;
 mod protection;
 mod qos;
 mod security;
+mod selector;
 mod shell;
 mod snapshot;
 mod startup;

@@ -10,6 +10,7 @@ use clap::{ArgGroup, Args, Subcommand};
 
 use super::error::{CliError, Exit};
 use super::output::{count, fields, or_dash, time_ago, time_until};
+use super::selector::{format_labels, parse_label};
 use super::{Global, output, status};
 
 /// The time for which `node maintenance` waits for the next group to leave the node.
@@ -102,11 +103,6 @@ fn role_parser() -> impl TypedValueParser<Value = NodeRole> {
     })
 }
 
-pub(crate) fn parse_label(text: &str) -> Result<(String, String), &'static str> {
-    let (key, value) = text.split_once('=').ok_or("write a label as KEY=VALUE, such as rack=1")?;
-    Ok((key.to_owned(), value.to_owned()))
-}
-
 pub(crate) fn run(command: NodeCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
@@ -134,7 +130,7 @@ pub(crate) fn run(command: NodeCommand, global: &Global) -> Result<(), CliError>
                     "node {} has the roles {}; labels: {}",
                     node.name,
                     self::roles(node),
-                    self::labels(node)
+                    format_labels(&node.labels, ",")
                 )
             })
         }
@@ -229,10 +225,6 @@ fn roles(node: &MemberView) -> String {
     node.roles.iter().map(|role| role.as_str()).collect::<Vec<_>>().join(",")
 }
 
-fn labels(node: &MemberView) -> String {
-    or_dash(node.labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(","))
-}
-
 /// Returns the node's release, and the latest cluster version that it supports.
 fn version(node: &MemberView) -> String {
     match node.version.as_str() {
@@ -268,7 +260,7 @@ fn list_table(list: &MemberList) -> String {
             node.volumes.to_string(),
             version(node),
             roles(node),
-            labels(node),
+            format_labels(&node.labels, ","),
         ]
     });
     let header = [
@@ -285,7 +277,7 @@ fn show_table(node: &MemberView) -> String {
         ("Fault", or_dash(node.fault.clone().unwrap_or_default())),
         ("Quorum", quorum(node)),
         ("Roles", roles(node)),
-        ("Labels", labels(node)),
+        ("Labels", format_labels(&node.labels, ",")),
         ("Version", version(node)),
         ("Address", addresses(node.peer_address.as_slice())),
         ("API", addresses(node.api_address.as_slice())),

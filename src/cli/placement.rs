@@ -5,8 +5,8 @@ use ashlar_config::Bytes;
 use clap::Subcommand;
 
 use super::error::CliError;
-use super::node::parse_label;
 use super::output::{age, count, fields, or_dash};
+use super::selector::parse_label;
 use super::{Global, output};
 
 /// Maximum number of endangered groups that the table lists.

@@ -106,8 +106,8 @@ fn groups_are_shown_and_changed() {
     });
     let (stdout, _, _) = run_with(&["group", "ls"], vec![(200, json!({ "groups": [group] }))], 0);
     let expected = "\
-NAME  VOLUMES   SIZE  SNAPSHOTS  COMPRESSION  REPLICAS  HEALTH  LOGICAL  PHYSICAL  OWNER  ENCRYPTED
-vm          2  3 GiB          4  lz4          1         ok        3 GiB   2.5 GiB  a      no
+NAME  VOLUMES   SIZE  SNAPSHOTS  COMPRESSION  REPLICAS  HEALTH  LOGICAL  PHYSICAL  OWNER  ENCRYPTED  LABELS
+vm          2  3 GiB          4  lz4          1         ok        3 GiB   2.5 GiB  a      no         -
 ";
     assert_eq!(stdout, expected);
     let mut degraded = group.clone();

@@ -69,7 +69,7 @@ pub use views::{
 
 pub use ashlar_state::{
     AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, NodeRole, OperationState, QosChange,
-    QosLimits, Role,
+    QosLimits, Role, Selector,
 };
 
 /// Maximum number of concurrent connections, given enough file descriptors and memory.

@@ -1,6 +1,7 @@
 //! Request bodies.
 
 use core::net::SocketAddr;
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -63,6 +64,9 @@ pub struct CreateVolumeRequest {
     /// QoS limits, shared by all hosts; unlimited by default.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
+    /// Labels of the volume's group. An existing group gains them, and must not have other values for their keys.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// Serve an image byte for byte although it looks like a qcow2, VMDK or similar file, or like a device of
     /// another Ashlar node.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]

@@ -1,5 +1,7 @@
 //! Request and response bodies for devices, groups, snapshots and operations.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
@@ -109,7 +111,7 @@ pub struct DeviceList {
     pub devices: Vec<DeviceView>,
 }
 
-/// An update of a group's policy. Omitted fields are unchanged.
+/// An update of a group's policy or labels. Omitted fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateGroupRequest {
@@ -130,6 +132,9 @@ pub struct UpdateGroupRequest {
     /// The failure domain: `node`, or the name of a node label.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure_domain: Option<String>,
+    /// Labels to set, or to remove where the value is null. Other labels are unchanged.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, Option<String>>,
     /// The dedup domain to join. A group cannot leave its domain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dedup: Option<String>,
@@ -181,6 +186,9 @@ fn one() -> u8 {
 pub struct GroupView {
     /// Name.
     pub name: String,
+    /// The labels by which selectors find it.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
     /// Name of the node that serves it.
     #[serde(default)]
     pub owner: String,
@@ -308,6 +316,9 @@ pub struct CloneVolumeRequest {
     /// Dedup domain of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dedup: Option<String>,
+    /// Labels of the clone's group, as for a new volume; none are inherited. Not for a clone in the snapshot's group.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// Fail unless the clone is encrypted. A clone is encrypted if and only if its source is.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypt: bool,

@@ -1,6 +1,7 @@
 //! Response bodies.
 
 use core::net::SocketAddr;
+use std::collections::BTreeMap;
 
 use ashlar_env::counts::VolumeCounts;
 use serde::{Deserialize, Serialize};
@@ -159,6 +160,9 @@ pub struct VolumeView {
     pub name: String,
     /// The volume group it belongs to.
     pub group: String,
+    /// The labels of its group.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
     /// Name of the node that serves it: the owner of its group.
     #[serde(default)]
     pub node: String,

@@ -10,10 +10,15 @@ use ashlar_api::{
     DeviceList, DeviceView, DiffView, EventList, EventQuery, ExplanationView, GroupList, GroupView, HostList,
     HostView, JoinTokenList, JoinTokenSummary, JoinTokenView, LoadView, MaintenanceRequest, MemberList,
     MemberView, MoveGroupRequest, OperationList, OperationView, PinGroupRequest, PlanView, PlannedChange,
-    RenameGroupRequest, ReopenVolumeRequest, RestoreSnapshotRequest, SalvageRequest, SalvageView,
+    RenameGroupRequest, ReopenVolumeRequest, RestoreSnapshotRequest, SalvageRequest, SalvageView, Selector,
     SnapshotList, SnapshotView, StatusView, TargetList, TargetView, TokenList, TokenView, UpdateGroupRequest,
     UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
 };
+
+/// Appends the query for `selector` to `path`.
+pub(crate) fn with_selector(path: &str, selector: Option<&Selector>) -> String {
+    selector.map_or_else(|| path.to_owned(), |it| format!("{path}?selector={}", segment(&it.to_string())))
+}
 
 impl Client {
     /// `GET /v1/status`
@@ -114,7 +119,12 @@ impl Client {
 
     /// `GET /v1/volumes`
     pub fn volumes(&self) -> Reply<VolumeList> {
-        self.get("/v1/volumes")
+        self.select_volumes(None)
+    }
+
+    /// `GET /v1/volumes`, of the groups that `selector` matches.
+    pub fn select_volumes(&self, selector: Option<&Selector>) -> Reply<VolumeList> {
+        self.get(&with_selector("/v1/volumes", selector))
     }
 
     /// `GET /v1/volumes/{name}`
@@ -172,7 +182,12 @@ impl Client {
 
     /// `GET /v1/groups`
     pub fn groups(&self) -> Reply<GroupList> {
-        self.get("/v1/groups")
+        self.select_groups(None)
+    }
+
+    /// `GET /v1/groups`, those that `selector` matches.
+    pub fn select_groups(&self, selector: Option<&Selector>) -> Reply<GroupList> {
+        self.get(&with_selector("/v1/groups", selector))
     }
 
     /// `GET /v1/groups/{name}`

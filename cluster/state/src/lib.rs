@@ -57,7 +57,7 @@ pub use membership::Membership;
 pub use mirror::Mirrors;
 pub use model::cluster::identity::Cluster;
 pub use model::cluster::join::{JOIN_TOKENS_MAX, JoinError, JoinToken, NewNode};
-pub use model::cluster::node::{LABELS_MAX, NODES_MAX, Node, NodeChange, NodeId, NodeProfile, NodeRole};
+pub use model::cluster::node::{NODES_MAX, Node, NodeChange, NodeId, NodeProfile, NodeRole};
 pub use model::cluster::recovery::{DeviceFinding, Position, RecoveryAction, Unlisted};
 pub use model::cluster::token::{ApiToken, NewToken, Role, TOKENS_MAX};
 pub use model::cluster::version::{CLUSTER_VERSION, CLUSTER_VERSIONS};
@@ -120,6 +120,7 @@ pub use model::storage::volume::{
     Backing, IMAGE_PATH_BYTES_MAX, RESERVATION_BYTES_MAX, Reservation, VOLUME_BYTES_MAX, VOLUMES_MAX, Volume,
     VolumeId, no_device, round_up_to_block,
 };
+pub use names::labels::{LABEL_CHARS_MAX, LABELS_MAX, Labels, Selector};
 pub use names::object::{
     DISCOVERY_NQN, IQN_BYTES_MAX, IQN_PREFIX, Iqn, NAME_CHARS_MAX, NQN_BYTES_MAX, NQN_PREFIX, Name,
     NameError, Nqn, VolumeName,

@@ -41,6 +41,7 @@ pub fn new_volume(text: &str) -> NewVolume {
         lanes: None,
         dedup: None,
         limits: QosLimits::default(),
+        labels: Labels::default(),
         lazy: false,
         force: false,
         identity: Default::default(),

@@ -15,6 +15,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use super::error::{CliError, Exit};
 use super::output::{bytes_or_dash, fields, or_dash, space_rows, time_ago};
 use super::qos::{self, QosArgs};
+use super::selector::{Filter, format_labels, parse_label};
 use super::{Global, device, group, output};
 
 #[derive(Debug, Subcommand)]
@@ -56,7 +57,7 @@ pub(crate) enum VolumeCommand {
     Disconnect(super::attach::Disconnect),
     /// List all volumes
     #[command(visible_alias = "ls")]
-    List,
+    List(Filter),
     /// Show one volume
     Show {
         /// The volume
@@ -175,6 +176,9 @@ struct Settings {
     /// Encrypt the volume's group at rest; needs a master key. Fixed by the group's first volume
     #[arg(long)]
     encrypt: bool,
+    /// Label the volume's group (repeatable)
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
+    label: Vec<(String, String)>,
     /// The node that serves the volume at first; by default the owner of its group. A new group goes to the
     /// node that --api names, or to another one if that node lacks the storage role or enough devices
     #[arg(long)]
@@ -216,6 +220,9 @@ pub(crate) struct CloneArgs {
     /// Dedup domain of a new group; by default none
     #[arg(long, value_name = "DOMAIN")]
     dedup: Option<String>,
+    /// Label the clone's group (repeatable); the labels of the source are not inherited
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
+    label: Vec<(String, String)>,
     /// Fail unless the source is encrypted; a clone always inherits the encryption of its source
     #[arg(long)]
     encrypt: bool,
@@ -272,7 +279,9 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), CliErro
         VolumeCommand::Export(export) => export.run(global),
         VolumeCommand::Connect(connect) => connect.run(global),
         VolumeCommand::Disconnect(disconnect) => disconnect.run(global),
-        VolumeCommand::List => output::show(global.output, &client.volumes()?, list_table),
+        VolumeCommand::List(Filter { selector }) => {
+            output::show(global.output, &client.select_volumes(selector.as_ref())?, list_table)
+        }
         VolumeCommand::Show { volume } => output::show(global.output, &client.volume(&volume)?, show_table),
         VolumeCommand::Resize(resize) => resize.run(global),
         VolumeCommand::Set(set) => {
@@ -330,6 +339,7 @@ impl Settings {
             lanes: self.lanes,
             dedup: self.dedup,
             encrypt: self.encrypt,
+            labels: self.label.into_iter().collect(),
             limits: self.limits.limits(),
             force: false,
             node: self.node,
@@ -350,6 +360,7 @@ impl CloneArgs {
             failure_domain: self.failure_domain,
             dedup: self.dedup,
             encrypt: self.encrypt,
+            labels: self.label.into_iter().collect(),
             compression: self.compress,
         }
     }
@@ -536,6 +547,7 @@ fn show_table(volume: &VolumeView) -> String {
         ("Created", time_ago(volume.created_ms)),
         ("UUID", volume.id.to_string()),
     ];
+    rows.extend((!volume.labels.is_empty()).then(|| ("Labels", format_labels(&volume.labels, "\n"))));
     rows.extend(volume.operation.map(|id| ("Flatten", format!("operation {id}"))));
     if volume.backend.is_some() {
         rows.push(("Backend", device::backend_details(volume.backend, volume.fallback_reason.as_deref())));

@@ -352,6 +352,7 @@ pub fn volume(name: &str, backing: Backing, size_bytes: Option<u64>) -> CreateVo
         force: false,
         node: None,
         preferred_node: None,
+        labels: std::collections::BTreeMap::new(),
     }
 }
 

@@ -1,5 +1,7 @@
 //! `/v1/groups`
 
+use std::collections::BTreeMap;
+
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -8,14 +10,16 @@ use utoipa_axum::routes;
 
 use super::cluster::named_node;
 use super::error::HttpError;
-use super::extract::{ApiJson, ApiPath, Caller};
+use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::{optional, parse, report};
 use ashlar_api::{
     ErrorBody, GroupList, GroupView, MoveGroupRequest, OperationView, PinGroupRequest, RenameGroupRequest,
     UpdateGroupRequest,
 };
 use ashlar_control::service::{ControlHandle, Scope, check_conversion_space, group_view};
-use ashlar_state::{Action, ApiError, ApiErrorKind, ErasureCode, FailureDomain, Name, OperationKind};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, ErasureCode, FailureDomain, Name, OperationKind, Selector,
+};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -27,18 +31,33 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(pin, unpin))
 }
 
+#[derive(Debug, serde::Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SelectorParams {
+    /// Conditions on the labels of the group, which must all hold: `KEY=VALUE`, `KEY!=VALUE`, `KEY` or `!KEY`,
+    /// separated by commas.
+    pub(super) selector: Option<String>,
+}
+
 /// List volume groups
 #[utoipa::path(
     get, path = "/v1/groups", operation_id = "list_groups",
-    tag = "groups", responses((status = 200, body = GroupList))
+    tag = "groups", params(SelectorParams),
+    responses((status = 200, body = GroupList), (status = 400, body = ErrorBody))
 )]
-async fn list(State(control): State<ControlHandle>) -> Json<GroupList> {
+async fn list(
+    State(control): State<ControlHandle>,
+    ApiQuery(params): ApiQuery<SelectorParams>,
+) -> Result<Json<GroupList>, HttpError> {
+    let selector = optional(params.selector.as_deref(), Selector::parse, "list groups")?;
     let state = control.state();
     let live = report(&control, &state, Scope::All).await;
     // A group has no volume while it is being created.
     let groups = state.groups().iter().filter(|(name, _)| state.volumes_of(name).next().is_some());
+    let groups = groups.filter(|(_, group)| selector.as_ref().is_none_or(|it| it.matches(&group.labels)));
     let groups = groups.map(|(name, group)| group_view(&state, &live, name, group));
-    Json(GroupList { groups: groups.collect() })
+    Ok(Json(GroupList { groups: groups.collect() }))
 }
 
 async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<GroupView>, HttpError> {
@@ -65,7 +84,7 @@ async fn show(
     view(&control, &parse(Name::parse(&name), &what)?, &what).await
 }
 
-/// Change a group's compression, replication, erasure code or dedup domain
+/// Change a group's compression, replication, erasure code, dedup domain or labels
 #[utoipa::path(
     patch, path = "/v1/groups/{name}", operation_id = "update_group",
     tag = "groups", request_body = UpdateGroupRequest,
@@ -86,8 +105,8 @@ async fn update(
         return Err(ApiError::new(ApiErrorKind::Invalid, what, "the request changes nothing").into());
     }
     let domain = optional(request.dedup.as_deref(), Name::parse, &what)?;
-    let changes_policy =
-        UpdateGroupRequest { dedup: None, ..request.clone() } != UpdateGroupRequest::default();
+    let changes_policy = UpdateGroupRequest { dedup: None, labels: BTreeMap::new(), ..request.clone() }
+        != UpdateGroupRequest::default();
     let action = Action::SetGroupPolicy {
         group: group.clone(),
         compression: request.compression,
@@ -103,8 +122,14 @@ async fn update(
         let live = report(&control, &state, Scope::Objects { volumes: Vec::new(), groups: vec![id] }).await;
         check_conversion_space(&state, &live, &action).map_err(|reason| reason.into_error(what.clone()))?;
     }
+    // A request with an invalid label must not change the policy.
+    let changes = request.labels.iter().map(|(key, value)| (key.as_str(), value.as_deref()));
+    state.groups().get(&group).map(|it| parse(it.labels.changed(changes), &what)).transpose()?;
     if changes_policy {
         control.submit(action).await?;
+    }
+    if !request.labels.is_empty() {
+        control.submit(Action::SetGroupLabels { group: group.clone(), labels: request.labels }).await?;
     }
     // Last, because it cannot be undone.
     if let Some(domain) = domain {

@@ -297,10 +297,11 @@ async fn clone(
         erasure_code: optional(request.erasure_code.as_deref(), ErasureCode::parse, &what)?,
         failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
         dedup: optional(request.dedup.as_deref(), Name::parse, &what)?.map(DedupRole::Participant),
+        labels: parse(request.labels.try_into(), &what)?,
         ..plain.clone()
     };
     if new.name.group() == from.snapshot.group && (node.is_some() || new != plain) {
-        let cause = "a clone in the snapshot's group has that group's node and storage policy";
+        let cause = "a clone in the snapshot's group has that group's node, storage policy and labels";
         return Err(ApiError::new(ApiErrorKind::Invalid, what, cause)
             .hint("clone it into another group")
             .into());

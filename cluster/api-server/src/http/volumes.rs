@@ -10,7 +10,8 @@ use uuid::Uuid;
 
 use super::cluster::{named_node, preferred_owner};
 use super::error::HttpError;
-use super::extract::{ApiJson, ApiPath, Caller};
+use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
+use super::groups::SelectorParams;
 use super::{optional, parse, report};
 use ashlar_api::{
     CreateVolumeRequest, ErrorBody, OperationView, ReopenVolumeRequest, UpdateVolumeRequest, VolumeList,
@@ -19,7 +20,7 @@ use ashlar_api::{
 use ashlar_control::service::{Applied, ControlHandle, Scope, volume_view};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Backing, DedupRole, ErasureCode, FailureDomain, Name, NewVolume, Reason,
-    VolumeId, VolumeName, round_up_to_block,
+    Selector, VolumeId, VolumeName, round_up_to_block,
 };
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
@@ -49,9 +50,14 @@ fn report_rounding(Json(view): Json<VolumeView>, requested_bytes: Option<u64>) -
 /// List volumes
 #[utoipa::path(
     get, path = "/v1/volumes", operation_id = "list_volumes",
-    tag = "volumes", responses((status = 200, body = VolumeList))
+    tag = "volumes", params(SelectorParams),
+    responses((status = 200, body = VolumeList), (status = 400, body = ErrorBody))
 )]
-async fn list(State(control): State<ControlHandle>) -> Json<VolumeList> {
+async fn list(
+    State(control): State<ControlHandle>,
+    ApiQuery(params): ApiQuery<SelectorParams>,
+) -> Result<Json<VolumeList>, HttpError> {
+    let selector = optional(params.selector.as_deref(), Selector::parse, "list volumes")?;
     let state = control.state();
     let live = report(&control, &state, Scope::All).await;
     let by_name = state
@@ -59,8 +65,11 @@ async fn list(State(control): State<ControlHandle>) -> Json<VolumeList> {
         .volume_names()
         .values()
         .map(|id| &state.volumes()[id])
-        .filter(|it| state.is_listed(it));
-    Json(VolumeList { volumes: by_name.map(|volume| volume_view(&state, &live, volume)).collect() })
+        .filter(|it| state.is_listed(it))
+        .filter(|it| {
+            selector.as_ref().is_none_or(|wanted| wanted.matches(&state.groups()[&it.group()].labels))
+        });
+    Ok(Json(VolumeList { volumes: by_name.map(|volume| volume_view(&state, &live, volume)).collect() }))
 }
 
 /// Get a volume
@@ -118,6 +127,7 @@ async fn create(
         lanes: request.lanes,
         dedup: optional(request.dedup.as_deref(), Name::parse, &what)?.map(DedupRole::Participant),
         limits: request.limits,
+        labels: parse(request.labels.try_into(), &what)?,
         force: request.force,
         identity: ashlar_state::DiskIdentity::default(),
         parent: None,

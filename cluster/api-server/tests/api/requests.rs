@@ -29,6 +29,7 @@ fn memory(name: &str) -> CreateVolumeRequest {
         force: false,
         node: None,
         preferred_node: None,
+        labels: std::collections::BTreeMap::new(),
     }
 }
 

@@ -27,6 +27,7 @@ fn log(name: &str) -> CreateVolumeRequest {
         force: false,
         node: None,
         preferred_node: None,
+        labels: std::collections::BTreeMap::new(),
     }
 }
 

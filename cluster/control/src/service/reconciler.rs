@@ -421,6 +421,7 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::RecoveryAdvanced
             | Event::Logged
             | Event::ScheduleChanged { .. }
+            | Event::GroupLabelsChanged { .. }
             | Event::GroupPreferenceChanged { .. }
             | Event::UsageReported { .. }
     )

@@ -32,6 +32,7 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         |role| group.holders.iter().filter(|it| it.role == role).map(|it| state.node_name(it.node)).collect();
     GroupView {
         name: name.to_string(),
+        labels: group.labels.to_map(),
         owner: state.node_name(group.owner),
         compression: group.policy.compression,
         erasure_code: group.policy.erasure_code.map(String::from),

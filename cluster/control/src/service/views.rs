@@ -26,6 +26,7 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
         id: volume.id.0,
         name: volume.name.to_string(),
         group: volume.group().to_string(),
+        labels: group.labels.to_map(),
         node: state.node_name(group.owner),
         size_bytes: volume.size_bytes,
         rounded_up_from_bytes: None,

@@ -535,6 +535,7 @@ fn affects_targets(state: &State, event: &Event) -> bool {
         | Event::ImportEnded { .. }
         | Event::SnapshotCreated { .. }
         | Event::SnapshotDeleted { .. }
+        | Event::GroupLabelsChanged { .. }
         | Event::GroupPolicyChanged { .. }
         | Event::DedupDomainJoined { .. }
         | Event::OperationEnded { .. }

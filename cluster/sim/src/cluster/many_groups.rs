@@ -227,6 +227,7 @@ async fn create_idle_group(bed: &Testbed, machine: &Machine, owner: NodeId, numb
         lanes: Some(1),
         dedup: None,
         limits: QosLimits::default(),
+        labels: ashlar_state::Labels::default(),
         lazy: true,
         force: false,
         identity: DiskIdentity::default(),

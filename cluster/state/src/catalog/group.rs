@@ -1,15 +1,16 @@
 //! Lookups, creation and renaming of groups.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Catalog;
 use crate::error::not_found;
+use crate::model::event::Outcome;
 use crate::model::storage::group::FIRST_EPOCH;
 use crate::secret::value::{Secrets, erase};
 use crate::tombstones::Tombstones;
 use crate::{
-    ApiErrorKind, FailureDomain, Group, GroupId, GroupUsage, LANES_MAX, Map, Name, NewVolume, NodeId, Policy,
-    Reason, Volume, VolumeId, VolumeName,
+    ApiErrorKind, Event, FailureDomain, Group, GroupId, GroupUsage, LANES_MAX, Labels, Map, Name, NewVolume,
+    NodeId, Policy, Reason, Volume, VolumeId, VolumeName,
 };
 
 impl Catalog {
@@ -104,6 +105,7 @@ impl Catalog {
             follows: None,
             usage: GroupUsage::default(),
             policy,
+            labels: first.labels.clone(),
             dedup: None,
             data_key: first.data_key.clone(),
             snapshots: Map::default(),
@@ -151,6 +153,42 @@ impl Catalog {
             assert_eq!((group.policy.replicas, group.policy.lanes), (policy.replicas, policy.lanes));
             group.policy = policy;
         });
+    }
+
+    /// Sets labels of a group, or removes them where the value is `None`.
+    pub(crate) fn change_labels(
+        &mut self,
+        name: &Name,
+        changes: &BTreeMap<String, Option<String>>,
+    ) -> Outcome {
+        let changes = changes.iter().map(|(key, value)| (key.as_str(), value.as_deref()));
+        let labels = self.find_group(name)?.labels.changed(changes);
+        let labels = labels.map_err(|error| Reason::new(ApiErrorKind::Invalid, error.to_string()))?;
+        Ok(self.set_labels(name, labels).into_iter().collect())
+    }
+
+    /// Replaces the labels of a group, if it exists.
+    pub(crate) fn set_labels(&mut self, name: &Name, labels: Labels) -> Option<Event> {
+        self.groups.get(name).filter(|group| group.labels != labels)?;
+        self.groups.get_mut(name)?.labels = labels;
+        Some(Event::GroupLabelsChanged { group: name.clone() })
+    }
+
+    /// Returns the labels that the group of `new` has with that volume.
+    pub(crate) fn labels_with(&self, new: &NewVolume) -> Result<Labels, Reason> {
+        let name = new.name.group();
+        let Some(Group { labels, .. }) = self.groups.get(&name) else { return Ok(new.labels.clone()) };
+        for (key, value) in new.labels.iter() {
+            if let Some(own) = labels.get(key).filter(|own| *own != value) {
+                return Err(Reason::new(
+                    ApiErrorKind::Conflict,
+                    format!("group {name} has the label {key}={own}"),
+                )
+                .hint("omit the label, or change it with `ashlar group label`"));
+            }
+        }
+        let merged = labels.changed(new.labels.iter().map(|(key, value)| (key, Some(value))));
+        merged.map_err(|error| Reason::new(ApiErrorKind::Limit, error.to_string()))
     }
 
     /// Returns the secrets of the group `id`, if it exists.

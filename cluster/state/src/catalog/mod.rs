@@ -150,6 +150,7 @@ impl Catalog {
             | Action::ReleaseShards { group, .. }
             | Action::ReplaceHolder { group, .. }
             | Action::ReplaceShard { group, .. }
+            | Action::SetGroupLabels { group, .. }
             | Action::SetGroupPolicy { group, .. } => Some(group.clone()),
             Action::LoseVolume { volume, .. }
             | Action::ReopenVolume { volume }

@@ -195,9 +195,10 @@ impl State {
             self.local_node(),
             new,
         )?;
+        let labels = self.catalog.labels_with(new)?;
         let (name, node, mut events) = (new.name.group(), self.local_node(), Vec::new());
         match self.catalog.groups().contains_key(&name) {
-            true => {}
+            true => events.extend(self.catalog.set_labels(&name, labels)),
             // Only a command that is applied at once gets here. An intent creates the group when it is queued.
             false if new.backing.is_log() => {
                 events.push(self.create_group(new, Plan::on_devices(new, node, &self.devices)?))

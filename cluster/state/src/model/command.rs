@@ -1,6 +1,6 @@
 //! Commands of the control state machine.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use crate::{
     AnaState, Backing, Chap, ChapSecret, ChapUser, Cluster, Compression, DataKey, DedupRole, DiskIdentity,
-    ErasureCode, FailureDomain, GroupId, ImportAction, Iqn, LaneUpdate, LogAction, MoveCause, Name, NewNode,
-    NewToken, NodeChange, NodeId, Nqn, QosChange, QosLimits, ScheduleAction, Secret, SecretHash,
+    ErasureCode, FailureDomain, GroupId, ImportAction, Iqn, Labels, LaneUpdate, LogAction, MoveCause, Name,
+    NewNode, NewToken, NodeChange, NodeId, Nqn, QosChange, QosLimits, ScheduleAction, Secret, SecretHash,
     SnapshotName, SnapshotVolumeName, UsageReport, VolumeId, VolumeName,
 };
 
@@ -76,6 +76,9 @@ pub struct NewVolume {
     /// QoS limits, shared by all hosts.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
+    /// Labels of the group. An existing group gains them, and must not have other values for their keys.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
     /// If the volume is thin and the first of its group, the group takes no space until it is written.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lazy: bool,
@@ -108,6 +111,7 @@ impl NewVolume {
             lanes: None,
             dedup: None,
             limits: QosLimits::default(),
+            labels: Labels::default(),
             lazy: false,
             parent: None,
             encrypt: false,
@@ -554,6 +558,13 @@ pub enum Action {
         /// New user name of the host.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         user: Option<ChapUser>,
+    },
+    /// Change a group's labels.
+    SetGroupLabels {
+        /// The group.
+        group: Name,
+        /// Labels to set, or to remove where the value is `None`. Other labels are unchanged.
+        labels: BTreeMap<String, Option<String>>,
     },
     /// Change a group's storage policy. Omitted fields are unchanged.
     SetGroupPolicy {

@@ -90,6 +90,7 @@ impl Action {
                 format!("set the CHAP user name of host {host}")
             }
             Action::SetChap { host, .. } => format!("set the CHAP secrets of host {host}"),
+            Action::SetGroupLabels { group, .. } => format!("change the labels of group {group}"),
             Action::SetGroupPolicy { group, .. } => format!("change group {group}"),
             Action::MoveGroup { group, .. } => format!("move group {group}"),
             Action::ReplaceHolder { group, .. } => format!("move a replica of group {group}"),
@@ -183,6 +184,7 @@ impl Action {
             Action::SetAnaState { .. } => "set_ana_state",
             Action::SetAnyHost { .. } => "set_any_host",
             Action::SetChap { .. } => "set_chap",
+            Action::SetGroupLabels { .. } => "set_group_labels",
             Action::SetGroupPolicy { .. } => "set_group_policy",
             Action::MoveGroup { .. } => "move_group",
             Action::ReplaceHolder { .. } => "replace_member",

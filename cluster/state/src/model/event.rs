@@ -121,6 +121,11 @@ pub enum Event {
         /// The new generation counter of the discovery log.
         generation: u64,
     },
+    /// A group's labels changed.
+    GroupLabelsChanged {
+        /// The group.
+        group: Name,
+    },
     /// A group's storage policy changed.
     GroupPolicyChanged {
         /// The group.

@@ -1,4 +1,5 @@
 //! Validated names.
 
+pub(crate) mod labels;
 pub(super) mod object;
 pub(super) mod snapshot;

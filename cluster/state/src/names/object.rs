@@ -22,7 +22,7 @@ pub const IQN_PREFIX: &str = "iqn.2026-11.io.ashlar:";
 /// Error for an invalid name. The message quotes the input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct NameError(String);
+pub struct NameError(pub(super) String);
 
 impl NameError {
     pub(crate) fn new(sentence: String) -> Self {

@@ -126,3 +126,24 @@ fn only_one_rebuild_runs_at_a_time() {
     assert_eq!(ended, [Event::OperationEnded { operation: 1 }]);
     assert_eq!(run(&mut state, [Action::RebuildReplicas]), [Event::RebuildStarted { operation: 2 }]);
 }
+
+#[test]
+fn labels_come_with_a_volume_and_change_one_by_one() {
+    let labelled = |text: &str, key: &str, value: &str| {
+        let labels = Labels::default().changed([(key, Some(value))]).unwrap();
+        Action::CreateVolume(NewVolume { labels, ..log_volume(text) })
+    };
+    let change = |key: &str, value: Option<&str>| Action::SetGroupLabels {
+        group: name("vm"),
+        labels: [(key.to_owned(), value.map(str::to_owned))].into(),
+    };
+    let mut state = cluster_with_volumes();
+    run(&mut state, [labelled("vm/a", "app", "db"), labelled("vm/b", "tier", "gold")]);
+    assert_eq!(expect_error(&mut state, labelled("vm/c", "app", "web")).kind, ApiErrorKind::Conflict);
+    assert_eq!(expect_error(&mut state, change("a b", None)).kind, ApiErrorKind::Invalid);
+    assert_eq!(run(&mut state, [change("app", Some("db")), change("unknown", None)]), []);
+    run(&mut state, [change("site", Some("a")), change("app", None)]);
+    let labels: Vec<_> = state.groups()[&name("vm")].labels.iter().collect();
+    assert_eq!(labels, [("site", "a"), ("tier", "gold")]);
+    assert_eq!(State::decode(&state.encode()).unwrap(), state);
+}

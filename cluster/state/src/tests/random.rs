@@ -61,6 +61,7 @@ fn new_volumes() -> impl Strategy<Value = Action> {
                 lanes,
                 dedup: None,
                 limits: QosLimits::default(),
+                labels: Labels::default(),
                 lazy: size_bytes != Some(512),
                 force: false,
                 identity: Default::default(),
@@ -306,7 +307,9 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         Event::DeviceRemoved { device } => !state.devices().contains_key(device),
         Event::GroupsReassigned { groups } => !groups.is_empty(),
         Event::IncarnationChanged { .. } => true,
-        Event::GroupPolicyChanged { group } => state.groups().contains_key(group),
+        Event::GroupLabelsChanged { group } | Event::GroupPolicyChanged { group } => {
+            state.groups().contains_key(group)
+        }
         Event::LaneUpdated { group, lane } => {
             let record = state.lanes().get(group).and_then(|lanes| lanes.get(lane));
             record.is_none_or(|record| record.seals.len() <= LANE_SEALS_MAX && record.epoch > 0)

@@ -189,6 +189,7 @@ mod tests {
             lanes: None,
             dedup: None,
             limits: state::QosLimits::default(),
+            labels: ashlar_state::Labels::default(),
             lazy: false,
             force: false,
             identity: Default::default(),

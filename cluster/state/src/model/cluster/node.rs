@@ -8,13 +8,10 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{ApiErrorKind, Name, NewNode, PublicKey, Reason};
+use crate::{ApiErrorKind, LABELS_MAX, Name, NewNode, PublicKey, Reason};
 
 /// Maximum number of nodes in a cluster.
 pub const NODES_MAX: usize = 1024;
-
-/// Maximum number of labels of a node.
-pub const LABELS_MAX: usize = 64;
 
 /// Maximum length of a label's value or of a version, in bytes.
 const TEXT_BYTES_MAX: usize = 255;

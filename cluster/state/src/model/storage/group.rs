@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use crate::model::layout::usage::is_default;
 use crate::{
-    ApiErrorKind, Backing, DataKey, DedupRole, ErasureCode, FailureDomain, GroupUsage, Holder, Map, NodeId,
-    Reason, Schedule, Secret, Snapshot, VolumeId,
+    ApiErrorKind, Backing, DataKey, DedupRole, ErasureCode, FailureDomain, GroupUsage, Holder, Labels, Map,
+    NodeId, Reason, Schedule, Secret, Snapshot, VolumeId,
 };
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
@@ -207,6 +207,9 @@ pub struct Group {
     pub usage: GroupUsage,
     /// Storage policy.
     pub policy: Policy,
+    /// The labels by which selectors find it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
     /// Its part in a dedup domain. It never changes once it is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dedup: Option<DedupRole>,
