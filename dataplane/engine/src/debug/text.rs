@@ -347,7 +347,7 @@ pub(super) fn put_lists(out: &mut String, state: &Checkpoint) {
             put_version(out, held.origin, (held.mapped, held.stored), held.root);
         }
     }
-    let Lineage { bases, branch_points, restore_target, retained } = &state.lineage;
+    let Lineage { bases, branch_points, restore_target, restored_volume, retained } = &state.lineage;
     bases
         .iter()
         .for_each(|volume| line(out, 1, format!("volume {volume} is a base of clones in other lanes")));
@@ -356,6 +356,7 @@ pub(super) fn put_lists(out: &mut String, state: &Checkpoint) {
         line(out, 1, format!("snapshot {number} was restored at birth {birth}"));
     }
     restore_target.iter().for_each(|number| line(out, 1, format!("snapshot {number} is being restored")));
+    restored_volume.iter().for_each(|volume| line(out, 1, format!("only volume {volume} is being restored")));
     for version in &state.discarded {
         let (volume, floor, birth) = (version.volume, version.floor, version.birth);
         let root = root_text(version.root);

@@ -754,6 +754,7 @@ pub(crate) mod tests {
             bases: [2].into(),
             branch_points: [(SnapshotNumber(1), Birth(3))].into(),
             restore_target: Some(SnapshotNumber(2)),
+            restored_volume: Some(1),
             retained: [SnapshotNumber(1)].into(),
         };
         for lists_in_parts in [false, true] {

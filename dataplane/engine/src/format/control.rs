@@ -59,7 +59,7 @@ pub enum Control {
         /// The new size in bytes.
         size_bytes: u64,
     },
-    /// Code 4: deletes a volume. Its data in snapshots is retained.
+    /// Code 4: deletes a volume, also from all snapshots. Its clones retain the blocks that they share.
     Delete {
         /// The volume's number.
         volume: u32,
@@ -107,6 +107,20 @@ pub enum Control {
     RestoreIntentFor {
         /// The snapshot's number.
         number: SnapshotNumber,
+    },
+    /// Code 19: like [`Self::Restore`], for one volume.
+    RestoreVolume {
+        /// The snapshot's number.
+        number: SnapshotNumber,
+        /// The volume's number.
+        volume: u32,
+    },
+    /// Code 21: like [`Self::RestoreIntentFor`], for one volume.
+    RestoreVolumeIntent {
+        /// The snapshot's number.
+        number: SnapshotNumber,
+        /// The volume's number in the first lane.
+        volume: u32,
     },
     /// Code 20: maps blocks to blocks of the dedup domain's block store.
     Deduplicate {
@@ -156,6 +170,8 @@ impl Control {
             Self::RetireSnapshot { number } => out.u8(16).u32(number.0),
             Self::Detach { volume } => out.u8(17).u32(volume),
             Self::RestoreIntentFor { number } => out.u8(18).u32(number.0),
+            Self::RestoreVolume { number, volume } => out.u8(19).u32(number.0).u32(volume),
+            Self::RestoreVolumeIntent { number, volume } => out.u8(21).u32(number.0).u32(volume),
             Self::Resize { volume, size_bytes } => out.u8(3).u32(volume).u64(size_bytes),
             Self::Delete { volume } => out.u8(4).u32(volume),
             Self::Snapshot { number } => out.u8(5).u32(number.0),
@@ -200,6 +216,8 @@ impl Control {
             16 => Self::RetireSnapshot { number: SnapshotNumber(fields.u32()?) },
             17 => Self::Detach { volume: fields.u32()? },
             18 => Self::RestoreIntentFor { number: SnapshotNumber(fields.u32()?) },
+            19 => Self::RestoreVolume { number: SnapshotNumber(fields.u32()?), volume: fields.u32()? },
+            21 => Self::RestoreVolumeIntent { number: SnapshotNumber(fields.u32()?), volume: fields.u32()? },
             3 => Self::Resize { volume: fields.u32()?, size_bytes: fields.u64()? },
             4 => Self::Delete { volume: fields.u32()? },
             5 => Self::Snapshot { number: SnapshotNumber(fields.u32()?) },
@@ -255,6 +273,8 @@ mod tests {
             Control::RetireSnapshot { number: SnapshotNumber(4) },
             Control::Detach { volume: 2 },
             Control::RestoreIntentFor { number: SnapshotNumber(4) },
+            Control::RestoreVolume { number: SnapshotNumber(4), volume: 2 },
+            Control::RestoreVolumeIntent { number: SnapshotNumber(4), volume: 2 },
             Control::Resize { volume: 1, size_bytes: 4096 },
             Control::Delete { volume: 9 },
             Control::Snapshot { number: SnapshotNumber(4) },

@@ -16,6 +16,8 @@ pub struct Lineage {
     pub branch_points: BTreeMap<SnapshotNumber, Birth>,
     /// The snapshot to which all lanes of the group are being restored, unless that is the latest.
     pub restore_target: Option<SnapshotNumber>,
+    /// The only volume that this restore changes, if it does not change all.
+    pub restored_volume: Option<u32>,
     /// The deleted snapshots that other versions still need.
     pub retained: BTreeSet<SnapshotNumber>,
 }
@@ -34,7 +36,7 @@ impl Lineage {
         for (number, birth) in &self.branch_points {
             out.u32(number.0).u32(birth.0);
         }
-        out.u32(self.restore_target.map_or(0, |number| number.0));
+        out.u32(self.restore_target.map_or(0, |number| number.0)).u32(self.restored_volume.unwrap_or(0));
     }
 
     pub(super) fn decode(fields: &mut Reader<'_>) -> Option<Self> {
@@ -45,6 +47,7 @@ impl Lineage {
             retained: (0..fields.count(4)?).map(|_| number(fields)).collect::<Option<_>>()?,
             branch_points: (0..fields.count(8)?).map(|_| branch_point(fields)).collect::<Option<_>>()?,
             restore_target: Some(number(fields)?).filter(|number| *number != SnapshotNumber::NONE),
+            restored_volume: Some(fields.u32()?).filter(|volume| *volume != 0),
         })
     }
 }

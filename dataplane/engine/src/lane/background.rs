@@ -226,8 +226,9 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
         // The first checkpoint gives the pages of the deleted versions their addresses. The second one makes
         // the release durable, and frees the segments that it has emptied.
         self.base.state().begin_reclamation();
+        let members = self.base.state().deletions.members().to_vec();
         self.checkpointer.checkpoint().await?;
-        if self.reclaimer.reclaim_batch().await? {
+        if self.reclaimer.reclaim_batch(&members).await? {
             self.checkpointer.checkpoint().await?;
         }
         self.reservation.recount_thick().await;

@@ -65,6 +65,7 @@ pub use self::io::parent::{Parent, ParentReply};
 pub use self::io::volume_disk::{VolumeDisk, disk_info};
 pub use self::recovery::{Recovery, Stores};
 pub use self::snapshot::multi_lane;
+pub use self::snapshot::restore::RestorePoint;
 pub(crate) use self::space::budget::Usage;
 pub use self::state::VolumeNumber;
 pub use crate::format::compression::Compression;

@@ -492,7 +492,6 @@ async fn delete_orphans<P: Platform>(
     if current_intent(&state, name).is_some() {
         return Ok(snapshots.is_empty() && volumes.is_empty());
     }
-    // A snapshot retains its volumes, and a clone its snapshot, so an orphan may have to wait for the next call.
     let mut result = Ok(true);
     for snapshot in snapshots {
         result = lane.retire_snapshot(snapshot.number).await.and(result);

@@ -535,7 +535,7 @@ impl<P: Platform> Storage for NodeStorage<P> {
     }
 
     fn restore_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        Box::pin(self.snapshots.restore(group, snapshot))
+        Box::pin(self.snapshots.restore(group, snapshot, None))
     }
 
     fn clone_volume(&self, new: LogClone) -> LocalBoxFuture<'_, Result<(), Reason>> {

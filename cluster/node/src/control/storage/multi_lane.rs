@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use ashlar_engine::ids::{LaneKey, SnapshotNumber};
-use ashlar_engine::lane::LaneError;
 use ashlar_engine::lane::multi_lane::{self, RestoreError, SnapshotLane};
+use ashlar_engine::lane::{LaneError, RestorePoint};
 use ashlar_env::ReactorId;
 use ashlar_state::GroupId;
 
@@ -29,10 +29,10 @@ pub(super) fn snapshot<P: Platform>(
 pub(super) fn restore<P: Platform>(
     dispatcher: &Dispatcher<P>,
     group: GroupId,
-    snapshot: SnapshotNumber,
+    point: RestorePoint,
 ) -> Reply<Result<(), RestoreError>> {
     let parts = parts(dispatcher, group);
-    dispatcher.on_engine(parts[0].reactor, async move |_| multi_lane::restore(&parts, snapshot).await)
+    dispatcher.on_engine(parts[0].reactor, async move |_| multi_lane::restore(&parts, point).await)
 }
 
 /// Completes a restore of `group` that a crash or a failure interrupted, if there is one.
@@ -97,23 +97,23 @@ impl<P: Platform> SnapshotLane for LaneHandle<P> {
         self.call(async move |lane| SnapshotLane::delete_snapshot(lane, number).await).await
     }
 
-    async fn prepare_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.call(async move |lane| SnapshotLane::prepare_restore(lane, number).await).await
+    async fn prepare_restore(&self, point: RestorePoint) -> Result<(), LaneError> {
+        self.call(async move |lane| SnapshotLane::prepare_restore(lane, point).await).await
     }
 
-    async fn check_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.call(async move |lane| SnapshotLane::check_restore(lane, number).await).await
+    async fn check_restore(&self, point: RestorePoint) -> Result<(), LaneError> {
+        self.call(async move |lane| SnapshotLane::check_restore(lane, point).await).await
     }
 
-    async fn begin_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.call(async move |lane| SnapshotLane::begin_restore(lane, number).await).await
+    async fn begin_restore(&self, point: RestorePoint) -> Result<(), LaneError> {
+        self.call(async move |lane| SnapshotLane::begin_restore(lane, point).await).await
     }
 
-    async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.call(async move |lane| SnapshotLane::restore(lane, number).await).await
+    async fn restore(&self, point: RestorePoint) -> Result<(), LaneError> {
+        self.call(async move |lane| SnapshotLane::restore(lane, point).await).await
     }
 
-    async fn pending_restore(&self) -> Result<Option<SnapshotNumber>, LaneError> {
+    async fn pending_restore(&self) -> Result<Option<RestorePoint>, LaneError> {
         self.call(async |lane| lane.pending_restore().await).await
     }
 }

@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, SnapshotSpace};
-use ashlar_engine::ids::{LaneKey, SnapshotNumber};
-use ashlar_engine::lane::LaneError;
+use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::multi_lane::RestoreError;
+use ashlar_engine::lane::{LaneError, RestorePoint};
 use ashlar_env::timeout::within;
 use ashlar_env::units::VolumeId;
 use ashlar_state::{ApiErrorKind, GroupId, Reason};
@@ -114,19 +114,24 @@ impl<P: Platform> Snapshots<P> {
         })
     }
 
-    /// Restores all lanes of a group to `snapshot`, or none.
-    pub async fn restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
-        let number = snapshot_number(snapshot);
+    /// Restores all lanes of a group to `snapshot`, or none. With a `volume`, the others are left unchanged.
+    pub async fn restore(
+        &self,
+        group: GroupId,
+        snapshot: u64,
+        volume: Option<VolumeId>,
+    ) -> Result<(), Reason> {
+        let point = RestorePoint { snapshot: snapshot_number(snapshot), volume };
         self.drain_writers(group).await?;
         if self.is_striped(group) {
-            return self.restore_striped(group, number).await;
+            return self.restore_striped(group, point).await;
         }
-        self.on_lanes(group, async move |lane| lane.restore(number).await).await.map_err(retry_deletion)
+        self.on_lanes(group, async move |lane| lane.restore(point).await).await.map_err(retry_deletion)
     }
 
     /// Restores a striped group. If that is interrupted, the group is reopened, which completes it.
-    async fn restore_striped(&self, group: GroupId, number: SnapshotNumber) -> Result<(), Reason> {
-        let result = multi_lane::restore(&self.dispatcher, group, number).await?;
+    async fn restore_striped(&self, group: GroupId, point: RestorePoint) -> Result<(), Reason> {
+        let result = multi_lane::restore(&self.dispatcher, group, point).await?;
         if let Err(error @ RestoreError::Incomplete(_)) = &result {
             tracing::error!(group = ?LaneKey(group.0), "{error}");
             self.dispatcher.abandon(group).await;

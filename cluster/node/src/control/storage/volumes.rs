@@ -94,11 +94,15 @@ impl<P: Platform> LogVolumes<P> {
         result
     }
 
-    /// Deletes a volume.
+    /// Deletes a volume, also from the snapshots that contain it.
     pub async fn delete(&self, group: GroupId, volume: VolumeId) {
         let deleted = self
             .dispatcher
-            .on_group(group, async move |engine, lane| engine.lanes().delete_volume(lane.key, volume).await)
+            .on_group(group, async move |engine, lane| {
+                let deleted = engine.lanes().delete_volume(lane.key, volume).await;
+                engine.exclusive_space().forget(lane.key);
+                deleted
+            })
             .await;
         if let Some(error) = first_error(deleted) {
             tracing::error!(

@@ -34,7 +34,7 @@ pub(super) fn expiry(started: Instant, ended: Instant) -> Instant {
 
 /// The snapshots of a lane.
 pub(crate) trait SnapshotSource: Clone + 'static {
-    /// Returns the snapshot numbers in ascending order, and whether the lane has reflinks.
+    /// Returns the snapshot numbers in ascending order, and whether their results must expire.
     fn snapshots(&self) -> (Vec<SnapshotNumber>, bool);
 
     /// Returns the exclusive bytes of a snapshot, or `None` if the scan fails.
@@ -73,6 +73,11 @@ struct Cache {
 }
 
 impl ExclusiveSpace {
+    /// Drops the results for `lane`, whose snapshots have lost a volume.
+    pub fn forget(&self, lane: LaneKey) {
+        self.0.entries.borrow_mut().retain(|(key, _), _| *key != lane);
+    }
+
     /// Returns the exclusive bytes of the `wanted` snapshots that are known within 3 s. The remaining scans
     /// continue for later queries.
     pub async fn query(

@@ -6,7 +6,7 @@ use ashlar_env::units::{ByteRange, VolumeId};
 use crate::chunks::Chunks;
 use crate::ids::SnapshotNumber;
 use crate::lane::state::VolumeNumber;
-use crate::lane::{Lane, LaneError};
+use crate::lane::{Lane, LaneError, RestorePoint};
 
 impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns the concatenated contents of `ranges` of `volume` in snapshot `number`. The future can safely be
@@ -147,20 +147,21 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.snapshots.diff(volume, from, to, start, ranges_max).await
     }
 
-    /// Rolls all volumes back to snapshot `number`. Later snapshots stay. Writes block during the rollback.
+    /// Rolls all volumes, or one, back to a snapshot. Later snapshots stay. Writes block during the rollback.
     ///
     /// # Errors
-    /// [`LaneError::NoSnapshot`], [`LaneError::InUse`] if a later snapshot is being reclaimed, or any error from the log.
-    pub async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.0.snapshots.restore(number).await
+    /// [`LaneError::NoSnapshot`], [`LaneError::NoVolume`] if it lacks the one volume, [`LaneError::InUse`] if a later
+    /// snapshot is being reclaimed, or any error from the log.
+    pub async fn restore(&self, point: impl Into<RestorePoint>) -> Result<(), LaneError> {
+        self.0.snapshots.restore(point.into()).await
     }
 
-    /// Does the slow part of a restore to snapshot `number` while hosts keep writing: saves the snapshot's
+    /// Does the slow part of a restore while hosts keep writing: saves the snapshot's
     /// maps, and completes the deletion of later snapshots.
     ///
     /// # Errors
     /// The errors of [`Self::persist_snapshot`], and read errors of the snapshot's maps.
-    pub async fn prepare_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.0.snapshots.prepare_restore(number).await
+    pub async fn prepare_restore(&self, point: impl Into<RestorePoint>) -> Result<(), LaneError> {
+        self.0.snapshots.prepare_restore(point.into()).await
     }
 }

@@ -219,11 +219,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         (released * self.0.base.log().replica_set().len() as u64).min(chunks.saturating_sub(reserved))
     }
 
-    /// Returns the snapshot numbers in ascending order, and whether any block is reflinked.
+    /// Returns the snapshot numbers in ascending order, and whether their exclusive space may change although their
+    /// neighbours do not: blocks are reflinked, or a deleted volume is about to leave them.
     #[must_use]
     pub fn snapshot_numbers(&self) -> (Vec<SnapshotNumber>, bool) {
         let state = self.0.base.state();
-        (state.snapshots.keys().copied().collect(), state.table.reflinks.len() > 0)
+        let may_change = state.table.reflinks.len() > 0 || !state.deletions.members().is_empty();
+        (state.snapshots.keys().copied().collect(), may_change)
     }
 
     /// Returns the bytes that deleting snapshot `number` would free. Reads the map pages in which it differs

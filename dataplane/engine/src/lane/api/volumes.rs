@@ -81,7 +81,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.volumes.resize_volume(volume, size_bytes).await
     }
 
-    /// Deletes a volume. Its data in snapshots is retained. Space is reclaimed in the background.
+    /// Deletes a volume, also from all snapshots. Its space is reclaimed in the background, except for the versions
+    /// from which clones descend, until these are deleted or flattened.
     ///
     /// # Errors
     /// [`LaneError::NoVolume`], or any error from the log.

@@ -511,5 +511,7 @@ fn state_from_checkpoint(record: &Checkpoint, shape: Shape) -> LaneState {
     state.load_lineage(&record.lineage);
     record.reflinks.iter().for_each(|block| state.table.reflinks.restore(*block));
     state.deletions = PendingDeletions::load(shape, &record.discarded);
+    // The checkpoint may have been written in the middle of a reclamation batch.
+    state.release_retained();
     state
 }

@@ -164,7 +164,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         let DeltaEvent::Control(control) = event else { return Ok(()) };
         let kind = match control {
             Control::Clone { .. } => Some(0),
-            Control::Restore { .. } => Some(1),
+            Control::Restore { .. } | Control::RestoreVolume { .. } => Some(1),
             Control::Delete { .. } => Some(2),
             Control::DeleteSnapshot { .. } | Control::RetireSnapshot { .. } => Some(3),
             Control::Reflink { .. } => Some(4),

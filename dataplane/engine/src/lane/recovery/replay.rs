@@ -126,7 +126,10 @@ impl LaneState {
             Control::DeleteSnapshot { number }
             | Control::RetireSnapshot { number }
             | Control::RestoreIntentFor { number } => self.check_snapshot(number),
-            Control::Restore { number } => {
+            Control::RestoreVolumeIntent { number, volume } => {
+                self.check_snapshot(number).and(self.check_volume(volume))
+            }
+            Control::Restore { number } | Control::RestoreVolume { number, .. } => {
                 let member = self.snapshots.get(&number);
                 let member = member.ok_or_else(|| format!("restore of nonexistent snapshot {number}"))?;
                 check_saved(number, member)
@@ -297,6 +300,8 @@ mod tests {
             clone(2, 1),
             DeltaEvent::Control(Control::Restore { number: SnapshotNumber(1) }),
             DeltaEvent::Control(Control::Restore { number: SnapshotNumber(2) }),
+            DeltaEvent::Control(Control::RestoreVolume { number: SnapshotNumber(1), volume: 1 }),
+            DeltaEvent::Control(Control::RestoreVolumeIntent { number: SnapshotNumber(1), volume: 2 }),
             DeltaEvent::Control(Control::Resize { volume: 2, size_bytes: 4096 }),
             DeltaEvent::Control(Control::Delete { volume: 2 }),
             DeltaEvent::Control(Control::Snapshot { number: SnapshotNumber(1) }),

@@ -1,7 +1,7 @@
 //! Reclamation of the blocks that only a deleted snapshot or volume referred to.
 //!
 //! For a snapshot these are the blocks that neither its predecessor nor its successor holds; for a volume,
-//! the blocks written after its latest snapshot. They are collected concurrently with writes and released in
+//! the blocks written after its latest snapshot, and then those of its version in each snapshot. They are collected concurrently with writes and released in
 //! one step, so a crash in between changes nothing and the work restarts. Collection begins only after a
 //! checkpoint has saved the versions involved, so that all their pages have addresses.
 //!
@@ -12,6 +12,7 @@ use std::ops::ControlFlow;
 use std::rc::Rc;
 
 use ashlar_env::Env;
+use ashlar_env::spawn::yield_now;
 
 use crate::chunks::Chunks;
 use crate::ids::{Birth, SnapshotNumber};
@@ -40,13 +41,17 @@ impl<E: Env, C: Chunks> Reclaimer<E, C> {
         Self { base: Rc::clone(base), maps: Rc::clone(maps), checkpointer: Rc::clone(checkpointer) }
     }
 
-    /// Reclaims the current batch: its snapshots, and the deleted volumes that a checkpoint has saved.
-    /// Returns true if the batch was not empty.
-    pub(crate) async fn reclaim_batch(&self) -> Result<bool, LaneError> {
+    /// Reclaims the current batch: its snapshots, the deleted volumes that a checkpoint has saved, and their versions
+    /// in snapshots. `members` are those versions that were unneeded before that checkpoint, so that no version which
+    /// still has to be merged or reclaimed refers to their pages. Returns true if the batch was not empty.
+    pub(crate) async fn reclaim_batch(
+        &self,
+        members: &[(SnapshotNumber, VolumeNumber)],
+    ) -> Result<bool, LaneError> {
         assert!(!self.base.state().is_checkpoint_running(), "reclamation begins during a full checkpoint");
         // Fixed now, because checkpoints during the batch save further deleted volumes.
         let versions = self.base.state().deletions.checkpointed_count();
-        let mut any = versions > 0;
+        let mut any = versions > 0 || !members.is_empty();
         loop {
             let next = self.base.state().next_to_reclaim();
             let Some(number) = next else { break };
@@ -56,7 +61,27 @@ impl<E: Env, C: Chunks> Reclaimer<E, C> {
         for _ in 0..versions {
             self.reclaim_oldest_version().await?;
         }
+        for &(number, volume) in members {
+            self.reclaim_member(number, volume).await?;
+        }
+        if any {
+            self.base.state().release_retained();
+        }
         Ok(any)
+    }
+
+    /// Removes the deleted `volume` from snapshot `number`, unless an interrupted batch has done that.
+    async fn reclaim_member(&self, number: SnapshotNumber, volume: VolumeNumber) -> Result<(), LaneError> {
+        let Some((this, next, floor)) = self.base.state().neighbours_in(number, volume) else {
+            return Ok(());
+        };
+        let mut released = Released::default();
+        self.collect_unreferenced(volume, &this, &next, floor, &mut released).await?;
+        self.checkpointer.invalidate_base();
+        self.base.state().finish_member_reclamation(number, volume, &released);
+        // A version that equals its neighbour is reclaimed without any I/O, and there may be thousands.
+        yield_now().await;
+        Ok(())
     }
 
     async fn reclaim_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {

@@ -1,7 +1,7 @@
 //! Reading a snapshot in place, for backup and asynchronous mirroring.
 //!
 //! Nothing pins the snapshot. Its entries stay valid for as long as it is not deleted, because the segment table
-//! translates the addresses of relocated blocks. A result therefore counts only if the snapshot still exists afterwards.
+//! translates the addresses of relocated blocks. A result therefore counts only if snapshot and volume still exist.
 //! Stored map pages bypass the cache, so that a transfer does not evict the leaves that hosts use.
 
 use std::ops::ControlFlow;
@@ -120,7 +120,7 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
             }
         }
         let read = self.read_pieces(volume, number, &pieces).await;
-        self.snapshots.check_snapshot(number)?;
+        self.snapshots.check_member(volume, number)?;
         read.map_err(|error| self.base.check().err().unwrap_or(error))
     }
 
@@ -139,7 +139,7 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
             for &piece in batch {
                 let mut attempts = 1;
                 let entries = loop {
-                    self.snapshots.check_snapshot(number)?;
+                    self.snapshots.check_member(volume, number)?;
                     match self.entries_of_piece(volume, &mut cursor, piece).await {
                         Err(_) if attempts < MAP_ATTEMPTS => attempts += 1,
                         entries => break entries?,
@@ -177,8 +177,9 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
         ranges_max: usize,
     ) -> Result<(Vec<(u64, u64)>, Option<u64>), LaneError> {
         let blocks = blocks_of(self.size_in_snapshot(volume, to)?);
-        let check =
-            || from.into_iter().chain([to]).try_for_each(|number| self.snapshots.check_snapshot(number));
+        let check = || {
+            from.into_iter().chain([to]).try_for_each(|number| self.snapshots.check_member(volume, number))
+        };
         check()?;
         let mut attempts = 1;
         let mut page = loop {
@@ -202,7 +203,7 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
     }
 
     fn size_in_snapshot(&self, volume: VolumeNumber, number: SnapshotNumber) -> Result<u64, LaneError> {
-        self.snapshots.check_snapshot(number)?;
+        self.snapshots.check_member(volume, number)?;
         let state = self.base.state();
         state.snapshots[&number].volumes.get(&volume).map(|it| it.size_bytes).ok_or(LaneError::NoVolume)
     }

@@ -5,4 +5,4 @@ pub(super) mod export;
 pub(super) mod flatten;
 pub mod multi_lane;
 pub(super) mod operations;
-mod restore;
+pub(super) mod restore;

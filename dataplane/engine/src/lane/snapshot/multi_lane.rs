@@ -23,7 +23,7 @@ use ashlar_env::join::join;
 
 use crate::chunks::Chunks;
 use crate::ids::SnapshotNumber;
-use crate::lane::{Lane, LaneError};
+use crate::lane::{Lane, LaneError, RestorePoint};
 
 /// The time for which the first attempt to pause a lane waits for its writes in flight.
 const DRAIN_TIMEOUT_MIN: Duration = Duration::from_millis(250);
@@ -46,20 +46,20 @@ pub trait SnapshotLane {
     /// Deletes a snapshot.
     fn delete_snapshot(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
 
-    /// Prepares the lane so that a restore to snapshot `number` completes quickly.
-    fn prepare_restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
+    /// Prepares the lane so that a restore to `point` completes quickly.
+    fn prepare_restore(&self, point: RestorePoint) -> impl Future<Output = Result<(), LaneError>>;
 
-    /// Checks that a paused lane can be restored to snapshot `number`.
-    fn check_restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
+    /// Checks that a paused lane can be restored to `point`.
+    fn check_restore(&self, point: RestorePoint) -> impl Future<Output = Result<(), LaneError>>;
 
-    /// Logs the intent to restore all lanes to snapshot `number`. Called on the first lane, while it is paused.
-    fn begin_restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
+    /// Logs the intent to restore all lanes to `point`. Called on the first lane, while it is paused.
+    fn begin_restore(&self, point: RestorePoint) -> impl Future<Output = Result<(), LaneError>>;
 
-    /// Restores a paused lane to snapshot `number`.
-    fn restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
+    /// Restores a paused lane to `point`.
+    fn restore(&self, point: RestorePoint) -> impl Future<Output = Result<(), LaneError>>;
 
-    /// Returns the snapshot of an unfinished group restore, if there is one. Called on the first lane.
-    fn pending_restore(&self) -> impl Future<Output = Result<Option<SnapshotNumber>, LaneError>>;
+    /// Returns the point of an unfinished group restore, if there is one. Called on the first lane.
+    fn pending_restore(&self) -> impl Future<Output = Result<Option<RestorePoint>, LaneError>>;
 }
 
 /// Why a group restore failed.
@@ -145,28 +145,28 @@ async fn try_snapshot<M: SnapshotLane>(lanes: &[M]) -> Result<SnapshotNumber, La
     taken.map(|_| number)
 }
 
-/// Restores all lanes to snapshot `number`.
+/// Restores all lanes to `point`.
 ///
 /// # Errors
 /// [`RestoreError`], which says whether any lane may have changed.
-pub async fn restore<M: SnapshotLane>(lanes: &[M], number: SnapshotNumber) -> Result<(), RestoreError> {
-    all(lanes, |lane| lane.prepare_restore(number)).await.map_err(RestoreError::NotStarted)?;
+pub async fn restore<M: SnapshotLane>(lanes: &[M], point: RestorePoint) -> Result<(), RestoreError> {
+    all(lanes, |lane| lane.prepare_restore(point)).await.map_err(RestoreError::NotStarted)?;
     pause(lanes).await.map_err(RestoreError::NotStarted)?;
-    if let Err(error) = all(lanes, |lane| lane.check_restore(number)).await {
+    if let Err(error) = all(lanes, |lane| lane.check_restore(point)).await {
         resume(lanes).await;
         return Err(RestoreError::NotStarted(error));
     }
-    restore_paused(lanes, number).await.map_err(RestoreError::Incomplete)?;
+    restore_paused(lanes, point).await.map_err(RestoreError::Incomplete)?;
     resume(lanes).await;
     Ok(())
 }
 
-async fn restore_paused<M: SnapshotLane>(lanes: &[M], number: SnapshotNumber) -> Result<(), LaneError> {
+async fn restore_paused<M: SnapshotLane>(lanes: &[M], point: RestorePoint) -> Result<(), LaneError> {
     let (first, others) = lanes.split_first().expect("a group has lanes");
     // The intent may be durable even if this fails.
-    first.begin_restore(number).await?;
-    all(others, |lane| lane.restore(number)).await?;
-    first.restore(number).await
+    first.begin_restore(point).await?;
+    all(others, |lane| lane.restore(point)).await?;
+    first.restore(point).await
 }
 
 /// Completes a restore that was in progress when the lanes were closed. Must run before any write.
@@ -177,7 +177,7 @@ pub async fn finish<M: SnapshotLane>(lanes: &[M]) -> Result<(), RestoreError> {
     let first = lanes.first().expect("a group has lanes");
     match first.pending_restore().await.map_err(RestoreError::Incomplete)? {
         None => Ok(()),
-        Some(number) => restore(lanes, number).await,
+        Some(point) => restore(lanes, point).await,
     }
 }
 
@@ -202,23 +202,23 @@ impl<E: Env, C: Chunks> SnapshotLane for Lane<E, C> {
         self.0.snapshots.delete_snapshot(number).await
     }
 
-    async fn prepare_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.0.snapshots.prepare_restore(number).await
+    async fn prepare_restore(&self, point: RestorePoint) -> Result<(), LaneError> {
+        self.0.snapshots.prepare_restore(point).await
     }
 
-    async fn check_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.0.snapshots.check_restore(number)
+    async fn check_restore(&self, point: RestorePoint) -> Result<(), LaneError> {
+        self.0.snapshots.check_restore(point)
     }
 
-    async fn begin_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.0.snapshots.begin_restore(number).await
+    async fn begin_restore(&self, point: RestorePoint) -> Result<(), LaneError> {
+        self.0.snapshots.begin_restore(point).await
     }
 
-    async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.0.snapshots.restore_locked(number).await
+    async fn restore(&self, point: RestorePoint) -> Result<(), LaneError> {
+        self.0.snapshots.restore_locked(point).await
     }
 
-    async fn pending_restore(&self) -> Result<Option<SnapshotNumber>, LaneError> {
+    async fn pending_restore(&self) -> Result<Option<RestorePoint>, LaneError> {
         Ok(self.0.snapshots.pending_restore())
     }
 }

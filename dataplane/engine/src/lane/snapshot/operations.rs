@@ -152,6 +152,12 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
         found.map(|_| ()).ok_or(LaneError::NoSnapshot)
     }
 
+    /// Checks that neither snapshot `number` nor `volume` has been deleted.
+    pub(super) fn check_member(&self, volume: VolumeNumber, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.check_snapshot(number)?;
+        if self.base.state().volumes.contains_key(&volume) { Ok(()) } else { Err(LaneError::NoVolume) }
+    }
+
     /// Waits until a full checkpoint with the maps of snapshot `number` is committed. See
     /// [`crate::lane::Lane::persist_snapshot`].
     pub(crate) async fn persist_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
@@ -181,8 +187,10 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
         self.check_version_readable(of, number).await?;
         let volume = self.volumes.allocate_volume_number(id)?;
         self.appender.log_control(Control::Clone { volume, id, snapshot: number, of, is_base }).await?;
-        // The snapshot may have been deleted concurrently.
-        self.volumes.check_created(volume).or_else(|exists| self.check_snapshot(number).and(Err(exists)))?;
+        // The source may have been deleted concurrently.
+        self.volumes
+            .check_created(volume)
+            .or_else(|exists| self.check_member(of, number).and(Err(exists)))?;
         Ok(volume)
     }
 
@@ -194,8 +202,8 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
         number: SnapshotNumber,
     ) -> Result<(), LaneError> {
         let read = self.maps.check_root(volume, self.version(volume, Some(number))?).await;
-        // The read also fails if the snapshot was reclaimed concurrently; report that instead.
-        self.check_snapshot(number).and(read)
+        // The read also fails if the version was reclaimed concurrently; report that instead.
+        self.check_member(volume, number).and(read)
     }
 
     /// Returns the 4 KiB blocks of `volume`, from block `start` on, that differ between snapshot `from` and

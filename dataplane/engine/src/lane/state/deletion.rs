@@ -15,6 +15,8 @@ use crate::map::{Entry, Shape, Tree};
 pub struct PendingDeletions {
     /// Volume versions that await reclamation, oldest first.
     discarded: Vec<DiscardedVersion>,
+    /// The versions of deleted volumes in snapshots that no other version needs, newest first.
+    pub(super) members: Vec<(SnapshotNumber, VolumeNumber)>,
     /// The highest snapshot that has been reclaimed in memory but that recovery would still find in the last
     /// committed checkpoint.
     reclaimed_uncommitted: Option<SnapshotNumber>,
@@ -30,7 +32,7 @@ impl PendingDeletions {
             tree: tree_of(shape, root),
             is_checkpointed: true,
         };
-        Self { discarded: records.iter().map(version).collect(), reclaimed_uncommitted: None }
+        Self { discarded: records.iter().map(version).collect(), ..Self::default() }
     }
 
     /// Returns the volume and map of each version that awaits reclamation, oldest first.
@@ -48,6 +50,12 @@ impl PendingDeletions {
         let version = &self.discarded[0];
         assert!(version.is_checkpointed, "a volume version is reclaimed before it is checkpointed");
         (version.volume, version.floor, version.tree.clone())
+    }
+
+    /// Returns the versions of deleted volumes in snapshots that await reclamation, in the order in which they must be
+    /// reclaimed.
+    pub fn members(&self) -> &[(SnapshotNumber, VolumeNumber)] {
+        &self.members
     }
 
     /// Records that recovery can no longer find the snapshots reclaimed so far.
@@ -101,7 +109,9 @@ impl LaneState {
     /// Returns true while a deleted snapshot or volume awaits reclamation or is being reclaimed.
     #[must_use]
     pub fn has_pending_deletions(&self) -> bool {
-        !self.deletions.discarded.is_empty() || self.snapshots.values().any(Snapshot::is_released)
+        !self.deletions.discarded.is_empty()
+            || !self.deletions.members.is_empty()
+            || self.snapshots.values().any(Snapshot::is_released)
     }
 
     /// Returns true while a batch of snapshots is being reclaimed. Reclamation reads map pages that are no
@@ -188,6 +198,20 @@ impl LaneState {
         self.release_all(released);
     }
 
+    /// Removes the deleted `volume` from snapshot `number`, and releases its exclusive entries.
+    pub fn finish_member_reclamation(
+        &mut self,
+        number: SnapshotNumber,
+        volume: VolumeNumber,
+        released: &Released,
+    ) {
+        let snapshot = self.snapshots.get_mut(&number).expect("one task reclaims snapshots and volumes");
+        // Until then, a late merge would release an entry that the snapshot no longer protects a second time.
+        assert!(snapshot.is_checkpointed, "a volume leaves snapshot {number} before that is checkpointed");
+        snapshot.volumes.remove(&volume).expect("the snapshot contains the volume");
+        self.release_all(released);
+    }
+
     /// Returns the floor to persist for `version`: the birth up to which its blocks belong to other versions.
     /// Snapshots under reclamation count as owners, because recovery restarts their deletion.
     #[must_use]
@@ -238,32 +262,35 @@ impl LaneState {
         deleted.map(|(later, _)| *later).or(uncommitted)
     }
 
-    /// Returns, for each volume of snapshot `number`: the volume, its map in the snapshot, its map in the
-    /// next version (among those that existed when reclamation began), and the number of the preceding
-    /// snapshot.
+    /// Returns each volume of snapshot `number` with its [neighbours](Self::neighbours_in).
     pub fn neighbours_of(&self, number: SnapshotNumber) -> Option<Vec<(VolumeNumber, Tree, Tree, Birth)>> {
+        let volumes = self.snapshots.get(&number)?.volumes.keys();
+        let with_neighbours = |volume: &VolumeNumber| {
+            self.neighbours_in(number, *volume).map(|(this, next, floor)| (*volume, this, next, floor))
+        };
+        volumes.map(with_neighbours).collect()
+    }
+
+    /// Returns the map of `volume` in snapshot `number`, its map in the next version (among those that existed when
+    /// reclamation began), and the birth of the preceding version.
+    pub fn neighbours_in(&self, number: SnapshotNumber, volume: VolumeNumber) -> Option<(Tree, Tree, Birth)> {
         let snapshot = self.snapshots.get(&number)?;
+        let member = snapshot.volumes.get(&volume)?;
         let until =
             snapshot.reclamation().map_or(Birth::MAX, |reclamation| reclamation.birth).first_snapshot();
-        let mut all = Vec::new();
-        for (volume, member) in &snapshot.volumes {
-            let with = |range| {
-                let others = self.snapshots.range::<SnapshotNumber, std::ops::Range<_>>(range);
-                others.filter_map(|(number, other)| Some((*number, other.volumes.get(volume)?)))
-            };
-            let head = match snapshot.reclamation() {
-                Some(reclamation) => reclamation.heads.get(volume).cloned(),
-                None => self.volumes.get(volume).map(|volume| volume.tree.clone()),
-            };
-            let next = with(number.next()..until).next().map(|(_, next)| next.tree.clone()).or(head);
-            let empty = || Tree::at_level(self.shape, 0, Entry::EMPTY);
-            let before = with(SnapshotNumber::NONE..number)
-                .next_back()
-                .map_or(Birth::NONE, |(number, _)| number.birth());
-            let origin = member.origin;
-            let floor = before.max(origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth()));
-            all.push((*volume, member.tree.clone(), next.unwrap_or_else(empty), floor));
-        }
-        Some(all)
+        let with = |range| {
+            let others = self.snapshots.range::<SnapshotNumber, std::ops::Range<_>>(range);
+            others.filter_map(|(number, other)| Some((*number, other.volumes.get(&volume)?)))
+        };
+        let head = match snapshot.reclamation() {
+            Some(reclamation) => reclamation.heads.get(&volume).cloned(),
+            None => self.volumes.get(&volume).map(|volume| volume.tree.clone()),
+        };
+        let next = with(number.next()..until).next().map(|(_, next)| next.tree.clone()).or(head);
+        let empty = || Tree::at_level(self.shape, 0, Entry::EMPTY);
+        let before =
+            with(SnapshotNumber::NONE..number).next_back().map_or(Birth::NONE, |(number, _)| number.birth());
+        let floor = before.max(member.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth()));
+        Some((member.tree.clone(), next.unwrap_or_else(empty), floor))
     }
 }

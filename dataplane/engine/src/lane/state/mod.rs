@@ -487,14 +487,15 @@ impl LaneState {
             // A clone was created after the deletion was validated, and it depends on the snapshot.
             Control::DeleteSnapshot { number } if self.has_clones(number) => {}
             Control::DeleteSnapshot { number } | Control::RetireSnapshot { number } => self.retire(number),
-            Control::Restore { number } => {
-                (self.restoring, self.lineage.restore_target) = (false, None);
-                self.restore(number);
-                self.note_restore(number);
-            }
+            Control::Restore { number } => self.restore(number, None),
+            Control::RestoreVolume { number, volume } => self.restore(number, Some(volume)),
             Control::RestoreIntent => self.restoring = true,
             Control::RestoreIntentFor { number } => {
                 (self.restoring, self.lineage.restore_target) = (true, Some(number));
+            }
+            Control::RestoreVolumeIntent { number, volume } => {
+                (self.restoring, self.lineage.restore_target) = (true, Some(number));
+                self.lineage.restored_volume = Some(volume);
             }
             Control::Compress { method } => self.compression = method,
             Control::Reflink { volume, first, ref entries } => self.copy(volume, first, entries)?,
@@ -522,8 +523,9 @@ impl LaneState {
         snapshot: SnapshotNumber,
         of: VolumeNumber,
     ) {
-        // A deleted snapshot cannot be cloned: its reclamation releases blocks that the clone would need.
-        let live = self.snapshots.get(&snapshot).filter(|snapshot| !snapshot.is_deleted());
+        // A deleted snapshot or volume cannot be cloned: its reclamation releases blocks that the clone would need.
+        let live =
+            self.snapshots.get(&snapshot).filter(|it| !it.is_deleted() && self.volumes.contains_key(&of));
         let Some(member) = live.and_then(|snapshot| snapshot.volumes.get(&of)) else { return };
         self.origins.insert(number, snapshot);
         let volume = Volume {
@@ -551,7 +553,9 @@ impl LaneState {
     /// Creates snapshot `number` with the same contents as its successor.
     fn alias_successor(&mut self, number: SnapshotNumber) {
         let Some((_, next)) = self.snapshots.range(number..).next() else { return };
-        let volumes = next.volumes.iter().map(|(volume, member)| (*volume, member.clone())).collect();
+        // The blocks of a deleted volume may be about to be released.
+        let existing = next.volumes.iter().filter(|(volume, _)| self.volumes.contains_key(volume));
+        let volumes = existing.map(|(volume, member)| (*volume, member.clone())).collect();
         let (generation, is_checkpointed) = (next.generation, next.is_checkpointed);
         self.snapshots
             .insert(number, Snapshot { volumes, generation, is_checkpointed, phase: SnapshotPhase::Live });
@@ -591,13 +595,17 @@ impl LaneState {
         self.generation = self.generation.next();
     }
 
-    fn restore(&mut self, number: SnapshotNumber) {
+    /// Restores the volumes of snapshot `number`, or `only` one of them.
+    fn restore(&mut self, number: SnapshotNumber, only: Option<VolumeNumber>) {
+        (self.restoring, self.lineage.restore_target, self.lineage.restored_volume) = (false, None, None);
         let Some(snapshot) = self.snapshots.get(&number) else { return };
         let shape = self.shape;
         let restored: Vec<_> = snapshot
             .volumes
             .iter()
-            .filter(|(number, _)| self.volumes.contains_key(number))
+            .filter(|(number, _)| {
+                self.volumes.contains_key(number) && only.is_none_or(|only| only == **number)
+            })
             .map(|(number, member)| {
                 let space = Space { since: self.generation, ..member.space };
                 (*number, member.size_bytes, unshared_tree(shape, member), member.origin, space)
@@ -611,6 +619,7 @@ impl LaneState {
             self.volumes.insert(number, Volume { id, size_bytes, tree, origin, space, thick });
         }
         self.generation = self.generation.next();
+        self.note_restore(number);
     }
 
     /// Installs a page that the map of volume `number` was missing. Returns false if the page is invalid.

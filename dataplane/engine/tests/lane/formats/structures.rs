@@ -235,6 +235,10 @@ fn control_operations() {
         (Control::Detach { volume: 1 }, vec![("volume", 1)]),
         (Control::RestoreIntentFor { number: SnapshotNumber(2) }, vec![("snapshot", 2)]),
         (
+            Control::RestoreVolume { number: SnapshotNumber(2), volume: 1 },
+            vec![("snapshot", 2), ("volume", 1)],
+        ),
+        (
             Control::Deduplicate {
                 volume: 1,
                 references: [StoreReference { block: 2, store_block: 3, crc: 4 }].into(),
@@ -245,6 +249,10 @@ fn control_operations() {
                 ("references 0 store block", 3),
                 ("references 0 crc", 4),
             ],
+        ),
+        (
+            Control::RestoreVolumeIntent { number: SnapshotNumber(2), volume: 1 },
+            vec![("snapshot", 2), ("volume", 1)],
         ),
     ];
     let codes = document.codes("Control operation");
@@ -628,6 +636,7 @@ fn lineage_follows_the_checkpoint() {
         retained: [SnapshotNumber(2)].into(),
         branch_points: [(SnapshotNumber(3), Birth(4))].into(),
         restore_target: Some(SnapshotNumber(5)),
+        restored_volume: Some(6),
     };
     let bytes = Checkpoint { lineage, lists_in_parts: true, ..checkpoint() }.encode();
     let mut rest = &bytes[..];
@@ -639,6 +648,7 @@ fn lineage_follows_the_checkpoint() {
         ("branch points 0 snapshot", 3),
         ("branch points 0 birth", 4),
         ("restore target", 5),
+        ("restored volume", 6),
     ];
     assert_fields(&read("lineage", rest), &expected);
 }

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use ashlar_engine::ids::SnapshotNumber;
-use ashlar_engine::lane::{Compression, LaneError};
+use ashlar_engine::lane::{Compression, LaneError, RestorePoint};
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::SimEnv;
@@ -30,7 +30,8 @@ pub struct ExpectedSnapshot {
 pub enum Pending {
     None,
     DeleteSnapshot(u32),
-    Restore(u32),
+    /// The snapshot, and the only volume that is restored.
+    Restore(u32, Option<u32>),
     /// The volume is temporarily shrunk.
     Shrink(u32),
 }
@@ -57,6 +58,16 @@ pub struct Model {
     pub resizes: bool,
     /// The destination of copies between volumes. `None` disables all copy operations.
     pub mirror: Option<Mirror>,
+}
+
+impl Model {
+    /// Removes a deleted volume, which also leaves the snapshots.
+    fn forget(&mut self, volume: u32) {
+        self.hosts.retain(|host| host.number != volume);
+        self.snapshots
+            .iter_mut()
+            .for_each(|snapshot| snapshot.volumes.retain(|(number, _)| *number != volume));
+    }
 }
 
 /// Issues administrative operations and checks their results against the model.
@@ -276,7 +287,7 @@ impl Admin {
         let host = &clones[env.random_below(clones.len() as u64) as usize];
         host.hold().await;
         if self.expect_ok("volume deletion", lane.delete_volume(host.number).await).is_some() {
-            self.model.borrow_mut().hosts.retain(|other| other.number != host.number);
+            self.model.borrow_mut().forget(host.number);
             host.is_deleted.set(true);
         }
         host.release();
@@ -293,7 +304,7 @@ impl Admin {
 
     /// Restores the latest snapshot, or any if the world has branches, provided that its contents are all known.
     async fn restore(&self, lane: &SimLane) {
-        let hosts = self.hosts();
+        let mut hosts = self.hosts();
         let latest = {
             let model = self.model.borrow();
             let older = match model.snapshots.len() as u64 {
@@ -307,13 +318,21 @@ impl Admin {
                 .filter(|snapshot| snapshot.is_complete)
                 .map(|snapshot| (snapshot.number, snapshot.volumes.clone()))
         };
-        let Some((number, volumes)) = latest else { return };
+        let Some((number, mut volumes)) = latest else { return };
+        // The hosts of the other volumes keep writing.
+        let (mut only, env) = (None, self.world.env());
+        if self.world.branches && env.random_below(2) == 0 {
+            let (volume, bytes) = volumes.swap_remove(env.random_below(volumes.len() as u64) as usize);
+            (only, volumes) = (Some(volume), vec![(volume, bytes)]);
+            hosts.retain(|host| host.number == volume);
+        }
+        let volume = lane.report().volumes.iter().find(|it| Some(it.number) == only).map(|it| it.id);
         let of = |volume: u32| hosts.iter().find(|host| host.number == volume);
         for host in &hosts {
             host.hold().await;
         }
-        self.model.borrow_mut().pending = Pending::Restore(number);
-        match lane.restore(SnapshotNumber(number)).await {
+        self.model.borrow_mut().pending = Pending::Restore(number, only);
+        match lane.restore(RestorePoint { snapshot: SnapshotNumber(number), volume }).await {
             // A clone depends on it, or an unfinished snapshot blocks the restore.
             Err(LaneError::InUse(_)) => {}
             result => {
@@ -324,7 +343,11 @@ impl Admin {
                         }
                     }
                     self.set_mirror(&volumes);
-                    self.mark("volumes were restored");
+                    self.mark(if only.is_some() {
+                        "one volume was restored"
+                    } else {
+                        "volumes were restored"
+                    });
                 }
             }
         }
@@ -511,7 +534,7 @@ impl Admin {
             match report.volumes.iter().find(|volume| volume.number == host.number) {
                 None if host.number > 2 => {
                     self.mark("a volume deletion in flight survived a crash");
-                    self.model.borrow_mut().hosts.retain(|other| other.number != host.number);
+                    self.model.borrow_mut().forget(host.number);
                 }
                 None => self.fail(format!("volume {} is gone", host.number)),
                 Some(volume) if volume.size_bytes != host.size_bytes() => {
@@ -521,8 +544,8 @@ impl Admin {
             }
         }
         self.delete_unknown_snapshots(lane).await;
-        if let Pending::Restore(number) = pending {
-            self.reconcile_restore(lane, number).await;
+        if let Pending::Restore(number, only) = pending {
+            self.reconcile_restore(lane, number, only).await;
         }
         self.check_mirror(lane, false).await;
     }
@@ -560,7 +583,7 @@ impl Admin {
 
     /// Resolves a restore that was in flight at a crash: either all volumes match the snapshot, or none was
     /// restored.
-    async fn reconcile_restore(&self, lane: &SimLane, number: u32) {
+    async fn reconcile_restore(&self, lane: &SimLane, number: u32, only: Option<u32>) {
         let hosts = self.hosts();
         let volumes = {
             let model = self.model.borrow();
@@ -571,7 +594,8 @@ impl Admin {
                 .map(|snapshot| snapshot.volumes.clone())
         };
         let mut all = true;
-        let volumes = volumes.unwrap_or_default();
+        let mut volumes = volumes.unwrap_or_default();
+        volumes.retain(|(volume, _)| only.is_none_or(|only| only == *volume));
         self.reconcile_mirror(lane, &volumes).await;
         for (volume, bytes) in &volumes {
             if let Some(host) = hosts.iter().find(|host| host.number == *volume) {

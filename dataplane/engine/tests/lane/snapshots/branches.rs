@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::ids::SnapshotNumber;
-use ashlar_engine::lane::{LaneError, Parent, ParentReply, VolumeNumber};
+use ashlar_engine::lane::{LaneError, Parent, ParentReply, RestorePoint, VolumeNumber};
 use ashlar_env::disk::{Disk, DiskError, DiskExtent, Durability};
 use ashlar_env::timeout::within;
-use ashlar_env::units::ByteRange;
+use ashlar_env::units::{ByteRange, VolumeId};
 use ashlar_env::{Buf, Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
@@ -84,6 +84,10 @@ impl Model {
         among.keys().nth(self.env.random_below(among.len().max(1) as u64) as usize).copied()
     }
 
+    fn id_of(&self, volume: VolumeNumber) -> VolumeId {
+        self.lane.report().volumes.iter().find(|it| it.number == volume).unwrap().id
+    }
+
     fn range_in(&self, volume: VolumeNumber, sectors_max: u64) -> ByteRange {
         let sectors = self.volumes[&volume].len() as u64 / 512;
         let first = self.env.random_below(sectors);
@@ -120,20 +124,31 @@ impl Model {
                 lane.retire_snapshot(number).await.unwrap();
                 self.snapshots.remove(&number);
             }
+            (16..18, Some(snapshot)) => {
+                let point = RestorePoint { snapshot, volume: Some(self.id_of(volume)) };
+                match self.snapshots[&snapshot].get(&volume) {
+                    Some(bytes) => {
+                        lane.restore(point).await.unwrap();
+                        self.volumes.insert(volume, bytes.clone());
+                    }
+                    None => assert_eq!(lane.restore(point).await, Err(LaneError::NoVolume)),
+                }
+            }
             (5..8, Some(number)) => {
                 lane.restore(number).await.unwrap();
                 for (volume, bytes) in &self.snapshots[&number] {
                     self.volumes.entry(*volume).and_modify(|current| current.clone_from(bytes));
                 }
             }
-            (8, Some(number)) if self.volumes.len() < 3 => {
-                let of = self.pick(&self.snapshots[&number]).unwrap();
+            (8 | 18, Some(number)) if self.volumes.len() < 4 => {
+                let Some(of) = self.pick(&self.snapshots[&number]) else { return };
                 let clone = self.clone_of(number, of).await;
                 self.volumes.insert(clone, self.snapshots[&number][&of].clone());
             }
             (9, _) if self.volumes.len() > 1 => {
                 lane.delete_volume(volume).await.unwrap();
                 self.volumes.remove(&volume);
+                self.snapshots.values_mut().for_each(|contents| drop(contents.remove(&volume)));
             }
             (10, _) => {
                 let range = self.range_in(volume, 400);
@@ -188,7 +203,7 @@ impl Model {
             let clone = self.clone_of(number, of).await;
             self.compare(clone, &expected).await;
             self.lane.delete_volume(clone).await.unwrap();
-            let Some(current) = self.volumes.get(&of) else { continue };
+            let current = &self.volumes[&of];
             let (changed, _) = self.lane.diff(of, number, None, 0, usize::MAX).await.unwrap();
             for (block, (old, new)) in (0..).zip(expected.chunks_exact(4096).zip(current.chunks_exact(4096)))
             {
@@ -258,7 +273,14 @@ fn branches_survive_concurrent_writes_and_crashes() {
         random::run(seed, options, |_| {}, &mut stats).unwrap_or_else(|failure| panic!("{failure}"));
     }
     if seeds.count() >= 8 {
-        assert_eq!(stats.marks.missing(&["a clone was flattened", "volumes were restored"]), [""; 0]);
+        assert_eq!(
+            stats.marks.missing(&[
+                "a clone was flattened",
+                "volumes were restored",
+                "one volume was restored"
+            ]),
+            [""; 0]
+        );
     }
 }
 
@@ -377,5 +399,65 @@ fn a_flattened_clone_of_a_shrunk_volume_shares_no_block_beyond_its_end() {
         assert!(report.is_valid() && report.blocks == 1, "{report:?}");
         lane.resize_volume(clone, 8192).await.unwrap();
         assert!(read(&lane, clone, 0, 8192).await == [&filled(1024, 7)[..], &[0; 7168]].concat());
+    });
+}
+
+/// Returns the live data after all reclamation, in units of 64 KiB. The maps take less than one.
+async fn live_units(lane: &SimLane) -> u64 {
+    let report = lane.check().await.unwrap();
+    assert!(report.is_valid(), "{report:?}");
+    report.blocks / 16
+}
+
+#[test]
+fn a_deleted_volume_leaves_its_snapshots_except_for_the_origin_of_a_clone() {
+    const UNIT: usize = 64 << 10;
+    run(|world| async move {
+        let lane = world.create(&world.format().await).await;
+        let deleted = lane.create_volume(id(1), UNIT as u64).await.unwrap();
+        let other = lane.create_volume(id(2), UNIT as u64).await.unwrap();
+        write(&lane, other, 0, UNIT, 9).await;
+        let mut snapshots = Vec::new();
+        for with in 1..=3 {
+            write(&lane, deleted, 0, UNIT, with).await;
+            snapshots.push(lane.snapshot().await.unwrap());
+        }
+        let base = lane.create_base(id(3), snapshots[1], deleted).await.unwrap();
+        assert_eq!(live_units(&lane).await, 4);
+
+        lane.delete_volume(deleted).await.unwrap();
+        assert_eq!(lane.clone_volume(id(4), snapshots[1], deleted).await, Err(LaneError::NoVolume));
+        assert_eq!(live_units(&lane).await, 2);
+        assert!(read(&lane, base, 0, UNIT).await == filled(UNIT, 2)[..]);
+        lane.delete_volume(base).await.unwrap();
+        assert_eq!(live_units(&lane).await, 1);
+        assert!(lane.report().live_bytes < 2 * UNIT as u64);
+        let changes = lane.snapshot_changes(other, Some(snapshots[0]), snapshots[2], 0, 9).await;
+        assert_eq!(changes, Ok((Vec::new(), None)));
+    });
+}
+
+#[test]
+fn a_deleted_volume_retains_the_branch_point_between_the_origins_of_its_clones() {
+    run(|world| async move {
+        let lane = world.create(&world.format().await).await;
+        let volume = lane.create_volume(id(1), 4096).await.unwrap();
+        write(&lane, volume, 0, 4096, 1).await;
+        let fork = lane.snapshot().await.unwrap();
+        write(&lane, volume, 0, 4096, 2).await;
+        let abandoned = lane.snapshot().await.unwrap();
+        lane.restore(RestorePoint { snapshot: fork, volume: Some(id(1)) }).await.unwrap();
+        let restored = lane.snapshot().await.unwrap();
+        let first = lane.create_base(id(2), abandoned, volume).await.unwrap();
+        let second = lane.create_base(id(3), restored, volume).await.unwrap();
+        lane.delete_volume(volume).await.unwrap();
+        for (base, blocks) in [(first, 2), (second, 1)] {
+            let report = lane.check().await.unwrap();
+            assert!(report.is_valid() && report.blocks == blocks, "{report:?}");
+            assert!(read(&lane, second, 0, 4096).await == filled(4096, 1)[..]);
+            lane.delete_volume(base).await.unwrap();
+        }
+        assert!(lane.check().await.unwrap().is_valid());
+        assert_eq!(lane.report().live_bytes, 0);
     });
 }

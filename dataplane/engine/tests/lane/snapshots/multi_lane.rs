@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::multi_lane::{self, RestoreError};
-use ashlar_engine::lane::{LaneError, VolumeNumber};
+use ashlar_engine::lane::{LaneError, RestorePoint, VolumeNumber};
 use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
@@ -140,17 +140,21 @@ struct Outcome {
     result: Option<Result<(), RestoreError>>,
 }
 
-fn restore(injected: Option<(u64, InjectedFault)>) -> Outcome {
+/// Restores two volumes, or only the first if `is_partial`.
+fn restore(injected: Option<(u64, InjectedFault)>, is_partial: bool) -> Outcome {
     let outcome = Rc::new(RefCell::new(Outcome::default()));
     let shared = Rc::clone(&outcome);
     simulate(5, async move |world: World, env: SimEnv| {
         let lanes = create(&world).await;
         for lane in &lanes {
+            assert_eq!(lane.create_volume(id(2), 4096).await, Ok(2));
             write(lane, 1, 0, 512, 1).await;
+            write(lane, 2, 0, 512, 1).await;
         }
         let number = multi_lane::snapshot(&lanes).await.expect("there is space");
         for lane in &lanes {
             write(lane, 1, 0, 512, 2).await;
+            write(lane, 2, 0, 512, 2).await;
         }
         // Recovery must not mistake a later snapshot for the one that is being restored.
         if injected.is_none_or(|(k, _)| k % 3 > 0) {
@@ -161,7 +165,8 @@ fn restore(injected: Option<(u64, InjectedFault)>) -> Outcome {
         let result = Rc::new(RefCell::new(None));
         let (all, result_slot) = (lanes.clone(), Rc::clone(&result));
         world.control.spawn_on(world.node, world.reactor, move |_| async move {
-            let restored = multi_lane::restore(&all, number).await;
+            let point = RestorePoint { snapshot: number, volume: is_partial.then_some(id(1)) };
+            let restored = multi_lane::restore(&all, point).await;
             *result_slot.borrow_mut() = Some(restored);
         });
         while result.borrow().is_none() && world.control.is_up(world.node) {
@@ -201,6 +206,7 @@ fn restore(injected: Option<(u64, InjectedFault)>) -> Outcome {
             if !allowed {
                 world.control.fail("group", format!("{injected:?}, {result:?}: {seen:?}"));
             }
+            assert_eq!(first_bytes(&lanes, |_| 2).await, if is_partial { vec![2; LANES] } else { seen });
             // The lanes accept writes, and the restore is not repeated.
             for lane in &lanes {
                 write(lane, 1, 0, 512, 3).await;
@@ -215,19 +221,24 @@ fn restore(injected: Option<(u64, InjectedFault)>) -> Outcome {
 
 #[test]
 fn restore_is_atomic_with_a_crash_at_every_operation() {
-    let baseline = restore(None);
-    assert_eq!(baseline.result, Some(Ok(())));
-    assert!(baseline.issued > 10, "{baseline:?}");
-    for k in 1..=baseline.issued {
-        restore(Some((k, InjectedFault::Crash(if k % 2 == 0 { Crash::Power } else { Crash::Process }))));
+    for is_partial in [false, true] {
+        let baseline = restore(None, is_partial);
+        assert_eq!(baseline.result, Some(Ok(())));
+        assert!(baseline.issued > 10, "{baseline:?}");
+        for k in 1..=baseline.issued {
+            restore(
+                Some((k, InjectedFault::Crash(if k % 2 == 0 { Crash::Power } else { Crash::Process }))),
+                is_partial,
+            );
+        }
     }
 }
 
 #[test]
 fn restore_interrupted_by_an_io_error_completes_at_startup() {
     let mut halfway = 0;
-    for k in 1..=restore(None).issued {
-        let result = restore(Some((k, InjectedFault::Fail { done: k % 2 == 0 }))).result;
+    for k in 1..=restore(None, false).issued {
+        let result = restore(Some((k, InjectedFault::Fail { done: k % 2 == 0 })), k % 3 == 0).result;
         halfway += u64::from(matches!(result, Some(Err(RestoreError::Incomplete(_)))));
     }
     assert!(halfway > 0);
@@ -241,7 +252,7 @@ fn rejected_restore_changes_nothing_and_writes_continue() {
         // One lane has another snapshot instead.
         let later = lanes[1].snapshot().await.expect("there is space");
         lanes[1].delete_snapshot(number).await.expect("it has no clones");
-        let rejected = multi_lane::restore(&lanes, number).await;
+        let rejected = multi_lane::restore(&lanes, number.into()).await;
         assert!(matches!(rejected, Err(RestoreError::NotStarted(LaneError::NoSnapshot))), "{rejected:?}");
         for lane in &lanes {
             write(lane, 1, 0, 512, 7).await;
@@ -250,4 +261,56 @@ fn rejected_restore_changes_nothing_and_writes_continue() {
         // A group snapshot's number exceeds the snapshot numbers of every lane.
         assert!(multi_lane::snapshot(&lanes).await.unwrap() > later);
     });
+}
+
+/// Deletes a volume that 3 snapshots and a clone share blocks with, and crashes at disk operation `k`. Returns false if
+/// the reclamation has ended before that.
+fn delete_with_crash(k: u64) -> bool {
+    let has_crashed = Rc::new(Cell::new(false));
+    let shared = Rc::clone(&has_crashed);
+    simulate(7, async move |world: World, env: SimEnv| {
+        let lane = world.create(&world.format().await).await;
+        let mut snapshots = Vec::new();
+        for number in 1..=2 {
+            lane.create_volume(id(number), 16 << 10).await.unwrap();
+        }
+        for with in 1..=3 {
+            write(&lane, 1, 0, 16 << 10, with).await;
+            write(&lane, 2, 0, 4096, with).await;
+            snapshots.push(lane.snapshot().await.unwrap());
+        }
+        let clone = lane.clone_volume(id(3), snapshots[1], 1).await.unwrap();
+        world.fault_schedule.issued.set(0);
+        world.fault_schedule.injected.set(Some((k, InjectedFault::Crash(Crash::Power))));
+        let done = Rc::new(Cell::new(false));
+        let ended = Rc::clone(&done);
+        world.control.spawn_on(world.node, world.reactor, move |_| async move {
+            lane.delete_volume(1).await.unwrap();
+            lane.optimize().await.unwrap();
+            ended.set(true);
+        });
+        while !done.get() && world.control.is_up(world.node) {
+            env.sleep_until(env.now().plus(Duration::from_micros(200))).await;
+        }
+        shared.set(!done.get());
+        world.fault_schedule.injected.set(None);
+        world.restart(Crash::Power);
+        let lane = world.open().await.unwrap().0;
+        if lane.number_of(id(1)).is_some() {
+            assert!(!done.get(), "an acknowledged deletion was lost");
+            lane.delete_volume(1).await.unwrap();
+        }
+        let report = lane.check().await.unwrap();
+        assert!(report.is_valid() && report.blocks == 4 + 3, "crash at {k}: {report:?}");
+        assert_eq!(read(&lane, clone, 12 << 10, 512).await[0], 2);
+        lane.restore(snapshots[0]).await.unwrap();
+        assert_eq!(read(&lane, 2, 0, 512).await[0], 1);
+    });
+    has_crashed.get()
+}
+
+#[test]
+fn a_deleted_volume_leaves_its_snapshots_with_a_crash_at_every_operation() {
+    let crashes = (1..).take_while(|k| delete_with_crash(*k)).count();
+    assert!(crashes >= 3, "{crashes}");
 }
