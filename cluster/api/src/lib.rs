@@ -28,7 +28,10 @@ pub use healing::{
     RebuildView, ReplicaRole, ReplicaView, RiskView,
 };
 pub use health::Health;
-pub use load::{LatencyBucketView, LatencyView, LoadView, ReactorLoadView, TotalLoadView, VolumeLoadView};
+pub use load::{
+    LatencyBucketView, LatencyView, LoadGapView, LoadHistoryView, LoadPointView, LoadRange, LoadRatesView,
+    LoadView, ReactorLoadView, VolumeLoadView,
+};
 pub use protection::backups::{
     AddRepositoryRequest, BackupGroupView, BackupJobRequest, BackupList, BackupView, RepositoryList,
     RepositoryView,

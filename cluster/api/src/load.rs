@@ -19,36 +19,65 @@ pub struct LoadView {
     pub volumes: Vec<VolumeLoadView>,
 }
 
-/// Cumulative host I/O counters of the whole cluster. Two samples give rates if they agree in
-/// `unreported_nodes`, and neither `volumes` nor a counter has decreased.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct TotalLoadView {
-    /// Milliseconds since the responding node was started.
-    pub uptime_ms: u64,
-    /// Number of volumes in the sums.
-    pub volumes: u64,
-    /// Command and byte counters.
-    pub io: IoCountersView,
-    /// Histogram of read latency.
-    pub read_latency: LatencyView,
-    /// Histogram of write latency.
-    pub write_latency: LatencyView,
-    /// Nodes that did not report. The sums lack the I/O of the hosts that are connected to them.
-    pub unreported_nodes: Vec<String>,
+/// The period that a load history covers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum LoadRange {
+    /// The last 5 minutes, in intervals of 5 s.
+    Recent,
+    /// The last hour, in intervals of 30 s.
+    #[default]
+    Hour,
 }
 
-impl TotalLoadView {
-    /// Returns the sums over the volumes of `load`.
-    pub fn of(load: &LoadView, unreported_nodes: Vec<String>) -> Self {
-        let mut total = Self { uptime_ms: load.uptime_ms, unreported_nodes, ..Self::default() };
-        for volume in &load.volumes {
-            total.volumes += 1;
-            total.io = total.io.plus(&volume.io);
-            total.read_latency = total.read_latency.plus(&volume.read_latency);
-            total.write_latency = total.write_latency.plus(&volume.write_latency);
-        }
-        total
-    }
+/// The recent host I/O of the cluster or of one volume, summed over the gateways.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct LoadHistoryView {
+    /// The length of each interval, in milliseconds.
+    pub interval_ms: u64,
+    /// One point per interval, oldest first. The last interval may not have ended.
+    pub points: Vec<LoadPointView>,
+    /// The periods for which a gateway's I/O is unknown, because it does not answer or was restarted since.
+    pub gaps: Vec<LoadGapView>,
+}
+
+/// The host I/O in one interval.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct LoadPointView {
+    /// The start of the interval.
+    pub start_ms: u64,
+    /// The averages, or null if they are unknown.
+    pub rates: Option<LoadRatesView>,
+    /// True if a gateway has a gap in this interval. IOPS and throughput are then lower bounds.
+    pub is_partial: bool,
+}
+
+/// Averages of successful reads and writes.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct LoadRatesView {
+    /// Reads per second.
+    pub read_iops: f32,
+    /// Writes per second.
+    pub write_iops: f32,
+    /// Read throughput.
+    pub read_bytes_per_second: f32,
+    /// Write throughput.
+    pub written_bytes_per_second: f32,
+    /// Mean read latency in the node, or null without reads.
+    pub read_latency_us: Option<f32>,
+    /// Mean write latency in the node, or null without writes.
+    pub write_latency_us: Option<f32>,
+}
+
+/// A period that a gateway's load history lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LoadGapView {
+    /// The name of the node.
+    pub node: String,
+    /// The start of the period.
+    pub start_ms: u64,
+    /// The end of the period.
+    pub end_ms: u64,
 }
 
 /// Time accounting of a reactor.

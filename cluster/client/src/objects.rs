@@ -8,11 +8,12 @@ use ashlar_api::{
     CheckRequest, CheckView, CloneVolumeRequest, CreateHostRequest, CreateJoinTokenRequest,
     CreateSnapshotRequest, CreateTargetRequest, CreateTokenRequest, CreateVolumeRequest, CreatedTokenView,
     DeviceList, DeviceView, DiffView, EventList, EventQuery, ExplanationView, GroupList, GroupView, HostList,
-    HostView, JoinTokenList, JoinTokenSummary, JoinTokenView, LoadView, MaintenanceRequest, MemberList,
-    MemberView, MoveGroupRequest, OperationList, OperationView, PinGroupRequest, PlanView, PlannedChange,
-    RenameGroupRequest, ReopenVolumeRequest, RestoreSnapshotRequest, SalvageRequest, SalvageView, Selector,
-    SnapshotList, SnapshotView, StatusView, TargetList, TargetView, TokenList, TokenView, UpdateGroupRequest,
-    UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
+    HostView, JoinTokenList, JoinTokenSummary, JoinTokenView, LoadHistoryView, LoadView, MaintenanceRequest,
+    MemberList, MemberView, MoveGroupRequest, OperationList, OperationView, PinGroupRequest, PlanView,
+    PlannedChange, RenameGroupRequest, ReopenVolumeRequest, RestoreSnapshotRequest, SalvageRequest,
+    SalvageView, Selector, SnapshotList, SnapshotView, StatusView, TargetList, TargetView, TokenList,
+    TokenView, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest,
+    UpdateVolumeRequest, VolumeList, VolumeView,
 };
 
 /// Appends the query for `selector` to `path`.
@@ -29,6 +30,14 @@ impl Client {
     /// `GET /v1/load`
     pub fn load(&self) -> Reply<LoadView> {
         self.get("/v1/load")
+    }
+
+    /// `GET /v1/load/history` or `GET /v1/volumes/{name}/load`, for the last hour
+    pub fn load_history(&self, volume: Option<&str>) -> Reply<LoadHistoryView> {
+        match volume {
+            Some(name) => self.get(&format!("/v1/volumes/{}/load", segment(name))),
+            None => self.get("/v1/load/history"),
+        }
     }
 
     /// `GET /v1/events`

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_env::counts::{VolumeCounter, VolumeCounts};
+use ashlar_env::counts::VolumeCounter;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
 use ashlar_target_common::stats::VolumeStats;
@@ -124,8 +124,8 @@ impl<V: Volume> Exports<V> {
 
     /// Returns the per-volume I/O counts of this reactor's sessions.
     #[must_use]
-    pub fn counts(&self) -> Vec<(VolumeId, VolumeCounts)> {
-        self.stats.snapshot()
+    pub fn stats(&self) -> &VolumeStats {
+        &self.stats
     }
 
     /// Drops the counters of a deleted volume.

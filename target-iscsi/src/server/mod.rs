@@ -16,7 +16,6 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_env::counts::VolumeCounts;
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::net::{Net, NetError};
 use ashlar_env::rejection::RejectionCallback;
@@ -39,7 +38,7 @@ use exports::Exports;
 use message::{ConnectionId, Message, Reply, Request, RoutedRequest};
 use registry::Registry;
 pub use registry::SessionReport;
-use stats::IoStats;
+use stats::{IoStats, VolumeStats};
 
 /// The iSCSI target on one reactor. Clones share the same state.
 ///
@@ -165,8 +164,8 @@ where
 
     /// Returns the per-volume I/O counts of this reactor's sessions.
     #[must_use]
-    pub fn volume_counts(&self) -> Vec<(VolumeId, VolumeCounts)> {
-        self.inner.exports.counts()
+    pub fn volume_stats(&self) -> &VolumeStats {
+        self.inner.exports.stats()
     }
 
     /// Drops the counters of a deleted volume that no target exports any more.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_env::counts::{VolumeCounter, VolumeCounts};
+use ashlar_env::counts::VolumeCounter;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
 use ashlar_target_common::stats::VolumeStats;
@@ -75,8 +75,8 @@ impl<V: Volume> Exports<V> {
 
     /// Returns the per-volume I/O counters of this reactor.
     #[must_use]
-    pub fn counts(&self) -> Vec<(VolumeId, VolumeCounts)> {
-        self.stats.snapshot()
+    pub fn stats(&self) -> &VolumeStats {
+        &self.stats
     }
 
     /// Drops the counters of a deleted volume. A detached volume retains its counters, which continue when it
@@ -198,7 +198,12 @@ mod tests {
         exports.update(&targets(&volumes[..1]), open);
         exports.update(&targets(&volumes), open);
         let read = |exports: &Exports<Null>| {
-            exports.counts().into_iter().map(|(id, counts)| (id, counts.read_bytes)).collect::<Vec<_>>()
+            exports
+                .stats()
+                .snapshot()
+                .into_iter()
+                .map(|(id, counts)| (id, counts.read_bytes))
+                .collect::<Vec<_>>()
         };
         let ids = [0, 1].map(|at| volumes[at].info().id);
         assert_eq!(read(&exports), [(ids[0], 512), (ids[1], 512)]);

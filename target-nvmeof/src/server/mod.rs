@@ -21,7 +21,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_env::Env;
-use ashlar_env::counts::VolumeCounts;
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::net::{Net, NetError};
 use ashlar_env::rejection::RejectionCallback;
@@ -39,7 +38,7 @@ use crate::view::Targets;
 use exports::Exports;
 use manager_task::ManagerTask;
 use message::{Message, Reply, Request};
-use stats::IoStats;
+use stats::{IoStats, VolumeStats};
 use tls::Handshakes;
 
 /// The target on one reactor. Clones share the same state.
@@ -140,8 +139,8 @@ where
 
     /// Returns the per-volume I/O counters of this reactor.
     #[must_use]
-    pub fn volume_counts(&self) -> Vec<(VolumeId, VolumeCounts)> {
-        self.inner.exports.counts()
+    pub fn volume_stats(&self) -> &VolumeStats {
+        self.inner.exports.stats()
     }
 
     /// Drops the counters of a deleted volume that no subsystem exports any more.

@@ -77,6 +77,35 @@ fn every_gateway_lists_all_paths_and_only_the_owner_is_optimized() {
 }
 
 #[test]
+fn load_history_sums_all_gateways_and_names_a_lost_one() {
+    let (_dirs, [a, b, c]) = replicated();
+    run(&a, "volume create idle --size 16MiB");
+    let rates = |node: &Node, volume| {
+        let points = node.client.load_history(volume).map(|it| it.points).unwrap_or_default();
+        points.into_iter().filter_map(|point| point.rates).collect::<Vec<_>>()
+    };
+    let (mut reader, mut writer) = (login(&b, "reader"), c.connect("db"));
+    a.wait_until("a third node has the reads of one gateway and the writes of another", || {
+        retried(&b, &mut reader, &[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0], &[], BLOCK_BYTES as u32);
+        writer.write(1, 0, &[7; BLOCK_BYTES]);
+        std::thread::sleep(Duration::from_millis(100));
+        [None, Some("db")].into_iter().all(|volume| {
+            rates(&a, volume).iter().any(|it| it.read_iops > 0.0 && it.write_latency_us.is_some())
+        })
+    });
+    assert!(rates(&a, Some("idle")).iter().all(|it| it.read_iops + it.write_iops == 0.0));
+
+    let lost = name_of(&c);
+    c.crash();
+    a.wait_until("the history names the gateway that it lacks", || {
+        std::thread::sleep(Duration::from_millis(100));
+        let history = a.client.load_history(None).unwrap();
+        assert!(history.points.iter().filter_map(|point| point.rates).all(|it| it.write_iops == 0.0));
+        history.gaps.iter().any(|gap| gap.node == lost)
+    });
+}
+
+#[test]
 fn a_reservation_without_aptpl_survives_replication_and_the_owner() {
     let (dirs, [a, b, c]) = three_nodes();
     add_device(&a, "a", &dirs[0]);

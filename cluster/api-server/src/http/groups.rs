@@ -1,6 +1,6 @@
 //! `/v1/groups`
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
 use axum::extract::State;
@@ -11,6 +11,7 @@ use utoipa_axum::routes;
 use super::cluster::named_node;
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
+use super::paging::{self, TotalCount, list_params};
 use super::{optional, parse, report};
 use ashlar_api::{
     ErrorBody, GroupList, GroupView, MoveGroupRequest, OperationView, PinGroupRequest, RenameGroupRequest,
@@ -31,33 +32,40 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(pin, unpin))
 }
 
-#[derive(Debug, serde::Deserialize, utoipa::IntoParams)]
-#[into_params(parameter_in = Query)]
-#[serde(deny_unknown_fields)]
-pub(super) struct SelectorParams {
-    /// Conditions on the labels of the group, which must all hold: `KEY=VALUE`, `KEY!=VALUE`, `KEY` or `!KEY`,
-    /// separated by commas.
-    pub(super) selector: Option<String>,
+list_params! {
+    struct ListParams {
+        /// Conditions on the labels of the group, which must all hold: `KEY=VALUE`, `KEY!=VALUE`, `KEY` or `!KEY`,
+        /// separated by commas.
+        selector: Option<String>,
+        /// Lists only these groups, separated by commas. Names that do not exist are ignored.
+        names: Option<String>,
+    }
 }
 
 /// List volume groups
 #[utoipa::path(
     get, path = "/v1/groups", operation_id = "list_groups",
-    tag = "groups", params(SelectorParams),
+    tag = "groups", params(ListParams),
     responses((status = 200, body = GroupList), (status = 400, body = ErrorBody))
 )]
 async fn list(
     State(control): State<ControlHandle>,
-    ApiQuery(params): ApiQuery<SelectorParams>,
-) -> Result<Json<GroupList>, HttpError> {
+    ApiQuery(params): ApiQuery<ListParams>,
+) -> Result<(TotalCount, Json<GroupList>), HttpError> {
     let selector = optional(params.selector.as_deref(), Selector::parse, "list groups")?;
+    let names = params.names.as_deref().map(|names| names.split(',').collect::<BTreeSet<_>>());
     let state = control.state();
-    let live = report(&control, &state, Scope::All).await;
-    // A group has no volume while it is being created.
-    let groups = state.groups().iter().filter(|(name, _)| state.volumes_of(name).next().is_some());
+    let groups = state.groups().iter();
+    let groups = groups.filter(|(name, _)| names.as_ref().is_none_or(|it| it.contains(name.as_str())));
     let groups = groups.filter(|(_, group)| selector.as_ref().is_none_or(|it| it.matches(&group.labels)));
-    let groups = groups.map(|(name, group)| group_view(&state, &live, name, group));
-    Ok(Json(GroupList { groups: groups.collect() }))
+    // A group has no volume while it is being created.
+    let groups = groups.filter(|(name, _)| state.volumes_of(name).next().is_some());
+    let (total, page) = params.page("list groups")?.select(groups, |(name, _)| name.to_string());
+    let volumes = page.iter().flat_map(|(name, _)| state.volumes_of(name)).map(|volume| volume.id).collect();
+    let scope = paging::scope(volumes, page.iter().map(|(_, group)| group.id).collect());
+    let live = report(&control, &state, scope).await;
+    let groups = page.into_iter().map(|(name, group)| group_view(&state, &live, name, group)).collect();
+    Ok((total, Json(GroupList { groups })))
 }
 
 async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<GroupView>, HttpError> {

@@ -17,7 +17,7 @@ use ashlar_state::{ApiError, ApiErrorKind};
 
 /// The paths under `/v1` that are answered without a quorum, so that an operator can diagnose its loss.
 const LOCAL_PATHS: &[&str] =
-    &["/v1/status", "/v1/events", "/v1/whoami", "/v1/load", "/v1/load/total", "/v1/openapi.json"];
+    &["/v1/status", "/v1/events", "/v1/whoami", "/v1/load", "/v1/load/history", "/v1/openapi.json"];
 
 /// State of the middleware.
 #[derive(Clone)]

@@ -11,10 +11,12 @@ use tokio::task::JoinHandle;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::extract::ApiQuery;
 use super::healing::{now_ms, spawn_planner};
 use super::protection::mirror::MirrorHandle;
-use super::{cluster, report};
-use ashlar_api::{Health, LoadView, Phase, StatusView, TotalLoadView};
+use super::{REPORT_TIMEOUT, cluster, report};
+use ashlar_api::{ErrorBody, Health, LoadHistoryView, LoadRange, LoadView, Phase, StatusView};
+use ashlar_control::load_history::{GatewayLoad, LoadQuery, history_view};
 use ashlar_control::metrics::CONTENT_TYPE;
 use ashlar_control::service::Unanswered;
 use ashlar_control::service::{
@@ -81,7 +83,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
         .routes(routes!(status))
         .routes(routes!(load))
-        .routes(routes!(total_load))
+        .routes(routes!(load_history))
         .routes(routes!(healthz))
         .routes(routes!(readyz))
         .routes(routes!(metrics))
@@ -131,13 +133,44 @@ async fn load_of(control: &ControlHandle) -> LoadView {
     load_view(&state, &live)
 }
 
-/// Get cumulative I/O counters, summed over all volumes and nodes
-#[utoipa::path(get, path = "/v1/load/total", tag = "status", responses((status = 200, body = TotalLoadView)))]
-async fn total_load(State(control): State<ControlHandle>) -> Json<TotalLoadView> {
-    let state = control.state();
-    let live = report(&control, &state, Scope::All).await;
-    let unreported = live.unknown.keys().map(|node| state.node_name(*node)).collect();
-    Json(TotalLoadView::of(&load_view(&state, &live), unreported))
+#[derive(Debug, serde::Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub(super) struct HistoryParams {
+    /// The period; by default the last hour.
+    #[param(inline)]
+    range: Option<LoadRange>,
+}
+
+/// Get the IOPS, throughput and latency of the last hour, summed over all volumes
+#[utoipa::path(
+    get, path = "/v1/load/history", tag = "status", params(HistoryParams),
+    responses((status = 200, body = LoadHistoryView), (status = 400, body = ErrorBody))
+)]
+async fn load_history(
+    State(control): State<ControlHandle>,
+    ApiQuery(params): ApiQuery<HistoryParams>,
+) -> Json<LoadHistoryView> {
+    Json(gather_history(&control, None, params).await)
+}
+
+/// Returns the sum of the gateways' histories of `volume`, or of all volumes.
+pub(super) async fn gather_history(
+    control: &ControlHandle,
+    volume: Option<ashlar_state::VolumeId>,
+    params: HistoryParams,
+) -> LoadHistoryView {
+    let (state, query) =
+        (control.state(), LoadQuery::new(volume, params.range.unwrap_or_default(), now_ms()));
+    let mut answers = Vec::new();
+    for gateway in state.gateways() {
+        let (id, node, created_ms) = (gateway.node_id, gateway.name.to_string(), gateway.created_ms);
+        answers.push(async move {
+            let series = tokio::time::timeout(REPORT_TIMEOUT, control.load_series(id, query)).await;
+            GatewayLoad { node, created_ms, series: series.unwrap_or_default() }
+        });
+    }
+    history_view(query, &futures_util::future::join_all(answers).await)
 }
 
 /// Liveness check: 503 if a reactor has not answered for 2 s (120 s during startup and shutdown)

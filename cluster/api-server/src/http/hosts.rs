@@ -8,7 +8,8 @@ use utoipa_axum::routes;
 use uuid::Uuid;
 
 use super::error::HttpError;
-use super::extract::{ApiJson, ApiPath, Caller};
+use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
+use super::paging::{TotalCount, list_params};
 use super::{optional, parse, report};
 use ashlar_api::{ChapRequest, CreateHostRequest, ErrorBody, HostList, HostView, UpdateHostRequest};
 use ashlar_control::service::{ControlHandle, Scope, host_view};
@@ -32,15 +33,25 @@ pub(super) async fn view(
     Ok(Json(host_view(&state, &live, host)))
 }
 
+list_params! {
+    struct ListParams {}
+}
+
 /// List hosts
 #[utoipa::path(
     get, path = "/v1/hosts", operation_id = "list_hosts",
-    tag = "hosts", responses((status = 200, body = HostList))
+    tag = "hosts", params(ListParams),
+    responses((status = 200, body = HostList), (status = 400, body = ErrorBody))
 )]
-async fn list(State(control): State<ControlHandle>) -> Json<HostList> {
+async fn list(
+    State(control): State<ControlHandle>,
+    ApiQuery(params): ApiQuery<ListParams>,
+) -> Result<(TotalCount, Json<HostList>), HttpError> {
     let state = control.state();
+    let (total, page) = params.page("list hosts")?.select(state.hosts().values(), |it| it.name.to_string());
     let live = report(&control, &state, Scope::NONE).await;
-    Json(HostList { hosts: state.hosts().values().map(|host| host_view(&state, &live, host)).collect() })
+    let hosts = page.into_iter().map(|host| host_view(&state, &live, host)).collect();
+    Ok((total, Json(HostList { hosts })))
 }
 
 /// Get a host

@@ -33,6 +33,7 @@ mod health;
 mod hosts;
 mod keyring;
 mod operations;
+mod paging;
 mod protection;
 mod recovery;
 mod security;

@@ -15,6 +15,7 @@ use uuid::Uuid;
 use super::cluster::{named_node, preferred_owner};
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
+use super::paging::{TotalCount, list_params};
 use super::{optional, parse, report};
 use ashlar_api::{
     CloneVolumeRequest, CreateSnapshotRequest, DiffView, ErrorBody, RestoreSnapshotRequest, SnapshotList,
@@ -43,12 +44,15 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(clone))
 }
 
-#[derive(Debug, Deserialize, utoipa::IntoParams)]
-#[into_params(parameter_in = Query)]
-#[serde(deny_unknown_fields)]
-struct ListParams {
-    /// The group whose snapshots are listed; by default all groups.
-    group: Option<String>,
+list_params! {
+    struct ListParams {
+        /// The group whose snapshots are listed; by default all groups.
+        group: Option<String>,
+        /// Lists only the snapshots that contain this volume.
+        volume: Option<String>,
+        /// Whether to reverse the order.
+        newest_first: Option<bool>,
+    }
 }
 
 /// List snapshots
@@ -60,28 +64,41 @@ struct ListParams {
 async fn list(
     State(control): State<ControlHandle>,
     ApiQuery(params): ApiQuery<ListParams>,
-) -> Result<Json<SnapshotList>, HttpError> {
+) -> Result<(TotalCount, Json<SnapshotList>), HttpError> {
     let what = "list snapshots";
     let only = optional(params.group.as_deref(), Name::parse, what)?;
     let state = control.state();
     if let Some(name) = &only {
         state.find_group(name).map_err(|reason| reason.into_error(what))?;
     }
+    let volume = match optional(params.volume.as_deref(), VolumeName::parse, what)? {
+        Some(name) => Some(state.find_volume(&name).map_err(|reason| reason.into_error(what))?.id),
+        None => None,
+    };
     let end = Instant::now() + SPACE_TIMEOUT;
     let is_listed = |(name, group): &(&Name, &Group)| {
         !group.snapshots.is_empty() && only.as_ref().is_none_or(|only| only == *name)
     };
-    let groups: Vec<_> = state.groups().iter().filter(is_listed).collect();
-    let ids = |group: &Group| group.snapshots.keys().copied().collect();
-    let queried: Vec<_> = groups.iter().map(|(_, group)| space(&control, group, ids(group), end)).collect();
+    let groups = state.groups().iter().filter(is_listed);
+    let all = groups.flat_map(|(name, group)| group.snapshots.values().map(move |it| (name, group, it)));
+    let mut all: Vec<_> =
+        all.filter(|(.., it)| volume.is_none_or(|id| it.volumes.contains_key(&id))).collect();
+    if params.newest_first == Some(true) {
+        all.reverse();
+    }
+    let (total, page) =
+        params.page(what)?.select(all.into_iter(), |(name, _, it)| format!("{name}@{}", it.name));
+    let by_group: Vec<_> = page.chunk_by(|a, b| a.0 == b.0).collect();
+    let ids = |of_group: &[(&Name, &Group, &Snapshot)]| of_group.iter().map(|(.., it)| it.id).collect();
+    let queried: Vec<_> = by_group.iter().map(|it| space(&control, it[0].1, ids(it), end)).collect();
     // Query all groups concurrently, so that a slow one does not delay the others.
     let spaces = futures_util::future::join_all(queried).await;
     let mut snapshots = Vec::new();
-    for ((name, group), space) in groups.into_iter().zip(spaces) {
-        let view = |snapshot: &Snapshot| snapshot_view(&state, name, snapshot, space.get(&snapshot.id));
-        snapshots.extend(group.snapshots.values().map(view));
+    for (of_group, space) in by_group.into_iter().zip(spaces) {
+        snapshots
+            .extend(of_group.iter().map(|(name, _, it)| snapshot_view(&state, name, it, space.get(&it.id))));
     }
-    Ok(Json(SnapshotList { snapshots }))
+    Ok((total, Json(SnapshotList { snapshots })))
 }
 
 /// Returns the space usage of `snapshots`, or an empty map if it is not available by `end`.

@@ -13,6 +13,7 @@ use uuid::Uuid;
 use super::auth::Transport;
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
+use super::paging::{TotalCount, list_params};
 use super::{optional, parse, report};
 use ashlar_api::{
     AllowHostRequest, AnaStateRequest, AttachVolumeRequest, CreateTargetRequest, ErrorBody, TargetList,
@@ -46,15 +47,26 @@ pub(super) async fn view(
     Ok(Json(target_view(&state, &live, target)))
 }
 
+list_params! {
+    struct ListParams {}
+}
+
 /// List targets
 #[utoipa::path(
     get, path = "/v1/targets", operation_id = "list_targets",
-    tag = "targets", responses((status = 200, body = TargetList))
+    tag = "targets", params(ListParams),
+    responses((status = 200, body = TargetList), (status = 400, body = ErrorBody))
 )]
-async fn list(State(control): State<ControlHandle>) -> Json<TargetList> {
+async fn list(
+    State(control): State<ControlHandle>,
+    ApiQuery(params): ApiQuery<ListParams>,
+) -> Result<(TotalCount, Json<TargetList>), HttpError> {
     let state = control.state();
+    let (total, page) =
+        params.page("list targets")?.select(state.targets().values(), |it| it.name.to_string());
     let live = report(&control, &state, Scope::NONE).await;
-    Json(TargetList { targets: state.targets().values().map(|t| target_view(&state, &live, t)).collect() })
+    let targets = page.into_iter().map(|target| target_view(&state, &live, target)).collect();
+    Ok((total, Json(TargetList { targets })))
 }
 
 /// Get a target

@@ -11,11 +11,12 @@ use uuid::Uuid;
 use super::cluster::{named_node, preferred_owner};
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
-use super::groups::SelectorParams;
+use super::health::{HistoryParams, gather_history};
+use super::paging::{self, TotalCount, list_params};
 use super::{optional, parse, report};
 use ashlar_api::{
-    CreateVolumeRequest, ErrorBody, OperationView, ReopenVolumeRequest, UpdateVolumeRequest, VolumeList,
-    VolumeView,
+    CreateVolumeRequest, ErrorBody, LoadHistoryView, OperationView, ReopenVolumeRequest, UpdateVolumeRequest,
+    VolumeList, VolumeView,
 };
 use ashlar_control::service::{Applied, ControlHandle, Scope, volume_view};
 use ashlar_state::{
@@ -27,6 +28,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
         .routes(routes!(list, create))
         .routes(routes!(show, update, delete))
+        .routes(routes!(load))
         .routes(routes!(reopen))
         .routes(routes!(flatten))
 }
@@ -47,29 +49,44 @@ fn report_rounding(Json(view): Json<VolumeView>, requested_bytes: Option<u64>) -
     Json(VolumeView { rounded_up_from_bytes, ..view })
 }
 
+list_params! {
+    struct ListParams {
+        /// Conditions on the labels of the group, which must all hold: `KEY=VALUE`, `KEY!=VALUE`, `KEY` or `!KEY`,
+        /// separated by commas.
+        selector: Option<String>,
+        /// The group whose volumes are listed; by default all groups.
+        group: Option<String>,
+    }
+}
+
 /// List volumes
 #[utoipa::path(
     get, path = "/v1/volumes", operation_id = "list_volumes",
-    tag = "volumes", params(SelectorParams),
+    tag = "volumes", params(ListParams),
     responses((status = 200, body = VolumeList), (status = 400, body = ErrorBody))
 )]
 async fn list(
     State(control): State<ControlHandle>,
-    ApiQuery(params): ApiQuery<SelectorParams>,
-) -> Result<Json<VolumeList>, HttpError> {
+    ApiQuery(params): ApiQuery<ListParams>,
+) -> Result<(TotalCount, Json<VolumeList>), HttpError> {
     let selector = optional(params.selector.as_deref(), Selector::parse, "list volumes")?;
+    let group = optional(params.group.as_deref(), Name::parse, "list volumes")?;
     let state = control.state();
-    let live = report(&control, &state, Scope::All).await;
     let by_name = state
         .catalog()
         .volume_names()
         .values()
         .map(|id| &state.volumes()[id])
         .filter(|it| state.is_listed(it))
+        .filter(|it| group.as_ref().is_none_or(|group| *group == it.group()))
         .filter(|it| {
             selector.as_ref().is_none_or(|wanted| wanted.matches(&state.groups()[&it.group()].labels))
         });
-    Ok(Json(VolumeList { volumes: by_name.map(|volume| volume_view(&state, &live, volume)).collect() }))
+    let (total, page) = params.page("list volumes")?.select(by_name, |it| it.name.to_string());
+    let scope = paging::scope(page.iter().map(|volume| volume.id).collect(), Vec::new());
+    let live = report(&control, &state, scope).await;
+    let volumes = page.into_iter().map(|volume| volume_view(&state, &live, volume)).collect();
+    Ok((total, Json(VolumeList { volumes })))
 }
 
 /// Get a volume
@@ -89,6 +106,24 @@ async fn show(
     let volume = state.find_volume(&name).map_err(|reason| reason.into_error(what))?;
     let live = report(&control, &state, Scope::volume(volume.id)).await;
     Ok(Json(volume_view(&state, &live, volume)))
+}
+
+/// Get a volume's IOPS, throughput and latency of the last hour
+#[utoipa::path(
+    get, path = "/v1/volumes/{name}/load", operation_id = "volume_load_history",
+    tag = "volumes",
+    params(("name" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`"), HistoryParams),
+    responses((status = 200, body = LoadHistoryView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
+)]
+async fn load(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+    ApiQuery(params): ApiQuery<HistoryParams>,
+) -> Result<Json<LoadHistoryView>, HttpError> {
+    let what = format!("show the load of volume {name}");
+    let name = parse(VolumeName::parse(&name), &what)?;
+    let id = control.state().find_volume(&name).map_err(|reason| reason.into_error(what))?.id;
+    Ok(Json(gather_history(&control, Some(id), params).await))
 }
 
 /// Create a volume

@@ -4,5 +4,6 @@ mod auth;
 mod common;
 mod hostile_http;
 mod kill;
+mod paging;
 mod requests;
 mod storage;

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::healing_views::duration;
 use super::{HealingReport, IoSymptom, LiveStorage, Storage};
+use crate::load_history::{LoadQuery, LoadSeries};
 use ashlar_api::{IoCountersView, LatencyView, ReactorLoadView};
 use ashlar_state::{Action, ApiError, Device, Event, GroupId, Name, NodeId, State, Volume, VolumeId};
 
@@ -319,4 +320,9 @@ pub trait DataPlane: 'static {
 
     /// Reports the runtime state of this node's objects. May be called at any time, and may be cancelled.
     fn live<'a>(&'a self, state: &'a Arc<State>, scope: &'a Scope) -> LocalBoxFuture<'a, Live>;
+
+    /// Returns a part of the history of the I/O that hosts have sent to this node. By default, it is unknown.
+    fn load_series(&self, _query: LoadQuery) -> LoadSeries {
+        LoadSeries::new()
+    }
 }

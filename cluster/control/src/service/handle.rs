@@ -14,6 +14,7 @@ use super::submit::SaveKey;
 use super::{
     CheckedGroup, ControlMetrics, Diff, DiffQuery, HealingConfig, JoinToken, Live, Scope, SnapshotSpace,
 };
+use crate::load_history::{LoadQuery, LoadSeries};
 use crate::machine::Step;
 use crate::state_copy::{Journal, Payload};
 use ashlar_api::Phase;
@@ -541,6 +542,14 @@ impl ControlHandle {
     /// Returns this node's own report, however long it takes. Returns `None` if the node is stopping.
     pub async fn live_without_timeout(&self, state: &Arc<State>, scope: Scope) -> Option<Live> {
         self.query(|reply| Query::LocalLive { state: state.clone(), scope, reply }).await.ok()
+    }
+
+    /// Returns a part of the load history of `node`, which is empty if that does not answer within about 2 s.
+    pub async fn load_series(&self, node: NodeId, query: LoadQuery) -> LoadSeries {
+        match self.ask(node, Request::LoadSeries(query)).await {
+            Ok(Response::LoadSeries(series)) => series,
+            _ => LoadSeries::new(),
+        }
     }
 
     /// Adds the disk at `path` on this node, and returns the id of its device with the resulting state.

@@ -21,6 +21,7 @@ use super::security::certificates::{self, Lifetime, Subject};
 use super::security::master_keys::wrap;
 use super::startup::random_uuid;
 use super::{CheckedGroup, ControlHandle, DataPlane, Diff, DiffQuery, Live, Scope, SnapshotSpace, devices};
+use crate::load_history::{LoadQuery, LoadSeries};
 use crate::machine::{member_id, node_id};
 use ashlar_api::Phase;
 use ashlar_env::Env;
@@ -53,6 +54,7 @@ pub(super) enum Request {
     /// Returns whether a probe would succeed.
     IsFit,
     Live(Scope),
+    LoadSeries(LoadQuery),
     /// Returns for how long the node has seen others not working.
     Outages,
     /// Waits until a device has a copy of the state with this revision. Returns false if none can get one.
@@ -122,6 +124,7 @@ impl Request {
             | Request::Probe
             | Request::IsFit
             | Request::Outages
+            | Request::LoadSeries(_)
             | Request::Record { .. }
             | Request::Certify { .. }
             | Request::Live(_) => LIVE_TIMEOUT,
@@ -140,6 +143,7 @@ pub(super) enum Response {
     IsFit(bool),
     Recorded(bool),
     Live(Box<Live>),
+    LoadSeries(LoadSeries),
     Outages(Vec<(NodeId, Outage)>),
     Diff(Diff),
     Wrapped(#[serde(with = "encoded_action")] Box<Action>),
@@ -392,6 +396,7 @@ impl<'a, E: Env> Peers<'a, E> {
                 Response::Done
             }
             Request::Record { revision } => Response::Recorded(storage.await_recorded(revision).await),
+            Request::LoadSeries(query) => Response::LoadSeries(self.data_plane.load_series(query)),
             Request::Outages => Response::Outages(self.healer.outages()),
             Request::Wrap(action) => Response::Wrapped(Box::new(wrap(self.replica, *action).await?)),
             Request::Probe => match problem() {

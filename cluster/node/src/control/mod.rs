@@ -13,6 +13,7 @@ mod disks;
 pub(crate) mod exports;
 mod groups;
 mod links;
+mod load_sampler;
 pub(crate) mod node;
 mod report;
 mod slices;

@@ -1,5 +1,6 @@
 //! The assembly of a node, its startup and shutdown, and its side of the interface to the control plane.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -7,6 +8,7 @@ use std::time::Duration;
 
 use ashlar_api::Phase;
 use ashlar_config::{Bytes, Config};
+use ashlar_control::load_history::{LoadHistory, LoadQuery, LoadSeries};
 use ashlar_control::service::{
     ControlHandle, DataPlane, DataPort, Live, LiveStorage, LocalBoxFuture, Scope, Storage,
 };
@@ -21,6 +23,7 @@ use super::disks::Disks;
 use super::disks::monitor::Monitor;
 use super::exports::{Addresses, CannotListen, Exports};
 use super::groups::{Groups, is_attached};
+use super::load_sampler::LoadSampler;
 use super::storage::NodeStorage;
 use super::volumes::Volumes;
 use super::{disks, report, slices};
@@ -50,6 +53,7 @@ pub struct Node<P: Platform> {
     monitor: Rc<Monitor<P>>,
     routes: ashlar_peer::Routes,
     counters: Counters,
+    load_history: Rc<RefCell<LoadHistory>>,
     started: Instant,
 }
 
@@ -130,6 +134,7 @@ impl<P: Platform> Node<P> {
             monitor,
             routes,
             counters,
+            load_history: Rc::default(),
             started,
         })
     }
@@ -202,6 +207,14 @@ impl<P: Platform> Node<P> {
 
         let (env, monitor, control) = (self.platform.env(), self.monitor.clone(), self.control.clone());
         env.spawn(async move { monitor.run().await });
+        let sampler = LoadSampler {
+            env: env.clone(),
+            control: control.clone(),
+            reactors: self.reactors.clone(),
+            counters: self.counters.reactors.clone(),
+            history: self.load_history.clone(),
+        };
+        env.spawn(sampler.run());
         env.spawn(follow_owners(self.groups.clone(), self.exports.clone()));
         env.spawn(self.volumes.clone().watch_images(control.clone()));
         env.spawn(self.exports.clone().watch_access());
@@ -482,6 +495,10 @@ impl<P: Platform> DataPlane for Node<P> {
 
     fn live<'a>(&'a self, state: &'a Arc<State>, scope: &'a Scope) -> LocalBoxFuture<'a, Live> {
         Box::pin(self.report(state, scope))
+    }
+
+    fn load_series(&self, query: LoadQuery) -> LoadSeries {
+        self.load_history.borrow().series(query)
     }
 }
 

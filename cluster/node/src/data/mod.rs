@@ -35,6 +35,7 @@ use ashlar_iscsi::scsi::space::Space;
 use ashlar_iscsi::server::SessionReport;
 use ashlar_nvmeof::authentication::Worker;
 use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
+use ashlar_nvmeof::server::stats::VolumeStats;
 use ashlar_state::State;
 use ashlar_volume::qos::Throttle;
 use ashlar_volume::remote;
@@ -290,6 +291,14 @@ impl<P: Platform> Reactor<P> {
         TargetCounters { nvme: self.nvme.stats(), iscsi: self.iscsi.stats() }
     }
 
+    /// Returns the per-volume counters of one target.
+    pub fn volume_stats(&self, protocol: Protocol) -> &VolumeStats {
+        match protocol {
+            Protocol::Nvme => self.nvme.volume_stats(),
+            Protocol::Iscsi => self.iscsi.volume_stats(),
+        }
+    }
+
     /// Closes a volume. Operations in flight complete normally.
     pub fn close(&self, volume: VolumeId) {
         if self.volumes.remove(volume) {
@@ -351,7 +360,7 @@ impl<P: Platform> Reactor<P> {
             iscsi_connections: self.iscsi.connections(),
             controllers: self.nvme.controllers(),
             sessions: self.iscsi.sessions(),
-            volumes: [self.nvme.volume_counts(), self.iscsi.volume_counts()].concat(),
+            volumes: [self.nvme.volume_stats().snapshot(), self.iscsi.volume_stats().snapshot()].concat(),
             symptoms: self.volumes.symptoms(),
             throttled: self.volumes.throttled(),
         }

@@ -7,8 +7,9 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::http::error::HttpError;
-use crate::http::extract::{ApiJson, ApiPath, Caller};
+use crate::http::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use crate::http::healing::now_ms;
+use crate::http::paging::{TotalCount, list_params};
 use crate::http::parse;
 use ashlar_api::{ErrorBody, ScheduleList, ScheduleView, SetScheduleRequest};
 use ashlar_control::service::ControlHandle;
@@ -59,16 +60,25 @@ pub fn warnings(state: &state::State, now_ms: u64) -> Vec<String> {
     warnings
 }
 
+list_params! {
+    struct ListParams {}
+}
+
 /// List snapshot schedules
 #[utoipa::path(
-    get, path = "/v1/schedules", operation_id = "list_schedules", tag = "snapshots",
-    responses((status = 200, body = ScheduleList))
+    get, path = "/v1/schedules", operation_id = "list_schedules", tag = "snapshots", params(ListParams),
+    responses((status = 200, body = ScheduleList), (status = 400, body = ErrorBody))
 )]
-async fn list(State(control): State<ControlHandle>) -> Json<ScheduleList> {
+async fn list(
+    State(control): State<ControlHandle>,
+    ApiQuery(params): ApiQuery<ListParams>,
+) -> Result<(TotalCount, Json<ScheduleList>), HttpError> {
     let state = control.state();
-    let mut schedules: Vec<_> = state.schedules().filter_map(|(name, ..)| view(&state, name)).collect();
-    schedules.sort_by(|a, b| a.group.cmp(&b.group));
-    Json(ScheduleList { schedules })
+    let mut groups: Vec<_> = state.schedules().map(|(name, ..)| name).collect();
+    groups.sort();
+    let (total, page) = params.page("list schedules")?.select(groups.into_iter(), ToString::to_string);
+    let schedules = page.into_iter().filter_map(|name| view(&state, name)).collect();
+    Ok((total, Json(ScheduleList { schedules })))
 }
 
 /// Create or replace the snapshot schedule of a group
