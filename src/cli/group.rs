@@ -7,7 +7,7 @@ use clap::{ArgGroup, Args, Subcommand};
 
 use super::error::CliError;
 use super::output::{bytes_or_dash, fields, or_dash, scrub, space_rows};
-use super::selector::{Filter, format_labels, parse_label_change};
+use super::selector::{Filter, check_match, format_labels, parse_label_change};
 use super::{Global, operation, output};
 
 #[derive(Debug, Subcommand)]
@@ -127,7 +127,9 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
     let client = global.client();
     match command {
         GroupCommand::List(Filter { selector }) => {
-            output::show(global.output, &client.select_groups(selector.as_ref())?, list_table)
+            let list = client.select_groups(selector.as_ref())?;
+            check_match(selector.as_ref(), list.groups.len())?;
+            output::show(global.output, &list, list_table)
         }
         GroupCommand::Label { group, labels } => {
             let request = UpdateGroupRequest { labels: labels.into_iter().collect(), ..Default::default() };

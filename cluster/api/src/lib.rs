@@ -38,9 +38,9 @@ pub use protection::backups::{
 };
 pub use protection::events::{EventList, EventQuery, EventView};
 pub use protection::mirror::{
-    AddRemoteRequest, CreatePairingTokenRequest, EnableMirrorRequest, MirrorCommand, MirrorList, MirrorState,
-    MirrorView, PairingTokenText, PairingTokenView, RemoteList, RemoteView, TestFailoverRequest,
-    TestFailoverView, UpdateRemoteRequest,
+    AddRemoteRequest, CreatePairingTokenRequest, EnableMirrorRequest, InactiveTargetView, MirrorCommand,
+    MirrorExportsView, MirrorList, MirrorState, MirrorView, PairingTokenText, PairingTokenView, RemoteList,
+    RemoteView, TestFailoverRequest, TestFailoverView, UpdateRemoteRequest,
 };
 pub use protection::schedules::{ScheduleList, ScheduleView, SetScheduleRequest};
 pub use requests::{

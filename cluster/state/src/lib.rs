@@ -69,6 +69,7 @@ pub use model::export::chap::{
     ChapSecretError, ChapUser,
 };
 pub use model::export::host::{HOSTS_MAX, Host};
+pub use model::export::provenance::Provenance;
 pub use model::export::target::{
     ANA_GROUP_ID_MAX, Access, AnaState, LISTEN_PER_TARGET_MAX, NAMESPACES_PER_TARGET_MAX, SERIAL_CHARS,
     ScsiPortIds, TARGETS_MAX, Target,
@@ -88,6 +89,10 @@ pub use model::protection::backup::job::{BackupJob, BackupTask};
 pub use model::protection::backup::location::{BackupKey, BackupLocation, S3Credentials};
 pub use model::protection::backup::{BackupAction, BackupRepository, BackupSchedule, BackupSeries};
 pub use model::protection::event_log::{LogAction, LogEntry, Severity};
+pub use model::protection::export_copy::{
+    Attachment, COPIED_OBJECTS_MAX, EXPORT_COPY_BYTES_MAX, ExportChange, ExportCopy, GroupDescription,
+    MirrorExports, TargetCopy,
+};
 pub use model::protection::import::{IMPORTS_MAX, Import, ImportAction, ImportPurpose};
 pub use model::protection::mirror::{
     IncomingPoint, MIRRORED_VOLUMES_MAX, MIRRORS_MAX, Mirror, MirrorAction, MirrorChange, MirrorProgress,

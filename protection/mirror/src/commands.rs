@@ -3,8 +3,9 @@
 use ashlar_api::{EnableMirrorRequest, MirrorCommand, MirrorView, TestFailoverView};
 use ashlar_state::MirrorRole::{Demoting, HandingOver, Primary, Promoting, Replica, Suspended};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Group, Mirror, MirrorChange, Name, NewMirror, NewVolume, Reason,
-    SnapshotName, SnapshotVolumeName, State, VolumeId, VolumeName, name_in_group,
+    Action, ApiError, ApiErrorKind, ExportChange, Group, Mirror, MirrorAction, MirrorChange, MirrorExports,
+    Name, NewMirror, NewVolume, Reason, SnapshotName, SnapshotVolumeName, State, VolumeId, VolumeName,
+    name_in_group,
 };
 
 use crate::service::MirrorService;
@@ -67,6 +68,13 @@ impl MirrorService {
                 error.impact("this side is enabled, but may have no replica")
             });
         }
+        let shares_secrets = after.mirrors().exports_of(&group).is_some_and(|it| it.shares_secrets);
+        if let Some(wanted) = request.copy_secrets.filter(|wanted| *wanted != shares_secrets) {
+            let changed = self.change_exports(&group, ExportChange::ShareSecrets(wanted)).await;
+            changed.map_err(|error| error.impact("the mirror is enabled").hint("repeat the command"))?;
+            // The replica may have fetched the hosts already, and does so again with the next point.
+            let _ = self.change(&group, MirrorChange::Sync).await;
+        }
         self.mirror(&group).await
     }
 
@@ -76,22 +84,65 @@ impl MirrorService {
             MirrorCommand::Sync => "synchronize",
             MirrorCommand::Pause => "pause the mirror of",
             MirrorCommand::Resume => "resume the mirror of",
-            MirrorCommand::Failover => "fail over",
+            MirrorCommand::Failover { .. } => "fail over",
             MirrorCommand::Promote { .. } => "promote",
             MirrorCommand::Demote { .. } => "demote",
         };
         let decision = self.decide(group, command).await;
         if let Some(change) = decision.map_err(|reason| reason.into_error(format!("{verb} group {group}")))? {
-            self.change_when_settled(group, change).await?;
+            let detaches = matches!(
+                command,
+                MirrorCommand::Failover { detach: true } | MirrorCommand::Demote { detach: true, .. }
+            );
+            if detaches {
+                self.detach_and_change(group, change).await?;
+            } else {
+                self.change_when_settled(group, change).await?;
+            }
+        }
+        // This is the only place that requests an activation. Nothing that a remote sends leads here.
+        if matches!(command, MirrorCommand::Promote { data_only: false, .. })
+            && self.control.state().mirrors().exports_of(group).is_some_and(MirrorExports::is_pending)
+        {
+            let activate = MirrorAction::Exports { group: group.clone(), change: ExportChange::Activate };
+            let impact = "the group is being promoted, but may not be exported";
+            self.submit_when_settled(activate)
+                .await
+                .map_err(|it| it.impact(impact).hint("repeat the command"))?;
         }
         self.mirror(group).await
     }
 
-    /// Commits `change` between two intents of the worker, because an import session cannot change during one.
+    /// Detaches the volumes of `group` so that a promotion can attach them again, and commits `change`.
+    async fn detach_and_change(&self, group: &Name, change: MirrorChange) -> Result<(), ApiError> {
+        self.change_exports(group, ExportChange::RememberAttachments).await?;
+        let steps = async {
+            let state = self.control.state();
+            for volume in state.visible_volumes_of(group) {
+                for (target, _) in state.attachments(volume.id) {
+                    // As separate actions, because each waits until all gateways have applied it.
+                    let detach = Action::DetachVolume { target: target.clone(), volume: volume.name.clone() };
+                    self.control.submit(detach).await?;
+                }
+            }
+            self.change_when_settled(group, change).await
+        };
+        steps.await.map_err(|error| {
+            let hint =
+                format!("repeat the command, or attach them again with `ashlar mirror promote {group}`");
+            error.impact("the data is intact, but volumes may have been detached").hint(hint)
+        })
+    }
+
     async fn change_when_settled(&self, group: &Name, change: MirrorChange) -> Result<(), ApiError> {
+        self.submit_when_settled(MirrorAction::Group { group: group.clone(), change }).await
+    }
+
+    /// Commits `action` between two intents of the worker, because an import session cannot change during one.
+    async fn submit_when_settled(&self, action: MirrorAction) -> Result<(), ApiError> {
         const ATTEMPTS_MAX: usize = 50;
         for _ in 1..ATTEMPTS_MAX {
-            match self.change(group, change.clone()).await {
+            match self.control.submit(Action::Mirror(action.clone())).await {
                 Err(error)
                     if error.kind == ApiErrorKind::Unavailable
                         && error.impact == ApiError::NOTHING_CHANGED =>
@@ -102,7 +153,7 @@ impl MirrorService {
                 result => return result.map(drop),
             }
         }
-        self.change(group, change).await.map(drop)
+        self.control.submit(Action::Mirror(action)).await.map(drop)
     }
 
     /// Returns the change for `command`, or `None` if it has already been made.
@@ -115,10 +166,10 @@ impl MirrorService {
             (MirrorCommand::Sync, _) => MirrorChange::Sync,
             (MirrorCommand::Pause, Primary | Replica) => MirrorChange::SetPaused(true),
             (MirrorCommand::Resume, role) if role != Suspended => MirrorChange::SetPaused(false),
-            (MirrorCommand::Failover, HandingOver)
+            (MirrorCommand::Failover { .. }, HandingOver)
             | (MirrorCommand::Promote { .. }, Primary | Promoting)
             | (MirrorCommand::Demote { .. }, Replica) => return Ok(None),
-            (MirrorCommand::Failover, Primary) => {
+            (MirrorCommand::Failover { .. }, Primary) => {
                 if !self.other_side(own).await?.is_some_and(|other| other.role == Replica && !other.is_paused)
                 {
                     let cause = format!("remote {} has no active replica of it", own.remote);
@@ -126,13 +177,13 @@ impl MirrorService {
                 }
                 set_role(HandingOver, false)
             }
-            (MirrorCommand::Promote { force }, role) => {
+            (MirrorCommand::Promote { force, .. }, role) => {
                 if !force {
                     self.check_promotion(group, own).await?;
                 }
                 set_role(if role == Replica { Promoting } else { Primary }, false)
             }
-            (MirrorCommand::Demote { discard }, _) => {
+            (MirrorCommand::Demote { discard, .. }, _) => {
                 self.check_demotion(&state, group, own, discard).await?;
                 set_role(Demoting, discard)
             }

@@ -1,7 +1,7 @@
 //! Answers the requests of remotes.
 //!
-//! A remote can read the recovery points of the groups that are mirrored with it, and create an empty replica under
-//! an unused name. It can change nothing else, and never names an existing group.
+//! A remote can read the recovery points, labels, targets and hosts of the groups that are mirrored with it, and create
+//! an empty replica under an unused name. It can change nothing else, and never names an existing group.
 
 use ashlar_api::Phase;
 use ashlar_control::service::{Scope, status_view};
@@ -57,6 +57,13 @@ impl MirrorService {
                 let source = Source::find(&state, remote?, id, &point, base.as_ref())?;
                 let age_ms = self.runtime.now_ms().saturating_sub(source.point.time_ms);
                 Ok(Response::Layout { layout: source.layout(&state)?, age_ms })
+            }
+            Request::Description { id } => {
+                let found = state.mirrors().with_remote(remote?).find(|(_, it)| it.id == id);
+                let (group, _) = found.ok_or_else(|| not_offered("group"))?;
+                let description =
+                    state.mirrors().describe(state.catalog(), state.exports(), self.control.keys(), group)?;
+                Ok(Response::Description(Box::new(description)))
             }
             Request::Changes { id, point, base, volume, offset_bytes } => {
                 let source = Source::find(&state, remote?, id, &point, base.as_ref())?;

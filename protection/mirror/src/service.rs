@@ -4,7 +4,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_control::service::{ControlHandle, TRANSFER_BYTES_MAX};
-use ashlar_state::{Action, ApiError, ApiErrorKind, MirrorAction, MirrorChange, Name, Reason, State};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, ExportChange, Labels, MirrorAction, MirrorChange, Name, Reason, State,
+};
 use uuid::Uuid;
 
 use crate::environment::{Link, Runtime};
@@ -75,6 +77,20 @@ impl MirrorService {
     pub(crate) async fn change(&self, group: &Name, change: MirrorChange) -> Result<Arc<State>, ApiError> {
         let action = Action::Mirror(MirrorAction::Group { group: group.clone(), change });
         Ok(self.control.submit(action).await?.state)
+    }
+
+    pub(crate) async fn change_exports(&self, group: &Name, change: ExportChange) -> Result<(), ApiError> {
+        self.control
+            .submit(Action::Mirror(MirrorAction::Exports { group: group.clone(), change }))
+            .await
+            .map(drop)
+    }
+
+    /// Returns the labels of a mirrored group, which need not exist yet.
+    pub(crate) fn labels_of(&self, group: &Name) -> Labels {
+        let state = self.control.state();
+        let awaited = state.mirrors().exports_of(group).and_then(|it| it.labels.as_ref());
+        awaited.or(state.groups().get(group).map(|it| &it.labels)).cloned().unwrap_or_default()
     }
 
     /// Returns a state that has every acknowledged change.

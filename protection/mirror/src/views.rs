@@ -1,11 +1,14 @@
 //! The status of remotes and mirrors, as this node sees it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ashlar_api::{MirrorList, MirrorState, MirrorView, RemoteList, RemoteView};
+use ashlar_api::{
+    InactiveTargetView, MirrorExportsView, MirrorList, MirrorState, MirrorView, RemoteList, RemoteView,
+};
 use ashlar_env::timeout::with_deadline;
 use ashlar_state::MirrorRole::{Demoting, HandingOver, Primary, Replica, Suspended};
-use ashlar_state::{ApiError, Mirror, Name, Reason};
+use ashlar_state::{ApiError, Iqn, Mirror, Name, Nqn, Reason, State, TargetCopy};
 use futures_util::future::join_all;
 
 use crate::service::MirrorService;
@@ -41,6 +44,15 @@ impl Overview {
         if affected.len() > WARNINGS_MAX {
             let count = affected.len() - WARNINGS_MAX;
             warnings.push(format!("{count} more mirrors are not ok; see `ashlar mirror list`"));
+        }
+        let mut outdated =
+            self.mirrors.iter().filter_map(|it| Some((&it.group, it.exports.failure.as_ref()?)));
+        if let Some((group, cause)) = outdated.next() {
+            let others = match outdated.count() {
+                0 => String::new(),
+                count => format!(" and {count} more"),
+            };
+            warnings.push(format!("cannot copy the targets and hosts of group {group}{others}: {cause}"));
         }
         warnings
     }
@@ -142,7 +154,44 @@ impl MirrorService {
             transfer_bytes: transfer_bytes(own).or(other.and_then(|other| other.transfer_bytes)),
             last_transfer_bytes: progress.last_transfer_bytes,
             received_bytes: progress.received_bytes,
+            labels: self.labels_of(group).to_map(),
+            exports: exports_view(&self.control.state(), group),
         }
+    }
+}
+
+fn exports_view(state: &State, group: &Name) -> MirrorExportsView {
+    let Some(record) = state.mirrors().exports_of(group) else { return MirrorExportsView::default() };
+    let cluster = state.cluster().map(|it| it.id).unwrap_or_default();
+    let target_view = |(name, copy): (&Name, &TargetCopy)| {
+        let (nqn, iqn) = match state.targets().get(name) {
+            Some(own) => (own.nqn.clone(), own.iqn.clone()),
+            None => (Nqn::of_copied_target(name, cluster), Iqn::of_copied_target(name, cluster)),
+        };
+        InactiveTargetView {
+            name: name.to_string(),
+            nqn: nqn.to_string(),
+            iqn: iqn.to_string(),
+            nsids: copy.volumes.keys().copied().collect(),
+            hosts: copy.hosts.iter().map(Name::to_string).collect(),
+        }
+    };
+    // A host with secrets of its own keeps them.
+    let needs_secrets = |name: &Name| {
+        let own = state.hosts().get(name);
+        own.is_none_or(|own| own.provenance.as_ref().is_some_and(|it| !it.is_edited))
+    };
+    let hosts = record.copy.iter().flat_map(|copy| copy.hosts.values());
+    let hosts = hosts.filter(|host| needs_secrets(&host.name) && host.has_withheld_secret());
+    let detached: BTreeSet<_> = record.detached.iter().map(|it| it.target.to_string()).collect();
+    MirrorExportsView {
+        copy_secrets: record.shares_secrets,
+        inactive_targets: record.copy.iter().flat_map(|copy| &copy.targets).map(target_view).collect(),
+        hosts_without_secrets: hosts.map(|host| host.name.to_string()).collect(),
+        detached_from: detached.into_iter().collect(),
+        failure: record.failure.clone(),
+        conflicts: record.conflicts.clone(),
+        notes: record.notes.clone(),
     }
 }
 

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use ashlar_api::{ExtentView, Health};
 use ashlar_control::service::{Diff, TRANSFER_BYTES_MAX};
 use ashlar_state::{
-    ApiErrorKind, FAILURE_BYTES_MAX, MIRRORED_VOLUMES_MAX, MIRRORS_MAX, MirrorRole, Name, PointLayout,
-    RECOVERY_POINTS_MAX, Reason, Remote, VOLUME_BYTES_MAX,
+    ApiErrorKind, FAILURE_BYTES_MAX, GroupDescription, KeyRing, MIRRORED_VOLUMES_MAX, MIRRORS_MAX,
+    MirrorRole, Name, PointLayout, RECOVERY_POINTS_MAX, Reason, Remote, VOLUME_BYTES_MAX,
 };
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -48,6 +48,10 @@ pub(crate) enum Request {
         point: Name,
         base: Option<Name>,
     },
+    /// Asks a primary for the labels, targets and hosts of its group.
+    Description {
+        id: Uuid,
+    },
     Changes {
         id: Uuid,
         point: Name,
@@ -74,6 +78,7 @@ pub(crate) enum Response {
         layout: PointLayout,
         age_ms: u64,
     },
+    Description(Box<GroupDescription>),
     Changes(Diff),
     #[serde(skip)]
     Data(Vec<u8>),
@@ -175,6 +180,11 @@ pub(crate) fn decode_response(bytes: &[u8]) -> Result<Response, Reason> {
             if let Response::Sides(sides) = &mut response {
                 sides.iter_mut().for_each(|side| side.failure = side.failure.as_deref().map(printable));
             }
+            if let Response::Description(description) = &mut response
+                && let Err(cause) = &mut description.exports
+            {
+                *cause = printable(cause);
+            }
             (rest.is_empty() && is_valid(&response)).then_some(response)
         }
     };
@@ -207,6 +217,12 @@ fn is_valid(response: &Response) -> bool {
                 && (keys.len(), names.len()) == (volumes.len(), volumes.len())
                 && volumes.iter().all(|volume| volume.size_bytes <= VOLUME_BYTES_MAX)
         }
+        // An empty key ring reveals no wrapped secret, with which a remote could use one of this cluster's.
+        Response::Description(description) => description
+            .exports
+            .iter()
+            .flatten()
+            .all(|copy| copy.check().is_ok() && copy.revealed(&KeyRing::default()).is_ok()),
         Response::Changes(page) => page.extents.len() <= PAGE_EXTENTS_MAX,
         Response::Done | Response::Health(_) | Response::Data(_) => true,
     }
@@ -268,6 +284,23 @@ mod tests {
     fn errors_lose_their_hint_and_control_characters() {
         let bytes = encode_response(Err(Reason::new(ApiErrorKind::Limit, "a\u{1b}b").hint("other groups")));
         assert_eq!(decode_response(&bytes), Err(Reason::new(ApiErrorKind::Limit, "a b")));
+    }
+
+    #[test]
+    fn description_must_be_consistent_and_have_no_wrapped_secret() {
+        let valid = include_str!("../../../fuzz/corpus/mirror_message/description");
+        assert!(matches!(decode_response(valid.as_bytes()), Ok(Response::Description(_))));
+        decode_any(valid.as_bytes());
+        for (from, to) in [
+            (r#""a-plain-secret""#, r#"{"master_key":"0000000000000000","ciphertext":"00"}"#),
+            (r#""hosts":["h"]"#, r#""hosts":["unknown"]"#),
+            (r#""name":"h""#, r#""name":"other""#),
+            (r#""created_ms":0"#, r#""created_ms":0,"provenance":{"remote":"x"}"#),
+            (r#""volumes":{"1""#, r#""volumes":{"0""#),
+            (r#""app""#, r#""a b""#),
+        ] {
+            assert_eq!(decode_response(valid.replace(from, to).as_bytes()), Err(invalid_response()), "{to}");
+        }
     }
 
     #[test]

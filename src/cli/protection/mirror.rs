@@ -1,15 +1,18 @@
 //! `ashlar mirror`: asynchronous mirroring of groups between clusters.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use ashlar_api::{
     ApiErrorKind, EnableMirrorRequest, MirrorCommand, MirrorList, MirrorState, MirrorView,
-    TestFailoverRequest,
+    TestFailoverRequest, TestFailoverView,
 };
-use ashlar_state::MirrorRole;
+use ashlar_client::Client;
+use ashlar_state::{Labels, MirrorRole, Selector};
 use clap::{Args, Subcommand};
 
 use crate::cli::error::{CliError, Exit};
+use crate::cli::selector::{Filter, Groups, check_match, for_each, format_labels, subject};
 use crate::cli::{Global, output};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -20,8 +23,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) enum Command {
     /// Mirror a group to a paired cluster, or change the interval
     Enable {
-        /// The group
-        group: String,
+        #[command(flatten)]
+        groups: Groups,
         /// The remote that receives it
         #[arg(long, value_name = "REMOTE")]
         to: String,
@@ -29,32 +32,53 @@ pub(crate) enum Command {
         #[arg(long, default_value = "1min", value_parser = ashlar_config::duration::parse)]
         interval: Duration,
         /// The name of the new group in the remote cluster; by default the same
-        #[arg(long = "as", value_name = "GROUP")]
+        #[arg(long = "as", value_name = "GROUP", conflicts_with = "selector")]
         remote_group: Option<String>,
+        /// Let the remote read the CHAP secrets and NVMe keys of the group's hosts, so that they can connect there
+        /// after a failover. Unchanged if omitted, and initially false
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        copy_secrets: Option<bool>,
     },
     /// List the mirrored groups, with their role, state and lag
     #[command(visible_alias = "ls")]
-    List,
+    List(Filter),
     /// Show the mirror of a group
-    Show(Group),
+    Show {
+        /// The group
+        group: String,
+    },
     /// On the primary: mirror the current contents now
     Sync(Awaited),
     /// Stop taking or receiving snapshots
     ///
     /// A paused primary permits the deletion of its mirror snapshots, which must precede the deletion of a
     /// volume. The next transfer is then a full copy.
-    Pause(Group),
+    Pause(Mirrors),
     /// Continue a paused mirror
-    Resume(Group),
-    /// On the primary: exchange the roles without losing a write; the volumes must be detached
-    Failover(Awaited),
+    Resume(Mirrors),
+    /// On the primary: exchange the roles without losing a write
+    ///
+    /// Stop the hosts first. Afterwards, `ashlar mirror promote` on the other side activates the targets and hosts.
+    Failover {
+        #[command(flatten)]
+        awaited: Awaited,
+        /// Detach the volumes from their targets first; a later promotion of this side attaches them again
+        #[arg(long)]
+        detach: bool,
+    },
     /// On the replica, after a disaster: become a primary with the last complete snapshot
+    ///
+    /// Also activates the copies of the primary's targets and hosts, which get their own NQNs and IQNs. It changes no
+    /// target or host of this cluster's own, and reports such conflicts. On a primary, it activates what is left.
     Promote {
         #[command(flatten)]
         awaited: Awaited,
         /// Proceed even if the other side may still be a primary
         #[arg(long)]
         force: bool,
+        /// Leave the targets and hosts inactive
+        #[arg(long)]
+        data_only: bool,
     },
     /// On a former primary: become the replica of the promoted side, and receive only the difference
     ///
@@ -65,28 +89,44 @@ pub(crate) enum Command {
         /// Proceed even if this side has writes that the other lacks; they are retained as a snapshot
         #[arg(long)]
         discard: bool,
+        /// Detach the volumes from their targets first; a later promotion of this side attaches them again
+        #[arg(long)]
+        detach: bool,
     },
     /// On the replica: clone the last complete snapshot into a new group, while mirroring continues
     Test {
-        /// The mirrored group
-        group: String,
+        #[command(flatten)]
+        mirrors: Mirrors,
         /// The name of the new group
-        new_group: String,
+        #[arg(required_unless_present_any = ["selector", "remote"])]
+        new_group: Option<String>,
+        /// With several groups: what is appended to their names for the new groups
+        #[arg(long, default_value = "-drill", allow_hyphen_values = true, conflicts_with = "group")]
+        suffix: String,
     },
     /// End this cluster's side of a mirror, and leave an ordinary group
-    Disable(Group),
+    Disable(Mirrors),
 }
 
+/// One mirrored group by name, or several.
 #[derive(Debug, Args)]
-pub(crate) struct Group {
+#[group(required = true, multiple = true)]
+pub(crate) struct Mirrors {
     /// The group
-    group: String,
+    #[arg(conflicts_with_all = ["selector", "remote"])]
+    group: Option<String>,
+    /// All mirrored groups whose labels match now, such as app=db,tier!=test
+    #[arg(long, short = 'l')]
+    selector: Option<Selector>,
+    /// All groups that are mirrored with this remote; with --selector, those of them that match
+    #[arg(long)]
+    remote: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Awaited {
-    /// The group
-    group: String,
+    #[command(flatten)]
+    mirrors: Mirrors,
     /// Return once the command is accepted; it completes in the background
     #[arg(long)]
     no_wait: bool,
@@ -94,50 +134,243 @@ pub(crate) struct Awaited {
 
 pub(crate) fn run(command: Command, global: &Global) -> Result<(), CliError> {
     let client = global.client();
-    let view = match command {
-        Command::Enable { group, to: remote, interval, remote_group } => {
-            let interval_ms = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX);
-            client.enable_mirror(&EnableMirrorRequest { group, remote, remote_group, interval_ms })?
-        }
-        Command::List => return output::show(global.output, &client.mirrors()?, list_table),
-        Command::Show(Group { group }) => client.mirror(&group)?,
-        Command::Pause(Group { group }) => client.command_mirror(&group, &MirrorCommand::Pause)?,
-        Command::Resume(Group { group }) => client.command_mirror(&group, &MirrorCommand::Resume)?,
-        Command::Sync(awaited) => awaited.run(MirrorCommand::Sync, global)?,
-        Command::Failover(awaited) => awaited.run(MirrorCommand::Failover, global)?,
-        Command::Promote { awaited, force } => {
-            let effect = format!("Group {} will lack the writes that have not been mirrored.", awaited.group);
-            output::confirm(global.yes, &effect)?;
-            awaited.run(MirrorCommand::Promote { force }, global)?
-        }
-        Command::Demote { awaited, discard } => {
-            let effect =
-                format!("Group {} will be overwritten; a snapshot will retain its data.", awaited.group);
-            output::confirm(global.yes || !discard, &effect)?;
-            awaited.run(MirrorCommand::Demote { discard }, global)?
-        }
-        Command::Test { group, new_group } => {
-            let view = client.test_failover(&group, &TestFailoverRequest { group: new_group })?;
-            return output::show(global.output, &view, |it| {
-                format!("cloned {} to {}", it.snapshot, it.volumes.join(", "))
-            });
-        }
-        Command::Disable(Group { group }) => {
-            output::confirm(global.yes, &format!("Mirroring group {group} again will need a full copy."))?;
-            client.disable_mirror(&group)?;
-            let text = format!("disabled the mirror of group {group} in this cluster");
-            return output::show(global.output, &serde_json::json!({ "disabled": group }), |_| text.clone());
-        }
+    let send = |mirrors: Mirrors, command: MirrorCommand| {
+        Awaited { mirrors, no_wait: true }.run(command, global, |_| None)
     };
-    output::show(global.output, &view, details)
+    match command {
+        Command::Enable { groups, to: remote, interval, remote_group, copy_secrets } => {
+            let interval_ms = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX);
+            let request =
+                EnableMirrorRequest { group: String::new(), remote, remote_group, interval_ms, copy_secrets };
+            let enable = |group: &str| {
+                client
+                    .enable_mirror(&EnableMirrorRequest { group: group.to_owned(), ..request.clone() })
+                    .map_err(CliError::from)
+            };
+            match &groups.group {
+                Some(group) => output::show(global.output, &enable(group)?, details),
+                None => for_each(global.output, &groups.resolve(&client)?, enable, summary),
+            }
+        }
+        Command::List(Filter { selector }) => {
+            let mirrors = matching(&client, selector.as_ref())?;
+            check_match(selector.as_ref(), mirrors.len())?;
+            output::show(global.output, &MirrorList { mirrors }, list_table)
+        }
+        Command::Show { group } => output::show(global.output, &client.mirror(&group)?, details),
+        Command::Pause(mirrors) => send(mirrors, MirrorCommand::Pause),
+        Command::Resume(mirrors) => send(mirrors, MirrorCommand::Resume),
+        Command::Sync(awaited) => awaited.run(MirrorCommand::Sync, global, |_| None),
+        Command::Failover { awaited, detach } => {
+            awaited.run(MirrorCommand::Failover { detach }, global, |views| {
+                step_down_effect(views, detach, false)
+            })
+        }
+        Command::Promote { awaited, force, data_only } => {
+            awaited.run(MirrorCommand::Promote { force, data_only }, global, |views| {
+                promotion_effect(views, data_only)
+            })
+        }
+        Command::Demote { awaited, discard, detach } => {
+            awaited.run(MirrorCommand::Demote { discard, detach }, global, |views| {
+                step_down_effect(views, detach, discard)
+            })
+        }
+        Command::Test { mirrors: Mirrors { group: Some(group), .. }, new_group: Some(new_group), .. } => {
+            let view = client.test_failover(&group, &TestFailoverRequest { group: new_group })?;
+            output::show(global.output, &view, clones)
+        }
+        Command::Test { mirrors, suffix, .. } => {
+            let groups = names(&mirrors.resolve(&client)?, |_| true);
+            for_each(
+                global.output,
+                &groups,
+                |group| ensure_test(&client, group, &format!("{group}{suffix}")),
+                clones,
+            )
+        }
+        Command::Disable(mirrors) => {
+            let groups = names(&mirrors.resolve(&client)?, |_| true);
+            output::confirm(
+                global.yes,
+                &format!("{} will need a full copy to be mirrored again.", subject(&groups)),
+            )?;
+            let disable = |group: &str| client.disable_mirror(group).map_err(CliError::from);
+            let Some(group) = mirrors.group else {
+                return for_each(
+                    global.output,
+                    &groups,
+                    |group| disable(group).map(|()| "disabled"),
+                    |it| (*it).to_owned(),
+                );
+            };
+            disable(&group)?;
+            let text = format!("disabled the mirror of group {group} in this cluster");
+            output::show(global.output, &serde_json::json!({ "disabled": group }), |_| text.clone())
+        }
+    }
+}
+
+/// Returns the mirrors whose labels match. Unlike the list of groups, this has the replicas without any data.
+fn matching(client: &Client, selector: Option<&Selector>) -> Result<Vec<MirrorView>, CliError> {
+    let mut views = client.mirrors()?.mirrors;
+    if let Some(selector) = selector {
+        views.retain(|view| {
+            Labels::try_from(view.labels.clone()).is_ok_and(|labels| selector.matches(&labels))
+        });
+    }
+    Ok(views)
+}
+
+fn names(views: &[MirrorView], is_wanted: impl Fn(&MirrorView) -> bool) -> Vec<String> {
+    views.iter().filter(|view| is_wanted(view)).map(|view| view.group.clone()).collect()
+}
+
+impl Mirrors {
+    /// Returns the chosen mirrors. It is an error if there are none.
+    fn resolve(&self, client: &Client) -> Result<Vec<MirrorView>, CliError> {
+        if let Some(group) = &self.group {
+            return Ok(vec![client.mirror(group)?]);
+        }
+        let mut views = matching(client, self.selector.as_ref())?;
+        views.retain(|view| self.remote.as_ref().is_none_or(|remote| *remote == view.remote));
+        if views.is_empty() {
+            let selector = self.selector.iter().map(|it| format!("the selector {it}"));
+            let conditions: Vec<_> =
+                selector.chain(self.remote.iter().map(|it| format!("the remote {it}"))).collect();
+            let summary = format!("no mirrored group matches {}", conditions.join(" and "));
+            return Err(CliError::new(
+                Exit::NotFound,
+                summary,
+                "`ashlar mirror list` shows the remotes and labels",
+            ));
+        }
+        Ok(views)
+    }
+
+    /// Runs `act` for each of `views`, and prints the outcomes.
+    fn apply(
+        &self,
+        global: &Global,
+        views: &[MirrorView],
+        act: impl Fn(&MirrorView) -> Result<MirrorView, CliError> + Sync,
+    ) -> Result<(), CliError> {
+        if let (Some(_), [view]) = (&self.group, views) {
+            return output::show(global.output, &act(view)?, details);
+        }
+        let act_on = |group: &str| act(views.iter().find(|view| view.group == group).expect("it is listed"));
+        for_each(global.output, &names(views, |_| true), act_on, summary)
+    }
+}
+
+/// Says what a promotion loses, and whom it admits.
+fn promotion_effect(views: &[MirrorView], data_only: bool) -> Option<String> {
+    let mut sentences = Vec::new();
+    let replicas = names(views, |view| view.role != MirrorRole::Primary);
+    if !replicas.is_empty() {
+        sentences.push(format!("{} will lack the writes that have not been mirrored.", subject(&replicas)));
+    }
+    let remotes: BTreeSet<_> = views.iter().filter(|_| !data_only).map(|view| &view.remote).collect();
+    for remote in remotes {
+        let targets =
+            views.iter().filter(|view| view.remote == *remote).flat_map(|it| &it.exports.inactive_targets);
+        let hosts: BTreeSet<_> = targets.flat_map(|target| &target.hosts).map(String::as_str).collect();
+        if !hosts.is_empty() {
+            sentences.push(format!(
+                "These hosts of remote {remote} will get access: {}.",
+                Vec::from_iter(hosts).join(", ")
+            ));
+        }
+    }
+    (!sentences.is_empty()).then(|| sentences.join(" "))
+}
+
+/// Says what a failover or a demotion takes away.
+fn step_down_effect(views: &[MirrorView], detach: bool, discard: bool) -> Option<String> {
+    let effect = match (detach, discard) {
+        (false, false) => return None,
+        (true, false) => "will be detached from all hosts",
+        (false, true) => "will be overwritten; a snapshot will retain the data",
+        (true, true) => "will be detached from all hosts and overwritten; a snapshot will retain the data",
+    };
+    let groups = names(views, |view| view.role != MirrorRole::Replica);
+    (!groups.is_empty()).then(|| format!("{} {effect}.", subject(&groups)))
+}
+
+/// Fails if a completed promotion has left targets or hosts inactive.
+fn check_exported(view: &MirrorView) -> Result<(), CliError> {
+    let (group, exports) = (&view.group, &view.exports);
+    if view.role != MirrorRole::Primary || exports.conflicts.is_empty() {
+        return Ok(());
+    }
+    let lines: Vec<_> = exports.conflicts.iter().chain(&exports.notes).map(String::as_str).collect();
+    Err(CliError::new(
+        Exit::InUse,
+        format!("group {group} is a primary, but not fully exported:\n  {}", lines.join("\n  ")),
+        "remove what is in the way and repeat the command, or use `ashlar target attach` and `ashlar target allow`",
+    ))
+}
+
+/// Clones the replica `group` into `to`, unless an earlier run has.
+fn ensure_test(client: &Client, group: &str, to: &str) -> Result<TestFailoverView, CliError> {
+    let error = match client.test_failover(group, &TestFailoverRequest { group: to.to_owned() }) {
+        Err(error) if error.detail.kind == ApiErrorKind::Exists => error,
+        result => return Ok(result?),
+    };
+    let volumes = client.group(to)?.volumes;
+    let origins: BTreeSet<_> =
+        volumes.iter().map(|name| client.volume(name).ok().and_then(|it| it.origin)).collect();
+    match Vec::from_iter(origins).as_slice() {
+        [Some(snapshot)]
+            if snapshot.starts_with(&format!("{group}@"))
+                && volumes.len() >= client.group(group)?.volumes.len() =>
+        {
+            Ok(TestFailoverView { snapshot: snapshot.clone(), volumes })
+        }
+        _ => Err(error.into()),
+    }
+}
+
+fn clones(view: &TestFailoverView) -> String {
+    format!("cloned {} to {}", view.snapshot, view.volumes.join(", "))
+}
+
+/// Formats the outcome for one of several groups.
+fn summary(view: &MirrorView) -> String {
+    let notes =
+        view.exports.notes.iter().map(|note| format!("\n  note: {note}")).collect::<Vec<_>>().concat();
+    format!("{}; mirror with {}: {}{notes}", view.role.as_str(), view.remote, view.state.as_str())
 }
 
 impl Awaited {
+    /// Runs `command` for the chosen groups, after asking the `question` that it has about them.
+    fn run(
+        &self,
+        command: MirrorCommand,
+        global: &Global,
+        question: impl FnOnce(&[MirrorView]) -> Option<String>,
+    ) -> Result<(), CliError> {
+        let client = global.client();
+        let views = self.mirrors.resolve(&client)?;
+        question(&views).map_or(Ok(()), |effect| output::confirm(global.yes, &effect))?;
+        // A selection may contain groups that an earlier run has completed.
+        let is_repeated = matches!(command, MirrorCommand::Failover { .. }) && self.mirrors.group.is_none();
+        self.mirrors.apply(global, &views, |view| {
+            if is_repeated && view.role == MirrorRole::Replica {
+                return Ok(view.clone());
+            }
+            let view = self.complete(&client, &view.group, command)?;
+            if matches!(command, MirrorCommand::Promote { data_only: false, .. }) {
+                check_exported(&view)?;
+            }
+            Ok(view)
+        })
+    }
+
     /// Sends `command`, and waits until it is complete or cannot proceed.
-    fn run(&self, command: MirrorCommand, global: &Global) -> Result<MirrorView, CliError> {
+    fn complete(&self, client: &Client, group: &str, command: MirrorCommand) -> Result<MirrorView, CliError> {
         use MirrorRole::{Demoting, HandingOver, Primary, Promoting, Replica};
         use MirrorState::{Failed, Initializing, Lagging, Switching};
-        let (client, group) = (global.client(), &self.group);
         let (mut view, mut active_at) = (client.command_mirror(group, &command)?, Instant::now());
         loop {
             let is_flowing = matches!(view.state, MirrorState::Ok | Initializing | Lagging | Switching);
@@ -194,14 +427,15 @@ fn list_table(list: &MirrorList) -> String {
             it.state.as_str().into(),
             interval(it),
             lag(it),
+            format_labels(&it.labels, ","),
         ]
     });
-    output::table(["GROUP", "ROLE", "REMOTE", "STATE", "INTERVAL", "LAG"], &[4, 5], rows.collect())
+    output::table(["GROUP", "ROLE", "REMOTE", "STATE", "INTERVAL", "LAG", "LABELS"], &[4, 5], rows.collect())
 }
 
 fn details(view: &MirrorView) -> String {
     let detail = view.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
-    output::fields(vec![
+    let mut rows = vec![
         ("Group", view.group.clone()),
         ("Role", view.role.as_str().to_owned()),
         ("Remote", format!("{} ({})", view.remote, view.remote_role.map_or("unknown", MirrorRole::as_str))),
@@ -211,5 +445,21 @@ fn details(view: &MirrorView) -> String {
         ("Snapshot", output::or_dash(view.snapshot.clone().unwrap_or_default())),
         ("Current transfer", output::bytes_or_dash(view.transfer_bytes)),
         ("Last received", output::bytes_or_dash(Some(view.last_transfer_bytes))),
-    ])
+        ("Labels", format_labels(&view.labels, "\n")),
+        ("Sends secrets", if view.exports.copy_secrets { "yes" } else { "no" }.to_owned()),
+    ];
+    let exports = &view.exports;
+    let targets = exports.inactive_targets.iter().map(|it| {
+        format!("{} for hosts {}\n  {}\n  {}", it.name, output::or_dash(it.hosts.join(", ")), it.nqn, it.iqn)
+    });
+    let optional = [
+        ("Inactive targets", targets.collect::<Vec<_>>().join("\n")),
+        ("Secrets missing", exports.hosts_without_secrets.join(", ")),
+        ("Copy failure", exports.failure.clone().unwrap_or_default()),
+        ("Detached from", exports.detached_from.join(", ")),
+        ("Conflicts", exports.conflicts.join("\n")),
+        ("Notes", exports.notes.join("\n")),
+    ];
+    rows.extend(optional.into_iter().filter(|(_, text)| !text.is_empty()));
+    output::fields(rows)
 }

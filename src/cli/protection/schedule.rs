@@ -2,23 +2,24 @@
 
 use std::time::Duration;
 
-use ashlar_api::{ScheduleList, ScheduleView, SetScheduleRequest};
+use ashlar_api::{ApiErrorKind, ScheduleList, ScheduleView, SetScheduleRequest};
 use ashlar_config::duration;
 use ashlar_state::{Retention, format_utc};
 use clap::{Args, Subcommand};
 
 use crate::cli::error::CliError;
+use crate::cli::selector::{Groups, for_each};
 use crate::cli::{Global, output};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScheduleCommand {
-    /// Create or replace the schedule of a group
+    /// Create or replace the schedule of a group, or of each selected group
     ///
     /// The first snapshot is taken at once. A scheduled snapshot is deleted when no --keep option selects it;
     /// other snapshots are never deleted. Periods are in UTC.
     Set {
-        /// The group
-        group: String,
+        #[command(flatten)]
+        groups: Groups,
         /// The time between snapshots, from 10s to 7d; by default the shortest period of the --keep options
         #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
         every: Option<Duration>,
@@ -31,8 +32,8 @@ pub(crate) enum ScheduleCommand {
     /// Remove the schedule of a group; its snapshots remain, and no longer expire
     #[command(visible_alias = "rm")]
     Remove {
-        /// The group
-        group: String,
+        #[command(flatten)]
+        groups: Groups,
     },
 }
 
@@ -67,26 +68,43 @@ impl From<RetentionArgs> for Retention {
 pub(crate) fn run(command: ScheduleCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
-        ScheduleCommand::Set { group, every, retention } => {
-            let retention = Retention::from(retention);
-            let current = client.schedules()?.schedules.into_iter().find(|it| it.group == group);
-            if let Some(old) = current.map(|it| it.retention).filter(|old| is_reduced(old, &retention)) {
-                let change = format!(
-                    "Group {group} retains {old}. Scheduled snapshots beyond {retention} will be deleted."
-                );
+        ScheduleCommand::Set { groups, every, retention } => {
+            let (names, retention) = (groups.resolve(&client)?, Retention::from(retention));
+            let reduced: Vec<_> = (client.schedules()?.schedules.iter())
+                .filter(|old| names.contains(&old.group) && is_reduced(&old.retention, &retention))
+                .map(|old| format!("Group {} retains {}.", old.group, old.retention))
+                .collect();
+            if !reduced.is_empty() {
+                let change =
+                    format!("{} Scheduled snapshots beyond {retention} will be deleted.", reduced.join(" "));
                 output::confirm(global.yes, &change)?;
             }
             let request = SetScheduleRequest { interval_seconds: every.map(|it| it.as_secs()), retention };
-            output::show(global.output, &client.set_schedule(&group, &request)?, |set| {
-                format!("group {group} gets a snapshot every {}, and retains {retention}", interval(set))
-            })
+            let set = |group: &str| client.set_schedule(group, &request).map_err(CliError::from);
+            let effect = |set: &ScheduleView| {
+                format!("gets a snapshot every {}, and retains {retention}", interval(set))
+            };
+            match &groups.group {
+                Some(group) => {
+                    output::show(global.output, &set(group)?, |it| format!("group {group} {}", effect(it)))
+                }
+                None => for_each(global.output, &names, set, effect),
+            }
         }
         ScheduleCommand::List => output::show(global.output, &client.schedules()?, list_table),
-        ScheduleCommand::Remove { group } => {
+        ScheduleCommand::Remove { groups: Groups { group: Some(group), .. } } => {
             client.remove_schedule(&group)?;
             output::show(global.output, &serde_json::json!({ "removed": group }), |_| {
                 format!("removed the schedule of group {group}; its snapshots remain")
             })
+        }
+        ScheduleCommand::Remove { groups } => {
+            let remove = |group: &str| match client.remove_schedule(group) {
+                Ok(()) => Ok("removed the schedule; the snapshots remain"),
+                Err(error) if error.detail.kind == ApiErrorKind::NotFound => Ok("has no schedule"),
+                Err(error) => Err(CliError::from(error)),
+            };
+            for_each(global.output, &groups.resolve(&client)?, remove, |text| (*text).to_owned())
         }
     }
 }

@@ -15,7 +15,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use super::error::{CliError, Exit};
 use super::output::{bytes_or_dash, fields, or_dash, space_rows, time_ago};
 use super::qos::{self, QosArgs};
-use super::selector::{Filter, format_labels, parse_label};
+use super::selector::{Filter, check_match, format_labels, parse_label};
 use super::{Global, device, group, output};
 
 #[derive(Debug, Subcommand)]
@@ -280,7 +280,9 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), CliErro
         VolumeCommand::Connect(connect) => connect.run(global),
         VolumeCommand::Disconnect(disconnect) => disconnect.run(global),
         VolumeCommand::List(Filter { selector }) => {
-            output::show(global.output, &client.select_volumes(selector.as_ref())?, list_table)
+            let list = client.select_volumes(selector.as_ref())?;
+            check_match(selector.as_ref(), list.volumes.len())?;
+            output::show(global.output, &list, list_table)
         }
         VolumeCommand::Show { volume } => output::show(global.output, &client.volume(&volume)?, show_table),
         VolumeCommand::Resize(resize) => resize.run(global),

@@ -1,5 +1,7 @@
 //! Paired clusters, and the asynchronous mirroring of groups between them.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -102,6 +104,10 @@ pub struct EnableMirrorRequest {
     pub remote_group: Option<String>,
     /// The time between snapshots: 1 s to 7 days.
     pub interval_ms: u64,
+    /// Whether the remote gets the secrets of the group's hosts, so that they can connect there after a failover.
+    /// Unchanged if omitted, and initially false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_secrets: Option<bool>,
 }
 
 /// A command for one side of a mirror. It completes in the background.
@@ -115,18 +121,29 @@ pub enum MirrorCommand {
     /// Undo a pause.
     Resume,
     /// On the primary: exchange the roles without losing a write. Complete when the role is `replica`.
-    Failover,
-    /// Make this side a primary. Complete when the role is `primary`.
+    Failover {
+        /// Detach the group's volumes first. A later promotion of this side attaches them again.
+        #[serde(default)]
+        detach: bool,
+    },
+    /// Make this side a primary, and activate its targets and hosts. Complete when the role is `primary`; the
+    /// `exports` of the mirror then list any conflicts. On a primary, activates what is still inactive.
     Promote {
         /// Proceed even though the remote side is reachable and has newer data.
         #[serde(default)]
         force: bool,
+        /// Leave the targets and hosts inactive.
+        #[serde(default)]
+        data_only: bool,
     },
     /// Make this side the replica of the remote primary. Complete when the role is `replica`.
     Demote {
         /// Proceed even if this side has writes that the remote lacks. They are retained as a snapshot.
         #[serde(default)]
         discard: bool,
+        /// Detach the group's volumes first. A later promotion of this side attaches them again.
+        #[serde(default)]
+        detach: bool,
     },
 }
 
@@ -219,6 +236,46 @@ pub struct MirrorView {
     pub last_transfer_bytes: u64,
     /// The data of all complete transfers that this side has received.
     pub received_bytes: u64,
+    /// The labels of the group. A replica has those of its primary.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+    /// The targets and hosts that a promotion activates.
+    #[serde(default)]
+    pub exports: MirrorExportsView,
+}
+
+/// What one side of a mirror has for exporting its group. It never contains a secret.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MirrorExportsView {
+    /// Whether the remote gets the secrets of this side's hosts.
+    pub copy_secrets: bool,
+    /// The targets of the other side that are not active here.
+    pub inactive_targets: Vec<InactiveTargetView>,
+    /// Their hosts that need a secret which was not copied. These are refused until an operator sets it.
+    pub hosts_without_secrets: Vec<String>,
+    /// The targets of this cluster from which the volumes were detached when this side stepped down.
+    pub detached_from: Vec<String>,
+    /// Why the inactive targets are outdated or missing.
+    pub failure: Option<String>,
+    /// What the last promotion could not activate. Repeating it tries again.
+    pub conflicts: Vec<String>,
+    /// How the result of the last promotion differs from the other side.
+    pub notes: Vec<String>,
+}
+
+/// A target of the other side of a mirror.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct InactiveTargetView {
+    /// Its name.
+    pub name: String,
+    /// Its subsystem NQN in this cluster.
+    pub nqn: String,
+    /// Its iSCSI name in this cluster.
+    pub iqn: String,
+    /// The namespace ids and LUNs of the group's volumes.
+    pub nsids: Vec<u32>,
+    /// The names of the hosts that it allows.
+    pub hosts: Vec<String>,
 }
 
 /// All mirrors.

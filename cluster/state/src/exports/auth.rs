@@ -5,8 +5,8 @@ use crate::model::event::Outcome;
 use crate::model::export::chap::check_chap;
 use crate::secret::value::Secrets;
 use crate::{
-    ApiErrorKind, Chap, ChapSecret, ChapUser, Event, Host, Name, NvmeSecurityAction, Reason, Secret, Target,
-    TlsPolicy,
+    ApiErrorKind, Chap, ChapSecret, ChapUser, Event, Host, Name, NvmeSecurityAction, Provenance, Reason,
+    Secret, Target, TlsPolicy,
 };
 
 impl Exports {
@@ -55,6 +55,7 @@ impl Exports {
     fn store_chap(&mut self, name: &Name, chap: Option<Chap>) -> Vec<Event> {
         let host: &mut Host = self.hosts.get_mut(name).expect("the caller checked that it exists");
         host.chap = chap;
+        Provenance::mark_edited(&mut host.provenance);
         vec![Event::HostChanged { host: name.clone() }]
     }
 
@@ -88,11 +89,12 @@ impl Exports {
         }
     }
 
-    fn store_nvme_keys(&mut self, host: Host) -> Vec<Event> {
+    fn store_nvme_keys(&mut self, mut host: Host) -> Vec<Event> {
         let name = host.name.clone();
         if self.hosts[&name] == host {
             return Vec::new();
         }
+        Provenance::mark_edited(&mut host.provenance);
         self.hosts.insert(name.clone(), host);
         // Discovery tells each host whether to use TLS.
         vec![Event::HostChanged { host: name }, self.discovery_changed()]
@@ -114,6 +116,24 @@ impl Exports {
                 self.targets.values().filter(admits).collect()
             }
         }
+    }
+
+    /// Returns the only hosts that `target` admits although it is open to any, if there is such a restriction.
+    ///
+    /// The key of any host opens a target that requires TLS. A key that a remote has chosen must not, unless the target
+    /// lists that host or comes from the same remote.
+    pub fn key_holders_of<'a>(&'a self, target: &'a Target) -> Option<Vec<&'a Host>> {
+        if !target.access.any_host || target.tls != TlsPolicy::Required {
+            return None;
+        }
+        let own_remote = target.provenance.as_ref().map(|it| &it.remote);
+        let is_foreign = |host: &&Host| {
+            host.provenance.as_ref().is_some_and(|it| Some(&it.remote) != own_remote)
+                && !target.access.hosts.contains(&host.name)
+        };
+        let (foreign, admitted): (Vec<_>, Vec<_>) =
+            self.hosts.values().filter(|host| host.tls.is_some()).partition(is_foreign);
+        (!foreign.is_empty()).then_some(admitted)
     }
 
     /// Returns the ways in which the secrets of `host` can be bypassed, and the obstacles to its access.
@@ -147,7 +167,12 @@ impl Exports {
                  rotate {name} --tls`"
             ));
         }
-        if host.is_rotating() {
+        if host.lacks_secrets() {
+            warnings.push(format!(
+                "host {name} is refused, because its secrets were not copied from its remote; set them with `ashlar \
+                 host rotate {name}`"
+            ));
+        } else if host.is_rotating() {
             warnings.push(format!(
                 "the previous NVMe keys of host {name} are still accepted; once it uses the new ones, run `ashlar \
                  host rotate {name} --finish`"

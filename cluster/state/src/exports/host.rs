@@ -6,7 +6,8 @@ use crate::model::event::Outcome;
 use crate::model::export::chap::check_chap;
 use crate::model::qos::check_limits;
 use crate::{
-    ApiErrorKind, DISCOVERY_NQN, Event, HOSTS_MAX, Host, Iqn, Name, NewHost, Nqn, QosChange, Reason, Target,
+    ApiErrorKind, DISCOVERY_NQN, Event, HOSTS_MAX, Host, Iqn, Name, NewHost, Nqn, Provenance, QosChange,
+    Reason, Target,
 };
 
 impl Exports {
@@ -45,7 +46,7 @@ impl Exports {
     }
 
     /// Checks that `nqn` and `iqn` are valid for a host and that no other host uses them.
-    fn check_names(&self, nqn: Option<&Nqn>, iqn: Option<&Iqn>) -> Result<(), Reason> {
+    pub(super) fn check_names(&self, nqn: Option<&Nqn>, iqn: Option<&Iqn>) -> Result<(), Reason> {
         if nqn.is_some_and(|nqn| nqn.as_str() == DISCOVERY_NQN) {
             return Err(Reason::new(ApiErrorKind::Invalid, "that NQN is reserved for discovery"));
         }
@@ -119,6 +120,7 @@ impl Exports {
                 dhchap: None,
                 tls: None,
                 limits: new.limits,
+                provenance: None,
                 created_ms: time_ms,
             },
         );
@@ -155,6 +157,7 @@ impl Exports {
         let host = self.hosts.get_mut(name).expect("the host exists");
         self.index.host(host, false);
         change(host);
+        Provenance::mark_edited(&mut host.provenance);
         self.index.host(host, true);
     }
 
@@ -164,6 +167,9 @@ impl Exports {
         self.find_host(host)?;
         if !self.target_mut(target).access.hosts.insert(host.clone()) {
             return Ok(Vec::new());
+        }
+        if let Some(provenance) = &mut self.target_mut(target).provenance {
+            provenance.awaited_hosts.remove(host);
         }
         self.index.allowing_targets.set(host.clone(), target.clone(), true);
         Ok(self.access_changed(target))
@@ -196,6 +202,7 @@ impl Exports {
     /// Returns the events for an access change. Discovery changes too, because it lists only the targets that
     /// a host may connect to.
     pub(super) fn access_changed(&mut self, target: &Name) -> Vec<Event> {
+        Provenance::mark_edited(&mut self.target_mut(target).provenance);
         vec![Event::AccessChanged { target: target.clone() }, self.discovery_changed()]
     }
 }

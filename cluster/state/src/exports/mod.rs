@@ -2,6 +2,7 @@
 //!
 //! Targets refer to the volumes of the catalog. The catalog does not know which of them are attached.
 
+pub(crate) mod activation;
 mod ana;
 mod auth;
 mod host;

@@ -102,6 +102,7 @@ impl Exports {
                 ana: BTreeMap::new(),
                 ana_group_ids: BTreeMap::new(),
                 port_ids: None,
+                provenance: None,
                 created_ms: time_ms,
             },
         );

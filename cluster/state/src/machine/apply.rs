@@ -232,7 +232,9 @@ impl State {
 
             // Commands for groups and their placement.
             Action::RenameGroup { group, to } => self.rename_group(group, to),
-            Action::SetGroupLabels { group, labels } => self.catalog.change_labels(group, labels),
+            Action::SetGroupLabels { group, labels } => {
+                self.mirrors.check_own_labels(group).and_then(|()| self.catalog.change_labels(group, labels))
+            }
             Action::JoinDedupDomain { group, domain } => self.catalog.join_dedup_domain(group, domain),
             Action::SetGroupPolicy {
                 group,

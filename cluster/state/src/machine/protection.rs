@@ -5,11 +5,12 @@ use uuid::Uuid;
 use super::State;
 use crate::backups::Backups;
 use crate::event_log::sanitized;
+use crate::exports::activation::Site;
 use crate::model::event::Outcome;
 use crate::{
-    Action, ApiErrorKind, BackupAction, BackupJob, BackupTask, Event, ImportAction, ImportPurpose,
-    MirrorAction, MirrorChange, MirrorRole, Name, Operation, OperationKind, OperationState, Reason, Schedule,
-    ScheduleAction, Severity, Snapshot, SnapshotName, Volume,
+    Action, ApiErrorKind, BackupAction, BackupJob, BackupTask, Event, ExportChange, ImportAction,
+    ImportPurpose, MirrorAction, MirrorChange, MirrorRole, Name, Operation, OperationKind, OperationState,
+    Reason, Schedule, ScheduleAction, Severity, Snapshot, SnapshotName, Volume,
 };
 
 /// Maximum number of snapshots that one action deletes. The owner's intents wait while it releases them.
@@ -226,10 +227,71 @@ impl State {
                 self.mirrors.change_remote(&self.membership, name, change, time_ms)
             }
             MirrorAction::Group { group, change } => {
-                let events = self.change_mirror(group, change)?;
+                let role = |state: &Self| state.mirrors.all().get(group).map(|mirror| mirror.role);
+                let is_due = role(self) == Some(MirrorRole::Promoting)
+                    && self.mirrors.exports_of(group).is_some_and(|it| it.is_activation_due);
+                let mut events = self.change_mirror(group, change)?;
+                events.extend(self.mirrors.align_exports(&mut self.catalog, group));
+                if is_due && role(self) == Some(MirrorRole::Primary) {
+                    events.extend(self.activate_exports(group, time_ms));
+                }
                 Ok([events, self.follow_transfer(group, time_ms)].concat())
             }
+            MirrorAction::Exports { group, change } => self.change_exports(group, change, time_ms),
         }
+    }
+
+    fn change_exports(&mut self, group: &Name, change: &ExportChange, time_ms: u64) -> Outcome {
+        match (change, self.mirrors.find(group)?.role) {
+            (ExportChange::ShareSecrets(shares), _) => {
+                self.mirrors.update_exports(group, |it| it.shares_secrets = *shares);
+            }
+            (ExportChange::Receive { epoch, description }, _) => {
+                let mut events = self.mirrors.receive(group, *epoch, description)?;
+                events.extend(self.mirrors.align_exports(&mut self.catalog, group));
+                return Ok(events);
+            }
+            (ExportChange::RememberAttachments, _) => {
+                return self.mirrors.remember_attachments(&self.catalog, &self.exports, group);
+            }
+            (ExportChange::Activate, MirrorRole::Promoting) => {
+                self.mirrors.update_exports(group, |it| it.is_activation_due = true);
+            }
+            (ExportChange::Activate, MirrorRole::Primary) => {
+                // An attachment must not overtake a restore or a deletion.
+                self.check_settled(group)?;
+                return Ok([vec![Event::MirrorChanged], self.activate_exports(group, time_ms)].concat());
+            }
+            (ExportChange::Activate, role) => {
+                let cause = format!("this side has the role {}", role.as_str());
+                return Err(Reason::new(ApiErrorKind::Conflict, cause));
+            }
+        }
+        Ok(vec![Event::MirrorChanged])
+    }
+
+    /// Turns the inactive targets and hosts of the primary `group` into real ones.
+    fn activate_exports(&mut self, group: &Name, time_ms: u64) -> Vec<Event> {
+        let Some(mut record) = self.mirrors.exports_of(group).filter(|it| it.is_pending()).cloned() else {
+            return Vec::new();
+        };
+        let mirrors = self.mirrors.all();
+        let mirror = &mirrors[group];
+        let site = Site {
+            catalog: &self.catalog,
+            cluster: self.membership.cluster().map_or(Uuid::nil(), |cluster| cluster.id),
+            group,
+            mirror,
+            is_of_pair: &|other: &Name| mirrors.get(other).is_some_and(|it| it.remote == mirror.remote),
+            time_ms,
+        };
+        let events = self.exports.activate(&site, &mut record);
+        if let Some(first) = record.conflicts.first() {
+            let message = format!("group {group} is a primary, but not fully exported: {first}");
+            self.log(Severity::Warning, "mirror_export_conflict", message, time_ms);
+        }
+        self.mirrors.update_exports(group, |it| *it = record);
+        events
     }
 
     /// Changes a mirror together with the import of its group. The import goes first, because only it can still

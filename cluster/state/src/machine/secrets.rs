@@ -22,6 +22,12 @@ impl State {
         [SecretHolder::Authority]
             .into_iter()
             .chain(self.exports.hosts().keys().cloned().map(SecretHolder::Host))
+            .chain(
+                self.mirrors.copied_hosts().map(|(group, host)| SecretHolder::CopiedHost {
+                    group: group.clone(),
+                    host: host.clone(),
+                }),
+            )
             .chain(self.mirrors.remotes().keys().cloned().map(SecretHolder::Remote))
             .chain(self.backups.repositories().keys().cloned().map(SecretHolder::Repository))
     }
@@ -77,7 +83,8 @@ impl State {
             SecretHolder::Remote(name) => Some(format!("remote {name}")),
             SecretHolder::Repository(name) => Some(format!("backup repository {name}")),
             SecretHolder::Authority => Some("the cluster's CA, by rebuilding the quorum".to_owned()),
-            SecretHolder::Group(_) => None,
+            // A replica fetches its copies again.
+            SecretHolder::Group(_) | SecretHolder::CopiedHost { .. } => None,
         };
         self.holders_of_plain_secrets().filter(lacks_secret).filter_map(describe).collect()
     }
@@ -87,6 +94,7 @@ impl State {
             SecretHolder::Authority => self.membership.authority_secrets(),
             SecretHolder::Group(id) => self.catalog.group_secrets(*id),
             SecretHolder::Host(name) => self.exports.host_secrets(name),
+            SecretHolder::CopiedHost { group, host } => self.mirrors.copied_secrets(group, host),
             SecretHolder::Remote(name) => self.mirrors.remote_secrets(name),
             SecretHolder::Repository(name) => self.backups.repository_secrets(name),
         }

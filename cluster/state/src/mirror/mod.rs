@@ -2,6 +2,7 @@
 //!
 //! A mirror is changed in two steps, between which the machine aligns the import of its group with the new role.
 
+mod exports;
 mod remote;
 
 use std::ops::RangeInclusive;
@@ -13,8 +14,9 @@ use crate::error::{ensure, truncate_failure};
 use crate::imports::Imports;
 use crate::intents::Intents;
 use crate::{
-    ApiErrorKind, MIRRORED_VOLUMES_MAX, MIRRORS_MAX, Map, Mirror, MirrorChange, MirrorProgress, MirrorRole,
-    Name, NewMirror, PairingToken, RECOVERY_POINTS_MAX, Reason, RecoveryPoint, Remote, Snapshot,
+    ApiErrorKind, MIRRORED_VOLUMES_MAX, MIRRORS_MAX, Map, Mirror, MirrorChange, MirrorExports,
+    MirrorProgress, MirrorRole, Name, NewMirror, PairingToken, RECOVERY_POINTS_MAX, Reason, RecoveryPoint,
+    Remote, Snapshot,
 };
 
 const INTERVALS_MS: RangeInclusive<u64> = 1000..=7 * 24 * 3_600_000;
@@ -28,6 +30,8 @@ pub struct Mirrors {
     remotes: Map<Name, Remote>,
     tokens: Map<Name, PairingToken>,
     groups: Map<Name, Mirror>,
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    exports: Map<Name, MirrorExports>,
     last_epoch: u64,
 }
 
@@ -155,6 +159,7 @@ impl Mirrors {
     /// Deletes the mirror of `group`, which must exist.
     pub(crate) fn remove(&mut self, group: &Name) {
         self.groups.remove(group).expect("the mirror exists");
+        self.exports.remove(group);
     }
 
     fn new_mirror(
@@ -249,6 +254,8 @@ impl Mirrors {
             let is_valid = it.revision <= it.epoch && it.epoch <= self.last_epoch;
             ensure(is_valid, || format!("the mirror of group {group} has an invalid epoch"))?;
         }
+        let is_mirrored = self.exports.keys().all(|group| self.groups.contains_key(group));
+        ensure(is_mirrored, || "a copy of targets and hosts has no mirror".to_owned())?;
         self.check_remotes()
     }
 }

@@ -193,6 +193,12 @@ impl Nqn {
     pub fn of_target(name: &Name) -> Self {
         Nqn(format!("{NQN_PREFIX}{name}"))
     }
+
+    /// Returns the NQN that the target `name` gets when it fails over to `cluster`. No other cluster derives it, so
+    /// that hosts do not take the two sites for one subsystem.
+    pub fn of_copied_target(name: &Name, cluster: uuid::Uuid) -> Self {
+        Nqn(format!("{NQN_PREFIX}{name}{}", site_suffix(cluster)))
+    }
 }
 
 impl Iqn {
@@ -240,6 +246,15 @@ impl Iqn {
             format!("{IQN_PREFIX}{valid}:{changed:x}")
         })
     }
+
+    /// Returns the IQN that goes with [`Nqn::of_copied_target`].
+    pub fn of_copied_target(name: &Name, cluster: uuid::Uuid) -> Self {
+        Iqn(format!("{}{}", Self::of_target(name), site_suffix(cluster)))
+    }
+}
+
+fn site_suffix(cluster: uuid::Uuid) -> String {
+    format!(":site-{:08x}", cluster.as_fields().0)
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ mod random_cluster;
 mod random_groups;
 mod recovery;
 mod scale;
+mod site_failover;
 mod snapshots;
 mod targets;
 mod volumes;

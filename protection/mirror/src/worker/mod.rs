@@ -4,6 +4,7 @@
 //! node. After an error it claims a new epoch, which fences whatever it had left in flight.
 
 mod copy;
+mod description;
 mod receiver;
 mod source;
 
@@ -38,12 +39,14 @@ pub(crate) struct Worker<'a> {
     session: Option<u64>,
     /// The number of errors since the last progress.
     errors: u32,
+    /// When it last asked the primary for its labels, targets and hosts.
+    described_ms: Option<u64>,
 }
 
 impl<'a> Worker<'a> {
     pub fn new(service: &'a MirrorService, group: &'a Name) -> Result<Self, Reason> {
         let own = service.control.state().mirrors().find(group)?.clone();
-        Ok(Self { service, group, own, session: None, errors: 0 })
+        Ok(Self { service, group, own, session: None, errors: 0, described_ms: None })
     }
 
     pub fn role(&self) -> MirrorRole {

@@ -16,8 +16,9 @@ impl Worker<'_> {
     /// Receives the newest point of the primary, or takes over from it.
     pub(super) async fn follow(&mut self) -> Result<(), Reason> {
         self.finish_transfer().await?;
-        if !self.recent_side().is_some_and(|other| self.has_work(&other)) {
-            return Ok(());
+        let Some(recent) = self.recent_side().filter(Side::is_source) else { return Ok(()) };
+        if !self.has_work(&recent) {
+            return self.refresh_description(false).await;
         }
         let other = self.service.remotes.current_side(&self.own).await?;
         let Some(other) = other.filter(|other| self.has_work(other)) else { return Ok(()) };
@@ -33,6 +34,7 @@ impl Worker<'_> {
                 Ok(())
             };
         }
+        self.refresh_description(true).await?;
         let is_offered =
             |it: &IncomingPoint| it.base.iter().chain([&it.name]).all(|name| other.points.contains(name));
         let incoming = match self.own.progress.incoming.clone().filter(is_offered) {

@@ -68,6 +68,9 @@ fn remote_reaches_only_its_own_mirrors() {
     assert_answer(&a, &token, &pair, "done");
     assert_answer(&a, &token, &pair, "HTTP/1.1 401");
     assert_answer(&a, &of_c, &valid, "no such group");
+    let description = json!({ "description": { "id": own.id } });
+    assert_answer(&a, of_b, &description, "\"labels\"");
+    assert_answer(&a, &of_c, &description, "no such group");
     assert_answer(&a, &of_c, &json!({ "sides": {} }), "\"sides\":[]");
     for group in ["vm", "private"] {
         let invite = json!({ "invite": { "id": own.id, "group": group, "interval_ms": 1000 } });

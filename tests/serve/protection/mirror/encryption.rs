@@ -7,7 +7,7 @@ use super::site::{Contents, MIB, Site};
 
 impl Site {
     /// Restarts the site with a new master key, and creates the encrypted volume `first`.
-    fn add_master_key(&mut self, first: &str) {
+    pub fn add_master_key(&mut self, first: &str) {
         let create = ["volume", "create", first, "--size", "1MiB", "--encrypt"];
         self.refuses(&create.join(" "), "needs a master key");
         let (key, config) =

@@ -3,6 +3,7 @@
 mod access;
 mod encryption;
 mod site;
+mod site_failover;
 
 use ashlar_api::Health;
 use ashlar_api::MirrorState::{self, BothPrimary, SplitBrain, Unreachable};
@@ -119,7 +120,7 @@ fn interrupted_transfer_resumes_and_is_never_visible() {
     a.run("volume resize vm/log --size 2MiB");
     interrupt_transfer(&a, &b, &mut lost, 5);
     a.crash();
-    b.run("mirror promote vm -y");
+    b.run("mirror promote vm --data-only -y");
     assert_eq!(b.view().state, Unreachable);
     b.assert_has("vm", &contents);
 }
@@ -131,7 +132,7 @@ fn split_brain_overwrites_neither_side_until_one_is_discarded() {
     a.write(&mut on_a, "data", 0, 4096, 3);
     a.crash();
     assert_eq!(b.view().state, Unreachable);
-    b.run("mirror promote vm -y");
+    b.run("mirror promote vm --data-only -y");
     a.start(&[]);
     a.wait_for(BothPrimary);
     b.write(&mut on_b, "data", 8 * MIB, 8192, 5);
@@ -153,7 +154,7 @@ fn split_brain_overwrites_neither_side_until_one_is_discarded() {
     a.assert_has("saved", &on_a);
 
     // A side that was not written needs no discard.
-    b.run("mirror promote vm --force -y");
+    b.run("mirror promote vm --data-only --force -y");
     b.run("mirror demote vm");
     a.wait_for(MirrorState::Ok);
     assert_eq!(b.snapshots("discarded-"), [""; 0]);
@@ -214,7 +215,7 @@ fn restored_control_state_does_not_overwrite_a_promoted_group() {
     b.start(&[]);
     a.run("mirror sync vm --no-wait");
     a.node().wait_until("a new point is offered", || a.snapshots("").len() == 2);
-    b.run("mirror promote vm -y");
+    b.run("mirror promote vm --data-only -y");
     b.write(&mut on_b, "data", 0, 4096, 5);
     b.crash();
 
@@ -232,6 +233,6 @@ fn restored_control_state_does_not_overwrite_a_promoted_group() {
         b.crash();
     }
     b.start(&[]);
-    b.run("mirror promote vm --force -y");
+    b.run("mirror promote vm --data-only --force -y");
     b.assert_has("vm", &on_b);
 }

@@ -425,7 +425,7 @@ impl<'a> Scenario<'a> {
         old.write(&mount, &|count| count < 5).await;
         let failover = async {
             old.unmount(&mount).await;
-            old.switch(Failover, Replica).await;
+            old.switch(Failover { detach: false }, Replica).await;
             new.await_role(Primary).await;
         };
         or(failover, old.write(&mount, &|_| true)).await;
@@ -443,7 +443,7 @@ impl<'a> Scenario<'a> {
         if before.incoming.is_some_and(|it| !it.is_complete()) {
             self.env.marks().hit("sites: promoted during a transfer");
         }
-        new.switch(Promote { force }, Primary).await;
+        new.switch(Promote { force, data_only: true }, Primary).await;
         let point = new.state().await.mirrors().all()[&group()].progress.points[0].name.clone();
         let image = new.read(&group()).await;
         self.check_point("promotion", point.as_str(), &image);
@@ -464,7 +464,7 @@ impl<'a> Scenario<'a> {
         let (primary, old) = self.roles();
         let received_bytes = |state: &State| state.mirrors().all()[&group()].progress.received_bytes;
         let before = old.state().await;
-        old.switch(Demote { discard }, Replica).await;
+        old.switch(Demote { discard, detach: false }, Replica).await;
         self.check_sync().await;
         if let Some(writes) = writes {
             let sent_bytes = received_bytes(&*old.state().await) - received_bytes(&before);
@@ -505,7 +505,7 @@ impl<'a> Scenario<'a> {
         self.wan.repair();
         for site in &self.sites {
             loop {
-                match site.command(Demote { discard: false }).await {
+                match site.command(Demote { discard: false, detach: false }).await {
                     Some(Ok(_)) => self.env.fail("split brain", "a side with its own writes was demoted"),
                     Some(Err(error)) if error.kind == ApiErrorKind::Conflict => break,
                     _ => {}

@@ -2,4 +2,5 @@
 
 pub(crate) mod chap;
 pub(crate) mod host;
+pub(crate) mod provenance;
 pub(crate) mod target;

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{Group, GroupId, Iqn, Name, NodeId, NodeProfile, Nqn, TlsPolicy, VolumeId};
+use crate::{Group, GroupId, Iqn, Name, NodeId, NodeProfile, Nqn, Provenance, TlsPolicy, VolumeId};
 
 /// Largest ANA group id of a target (NVMe Identify Controller, ANAGRPMAX).
 pub const ANA_GROUP_ID_MAX: u32 = 2048;
@@ -128,6 +128,9 @@ pub struct Target {
     /// SCSI port identifiers, assigned once the node has recorded its listen addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port_ids: Option<ScsiPortIds>,
+    /// Its origin, if a failover has created it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub provenance: Option<Provenance>,
     /// When it was created, in milliseconds since 1970 UTC.
     pub created_ms: u64,
 }

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{Compression, Name, OperationProgress, RemoteChange, VolumeId, VolumeName};
+use crate::{Compression, ExportChange, Name, OperationProgress, RemoteChange, VolumeId, VolumeName};
 
 /// Maximum number of mirrored groups in a cluster.
 pub const MIRRORS_MAX: usize = 1024;
@@ -321,6 +321,13 @@ pub enum MirrorAction {
         /// The change.
         change: MirrorChange,
     },
+    /// Change the inactive targets and hosts of a mirror.
+    Exports {
+        /// Its group.
+        group: Name,
+        /// The change.
+        change: ExportChange,
+    },
 }
 
 impl MirrorAction {
@@ -333,6 +340,7 @@ impl MirrorAction {
                 RemoteChange::SetAddresses(_) => format!("change the addresses of remote {name}"),
                 RemoteChange::Remove { .. } => format!("remove remote {name}"),
             },
+            Self::Exports { group, change } => change.describe(group),
             Self::Group { group, change } => {
                 let verb = match change {
                     Change::Create(new) => {
@@ -362,7 +370,7 @@ impl MirrorAction {
             Self::Group { change: MirrorChange::Claim { .. } | MirrorChange::Record { .. }, .. } => {
                 "mirror_step"
             }
-            Self::Group { .. } => "mirror",
+            Self::Group { .. } | Self::Exports { .. } => "mirror",
         }
     }
 }

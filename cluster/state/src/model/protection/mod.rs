@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod event_log;
+pub(crate) mod export_copy;
 pub(crate) mod import;
 pub(crate) mod mirror;
 pub(crate) mod remote;

@@ -18,6 +18,13 @@ pub enum SecretHolder {
     Group(GroupId),
     /// A host.
     Host(Name),
+    /// The inactive copy of a remote's host.
+    CopiedHost {
+        /// The mirrored group that it has come with.
+        group: Name,
+        /// Its name.
+        host: Name,
+    },
     /// A paired cluster.
     Remote(Name),
     /// A backup repository.
@@ -40,6 +47,16 @@ impl Chap {
 }
 
 impl Host {
+    /// Returns true if a failover has created the host without one of its secrets, which keeps it out.
+    pub fn lacks_secrets(&self) -> bool {
+        self.provenance.is_some() && self.has_withheld_secret()
+    }
+
+    /// Returns true if the host needs a secret that this cluster does not have.
+    pub fn has_withheld_secret(&self) -> bool {
+        self.clone().secrets_mut().iter().any(|secret| secret.withheld().is_some())
+    }
+
     pub(crate) fn secrets_mut(&mut self) -> Secrets<'_> {
         let pairs = self.dhchap.iter_mut().flat_map(|it| it.keys.accepted_mut());
         let dhchap =
@@ -76,6 +93,7 @@ impl Action {
                 change: RemoteChange::Add { remote, .. } | RemoteChange::Redeem { remote, .. },
                 ..
             }) => vec![erase(&mut remote.secret)],
+            Self::Mirror(MirrorAction::Exports { change, .. }) => change.secrets_mut(),
             Self::NvmeSecurity { step: NvmeSecurityAction::SetKeys(_, change) } => {
                 let dhchap = change.dhchap.iter_mut().chain(&mut change.controller).map(erase);
                 dhchap.chain(change.tls.iter_mut().map(erase)).collect()
