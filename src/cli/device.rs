@@ -175,16 +175,27 @@ fn list_table(list: &DeviceList) -> String {
         [
             device.path.clone(),
             Bytes::new(device.size_bytes).rounded(),
-            bytes_or_dash(device.space.used_bytes),
-            bytes_or_dash(device.space.reserved_bytes),
-            bytes_or_dash(device.space.free_bytes),
+            output::bytes_or_last(
+                device.space.used_bytes,
+                device.last_known.and_then(|it| it.space.used_bytes),
+            ),
+            output::bytes_or_last(
+                device.space.reserved_bytes,
+                device.last_known.and_then(|it| it.space.reserved_bytes),
+            ),
+            output::bytes_or_last(
+                device.space.free_bytes,
+                device.last_known.and_then(|it| it.space.free_bytes),
+            ),
             backend(device.backend),
             state(device),
             device.node.clone(),
         ]
     });
     let header = ["PATH", "SIZE", "USED", "RESERVED", "FREE", "BACKEND", "STATE", "NODE"];
-    output::table(header, &[1, 2, 3, 4], rows.collect()) + &fallback_reasons(&list.devices)
+    output::table(header, &[1, 2, 3, 4], rows.collect())
+        + &output::last_known_note(list.devices.iter().filter_map(|it| Some(Some(it.last_known?.age_ms))))
+        + &fallback_reasons(&list.devices)
 }
 
 /// Formats the backend fallback reasons, one line each, for display below the device table.
@@ -202,13 +213,16 @@ fn fallback_reasons(devices: &[DeviceView]) -> String {
 }
 
 fn show_table(device: &DeviceView) -> String {
+    let space = device.last_known.map_or(device.space, |last| last.space);
+    let note = device.last_known.map(|last| format!(" ({})", output::last_known(Some(last.age_ms))));
+    let size = |bytes| bytes_or_dash(bytes) + note.as_deref().unwrap_or_default();
     fields(vec![
         ("Path", device.path.clone()),
         ("Node", device.node.clone()),
         ("Size", format!("{} ({} bytes)", Bytes::new(device.size_bytes).rounded(), device.size_bytes)),
-        ("Used", bytes_or_dash(device.space.used_bytes)),
-        ("Reserved", bytes_or_dash(device.space.reserved_bytes)),
-        ("Free", bytes_or_dash(device.space.free_bytes)),
+        ("Used", size(space.used_bytes)),
+        ("Reserved", size(space.reserved_bytes)),
+        ("Free", size(space.free_bytes)),
         ("Backend", backend_details(device.backend, device.fallback_reason.as_deref())),
         ("State", state(device)),
         ("Fault", or_dash(device.fault.clone().unwrap_or_default())),

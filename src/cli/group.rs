@@ -6,7 +6,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::error::CliError;
-use super::output::{bytes_or_dash, fields, or_dash, scrub, space_rows};
+use super::output::{fields, or_dash, scrub, space_rows};
 use super::selector::{Filter, check_match, format_labels, parse_label_change};
 use super::{Global, operation, output};
 
@@ -235,8 +235,8 @@ fn list_table(list: &GroupList) -> String {
             group.compression.as_str().to_owned(),
             group.erasure_code.clone().unwrap_or_else(|| group.replicas.to_string()),
             group.health.as_str().to_owned(),
-            bytes_or_dash(group.space.logical_bytes),
-            bytes_or_dash(group.space.physical_bytes),
+            output::space_cell(&group.space, group.last_known, |it| it.logical_bytes),
+            output::space_cell(&group.space, group.last_known, |it| it.physical_bytes),
             group.owner.clone(),
             if group.encrypted { "yes" } else { "no" }.to_owned(),
             format_labels(&group.labels, ","),
@@ -257,6 +257,7 @@ fn list_table(list: &GroupList) -> String {
         "LABELS",
     ];
     output::table(header, &[1, 2, 3, 7, 8], rows.collect())
+        + &output::last_known_note(list.groups.iter().filter_map(|it| Some(it.last_known?.age_ms)))
 }
 
 fn show_table(group: &GroupView) -> String {
@@ -287,7 +288,7 @@ fn show_table(group: &GroupView) -> String {
     ] {
         rows.extend((!nodes.is_empty()).then(|| (name, nodes.join(", "))));
     }
-    rows.extend(space_rows(&group.space));
+    rows.extend(space_rows(&group.space, group.last_known));
     rows.extend(group.scrub.map(|scrubbed| ("Scrub", scrub(scrubbed))));
     rows.extend((!group.warnings.is_empty()).then(|| ("Warnings", group.warnings.join("\n"))));
     fields(rows)

@@ -66,7 +66,7 @@ struct Global {
     /// Skip confirmation prompts
     #[arg(long, short = 'y', global = true)]
     yes: bool,
-    /// API address of the node; the drivers and `volume connect` fail over within a comma-separated list
+    /// API address of a node, or of several, separated by commas, to fail over between
     #[arg(
         long,
         global = true,
@@ -88,27 +88,20 @@ struct Global {
 }
 
 impl Global {
-    /// Returns a client for the first node that `--api` names.
+    /// Returns a client for the nodes that `--api` names.
     fn client(&self) -> Client {
-        self.client_of(self.first_api())
+        Client::new(&self.api, self.credentials())
     }
 
-    fn first_api(&self) -> &str {
-        self.api.split(',').next().unwrap_or_default()
-    }
-
-    /// Returns a client for all nodes that `--api` names. It reads the credentials for each operation.
+    /// Returns a client for drivers. It reads the credentials for each operation.
     fn cluster(&self) -> ashlar_attach::Cluster {
-        let global = self.clone();
-        ashlar_attach::Cluster::reloading(move || {
-            global.api.split(',').map(|api| global.client_of(api)).collect()
-        })
+        let (global, client) = (self.clone(), self.client());
+        ashlar_attach::Cluster::reloading(move || client.with_credentials(global.credentials()))
     }
 
-    fn client_of(&self, api: &str) -> Client {
+    fn credentials(&self) -> Credentials {
         let data_directories = [Path::new(DEFAULT_DATA_DIR), &Config::default().node.data];
-        let (token_file, ca_file) = (self.token_file.as_deref(), self.ca_file.as_deref());
-        Client::new(api.trim(), Credentials::load(token_file, ca_file, &data_directories))
+        Credentials::load(self.token_file.as_deref(), self.ca_file.as_deref(), &data_directories)
     }
 }
 
@@ -124,6 +117,9 @@ enum Command {
         /// First show the progress of rebuilds and moves until none is left
         #[arg(long)]
         watch: bool,
+        /// Exit with 10 if the health is degraded, and with 11 if it is unavailable
+        #[arg(long)]
+        exit_code: bool,
     },
     /// Show live reactor and volume statistics
     Top(top::Top),
@@ -264,7 +260,7 @@ fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
             };
             return Ok(crate::serve::run(&config, startup, &options));
         }
-        Command::Status { watch } => return status::run(watch, &global),
+        Command::Status { watch, exit_code } => return status::run(watch, exit_code, &global),
         Command::Top(top) => top::run(&top, &global),
         Command::Events(events) => protection::events::run(&events, &global),
         Command::Schedule(command) => protection::schedule::run(command, &global),

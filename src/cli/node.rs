@@ -3,7 +3,10 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use ashlar_api::{ApiErrorKind, MaintenanceRequest, MemberList, MemberView, NodeRole, UpdateNodeRequest};
+use ashlar_api::{
+    ApiErrorKind, MaintenanceRequest, MemberList, MemberState, MemberView, NodeRole, SolePathList,
+    UpdateNodeRequest,
+};
 use ashlar_config::{Bytes, duration};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand};
@@ -15,6 +18,8 @@ use super::{Global, output, status};
 
 /// The time for which `node maintenance` waits for the next group to leave the node.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of hosts' paths that a question lists.
+const PATHS_LISTED_MAX: usize = 20;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
@@ -30,7 +35,14 @@ pub(crate) enum NodeCommand {
     ///
     /// At its next startup, the node reapplies the roles and labels that its configuration file sets.
     Set(Set),
+    /// List the hosts that would lose their only path if a node stopped
+    SolePaths {
+        /// The node
+        node: String,
+    },
     /// Move all replicas off a node, in the background and without a loss of redundancy
+    ///
+    /// Asks for confirmation if hosts have their only path through the node.
     Drain {
         /// The node
         node: String,
@@ -44,7 +56,7 @@ pub(crate) enum NodeCommand {
     /// Prepare a node for a reboot; returns when it may be stopped
     ///
     /// The node hands over its groups and gets no new ones. Its replicas stay, and are not rebuilt elsewhere
-    /// while the maintenance lasts.
+    /// while the maintenance lasts. Asks for confirmation if hosts have their only path through the node.
     Maintenance(Maintenance),
     /// Drain another node, and remove it from the cluster for good
     ///
@@ -108,7 +120,13 @@ pub(crate) fn run(command: NodeCommand, global: &Global) -> Result<(), CliError>
     match command {
         NodeCommand::List => output::show(global.output, &client.nodes()?, list_table),
         NodeCommand::Show { node } => output::show(global.output, &client.node(&node)?, show_table),
+        NodeCommand::SolePaths { node } => {
+            output::show(global.output, &client.sole_paths(&node)?, paths_table)
+        }
         NodeCommand::Drain { node, watch, cancel } => {
+            if !cancel {
+                confirm_paths(&node, global.yes, global)?;
+            }
             let mut node = client.drain_node(&node, !cancel)?;
             if watch {
                 node = await_drained(&node.name, true, global)?;
@@ -137,6 +155,53 @@ pub(crate) fn run(command: NodeCommand, global: &Global) -> Result<(), CliError>
     }
 }
 
+/// Says which gateways did not answer, if any.
+fn unreported_note(list: &SolePathList) -> Option<String> {
+    (!list.unreported_nodes.is_empty()).then(|| {
+        format!(
+            "the paths through these nodes are unknown, because they did not answer: {}",
+            list.unreported_nodes.join(", ")
+        )
+    })
+}
+
+fn paths_table(list: &SolePathList) -> String {
+    let rows = list.paths.iter().map(|path| {
+        [
+            or_dash(path.host.clone().unwrap_or_default()),
+            path.initiator.clone(),
+            path.target.clone(),
+            path.reason.clone(),
+        ]
+    });
+    let table = output::table(["HOST", "INITIATOR", "TARGET", "REASON"], &[], rows.collect());
+    unreported_note(list).into_iter().fold(table, |table, note| format!("{table}\n{note}"))
+}
+
+/// Names on standard error the hosts that have their only path through the node `name`. Returns whether there are any.
+fn warn_of_paths(name: &str, global: &Global) -> Result<bool, CliError> {
+    let list = global.client().sole_paths(name)?;
+    let listed = list.paths.iter().take(PATHS_LISTED_MAX).map(|path| {
+        let (host, target) = (path.host.as_ref().unwrap_or(&path.initiator), &path.target);
+        format!("host {host} reaches target {target} only through node {name}: {}", path.reason)
+    });
+    let more = list.paths.len().saturating_sub(PATHS_LISTED_MAX);
+    let more = (more > 0).then(|| format!("`ashlar node sole-paths {name}` lists {more} more"));
+    for line in listed.chain(more).chain(unreported_note(&list)) {
+        output::print_stderr(&format!("warning: {}", output::printable(line)));
+    }
+    Ok(!list.paths.is_empty())
+}
+
+/// Asks for confirmation, unless `is_accepted`, if hosts have their only path through the node `name`.
+fn confirm_paths(name: &str, is_accepted: bool, global: &Global) -> Result<(), CliError> {
+    let has_hosts = warn_of_paths(name, global)?;
+    output::confirm(
+        is_accepted || !has_hosts,
+        &format!("The I/O of these hosts will stop when node {name} does."),
+    )
+}
+
 /// Polls a node until `is_done` accepts it.
 fn await_node(
     name: &str,
@@ -162,6 +227,9 @@ fn await_drained(name: &str, watch: bool, global: &Global) -> Result<MemberView,
 fn remove(name: &str, watch: bool, force: bool, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     let node = client.node(name)?;
+    // A node cannot remove itself.
+    let client = client.without(&node.api_address.map(|it| it.to_string()).unwrap_or_default());
+    warn_of_paths(name, global)?;
     let loss = match force {
         true => "; its replicas will be abandoned, and volumes that have no other will be unavailable",
         false => "",
@@ -189,6 +257,7 @@ fn maintenance(arguments: &Maintenance, global: &Global) -> Result<(), CliError>
         let node = client.end_maintenance(name)?;
         return output::show(global.output, &node, |node| format!("node {} is in service", node.name));
     }
+    confirm_paths(name, global.yes || force, global)?;
     let duration_ms = arguments.duration.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX));
     let mut node = client.start_maintenance(name, &MaintenanceRequest { duration_ms, force })?;
     if !force {
@@ -219,6 +288,12 @@ fn state(node: &MemberView) -> String {
 
 fn utilization(node: &MemberView) -> String {
     node.utilization_percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent} %"))
+}
+
+/// Returns the age of the node's usage, as far as it is known, if the node cannot update it.
+fn figures_age(node: &MemberView) -> Option<Option<u64>> {
+    let is_outdated = node.state == MemberState::Unreachable && node.utilization_percent.is_some();
+    is_outdated.then(|| node.down_since_ms.map(|ms| output::now_ms().saturating_sub(ms)))
 }
 
 fn roles(node: &MemberView) -> String {
@@ -256,7 +331,7 @@ fn list_table(list: &MemberList) -> String {
             addresses(node.peer_address.as_slice()),
             node.devices.to_string(),
             Bytes::new(node.device_bytes).rounded(),
-            utilization(node),
+            utilization(node) + figures_age(node).map_or("", |_| "*"),
             node.volumes.to_string(),
             version(node),
             roles(node),
@@ -268,9 +343,12 @@ fn list_table(list: &MemberList) -> String {
         "LABELS",
     ];
     output::table(header, &[4, 5, 6, 7], rows.collect())
+        + &output::last_known_note(list.nodes.iter().filter_map(figures_age))
 }
 
 fn show_table(node: &MemberView) -> String {
+    let note =
+        figures_age(node).map_or_else(String::new, |age_ms| format!(" ({})", output::last_known(age_ms)));
     fields(vec![
         ("Name", node.name.clone()),
         ("State", state(node)),
@@ -284,7 +362,7 @@ fn show_table(node: &MemberView) -> String {
         ("NVMe/TCP", addresses(&node.nvme_addresses)),
         ("iSCSI", addresses(&node.iscsi_addresses)),
         ("Devices", format!("{}, {}", node.devices, Bytes::new(node.device_bytes).rounded())),
-        ("Used", format!("{}, {}", Bytes::new(node.data_bytes).rounded(), utilization(node))),
+        ("Used", format!("{}, {}{note}", Bytes::new(node.data_bytes).rounded(), utilization(node))),
         ("Volumes", node.volumes.to_string()),
         ("Replicas", format!("{}, of which it serves {}", node.replicas, node.owned_groups)),
         ("Joined", time_ago(node.created_ms)),

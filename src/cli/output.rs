@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use ashlar_api::{ScrubView, SpaceView};
+use ashlar_api::{LastKnownSpaceView, ScrubView, SpaceView};
 use ashlar_config::Bytes;
 use comfy_table::{CellAlignment, Table, presets};
 use serde::Serialize;
@@ -120,8 +120,36 @@ pub(crate) fn bytes_or_dash(bytes: Option<u64>) -> String {
     bytes.map_or_else(|| "-".to_owned(), |bytes| Bytes::new(bytes).rounded())
 }
 
-/// Returns the table rows for space usage, or none if all values are unknown.
-pub(crate) fn space_rows(space: &SpaceView) -> Vec<(&'static str, String)> {
+/// Describes figures that are not current, and `age_ms` old.
+pub(crate) fn last_known(age_ms: Option<u64>) -> String {
+    age_ms.map_or_else(|| "last known, age unknown".to_owned(), |ms| format!("last known, {} ago", age(ms)))
+}
+
+/// Formats a size for a table. A `last` known one is marked with `*`, which [`last_known_note`] explains.
+pub(crate) fn bytes_or_last(bytes: Option<u64>, last: Option<u64>) -> String {
+    last.map_or_else(|| bytes_or_dash(bytes), |bytes| format!("{}*", Bytes::new(bytes).rounded()))
+}
+
+/// Formats one figure of `space` for a table, or else the `last` known one.
+pub(crate) fn space_cell(
+    space: &SpaceView,
+    last: Option<LastKnownSpaceView>,
+    figure: fn(&SpaceView) -> Option<u64>,
+) -> String {
+    bytes_or_last(figure(space), last.and_then(|last| figure(&last.space)))
+}
+
+/// Returns the line below a table with last known figures of these ages, or nothing if it has none.
+pub(crate) fn last_known_note(ages_ms: impl Iterator<Item = Option<u64>>) -> String {
+    let oldest = ages_ms.reduce(|a, b| Some(a?.max(b?)));
+    oldest.map_or_else(String::new, |age_ms| format!("\n* {}", last_known(age_ms)))
+}
+
+/// Returns the table rows for space usage, or else for the `last` known one, or none if all values are unknown.
+pub(crate) fn space_rows(space: &SpaceView, last: Option<LastKnownSpaceView>) -> Vec<(&'static str, String)> {
+    if let Some(last) = last {
+        return [vec![("Space", last_known(last.age_ms))], space_rows(&last.space, None)].concat();
+    }
     if *space == SpaceView::default() {
         return Vec::new();
     }
@@ -162,7 +190,10 @@ pub(crate) fn space_equation(space: &SpaceView) -> String {
         ('+', space.redundancy_bytes, "redundancy"),
     ];
     for (sign, bytes, name) in terms {
-        let Some(bytes) = bytes else { return "unknown".to_owned() };
+        let Some(bytes) = bytes else {
+            let physical = |bytes| format!("about {} physical", Bytes::new(bytes).rounded());
+            return space.physical_bytes.map_or_else(|| "unknown".to_owned(), physical);
+        };
         text.extend((bytes > 0).then(|| format!(" {sign} {} {name}", Bytes::new(bytes).rounded())));
     }
     format!("{text} = {} physical", bytes_or_dash(space.physical_bytes))
@@ -217,7 +248,8 @@ pub(crate) fn time_until(ms: u64) -> String {
     age(ms.saturating_sub(now_ms()))
 }
 
-fn now_ms() -> u64 {
+/// Returns the time in milliseconds since 1970 UTC.
+pub(crate) fn now_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }

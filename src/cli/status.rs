@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
-use ashlar_api::{MemberState, Phase, RebuildView, StatusView};
+use ashlar_api::{Health, MemberState, Phase, RebuildView, StatusView};
 use ashlar_config::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -13,12 +13,21 @@ use super::operation::POLL_INTERVAL;
 use super::output::{age, count, fields, or_dash, printable, scrub};
 use super::{Global, output};
 
-/// Succeeds only when the node accepts commands, so that scripts can wait for it.
-pub(crate) fn run(watch: bool, global: &Global) -> Result<ExitCode, CliError> {
+/// The exit codes of `--exit-code`. They differ from those of all errors.
+const EXIT_DEGRADED: u8 = 10;
+const EXIT_UNAVAILABLE: u8 = 11;
+
+/// Succeeds only when the node accepts commands, so that scripts can wait for it. With `by_health`, the cluster must
+/// also be healthy.
+pub(crate) fn run(watch: bool, by_health: bool, global: &Global) -> Result<ExitCode, CliError> {
     let status = poll_until(global, watch, |status| !watch || status.rebuild.is_none())?;
     output::show(global.output, &status, table)?;
-    let ready = matches!(status.node.phase, Phase::Ready | Phase::Recovering);
-    Ok(if ready { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(match status.health {
+        _ if !matches!(status.node.phase, Phase::Ready | Phase::Recovering) => ExitCode::FAILURE,
+        Health::Degraded if by_health => EXIT_DEGRADED.into(),
+        Health::Unavailable if by_health => EXIT_UNAVAILABLE.into(),
+        _ => ExitCode::SUCCESS,
+    })
 }
 
 /// Polls the status until `is_done` accepts it. With `watch`, shows the progress of rebuilds and new warnings on
@@ -86,8 +95,9 @@ fn table(status: &StatusView) -> String {
         reactors => (format!("up {}", age(node.uptime_ms)), count(reactors.into(), "reactor")),
     };
     let mut rows = vec![
-        ("Node", format!("{}, {}, {uptime}", node.name, node.phase.as_str())),
         ("Health", status.health.as_str().to_owned()),
+        ("Free", usable_free(status)),
+        ("Node", format!("{}, {}, {uptime}", node.name, node.phase.as_str())),
         ("Version", format!("{}, {reactors}", node.version)),
         ("NVMe/TCP", listen(&node.nvme_listen)),
         ("iSCSI", listen(&node.iscsi_listen)),
@@ -107,19 +117,18 @@ fn table(status: &StatusView) -> String {
         ),
     ];
     let capacity_row = rows.iter().position(|(name, _)| *name == "Capacity").expect("it is listed above");
-    let space =
-        (status.space.physical_bytes != Some(0)).then(|| ("Space", output::space_equation(&status.space)));
+    let space_row = (status.space.physical_bytes != Some(0)).then(|| ("Space", space(status)));
     let domains = status.dedup_domains.iter().map(|domain| {
         let groups = count(domain.groups, "group");
         ("Dedup", format!("{}, {groups}: {}", domain.name, output::space_equation(&domain.space)))
     });
-    rows.splice(capacity_row + 1..capacity_row + 1, space.into_iter().chain(domains));
+    rows.splice(capacity_row + 1..capacity_row + 1, space_row.into_iter().chain(domains));
     if status.nodes.len() > 1 {
         let up = status.nodes.iter().filter(|node| node.state == MemberState::Up).count();
         let leader =
             status.leader.as_ref().map_or_else(|| "no leader".to_owned(), |name| format!("leader {name}"));
         rows.insert(
-            1,
+            2,
             (
                 "Cluster",
                 format!(
@@ -142,11 +151,45 @@ fn table(status: &StatusView) -> String {
     fields(rows)
 }
 
+/// Formats the space that hosts can still write.
+fn usable_free(status: &StatusView) -> String {
+    let (size, capacity) = (|bytes| Bytes::new(bytes).rounded(), &status.capacity);
+    let policy =
+        format!("for new volumes with {}", count(capacity.default_replicas.max(1).into(), "replica"));
+    let last =
+        status.last_known.and_then(|last| Some((last.usable_free_bytes?, output::last_known(last.age_ms))));
+    match (capacity.usable_free_bytes, last) {
+        (Some(now), Some((bytes, note))) if now != bytes => {
+            format!("{} {policy} ({note}); {} on the nodes that answer", size(bytes), size(now))
+        }
+        (Some(now), _) => format!("{} {policy}", size(now)),
+        (None, Some((bytes, note))) => format!("{} {policy} ({note})", size(bytes)),
+        (None, None) => "unknown".to_owned(),
+    }
+}
+
+fn space(status: &StatusView) -> String {
+    match status
+        .last_known
+        .filter(|it| status.space.physical_bytes.is_none() && it.space.physical_bytes.is_some())
+    {
+        Some(last) => {
+            format!("{} ({})", output::space_equation(&last.space), output::last_known(last.age_ms))
+        }
+        None => output::space_equation(&status.space),
+    }
+}
+
 /// Formats the total device size and, if known, the space usage.
 fn capacity(status: &StatusView) -> String {
     let size = |bytes| Bytes::new(bytes).rounded();
     let capacity = &status.capacity;
     let total = size(capacity.device_bytes);
+    if let Some(last) = status.last_known.filter(|_| capacity.used_bytes.is_none())
+        && let Some(used) = last.used_bytes
+    {
+        return format!("{total}, {} used ({})", size(used), output::last_known(last.age_ms));
+    }
     let Some(used) = capacity.used_bytes.filter(|_| status.counts.devices > 0) else { return total };
     let usage = format!("{total}, {} used", size(used));
     // Some space is always reclaimable, so mention it only from 1/8 of the used space.

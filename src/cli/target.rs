@@ -165,7 +165,9 @@ pub(crate) fn run(command: TargetCommand, global: &Global) -> Result<(), CliErro
         TargetCommand::List => output::show(global.output, &client.targets()?, list_table),
         TargetCommand::Show { target } => output::show(global.output, &client.target(&target)?, show_table),
         TargetCommand::Delete { target, force } => delete(&target, force, global),
-        TargetCommand::ConnectHelp { target } => connect_help(&client.target(&target)?, global),
+        TargetCommand::ConnectHelp { target } => {
+            connect_help(&client.target(&target)?, client.base(), global)
+        }
         TargetCommand::Ana { target, volume, state } => {
             let group = client.volume(&volume)?.group;
             let target = client.set_ana_state(&target, &group, state)?;
@@ -236,13 +238,12 @@ fn set_tls_policy(name: &str, policy: TlsPolicy, global: &Global) -> Result<(), 
 }
 
 /// Prints the instructions, with the address by which this client reaches the API in place of a wildcard.
-fn connect_help(target: &TargetView, global: &Global) -> Result<(), CliError> {
+fn connect_help(target: &TargetView, api: &str, global: &Global) -> Result<(), CliError> {
     let mut hosts = Vec::new();
     if !target.hosts.is_empty() {
         hosts = global.client().hosts()?.hosts;
         hosts.retain(|host| target.hosts.contains(&host.name));
     }
-    let api = global.first_api();
     let authority = api.rsplit("://").next().unwrap_or_default().trim_end_matches('/');
     let api = authority.to_socket_addrs().ok().and_then(|mut all| all.next()).map(|address| address.ip());
     output::show(global.output, &ConnectHelp::of(target, hosts, api), ConnectHelp::text)

@@ -4,7 +4,7 @@ use std::fmt::Error;
 use std::sync::{Arc, Mutex};
 
 use ashlar_api::{DeviceState, DeviceView, GroupView, Health, VolumeView};
-use ashlar_control::service::{Live, device_view, group_view, volume_view};
+use ashlar_control::service::{Live, device_view, group_view, last_known_usable_bytes, volume_view};
 use ashlar_state::State;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -29,6 +29,7 @@ pub(super) struct Space {
 #[derive(Debug, Default)]
 struct NodeSpace {
     usable: u64,
+    usable_free: u64,
     data: u64,
     rebuilt: u64,
     rebuild_remaining: u64,
@@ -40,6 +41,7 @@ impl NodeSpace {
         let (load, rebuilds) = (state.node_load(state.local_node()), live.storage.rebuilds.values());
         Self {
             usable: load.capacity_bytes,
+            usable_free: last_known_usable_bytes(state, live).unwrap_or(0),
             data: load.bytes.saturating_add(load.draining_bytes),
             rebuilt: live.storage.rebuilt_bytes,
             rebuild_remaining: rebuilds.map(|it| it.total_bytes.saturating_sub(it.done_bytes)).sum(),
@@ -50,6 +52,11 @@ impl NodeSpace {
     fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let gauges = [
             ("ashlar_node_usable", "Live data that the node's devices can hold", self.usable),
+            (
+                "ashlar_cluster_usable_free",
+                "Data that hosts can still write to new volumes with the default policy",
+                self.usable_free,
+            ),
             ("ashlar_node_data", "Approximate live data that is assigned to the node", self.data),
             (
                 "ashlar_rebuild_remaining",

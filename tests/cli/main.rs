@@ -301,8 +301,9 @@ fn connect_help_prints_commands_to_paste() {
 fn status_succeeds_only_when_the_node_is_ready() {
     let (stdout, _, _) = run_with(&["status"], vec![(200, status("ready"))], 0);
     let expected = "\
-Node      a, ready, up 1 min 1 s
 Health    ok
+Free      unknown
+Node      a, ready, up 1 min 1 s
 Version   0.1.0, 2 reactors
 NVMe/TCP  127.0.0.1:4420
 iSCSI     127.0.0.1:3260
@@ -335,6 +336,18 @@ Warnings  one
     for phase in ["starting", "draining"] {
         let (stdout, _, _) = run_with(&["status"], vec![(200, status(phase))], 1);
         assert!(stdout.contains(phase), "{stdout}");
+    }
+}
+
+#[test]
+fn status_exits_by_health_on_request() {
+    for (phase, health, code) in
+        [("ready", "ok", 0), ("ready", "degraded", 10), ("ready", "unavailable", 11), ("starting", "ok", 1)]
+    {
+        let mut view = status(phase);
+        view["health"] = json!(health);
+        run_with(&["status", "--exit-code"], vec![(200, view.clone())], code);
+        run_with(&["status"], vec![(200, view)], i32::from(code == 1));
     }
 }
 

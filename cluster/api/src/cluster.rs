@@ -53,6 +53,10 @@ pub struct MemberView {
     /// Why it is unreachable; absent otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
+    /// When its lease ended, in milliseconds since 1970 UTC; absent while it has one, or if the event log no longer
+    /// tells. Its figures are the last known ones, and may be that old.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub down_since_ms: Option<u64>,
     /// Whether it votes on changes to the control state.
     pub voter: bool,
     /// Whether it leads the control plane.

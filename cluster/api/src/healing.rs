@@ -17,6 +17,31 @@ pub struct MaintenanceRequest {
     pub force: bool,
 }
 
+/// The hosts that would lose access to volumes if a node stopped.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SolePathList {
+    /// Name of the node.
+    pub node: String,
+    /// The hosts that are connected through it and have no other known path, by target.
+    pub paths: Vec<SolePathView>,
+    /// The gateways that did not answer. Their connections are unknown, and do not count as paths. If the node itself
+    /// is among them, `paths` is empty whether or not it has hosts.
+    pub unreported_nodes: Vec<String>,
+}
+
+/// A host whose access to a target depends on one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SolePathView {
+    /// Name of the target.
+    pub target: String,
+    /// The NQN or iSCSI name that the host has presented.
+    pub initiator: String,
+    /// Name of the host; null if it is not a known one.
+    pub host: Option<String>,
+    /// Why it has no other path.
+    pub reason: String,
+}
+
 /// The node on which a group stays.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -25,7 +25,7 @@ pub use cluster::{
 };
 pub use healing::{
     ExplanationView, MaintenanceRequest, MoveView, NodePlanView, PinGroupRequest, PlanView, PlannedChange,
-    RebuildView, ReplicaRole, ReplicaView, RiskView,
+    RebuildView, ReplicaRole, ReplicaView, RiskView, SolePathList, SolePathView,
 };
 pub use health::Health;
 pub use load::{
@@ -54,20 +54,20 @@ pub use security::master_keys::{
     AbandonMasterKeyRequest, MasterKeyView, NodeKeysView, RotateMasterKeyRequest, master_key_problem,
 };
 pub use security::nvme::{DhchapView, NvmeKeysRequest, TlsPolicyRequest};
-pub use space::{DedupDomainView, SpaceView};
+pub use space::{DedupDomainView, LastKnownSpaceView, SpaceView, usable_bytes};
 pub use storage::{
     AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,
-    DeviceView, DiffView, ExtentView, GroupList, GroupView, MoveGroupRequest, OperationList, OperationView,
-    RenameGroupRequest, RestoreSnapshotRequest, SalvageRequest, SalvageView, SelectedBackend, SnapshotList,
-    SnapshotView, SnapshotVolumeView, UpdateGroupRequest,
+    DeviceView, DiffView, ExtentView, GroupList, GroupView, LastKnownDeviceSpaceView, MoveGroupRequest,
+    OperationList, OperationView, RenameGroupRequest, RestoreSnapshotRequest, SalvageRequest, SalvageView,
+    SelectedBackend, SnapshotList, SnapshotView, SnapshotVolumeView, UpdateGroupRequest,
 };
 pub use tokens::{
     CallerView, CreateTokenRequest, CreatedTokenView, MalformedToken, TokenList, TokenSecret, TokenView,
 };
 pub use views::{
     AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, ErrorBody, HostList,
-    HostView, IoCountersView, NamespaceView, NodeView, Phase, SessionView, StatusView, TargetList,
-    TargetView, VolumeList, VolumeView,
+    HostView, IoCountersView, LastKnownClusterSpaceView, NamespaceView, NodeView, Phase, SessionView,
+    StatusView, TargetList, TargetView, VolumeList, VolumeView,
 };
 
 pub use ashlar_state::{

@@ -95,6 +95,44 @@ impl SpaceView {
     }
 }
 
+/// The space of a volume or group whose present figures are unknown, as it was last known. It is for display only.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LastKnownSpaceView {
+    /// Age of the figures in milliseconds; null if that is unknown too.
+    pub age_ms: Option<u64>,
+    /// The figures.
+    pub space: SpaceView,
+}
+
+/// The space that a new group takes before it holds any data, in bytes per replica.
+const GROUP_OVERHEAD_BYTES: u64 = 64 << 20;
+
+/// Maps, record headers and the unused ends of slots take about this fraction of the space.
+const METADATA_DIVISOR: u64 = 64;
+
+/// Returns the bytes that hosts can write to a new thin volume, without compression or deduplication.
+///
+/// `free_bytes` has one entry for each failure domain: its free and reclaimable space, without reserves and
+/// reservations. Data is stored in `width` domains, and takes `width / data` times its size: `data` is 1 for replicas.
+pub fn usable_bytes(free_bytes: &[u64], data: u8, width: u8) -> u64 {
+    let column_bytes = column_bytes(free_bytes, width).saturating_sub(GROUP_OVERHEAD_BYTES);
+    (column_bytes - column_bytes / METADATA_DIVISOR).saturating_mul(data.into())
+}
+
+/// Returns the largest amount that can be stored `width` times, each byte in distinct domains.
+///
+/// A domain holds at most one copy. The `large` largest domains thus leave `width - large` copies to the others, and
+/// the tightest of these bounds is attained.
+fn column_bytes(free_bytes: &[u64], width: u8) -> u64 {
+    let mut sorted = free_bytes.to_vec();
+    sorted.sort_unstable_by(|a, b| b.cmp(a));
+    let bound = |large: u8| {
+        let others: u128 = sorted.iter().skip(large.into()).copied().map(u128::from).sum();
+        others / u128::from(width - large)
+    };
+    (0..width).map(bound).min().map_or(0, |bytes| bytes.try_into().unwrap_or(u64::MAX))
+}
+
 /// A dedup domain: a set of groups that store identical blocks only once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DedupDomainView {
@@ -110,7 +148,47 @@ pub struct DedupDomainView {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+
+    proptest! {
+        #[test]
+        fn the_column_is_what_a_greedy_placement_stores(
+            free in prop::collection::vec(0..60_u64, 0..9),
+            width in 1..7_u8,
+        ) {
+            let (mut left, mut stored) = (free.clone(), 0);
+            loop {
+                left.sort_unstable_by(|a, b| b.cmp(a));
+                let Some(chosen) = left.get_mut(..usize::from(width)).filter(|it| !it.contains(&0)) else { break };
+                chosen.iter_mut().for_each(|bytes| *bytes -= 1);
+                stored += 1;
+            }
+            prop_assert_eq!(column_bytes(&free, width), stored);
+        }
+
+        #[test]
+        fn usable_space_fits_and_grows_with_the_free_space(
+            free in prop::collection::vec(any::<u64>(), 0..30),
+            added in any::<u64>(),
+            (data, parity) in (1..9_u8, 0..4_u8),
+        ) {
+            let usable = usable_bytes(&free, data, data + parity);
+            let total: u128 = free.iter().copied().map(u128::from).sum();
+            prop_assert!(u128::from(usable) * u128::from(data + parity) <= total * u128::from(data));
+            prop_assert!(usable <= usable_bytes(&[free, vec![added]].concat(), data, data + parity));
+        }
+    }
+
+    #[test]
+    fn the_smallest_domain_limits_full_replication() {
+        let usable_gib = |data, width| usable_bytes(&[65 << 30, 650 << 30, 650 << 30], data, width) >> 30;
+        assert_eq!(
+            [usable_gib(1, 3), usable_gib(2, 3), usable_gib(1, 2), usable_gib(1, 4)],
+            [63, 127, 671, 0]
+        );
+    }
 
     fn group(logical: u64, deduplicated: u64) -> SpaceView {
         SpaceView {

@@ -22,6 +22,15 @@ pub struct DeviceSpaceView {
     pub free_bytes: Option<u64>,
 }
 
+/// The space of a device whose present figures are unknown, as it was last known. It is for display only.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LastKnownDeviceSpaceView {
+    /// Age of the figures in milliseconds.
+    pub age_ms: u64,
+    /// The figures.
+    pub space: DeviceSpaceView,
+}
+
 /// The I/O backend of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -90,6 +99,9 @@ pub struct DeviceView {
     /// Space usage.
     #[serde(default)]
     pub space: DeviceSpaceView,
+    /// The last known space usage; absent unless `space` is unknown and earlier figures exist.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_known: Option<LastKnownDeviceSpaceView>,
     /// The I/O backend; absent while the device is not open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<DeviceBackend>,
@@ -260,6 +272,9 @@ pub struct GroupView {
     /// Space of the group, snapshots included.
     #[serde(default)]
     pub space: SpaceView,
+    /// The last known space usage; absent unless `space` is unknown and earlier figures exist.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_known: Option<super::LastKnownSpaceView>,
     /// Scrub progress; absent if scrubbing is disabled or the group has no log-structured data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<ScrubView>,

@@ -62,6 +62,10 @@ pub struct StatusView {
     /// Space of all log-structured volumes, with their snapshots.
     #[serde(default)]
     pub space: SpaceView,
+    /// The space of the cluster with the last known figures of the nodes, devices and groups that did not report;
+    /// absent if all did.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_known: Option<LastKnownClusterSpaceView>,
     /// The dedup domains, in the order of their names.
     #[serde(default)]
     pub dedup_domains: Vec<super::DedupDomainView>,
@@ -149,6 +153,30 @@ pub struct CapacityView {
     /// demand.
     #[serde(default)]
     pub reclaimable_bytes: u64,
+    /// Bytes that hosts can still write to new thin volumes with the default policy, on the nodes that have answered;
+    /// null if none with devices has.
+    #[serde(default)]
+    pub usable_free_bytes: Option<u64>,
+    /// The replica count of the default policy.
+    #[serde(default)]
+    pub default_replicas: u8,
+    /// Free and reclaimable bytes, without reserves and thick reservations, of each node that has answered and takes
+    /// new replicas.
+    #[serde(default)]
+    pub node_free_bytes: BTreeMap<String, u64>,
+}
+
+/// The space of the cluster, partly from figures that are not current. It is for display only.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LastKnownClusterSpaceView {
+    /// Age of the oldest figure in milliseconds; null if that is unknown.
+    pub age_ms: Option<u64>,
+    /// Bytes that hosts can still write to new thin volumes with the default policy, once all nodes are back.
+    pub usable_free_bytes: Option<u64>,
+    /// Bytes used on the devices that accept data.
+    pub used_bytes: Option<u64>,
+    /// Space of all log-structured volumes, with their snapshots.
+    pub space: SpaceView,
 }
 
 /// A volume.
@@ -195,6 +223,9 @@ pub struct VolumeView {
     /// Space usage.
     #[serde(default)]
     pub space: SpaceView,
+    /// The last known space usage; absent unless `space` is unknown and earlier figures exist.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_known: Option<super::LastKnownSpaceView>,
     /// QoS limits, shared by all hosts. An absent field means unlimited.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,

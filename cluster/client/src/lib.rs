@@ -1,10 +1,12 @@
 //! A blocking client of the HTTP API, for the command line and the host drivers.
 //!
-//! This module sends requests and interprets failures. Its submodules have one method per route.
+//! This module sends requests and interprets failures, and `failover` chooses the node. The other submodules have one
+//! method per route.
 
 mod backup;
 pub mod connect_help;
 pub mod credentials;
+mod failover;
 mod master_keys;
 mod mirror;
 mod nvme_keys;
@@ -13,6 +15,8 @@ mod schedules;
 pub mod tls;
 
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -58,21 +62,31 @@ impl From<ApiError> for ClientError {
 /// The result of a request.
 pub type Reply<T> = Result<T, ClientError>;
 
-/// A client of one node.
+/// A client of one node, or of a cluster through any of several nodes. Clones share the choice of the node.
 #[derive(Debug, Clone)]
 pub struct Client {
     agent: ureq::Agent,
-    base: String,
+    /// The addresses as specified; at least one.
+    addresses: Arc<[String]>,
+    /// The base URL of each address.
+    bases: Arc<[String]>,
+    /// The index of the node that was chosen last.
+    current: Arc<AtomicUsize>,
+    /// The index of the only node to use.
+    pinned: Option<usize>,
     credentials: Credentials,
 }
 
 impl Client {
-    /// Creates a client for the node at `address`: `HOST:PORT`, optionally after `https://` or `http://`.
-    /// Does not connect yet.
+    /// Creates a client for the nodes at `addresses`, which are separated by commas. Each is `HOST:PORT`, optionally
+    /// after `https://` or `http://`. Does not connect yet.
+    ///
+    /// With several addresses, each request goes to a node that is ready and has a quorum. If that node fails, the
+    /// request goes to another, unless it is a change that may have taken effect.
     ///
     /// The default is HTTPS, except on loopback if there is no CA to verify the node with. Any local process
     /// can take the port of a stopped node, and only HTTPS keeps the token from it.
-    pub fn new(address: &str, credentials: Credentials) -> Self {
+    pub fn new(addresses: &str, credentials: Credentials) -> Self {
         let trusted = credentials.ca.iter().flatten().flat_map(|(_, certificates)| certificates);
         let trusted: Vec<_> = trusted.map(|der| &der[..]).collect();
         let config = ureq::Agent::config_builder()
@@ -84,20 +98,46 @@ impl Client {
             .max_redirects(0)
             .user_agent(concat!("ashlar/", env!("CARGO_PKG_VERSION")))
             .build();
-        let address = address.trim_end_matches('/');
-        let base = if address.contains("://") {
-            address.to_owned()
-        } else if credentials.ca.is_none() && address.parse().is_ok_and(|uri| is_loopback(&uri)) {
-            format!("http://{address}")
-        } else {
-            format!("https://{address}")
+        let addresses: Arc<[String]> =
+            addresses.split(',').map(|address| address.trim().trim_end_matches('/').to_owned()).collect();
+        let base = |address: &String| {
+            if address.contains("://") {
+                address.clone()
+            } else if credentials.ca.is_none() && address.parse().is_ok_and(|uri| is_loopback(&uri)) {
+                format!("http://{address}")
+            } else {
+                format!("https://{address}")
+            }
         };
-        Client { agent: config.into(), base, credentials }
+        let bases = addresses.iter().map(base).collect();
+        Client { agent: config.into(), addresses, bases, current: Arc::default(), pinned: None, credentials }
     }
 
-    /// Returns the base URL of requests, without a path.
+    /// Returns a client of the same nodes with other credentials. It shares the choice of the node.
+    #[must_use]
+    pub fn with_credentials(&self, credentials: Credentials) -> Self {
+        Self { current: self.current.clone(), ..Self::new(&self.addresses.join(","), credentials) }
+    }
+
+    /// Returns a client that avoids `address`, unless it has no other.
+    #[must_use]
+    pub fn without(&self, address: &str) -> Self {
+        let others = self.addresses.iter().filter(|it| it.rsplit("://").next() != Some(address));
+        match others.cloned().collect::<Vec<_>>() {
+            others if others.is_empty() => self.clone(),
+            others => Self::new(&others.join(","), self.credentials.clone()),
+        }
+    }
+
+    /// Returns the client for a request. One that `names_path` of "this node" may go only to the first node, because
+    /// on another the path would be another disk.
+    fn for_path(&self, names_path: bool) -> Self {
+        if names_path { Self::new(&self.addresses[0], self.credentials.clone()) } else { self.clone() }
+    }
+
+    /// Returns the base URL of the node that was used last, without a path.
     pub fn base(&self) -> &str {
-        &self.base
+        &self.bases[self.pinned.unwrap_or_else(|| self.current.load(Ordering::Relaxed))]
     }
 
     fn get<T: DeserializeOwned>(&self, path: &str) -> Reply<T> {
@@ -117,24 +157,31 @@ impl Client {
         self.request(Method::DELETE, path, Vec::new()).map(drop)
     }
 
-    /// Sends a request and returns the body of a successful response.
-    fn request(&self, method: Method, path: &str, body: Vec<u8>) -> Reply<Vec<u8>> {
+    /// Checks the address of the node, and returns the URL of `path` on it.
+    fn url(&self, path: &str) -> Reply<Uri> {
+        let invalid_address = |cause: &str| {
+            ApiError::new(ApiErrorKind::Invalid, format!("reach a node at {}", self.base()), cause)
+                .hint("specify the node's address as HOST:PORT")
+        };
+        let url =
+            format!("{}{path}", self.base()).parse::<Uri>().map_err(|e| invalid_address(&e.to_string()))?;
+        if url.scheme_str() != Some("https") && !is_loopback(&url) {
+            return Err(invalid_address("the API requires HTTPS on every address but loopback").into());
+        }
+        Ok(url)
+    }
+
+    /// Sends a request to the node at [`Self::base`], and returns the body of a successful response.
+    fn exchange(&self, method: Method, path: &str, body: Vec<u8>) -> Reply<Vec<u8>> {
         let changes = method != Method::GET;
-        let mut builder = Request::builder().method(method).uri(format!("{}{path}", self.base));
+        let mut builder = Request::builder().method(method).uri(self.url(path)?);
         if !body.is_empty() {
             builder = builder.header("content-type", "application/json");
         }
         if let Ok((_, token)) = &self.credentials.token {
             builder = builder.header(header::AUTHORIZATION, format!("Bearer {}", token.expose()));
         }
-        let invalid_address = |cause: &str| {
-            ApiError::new(ApiErrorKind::Invalid, format!("reach a node at {}", self.base), cause)
-                .hint("specify the node's address as HOST:PORT")
-        };
-        let request = builder.body(body).map_err(|e| invalid_address(&e.to_string()))?;
-        if request.uri().scheme_str() != Some("https") && !is_loopback(request.uri()) {
-            return Err(invalid_address("the API requires HTTPS on every address but loopback").into());
-        }
+        let request = builder.body(body).expect("the URL and the headers are valid");
         let request =
             self.agent.configure_request(request).timeout_global(Some(client_timeout(path))).build();
         let mut response = self.agent.run(request).map_err(|e| self.no_response(&e, changes))?;
@@ -172,7 +219,7 @@ impl Client {
             Ok((path, _)) => format!("the token in {} is unknown or has been revoked", path.display()),
             Err(cause) => cause.clone(),
         };
-        let request = format!("authenticate to the node at {}", self.base);
+        let request = format!("authenticate to the node at {}", self.base());
         let error = ApiError::new(ApiErrorKind::Unauthenticated, request, cause).hint(
             "set --token-file or ASHLAR_TOKEN_FILE to admin.token in the node's data directory, or to a file \
              with a token from `ashlar token create`",
@@ -191,7 +238,7 @@ impl Client {
             error,
             rustls::Error::InvalidCertificate(rustls::CertificateError::ExpiredContext { .. })
         );
-        let error = ApiError::new(ApiErrorKind::Failed, format!("verify the node at {}", self.base), cause);
+        let error = ApiError::new(ApiErrorKind::Failed, format!("verify the node at {}", self.base()), cause);
         let hint = "set --token-file to admin.token in that node's data directory, or --ca-file to a copy of its \
                     ca.pem; a host name must be listed in the node's [api] names";
         let clocks = "compare the clocks of both machines, and see `ashlar status` on another node";
@@ -220,7 +267,7 @@ impl Client {
         };
         let error = ApiError::new(
             ApiErrorKind::Unavailable,
-            format!("reach the node at {}", self.base),
+            format!("reach the node at {}", self.base()),
             error.to_string(),
         )
         .impact(impact)
@@ -230,7 +277,7 @@ impl Client {
     }
 
     fn invalid_response(&self, path: &str, cause: &str) -> ClientError {
-        let error = ApiError::new(ApiErrorKind::Failed, format!("request {}{path}", self.base), cause)
+        let error = ApiError::new(ApiErrorKind::Failed, format!("request {}{path}", self.base()), cause)
             .impact("a requested change may or may not have been applied; earlier changes are intact")
             .hint("check that the address belongs to an Ashlar node of the same release");
         ClientError { outcome_unknown: true, ..error.into() }

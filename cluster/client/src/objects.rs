@@ -74,6 +74,11 @@ impl Client {
         self.delete(&format!("/v1/nodes/{}?force={force}", segment(name)))
     }
 
+    /// `GET /v1/nodes/{name}/sole-paths`
+    pub fn sole_paths(&self, name: &str) -> Reply<ashlar_api::SolePathList> {
+        self.get(&format!("/v1/nodes/{}/sole-paths", segment(name)))
+    }
+
     /// `PUT /v1/nodes/{name}/drain`, or `DELETE` if `is_draining` is false.
     pub fn drain_node(&self, name: &str, is_draining: bool) -> Reply<MemberView> {
         let method = if is_draining { Method::PUT } else { Method::DELETE };
@@ -148,7 +153,9 @@ impl Client {
 
     /// `POST /v1/volumes`
     pub fn create_volume(&self, request: &CreateVolumeRequest) -> Reply<VolumeView> {
-        self.send(Method::POST, "/v1/volumes", request)
+        let names_path =
+            request.node.is_none() && matches!(request.backing, ashlar_api::Backing::Image { .. });
+        self.for_path(names_path).send(Method::POST, "/v1/volumes", request)
     }
 
     /// `PATCH /v1/volumes/{name}`: resize or rename.
@@ -295,19 +302,19 @@ impl Client {
 
     /// `GET /v1/devices/{device}`: by UUID or path
     pub fn device(&self, device: &str) -> Reply<DeviceView> {
-        self.get(&format!("/v1/devices/{}", segment(device)))
+        self.for_path(device.contains(['/', ':'])).get(&format!("/v1/devices/{}", segment(device)))
     }
 
     /// `POST /v1/devices`
     pub fn add_device(&self, request: &AddDeviceRequest) -> Reply<DeviceView> {
-        self.send(Method::POST, "/v1/devices", request)
+        self.for_path(request.node.is_none()).send(Method::POST, "/v1/devices", request)
     }
 
     /// `DELETE /v1/devices/{device}`: returns the drain operation, or `None` if the device record was
     /// removed.
     pub fn remove_device(&self, device: &str, force: bool) -> Reply<Option<OperationView>> {
         let path = format!("/v1/devices/{}?force={force}", segment(device));
-        let body = self.request(Method::DELETE, &path, Vec::new())?;
+        let body = self.for_path(device.contains(['/', ':'])).request(Method::DELETE, &path, Vec::new())?;
         if body.is_empty() { Ok(None) } else { self.parse(&path, &body).map(Some) }
     }
 

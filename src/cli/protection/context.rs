@@ -5,11 +5,13 @@
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Read, Write};
+use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use ashlar_api::TokenSecret;
-use ashlar_client::credentials::CA_FILE;
+use ashlar_api::{MemberState, TokenSecret};
+use ashlar_client::Client;
+use ashlar_client::credentials::{CA_FILE, Credentials};
 use ashlar_state::Name;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Subcommand};
@@ -24,12 +26,15 @@ const TOKEN_FILE: &str = "token";
 /// The file with the name of the current context. No context can have this name.
 const CURRENT_FILE: &str = ".current";
 const FILE_BYTES_MAX: u64 = 64 << 10;
+/// A context learns addresses until it has this many.
+const ADDRESSES_MAX: usize = 16;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContextCommand {
     /// Save --api, --token-file and --ca-file under a name
     ///
-    /// Copies the token and the CA certificate to ~/.config/ashlar/contexts, readable only by you.
+    /// Copies the token and the CA certificate to ~/.config/ashlar/contexts, readable only by you. Asks the cluster
+    /// for the addresses of its other nodes, so that commands can fail over to them.
     Add {
         /// The name of the context
         name: Name,
@@ -210,7 +215,36 @@ fn new_files(global: &Global, matches: &ArgMatches) -> Result<[(&'static str, St
     if !ca.contains("-----BEGIN CERTIFICATE-----") {
         return Err(invalid(&format!("there is no certificate at {}", ca_file.display())));
     }
-    Ok([(API_FILE, global.api.clone()), (TOKEN_FILE, token), (CA_FILE, ca)])
+    let client = Client::new(&global.api, Credentials::load(Some(token_file), Some(&ca_file), &[]));
+    Ok([(API_FILE, with_other_nodes(&global.api, &client)), (TOKEN_FILE, token), (CA_FILE, ca)])
+}
+
+/// Appends to the `given` addresses those of the cluster's other nodes, if it answers.
+fn with_other_nodes(given: &str, client: &Client) -> String {
+    let nodes = client.nodes().map(|list| list.nodes).unwrap_or_else(|error| {
+        let warning =
+            format!("warning: cannot ask the cluster for its other addresses: {}", error.detail.cause);
+        output::print_stderr(&output::printable(warning));
+        Vec::new()
+    });
+    let mut addresses: Vec<_> =
+        given.split(',').map(|it| it.trim().trim_start_matches("https://").to_owned()).collect();
+    // The loopback address of a node is of use only on its machine.
+    let is_loopback = |it: &String| {
+        it.starts_with("localhost:") || it.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback())
+    };
+    let is_local = addresses.iter().all(is_loopback);
+    let members = nodes.iter().filter(|node| node.state != MemberState::Removed);
+    for address in members.filter_map(|node| node.api_address).filter(|it| !it.ip().is_unspecified()) {
+        let address = address.to_string();
+        if addresses.len() < ADDRESSES_MAX
+            && !addresses.contains(&address)
+            && (is_local || !is_loopback(&address))
+        {
+            addresses.push(address);
+        }
+    }
+    addresses.join(",")
 }
 
 pub(crate) fn run(command: ContextCommand, global: &Global, matches: &ArgMatches) -> Result<(), CliError> {

@@ -13,7 +13,7 @@ use ashlar_state::round_up_to_block;
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::error::{CliError, Exit};
-use super::output::{bytes_or_dash, fields, or_dash, space_rows, time_ago};
+use super::output::{fields, or_dash, space_rows, time_ago};
 use super::qos::{self, QosArgs};
 use super::selector::{Filter, check_match, format_labels, parse_label};
 use super::{Global, device, group, output};
@@ -509,12 +509,12 @@ fn list_table(list: &VolumeList) -> String {
             Bytes::new(volume.size_bytes).rounded(),
             volume.block_size_bytes.to_string(),
             backing(volume),
-            bytes_or_dash(volume.space.logical_bytes),
-            bytes_or_dash(volume.space.stored_bytes),
-            bytes_or_dash(volume.space.shared_bytes),
-            bytes_or_dash(volume.space.compression_saved_bytes),
-            bytes_or_dash(volume.space.physical_bytes),
-            bytes_or_dash(volume.space.reserved_bytes),
+            output::space_cell(&volume.space, volume.last_known, |it| it.logical_bytes),
+            output::space_cell(&volume.space, volume.last_known, |it| it.stored_bytes),
+            output::space_cell(&volume.space, volume.last_known, |it| it.shared_bytes),
+            output::space_cell(&volume.space, volume.last_known, |it| it.compression_saved_bytes),
+            output::space_cell(&volume.space, volume.last_known, |it| it.physical_bytes),
+            output::space_cell(&volume.space, volume.last_known, |it| it.reserved_bytes),
             state(volume).to_owned(),
             or_dash(attached(volume).join(", ")),
         ]
@@ -524,6 +524,7 @@ fn list_table(list: &VolumeList) -> String {
         "STATE", "ATTACHED",
     ];
     output::table(header, &[1, 2, 4, 5, 6, 7, 8, 9], rows.collect())
+        + &output::last_known_note(list.volumes.iter().filter_map(|it| Some(it.last_known?.age_ms)))
 }
 
 fn node(volume: &VolumeView) -> String {
@@ -554,7 +555,7 @@ fn show_table(volume: &VolumeView) -> String {
     if volume.backend.is_some() {
         rows.push(("Backend", device::backend_details(volume.backend, volume.fallback_reason.as_deref())));
     }
-    rows.extend(space_rows(&volume.space));
+    rows.extend(space_rows(&volume.space, volume.last_known));
     if let Some(fault) = &volume.fault {
         rows.push(("Fault", fault.clone()));
     }

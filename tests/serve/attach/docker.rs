@@ -217,14 +217,18 @@ fn a_dead_host_loses_its_volume_and_cannot_disturb_the_next() {
 #[test]
 fn an_api_outage_is_not_mistaken_for_a_missing_volume() {
     let (dir, node, _) = start();
-    let (is_up, client) = (Arc::new(AtomicBool::new(true)), node.client.clone());
+    let client = Client::new(&format!("127.0.0.1:1,{}", node.api), Credentials::of_node(node.data()));
+    let is_up = Arc::new(AtomicBool::new(true));
     let set_up = {
         let is_up = Arc::clone(&is_up);
         move |value| is_up.store(value, Ordering::SeqCst)
     };
     let cluster = Cluster::reloading(move || {
-        let dead = Client::new("127.0.0.1:1", Credentials::none());
-        [dead].into_iter().chain(is_up.load(Ordering::SeqCst).then(|| client.clone())).collect()
+        if is_up.load(Ordering::SeqCst) {
+            client.clone()
+        } else {
+            Client::new("127.0.0.1:1", Credentials::none())
+        }
     });
     let [a, b] = ["a", "b"].map(|name| Machine::boot(&dir, &cluster, name));
     a.ok("Mount", "1");

@@ -15,7 +15,7 @@ fn start() -> (NodeDir, Node, Cluster) {
     let dir = NodeDir::new();
     let node = dir.start();
     run(&node, &format!("device add {} --size 2GiB", dir.path("disk0").display()));
-    let cluster = Cluster::new(vec![node.client.clone()]);
+    let cluster = Cluster::new(node.client.clone());
     cluster.create("db", &options("size=16MiB"), None).unwrap();
     (dir, node, cluster)
 }

@@ -72,5 +72,5 @@ fn clones_are_resumed_and_never_count_as_unwritten() {
     assert!(writes(&mut host, 8));
     node.crash();
     let node = dir.start();
-    assert!(!Cluster::new(vec![node.client.clone()]).is_unwritten("late", late).unwrap());
+    assert!(!Cluster::new(node.client.clone()).is_unwritten("late", late).unwrap());
 }

@@ -11,7 +11,7 @@ fn no_host_is_admitted_until_the_revocation_is_confirmed() {
     let (_dirs, [a, _b, c]) = three_nodes();
     // Node c serves this volume even without a lease.
     run(&c, "volume create db --memory --size 16MiB");
-    let cluster = Cluster::new(vec![a.client.clone()]);
+    let cluster = Cluster::new(a.client.clone());
     let publish = |host, takeover| cluster.publish("db", &id(host), Access::Exclusive, takeover);
     let acquire = |host| {
         let mut connected = None;

@@ -15,12 +15,13 @@ mod intruder;
 mod joining;
 mod master_keys;
 mod monitoring;
-mod network;
+pub mod network;
 mod nvme_keys;
 mod operation;
 mod recovery;
 mod reshaping;
 mod secrecy;
+mod status;
 mod testbed;
 mod upgrade;
 

@@ -46,7 +46,7 @@ fn create(fixture: &Fixture) -> Node {
 
 fn is_degraded(node: &Node) -> bool {
     let warnings = node.client.status().unwrap().warnings;
-    let output = warnings.iter().any(|line| line.contains("group db is degraded"));
+    let output = warnings.iter().any(|line| line.contains("db is degraded"));
     output || node.client.group("db").unwrap().health != Health::Ok
 }
 
@@ -143,7 +143,7 @@ fn missing_replica_is_tolerated_and_its_stale_data_is_ignored() {
     assert_eq!(node.client.group("db").unwrap().health, Health::Unavailable);
     let status = node.client.status().unwrap();
     assert_eq!(status.health, Health::Unavailable);
-    assert!(status.warnings.iter().any(|line| line.starts_with("group db is unavailable")), "{status:?}");
+    assert!(status.warnings.iter().any(|line| line.contains("Group db is unavailable")), "{status:?}");
     node.stop();
     let (code, output) = offline_check(&fixture, &[&first]);
     assert!(code == 1 && output.contains("was committed"), "{code} {output}");

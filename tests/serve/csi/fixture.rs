@@ -97,7 +97,7 @@ impl Fixture {
                 forward(&server, &client, budget.clone());
             }
         });
-        Self { node, dir, cluster: Cluster::new(vec![Client::new(&address, credentials)]), responses }
+        Self { node, dir, cluster: Cluster::new(Client::new(&address, credentials)), responses }
     }
 
     /// Delivers `count` more responses. The next request takes effect without a response, and later ones are lost.

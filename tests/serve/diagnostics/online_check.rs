@@ -92,6 +92,13 @@ fn online_check_reports_corruption_without_disrupting_hosts() {
     let warnings = node.client.status().unwrap().warnings;
     assert!(warnings.iter().any(|output| output.starts_with("volume db, block 256")), "{warnings:?}");
 
+    let (code, output) = node.cli(&["group", "optimize", "db"]);
+    assert!(code == 1 && output.contains("has 1 corruption"), "{output}");
+    node.wait_until("the log and the events have the corruption", || {
+        let texts = ["medium errors from volume db", "corrupt data was found in group db"];
+        [node.log(), cli_ok(&node, &["events"])].iter().all(|it| texts.iter().all(|text| it.contains(text)))
+    });
+
     // All other blocks are readable, and overwriting the block repairs it.
     assert_eq!(host.read(1, 0, BLOCK_BYTES as u32), [0xD7; BLOCK_BYTES as usize]);
     assert_eq!(host.read(1, MIB / BLOCK_BYTES + 8, BLOCK_BYTES as u32), [0xD8; BLOCK_BYTES as usize]);

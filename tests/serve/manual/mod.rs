@@ -1,5 +1,6 @@
 //! Checks the manual (`docs/`) against the built binary.
 
+mod cluster;
 mod commands;
 mod reference;
 

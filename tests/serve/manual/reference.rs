@@ -83,8 +83,8 @@ fn the_command_line_reference_is_current() {
 fn the_configuration_reference_is_current() {
     let defaults = stdout(&["config", "defaults"]);
     let page = format!(
-        "# Configuration\n\nThis is the output of `ashlar config defaults`. A node reads its configuration \
-         file only at startup.\n\n```toml\n{defaults}```\n"
+        "# Configuration\n\nThis is the output of `ashlar config defaults`. A running node applies changes \
+         to the keys that its first lines name when it is told to reload the file.\n\n```toml\n{defaults}```\n"
     );
     check_page("configuration.md", &page);
 }

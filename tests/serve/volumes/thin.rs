@@ -100,7 +100,7 @@ fn written_group_on_a_missing_device_is_not_treated_as_empty() {
         }
         let node = dir.start();
         let warnings = warnings(&node);
-        assert!(warnings.contains("volume written") && !warnings.contains("volume empty"), "{warnings}");
+        assert!(warnings.contains("Volume written cannot") && !warnings.contains("empty"), "{warnings}");
         assert_eq!(node.connect("t").read(2, 0, BLOCK as u32), [0; BLOCK]);
         node.stop();
     }
@@ -136,7 +136,11 @@ fn the_warning_comes_before_barely_written_groups_fill_the_pool() {
     // The devices have no slot to spare, so no restart may take one.
     for _ in 0..3 {
         let node = dir.start();
-        assert!(!warnings(&node).contains("volume v"), "{}", warnings(&node));
+        assert!(
+            !["volume v", "cannot be served", "unavailable"].iter().any(|it| warnings(&node).contains(it)),
+            "{}",
+            warnings(&node)
+        );
         assert_eq!(node.connect("t").read(1, 0, BLOCK as u32), [7; BLOCK]);
         node.crash();
     }

@@ -73,6 +73,7 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("GET", "/v1/nodes/{name}", VIEWER),
     ("PATCH", "/v1/nodes/{name}", ADMIN),
     ("DELETE", "/v1/nodes/{name}", ADMIN),
+    ("GET", "/v1/nodes/{name}/sole-paths", VIEWER),
     ("PUT", "/v1/nodes/{name}/drain", ADMIN),
     ("DELETE", "/v1/nodes/{name}/drain", ADMIN),
     ("PUT", "/v1/nodes/{name}/maintenance", ADMIN),

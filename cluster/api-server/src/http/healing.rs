@@ -14,10 +14,12 @@ use super::cluster::{self, find};
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::{parse, report};
-use ashlar_api::{ErrorBody, ExplanationView, MaintenanceRequest, MemberView, PlanView, PlannedChange};
+use ashlar_api::{
+    ErrorBody, ExplanationView, MaintenanceRequest, MemberView, PlanView, PlannedChange, SolePathList,
+};
 use ashlar_control::service::{
     ClusterStatus, ControlHandle, Live, Scope, add_loss_to_plan, explanation_view, member_view, plan_view,
-    sole_relays,
+    sole_paths, sole_relays,
 };
 use ashlar_state::{Action, ApiError, ApiErrorKind, Name, NodeId, Reason, Scenario, VolumeName};
 
@@ -30,6 +32,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
         .routes(routes!(drain, cancel_drain))
         .routes(routes!(start_maintenance, end_maintenance))
+        .routes(routes!(list_sole_paths))
         .routes(routes!(plan))
         .routes(routes!(explain))
 }
@@ -61,6 +64,24 @@ async fn change(
     let removed = || ApiError::new(ApiErrorKind::NotFound, what, "the node was removed");
     let node = state.nodes().get(&node).ok_or_else(removed)?;
     Ok(Json(member_view(&state, cluster::status(control).await.as_ref(), node)))
+}
+
+/// List the hosts that would lose their only path if a node stopped; changes nothing
+///
+/// Neither a drain nor maintenance checks this, so ask before you stop a node.
+#[utoipa::path(
+    get, path = "/v1/nodes/{name}/sole-paths", tag = "cluster",
+    params(("name" = String, Path, description = "Name of the node")),
+    responses((status = 200, body = SolePathList), (status = 404, body = ErrorBody))
+)]
+async fn list_sole_paths(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+) -> Result<Json<SolePathList>, HttpError> {
+    let state = control.state();
+    let node = find(&state, &name, &format!("list the hosts that depend on node {name}"))?.node_id;
+    let live = report(&control, &state, Scope::NONE).await;
+    Ok(Json(spawn_planner(move || sole_paths(&state, &live, node)).await))
 }
 
 /// Move all replicas off a node

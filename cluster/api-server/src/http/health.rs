@@ -20,8 +20,8 @@ use ashlar_control::load_history::{GatewayLoad, LoadQuery, history_view};
 use ashlar_control::metrics::CONTENT_TYPE;
 use ashlar_control::service::Unanswered;
 use ashlar_control::service::{
-    ControlHandle, Live, Scope, healing_warnings, load_view, rebuild_view, single_points_of_failure,
-    status_view,
+    ControlHandle, Live, NO_LEASE_WARNING, Scope, healing_warnings, load_view, rebuild_view,
+    single_points_of_failure, status_view,
 };
 
 /// How long a reactor may leave a probe unanswered before the node counts as hung.
@@ -34,6 +34,25 @@ pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long a scrape waits for the data path.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The age at which the last known figures are refreshed, for each node of the cluster. Every node asks all others,
+/// so each answers about one report in this time.
+const REFRESH_INTERVAL_PER_NODE: Duration = Duration::from_secs(3);
+
+/// Keeps the last known space figures recent while no request does, as long as the cluster has several nodes.
+pub(super) async fn refresh_space_history(control: ControlHandle) {
+    loop {
+        let is_needed = || control.phase() == Phase::Ready && control.state().nodes().len() > 1;
+        control.wait_for(|| is_needed().then_some(())).await;
+        let state = control.state();
+        let interval = REFRESH_INTERVAL_PER_NODE * u32::try_from(state.nodes().len()).unwrap_or(u32::MAX);
+        if Duration::from_millis(now_ms().abs_diff(control.space_history().recorded_ms())) >= interval {
+            report(&control, &state, Scope::Summary).await;
+        }
+        drop(state);
+        tokio::time::sleep(REFRESH_INTERVAL_PER_NODE).await;
+    }
+}
 
 /// Liveness probes and metrics of the node. They bypass the control task, so they work while it hangs. The
 /// methods must not block.
@@ -117,6 +136,7 @@ async fn status(
         Err(_) => "this node has no quorum: it cannot reach a majority of the voting nodes".to_owned(),
     };
     view.health = Health::Unavailable;
+    view.warnings.retain(|warning| warning != NO_LEASE_WARNING);
     view.warnings.insert(0, format!("{cause}. It accepts no changes, and this report may be out of date"));
     Json(view)
 }
@@ -201,13 +221,30 @@ async fn healthz(
     (StatusCode::OK, "ok\n".to_owned())
 }
 
+#[derive(Debug, serde::Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+struct ReadyParams {
+    /// Whether the node must also reach a quorum within 1.5 s. Clients choose a node by this.
+    #[serde(default)]
+    quorum: bool,
+}
+
 /// Readiness check: 503 while the node is starting or draining
 #[utoipa::path(
-    get, path = "/readyz", tag = "status",
+    get, path = "/readyz", tag = "status", params(ReadyParams),
     responses((status = 200, body = String), (status = 503, body = String))
 )]
-async fn readyz(State(control): State<ControlHandle>) -> impl IntoResponse {
+async fn readyz(
+    State(control): State<ControlHandle>,
+    ApiQuery(params): ApiQuery<ReadyParams>,
+) -> impl IntoResponse {
     let phase = control.phase();
+    if phase == Phase::Ready
+        && params.quorum
+        && !matches!(tokio::time::timeout(QUORUM_TIMEOUT, control.read_barrier()).await, Ok(Ok(())))
+    {
+        return (StatusCode::SERVICE_UNAVAILABLE, "no quorum\n".to_owned());
+    }
     let code = if phase == Phase::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (code, format!("{}\n", phase.as_str()))
 }
@@ -221,6 +258,8 @@ async fn metrics(
 ) -> impl IntoResponse {
     let barrier = tokio::time::timeout(METRICS_TIMEOUT, control.read_barrier());
     let (live, barrier) = tokio::join!(monitoring.live(&control), barrier);
+    let last_known = Some(control.space_history().at(&control.state(), now_ms()));
+    let live = live.map(|live| Live { last_known, ..live });
     control.metrics().set_quorum(matches!(barrier, Ok(Ok(()))));
     (
         [(header::CONTENT_TYPE, CONTENT_TYPE)],

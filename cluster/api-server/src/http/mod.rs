@@ -185,14 +185,23 @@ async fn no_such_method(method: Method, uri: Uri) -> HttpError {
     HttpError::with_status(StatusCode::METHOD_NOT_ALLOWED, error.hint("see /v1/openapi.json"))
 }
 
-/// Returns the data plane's report, in which a node that hangs or is unreachable counts as unknown.
+/// Returns the data plane's report, in which a node that hangs or is unreachable counts as unknown, together with
+/// the last known space figures.
 async fn report(control: &ControlHandle, state: &Arc<State>, scope: Scope) -> Live {
-    tokio::time::timeout(REPORT_TIMEOUT, control.live(state, scope)).await.unwrap_or_else(|_| {
-        Live::all_unknown(
-            state,
-            &format!("the control task did not answer within {} s", REPORT_TIMEOUT.as_secs()),
-        )
-    })
+    let is_full = matches!(scope, Scope::All | Scope::Summary);
+    let mut live =
+        tokio::time::timeout(REPORT_TIMEOUT, control.live(state, scope)).await.unwrap_or_else(|_| {
+            Live::all_unknown(
+                state,
+                &format!("the control task did not answer within {} s", REPORT_TIMEOUT.as_secs()),
+            )
+        });
+    let (history, now_ms) = (control.space_history(), healing::now_ms());
+    if is_full {
+        history.record(state, &live, now_ms);
+    }
+    live.last_known = Some(history.at(state, now_ms));
+    live
 }
 
 /// Returns the parsed name, or converts its parse error to an error for the request `what`.

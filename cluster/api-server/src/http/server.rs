@@ -141,6 +141,7 @@ pub fn serve(
         let tls =
             Tls::start(&control, &names, listener.local_addr()?.ip(), certificates, keyring.directory());
         tokio::spawn(super::protection::events::supply_timestamps(control.clone()));
+        tokio::spawn(super::health::refresh_space_history(control.clone()));
         let _maintenance = Arc::clone(&keyring).maintain()?;
         let mirror = super::protection::mirror::MirrorHandle::start(control.clone())?;
         let router = router(control, diagnostics, keyring, names, console);

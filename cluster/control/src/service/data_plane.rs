@@ -11,7 +11,7 @@ use ashlar_env::counts::VolumeCounts;
 use serde::{Deserialize, Serialize};
 
 use super::healing_views::duration;
-use super::{HealingReport, IoSymptom, LiveStorage, Storage};
+use super::{HealingReport, IoSymptom, LastKnown, LiveStorage, Storage};
 use crate::load_history::{LoadQuery, LoadSeries};
 use ashlar_api::{IoCountersView, LatencyView, ReactorLoadView};
 use ashlar_state::{Action, ApiError, Device, Event, GroupId, Name, NodeId, State, Volume, VolumeId};
@@ -34,6 +34,8 @@ pub struct Unanswered {
 /// An NVMe controller that a host has created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LiveController {
+    /// The node that the host is connected to.
+    pub gateway: NodeId,
     /// Controller id (CNTLID).
     pub controller_id: u16,
     /// NQN the host gave at Connect.
@@ -53,6 +55,8 @@ pub struct LiveController {
 /// An iSCSI session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LiveSession {
+    /// The node that the host is connected to.
+    pub gateway: NodeId,
     /// Target session identifying handle (TSIH).
     pub tsih: u16,
     /// Initiator session identifier (ISID).
@@ -193,6 +197,9 @@ pub struct Live {
     pub hung_stores: BTreeSet<NodeId>,
     /// The leader's report, if it has answered. Filled in by the control plane.
     pub healing: Option<HealingReport>,
+    /// Earlier space figures, for views. Only the API server fills it in, so no decision can depend on it.
+    #[serde(skip)]
+    pub last_known: Option<LastKnown>,
 }
 
 impl Live {

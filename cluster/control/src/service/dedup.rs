@@ -77,27 +77,31 @@ pub(super) fn domain_views(state: &State, live: &Live) -> Vec<DedupDomainView> {
         name: domain.to_string(),
         groups: state.catalog().dedup_participants(domain).count() as u64,
         store: state.block_store(domain).map(|(name, _)| name.to_string()),
-        space: domain_space(state, live, domain),
+        space: domain_space(
+            state,
+            &mut |it| live.storage.groups.get(&it.id).copied().unwrap_or_default(),
+            domain,
+        ),
     };
     state.catalog().dedup_domains().into_iter().map(view).collect()
 }
 
-fn space_of(live: &Live, group: &Group) -> SpaceView {
-    live.storage.groups.get(&group.id).copied().unwrap_or_default()
-}
+/// Returns the space of a group.
+type SpaceOf<'a> = &'a mut dyn FnMut(&Group) -> SpaceView;
 
-fn domain_space(state: &State, live: &Live, domain: &Name) -> SpaceView {
-    let participants = state.catalog().dedup_participants(domain).map(|(_, group)| space_of(live, group));
+fn domain_space(state: &State, space_of: SpaceOf<'_>, domain: &Name) -> SpaceView {
+    let participants = state.catalog().dedup_participants(domain).map(|(_, group)| space_of(group));
     let participants = participants.fold(SpaceView::ZERO, SpaceView::plus);
     state
         .block_store(domain)
-        .map_or(participants, |(_, store)| participants.with_block_store(space_of(live, store)))
+        .map_or(participants, |(_, store)| participants.with_block_store(space_of(store)))
 }
 
 /// Returns the space of all groups with log-structured volumes.
-pub(super) fn cluster_space(state: &State, live: &Live) -> SpaceView {
+pub(super) fn cluster_space(state: &State, space_of: SpaceOf<'_>) -> SpaceView {
     let others =
         state.groups().iter().filter(|(name, group)| group.dedup.is_none() && state.has_log_volume(name));
-    let domains = state.catalog().dedup_domains().into_iter().map(|domain| domain_space(state, live, domain));
-    others.map(|(_, group)| space_of(live, group)).chain(domains).fold(SpaceView::ZERO, SpaceView::plus)
+    let others = others.map(|(_, group)| space_of(group)).fold(SpaceView::ZERO, SpaceView::plus);
+    let domains = state.catalog().dedup_domains().into_iter();
+    domains.map(|domain| domain_space(state, space_of, domain)).fold(others, SpaceView::plus)
 }

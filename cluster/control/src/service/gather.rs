@@ -73,6 +73,7 @@ fn retain_owned(state: &State, node: NodeId, mut live: Live) -> Live {
     storage.degraded.retain(|id, _| owns_group(id));
     storage.unavailable.retain(|id, _| owns_group(id));
     storage.scrubs.retain(|id, _| owns_group(id));
+    storage.corruptions.retain(|id, _| owns_group(id));
     storage.moving.retain(|id, _| owns_group(id));
     storage.outdated_stripes.retain(|id, _| owns_group(id));
     storage.undersized_stripes.retain(|id, _| owns_group(id));
@@ -129,6 +130,9 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
         scrubs,
         reclaimable_bytes,
         low_space_percent,
+        low_space_nodes,
+        free_bytes,
+        corruptions,
         tightest_pool,
         moving,
         outdated_stripes,
@@ -145,6 +149,9 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
     total.degraded.extend(degraded);
     total.unavailable.extend(unavailable);
     total.scrubs.extend(scrubs);
+    total.low_space_nodes.extend(low_space_nodes);
+    total.free_bytes.extend(free_bytes);
+    total.corruptions.extend(corruptions);
     total.moving.extend(moving);
     total.outdated_stripes.extend(outdated_stripes);
     total.undersized_stripes.extend(undersized_stripes);

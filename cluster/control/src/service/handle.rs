@@ -13,6 +13,7 @@ use super::peer::{Request, Response, unexpected_response};
 use super::submit::SaveKey;
 use super::{
     CheckedGroup, ControlMetrics, Diff, DiffQuery, HealingConfig, JoinToken, Live, Scope, SnapshotSpace,
+    SpaceHistory,
 };
 use crate::load_history::{LoadQuery, LoadSeries};
 use crate::machine::Step;
@@ -174,6 +175,7 @@ pub struct ControlHandle {
     ownership: Arc<OwnershipFeed>,
     metrics: ControlMetrics,
     keys: KeyRing,
+    space_history: SpaceHistory,
     for_startup: bool,
     actor: Option<Name>,
 }
@@ -206,6 +208,7 @@ impl ControlHandle {
             ownership: Arc::default(),
             metrics,
             keys,
+            space_history: SpaceHistory::default(),
             for_startup: false,
             actor: None,
         };
@@ -443,6 +446,11 @@ impl ControlHandle {
     /// Returns this node's master keys.
     pub fn keys(&self) -> &KeyRing {
         &self.keys
+    }
+
+    /// Returns the latest space figures that this node has seen.
+    pub fn space_history(&self) -> &SpaceHistory {
+        &self.space_history
     }
 
     /// Returns the control plane's counters.

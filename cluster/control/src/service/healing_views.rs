@@ -87,6 +87,10 @@ pub fn healing_warnings(state: &State, live: &Live, now_ms: u64) -> Vec<String> 
     let mut warnings = Vec::new();
     for node in state.nodes().values().filter(|node| !node.removed) {
         let (id, name) = (node.node_id, &node.name);
+        // The warning about a node that does not answer has its state.
+        if live.unknown.contains_key(&id) {
+            continue;
+        }
         if live.is_replaced(id) {
             warnings.push(format!(
                 "node {name} is lost, and no data depends on it any more. Restore it, or run `ashlar node remove {name}`"
@@ -107,7 +111,10 @@ pub fn healing_warnings(state: &State, live: &Live, now_ms: u64) -> Vec<String> 
             ));
         }
     }
-    if let Some((node, bytes)) = state.loss_shortfall() {
+    // A lack of space or of a node has its own warning, and the same remedy.
+    let is_explained = live.storage.low_space_percent.is_some()
+        || live.unknown.keys().any(|node| !live.is_replaced(*node) && !state.is_removed(*node));
+    if !is_explained && let Some((node, bytes)) = state.loss_shortfall() {
         warnings.push(format!(
             "the cluster could not absorb the loss of node {}: the other nodes lack {} MiB for its replicas. Add \
              devices or a node, or delete data",

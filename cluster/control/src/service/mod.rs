@@ -26,6 +26,7 @@ mod replica;
 mod revocation;
 mod salvage;
 mod security;
+mod space;
 mod startup;
 mod storage;
 mod storage_views;
@@ -44,7 +45,7 @@ pub use erasure::check_conversion_space;
 pub use handle::{Applied, ClusterStatus, ControlHandle, MemberStatus};
 pub use healer::HealingReport;
 pub use healing_views::{add_loss_to_plan, explanation_view, healing_warnings, plan_view, rebuild_view};
-pub use health::{IoSymptom, single_points_of_failure, sole_relays};
+pub use health::{IoSymptom, NO_LEASE_WARNING, single_points_of_failure, sole_paths, sole_relays};
 pub use metrics::ControlMetrics;
 pub use ownership::{Fitness, LeaseFollower, NodeLease, OwnershipChanges, OwnershipFeed};
 pub use peer::decode_peer_message;
@@ -56,6 +57,7 @@ pub use protection::transfer::{
 pub use salvage::plan_salvage;
 pub use security::certificates::{Lifetime, Subject};
 pub use security::monitor::CredentialMonitor;
+pub use space::{LastKnown, SpaceHistory, last_known_usable_bytes};
 pub use startup::{HealingConfig, NodeConfig, Startup};
 pub use storage::{
     Diff, DiffQuery, DiskContents, FoundCopy, LiveStorage, LogClone, LogVolume, PoolSpace, Progress,

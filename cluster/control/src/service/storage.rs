@@ -23,7 +23,7 @@
 //! the state was recovered and may lack them. A restore cannot be undone, so the error of its
 //! failed commit says that it took effect.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ use ashlar_api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceV
 use ashlar_env::Env;
 use ashlar_env::timeout::within;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, NewClone, NewDevice, NewVolume,
+    Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, NewClone, NewDevice, NewVolume, NodeId,
     OperationKind, Origin, Policy, Reason, State, Tombstone, Volume, VolumeId,
 };
 
@@ -164,6 +164,14 @@ pub struct LiveStorage {
     pub reclaimable_bytes: u64,
     /// Free space available to hosts, in percent, if it is low.
     pub low_space_percent: Option<u8>,
+    /// The nodes whose space is low.
+    pub low_space_nodes: BTreeSet<NodeId>,
+    /// Free and reclaimable bytes without reserves and thick reservations, by node. Not for [`Scope::Objects`].
+    ///
+    /// [`Scope::Objects`]: super::Scope::Objects
+    pub free_bytes: BTreeMap<NodeId, u64>,
+    /// The number of known corruptions that have not been repaired, by group.
+    pub corruptions: BTreeMap<GroupId, u64>,
     /// The space of the pool with the smallest free share.
     pub tightest_pool: Option<PoolSpace>,
     /// Bytes that have all their replicas, but one of them on a draining holder, by group.

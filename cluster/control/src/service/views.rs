@@ -2,17 +2,17 @@
 
 use core::net::SocketAddr;
 
-use super::dedup::{cluster_space, dedup_warnings, domain_views};
-use super::health::{group_warnings, io_warning, io_warnings, node_health, weak_base_warning};
-use super::revocation::stale_access_warning;
+use super::dedup::{dedup_warnings, domain_views};
+use super::health::{fault_warnings, io_warning, node_health, weak_base_warning};
+use super::space::{capacity_view, down_since_ms, last_known_view, present_space};
 use super::upgrade::version_warning;
 use super::{ClusterStatus, Live, LiveTarget};
 use ashlar_api::{
-    AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, DhchapView, Health,
-    HostView, LoadView, MemberState, MemberView, NamespaceView, NodeView, Phase, ScrubView, SessionView,
-    StatusView, TargetView, VolumeLoadView, VolumeView,
+    AnaGroupView, AttachmentView, ChapMode, ControllerView, CountsView, DhchapView, Health, HostView,
+    LoadView, MemberState, MemberView, NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView,
+    TargetView, VolumeLoadView, VolumeView,
 };
-use ashlar_state::{DeviceState, Host, Node, NodeLoad, State, Target, TlsPolicy, Volume};
+use ashlar_state::{Host, Node, NodeLoad, State, Target, TlsPolicy, Volume};
 
 /// Maximum number of warnings about hosts in the status. Each host's view has all of its own.
 const HOST_WARNINGS_MAX: usize = 20;
@@ -39,6 +39,7 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
         operation: state.flattening_of(volume.id).map(|operation| operation.id),
         snapshots: group.snapshots_of(volume.id).count() as u64,
         space: live.storage.volumes.get(&volume.id).copied().unwrap_or_default(),
+        last_known: live.last_known.as_ref().and_then(|last| last.volume(live, volume)),
         limits: volume.limits,
         attached: attached
             .into_iter()
@@ -225,6 +226,7 @@ pub fn member_view(state: &State, cluster: Option<&ClusterStatus>, node: &Node) 
         draining: node.draining,
         maintenance_until_ms: node.maintenance_until_ms,
         fault: member.and_then(|member| member.unreachable.clone()),
+        down_since_ms: down_since_ms(state, id),
         voter: member.is_some_and(|member| member.is_voter),
         leader: cluster.is_some_and(|cluster| cluster.leader == Some(id)),
         roles: profile.roles.clone(),
@@ -272,9 +274,6 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         None => (uuid::Uuid::nil(), String::new(), 0),
     };
     let usage = state.catalog().total_usage();
-    let active_devices = || {
-        state.devices().values().filter(|it| it.state == DeviceState::Active && !live.is_replaced(it.node))
-    };
     let (mut health, mut warnings) = (node_health(state, live), warnings(state, live));
     if state.history().is_recovering() {
         (health, warnings) = (Health::Unavailable, Vec::new());
@@ -316,16 +315,9 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
             controllers: live.controllers,
             sessions: live.sessions,
         },
-        capacity: CapacityView {
-            // A million volumes of 1 EiB do not fit 64 bits; a sum that is off the scale reads as its end.
-            provisioned_bytes: usage.provisioned_bytes.try_into().unwrap_or(u64::MAX),
-            device_bytes: active_devices().map(|device| device.size_bytes).sum(),
-            used_bytes: active_devices()
-                .map(|device| live.storage.devices.get(&device.id).and_then(|space| space.used_bytes))
-                .sum(),
-            reclaimable_bytes: live.storage.reclaimable_bytes,
-        },
-        space: cluster_space(state, live),
+        capacity: capacity_view(state, live),
+        space: present_space(state, live),
+        last_known: last_known_view(state, live),
         dedup_domains: domain_views(state, live),
         scrub: live.storage.scrubs.values().copied().reduce(ScrubView::with_group),
         rebuild: None,
@@ -336,34 +328,7 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
 
 /// Returns the warnings for the operator, one sentence each.
 fn warnings(state: &State, live: &Live) -> Vec<String> {
-    let mut warnings = [io_warnings(state, live), live.impairments.clone(), live.warnings.clone()].concat();
-    let unknown = live.unknown.keys().filter(|node| **node != state.local_node());
-    warnings.extend(unknown.filter_map(|node| stale_access_warning(state, *node)));
-    for (id, fault) in &live.faults {
-        if let Some(volume) = state.volumes().get(id) {
-            warnings.push(format!("volume {} cannot be served: {fault}", volume.name));
-        }
-    }
-    for device in state.devices().values() {
-        let fault = device.failure.as_ref().or_else(|| live.storage.faults.get(&device.id));
-        if let Some(fault) = fault
-            && device.is_open()
-        {
-            let node = if state.nodes().len() > 1 {
-                format!("node {}: ", state.node_name(device.node))
-            } else {
-                String::new()
-            };
-            warnings.push(format!("{node}device {} cannot be used: {fault}", device.path));
-        }
-    }
-    if let Some(percent) = live.storage.low_space_percent {
-        warnings.push(format!(
-            "space is low: {percent} % of the capacity is free. Writes to thin volumes fail when the pool is full. Add \
-             a device with `ashlar device add PATH`, or delete unused snapshots and volumes"
-        ));
-    }
-    warnings.extend(group_warnings(state, live));
+    let mut warnings = fault_warnings(state, live);
     warnings.extend(
         state.hosts().values().flat_map(|host| state.exports().host_warnings(host)).take(HOST_WARNINGS_MAX),
     );

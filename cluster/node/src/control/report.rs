@@ -108,6 +108,7 @@ pub(crate) async fn add_hosts(live: &mut Live, state: &State, report: &ReactorRe
         let entry = live.targets.entry(target.name.clone()).or_default();
         entry.connections += 1 + u64::from(controller.io_queues);
         entry.controllers.push(LiveController {
+            gateway: state.local_node(),
             controller_id: controller.cntlid,
             host_nqn: controller.host_nqn.clone(),
             io_queues: controller.io_queues.into(),
@@ -123,6 +124,7 @@ pub(crate) async fn add_hosts(live: &mut Live, state: &State, report: &ReactorRe
         let entry = live.targets.entry(target.name.clone()).or_default();
         entry.connections += 1;
         entry.sessions.push(LiveSession {
+            gateway: state.local_node(),
             tsih: session.tsih,
             isid: session.isid,
             initiator: session.initiator.clone(),

@@ -353,6 +353,12 @@ impl<P: Platform> Reactor<P> {
         self.nvme.connections() + self.iscsi.connections()
     }
 
+    /// Returns the volumes on which a command of this reactor's hosts has just failed with a medium error.
+    pub fn medium_errors(&self) -> Vec<VolumeId> {
+        let symptoms = self.volumes.symptoms().into_iter();
+        symptoms.filter(|(_, symptom)| *symptom == Symptom::MediumErrors).map(|(id, _)| id).collect()
+    }
+
     pub fn report(&self) -> ReactorReport {
         ReactorReport {
             now: self.env.now(),

@@ -505,6 +505,13 @@ impl State {
         self.placer().node_load(node)
     }
 
+    /// Returns the replica count of a new group with the default policy, and the number that its writes need.
+    pub fn default_replica_counts(&self) -> (u8, u8) {
+        let domain = FailureDomain::Node;
+        let replicas = self.placer().default_replicas(&domain);
+        (replicas, crate::model::storage::group::default_min_replicas(&domain, replicas))
+    }
+
     /// Returns the bit mask of the replica indexes whose writable nodes are all up and have a working device.
     pub fn working_replicas(&self, group: &Group) -> u8 {
         self.placer().working_replicas(group)

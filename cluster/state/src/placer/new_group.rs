@@ -104,14 +104,8 @@ impl Placer<'_> {
         }
         let erasure_code = new.erasure_code;
         erasure_code.map_or(Ok(()), |code| self.check_domain_count(code, &failure_domain))?;
-        let replicas =
-            requested_replicas(new.replicas, erasure_code, &failure_domain)?.unwrap_or_else(|| {
-                let mut seen = BTreeSet::new();
-                let domains =
-                    self.devices.storage_nodes(self.membership).filter_map(|node| failure_domain.of(node));
-                domains.filter(|domain| seen.insert(*domain)).take(REPLICAS_DEFAULT.into()).count().max(1)
-                    as u8
-            });
+        let replicas = requested_replicas(new.replicas, erasure_code, &failure_domain)?
+            .unwrap_or_else(|| self.default_replicas(&failure_domain));
         let policy @ Policy { min_replicas, .. } = policy_of(new, &failure_domain, replicas, self.devices)?;
 
         let is_up = |node: NodeId| {
@@ -170,6 +164,13 @@ impl Placer<'_> {
         self.assign_shard_nodes(&mut group, is_up)?;
         let Group { failure_domain, replica_nodes, shard_nodes, .. } = group;
         Ok(Some(Plan { failure_domain, policy, replica_nodes, shard_nodes, is_lazy: false }))
+    }
+
+    /// Returns the default replica count of a new group that spans nodes in `domain`.
+    pub(crate) fn default_replicas(&self, domain: &FailureDomain) -> u8 {
+        let mut seen = BTreeSet::new();
+        let domains = self.devices.storage_nodes(self.membership).filter_map(|node| domain.of(node));
+        domains.filter(|domain| seen.insert(*domain)).take(REPLICAS_DEFAULT.into()).count().max(1) as u8
     }
 
     fn cannot_own(&self, node: NodeId, is_up: bool, domain: &FailureDomain) -> Reason {

@@ -6,7 +6,6 @@ pub mod publish;
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use ashlar_api::{MemberState, MemberView, VolumeView};
 use ashlar_client::{Client, Reply};
@@ -14,14 +13,12 @@ use ashlar_state::VolumeName;
 use uuid::Uuid;
 
 use crate::error::unless;
-use crate::{Error, ErrorKind, Result};
+use crate::{ErrorKind, Result};
 
-/// A client of a cluster that fails over between API endpoints.
+/// A client of a cluster whose operations start over with another node if one fails.
 #[derive(Clone)]
 pub struct Cluster {
-    clients: Arc<dyn Fn() -> Vec<Client> + Send + Sync>,
-    /// The index of the endpoint that answered last.
-    preferred: Arc<AtomicUsize>,
+    client: Arc<dyn Fn() -> Client + Send + Sync>,
 }
 
 /// Returns true if `address` belongs to this network namespace, and is not a loopback address.
@@ -36,36 +33,24 @@ impl std::fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// Creates a client from those of several nodes. Does not connect yet.
-    pub fn new(clients: Vec<Client>) -> Self {
-        Self::reloading(move || clients.clone())
+    /// Creates a client. Does not connect yet.
+    pub fn new(client: Client) -> Self {
+        Self::reloading(move || client.clone())
     }
 
-    /// Creates a client that calls `clients` for each operation, so that credentials can appear or change later.
-    pub fn reloading(clients: impl Fn() -> Vec<Client> + Send + Sync + 'static) -> Self {
-        Self { clients: Arc::new(clients), preferred: Arc::default() }
+    /// Creates a client that calls `client` for each operation, so that credentials can appear or change later.
+    pub fn reloading(client: impl Fn() -> Client + Send + Sync + 'static) -> Self {
+        Self { client: Arc::new(client) }
     }
 
-    /// Sends a request to each endpoint until one is available. The request may take effect more than once.
+    /// Sends a request that is safe to repeat: it may take effect more than once.
     pub fn call<T>(&self, request: impl Fn(&Client) -> Reply<T>) -> Result<T> {
         self.on_one_node(|client| Ok(request(client)?))
     }
 
     /// Runs all requests of `operation` against one endpoint, and starts over with the next if that is unavailable.
     fn on_one_node<T>(&self, operation: impl Fn(&Client) -> Result<T>) -> Result<T> {
-        let (clients, first) = ((self.clients)(), self.preferred.load(Ordering::Relaxed));
-        let mut failure = None;
-        for index in (0..clients.len()).map(|offset| (first + offset) % clients.len()) {
-            match operation(&clients[index]) {
-                Err(error) if error.kind() == ErrorKind::Unavailable => failure = failure.or(Some(error)),
-                result => {
-                    self.preferred.store(index, Ordering::Relaxed);
-                    return result;
-                }
-            }
-        }
-        Err(failure
-            .unwrap_or_else(|| Error::new(ErrorKind::Invalid, "reach the cluster", "no API address is set")))
+        (self.client)().repeat_on_failure(operation, |error| error.kind() == ErrorKind::Unavailable)
     }
 
     /// Returns a volume, or `None` if the cluster confirms that it does not exist.

@@ -121,7 +121,7 @@ fn clones_inherit_and_imports_and_drivers_can_encrypt() {
         site.assert_has(group, &contents);
     }
 
-    let cluster = Cluster::new(vec![site.node().client.clone()]);
+    let cluster = Cluster::new(site.node().client.clone());
     let create = |name, option| {
         cluster.create(name, &VolumeOptions::parse([("encrypt", "true"), option]).unwrap(), None)
     };

@@ -124,6 +124,7 @@ impl DataPlane for FakeDataPlane {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             let controller = LiveController {
+                gateway: state.local_node(),
                 controller_id: 7,
                 host_nqn: "nqn.2014-08.org.example:esx1".into(),
                 io_queues: 4,
@@ -133,6 +134,7 @@ impl DataPlane for FakeDataPlane {
                 age_ms: 1000,
             };
             let session = LiveSession {
+                gateway: state.local_node(),
                 tsih: 9,
                 isid: [0x80, 0, 0, 0, 0, 1],
                 initiator: "iqn.1991-05.com.microsoft:win1".into(),

@@ -3,7 +3,9 @@
 //! The summary of the cluster starts from the faults, so that its cost does not depend on the number of healthy
 //! volumes. `docs/design/health.md` has the design.
 
+mod causes;
 mod dependencies;
+mod paths;
 mod redundancy;
 mod single_points;
 mod symptoms;
@@ -12,21 +14,23 @@ mod tests;
 
 use std::fmt::Display;
 
-use self::dependencies::dependents_warning;
+pub(super) use self::causes::fault_warnings;
 pub(super) use self::dependencies::{dependency_warnings, weak_base_warning};
-use self::redundancy::Outage;
+pub use self::paths::sole_paths;
 pub(super) use self::redundancy::Redundancy;
 pub(super) use self::single_points::consequences_of_loss;
 pub use self::single_points::{single_points_of_failure, sole_relays};
 pub use self::symptoms::IoSymptom;
+pub(super) use self::symptoms::io_warning;
 use self::symptoms::{io_health, suspects};
-pub(super) use self::symptoms::{io_warning, io_warnings};
 use super::Live;
 use ashlar_api::Health;
 use ashlar_state::{Device, Group, Name, NodeId, State, Volume};
 
-/// Maximum number of groups that get a warning of their own.
-const GROUP_WARNINGS_MAX: usize = 20;
+/// The impairment of a node that has had no lease for a while.
+pub const NO_LEASE_WARNING: &str =
+    "the node has no lease; its paths to log-structured volumes and to other nodes' volumes are inaccessible";
+
 /// Maximum number of names in a [`listing`].
 const NAMES_MAX: usize = 5;
 
@@ -131,12 +135,13 @@ fn spreading_groups(state: &State) -> impl Iterator<Item = &Name> {
     state.catalog().moving_groups().filter(|(_, group)| group.is_spreading()).map(|(name, _)| name)
 }
 
-/// Returns the nodes that have replicas of [`spanning_groups`], but cannot write them.
+/// Returns true if `node` has replicas of [`spanning_groups`], but cannot write them.
+fn has_failed_replicas(state: &State, live: &Live, node: NodeId) -> bool {
+    !has_usable_replicas(state, live, node) && spanning_groups(state, node).next().is_some()
+}
+
 fn failed_replica_nodes<'a>(state: &'a State, live: &'a Live) -> impl Iterator<Item = NodeId> + 'a {
-    let has_failed = |node: &NodeId| {
-        !has_usable_replicas(state, live, *node) && spanning_groups(state, *node).next().is_some()
-    };
-    state.nodes().keys().copied().filter(has_failed)
+    state.nodes().keys().copied().filter(|node| has_failed_replicas(state, live, *node))
 }
 
 /// Returns true if the owner of a group lacks its master key.
@@ -192,110 +197,4 @@ pub(super) fn node_health(state: &State, live: &Live) -> Health {
     } else {
         Health::Ok
     }
-}
-
-/// Returns the warnings about groups that are unavailable or degraded.
-pub(super) fn group_warnings(state: &State, live: &Live) -> Vec<String> {
-    let storage = &live.storage;
-    let mut warnings = Vec::new();
-    if storage.is_incomplete && !live.unknown.contains_key(&state.local_node()) {
-        warnings.push("the storage engine did not report its state: the health of groups is unknown".into());
-    }
-    warnings.extend(failed_replica_nodes(state, live).map(|node| replica_node_warning(state, live, node)));
-    if spreading_groups(state).next().is_some() {
-        warnings.push(format!(
-            "the data of {} is still being copied into the new failure domain. One failure can cost several replicas \
-             until that has ended",
-            listing("group", spreading_groups(state))
-        ));
-    }
-
-    let only_degraded = storage.degraded.keys().filter(|group| !storage.unavailable.contains_key(group));
-    let mut groups: Vec<_> = storage
-        .unavailable
-        .keys()
-        .chain(only_degraded)
-        .filter_map(|group| state.group_by_id(*group))
-        .collect();
-    // The warning about a failed replica node stands for the groups that it degrades.
-    groups.retain(|(name, group)| {
-        storage.unavailable.contains_key(&group.id)
-            || !group.spans_nodes()
-            || placement_health(state, live, name, group) == Health::Ok
-    });
-    groups.sort_by_key(|(name, group)| (!storage.unavailable.contains_key(&group.id), *name));
-    for (name, group) in groups.iter().take(GROUP_WARNINGS_MAX) {
-        if let Some(why) = storage.unavailable.get(&group.id) {
-            warnings.push(format!("group {name} is unavailable: {why}"));
-        } else if let Some(bytes) = storage.degraded.get(&group.id) {
-            let missing = match group.policy.erasure_code {
-                Some(_) => format!("{bytes} bytes of its data lack a shard or a replica"),
-                None => {
-                    format!("{bytes} bytes of its data have fewer than {} replicas", group.policy.replicas)
-                }
-            };
-            warnings.push(match (group.spans_nodes(), bytes) {
-                (true, 1..) if storage.rebuilds.contains_key(&group.id) => {
-                    format!("group {name} is degraded: {missing}. They are being rebuilt")
-                }
-                (true, 0) => format!("group {name} is degraded: a replica does not receive its writes"),
-                (true, _) => format!(
-                    "group {name} is degraded: {missing}. They are rebuilt while its replica nodes have free space"
-                ),
-                (false, _) => format!(
-                    "group {name} is degraded: {missing}. Reconnect the missing device, or add another: `ashlar \
-                     device add PATH`"
-                ),
-            });
-        }
-    }
-    if groups.len() > GROUP_WARNINGS_MAX {
-        let more = groups.len() - GROUP_WARNINGS_MAX;
-        warnings.push(format!("{more} more groups are unavailable or degraded; see `ashlar group list`"));
-    }
-    if node_health(state, live) == Health::Unavailable {
-        warnings.extend(dependents_warning(state, live));
-    }
-    warnings
-}
-
-fn replica_node_warning(state: &State, live: &Live, node: NodeId) -> String {
-    let record = &state.nodes()[&node];
-    let (name, groups) = (&record.name, spanning_groups(state, node).count());
-    let blocked = match blocked_groups(state, live, node).count() {
-        0 => String::new(),
-        blocked => format!(", unavailable: {blocked}"),
-    };
-    // Neither a lower minimum nor the removal of the node brings such data back.
-    let unreadable = blocked_groups(state, live, node).find_map(|name| {
-        let redundancy = Redundancy::of(state, live, &state.groups()[name]);
-        redundancy.outage().filter(|it| matches!(it, Outage::NoCurrentReplica | Outage::TooFewShards))?;
-        Some(format!("Group {name} cannot be read: {}", redundancy.explain_outage(name)?))
-    });
-    let remedy = if let Some(unreadable) = unreadable {
-        unreadable
-    } else if record.abandoned && !blocked.is_empty() {
-        "A group gets a new replica only while it has its minimum; see `ashlar group set --min-replicas`"
-            .to_owned()
-    } else if record.abandoned {
-        "Add a storage node in another failure domain to take its place".to_owned()
-    } else if record.removed {
-        format!("If its data is lost for good, run `ashlar node remove --force {name}`")
-    } else if live.healing.as_ref().is_some_and(|leader| leader.lost_in_ms.contains_key(&node)) {
-        format!("The node is down; {}", live.outlook(node))
-    } else if state.incarnation_of(node).is_some() {
-        "The node still has its lease; check its links and its devices".to_owned()
-    } else {
-        format!(
-            "Restore the node and its devices; if it is lost for good, run `ashlar node remove --force {name}`"
-        )
-    };
-    let has_one_copy = |(_, group): &(&Name, &Group)| {
-        group.policy.min_replicas == 1 && state.working_replicas(group).count_ones() == 1
-    };
-    let single = match spanning_groups(state, node).filter(has_one_copy).count() {
-        0 => String::new(),
-        single => format!(", writing a single copy: {single}"),
-    };
-    format!("the replicas on node {name} cannot be used (groups: {groups}{blocked}{single}). {remedy}")
 }

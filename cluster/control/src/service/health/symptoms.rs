@@ -1,14 +1,13 @@
 //! Health as hosts experience it, whatever the cause.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::listing;
 use crate::service::Live;
 use ashlar_api::Health;
 use ashlar_state::{NodeId, State, Volume};
-
-/// Maximum number of volumes that get a warning of their own.
-const WARNINGS_MAX: usize = 10;
 
 /// A problem that a node has observed with the I/O on a volume, in the order of severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -85,13 +84,17 @@ pub(in crate::service) fn io_warning(state: &State, live: &Live, volume: &Volume
     })
 }
 
-/// Returns the warnings about volumes whose I/O is stuck or fails, the worst first.
-pub(in crate::service) fn io_warnings(state: &State, live: &Live) -> Vec<String> {
-    let worst = |volume| Some((symptoms(state, live, volume).last()?.0, volume));
-    let mut volumes: Vec<_> = suspects(state, live).filter_map(worst).collect();
-    volumes.sort_by_key(|(symptom, volume)| (std::cmp::Reverse(*symptom), &volume.name));
-    let listed = volumes.iter().take(WARNINGS_MAX).filter_map(|(_, volume)| io_warning(state, live, volume));
-    let more = volumes.len().saturating_sub(WARNINGS_MAX);
-    let rest = format!("the I/O of {more} more volumes is slow, stuck or failing; see `ashlar group list`");
-    listed.chain((more > 0).then_some(rest)).collect()
+/// Returns the volumes whose I/O is disturbed, by their worst symptom and in the order of their names.
+pub(super) fn volumes_by_symptom<'a>(
+    state: &'a State,
+    live: &'a Live,
+) -> BTreeMap<IoSymptom, Vec<&'a Volume>> {
+    let mut volumes = BTreeMap::<_, Vec<_>>::new();
+    for volume in suspects(state, live) {
+        if let Some((worst, _)) = symptoms(state, live, volume).last() {
+            volumes.entry(worst).or_default().push(volume);
+        }
+    }
+    volumes.values_mut().for_each(|volumes| volumes.sort_by(|a, b| a.name.cmp(&b.name)));
+    volumes
 }

@@ -309,3 +309,131 @@ fn deliberate_single_copies_are_summarized_and_ok() {
     );
     assert_eq!(risks_of_loss(&state, N2).len(), 100);
 }
+
+/// Returns a cluster of 3 with 30 groups of 3 replicas, and `solo`, which is only on the third node.
+fn busy_cluster() -> State {
+    let mut state = storage_cluster_of(3);
+    (0..30).for_each(|number| create(&mut state, N1, replicated(&format!("v{number:02}"), 3)));
+    create(&mut state, N3, replicated("solo", 1));
+    state
+}
+
+/// Returns a report in which all groups but `solo` lack a replica, and their volumes have `symptom`.
+fn all_degraded(state: &State, symptom: IoSymptom) -> Live {
+    let mut live = Live::default();
+    for (name, group) in state.groups_of(N1) {
+        live.storage.degraded.insert(group.id, 1 << 20);
+        live.symptoms.extend(state.volumes_of(name).map(|volume| (volume.id, [(symptom, N1)].into())));
+    }
+    live
+}
+
+#[track_caller]
+fn assert_one_warning(state: &State, live: &Live, parts: &[&str]) {
+    let text = warnings(state, live);
+    assert!(text.lines().count() == 1 && parts.iter().all(|part| text.contains(part)), "{text}");
+}
+
+#[test]
+fn dead_node_gives_one_warning_that_hides_no_other_fault() {
+    let mut state = busy_cluster();
+    state.end_incarnation(N3);
+    let mut live = all_degraded(&state, IoSymptom::Interrupted);
+    live.set_unknown(N3, "node n3 is unreachable".into());
+    live.symptoms.insert(volume(&state, "solo").id, [(IoSymptom::PathErrors, N1)].into());
+    let parts = [
+        "node n3 is unreachable",
+        "Group solo is unavailable",
+        "and 25 more are degraded",
+        "Restore node n3",
+    ];
+    assert_one_warning(&state, &live, &parts);
+
+    live.storage.unavailable.insert(state.groups()[&name("v07")].id, "it is corrupt".into());
+    live.symptoms.insert(volume(&state, "v08").id, [(IoSymptom::MediumErrors, N1)].into());
+    let text = warnings(&state, &live);
+    let others =
+        ["group v07 is unavailable: it is corrupt", "I/O on volume v08 fails with medium errors on node n1"];
+    assert_eq!(text.lines().skip(1).collect::<Vec<_>>(), others);
+}
+
+#[test]
+fn failed_device_gives_one_warning() {
+    let state = busy_cluster();
+    let mut live = all_degraded(&state, IoSymptom::Slow);
+    live.storage.faults.insert(device_on(N3, "/d").id, "it is missing".into());
+    live.storage.unavailable.insert(state.groups()[&name("solo")].id, "it has 1 replica".into());
+    live.faults.insert(volume(&state, "solo").id, "group solo is not open".into());
+    let parts = [
+        "node n3: device /d cannot be used",
+        "solo is unavailable: it has 1 replica",
+        "25 more are degraded",
+    ];
+    assert_one_warning(&state, &live, &parts);
+}
+
+#[test]
+fn full_pool_gives_one_warning() {
+    let state = busy_cluster();
+    let mut live = all_degraded(&state, IoSymptom::NoSpace);
+    (live.storage.low_space_percent, live.storage.low_space_nodes) = (Some(0), [N1, N2].into());
+    live.storage.free_bytes = [(N1, 0), (N2, 0)].into();
+    let parts = ["space is low on nodes n1, n2", "25 more fail for lack of space", "25 more are degraded"];
+    assert_one_warning(&state, &live, &parts);
+}
+
+#[test]
+fn rebuild_and_partition_give_one_warning_each() {
+    let state = busy_cluster();
+    let live = Live { symptoms: Default::default(), ..all_degraded(&state, IoSymptom::Slow) };
+    assert_one_warning(&state, &live, &["and 25 more are degraded: 30 MiB"]);
+    let (state, mut live) = (storage_cluster_of(9), Live::default());
+    (2..=9).for_each(|node| live.set_unknown(NodeId(node), format!("node n{node} is unreachable")));
+    assert_one_warning(&state, &live, &["nodes n2, n3, n4, n5, n6 and 3 more"]);
+}
+
+#[test]
+fn only_paths_to_the_same_target_through_gateways_in_service_count() {
+    let mut state = cluster();
+    create(&mut state, N1, new_volume("ram"));
+    for target in ["db", "ram"] {
+        perform(&mut state, N1, Action::CreateTarget(new_target(target)));
+        perform(
+            &mut state,
+            N1,
+            Action::AttachVolume { target: name(target), volume: volume_name(target), nsid: None },
+        );
+    }
+    let mut live = Live::default();
+    for (target, host, gateways) in [
+        ("db", "both", [(N1, 1), (N2, 1)]),
+        ("db", "connecting", [(N1, 1), (N2, 0)]),
+        ("db", "elsewhere", [(N2, 1), (N3, 1)]),
+        ("db", "twice", [(N1, 1), (N1, 1)]),
+        ("ram", "twice", [(N1, 1), (N2, 1)]),
+    ] {
+        live.targets.entry(name(target)).or_default().controllers.extend(gateways.map(
+            |(gateway, io_queues)| LiveController {
+                gateway,
+                controller_id: 1,
+                host_nqn: host.into(),
+                io_queues,
+                age_ms: 0,
+                authenticated: false,
+                tls: false,
+                uses_previous_key: false,
+            },
+        ));
+    }
+    let losers = |state: &State| {
+        let paths = sole_paths(state, &live, N1).paths.into_iter();
+        paths.map(|it| format!("{}/{}", it.target, it.initiator)).collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(losers(&state), "db/connecting db/twice ram/twice");
+    let (mut in_maintenance, mut down) = (state.clone(), state);
+    perform(&mut in_maintenance, N1, Action::SetMaintenance { node: N2, until_ms: Some(u64::MAX) });
+    down.end_incarnation(N2);
+    for state in [in_maintenance, down] {
+        assert_eq!(losers(&state), "db/both db/connecting db/twice ram/twice");
+    }
+}

@@ -136,9 +136,7 @@ fn revocation_succeeds_only_if_no_gateway_can_still_admit_the_host() {
         }
         let state = control.state();
         let status = status_view(&state, &control.live(&state, Scope::Summary).await, None, Phase::Ready);
-        assert!(
-            status.warnings.iter().any(|it| it.starts_with("node c may not have the latest access rules"))
-        );
+        assert!(status.warnings.iter().any(|it| it.contains("Node c may not have the latest access rules")));
         cluster.isolate(2, false);
         cluster.converge().await;
         close().await.unwrap();

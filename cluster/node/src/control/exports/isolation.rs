@@ -6,6 +6,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::service::NO_LEASE_WARNING;
 use ashlar_env::{Clock, Instant};
 use futures_lite::future::or;
 
@@ -22,9 +23,6 @@ const STARTUP_DELAY: Duration = Duration::from_secs(5);
 /// How long the failing of operations waits for the new path states, which a hung reactor delays indefinitely.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) const WARNING: &str =
-    "the node has no lease; its paths to log-structured volumes and to other nodes' volumes are inaccessible";
-
 impl<P: Platform> Exports<P> {
     /// Follows the node's lease for as long as the node runs.
     pub async fn watch_isolation(self: Rc<Self>) {
@@ -38,7 +36,7 @@ impl<P: Platform> Exports<P> {
             if let Some(expires) = or(async { Some(self.connected().await) }, overdue).await {
                 env.sleep_until(expires).await;
             } else {
-                tracing::warn!("{WARNING}");
+                tracing::warn!("{NO_LEASE_WARNING}");
                 self.set_isolated(true).await;
                 self.connected().await;
                 self.set_isolated(false).await;

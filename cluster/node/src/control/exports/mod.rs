@@ -366,7 +366,7 @@ impl<P: Platform> Exports<P> {
 
     /// Returns a warning if the node is isolated.
     pub fn isolation_warning(&self) -> Option<String> {
-        self.is_isolated.get().then(|| isolation::WARNING.to_owned())
+        self.is_isolated.get().then(|| ashlar_control::service::NO_LEASE_WARNING.to_owned())
     }
 }
 

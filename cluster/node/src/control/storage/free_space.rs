@@ -124,6 +124,12 @@ impl<P: Platform> FreeSpace<P> {
         self.update(counts, capacity).await
     }
 
+    /// Returns the free and reclaimable bytes that one replica of new thin volumes can fill.
+    pub async fn free_bytes(&self) -> Result<u64, Stopped> {
+        let one_replica = ReplicaCounts(BTreeSet::from([1]));
+        Ok(self.capacity(one_replica, self.reclaimable_bytes().await?).await?.free_bytes)
+    }
+
     /// Completes a measurement from a current `capacity` that excludes reclaimable space.
     pub async fn update(&self, counts: ReplicaCounts, mut capacity: Capacity) -> Result<Space, Stopped> {
         // Do not wake the other reactors while there is enough space anyway.

@@ -26,6 +26,7 @@
 
 mod audit;
 mod clones;
+mod corruption;
 mod counters;
 mod devices;
 mod diff;
@@ -236,6 +237,7 @@ impl<P: Platform> NodeStorage<P> {
         let clones = CloneMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), self.planted);
         env.spawn(clones.run());
         env.spawn(counters::sample(env.clone(), dispatcher.clone(), self.counters()));
+        env.spawn(corruption::watch(env.clone(), dispatcher.clone(), self.control.clone()));
         self.devices.open_all(state, drop_newer).await;
         // Abandoned devices may have been forgotten.
         let state = &self.control.state();
@@ -388,6 +390,11 @@ impl<P: Platform> NodeStorage<P> {
         live.backends = self.disks.backends();
         live.tightest_pool = self.free_space.last();
         live.low_space_percent = self.free_space.low_percent();
+        let node = self.control.state().local_node();
+        live.low_space_nodes.extend(live.low_space_percent.map(|_| node));
+        if only.is_none() {
+            live.free_bytes.extend(self.free_space.free_bytes().await.ok().map(|bytes| (node, bytes)));
+        }
         live
     }
 }

@@ -188,6 +188,9 @@ impl LaneStatus {
         add_space(&mut live.groups, group, space);
         *live.live_bytes.entry(group).or_default() += lane.live_bytes;
         live.reclaimable_bytes += lane.reclaimable_bytes;
+        if !lane.scrub.corruptions.is_empty() {
+            *live.corruptions.entry(group).or_default() += lane.scrub.corruptions.len() as u64;
+        }
         if let Some(scrub) = self.scrub {
             add_scrub(&mut live.scrubs, group, scrub);
         }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::service::ControlHandle;
+use ashlar_control::service::{ControlHandle, Scope};
 use ashlar_engine::dedup::message::Request;
 use ashlar_engine::dedup::{CallError, Domains};
 use ashlar_engine::ids::LaneKey;
@@ -72,7 +72,7 @@ impl<P: Platform> Optimizer<P> {
     async fn optimize(&self, id: GroupId) -> Result<(), CallError> {
         let state = self.control.state();
         let deleted = || CallError::Failed("the group has been deleted".into());
-        let (_, group) = state.group_by_id(id).ok_or_else(deleted)?;
+        let (name, group) = state.group_by_id(id).ok_or_else(deleted)?;
         if let Some(role) = &group.dedup {
             // The store of a new domain may not exist yet.
             let store = || Some(LaneKey(self.control.state().block_store(role.domain())?.1.id.0));
@@ -82,7 +82,17 @@ impl<P: Platform> Optimizer<P> {
         for key in lane_keys(group) {
             self.call(|| Some(key), Request::Optimize).await?;
         }
-        Ok(())
+        // A lane skips the blocks that it cannot read, and reports success.
+        let live = self
+            .control
+            .live(&self.control.state(), Scope::Objects { volumes: Vec::new(), groups: vec![id] })
+            .await;
+        live.storage.corruptions.get(&id).map_or(Ok(()), |count| {
+            Err(CallError::Failed(format!(
+                "the group has {count} corruption(s), which stay in place; all other data was optimized. `ashlar \
+                 debug check {name}` lists them"
+            )))
+        })
     }
 
     async fn call(&self, lane: impl Fn() -> Option<LaneKey>, request: Request) -> Result<(), CallError> {

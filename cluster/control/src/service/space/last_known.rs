@@ -1,0 +1,139 @@
+//! The last known space figures, which views show while the present ones are unknown.
+//!
+//! They are those of the latest full report that had them. After a restart, the coarse usage in the control state
+//! stands in.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use uuid::Uuid;
+
+use crate::service::Live;
+use ashlar_api::{DeviceSpaceView, LastKnownDeviceSpaceView, LastKnownSpaceView, SpaceView};
+use ashlar_state::{Device, Group, GroupId, NodeId, State, Volume, VolumeId};
+
+/// Figures, each with the time of its report in milliseconds since 1970 UTC.
+type Timed<K, V> = BTreeMap<K, (V, u64)>;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Figures {
+    volumes: Timed<VolumeId, SpaceView>,
+    groups: Timed<GroupId, SpaceView>,
+    devices: Timed<Uuid, DeviceSpaceView>,
+    free_bytes: Timed<NodeId, u64>,
+    recorded_ms: u64,
+}
+
+/// The latest figures of each object that exists. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct SpaceHistory(Arc<Mutex<Arc<Figures>>>);
+
+impl SpaceHistory {
+    fn figures(&self) -> MutexGuard<'_, Arc<Figures>> {
+        self.0.lock().expect("no panic while held")
+    }
+
+    /// Records a report on all objects, and forgets those that `state` no longer has. Takes time in proportion to
+    /// their number, so the control reactor must not call it.
+    pub fn record(&self, state: &State, live: &Live, now_ms: u64) {
+        let (mut figures, new) = (self.figures(), &live.storage);
+        *figures = Arc::new(Figures {
+            volumes: merge(&figures.volumes, &new.volumes, now_ms, |id| state.volumes().contains_key(id)),
+            groups: merge(&figures.groups, &new.groups, now_ms, |id| state.group_by_id(*id).is_some()),
+            devices: merge(&figures.devices, &new.devices, now_ms, |id| state.devices().contains_key(id)),
+            free_bytes: merge(&figures.free_bytes, &new.free_bytes, now_ms, |id| {
+                state.nodes().contains_key(id)
+            }),
+            recorded_ms: now_ms,
+        });
+    }
+
+    /// Returns the time of the latest [`Self::record`], in milliseconds since 1970 UTC.
+    pub fn recorded_ms(&self) -> u64 {
+        self.figures().recorded_ms
+    }
+
+    /// Returns the figures, with their ages at `now_ms`.
+    pub fn at(&self, state: &State, now_ms: u64) -> LastKnown {
+        let down = state.nodes().keys().filter_map(|node| Some((*node, down_since_ms(state, *node)?)));
+        LastKnown { figures: self.figures().clone(), down_since_ms: down.collect(), now_ms }
+    }
+}
+
+fn merge<K: Ord + Copy, V: Copy>(
+    old: &Timed<K, V>,
+    new: &BTreeMap<K, V>,
+    now_ms: u64,
+    exists: impl Fn(&K) -> bool,
+) -> Timed<K, V> {
+    let retained = old.iter().filter(|(key, _)| !new.contains_key(*key) && exists(key));
+    let new = new.iter().map(|(key, value)| (*key, (*value, now_ms)));
+    retained.map(|(key, value)| (*key, *value)).chain(new).collect()
+}
+
+/// Returns when the lease of `node` ended, if it has none and the event log tells.
+pub(in crate::service) fn down_since_ms(state: &State, node: NodeId) -> Option<u64> {
+    let name = &state.nodes().get(&node).filter(|_| state.incarnation_of(node).is_none())?.name;
+    let mut entries = state.event_log().before(u64::MAX).map(|(_, entry)| entry);
+    entries.find(|entry| entry.kind == "node_down" && entry.node == name.as_str())?.time_ms
+}
+
+/// A view of a [`SpaceHistory`] at one time. Its methods return `None` for an object that a report has.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LastKnown {
+    figures: Arc<Figures>,
+    down_since_ms: BTreeMap<NodeId, u64>,
+    now_ms: u64,
+}
+
+impl LastKnown {
+    fn recall<K: Ord, V: Copy>(&self, figures: &Timed<K, V>, key: &K) -> Option<(V, u64)> {
+        figures.get(key).map(|(value, time_ms)| (*value, self.now_ms.saturating_sub(*time_ms)))
+    }
+
+    /// Returns the age of the control state's figures about `node`, which keeps them current while it has a lease.
+    pub(super) fn state_age_ms(&self, node: NodeId) -> Option<u64> {
+        self.down_since_ms.get(&node).map(|time_ms| self.now_ms.saturating_sub(*time_ms))
+    }
+
+    pub(in crate::service) fn volume(&self, live: &Live, volume: &Volume) -> Option<LastKnownSpaceView> {
+        let (space, age_ms) = self.recall(&self.figures.volumes, &volume.id)?;
+        (!live.storage.volumes.contains_key(&volume.id))
+            .then_some(LastKnownSpaceView { age_ms: Some(age_ms), space })
+    }
+
+    pub(in crate::service) fn group(&self, live: &Live, group: &Group) -> Option<LastKnownSpaceView> {
+        if live.storage.groups.contains_key(&group.id) {
+            return None;
+        }
+        if let Some((space, age_ms)) = self.recall(&self.figures.groups, &group.id) {
+            return Some(LastKnownSpaceView { age_ms: Some(age_ms), space });
+        }
+        let replica_bytes = group.usage.bytes.saturating_mul(group.policy.replicas.into());
+        let shard_bytes = group.usage.shard_bytes.saturating_mul(group.shard_nodes.len() as u64);
+        // The state cannot tell an empty group from one that has not reported.
+        let bytes = Some(replica_bytes.saturating_add(shard_bytes)).filter(|bytes| *bytes > 0)?;
+        let space = SpaceView { physical_bytes: Some(bytes), ..SpaceView::default() };
+        Some(LastKnownSpaceView { age_ms: self.state_age_ms(group.owner), space })
+    }
+
+    pub(in crate::service) fn device(
+        &self,
+        live: &Live,
+        device: &Device,
+    ) -> Option<LastKnownDeviceSpaceView> {
+        let (space, age_ms) = self.recall(&self.figures.devices, &device.id)?;
+        (device.is_open() && !live.storage.devices.contains_key(&device.id))
+            .then_some(LastKnownDeviceSpaceView { age_ms, space })
+    }
+
+    /// Returns the free bytes of `node`, whether or not a report has them, and their age.
+    pub(super) fn free_bytes(&self, state: &State, node: NodeId) -> (u64, Option<u64>) {
+        if let Some((bytes, age_ms)) = self.recall(&self.figures.free_bytes, &node) {
+            return (bytes, Some(age_ms));
+        }
+        let load = state.node_load(node);
+        let data_bytes = load.bytes.saturating_add(load.draining_bytes);
+        (load.capacity_bytes.saturating_sub(data_bytes), self.state_age_ms(node))
+    }
+}
