@@ -172,6 +172,9 @@ enum Command {
     /// Manage hosts (initiators) and their credentials
     #[command(subcommand)]
     Host(host::HostCommand),
+    /// Manage projects: tenants with their own objects, tokens and quota
+    #[command(subcommand)]
+    Project(security::project::ProjectCommand),
     /// Manage API tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
@@ -281,6 +284,7 @@ fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         Command::Target(command) => target::run(command, &global),
         Command::Host(command) => host::run(command, &global),
         Command::MasterKey(command) => security::master_key::run(command, &global),
+        Command::Project(command) => security::project::run(command, &global),
         Command::Token(command) => token::run(command, &global),
         Command::DockerPlugin(plugin) => plugin.run(&global),
         Command::Csi(driver) => driver.run(&global),

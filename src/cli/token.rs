@@ -19,6 +19,9 @@ pub(crate) enum TokenCommand {
         /// manages devices, images, nodes, tokens, mirrors and backup schedules, and deletes backups
         #[arg(long, value_parser = role_parser())]
         role: Role,
+        /// Confine a viewer or operator to the objects of this project
+        #[arg(long)]
+        project: Option<String>,
         /// Lifetime of the token, such as 12h or 30d; by default it does not expire
         #[arg(long, value_name = "DURATION", value_parser = ashlar_config::duration::parse)]
         expires: Option<Duration>,
@@ -42,9 +45,9 @@ fn role_parser() -> impl TypedValueParser<Value = Role> {
 pub(crate) fn run(command: TokenCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
-        TokenCommand::Create { name, role, expires } => {
+        TokenCommand::Create { name, role, project, expires } => {
             let valid_for_ms = expires.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-            let created = client.create_token(&CreateTokenRequest { name, role, valid_for_ms })?;
+            let created = client.create_token(&CreateTokenRequest { name, role, project, valid_for_ms })?;
             // Standard output has only the token, so that it can be redirected to a token file.
             output::show(global.output, &created, |created| created.token.expose())?;
             if global.output == output::Format::Table {
@@ -52,8 +55,10 @@ pub(crate) fn run(command: TokenCommand, global: &Global) -> Result<(), CliError
                     .expires_at_ms
                     .map(|ms| format!(", valid until {}", ashlar_state::format_utc(ms)))
                     .unwrap_or_default();
+                let project =
+                    created.project.as_ref().map(|it| format!(" in project {it}")).unwrap_or_default();
                 let message =
-                    format!("created token {} with the role {}{until}", created.name, role.as_str());
+                    format!("created token {} with the role {}{project}{until}", created.name, role.as_str());
                 output::print_stderr(&output::printable(message));
             }
             Ok(())
@@ -82,7 +87,15 @@ fn list_table(list: &TokenList) -> String {
             Some(_) if token.expired => "expired".to_owned(),
             Some(time_ms) => format!("in {}", output::time_until(time_ms)),
         };
-        [token.name.clone(), token.role.as_str().to_owned(), node, expiry, output::time_ago(token.created_ms)]
+        let project = output::or_dash(token.project.clone().unwrap_or_default());
+        [
+            token.name.clone(),
+            token.role.as_str().to_owned(),
+            project,
+            node,
+            expiry,
+            output::time_ago(token.created_ms),
+        ]
     });
-    output::table(["NAME", "ROLE", "NODE", "EXPIRES", "CREATED"], &[], rows.collect())
+    output::table(["NAME", "ROLE", "PROJECT", "NODE", "EXPIRES", "CREATED"], &[], rows.collect())
 }

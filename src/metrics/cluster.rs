@@ -5,7 +5,7 @@ use std::fmt::Error;
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use ashlar_api::master_key_problem;
+use ashlar_api::{ProjectView, master_key_problem};
 use ashlar_state::{Node, OperationKind, State};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -25,6 +25,7 @@ impl Collector for ClusterMetrics {
         let values = OperationKind::LABELS.into_iter().map(|kind| (kind, running(kind)));
         let help = "Operations of the cluster that have not ended, by kind";
         gauges(&mut encoder, "ashlar_operations_running", help, "kind", values)?;
+        encode_quotas(&mut encoder, &state)?;
         encode_schedules(&mut encoder, &state, now_ms)
     }
 }
@@ -62,6 +63,41 @@ fn encode_nodes(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64)
         ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
     }
     Ok(())
+}
+
+fn encode_quotas(encoder: &mut DescriptorEncoder<'_>, state: &State) -> Result<(), Error> {
+    /// Name, help and value of a metric.
+    type Row = (&'static str, &'static str, fn(&ProjectView) -> Option<u64>);
+    const ROWS: [Row; 5] = [
+        ("ashlar_project_quota_bytes", "Quota of the project, if it has one", |it| it.quota_bytes),
+        ("ashlar_project_provisioned_bytes", "Size of the project's volumes", |it| {
+            Some(it.provisioned_bytes)
+        }),
+        ("ashlar_project_stored_bytes", "One copy of the project's data, with snapshots", |it| {
+            Some(it.stored_bytes)
+        }),
+        ("ashlar_project_volumes", "Volumes of the project", |it| Some(it.volumes)),
+        ("ashlar_project_snapshots", "Snapshots of the project", |it| Some(it.snapshots)),
+    ];
+    let tenancy = state.tenancy();
+    let projects: Vec<_> =
+        tenancy.projects().iter().map(|(name, it)| ProjectView::of(state, name, it)).collect();
+    for (name, help, value) in ROWS {
+        let values = projects.iter().filter_map(|it| Some((it.name.as_str(), value(it)?)));
+        gauges(encoder, name, help, "project", values)?;
+    }
+    let remotes = || state.mirrors().remotes().keys();
+    let values = remotes().filter_map(|it| Some((it.as_str(), state.mirrors().limits_of(it).quota_bytes?)));
+    gauges(
+        encoder,
+        "ashlar_remote_quota_bytes",
+        "Quota of the paired cluster, if it has one",
+        "remote",
+        values,
+    )?;
+    let values = remotes().map(|it| (it.as_str(), tenancy.remote_bytes(it)));
+    let help = "Size of the volumes that the paired cluster has mirrored to this one";
+    gauges(encoder, "ashlar_remote_provisioned_bytes", help, "remote", values)
 }
 
 fn encode_schedules(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> Result<(), Error> {

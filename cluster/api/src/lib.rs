@@ -54,6 +54,7 @@ pub use security::master_keys::{
     AbandonMasterKeyRequest, MasterKeyView, NodeKeysView, RotateMasterKeyRequest, master_key_problem,
 };
 pub use security::nvme::{DhchapView, NvmeKeysRequest, TlsPolicyRequest};
+pub use security::projects::{CreateProjectRequest, ProjectList, ProjectView, UpdateProjectRequest};
 pub use space::{DedupDomainView, LastKnownSpaceView, SpaceView, usable_bytes};
 pub use storage::{
     AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,

@@ -79,6 +79,9 @@ pub struct CreateTokenRequest {
     pub name: Option<String>,
     /// The role, which determines the permitted requests.
     pub role: Role,
+    /// The project to which it is confined, if any. An admin token cannot be confined.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
     /// Lifetime, from 1 s to 3650 days. By default the token does not expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub valid_for_ms: Option<u64>,
@@ -91,6 +94,9 @@ pub struct TokenView {
     pub name: String,
     /// The role, which determines the permitted requests.
     pub role: Role,
+    /// The project to which it is confined, if any. An admin token cannot be confined.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
     /// The node whose `admin.token` this is, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
@@ -113,6 +119,10 @@ pub struct TokenView {
 pub struct CallerView {
     /// The role of its token.
     pub role: Role,
+    /// The project to which its token is confined; null if there is none. It can use only the names that start with
+    /// that project and a dot.
+    #[serde(default)]
+    pub project: Option<String>,
 }
 
 /// All API tokens.
@@ -129,6 +139,9 @@ pub struct CreatedTokenView {
     pub name: String,
     /// The role, which determines the permitted requests.
     pub role: Role,
+    /// The project to which it is confined, if any. An admin token cannot be confined.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
     /// The secret, to be sent as `Authorization: Bearer TOKEN`.
     #[schema(value_type = String)]
     pub token: TokenSecret,

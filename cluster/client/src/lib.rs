@@ -11,6 +11,7 @@ mod master_keys;
 mod mirror;
 mod nvme_keys;
 mod objects;
+mod projects;
 mod schedules;
 pub mod tls;
 

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use strsim::levenshtein;
 
+use crate::ProjectName;
+
 /// The category of an error. Determines the HTTP status and the exit code of the command line.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,
@@ -154,10 +156,12 @@ impl Reason {
     }
 }
 
-/// Builds a not-found error that suggests the closest existing name.
+/// Builds a not-found error that suggests the closest existing name. A name within a project gets no suggestion from
+/// outside it.
 pub(crate) fn not_found<'a>(what: &str, name: &str, existing: impl Iterator<Item = &'a str>) -> Reason {
     let reason = Reason::new(ApiErrorKind::NotFound, format!("there is no {what} {name}"));
-    match nearest(name, existing) {
+    let project = ProjectName::of(name);
+    match nearest(name, existing.filter(|other| project.as_ref().is_none_or(|it| it.contains(other)))) {
         Some(near) => reason.hint(format!("did you mean {near}?")),
         None => reason.hint(format!("run `ashlar {what} list` to see the existing {what}s")),
     }

@@ -7,7 +7,7 @@ use crate::map::MultiMap;
 use crate::membership::Membership;
 use crate::tombstones::Tombstones;
 use crate::{
-    Action, ApiErrorKind, Event, INTENTS_PER_NODE_MAX, Intent, Map, Name, NodeId, Reason,
+    Action, ApiErrorKind, Event, INTENTS_PER_NODE_MAX, Intent, Map, Name, NodeId, ProjectName, Reason,
     TOMBSTONES_PER_NODE_MAX,
 };
 
@@ -86,6 +86,12 @@ impl Intents {
     /// Returns the intents that are about `group`, oldest first.
     pub(crate) fn of_group<'a>(&'a self, group: &Name) -> impl Iterator<Item = &'a Intent> + use<'a> {
         self.index.group_intents.get(group).map(|id| &self.intents[id])
+    }
+
+    /// Returns the intents that are about the groups of `project`.
+    pub(crate) fn of_project<'a>(&'a self, project: &'a ProjectName) -> impl Iterator<Item = &'a Intent> {
+        let groups = self.index.group_intents.keys_from(project.first_name());
+        groups.take_while(|group| project.contains(group.as_str())).flat_map(|group| self.of_group(group))
     }
 
     /// Returns true if an intent is about `group`, which need not exist.

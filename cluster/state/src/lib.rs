@@ -32,6 +32,7 @@ mod names;
 mod operations;
 mod placer;
 mod planner;
+mod projects;
 mod secret;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -58,6 +59,10 @@ pub use mirror::Mirrors;
 pub use model::cluster::identity::Cluster;
 pub use model::cluster::join::{JOIN_TOKENS_MAX, JoinError, JoinToken, NewNode};
 pub use model::cluster::node::{NODES_MAX, Node, NodeChange, NodeId, NodeProfile, NodeRole};
+pub use model::cluster::project::{
+    PROJECT_OBJECTS_DEFAULT, PROJECTS_MAX, Project, ProjectAction, ProjectLimits, ProjectUsage,
+    SNAPSHOTS_PER_OBJECT,
+};
 pub use model::cluster::recovery::{DeviceFinding, Position, RecoveryAction, Unlisted};
 pub use model::cluster::token::{ApiToken, NewToken, Role, TOKENS_MAX};
 pub use model::cluster::version::{CLUSTER_VERSION, CLUSTER_VERSIONS};
@@ -99,7 +104,7 @@ pub use model::protection::mirror::{
     MirrorRole, MirroredVolume, NewMirror, PointLayout, RECOVERY_POINTS_MAX, RecoveryPoint, TransferCursor,
 };
 pub use model::protection::remote::{
-    PairSecret, PairingToken, REMOTE_ADDRESSES_MAX, REMOTES_MAX, Remote, RemoteChange,
+    PairSecret, PairingToken, REMOTE_ADDRESSES_MAX, REMOTES_MAX, Remote, RemoteChange, RemoteLimits,
 };
 pub use model::protection::retention::Retention;
 pub use model::protection::schedule::{Schedule, ScheduleAction};
@@ -130,10 +135,12 @@ pub use names::object::{
     DISCOVERY_NQN, IQN_BYTES_MAX, IQN_PREFIX, Iqn, NAME_CHARS_MAX, NQN_BYTES_MAX, NQN_PREFIX, Name,
     NameError, Nqn, VolumeName,
 };
+pub use names::project::{PROJECT_CHARS_MAX, ProjectName};
 pub use names::snapshot::{SnapshotName, SnapshotVolumeName};
 pub use placer::conversion::MeasuredSpace;
 pub use planner::forecast::{Forecast, NodeForecast, Risk, Scenario};
 pub use planner::{Move, Observations, Observer, PlannerSettings};
+pub use projects::Tenancy;
 pub use secret::key_ring::{KeyRing, MASTER_KEYS_MAX, NodeKeys, parse_master_keys};
 pub use secret::keys::{PublicKey, SecretHash, SecretKey};
 pub use secret::nvme_keys::{

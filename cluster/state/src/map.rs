@@ -249,6 +249,11 @@ impl<K: Ord + Clone, T: Ord + Clone> MultiMap<K, T> {
         self.0.get(key).into_iter().flat_map(Set::iter)
     }
 
+    /// Returns the keys from `first` on.
+    pub fn keys_from(&self, first: K) -> impl Iterator<Item = &K> {
+        self.0.range(first..).map(|(key, _)| key)
+    }
+
     /// Returns the items of `key` from `first` on.
     pub fn get_from<'a>(&'a self, key: &K, first: T) -> impl Iterator<Item = &'a T> + use<'a, K, T> {
         self.0.get(key).map(|items| items.0.range(first..)).into_iter().flatten().map(|(item, ())| item)

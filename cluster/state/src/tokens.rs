@@ -82,8 +82,17 @@ impl Tokens {
             None => {}
         }
         let mut events = replaced.map_or(Ok(Vec::new()), |name| self.revoke(&name))?;
-        let NewToken { id, name, role, hash, node, expires_at_ms } = new.clone();
-        let token = ApiToken { id, name: name.clone(), role, hash, node, created_ms: time_ms, expires_at_ms };
+        let NewToken { id, name, role, project, hash, node, expires_at_ms } = new.clone();
+        let token = ApiToken {
+            id,
+            name: name.clone(),
+            role,
+            project,
+            hash,
+            node,
+            created_ms: time_ms,
+            expires_at_ms,
+        };
         self.index.token(&token, true);
         self.tokens.insert(name.clone(), token);
         events.push(Event::TokenCreated { token: name });

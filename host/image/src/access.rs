@@ -26,13 +26,15 @@ pub(crate) struct Access<'a> {
 }
 
 impl<'a> Access<'a> {
-    /// Creates a target and a host, both called `name`.
+    /// Creates a target and a host, both called `name` within the project of the token.
     pub(crate) fn grant(
         client: &'a Client,
         name: &str,
         volume: &VolumeView,
         monitor: &'a dyn Monitor,
     ) -> Reply<Self> {
+        let name =
+            &client.whoami()?.project.map_or_else(|| name.to_owned(), |project| format!("{project}.{name}"));
         let mut objects = Temporaries::new(client, monitor);
         // Any viewer can read the host's names, so each protocol needs a secret.
         let (id, chap) = (Uuid::new_v4(), Uuid::new_v4().to_string());

@@ -202,6 +202,15 @@ impl Repository {
 
     /// Lists the backups of `group`, or of all groups, oldest first within each group.
     pub async fn list(&self, group: Option<Name>) -> Result<BackupList> {
+        self.list_within(group, None).await
+    }
+
+    /// Like [`Self::list`]. With a `project`, omits the groups outside it.
+    pub async fn list_within(
+        &self,
+        group: Option<Name>,
+        project: Option<&ashlar_state::ProjectName>,
+    ) -> Result<BackupList> {
         let mut groups: Vec<Name> = group.into_iter().collect();
         if groups.is_empty() {
             for path in
@@ -210,6 +219,7 @@ impl Repository {
                 groups.extend(Name::parse(path.filename().unwrap_or_default()).ok());
             }
         }
+        groups.retain(|group| project.is_none_or(|project| project.contains(group.as_str())));
         let mut list = BackupList::default();
         for group in groups {
             if list.backups.len() > LISTED_MAX {

@@ -3,10 +3,11 @@
 
 use ashlar_api::{
     AddRemoteRequest, CreatePairingTokenRequest, PairingTokenText, PairingTokenView, RemoteView,
+    UpdateRemoteRequest,
 };
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, MirrorAction, Name, PairSecret, PairingToken, Reason, Remote,
-    RemoteChange, SecretHash, SecretKey, Severity, State,
+    Action, ApiError, ApiErrorKind, MirrorAction, Name, PairSecret, PairingToken, ProjectName, Reason,
+    Remote, RemoteChange, SecretHash, SecretKey, Severity, State,
 };
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -31,6 +32,7 @@ impl MirrorService {
             hash: own.secret.verifier().expect("a pair secret has a verifier"),
             expires_at_ms,
             replace: request.replace,
+            quota_bytes: request.quota_bytes,
         };
         self.change_remote(&name, RemoteChange::CreateToken(token)).await?;
         let json = serde_json::to_vec(&own).expect("a remote has no fallible values");
@@ -56,7 +58,11 @@ impl MirrorService {
             .call_at(&name, &issuer, Request::Pair(own))
             .await
             .map_err(|reason| fail(reason).hint(AGAIN))?;
-        let add = RemoteChange::Add { remote: Remote { secret, ..issuer }, replace: request.replace };
+        let add = RemoteChange::Add {
+            remote: Remote { secret, ..issuer },
+            replace: request.replace,
+            quota_bytes: request.quota_bytes,
+        };
         self.change_remote(&name, add)
             .await
             .map_err(|error| error.impact("the token has been used").hint(AGAIN))?;
@@ -64,9 +70,25 @@ impl MirrorService {
         Ok(self.remote(&name).await)
     }
 
-    /// Replaces the addresses of a remote.
-    pub async fn set_addresses(&self, name: &Name, addresses: Vec<String>) -> Result<RemoteView, ApiError> {
-        self.change_remote(name, RemoteChange::SetAddresses(addresses)).await?;
+    /// Changes the addresses or the limits of a remote.
+    pub async fn update_remote(
+        &self,
+        name: &Name,
+        request: UpdateRemoteRequest,
+    ) -> Result<RemoteView, ApiError> {
+        let invalid =
+            |cause: String| ApiError::new(ApiErrorKind::Invalid, format!("change remote {name}"), cause);
+        let UpdateRemoteRequest { addresses, quota_bytes, projects } = request;
+        let has_limits = quota_bytes.is_some() || projects.is_some();
+        if has_limits == addresses.is_some() {
+            return Err(invalid("a request must change either its addresses or its limits".into()));
+        }
+        let parse =
+            |names: Vec<String>| names.iter().map(|it| ProjectName::parse(it)).collect::<Result<_, _>>();
+        let projects = projects.map(parse).transpose().map_err(|error| invalid(error.to_string()))?;
+        let change =
+            addresses.map_or(RemoteChange::SetLimits { quota_bytes, projects }, RemoteChange::SetAddresses);
+        self.change_remote(name, change).await?;
         self.remotes.refresh(name).await;
         Ok(self.remote(name).await)
     }

@@ -114,6 +114,7 @@ impl MirrorService {
         let lags: Vec<_> =
             state.mirrors().with_remote(name).map(|(group, it)| self.view(group, it).lag_ms).collect();
         let error = self.remotes.status(name).err().map(|reason| reason.cause);
+        let limits = state.mirrors().limits_of(name);
         RemoteView {
             name: name.to_string(),
             addresses: state
@@ -127,6 +128,9 @@ impl MirrorService {
             health: None,
             mirrors: lags.len(),
             lag_ms: lags.into_iter().flatten().max(),
+            provisioned_bytes: state.tenancy().remote_bytes(name),
+            quota_bytes: limits.quota_bytes,
+            projects: limits.projects.iter().map(ToString::to_string).collect(),
         }
     }
 

@@ -22,7 +22,7 @@ pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
 pub(crate) const PAGE_EXTENTS_MAX: usize = 4096;
 /// The unit in which zeros are omitted from a response.
 pub(crate) const BLOCK_BYTES: usize = 4096;
-const POINT_PREFIX: &str = "mirror-";
+const POINT_PREFIX: &str = ashlar_state::RecoveryPoint::NAME_PREFIX;
 
 /// A request. `id` names a mirror, and `volume` is the key of one of its volumes.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -6,6 +6,7 @@ use ashlar_api::{
 use clap::{Args, Subcommand};
 
 use crate::cli::error::{CliError, Exit};
+use crate::cli::security::project::{parse_quota, quota_text};
 use crate::cli::{Global, output};
 
 #[derive(Debug, Subcommand)]
@@ -22,13 +23,20 @@ pub(crate) enum RemoteCommand {
     /// List the paired clusters, with their health and mirror lag
     #[command(visible_alias = "ls")]
     List,
-    /// Replace the addresses of a paired cluster
+    /// Change the addresses or the limits of a paired cluster
     Set {
         /// The remote
         name: String,
         /// API address of one of its nodes; may be repeated
-        #[arg(long, required = true, value_name = "HOST:PORT", value_delimiter = ',')]
-        address: Vec<String>,
+        #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+        #[arg(required_unless_present_any = ["quota", "projects"], conflicts_with_all = ["quota", "projects"])]
+        address: Option<Vec<String>>,
+        /// Limit on the size of the volumes that it mirrors to this cluster, such as 2TiB; or none
+        #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
+        quota: Option<u64>,
+        /// All projects of this cluster in which it may create replicas; without a value, none
+        #[arg(long, value_name = "PROJECT", value_delimiter = ',', num_args = 0..=1)]
+        projects: Option<Vec<String>>,
     },
     /// Revoke the access of a paired cluster, or its unused token
     Remove {
@@ -51,6 +59,9 @@ pub(crate) struct Pairing {
     /// Take the place of the remote with that name, and continue its mirrors
     #[arg(long)]
     replace: bool,
+    /// Limit on the size of the volumes that the other cluster mirrors to this one, such as 2TiB; or none
+    #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
+    quota: Option<u64>,
 }
 
 pub(crate) fn run(command: RemoteCommand, global: &Global) -> Result<(), CliError> {
@@ -58,12 +69,16 @@ pub(crate) fn run(command: RemoteCommand, global: &Global) -> Result<(), CliErro
     let show =
         |view: RemoteView| output::show(global.output, &view, |view| table(std::slice::from_ref(view)));
     match command {
-        RemoteCommand::Token(Pairing { name, address: addresses, replace }) => {
-            let created =
-                client.create_pairing_token(&CreatePairingTokenRequest { name, addresses, replace })?;
+        RemoteCommand::Token(Pairing { name, address: addresses, replace, quota }) => {
+            let created = client.create_pairing_token(&CreatePairingTokenRequest {
+                name,
+                addresses,
+                replace,
+                quota_bytes: quota,
+            })?;
             output::show(global.output, &created, |created| created.token.0.clone())
         }
-        RemoteCommand::Add { pairing: Pairing { name, address: addresses, replace }, mut token } => {
+        RemoteCommand::Add { pairing: Pairing { name, address: addresses, replace, quota }, mut token } => {
             if token == "-" {
                 token = std::io::read_to_string(std::io::stdin()).map_err(|error| {
                     CliError::new(Exit::Usage, format!("cannot read the token: {error}"), "")
@@ -74,12 +89,13 @@ pub(crate) fn run(command: RemoteCommand, global: &Global) -> Result<(), CliErro
                 token: PairingTokenText(token),
                 addresses,
                 replace,
+                quota_bytes: quota,
             })?)
         }
         RemoteCommand::List => output::show(global.output, &client.remotes()?, |list| table(&list.remotes)),
-        RemoteCommand::Set { name, address: addresses } => {
-            show(client.update_remote(&name, &UpdateRemoteRequest { addresses })?)
-        }
+        RemoteCommand::Set { name, address: addresses, quota, projects } => show(
+            client.update_remote(&name, &UpdateRemoteRequest { addresses, quota_bytes: quota, projects })?,
+        ),
         RemoteCommand::Remove { name, force } => {
             output::confirm(global.yes, &format!("Remote {name} will lose its access to this cluster."))?;
             client.remove_remote(&name, force)?;
@@ -98,10 +114,17 @@ fn table(remotes: &[RemoteView]) -> String {
             remote.health.map_or(unknown, |health| health.as_str()).to_owned(),
             remote.mirrors.to_string(),
             output::or_dash(remote.lag_ms.map(output::age).unwrap_or_default()),
+            output::bytes_or_dash(Some(remote.provisioned_bytes)),
+            quota_text(remote.quota_bytes),
+            output::or_dash(remote.projects.join(",")),
             remote.addresses.join(", "),
         ]
     });
-    let table = output::table(["NAME", "HEALTH", "GROUPS", "LAG", "ADDRESSES"], &[2, 3], rows.collect());
+    let table = output::table(
+        ["NAME", "HEALTH", "GROUPS", "LAG", "RECEIVED", "QUOTA", "PROJECTS", "ADDRESSES"],
+        &[2, 3, 4, 5],
+        rows.collect(),
+    );
     let errors = remotes.iter().filter_map(|remote| remote.error.clone());
     std::iter::once(table).chain(errors).collect::<Vec<_>>().join("\n")
 }

@@ -2,3 +2,4 @@
 
 pub(super) mod master_key;
 pub(super) mod nvme_keys;
+pub(super) mod project;

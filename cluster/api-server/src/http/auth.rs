@@ -2,6 +2,8 @@
 //!
 //! [`authorize`] runs before any handler, and so before a request's body is read. A route that [`POLICY`] does
 //! not list is restricted to admins. A body can only raise the required role; see [`RequestBody`].
+//!
+//! Each route and each body also says what a token that is confined to a project may do with it.
 
 use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +12,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_api::{self as api, Backing, Role, TOKEN_EXPIRED, TokenSecret};
-use ashlar_state::{ApiError, ApiErrorKind, Name};
+use ashlar_state::{ApiError, ApiErrorKind, Name, ProjectName};
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
@@ -21,6 +23,8 @@ use utoipa::openapi::{ContentBuilder, OpenApi, Ref, ResponseBuilder};
 use super::error::HttpError;
 use super::keyring::Keyring;
 use super::protection::mirror::link;
+use super::security::tenant::Confined::{self, Own, OwnOperation, OwnProject, Refused, Shared};
+use super::security::tenant::Tenant;
 
 /// The longest time for which a waiting request outlasts its token.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,127 +60,142 @@ const VIEWER: Access = Access::AtLeast(Role::Viewer);
 const OPERATOR: Access = Access::AtLeast(Role::Operator);
 const ADMIN: Access = Access::AtLeast(Role::Admin);
 
-/// The method, path and access of every route.
-const POLICY: &[(&str, &str, Access)] = &[
-    ("GET", "/", Access::Public),
-    ("GET", "/console/{*file}", Access::Public),
-    ("GET", "/healthz", Access::Public),
-    ("GET", "/readyz", Access::Public),
-    ("GET", "/v1/openapi.json", Access::Public),
-    ("GET", "/metrics", Access::Local),
-    ("GET", "/v1/status", VIEWER),
-    ("GET", "/v1/whoami", VIEWER),
-    ("GET", "/v1/load", VIEWER),
-    ("GET", "/v1/load/history", VIEWER),
-    ("GET", "/v1/events", VIEWER),
-    ("GET", "/v1/nodes", VIEWER),
-    ("GET", "/v1/nodes/{name}", VIEWER),
-    ("PATCH", "/v1/nodes/{name}", ADMIN),
-    ("DELETE", "/v1/nodes/{name}", ADMIN),
-    ("GET", "/v1/nodes/{name}/sole-paths", VIEWER),
-    ("PUT", "/v1/nodes/{name}/drain", ADMIN),
-    ("DELETE", "/v1/nodes/{name}/drain", ADMIN),
-    ("PUT", "/v1/nodes/{name}/maintenance", ADMIN),
-    ("DELETE", "/v1/nodes/{name}/maintenance", ADMIN),
-    ("GET", "/v1/master-key", VIEWER),
-    ("POST", "/v1/master-key/rotate", ADMIN),
-    ("POST", "/v1/master-key/abandon", ADMIN),
-    ("GET", "/v1/plan", VIEWER),
-    ("GET", "/v1/cluster/join-tokens", ADMIN),
-    ("POST", "/v1/cluster/join-tokens", ADMIN),
-    ("DELETE", "/v1/cluster/join-tokens/{id}", ADMIN),
-    ("GET", "/v1/cluster/backup", ADMIN),
-    ("POST", "/v1/cluster/resume", ADMIN),
-    ("POST", "/v1/groups/{name}/salvage", ADMIN),
-    ("GET", "/v1/volumes", VIEWER),
-    ("POST", "/v1/volumes", OPERATOR),
-    ("GET", "/v1/volumes/{name}", VIEWER),
-    ("PATCH", "/v1/volumes/{name}", OPERATOR),
-    ("DELETE", "/v1/volumes/{name}", OPERATOR),
-    ("GET", "/v1/volumes/{name}/load", VIEWER),
-    ("POST", "/v1/volumes/{name}/reopen", OPERATOR),
-    ("POST", "/v1/volumes/{name}/flatten", OPERATOR),
-    ("GET", "/v1/volumes/{name}/explanation", VIEWER),
-    ("POST", "/v1/clones", OPERATOR),
-    ("GET", "/v1/groups", VIEWER),
-    ("GET", "/v1/groups/{name}", VIEWER),
-    ("PATCH", "/v1/groups/{name}", OPERATOR),
-    ("POST", "/v1/groups/{name}/rename", OPERATOR),
-    ("POST", "/v1/groups/{name}/move", OPERATOR),
-    ("POST", "/v1/groups/{name}/optimize", OPERATOR),
-    ("PUT", "/v1/groups/{name}/pin", OPERATOR),
-    ("DELETE", "/v1/groups/{name}/pin", OPERATOR),
-    ("PUT", "/v1/groups/{name}/schedule", OPERATOR),
-    ("DELETE", "/v1/groups/{name}/schedule", OPERATOR),
-    ("GET", "/v1/schedules", VIEWER),
-    ("GET", "/v1/snapshots", VIEWER),
-    ("POST", "/v1/snapshots", OPERATOR),
-    ("GET", "/v1/snapshots/{name}", VIEWER),
-    ("DELETE", "/v1/snapshots/{name}", OPERATOR),
-    ("POST", "/v1/snapshots/{name}/restore", OPERATOR),
-    ("GET", "/v1/snapshots/{name}/diff", VIEWER),
-    ("GET", "/v1/backup/repositories", VIEWER),
-    ("POST", "/v1/backup/repositories", ADMIN),
-    ("DELETE", "/v1/backup/repositories/{name}", ADMIN),
-    ("GET", "/v1/backup/repositories/{name}/backups", VIEWER),
-    ("PUT", "/v1/backup/repositories/{name}/schedules/{group}", ADMIN),
-    ("DELETE", "/v1/backup/repositories/{name}/schedules/{group}", ADMIN),
-    ("POST", "/v1/backup/repositories/{name}/jobs", OPERATOR),
-    ("GET", "/v1/devices", VIEWER),
-    ("POST", "/v1/devices", ADMIN),
-    ("GET", "/v1/devices/{device}", VIEWER),
-    ("DELETE", "/v1/devices/{device}", ADMIN),
-    ("GET", "/v1/operations", VIEWER),
-    ("GET", "/v1/operations/{number}", VIEWER),
-    ("DELETE", "/v1/operations/{number}", OPERATOR),
-    ("POST", "/v1/checks", OPERATOR),
-    ("GET", "/v1/checks/{number}", VIEWER),
-    ("GET", "/v1/targets", VIEWER),
-    ("POST", "/v1/targets", OPERATOR),
-    ("GET", "/v1/targets/{name}", VIEWER),
-    ("GET", "/v1/targets/{name}/connect-help", VIEWER),
-    ("PATCH", "/v1/targets/{name}", OPERATOR),
-    ("DELETE", "/v1/targets/{name}", OPERATOR),
-    ("POST", "/v1/targets/{name}/volumes", OPERATOR),
-    ("DELETE", "/v1/targets/{name}/volumes/{volume}", OPERATOR),
-    ("POST", "/v1/targets/{name}/hosts", OPERATOR),
-    ("DELETE", "/v1/targets/{name}/hosts/{host}", OPERATOR),
-    ("PUT", "/v1/targets/{name}/ana/{group}", OPERATOR),
-    ("GET", "/v1/hosts", VIEWER),
-    ("POST", "/v1/hosts", OPERATOR),
-    ("GET", "/v1/hosts/{name}", VIEWER),
-    ("PATCH", "/v1/hosts/{name}", OPERATOR),
-    ("DELETE", "/v1/hosts/{name}", OPERATOR),
-    ("PUT", "/v1/hosts/{name}/chap", OPERATOR),
-    ("DELETE", "/v1/hosts/{name}/chap", OPERATOR),
-    ("PATCH", "/v1/hosts/{name}/nvme-keys", OPERATOR),
-    ("DELETE", "/v1/hosts/{name}/nvme-keys/previous", OPERATOR),
-    ("DELETE", "/v1/hosts/{name}/nvme-keys/dhchap", OPERATOR),
-    ("DELETE", "/v1/hosts/{name}/nvme-keys/tls", OPERATOR),
-    ("PUT", "/v1/targets/{name}/tls", OPERATOR),
-    ("POST", "/v1/pairing-tokens", ADMIN),
-    ("GET", "/v1/remotes", VIEWER),
-    ("POST", "/v1/remotes", ADMIN),
-    ("PATCH", "/v1/remotes/{name}", ADMIN),
-    ("DELETE", "/v1/remotes/{name}", ADMIN),
-    ("GET", "/v1/mirrors", VIEWER),
-    ("POST", "/v1/mirrors", ADMIN),
-    ("GET", "/v1/mirrors/{group}", VIEWER),
-    ("DELETE", "/v1/mirrors/{group}", ADMIN),
-    ("POST", "/v1/mirrors/{group}/commands", OPERATOR),
-    ("POST", "/v1/mirrors/{group}/test", OPERATOR),
-    ("POST", link::PATH, Access::Remote),
-    ("GET", "/v1/tokens", ADMIN),
-    ("POST", "/v1/tokens", ADMIN),
-    ("DELETE", "/v1/tokens/{name}", ADMIN),
+/// The method, path and access of every route, and what a confined token may do with it.
+const POLICY: &[(&str, &str, Access, Confined)] = &[
+    ("GET", "/", Access::Public, Shared),
+    ("GET", "/console/{*file}", Access::Public, Shared),
+    ("GET", "/healthz", Access::Public, Shared),
+    ("GET", "/readyz", Access::Public, Shared),
+    ("GET", "/v1/openapi.json", Access::Public, Shared),
+    ("GET", "/metrics", Access::Local, Refused),
+    ("GET", "/v1/status", VIEWER, Shared),
+    ("GET", "/v1/whoami", VIEWER, Shared),
+    ("GET", "/v1/load", VIEWER, Shared),
+    ("GET", "/v1/load/history", VIEWER, Refused),
+    ("GET", "/v1/events", VIEWER, Shared),
+    ("GET", "/v1/nodes", VIEWER, Shared),
+    ("GET", "/v1/nodes/{name}", VIEWER, Shared),
+    ("PATCH", "/v1/nodes/{name}", ADMIN, Refused),
+    ("DELETE", "/v1/nodes/{name}", ADMIN, Refused),
+    ("GET", "/v1/nodes/{name}/sole-paths", VIEWER, Refused),
+    ("PUT", "/v1/nodes/{name}/drain", ADMIN, Refused),
+    ("DELETE", "/v1/nodes/{name}/drain", ADMIN, Refused),
+    ("PUT", "/v1/nodes/{name}/maintenance", ADMIN, Refused),
+    ("DELETE", "/v1/nodes/{name}/maintenance", ADMIN, Refused),
+    ("GET", "/v1/master-key", VIEWER, Refused),
+    ("POST", "/v1/master-key/rotate", ADMIN, Refused),
+    ("POST", "/v1/master-key/abandon", ADMIN, Refused),
+    ("GET", "/v1/plan", VIEWER, Refused),
+    ("GET", "/v1/cluster/join-tokens", ADMIN, Refused),
+    ("POST", "/v1/cluster/join-tokens", ADMIN, Refused),
+    ("DELETE", "/v1/cluster/join-tokens/{id}", ADMIN, Refused),
+    ("GET", "/v1/cluster/backup", ADMIN, Refused),
+    ("POST", "/v1/cluster/resume", ADMIN, Refused),
+    ("POST", "/v1/groups/{name}/salvage", ADMIN, Refused),
+    ("GET", "/v1/volumes", VIEWER, Own),
+    ("POST", "/v1/volumes", OPERATOR, Own),
+    ("GET", "/v1/volumes/{name}", VIEWER, Own),
+    ("PATCH", "/v1/volumes/{name}", OPERATOR, Own),
+    ("DELETE", "/v1/volumes/{name}", OPERATOR, Own),
+    ("GET", "/v1/volumes/{name}/load", VIEWER, Own),
+    ("POST", "/v1/volumes/{name}/reopen", OPERATOR, Refused),
+    ("POST", "/v1/volumes/{name}/flatten", OPERATOR, Own),
+    ("GET", "/v1/volumes/{name}/explanation", VIEWER, Own),
+    ("POST", "/v1/clones", OPERATOR, Own),
+    ("GET", "/v1/groups", VIEWER, Own),
+    ("GET", "/v1/groups/{name}", VIEWER, Own),
+    ("PATCH", "/v1/groups/{name}", OPERATOR, Own),
+    ("POST", "/v1/groups/{name}/rename", OPERATOR, Own),
+    ("POST", "/v1/groups/{name}/move", OPERATOR, Own),
+    ("POST", "/v1/groups/{name}/optimize", OPERATOR, Own),
+    ("PUT", "/v1/groups/{name}/pin", OPERATOR, Refused),
+    ("DELETE", "/v1/groups/{name}/pin", OPERATOR, Refused),
+    ("PUT", "/v1/groups/{name}/schedule", OPERATOR, Own),
+    ("DELETE", "/v1/groups/{name}/schedule", OPERATOR, Own),
+    ("GET", "/v1/schedules", VIEWER, Own),
+    ("GET", "/v1/snapshots", VIEWER, Own),
+    ("POST", "/v1/snapshots", OPERATOR, Own),
+    ("GET", "/v1/snapshots/{name}", VIEWER, Own),
+    ("DELETE", "/v1/snapshots/{name}", OPERATOR, Own),
+    ("POST", "/v1/snapshots/{name}/restore", OPERATOR, Own),
+    ("GET", "/v1/snapshots/{name}/diff", VIEWER, Own),
+    ("GET", "/v1/backup/repositories", VIEWER, Shared),
+    ("POST", "/v1/backup/repositories", ADMIN, Refused),
+    ("DELETE", "/v1/backup/repositories/{name}", ADMIN, Refused),
+    ("GET", "/v1/backup/repositories/{name}/backups", VIEWER, Shared),
+    ("PUT", "/v1/backup/repositories/{name}/schedules/{group}", ADMIN, Refused),
+    ("DELETE", "/v1/backup/repositories/{name}/schedules/{group}", ADMIN, Refused),
+    ("POST", "/v1/backup/repositories/{name}/jobs", OPERATOR, Shared),
+    ("GET", "/v1/devices", VIEWER, Refused),
+    ("POST", "/v1/devices", ADMIN, Refused),
+    ("GET", "/v1/devices/{device}", VIEWER, Refused),
+    ("DELETE", "/v1/devices/{device}", ADMIN, Refused),
+    ("GET", "/v1/operations", VIEWER, Own),
+    ("GET", "/v1/operations/{number}", VIEWER, OwnOperation),
+    ("DELETE", "/v1/operations/{number}", OPERATOR, OwnOperation),
+    ("POST", "/v1/checks", OPERATOR, Own),
+    ("GET", "/v1/checks/{number}", VIEWER, OwnOperation),
+    ("GET", "/v1/targets", VIEWER, Own),
+    ("POST", "/v1/targets", OPERATOR, Own),
+    ("GET", "/v1/targets/{name}", VIEWER, Own),
+    ("GET", "/v1/targets/{name}/connect-help", VIEWER, Own),
+    ("PATCH", "/v1/targets/{name}", OPERATOR, Own),
+    ("DELETE", "/v1/targets/{name}", OPERATOR, Own),
+    ("POST", "/v1/targets/{name}/volumes", OPERATOR, Own),
+    ("DELETE", "/v1/targets/{name}/volumes/{volume}", OPERATOR, Own),
+    ("POST", "/v1/targets/{name}/hosts", OPERATOR, Own),
+    ("DELETE", "/v1/targets/{name}/hosts/{host}", OPERATOR, Own),
+    ("PUT", "/v1/targets/{name}/ana/{group}", OPERATOR, Own),
+    ("GET", "/v1/hosts", VIEWER, Own),
+    ("POST", "/v1/hosts", OPERATOR, Own),
+    ("GET", "/v1/hosts/{name}", VIEWER, Own),
+    ("PATCH", "/v1/hosts/{name}", OPERATOR, Own),
+    ("DELETE", "/v1/hosts/{name}", OPERATOR, Own),
+    ("PUT", "/v1/hosts/{name}/chap", OPERATOR, Own),
+    ("DELETE", "/v1/hosts/{name}/chap", OPERATOR, Own),
+    ("PATCH", "/v1/hosts/{name}/nvme-keys", OPERATOR, Own),
+    ("DELETE", "/v1/hosts/{name}/nvme-keys/previous", OPERATOR, Own),
+    ("DELETE", "/v1/hosts/{name}/nvme-keys/dhchap", OPERATOR, Own),
+    ("DELETE", "/v1/hosts/{name}/nvme-keys/tls", OPERATOR, Own),
+    ("PUT", "/v1/targets/{name}/tls", OPERATOR, Own),
+    ("POST", "/v1/pairing-tokens", ADMIN, Refused),
+    ("GET", "/v1/remotes", VIEWER, Refused),
+    ("POST", "/v1/remotes", ADMIN, Refused),
+    ("PATCH", "/v1/remotes/{name}", ADMIN, Refused),
+    ("DELETE", "/v1/remotes/{name}", ADMIN, Refused),
+    ("GET", "/v1/mirrors", VIEWER, Own),
+    ("POST", "/v1/mirrors", ADMIN, Refused),
+    ("GET", "/v1/mirrors/{group}", VIEWER, Own),
+    ("DELETE", "/v1/mirrors/{group}", ADMIN, Refused),
+    ("POST", "/v1/mirrors/{group}/commands", OPERATOR, Own),
+    ("POST", "/v1/mirrors/{group}/test", OPERATOR, Own),
+    ("POST", link::PATH, Access::Remote, Refused),
+    ("GET", "/v1/projects", VIEWER, Shared),
+    ("POST", "/v1/projects", ADMIN, Refused),
+    ("GET", "/v1/projects/{name}", VIEWER, OwnProject),
+    ("PATCH", "/v1/projects/{name}", ADMIN, Refused),
+    ("DELETE", "/v1/projects/{name}", ADMIN, Refused),
+    ("GET", "/v1/tokens", ADMIN, Refused),
+    ("POST", "/v1/tokens", ADMIN, Refused),
+    ("DELETE", "/v1/tokens/{name}", ADMIN, Refused),
 ];
 
-fn listed_access(method: &str, route: &str) -> Option<Access> {
-    POLICY.iter().find(|row| (row.0, row.1) == (method, route)).map(|row| row.2)
+/// Returns the policy of a route. One that is not listed is for admins.
+fn policy_of(method: &str, route: &str) -> (Access, Confined) {
+    let row = POLICY.iter().find(|row| (row.0, row.1) == (method, route));
+    row.map_or((ADMIN, Refused), |row| (row.2, row.3))
 }
+
+/// The groups, volumes, snapshots, backups, targets, hosts and dedup domains that a body names; or its effect that no
+/// confined token may have.
+pub type Reach<'a> = Result<Vec<&'a String>, &'static str>;
 
 /// A JSON request body. No handler can receive a type that has not been classified here.
 pub trait RequestBody {
+    /// Returns what the request reaches, for a token that is confined to a project. An implementation lists all
+    /// fields, so that a new one needs a decision.
+    fn reach(&self) -> Reach<'_>;
+
     /// Returns true if the request makes the node open a file or disk. The node does so with its own
     /// privileges, so only an admin may send such a request.
     fn names_node_path(&self) -> bool {
@@ -189,31 +208,177 @@ pub trait RequestBody {
     }
 }
 
+/// The reach of a body whose route refuses confined tokens.
+const CLUSTER_WIDE: Reach<'static> = Err("make this request");
+
+/// Classifies bodies that only the routes for unconfined tokens have.
+macro_rules! cluster_wide {
+    ($($body:ty,)*) => {$(
+        impl RequestBody for $body {
+            fn reach(&self) -> Reach<'_> {
+                CLUSTER_WIDE
+            }
+        }
+    )*};
+}
+
+/// Classifies bodies by all their fields: first those that name an object, then the others.
+macro_rules! naming {
+    ($($body:ty { $($name:ident),* ; $($other:ident),* })*) => {$(
+        impl RequestBody for $body {
+            fn reach(&self) -> Reach<'_> {
+                let Self { $($name,)* $($other: _,)* } = self;
+                let names: Vec<Option<&String>> = vec![$($name.into()),*];
+                Ok(names.into_iter().flatten().collect())
+            }
+        }
+    )*};
+}
+
+cluster_wide! {
+    ashlar_state::BackupSchedule,
+    api::AbandonMasterKeyRequest,
+    api::AddRemoteRequest,
+    api::CreateJoinTokenRequest,
+    api::CreatePairingTokenRequest,
+    api::CreateProjectRequest,
+    api::CreateTokenRequest,
+    api::EnableMirrorRequest,
+    api::MaintenanceRequest,
+    api::PinGroupRequest,
+    api::RotateMasterKeyRequest,
+    api::SalvageRequest,
+    api::UpdateNodeRequest,
+    api::UpdateProjectRequest,
+    api::UpdateRemoteRequest,
+    link::LinkRequest,
+}
+
+naming! {
+    api::AllowHostRequest { host; }
+    api::AnaStateRequest { ; state }
+    api::AttachVolumeRequest { volume; nsid }
+    api::ChapRequest { ; chap_secret, mutual_chap_secret, chap_user }
+    api::CloneVolumeRequest {
+        from, name, dedup;
+        replicas, node, preferred_node, erasure_code, failure_domain, encrypt, compression, labels
+    }
+    api::CreateHostRequest { name; nqn, iqn, chap_secret, mutual_chap_secret, chap_user, limits }
+    api::CreateSnapshotRequest { name; }
+    api::MoveGroupRequest { ; to }
+    api::NvmeKeysRequest { ; dhchap_key, dhchap_ctrl_key, dhchap_hash, dhchap_group, tls_key, compromised }
+    api::RenameGroupRequest { to; }
+    api::RestoreSnapshotRequest { ; force }
+    api::SetScheduleRequest { ; interval_seconds, retention }
+    api::TestFailoverRequest { group; }
+    api::TlsPolicyRequest { ; policy }
+    api::UpdateGroupRequest { dedup; compression, replicas, erasure_code, min_replicas, failure_domain, labels }
+    api::UpdateHostRequest { ; limits, nqn, iqn }
+    api::UpdateVolumeRequest { name; size_bytes, allow_shrink, limits }
+}
+
 impl RequestBody for api::AddDeviceRequest {
+    fn reach(&self) -> Reach<'_> {
+        CLUSTER_WIDE
+    }
+
     fn names_node_path(&self) -> bool {
         true
     }
 }
 
 impl RequestBody for api::CreateVolumeRequest {
+    fn reach(&self) -> Reach<'_> {
+        #[rustfmt::skip]
+        let Self {
+            name, dedup, backing, size_bytes: _, block_size_bytes: _, read_only: _, compression: _, replicas: _,
+            erasure_code: _, min_replicas: _, failure_domain: _, lanes: _, encrypt: _, limits: _, force: _, node: _,
+            preferred_node: _, labels: _,
+        } = self;
+        match backing {
+            Backing::Log { .. } => Ok(dedup.iter().chain([name]).collect()),
+            Backing::Image { .. } | Backing::Memory | Backing::Null => {
+                Err("create volumes that are not log-structured")
+            }
+        }
+    }
+
     fn names_node_path(&self) -> bool {
         !matches!(self.backing, Backing::Log { .. } | Backing::Memory | Backing::Null)
     }
 }
 
 impl RequestBody for api::ReopenVolumeRequest {
+    fn reach(&self) -> Reach<'_> {
+        CLUSTER_WIDE
+    }
+
     fn names_node_path(&self) -> bool {
         self.image.is_some()
     }
 }
 
+impl RequestBody for api::CreateTargetRequest {
+    fn reach(&self) -> Reach<'_> {
+        match self {
+            Self { name, nqn: None, iqn: None, listen, any_host: false } if listen.is_empty() => {
+                Ok(vec![name])
+            }
+            // Other projects' hosts would discover it.
+            Self { any_host: true, .. } => Err("admit any host"),
+            // It could take the default names of another project's target.
+            _ => Err("choose the NQN, the IQN or the addresses of a target"),
+        }
+    }
+}
+
+impl RequestBody for api::UpdateTargetRequest {
+    fn reach(&self) -> Reach<'_> {
+        match self {
+            Self { any_host: None | Some(false), listen: None } => Ok(Vec::new()),
+            Self { any_host: Some(true), .. } => Err("admit any host"),
+            _ => Err("choose the addresses of a target"),
+        }
+    }
+}
+
+impl RequestBody for api::CheckRequest {
+    fn reach(&self) -> Reach<'_> {
+        let Self { group } = self;
+        group.as_ref().map(|group| vec![group]).ok_or("verify all groups")
+    }
+}
+
+impl RequestBody for api::MirrorCommand {
+    fn reach(&self) -> Reach<'_> {
+        match self {
+            Self::Sync => Ok(Vec::new()),
+            // These also decide what the other cluster stores and serves.
+            _ => Err("pause a mirror or change its roles"),
+        }
+    }
+}
+
 impl RequestBody for api::AddRepositoryRequest {
+    fn reach(&self) -> Reach<'_> {
+        CLUSTER_WIDE
+    }
+
     fn names_node_path(&self) -> bool {
         true
     }
 }
 
 impl RequestBody for api::BackupJobRequest {
+    fn reach(&self) -> Reach<'_> {
+        match self {
+            Self::Create { source, full: _ } => Ok(vec![source]),
+            Self::Restore { backup, to, replicas: _, encrypt: _ } => Ok(to.iter().chain([backup]).collect()),
+            Self::Verify { backup } => Ok(vec![backup]),
+            Self::Delete { .. } | Self::Prune { .. } => Err("delete backups"),
+        }
+    }
+
     fn admin_effect(&self) -> Option<&'static str> {
         match self {
             // Backups must survive the theft of a token that can delete the volumes.
@@ -224,42 +389,18 @@ impl RequestBody for api::BackupJobRequest {
     }
 }
 
-impl RequestBody for ashlar_state::BackupSchedule {}
-impl RequestBody for api::CreatePairingTokenRequest {}
-impl RequestBody for api::AddRemoteRequest {}
-impl RequestBody for api::UpdateRemoteRequest {}
-impl RequestBody for api::EnableMirrorRequest {}
-impl RequestBody for api::MirrorCommand {}
-impl RequestBody for api::TestFailoverRequest {}
-impl RequestBody for link::LinkRequest {}
-impl RequestBody for api::AllowHostRequest {}
-impl RequestBody for api::AnaStateRequest {}
-impl RequestBody for api::AttachVolumeRequest {}
-impl RequestBody for api::ChapRequest {}
-impl RequestBody for api::NvmeKeysRequest {}
-impl RequestBody for api::TlsPolicyRequest {}
-impl RequestBody for api::CheckRequest {}
-impl RequestBody for api::CloneVolumeRequest {}
-impl RequestBody for api::CreateHostRequest {}
-impl RequestBody for api::CreateJoinTokenRequest {}
-impl RequestBody for api::CreateSnapshotRequest {}
-impl RequestBody for api::CreateTargetRequest {}
-impl RequestBody for api::CreateTokenRequest {}
-impl RequestBody for api::MaintenanceRequest {}
-impl RequestBody for api::PinGroupRequest {}
-impl RequestBody for api::RenameGroupRequest {}
-impl RequestBody for api::RestoreSnapshotRequest {}
-impl RequestBody for api::SalvageRequest {}
-impl RequestBody for api::SetScheduleRequest {}
-impl RequestBody for api::UpdateGroupRequest {}
-impl RequestBody for api::MoveGroupRequest {}
-impl RequestBody for api::UpdateHostRequest {}
-impl RequestBody for api::UpdateNodeRequest {}
-impl RequestBody for api::UpdateTargetRequest {}
-impl RequestBody for api::UpdateVolumeRequest {}
-
-/// Checks that a caller with `role` may send `body` in the request `what`.
-pub fn authorize_body(role: Option<Role>, body: &impl RequestBody, what: &str) -> Result<(), ApiError> {
+/// Checks that a caller with `role`, confined to `project` if there is one, may send `body` in the request `what`.
+pub fn authorize_body(
+    role: Option<Role>,
+    project: Option<&ProjectName>,
+    body: &impl RequestBody,
+    what: &str,
+) -> Result<(), ApiError> {
+    if let Some(project) = project {
+        let names = body.reach().map_err(|effect| project.forbid(effect));
+        let checked = names.and_then(|names| names.iter().try_for_each(|name| project.check_contains(name)));
+        checked.map_err(|reason| reason.into_error(what))?;
+    }
     if let Some(effect) = body.admin_effect().filter(|_| role != Some(Role::Admin)) {
         let cause = format!("only the admin role may {effect}");
         return Err(ApiError::new(ApiErrorKind::Forbidden, what, cause).hint("use an admin token"));
@@ -267,7 +408,8 @@ pub fn authorize_body(role: Option<Role>, body: &impl RequestBody, what: &str) -
     Ok(())
 }
 
-/// Rejects a request unless the policy admits it. Adds the caller's [`Role`] and [`Actor`] as extensions.
+/// Rejects a request unless the policy admits it. Adds the caller's [`Role`], [`Actor`] and [`Tenant`] as
+/// extensions, and the route's [`Confined`].
 pub async fn authorize(State(keyring): State<Arc<Keyring>>, mut request: Request, next: Next) -> Response {
     let source = request.extensions().get::<Transport>().and_then(|transport| transport.source);
     let route = request.extensions().get::<MatchedPath>().cloned();
@@ -280,7 +422,7 @@ pub async fn authorize(State(keyring): State<Arc<Keyring>>, mut request: Request
         keyring.record_refusal(reason, &format!("a request for {route} from {source}: {cause}"));
     };
     let checked = check(&keyring, &request);
-    let (role, actor) = match checked {
+    let (role, actor, tenant, confined) = match checked {
         Ok(Some(caller)) => caller,
         Ok(None) => return next.run(request).await,
         Err(error) => {
@@ -296,6 +438,8 @@ pub async fn authorize(State(keyring): State<Arc<Keyring>>, mut request: Request
     };
     request.extensions_mut().insert(actor);
     request.extensions_mut().insert(role);
+    request.extensions_mut().insert(tenant);
+    request.extensions_mut().insert(confined);
     // These requests may revoke their own token, and have no body that a client could delay.
     let may_revoke = request.method() == Method::DELETE
         && route.as_ref().is_some_and(|it| ["/v1/tokens/{name}", "/v1/nodes/{name}"].contains(&it.as_str()));
@@ -313,7 +457,7 @@ pub async fn authorize(State(keyring): State<Arc<Keyring>>, mut request: Request
         }
         response = next.run(request) => {
             if response.status() == axum::http::StatusCode::FORBIDDEN {
-                record("forbidden", "its body requires a higher role");
+                record("forbidden", "it exceeds the role or the project of its token");
             }
             response
         }
@@ -331,8 +475,9 @@ async fn invalidated(keyring: &Keyring, token: &TokenSecret) {
     .await;
 }
 
-/// Returns the caller's role and name, or `None` if the request needs no token.
-fn check(keyring: &Keyring, request: &Request) -> Result<Option<(Role, Actor)>, ApiError> {
+/// Returns the caller's role, name and project with the route's rule for projects, or `None` if the request
+/// needs no token.
+fn check(keyring: &Keyring, request: &Request) -> Result<Option<(Role, Actor, Tenant, Confined)>, ApiError> {
     let error = |kind, cause: &str| {
         ApiError::new(kind, format!("{} {}", request.method(), request.uri().path()), cause)
     };
@@ -346,7 +491,8 @@ fn check(keyring: &Keyring, request: &Request) -> Result<Option<(Role, Actor)>, 
     // The router answers HEAD with the handler of GET.
     let method = if request.method() == Method::HEAD { "GET" } else { request.method().as_str() };
     let route = request.extensions().get::<MatchedPath>();
-    let required = match route.and_then(|route| listed_access(method, route.as_str())).unwrap_or(ADMIN) {
+    let (access, confined) = policy_of(method, route.map_or("", MatchedPath::as_str));
+    let required = match access {
         Access::Public => return Ok(None),
         Access::Local if transport.is_loopback => return Ok(None),
         Access::Remote => {
@@ -357,7 +503,7 @@ fn check(keyring: &Keyring, request: &Request) -> Result<Option<(Role, Actor)>, 
         Access::Local => Role::Viewer,
         Access::AtLeast(role) => role,
     };
-    let (role, name) = bearer_token(request.headers())
+    let (role, name, project) = bearer_token(request.headers())
         .and_then(|token| {
             keyring.identify(&token).ok_or_else(|| {
                 if keyring.has_expired(&token) {
@@ -373,13 +519,18 @@ fn check(keyring: &Keyring, request: &Request) -> Result<Option<(Role, Actor)>, 
                  from admin.token in the node's data directory",
             )
         })?;
+    // A confined token cannot get the admin role, so it gets no such hint.
+    if let Some(project) = project.as_ref().filter(|_| confined == Refused) {
+        let reason = project.forbid("make this request");
+        return Err(error(reason.kind, &reason.cause).hint(reason.hint));
+    }
     if role < required {
         let (role, required) = (role.as_str(), required.as_str());
         let cause = format!("the token has the role {role}, but the request requires {required}");
         let hint = format!("ask an admin for a token from `ashlar token create --role {required}`");
         return Err(error(ApiErrorKind::Forbidden, &cause).hint(hint));
     }
-    Ok(Some((role, Actor(name))))
+    Ok(Some((role, Actor(name), Tenant(project), confined)))
 }
 
 /// Returns true if the local state knows the request's credentials. That state may be stale, so the result only
@@ -409,7 +560,7 @@ pub fn describe(document: &mut OpenApi) {
         for (method, operation) in ["GET", "PUT", "POST", "DELETE", "PATCH"].into_iter().zip(operations) {
             let Some(operation) = operation else { continue };
             let requirement = |role: Role| SecurityRequirement::new(SCHEME, [role.as_str()]);
-            operation.security = Some(match listed_access(method, route).unwrap_or(ADMIN) {
+            operation.security = Some(match policy_of(method, route).0 {
                 Access::Public | Access::Remote => continue,
                 Access::Local => vec![SecurityRequirement::default(), requirement(Role::Viewer)],
                 Access::AtLeast(role) => vec![requirement(role)],
@@ -439,7 +590,8 @@ mod tests {
             let methods = item.as_object().unwrap().keys();
             routes.extend(methods.map(|method| format!("{} {path}", method.to_uppercase())));
         }
-        let listed: BTreeSet<_> = POLICY.iter().map(|(method, path, _)| format!("{method} {path}")).collect();
+        let listed: BTreeSet<_> =
+            POLICY.iter().map(|(method, path, ..)| format!("{method} {path}")).collect();
         assert_eq!(listed.symmetric_difference(&routes).collect::<Vec<_>>(), [""; 0]);
         assert_eq!(listed.len(), POLICY.len());
     }

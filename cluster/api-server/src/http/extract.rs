@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 
 use super::auth::{Actor, RequestBody, authorize_body};
 use super::error::HttpError;
+use super::security::tenant::Tenant;
 use super::slots::{Sender, Slot};
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{ApiError, ApiErrorKind, contains_nvme_key};
@@ -20,7 +21,8 @@ pub const BODY_BYTES_MAX: usize = 64 * 1024;
 /// Timeout for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A handle whose actions the event log attributes to the request's token. Every handler of a change uses it.
+/// A handle whose actions the event log attributes to the request's token, and which is confined like that token.
+/// Every handler of a change uses it.
 #[derive(Debug)]
 pub struct Caller(pub ControlHandle);
 
@@ -28,9 +30,13 @@ impl FromRequestParts<ControlHandle> for Caller {
     type Rejection = std::convert::Infallible;
 
     async fn from_request_parts(parts: &mut Parts, control: &ControlHandle) -> Result<Self, Self::Rejection> {
+        let control = match parts.extensions.get::<Tenant>().and_then(Tenant::project) {
+            Some(project) => control.confined_to(project.clone()),
+            None => control.clone(),
+        };
         Ok(Self(match parts.extensions.get::<Actor>() {
             Some(Actor(name)) => control.acting_as(name.clone()),
-            None => control.clone(),
+            None => control,
         }))
     }
 }
@@ -45,10 +51,11 @@ impl<S: Send + Sync, T: DeserializeOwned + RequestBody> FromRequest<S> for ApiJs
     async fn from_request(request: Request, _: &S) -> Result<Self, HttpError> {
         let what = format!("{} {}", request.method(), request.uri().path());
         let role = request.extensions().get().copied();
+        let project = request.extensions().get::<Tenant>().and_then(Tenant::project).cloned();
         let bytes = read_json_body(request, &what).await?;
         let axum::Json(value) =
             axum::Json::from_bytes(&bytes).map_err(|error| malformed_body(&what, &error))?;
-        authorize_body(role, &value, &what)?;
+        authorize_body(role, project.as_ref(), &value, &what)?;
         Ok(ApiJson(value))
     }
 }

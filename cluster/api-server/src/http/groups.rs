@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -12,6 +12,7 @@ use super::cluster::named_node;
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::paging::{self, TotalCount, list_params};
+use super::security::tenant::Tenant;
 use super::{optional, parse, report};
 use ashlar_api::{
     ErrorBody, GroupList, GroupView, MoveGroupRequest, OperationView, PinGroupRequest, RenameGroupRequest,
@@ -50,6 +51,7 @@ list_params! {
 )]
 async fn list(
     State(control): State<ControlHandle>,
+    Extension(tenant): Extension<Tenant>,
     ApiQuery(params): ApiQuery<ListParams>,
 ) -> Result<(TotalCount, Json<GroupList>), HttpError> {
     let selector = optional(params.selector.as_deref(), Selector::parse, "list groups")?;
@@ -58,6 +60,7 @@ async fn list(
     let groups = state.groups().iter();
     let groups = groups.filter(|(name, _)| names.as_ref().is_none_or(|it| it.contains(name.as_str())));
     let groups = groups.filter(|(_, group)| selector.as_ref().is_none_or(|it| it.matches(&group.labels)));
+    let groups = groups.filter(|(name, _)| tenant.sees(name.as_str()));
     // A group has no volume while it is being created.
     let groups = groups.filter(|(name, _)| state.volumes_of(name).next().is_some());
     let (total, page) = params.page("list groups")?.select(groups, |(name, _)| name.to_string());

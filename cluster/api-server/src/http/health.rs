@@ -14,6 +14,7 @@ use utoipa_axum::routes;
 use super::extract::ApiQuery;
 use super::healing::{now_ms, spawn_planner};
 use super::protection::mirror::MirrorHandle;
+use super::security::tenant::Tenant;
 use super::{REPORT_TIMEOUT, cluster, report};
 use ashlar_api::{ErrorBody, Health, LoadHistoryView, LoadRange, LoadView, Phase, StatusView};
 use ashlar_control::load_history::{GatewayLoad, LoadQuery, history_view};
@@ -112,11 +113,17 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 #[utoipa::path(get, path = "/v1/status", tag = "status", responses((status = 200, body = StatusView)))]
 async fn status(
     Extension(mirror): Extension<MirrorHandle>,
+    Extension(tenant): Extension<Tenant>,
     State(control): State<ControlHandle>,
 ) -> Json<StatusView> {
+    let view = cluster_status(&mirror, &control).await;
+    Json(tenant.reduce_status(&control.state(), view))
+}
+
+async fn cluster_status(mirror: &MirrorHandle, control: &ControlHandle) -> StatusView {
     let barrier = tokio::time::timeout(QUORUM_TIMEOUT, control.read_barrier()).await;
     let state = control.state();
-    let (live, cluster) = tokio::join!(report(&control, &state, Scope::Summary), cluster::status(&control));
+    let (live, cluster) = tokio::join!(report(control, &state, Scope::Summary), cluster::status(control));
     let mut view = status_view(&state, &live, cluster.as_ref(), control.phase());
     view.warnings.extend(super::protection::schedules::warnings(&state, now_ms()));
     view.warnings.extend(ashlar_backup::views::warnings(&state));
@@ -131,26 +138,30 @@ async fn status(
     })
     .await;
     let cause = match barrier {
-        Ok(Ok(())) => return Json(view),
+        Ok(Ok(())) => return view,
         Ok(Err(reason)) => reason.cause,
         Err(_) => "this node has no quorum: it cannot reach a majority of the voting nodes".to_owned(),
     };
     view.health = Health::Unavailable;
     view.warnings.retain(|warning| warning != NO_LEASE_WARNING);
     view.warnings.insert(0, format!("{cause}. It accepts no changes, and this report may be out of date"));
-    Json(view)
+    view
 }
 
 /// Get cumulative load counters per reactor and volume
 #[utoipa::path(get, path = "/v1/load", tag = "status", responses((status = 200, body = LoadView)))]
-async fn load(State(control): State<ControlHandle>) -> Json<LoadView> {
-    Json(load_of(&control).await)
+async fn load(State(control): State<ControlHandle>, Extension(tenant): Extension<Tenant>) -> Json<LoadView> {
+    let state = control.state();
+    let live = report(&control, &state, Scope::All).await;
+    Json(visible_load(&tenant, &state, &live))
 }
 
-async fn load_of(control: &ControlHandle) -> LoadView {
-    let state = control.state();
-    let live = report(control, &state, Scope::All).await;
-    load_view(&state, &live)
+fn visible_load(tenant: &Tenant, state: &ashlar_state::State, live: &Live) -> LoadView {
+    let mut load = load_view(state, live);
+    load.volumes.retain(|volume| tenant.sees(&volume.name));
+    // The reactors serve all projects.
+    load.reactors.retain(|_| tenant.project().is_none());
+    load
 }
 
 #[derive(Debug, serde::Deserialize, utoipa::IntoParams)]

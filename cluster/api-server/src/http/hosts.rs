@@ -1,8 +1,8 @@
 //! `/v1/hosts`
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
@@ -10,6 +10,7 @@ use uuid::Uuid;
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::paging::{TotalCount, list_params};
+use super::security::tenant::Tenant;
 use super::{optional, parse, report};
 use ashlar_api::{ChapRequest, CreateHostRequest, ErrorBody, HostList, HostView, UpdateHostRequest};
 use ashlar_control::service::{ControlHandle, Scope, host_view};
@@ -45,10 +46,12 @@ list_params! {
 )]
 async fn list(
     State(control): State<ControlHandle>,
+    Extension(tenant): Extension<Tenant>,
     ApiQuery(params): ApiQuery<ListParams>,
 ) -> Result<(TotalCount, Json<HostList>), HttpError> {
     let state = control.state();
-    let (total, page) = params.page("list hosts")?.select(state.hosts().values(), |it| it.name.to_string());
+    let visible = state.hosts().values().filter(|host| tenant.sees(host.name.as_str()));
+    let (total, page) = params.page("list hosts")?.select(visible, |it| it.name.to_string());
     let live = report(&control, &state, Scope::NONE).await;
     let hosts = page.into_iter().map(|host| host_view(&state, &live, host)).collect();
     Ok((total, Json(HostList { hosts })))

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ashlar_api::{Phase, Role, TokenSecret};
 use ashlar_control::service::ControlHandle;
-use ashlar_state::{Action, ApiError, ApiErrorKind, Name, NewToken, NodeId, SecretHash};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Name, NewToken, NodeId, ProjectName, SecretHash};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_lite::future::block_on;
 use subtle::ConstantTimeEq;
@@ -55,8 +55,8 @@ impl Keyring {
         state.mirrors().remote_with_secret(secret).or(state.mirrors().pairing_token(hash, now_ms())).is_some()
     }
 
-    /// Returns the role and the name of a valid token. An unregistered one is named after its file.
-    pub(super) fn identify(&self, token: &TokenSecret) -> Option<(Role, Name)> {
+    /// Returns the role, the name and the project of a valid token. An unregistered one is named after its file.
+    pub(super) fn identify(&self, token: &TokenSecret) -> Option<(Role, Name, Option<ProjectName>)> {
         let hash = token.hash();
         let matches = |other: &SecretHash| bool::from(other.0.ct_eq(&hash.0));
         // Read this before the state, or a concurrent registration could hide the token from both.
@@ -67,8 +67,8 @@ impl Keyring {
             .tokens()
             .values()
             .filter(|known| matches(&known.hash) && !known.has_expired(now_ms()))
-            .map(|known| (known.role, known.name.clone()));
-        let unregistered = || (Role::Admin, Name::parse(TOKEN_FILE).expect("the name is valid"));
+            .map(|known| (known.role, known.name.clone(), known.project.clone()));
+        let unregistered = || (Role::Admin, Name::parse(TOKEN_FILE).expect("the name is valid"), None);
         listed.max().or(is_unregistered.then(unregistered))
     }
 
@@ -130,7 +130,7 @@ impl Keyring {
             }
         };
         if !matches!(self.control.phase(), Phase::Starting | Phase::Recovering) {
-            block_on(self.control.submit(create_token(None, Role::Admin, hash, Some(node), None).1))?;
+            block_on(self.control.submit(create_token(None, Role::Admin, None, hash, Some(node), None).1))?;
             *self.unregistered() = None;
         }
         Ok(())
@@ -158,6 +158,7 @@ impl Keyring {
 pub(super) fn create_token(
     name: Option<Name>,
     role: Role,
+    project: Option<ProjectName>,
     hash: SecretHash,
     node: Option<NodeId>,
     expires_at_ms: Option<u64>,
@@ -165,7 +166,7 @@ pub(super) fn create_token(
     let id = Uuid::new_v4();
     let generated = || format!("{}-{:08x}", role.as_str(), id.as_fields().0);
     let name = name.unwrap_or_else(|| generated().parse().expect("the name is valid"));
-    (name.clone(), Action::CreateToken(NewToken { id, name, role, hash, node, expires_at_ms }))
+    (name.clone(), Action::CreateToken(NewToken { id, name, role, project, hash, node, expires_at_ms }))
 }
 
 pub(super) fn random_bytes() -> [u8; 32] {

@@ -91,6 +91,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
         (name = "operations", description = "Long-running work, such as drains, rebuilds, checks and backups"),
         (name = "targets", description = "NVMe subsystems and iSCSI targets that export volumes"),
         (name = "hosts", description = "Initiators and their credentials"),
+        (name = "projects", description = "Tenants: name prefixes with quotas, to which tokens can be confined"),
         (name = "tokens", description = "API tokens and their roles")
     )
 )]
@@ -117,6 +118,7 @@ fn routes() -> OpenApiRouter<ControlHandle> {
         .merge(hosts::routes())
         .merge(security::nvme::routes())
         .merge(security::master_keys::routes())
+        .merge(security::projects::routes())
         .merge(tokens::routes());
     auth::describe(routes.get_openapi_mut());
     describe_responses(routes.get_openapi_mut());
@@ -164,6 +166,7 @@ fn router(
         .merge(console::routes(assets))
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
+        .layer(axum::middleware::from_fn_with_state(control.clone(), security::tenant::confine))
         .layer(axum::middleware::from_fn_with_state(Arc::clone(&keyring), auth::authorize))
         .layer(axum::middleware::from_fn_with_state(guard, guard::guard))
         .layer(axum::middleware::map_response(console::add_security_headers))

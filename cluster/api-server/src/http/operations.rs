@@ -14,6 +14,7 @@ use utoipa_axum::routes;
 use super::error::HttpError;
 use super::extract::{ApiPath, Caller};
 use super::report;
+use super::security::tenant::Tenant;
 
 /// The response to a request that continues in the background.
 pub type Accepted = (StatusCode, Json<OperationView>);
@@ -66,11 +67,16 @@ async fn show(
 #[utoipa::path(
     get, path = "/v1/operations", tag = "operations", responses((status = 200, body = OperationList))
 )]
-async fn list_operations(State(control): State<ControlHandle>) -> Json<OperationList> {
+async fn list_operations(
+    State(control): State<ControlHandle>,
+    Extension(tenant): Extension<Tenant>,
+) -> Json<OperationList> {
     let state = control.state();
     let is_needed = state.running_operations().any(has_live_progress);
     let live = live(&control, &state, is_needed).await;
-    let operations = state.operations().values().map(|it| operation_view(&state, &live, it)).collect();
+    let is_visible = |it: &&Operation| tenant.project().is_none_or(|project| project.contains_operation(it));
+    let operations =
+        state.operations().values().filter(is_visible).map(|it| operation_view(&state, &live, it)).collect();
     Json(OperationList { operations })
 }
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use serde::Deserialize;
 use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
@@ -16,6 +16,7 @@ use super::cluster::{named_node, preferred_owner};
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::paging::{TotalCount, list_params};
+use super::security::tenant::Tenant;
 use super::{optional, parse, report};
 use ashlar_api::{
     CloneVolumeRequest, CreateSnapshotRequest, DiffView, ErrorBody, RestoreSnapshotRequest, SnapshotList,
@@ -63,6 +64,7 @@ list_params! {
 )]
 async fn list(
     State(control): State<ControlHandle>,
+    Extension(tenant): Extension<Tenant>,
     ApiQuery(params): ApiQuery<ListParams>,
 ) -> Result<(TotalCount, Json<SnapshotList>), HttpError> {
     let what = "list snapshots";
@@ -77,7 +79,9 @@ async fn list(
     };
     let end = Instant::now() + SPACE_TIMEOUT;
     let is_listed = |(name, group): &(&Name, &Group)| {
-        !group.snapshots.is_empty() && only.as_ref().is_none_or(|only| only == *name)
+        !group.snapshots.is_empty()
+            && tenant.sees(name.as_str())
+            && only.as_ref().is_none_or(|only| only == *name)
     };
     let groups = state.groups().iter().filter(is_listed);
     let all = groups.flat_map(|(name, group)| group.snapshots.values().map(move |it| (name, group, it)));

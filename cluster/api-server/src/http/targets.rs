@@ -14,6 +14,7 @@ use super::auth::Transport;
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::paging::{TotalCount, list_params};
+use super::security::tenant::Tenant;
 use super::{optional, parse, report};
 use ashlar_api::{
     AllowHostRequest, AnaStateRequest, AttachVolumeRequest, CreateTargetRequest, ErrorBody, TargetList,
@@ -59,11 +60,12 @@ list_params! {
 )]
 async fn list(
     State(control): State<ControlHandle>,
+    Extension(tenant): Extension<Tenant>,
     ApiQuery(params): ApiQuery<ListParams>,
 ) -> Result<(TotalCount, Json<TargetList>), HttpError> {
     let state = control.state();
-    let (total, page) =
-        params.page("list targets")?.select(state.targets().values(), |it| it.name.to_string());
+    let visible = state.targets().values().filter(|target| tenant.sees(target.name.as_str()));
+    let (total, page) = params.page("list targets")?.select(visible, |it| it.name.to_string());
     let live = report(&control, &state, Scope::NONE).await;
     let targets = page.into_iter().map(|target| target_view(&state, &live, target)).collect();
     Ok((total, Json(TargetList { targets })))
@@ -94,13 +96,15 @@ async fn show(
 async fn connect_help(
     State(control): State<ControlHandle>,
     Extension(transport): Extension<Transport>,
+    Extension(tenant): Extension<Tenant>,
     ApiPath(name): ApiPath<String>,
 ) -> Result<Json<ConnectHelp>, HttpError> {
     let what = format!("show how to connect to target {name}");
     let (name, state) = (parse(Name::parse(&name), &what)?, control.state());
     let target = state.exports().find_target(&name).map_err(|reason| reason.into_error(what))?;
     let live = report(&control, &state, Scope::NONE).await;
-    let hosts = state.exports().hosts_of(target).map(|host| host_view(&state, &live, host)).collect();
+    let hosts = state.exports().hosts_of(target).filter(|host| tenant.sees(host.name.as_str()));
+    let hosts = hosts.map(|host| host_view(&state, &live, host)).collect();
     let target = target_view(&state, &live, target);
     Ok(Json(ConnectHelp::of(&target, hosts, transport.local_address)))
 }

@@ -12,12 +12,13 @@ use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, Caller};
 use super::healing::now_ms;
 use super::keyring::{Keyring, create_token, random_bytes};
+use super::security::tenant::Tenant;
 use super::{optional, parse};
 use ashlar_api::{
     CallerView, CreateTokenRequest, CreatedTokenView, ErrorBody, Role, TokenList, TokenSecret, TokenView,
 };
 use ashlar_control::service::ControlHandle;
-use ashlar_state::{self as state, Action, ApiError, ApiErrorKind, ApiToken, Name};
+use ashlar_state::{self as state, Action, ApiError, ApiErrorKind, ApiToken, Name, ProjectName};
 
 /// The permitted lifetimes of a token.
 const VALID_FOR_MS: std::ops::RangeInclusive<u64> = 1000..=3650 * 86_400_000;
@@ -31,6 +32,7 @@ fn view(state: &state::State, token: &ApiToken) -> TokenView {
     TokenView {
         name: token.name.to_string(),
         role: token.role,
+        project: token.project.as_ref().map(ToString::to_string),
         node,
         created_ms: token.created_ms,
         expires_at_ms: token.expires_at_ms,
@@ -39,10 +41,10 @@ fn view(state: &state::State, token: &ApiToken) -> TokenView {
     }
 }
 
-/// Get the role of the request's token
+/// Get the role and the project of the request's token
 #[utoipa::path(get, path = "/v1/whoami", tag = "tokens", responses((status = 200, body = CallerView)))]
-async fn whoami(Extension(role): Extension<Role>) -> Json<CallerView> {
-    Json(CallerView { role })
+async fn whoami(Extension(role): Extension<Role>, Extension(tenant): Extension<Tenant>) -> Json<CallerView> {
+    Json(CallerView { role, project: tenant.0.map(String::from) })
 }
 
 /// List API tokens, without their secrets
@@ -67,18 +69,22 @@ async fn list(State(control): State<ControlHandle>) -> Json<TokenList> {
 )]
 async fn create(
     Caller(control): Caller,
-    ApiJson(CreateTokenRequest { name, role, valid_for_ms }): ApiJson<CreateTokenRequest>,
+    ApiJson(CreateTokenRequest { name, role, project, valid_for_ms }): ApiJson<CreateTokenRequest>,
 ) -> Result<(StatusCode, Json<CreatedTokenView>), HttpError> {
     let name = optional(name.as_deref(), Name::parse, "create a token")?;
+    let confinement = optional(project.as_deref(), ProjectName::parse, "create a token")?;
     if valid_for_ms.is_some_and(|time_ms| !VALID_FOR_MS.contains(&time_ms)) {
         let cause = "its lifetime must be between 1 s and 3650 days";
         return Err(ApiError::new(ApiErrorKind::Invalid, "create a token", cause).into());
     }
     let expires_at_ms = valid_for_ms.map(|time_ms| now_ms() + time_ms);
     let token = TokenSecret::from_random_bytes(random_bytes());
-    let (name, action) = create_token(name, role, token.hash(), None, expires_at_ms);
+    let (name, action) = create_token(name, role, confinement, token.hash(), None, expires_at_ms);
     control.submit(action).await?;
-    Ok((StatusCode::CREATED, Json(CreatedTokenView { name: name.to_string(), role, token, expires_at_ms })))
+    Ok((
+        StatusCode::CREATED,
+        Json(CreatedTokenView { name: name.to_string(), role, project, token, expires_at_ms }),
+    ))
 }
 
 /// Revoke an API token

@@ -1,9 +1,9 @@
 //! `/v1/volumes`
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
@@ -13,6 +13,7 @@ use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::health::{HistoryParams, gather_history};
 use super::paging::{self, TotalCount, list_params};
+use super::security::tenant::Tenant;
 use super::{optional, parse, report};
 use ashlar_api::{
     CreateVolumeRequest, ErrorBody, LoadHistoryView, OperationView, ReopenVolumeRequest, UpdateVolumeRequest,
@@ -67,6 +68,7 @@ list_params! {
 )]
 async fn list(
     State(control): State<ControlHandle>,
+    Extension(tenant): Extension<Tenant>,
     ApiQuery(params): ApiQuery<ListParams>,
 ) -> Result<(TotalCount, Json<VolumeList>), HttpError> {
     let selector = optional(params.selector.as_deref(), Selector::parse, "list volumes")?;
@@ -77,7 +79,7 @@ async fn list(
         .volume_names()
         .values()
         .map(|id| &state.volumes()[id])
-        .filter(|it| state.is_listed(it))
+        .filter(|it| state.is_listed(it) && tenant.sees(it.name.as_str()))
         .filter(|it| group.as_ref().is_none_or(|group| *group == it.group()))
         .filter(|it| {
             selector.as_ref().is_none_or(|wanted| wanted.matches(&state.groups()[&it.group()].labels))

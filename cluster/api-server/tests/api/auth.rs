@@ -14,7 +14,8 @@ use ashlar_client::credentials::{CA_FILE, Credentials, TOKEN_FILE};
 use crate::common::Server;
 
 fn create_token(server: &Server, role: Role) -> String {
-    let request = CreateTokenRequest { name: Some(role.as_str().into()), role, valid_for_ms: None };
+    let request =
+        CreateTokenRequest { name: Some(role.as_str().into()), role, project: None, valid_for_ms: None };
     server.client().create_token(&request).unwrap().token.expose()
 }
 
@@ -185,6 +186,7 @@ fn tokens_are_valid_until_revoked_and_stored_only_as_hashes() {
     let again = client.create_token(&CreateTokenRequest {
         name: Some("viewer".into()),
         role: Role::Admin,
+        project: None,
         valid_for_ms: None,
     });
     assert_eq!(again.unwrap_err().detail.kind, ApiErrorKind::Exists);

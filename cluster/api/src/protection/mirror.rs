@@ -30,6 +30,10 @@ pub struct CreatePairingTokenRequest {
     /// Whether the other cluster takes the place of the remote with that name, including its mirrors.
     #[serde(default)]
     pub replace: bool,
+    /// Limits the size of the volumes that the other cluster mirrors to this one; 0 for no limit. By default none, or
+    /// that of the replaced remote.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota_bytes: Option<u64>,
 }
 
 /// A new pairing token.
@@ -55,14 +59,25 @@ pub struct AddRemoteRequest {
     /// Whether the other cluster takes the place of the remote with that name, including its mirrors.
     #[serde(default)]
     pub replace: bool,
+    /// Limits the size of the volumes that the other cluster mirrors to this one; 0 for no limit. By default none, or
+    /// that of the replaced remote.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota_bytes: Option<u64>,
 }
 
-/// Request to change a remote.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+/// Request to change a remote. Omitted fields are unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateRemoteRequest {
     /// API addresses of the remote cluster, as `HOST:PORT`.
-    pub addresses: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub addresses: Option<Vec<String>>,
+    /// Limits the size of the volumes that it mirrors to this cluster; 0 for no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota_bytes: Option<u64>,
+    /// The projects of this cluster in which it may create replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub projects: Option<Vec<String>>,
 }
 
 /// A paired cluster.
@@ -82,6 +97,15 @@ pub struct RemoteView {
     pub mirrors: usize,
     /// The highest known lag of those groups.
     pub lag_ms: Option<u64>,
+    /// The size of the volumes that it has mirrored to this cluster.
+    #[serde(default)]
+    pub provisioned_bytes: u64,
+    /// The limit of that size; null if there is none.
+    #[serde(default)]
+    pub quota_bytes: Option<u64>,
+    /// The projects of this cluster in which it may create replicas.
+    #[serde(default)]
+    pub projects: Vec<String>,
 }
 
 /// All paired clusters.

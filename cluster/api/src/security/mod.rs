@@ -2,3 +2,4 @@
 
 pub(super) mod master_keys;
 pub(super) mod nvme;
+pub(super) mod projects;

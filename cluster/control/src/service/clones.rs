@@ -32,8 +32,11 @@ impl ControlHandle {
         request: &str,
     ) -> Result<Applied, ApiError> {
         let (mut state, group) = (self.state(), &from.snapshot.group);
-        let (snapshot, _) =
+        let (snapshot, source) =
             state.catalog().find_in_snapshot(&from).map_err(|reason| reason.into_error(request))?;
+        // A clone that exceeds a quota must not leave a base behind.
+        let sized = NewVolume { size_bytes: Some(snapshot.volumes[&source.id]), ..new.clone() };
+        state.tenancy().admit(&Action::CreateVolume(sized)).map_err(|reason| reason.into_error(request))?;
         let is_local = new.name.group() == *group;
         if is_local || state.catalog().base_of(&from).is_none() {
             // Outside the command queue, because it may take minutes.

@@ -21,7 +21,7 @@ use crate::state_copy::{Journal, Payload};
 use ashlar_api::Phase;
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Event, GroupId, KeyRing, LaneUpdate, LogAction, MoveCause, Name, NodeId,
-    RESERVED_SEGMENTS, Reason, Severity, State, VolumeId,
+    ProjectName, RESERVED_SEGMENTS, Reason, Severity, State, VolumeId,
 };
 
 /// Capacity of each queue to the control task. A submitter waits while its queue is full.
@@ -178,6 +178,7 @@ pub struct ControlHandle {
     space_history: SpaceHistory,
     for_startup: bool,
     actor: Option<Name>,
+    project: Option<ProjectName>,
 }
 
 impl std::fmt::Debug for ControlHandle {
@@ -211,6 +212,7 @@ impl ControlHandle {
             space_history: SpaceHistory::default(),
             for_startup: false,
             actor: None,
+            project: None,
         };
         (handle, Queues { jobs, saves, queries })
     }
@@ -301,6 +303,9 @@ impl ControlHandle {
         epoch: Option<u64>,
     ) -> Result<Applied, ApiError> {
         let request = action.describe();
+        if let Some(project) = &self.project {
+            self.state().tenancy().confine(project, &action).map_err(|reason| reason.into_error(&request))?;
+        }
         let (reply, answer) = oneshot::channel();
         let queue = if SaveKey::of(&action).is_some() { &self.saves } else { &self.jobs };
         let job =
@@ -355,6 +360,12 @@ impl ControlHandle {
     #[must_use]
     pub fn acting_as(&self, actor: Name) -> Self {
         Self { actor: Some(actor), ..self.clone() }
+    }
+
+    /// Returns a handle that refuses every action that a token of `project` may not submit.
+    #[must_use]
+    pub fn confined_to(&self, project: ProjectName) -> Self {
+        Self { project: Some(project), ..self.clone() }
     }
 
     /// Returns a handle whose actions do not appear in the event log, for the internal steps of a request.

@@ -418,6 +418,7 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::BackupsChanged
             | Event::MasterKeysChanged
             | Event::MirrorChanged
+            | Event::ProjectChanged
             | Event::RecoveryAdvanced
             | Event::Logged
             | Event::ScheduleChanged { .. }

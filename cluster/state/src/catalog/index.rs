@@ -8,7 +8,10 @@ use crate::devices::Devices;
 use crate::map::{MultiMap, Numbers, Set, count};
 use crate::model::layout::usage::saturate;
 use crate::model::storage::device::disk_key;
-use crate::{Backing, DedupRole, Group, GroupId, Map, Name, NodeId, Volume, VolumeId, VolumeName};
+use crate::{
+    Backing, DedupRole, Group, GroupId, Map, Name, NodeId, ProjectName, ProjectUsage, Volume, VolumeId,
+    VolumeName,
+};
 
 /// Totals over the volumes and groups that a node owns.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -83,6 +86,10 @@ pub(super) struct Index {
     pub dedup_participants: MultiMap<Name, Name>,
     /// The block store of each dedup domain.
     pub block_stores: Map<Name, Name>,
+    /// The totals of each project that a name implies, without its targets and hosts.
+    pub projects: Map<ProjectName, ProjectUsage>,
+    /// The provisioned size of each group, in bytes.
+    pub group_bytes: Map<GroupId, u128>,
 }
 
 impl Index {
@@ -110,6 +117,7 @@ impl Index {
             self.children.set(parent, volume.id, present);
         }
         self.owned_volume(volume, group, present);
+        self.charged_volume(volume, group, present);
         let Backing::Log { thick } = volume.backing else { return };
         let size_bytes = provisioned_bytes(volume, group);
         if thick {
@@ -129,6 +137,30 @@ impl Index {
         if had_any != self.log_volume_counts.contains_key(&group.id) {
             self.owned_lanes(volume.group(), group, present);
         }
+    }
+
+    /// The entries of a volume on which quotas depend.
+    fn charged_volume(&mut self, volume: &Volume, group: &Group, present: bool) {
+        let size_bytes = provisioned_bytes(volume, group);
+        self.group_bytes.update(group.id, |total| count(total, size_bytes, present));
+        if let Some(project) = ProjectName::of(volume.name.as_str()) {
+            self.projects.update(project, |total| {
+                count(&mut total.provisioned_bytes, size_bytes, present);
+                count(if volume.is_base() { &mut total.bases } else { &mut total.volumes }, 1, present);
+            });
+        }
+    }
+
+    /// The entries of a group on which quotas depend. A block store counts for the project of its domain.
+    fn charged_group(&mut self, name: &Name, group: &Group, present: bool) {
+        let name = if let Some(DedupRole::Store(domain)) = &group.dedup { domain } else { name };
+        let Some(project) = ProjectName::of(name.as_str()) else { return };
+        let data_shards = group.policy.erasure_code.map_or(1, |code| u128::from(code.data()));
+        let bytes = u128::from(group.usage.bytes) + u128::from(group.usage.shard_bytes) * data_shards;
+        self.projects.update(project, |total| {
+            count(&mut total.stored_bytes, bytes, present);
+            count(&mut total.snapshots, group.snapshots.len() as u64, present);
+        });
     }
 
     /// All entries of a group and its `volumes` that depend on its owner.
@@ -191,6 +223,7 @@ impl Index {
     /// The entries of a group that depend on more than its id and its nodes.
     pub(super) fn group_details(&mut self, name: &Name, group: &Group, present: bool) {
         self.load(group, present);
+        self.charged_group(name, group, present);
         if group.is_moving() {
             self.moving_groups.set(name.clone(), present);
         }

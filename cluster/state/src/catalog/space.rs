@@ -2,9 +2,19 @@
 
 use super::Catalog;
 use super::index::Load;
-use crate::{Group, HolderRole, Name, NodeId, UsageReport};
+use crate::{Group, HolderRole, Name, NodeId, ProjectName, ProjectUsage, UsageReport};
 
 impl Catalog {
+    /// Returns the totals of the groups of `project`, which need not exist.
+    pub(crate) fn project_usage(&self, project: &ProjectName) -> ProjectUsage {
+        self.index.projects.get(project).copied().unwrap_or_default()
+    }
+
+    /// Returns the size of the volumes of the group `name`, in bytes.
+    pub(crate) fn provisioned_bytes(&self, name: &Name) -> u128 {
+        self.groups.get(name).and_then(|group| self.index.group_bytes.get(&group.id)).copied().unwrap_or(0)
+    }
+
     /// Returns true if `group` has a thick volume.
     pub(crate) fn has_thick_volume(&self, group: &Group) -> bool {
         self.index.thick_bytes.contains_key(&group.id)

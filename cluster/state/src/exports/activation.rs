@@ -28,6 +28,8 @@ pub(crate) struct Site<'a> {
     pub mirror: &'a Mirror,
     /// Returns true for a group that is mirrored with the same remote.
     pub is_of_pair: &'a dyn Fn(&Name) -> bool,
+    /// Checks that the remote may name a new target or host so.
+    pub check_name: &'a dyn Fn(&Name) -> Result<(), Reason>,
     pub time_ms: u64,
 }
 
@@ -118,7 +120,7 @@ impl<'a> Activation<'a> {
         };
         let new_nqn = new.nqn.as_ref().filter(|_| new.nqn != own.nqn);
         let new_iqn = new.iqn.as_ref().filter(|_| new.iqn != own.iqn);
-        if new != *own && self.exports.check_names(new_nqn, new_iqn).is_ok() {
+        if new != *own && self.exports.check_names(name, new_nqn, new_iqn).is_ok() {
             self.store_host(new);
         }
     }
@@ -199,7 +201,8 @@ impl<'a> Activation<'a> {
             listen: BTreeSet::new(),
             any_host: false,
         };
-        let admitted = self.exports.admit(&Action::CreateTarget(new.clone()));
+        let admitted = (self.site.check_name)(name)
+            .and_then(|()| self.exports.admit(&Action::CreateTarget(new.clone())));
         let outcome = admitted.and_then(|()| self.exports.create_target(&new, self.site.time_ms));
         if !self.step(&format!("create target {name}"), outcome) {
             return false;
@@ -311,6 +314,7 @@ impl<'a> Activation<'a> {
                 Ok(())
             };
         }
+        (self.site.check_name)(name)?;
         let (id, created_ms) = (self.new_id("host", name), self.site.time_ms);
         let Host { nqn, iqn, chap, limits, .. } = wanted.clone();
         let new = NewHost { id, name: name.clone(), nqn, iqn, chap, limits };

@@ -121,14 +121,18 @@ impl Exports {
     /// Returns the only hosts that `target` admits although it is open to any, if there is such a restriction.
     ///
     /// The key of any host opens a target that requires TLS. A key that a remote has chosen must not, unless the target
-    /// lists that host or comes from the same remote.
-    pub fn key_holders_of<'a>(&'a self, target: &'a Target) -> Option<Vec<&'a Host>> {
+    /// lists that host or comes from the same remote. Neither must that of an unlisted host that `is_outsider`.
+    pub(crate) fn key_holders_of<'a>(
+        &'a self,
+        target: &'a Target,
+        is_outsider: impl Fn(&Host) -> bool,
+    ) -> Option<Vec<&'a Host>> {
         if !target.access.any_host || target.tls != TlsPolicy::Required {
             return None;
         }
         let own_remote = target.provenance.as_ref().map(|it| &it.remote);
         let is_foreign = |host: &&Host| {
-            host.provenance.as_ref().is_some_and(|it| Some(&it.remote) != own_remote)
+            (is_outsider(host) || host.provenance.as_ref().is_some_and(|it| Some(&it.remote) != own_remote))
                 && !target.access.hosts.contains(&host.name)
         };
         let (foreign, admitted): (Vec<_>, Vec<_>) =

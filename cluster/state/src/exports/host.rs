@@ -1,6 +1,6 @@
 //! Rules for hosts and access control.
 
-use super::Exports;
+use super::{Exports, mention};
 use crate::error::not_found;
 use crate::model::event::Outcome;
 use crate::model::export::chap::check_chap;
@@ -45,15 +45,20 @@ impl Exports {
         self.index.limited_hosts.iter().map(|name| &self.hosts[name])
     }
 
-    /// Checks that `nqn` and `iqn` are valid for a host and that no other host uses them.
-    pub(super) fn check_names(&self, nqn: Option<&Nqn>, iqn: Option<&Iqn>) -> Result<(), Reason> {
+    /// Checks that `nqn` and `iqn` are valid for the host `name`, and that no other host uses them.
+    pub(super) fn check_names(
+        &self,
+        name: &Name,
+        nqn: Option<&Nqn>,
+        iqn: Option<&Iqn>,
+    ) -> Result<(), Reason> {
         if nqn.is_some_and(|nqn| nqn.as_str() == DISCOVERY_NQN) {
             return Err(Reason::new(ApiErrorKind::Invalid, "that NQN is reserved for discovery"));
         }
         let exists = |cause: String| Err(Reason::new(ApiErrorKind::Exists, cause));
         for (kind, key) in [("NQN", nqn.map(Nqn::to_string)), ("IQN", iqn.map(Iqn::to_string))] {
             if let Some((key, other)) = key.and_then(|key| self.index.host_keys.get_key_value(&key)) {
-                return exists(format!("host {other} has the {kind} {key}"));
+                return exists(format!("{} has the {kind} {key}", mention("host", name, other)));
             }
         }
         Ok(())
@@ -77,7 +82,7 @@ impl Exports {
             )
             .hint("add a separate host for the new name with `ashlar host add`"));
         }
-        self.check_names(nqn, iqn)?;
+        self.check_names(name, nqn, iqn)?;
         self.update_host(name, |host| {
             host.nqn = host.nqn.take().or(nqn.cloned());
             host.iqn = host.iqn.take().or(iqn.cloned());
@@ -101,7 +106,7 @@ impl Exports {
             return Err(Reason::new(ApiErrorKind::Invalid, "a host needs an NQN or an IQN to identify it")
                 .hint("on Linux, they are in /etc/nvme/hostnqn and /etc/iscsi/initiatorname.iscsi"));
         }
-        self.check_names(new.nqn.as_ref(), new.iqn.as_ref())?;
+        self.check_names(&new.name, new.nqn.as_ref(), new.iqn.as_ref())?;
         if let Some(chap) = &new.chap {
             check_chap(new.iqn.is_some(), chap)?;
         }

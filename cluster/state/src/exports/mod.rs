@@ -19,8 +19,8 @@ use crate::map::{MultiMap, Set, count};
 use crate::model::export::chap::check_chap;
 use crate::model::qos::check_limits;
 use crate::{
-    Action, AnaState, ApiErrorKind, Event, Host, Map, NAMESPACES_PER_TARGET_MAX, Name, NodeId, Reason,
-    SERIAL_CHARS, Target, VolumeId,
+    Action, AnaState, ApiErrorKind, Event, Host, Map, NAMESPACES_PER_TARGET_MAX, Name, NodeId, ProjectName,
+    Reason, SERIAL_CHARS, Target, VolumeId,
 };
 
 /// Maximum number of SCSI target ports of a cluster. Reservations identify ports by a 16-bit relative
@@ -58,11 +58,16 @@ struct Index {
     /// Hosts by NQN, IQN and UUID.
     host_keys: Map<String, Name>,
     limited_hosts: Set<Name>,
+    /// The numbers of targets and of hosts of each project that a name implies.
+    projects: Map<ProjectName, (u64, u64)>,
 }
 
 impl Index {
     fn target(&mut self, target: &Target, present: bool) {
         let name = &target.name;
+        if let Some(project) = ProjectName::of(name.as_str()) {
+            self.projects.update(project, |(targets, _)| count(targets, 1, present));
+        }
         for key in
             [target.nqn.to_string(), target.iqn.to_string(), target.serial.clone(), target.id.to_string()]
         {
@@ -99,6 +104,9 @@ impl Index {
         for key in [nqn, iqn, Some(host.id.to_string())].into_iter().flatten() {
             self.host_keys.set(key, host.name.clone(), present);
         }
+        if let Some(project) = ProjectName::of(host.name.as_str()) {
+            self.projects.update(project, |(_, hosts)| count(hosts, 1, present));
+        }
         if !host.limits.is_none() {
             self.limited_hosts.set(host.name.clone(), present);
         }
@@ -129,6 +137,11 @@ impl Exports {
     /// Returns all hosts by name.
     pub fn hosts(&self) -> &Map<Name, Host> {
         &self.hosts
+    }
+
+    /// Returns the numbers of targets and of hosts of `project`, which need not exist.
+    pub(crate) fn project_counts(&self, project: &ProjectName) -> (u64, u64) {
+        self.index.projects.get(project).copied().unwrap_or_default()
     }
 
     /// Returns the discovery log's generation counter, which advances whenever the log may change for a host.
@@ -240,6 +253,15 @@ impl Exports {
             ensure(names.insert(target.iqn.as_str()), || format!("target {name} has a duplicate IQN"))?;
         }
         Ok(())
+    }
+}
+
+/// Returns how an error about the object `name` refers to the `other` one of the same `kind`. It stays anonymous
+/// unless the project of `name`, if that implies one, contains it.
+fn mention(kind: &str, name: &Name, other: &Name) -> String {
+    match ProjectName::of(name.as_str()).is_none_or(|project| project.contains(other.as_str())) {
+        true => format!("{kind} {other}"),
+        false => format!("another {kind}"),
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::Exports;
+use super::{Exports, mention};
 use crate::catalog::Catalog;
 use crate::error::not_found;
 use crate::model::event::Outcome;
@@ -73,10 +73,10 @@ impl Exports {
         let serial = serial(new.id);
         let user_of = |key: &str| self.index.target_keys.get(&key.to_owned());
         if let Some(other) = user_of(nqn.as_str()) {
-            return exists(format!("target {other} has the NQN {nqn}"));
+            return exists(format!("{} has the NQN {nqn}", mention("target", &new.name, other)));
         }
         if let Some(other) = user_of(iqn.as_str()) {
-            let cause = format!("target {other} has the IQN {iqn}");
+            let cause = format!("{} has the IQN {iqn}", mention("target", &new.name, other));
             return Err(Reason::new(ApiErrorKind::Exists, cause).hint("choose another IQN with --iqn"));
         }
         if let Some(other) = user_of(&serial).or_else(|| user_of(&new.id.to_string())) {

@@ -6,8 +6,8 @@ use super::State;
 use super::audit::Audit;
 use crate::model::event::Outcome;
 use crate::{
-    Action, ApiError, Change, Command, Event, JoinToken, NodeId, Placement, Proposal, Reason, Severity,
-    Target, Tombstone,
+    Action, ApiError, Change, Command, Event, JoinToken, NodeId, Placement, ProjectAction, ProjectName,
+    Proposal, Reason, Severity, Target, Tombstone,
 };
 
 /// The effects of a proposal.
@@ -27,7 +27,9 @@ impl State {
     /// including [`State::applied`].
     pub fn apply(&mut self, command: &Command) -> Result<Vec<Event>, ApiError> {
         let Command { time_ms, action } = command;
-        self.check_import_access(action).map_err(|reason| reason.into_error(action.describe()))?;
+        self.check_import_access(action)
+            .and_then(|()| self.tenancy().admit(action))
+            .map_err(|reason| reason.into_error(action.describe()))?;
         let action = action.without_session();
         let node = self.placer().node_of(action).unwrap_or(self.local_node());
         self.transition(node, *time_ms, |state| state.dispatch(action, *time_ms))
@@ -54,6 +56,7 @@ impl State {
             Change::Submit { action, epoch, placement } => self
                 .check_import_access(action)
                 .and_then(|()| self.check_wrapping(action))
+                .and_then(|()| self.tenancy().admit(action))
                 .and_then(|()| self.placer().route(proposer, action.without_session(), *epoch, placement)),
             Change::Cancel { intent } => self.intents.find(*intent).map(|intent| intent.node),
             Change::Finish { .. } | Change::ClearTombstones { .. } => Ok(proposer),
@@ -190,6 +193,7 @@ impl State {
                 self.membership.change_service(*node, |it| it.maintenance_until_ms = *until_ms)
             }
             Action::ReplaceNode { node } => self.abandon_node(*node),
+            Action::Project { project, step } => self.apply_project(project, step, time_ms),
             Action::CreateToken(new) => self.tokens.create(&self.membership, new, time_ms),
             Action::RevokeToken { token } => self.tokens.revoke(token),
 
@@ -313,6 +317,14 @@ impl State {
                 Ok(vec![Event::Logged])
             }
         }
+    }
+
+    fn apply_project(&mut self, project: &ProjectName, step: &ProjectAction, time_ms: u64) -> Outcome {
+        let events = self.projects.apply(project, step, time_ms)?;
+        if *step == ProjectAction::Delete {
+            self.mirrors.forget_project(project);
+        }
+        Ok(events)
     }
 
     /// Advances the revision if `events` change what the devices store.

@@ -65,7 +65,10 @@ impl<'a> Audit<'a> {
                 Some(it) => format!("{text} ({} on node {})", it.path, state.node_name(it.node)),
                 None => text,
             },
-            Action::CreateToken(new) => format!("{text} with the role {}", new.role.as_str()),
+            Action::CreateToken(new) => {
+                let project = new.project.as_ref().map(|it| format!(" in project {it}")).unwrap_or_default();
+                format!("{text} with the role {}{project}", new.role.as_str())
+            }
             _ => text,
         }
     }

@@ -35,6 +35,7 @@ use crate::membership::Membership;
 use crate::mirror::Mirrors;
 use crate::model::codec::{from_json, to_json};
 use crate::operations::Operations;
+use crate::projects::Projects;
 use crate::tokens::Tokens;
 use crate::tombstones::Tombstones;
 use crate::{CLUSTER_VERSION, CLUSTER_VERSIONS, DecodeError, Device, DeviceState, NodeId};
@@ -83,6 +84,7 @@ pub struct State {
     pub(crate) imports: Imports,
     pub(crate) mirrors: Mirrors,
     pub(crate) backups: Backups,
+    pub(crate) projects: Projects,
 }
 
 /// The node from which a state is seen. It is not replicated, so it does not affect equality.
@@ -204,6 +206,7 @@ impl State {
         self.catalog.check_placements(&self.membership)?;
         self.check_node_references()?;
         self.tokens.check(&self.membership)?;
+        self.projects.check(&self.tokens)?;
         self.membership.check_join_tokens()?;
         self.intents.check(&self.membership)?;
         self.check_tombstones()?;

@@ -10,7 +10,7 @@ use crate::model::event::Outcome;
 use crate::{
     Action, ApiErrorKind, BackupAction, BackupJob, BackupTask, Event, ExportChange, ImportAction,
     ImportPurpose, MirrorAction, MirrorChange, MirrorRole, Name, Operation, OperationKind, OperationState,
-    Reason, Schedule, ScheduleAction, Severity, Snapshot, SnapshotName, Volume,
+    ProjectName, Reason, Schedule, ScheduleAction, Severity, Snapshot, SnapshotName, Volume,
 };
 
 /// Maximum number of snapshots that one action deletes. The owner's intents wait while it releases them.
@@ -277,12 +277,18 @@ impl State {
         };
         let mirrors = self.mirrors.all();
         let mirror = &mirrors[group];
+        // The project of the group itself needs no further consent.
+        let check_name = |name: &Name| match ProjectName::of(group.as_str()) {
+            Some(project) if project.contains(name.as_str()) => Ok(()),
+            _ => self.projects.check_consent(&self.mirrors, &mirror.remote, name),
+        };
         let site = Site {
             catalog: &self.catalog,
             cluster: self.membership.cluster().map_or(Uuid::nil(), |cluster| cluster.id),
             group,
             mirror,
             is_of_pair: &|other: &Name| mirrors.get(other).is_some_and(|it| it.remote == mirror.remote),
+            check_name: &check_name,
             time_ms,
         };
         let events = self.exports.activate(&site, &mut record);

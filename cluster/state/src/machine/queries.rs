@@ -15,6 +15,7 @@ use crate::master_keys::MasterKeys;
 use crate::membership::Membership;
 use crate::mirror::Mirrors;
 use crate::placer::Placer;
+use crate::projects::Tenancy;
 use crate::{
     Action, ApiToken, Cluster, Device, ErasureCode, FailureDomain, Group, GroupId, Host, Import, Intent,
     KeyId, LaneRecord, LaneWriter, Map, MeasuredSpace, Name, NewVolume, Node, NodeId, NodeLoad, NodeRole,
@@ -51,6 +52,12 @@ impl State {
     /// Returns the backup repositories and jobs.
     pub fn backups(&self) -> &Backups {
         &self.backups
+    }
+
+    /// Returns the projects, with their usage and the rules of quotas and confinement.
+    pub fn tenancy(&self) -> Tenancy<'_> {
+        let Self { projects, tokens, intents, catalog, operations, exports, imports, mirrors, .. } = self;
+        Tenancy { projects, tokens, intents, catalog, operations, exports, imports, mirrors }
     }
 
     /// Returns the view that decides on placement.

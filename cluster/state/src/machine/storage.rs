@@ -260,7 +260,11 @@ impl State {
         if self.catalog.visible_volumes_of(name).next().is_some() {
             return Vec::new();
         }
-        let hidden = Name::parse(&format!("deleted-{:016x}", group.id.0)).expect("it is a valid name");
+        // Its data still counts for the quota of its project.
+        let prefix =
+            self.tenancy().project_of(name.as_str()).map(|(it, _)| format!("{it}.")).unwrap_or_default();
+        let hidden =
+            Name::parse(&format!("{prefix}deleted-{:016x}", group.id.0)).expect("it is a valid name");
         // If an operator has taken that name, the group keeps its own.
         self.rename_group(name, &hidden).unwrap_or_default()
     }

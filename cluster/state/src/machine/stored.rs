@@ -22,6 +22,7 @@ use crate::master_keys::MasterKeys;
 use crate::membership::Membership;
 use crate::mirror::Mirrors;
 use crate::operations::Operations;
+use crate::projects::Projects;
 use crate::tokens::Tokens;
 use crate::tombstones::Tombstones;
 use crate::{
@@ -74,6 +75,8 @@ pub(super) struct StoredState {
     portal_nodes: Map<u16, NodeId>,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     tokens: Map<Name, ApiToken>,
+    #[serde(default, skip_serializing_if = "Projects::is_unused")]
+    projects: Projects,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     join_tokens: Map<SecretHash, JoinToken>,
     #[serde(default, skip_serializing_if = "EventLog::is_empty")]
@@ -107,6 +110,7 @@ impl StoredState {
             imports,
             mirrors,
             backups,
+            projects,
         } = state;
         Self {
             format_version: membership.cluster_version(),
@@ -136,6 +140,7 @@ impl StoredState {
             portals: exports.portals().clone(),
             portal_nodes: exports.portal_nodes().clone(),
             tokens: tokens.all().clone(),
+            projects: projects.clone(),
             join_tokens: membership.join_tokens().clone(),
             event_log: event_log.clone(),
             intents: intents.all().clone(),
@@ -180,6 +185,7 @@ impl StoredState {
             imports: self.imports,
             mirrors: self.mirrors,
             backups: self.backups,
+            projects: self.projects,
         }
     }
 }

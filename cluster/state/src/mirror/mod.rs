@@ -16,7 +16,7 @@ use crate::intents::Intents;
 use crate::{
     ApiErrorKind, MIRRORED_VOLUMES_MAX, MIRRORS_MAX, Map, Mirror, MirrorChange, MirrorExports,
     MirrorProgress, MirrorRole, Name, NewMirror, PairingToken, RECOVERY_POINTS_MAX, Reason, RecoveryPoint,
-    Remote, Snapshot,
+    Remote, RemoteLimits, Snapshot,
 };
 
 const INTERVALS_MS: RangeInclusive<u64> = 1000..=7 * 24 * 3_600_000;
@@ -29,6 +29,9 @@ const CHANGED: &str = "another request has changed its mirror";
 pub struct Mirrors {
     remotes: Map<Name, Remote>,
     tokens: Map<Name, PairingToken>,
+    /// The limits of the remotes that have any.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    limits: Map<Name, RemoteLimits>,
     groups: Map<Name, Mirror>,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     exports: Map<Name, MirrorExports>,
@@ -195,6 +198,7 @@ impl Mirrors {
             volume_mask: new.volume_mask,
             interval_ms: new.interval_ms,
             role: if new.is_primary { MirrorRole::Primary } else { MirrorRole::Replica },
+            is_invited: !new.is_primary,
             is_paused: false,
             may_discard: false,
             epoch: 0,

@@ -5,7 +5,10 @@ use crate::error::{ensure, not_found};
 use crate::membership::Membership;
 use crate::model::event::Outcome;
 use crate::secret::value::{Secrets, erase};
-use crate::{ApiErrorKind, Event, Name, REMOTES_MAX, Reason, Remote, RemoteChange, SecretHash, SecretKey};
+use crate::{
+    ApiErrorKind, Event, Name, ProjectName, REMOTES_MAX, Reason, Remote, RemoteChange, RemoteLimits,
+    SecretHash, SecretKey,
+};
 
 impl Mirrors {
     /// Returns all remotes by name.
@@ -79,9 +82,21 @@ impl Mirrors {
                     let cause = "the pairing token has expired or has been used";
                     return Err(Reason::new(ApiErrorKind::Forbidden, cause));
                 }
-                self.add_remote(membership, name, remote, self.tokens[name].replace)?;
+                let token = self.tokens[name];
+                self.add_remote(membership, name, remote, token.replace)?;
+                self.set_quota(name, token.quota_bytes);
             }
-            RemoteChange::Add { remote, replace } => self.add_remote(membership, name, remote, *replace)?,
+            RemoteChange::Add { remote, replace, quota_bytes } => {
+                self.add_remote(membership, name, remote, *replace)?;
+                self.set_quota(name, *quota_bytes);
+            }
+            RemoteChange::SetLimits { quota_bytes, projects } => {
+                self.find_remote(name)?;
+                self.set_quota(name, *quota_bytes);
+                if let Some(projects) = projects {
+                    self.limits.update(name.clone(), |limits| limits.projects.clone_from(projects));
+                }
+            }
             RemoteChange::SetAddresses(addresses) => {
                 let remote = Remote { addresses: addresses.clone(), ..self.find_remote(name)?.clone() };
                 remote.check()?;
@@ -99,10 +114,32 @@ impl Mirrors {
                     .hint(format!("run `ashlar mirror disable {group}`, or specify --force")));
                 }
                 self.remotes.remove(name);
+                // A cluster that is paired again continues the remaining mirrors, under the same limits.
+                if self.with_remote(name).next().is_none() {
+                    self.limits.remove(name);
+                }
                 self.tokens.remove(name);
             }
         }
         Ok(vec![Event::MirrorChanged])
+    }
+
+    /// Returns what the remote `name` may store in this cluster.
+    pub fn limits_of(&self, name: &Name) -> RemoteLimits {
+        self.limits.get(name).cloned().unwrap_or_default()
+    }
+
+    fn set_quota(&mut self, name: &Name, quota_bytes: Option<u64>) {
+        if let Some(bytes) = quota_bytes {
+            self.limits.update(name.clone(), |limits| limits.quota_bytes = (bytes > 0).then_some(bytes));
+        }
+    }
+
+    /// Withdraws the access of all remotes to a deleted project, so that a new one of its name does not inherit it.
+    pub(crate) fn forget_project(&mut self, project: &ProjectName) {
+        for name in self.limits.keys().cloned().collect::<Vec<_>>() {
+            self.limits.update(name, |limits| _ = limits.projects.remove(project));
+        }
     }
 
     fn add_remote(

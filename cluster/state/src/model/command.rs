@@ -413,6 +413,13 @@ pub enum Action {
         /// The fields to change.
         change: NodeChange,
     },
+    /// Create, change or delete a project.
+    Project {
+        /// The project.
+        project: crate::ProjectName,
+        /// What to do.
+        step: crate::ProjectAction,
+    },
     /// Create an API token.
     CreateToken(NewToken),
     /// Revoke an API token.

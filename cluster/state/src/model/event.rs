@@ -239,6 +239,8 @@ pub enum Event {
         /// Its name.
         token: Name,
     },
+    /// A project was created, changed or deleted.
+    ProjectChanged,
     /// An API token was revoked.
     TokenRevoked {
         /// The name it had.

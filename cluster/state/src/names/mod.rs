@@ -2,4 +2,5 @@
 
 pub(crate) mod labels;
 pub(super) mod object;
+pub(super) mod project;
 pub(super) mod snapshot;

@@ -9,6 +9,7 @@ fn token(text: &str, secret: &str, node: Option<NodeId>) -> Action {
         id: id_of(secret),
         name: name(text),
         role: Role::Admin,
+        project: None,
         hash,
         node,
         expires_at_ms: None,

@@ -197,6 +197,7 @@ fn cluster_sample() -> State {
         id: id_of("t"),
         name: name("t"),
         role: Role::Admin,
+        project: None,
         hash: SecretHash([7; 32]),
         node: Some(N2),
         expires_at_ms: None,

@@ -61,7 +61,7 @@ fn busy_cluster() -> State {
         Action::Backup(BackupAction::SetRepository { repository: name("r"), id, location }),
         Action::Mirror(MirrorAction::Remote {
             name: name("west"),
-            change: RemoteChange::Add { remote, replace: false },
+            change: RemoteChange::Add { remote, replace: false, quota_bytes: None },
         }),
         mirror(MirrorChange::Create(new)),
     ] {

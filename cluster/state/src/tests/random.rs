@@ -210,7 +210,7 @@ fn cluster_actions() -> impl Strategy<Value = Action> {
             Action::UpdateNode { node, change: NodeChange { name, roles, ..NodeChange::default() } }
         }),
         2 => tokens.prop_map(|(id, name, node)| {
-            Action::CreateToken(NewToken { id, name, role: Role::Viewer, hash: SecretHash::of(id.as_bytes()), node, expires_at_ms: None })
+            Action::CreateToken(NewToken { id, name, role: Role::Viewer, project: None, hash: SecretHash::of(id.as_bytes()), node, expires_at_ms: None })
         }),
         1 => host_names().prop_map(|token| Action::RevokeToken { token }),
         1 => groups().prop_map(|group| Action::OptimizeGroup { group }),
@@ -286,6 +286,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         Event::TombstoneAdded { node } => state.tombstones_of(*node).next().is_some(),
         Event::TombstonesCleared { node } => state.membership.is_member(*node),
         Event::OperationChanged { operation } => state.operations().contains_key(operation),
+        Event::ProjectChanged => true,
         Event::Logged => !state.event_log().is_empty(),
         Event::ScheduleChanged { group } => state.groups().contains_key(group),
         Event::RecoveryAdvanced => state.cluster().is_some(),

@@ -43,7 +43,7 @@ impl Site {
         let mut site = Self(storage_cluster_of(1));
         let secret = PairSecret(SecretKey::new([4; 32])).into();
         let remote = Remote { addresses: vec!["other:1".into()], ca_certificate: vec![1], secret };
-        let change = RemoteChange::Add { remote, replace: false };
+        let change = RemoteChange::Add { remote, replace: false, quota_bytes: None };
         site.run([Action::Mirror(MirrorAction::Remote { name: name("other"), change })]);
         site.run(["a", "b", "local"].map(|volume| Action::CreateVolume(log_volume(volume))));
         for group in ["a", "b"] {
@@ -266,7 +266,7 @@ fn copied_tls_key_opens_no_other_target() {
         step(NvmeSecurityAction::SetTlsPolicy(name("open"), TlsPolicy::Required)),
     ]);
     let admitted =
-        |site: &Site| site.0.exports().key_holders_of(&site.0.targets()[&name("open")]).map(|it| it.len());
+        |site: &Site| site.0.tenancy().key_holders_of(&site.0.targets()[&name("open")]).map(|it| it.len());
     west.take_over(&mut east);
     assert_eq!(admitted(&west), Some(0));
     west.run([allow("open", "k")]);

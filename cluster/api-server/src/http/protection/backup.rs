@@ -12,9 +12,9 @@ use ashlar_control::service::ControlHandle;
 use ashlar_state::{
     self as state, Action, ApiError, BackupAction, BackupSchedule, BackupTask, Name, SnapshotName,
 };
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -22,6 +22,7 @@ use uuid::Uuid;
 
 use crate::http::error::HttpError;
 use crate::http::extract::{ApiJson, ApiPath, ApiQuery, Caller};
+use crate::http::security::tenant::Tenant;
 use crate::http::{operations, optional, parse};
 
 /// Shorter than the timeout of a request, so that the error names the store.
@@ -63,8 +64,16 @@ fn show_repository(state: &state::State, name: &Name, what: &str) -> Result<Json
     get, path = "/v1/backup/repositories", operation_id = "list_backup_repositories",
     tag = "backup", responses((status = 200, body = RepositoryList))
 )]
-async fn repositories(State(control): State<ControlHandle>) -> Json<RepositoryList> {
-    Json(repository_list(&control.state()))
+async fn repositories(
+    State(control): State<ControlHandle>,
+    Extension(tenant): Extension<Tenant>,
+) -> Json<RepositoryList> {
+    let mut list = repository_list(&control.state());
+    for repository in list.repositories.iter_mut().filter(|_| tenant.project().is_some()) {
+        (repository.url, repository.endpoint) = (String::new(), None);
+        repository.groups.retain(|it| tenant.sees(&it.group));
+    }
+    Json(list)
 }
 
 /// Add a backup repository, or change how it is accessed
@@ -122,13 +131,14 @@ struct ListParams {
 )]
 async fn backups(
     State(control): State<ControlHandle>,
+    Extension(tenant): Extension<Tenant>,
     ApiPath(name): ApiPath<String>,
     ApiQuery(ListParams { group }): ApiQuery<ListParams>,
 ) -> Result<Json<BackupList>, HttpError> {
     let what = "list backups";
     let (name, group) = (parse(Name::parse(&name), what)?, optional(group.as_deref(), Name::parse, what)?);
     let repository = open(&control, &name).await?;
-    Ok(Json(ask_store(what, repository.list(group)).await?))
+    Ok(Json(ask_store(what, repository.list_within(group, tenant.project())).await?))
 }
 
 /// Set the backup schedule of a group

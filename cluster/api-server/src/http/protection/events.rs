@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::State;
+use axum::{Extension, Json};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::http::extract::ApiQuery;
 use crate::http::healing::now_ms;
+use crate::http::security::tenant::Tenant;
 use ashlar_api::{ErrorBody, EventList, EventQuery, EventView, Phase};
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{Action, LogAction};
@@ -32,6 +33,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 )]
 async fn list(
     State(control): State<ControlHandle>,
+    Extension(tenant): Extension<Tenant>,
     ApiQuery(query): ApiQuery<EventQuery>,
 ) -> Json<EventList> {
     let _ = tokio::time::timeout(crate::http::health::QUORUM_TIMEOUT, control.read_barrier()).await;
@@ -41,6 +43,7 @@ async fn list(
         .before(query.before.unwrap_or(u64::MAX))
         .take_while(|(id, _)| Some(*id) > query.after)
         .filter(|(_, entry)| Some(entry.severity) >= query.severity)
+        .filter(|(_, entry)| tenant.sees_event(&state, entry))
         .map(|(id, entry)| EventView {
             id,
             time_ms: entry.time_ms.unwrap_or_else(now_ms),

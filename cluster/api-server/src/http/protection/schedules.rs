@@ -1,8 +1,8 @@
 //! `/v1/schedules` and `/v1/groups/{name}/schedule`
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -11,6 +11,7 @@ use crate::http::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use crate::http::healing::now_ms;
 use crate::http::paging::{TotalCount, list_params};
 use crate::http::parse;
+use crate::http::security::tenant::Tenant;
 use ashlar_api::{ErrorBody, ScheduleList, ScheduleView, SetScheduleRequest};
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{self as state, Action, ApiError, ApiErrorKind, Name, ScheduleAction, format_utc};
@@ -71,10 +72,12 @@ list_params! {
 )]
 async fn list(
     State(control): State<ControlHandle>,
+    Extension(tenant): Extension<Tenant>,
     ApiQuery(params): ApiQuery<ListParams>,
 ) -> Result<(TotalCount, Json<ScheduleList>), HttpError> {
     let state = control.state();
-    let mut groups: Vec<_> = state.schedules().map(|(name, ..)| name).collect();
+    let mut groups: Vec<_> =
+        state.schedules().map(|(name, ..)| name).filter(|it| tenant.sees(it.as_str())).collect();
     groups.sort();
     let (total, page) = params.page("list schedules")?.select(groups.into_iter(), ToString::to_string);
     let schedules = page.into_iter().filter_map(|name| view(&state, name)).collect();

@@ -5,15 +5,11 @@ use axum::extract::State;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::http::auth::RequestBody;
 use crate::http::error::HttpError;
 use crate::http::extract::{ApiJson, Caller};
 use ashlar_api::{AbandonMasterKeyRequest, ErrorBody, MasterKeyView, RotateMasterKeyRequest};
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{Action, ApiError, ApiErrorKind, KeyAction, KeyId};
-
-impl RequestBody for AbandonMasterKeyRequest {}
-impl RequestBody for RotateMasterKeyRequest {}
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new().routes(routes!(show)).routes(routes!(rotate)).routes(routes!(abandon))

@@ -5,5 +5,7 @@ mod cluster_certificate;
 pub(super) mod master_keys;
 pub(super) mod nvme;
 mod operator_certificate;
+pub(super) mod projects;
 mod served;
+pub(super) mod tenant;
 pub(super) mod tls;

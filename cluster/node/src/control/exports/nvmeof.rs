@@ -42,7 +42,7 @@ pub(super) async fn targets(
             let ana = super::path_state(ana, offline.contains(&known.id));
             Some((target.ana_group_id(known), ana_state(ana)))
         });
-        let access = if let Some(hosts) = state.exports().key_holders_of(target) {
+        let access = if let Some(hosts) = state.tenancy().key_holders_of(target) {
             Access::Hosts(hosts.iter().filter_map(|host| Some(host.nqn.as_ref()?.to_string())).collect())
         } else if open_to_all || target.access.any_host {
             Access::AnyHost

@@ -330,6 +330,7 @@ impl<'a> Scenario<'a> {
                 name: "other".into(),
                 addresses: addresses(issuer),
                 replace: true,
+                quota_bytes: None,
             };
             let Some(view) = issuer.ask(async move |mirror| mirror.create_pairing_token(request).await).await
             else {
@@ -340,6 +341,7 @@ impl<'a> Scenario<'a> {
                 token: view.token,
                 addresses: addresses(holder),
                 replace: true,
+                quota_bytes: None,
             };
             if holder.ask(async move |mirror| mirror.add_remote(request).await).await.is_some() {
                 break;

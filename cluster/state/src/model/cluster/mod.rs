@@ -3,6 +3,7 @@
 pub(crate) mod identity;
 pub(crate) mod join;
 pub(crate) mod node;
+pub(crate) mod project;
 pub(crate) mod recovery;
 pub(crate) mod token;
 pub(crate) mod version;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{Name, NodeId, SecretHash};
+use crate::{Name, NodeId, ProjectName, SecretHash};
 
 /// Maximum number of API tokens, not counting the nodes' own.
 pub const TOKENS_MAX: usize = 4096;
@@ -46,6 +46,9 @@ pub struct NewToken {
     pub name: Name,
     /// Permissions.
     pub role: Role,
+    /// The project to which it is confined.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<ProjectName>,
     /// Hash of the secret, which the submitter generates.
     pub hash: SecretHash,
     /// The node that stores the secret in its data directory. Its previous token is revoked.
@@ -65,6 +68,9 @@ pub struct ApiToken {
     pub name: Name,
     /// Permissions.
     pub role: Role,
+    /// The project to which it is confined.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<ProjectName>,
     /// Hash of the secret.
     pub hash: SecretHash,
     /// The node that stores the secret in its data directory. A node has at most one token.

@@ -216,6 +216,9 @@ pub struct Mirror {
     pub interval_ms: u64,
     /// The role of this side.
     pub role: MirrorRole,
+    /// Whether the remote has created this side. The group then counts for its quota in every role.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_invited: bool,
     /// Whether it has no worker.
     pub is_paused: bool,
     /// Whether the current demotion may discard writes.
@@ -228,6 +231,11 @@ pub struct Mirror {
     pub pin: Option<(Name, u64)>,
     /// The worker's records.
     pub progress: MirrorProgress,
+}
+
+impl RecoveryPoint {
+    /// The names of recovery points start with this.
+    pub const NAME_PREFIX: &str = "mirror-";
 }
 
 impl Mirror {
@@ -338,6 +346,7 @@ impl MirrorAction {
                 RemoteChange::CreateToken(_) => format!("create a pairing token for remote {name}"),
                 RemoteChange::Redeem { .. } | RemoteChange::Add { .. } => format!("add remote {name}"),
                 RemoteChange::SetAddresses(_) => format!("change the addresses of remote {name}"),
+                RemoteChange::SetLimits { .. } => format!("change the limits of remote {name}"),
                 RemoteChange::Remove { .. } => format!("remove remote {name}"),
             },
             Self::Exports { group, change } => change.describe(group),

@@ -1,8 +1,10 @@
 //! Remotes: the clusters that this one is paired with.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
-use crate::{ApiErrorKind, Reason, Secret, SecretHash, SecretKey, SecretValue};
+use crate::{ApiErrorKind, ProjectName, Reason, Secret, SecretHash, SecretKey, SecretValue};
 
 /// Maximum number of remotes, and of unused pairing tokens.
 pub const REMOTES_MAX: usize = 32;
@@ -64,6 +66,16 @@ fn is_address(text: &str) -> bool {
         && (is_name || text.parse::<core::net::SocketAddr>().is_ok())
 }
 
+/// What a remote may store in this cluster. Unlike a [`Remote`], no part of it comes from the other cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RemoteLimits {
+    /// Limits the total size of the volumes that it mirrors to this cluster; `None` for no limit.
+    pub quota_bytes: Option<u64>,
+    /// The projects in which it may create replicas. It needs no permission outside of projects.
+    pub projects: BTreeSet<ProjectName>,
+}
+
 /// An unused token with which one cluster can pair with this one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -74,6 +86,9 @@ pub struct PairingToken {
     pub expires_at_ms: u64,
     /// Whether its holder may take the place of an existing remote.
     pub replace: bool,
+    /// The quota of the remote, as in [`RemoteChange::SetLimits`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota_bytes: Option<u64>,
 }
 
 /// A change of a remote.
@@ -95,9 +110,19 @@ pub enum RemoteChange {
         remote: Remote,
         /// Whether it may take the place of an existing remote.
         replace: bool,
+        /// The quota of the remote, as in [`RemoteChange::SetLimits`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        quota_bytes: Option<u64>,
     },
     /// Replace its addresses.
     SetAddresses(Vec<String>),
+    /// Change its [`RemoteLimits`]. Omitted fields are unchanged.
+    SetLimits {
+        /// Its quota; `Some(0)` for no limit.
+        quota_bytes: Option<u64>,
+        /// Its projects, which must exist.
+        projects: Option<BTreeSet<ProjectName>>,
+    },
     /// Revoke its secret and its token.
     Remove {
         /// Proceed even if it has mirrors, which then stall.

@@ -92,7 +92,7 @@ fn first_master_key_wraps_existing_secrets() {
         }),
         Action::Mirror(MirrorAction::Remote {
             name: name("west"),
-            change: RemoteChange::Add { remote, replace: false },
+            change: RemoteChange::Add { remote, replace: false, quota_bytes: None },
         }),
     ] {
         assert!(!action.wrapping_keys().is_empty());

@@ -18,6 +18,7 @@ use super::{MirrorHandle, link};
 use crate::http::error::HttpError;
 use crate::http::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use crate::http::parse;
+use crate::http::security::tenant::Tenant;
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -106,7 +107,7 @@ async fn add_remote(
     Ok((StatusCode::CREATED, Json(job.await??)))
 }
 
-/// Change the addresses of a paired cluster
+/// Change the addresses or the limits of a paired cluster
 #[utoipa::path(
     patch, path = "/v1/remotes/{name}", tag = "mirror",
     request_body = UpdateRemoteRequest,
@@ -120,9 +121,8 @@ async fn update_remote(
     ApiJson(request): ApiJson<UpdateRemoteRequest>,
 ) -> Result<Json<RemoteView>, HttpError> {
     let name = parse(Name::parse(&name), "find a remote")?;
-    let job = service.call(move |it| async move {
-        it.with_control(control).set_addresses(&name, request.addresses).await
-    });
+    let job =
+        service.call(move |it| async move { it.with_control(control).update_remote(&name, request).await });
     Ok(Json(job.await??))
 }
 
@@ -153,9 +153,13 @@ async fn remove_remote(
     get, path = "/v1/mirrors", tag = "mirror",
     responses((status = 200, body = MirrorList))
 )]
-async fn list_mirrors(Extension(service): Extension<MirrorHandle>) -> Result<Json<MirrorList>, HttpError> {
+async fn list_mirrors(
+    Extension(service): Extension<MirrorHandle>,
+    Extension(tenant): Extension<Tenant>,
+) -> Result<Json<MirrorList>, HttpError> {
     let job = service.call(move |it| async move { it.mirrors().await });
-    Ok(Json(job.await?))
+    let visible = job.await?.mirrors.into_iter().filter(|mirror| tenant.sees(&mirror.group));
+    Ok(Json(MirrorList { mirrors: visible.map(|mirror| tenant.reduce_mirror(mirror)).collect() }))
 }
 
 /// Mirror a group to a paired cluster, or change the interval
@@ -180,12 +184,13 @@ async fn enable_mirror(
     responses((status = 200, body = MirrorView), (status = 404, body = ErrorBody))
 )]
 async fn show_mirror(
+    Extension(tenant): Extension<Tenant>,
     Extension(service): Extension<MirrorHandle>,
     ApiPath(group): ApiPath<String>,
 ) -> Result<Json<MirrorView>, HttpError> {
     let group = parse(Name::parse(&group), "find a group")?;
     let job = service.call(move |it| async move { it.mirror(&group).await });
-    Ok(Json(job.await??))
+    Ok(Json(tenant.reduce_mirror(job.await??)))
 }
 
 /// End this cluster's side of a mirror, and leave an ordinary group
@@ -213,6 +218,7 @@ async fn disable_mirror(
     responses((status = 200, body = MirrorView), (status = 409, body = ErrorBody))
 )]
 async fn command_mirror(
+    Extension(tenant): Extension<Tenant>,
     Extension(service): Extension<MirrorHandle>,
     Caller(control): Caller,
     ApiPath(group): ApiPath<String>,
@@ -220,7 +226,7 @@ async fn command_mirror(
 ) -> Result<Json<MirrorView>, HttpError> {
     let group = parse(Name::parse(&group), "find a group")?;
     let job = service.call(move |it| async move { it.with_control(control).command(&group, request).await });
-    Ok(Json(job.await??))
+    Ok(Json(tenant.reduce_mirror(job.await??)))
 }
 
 /// Clone the last complete snapshot of a replica into a new group

@@ -1,0 +1,287 @@
+//! What a token that is confined to a project may change, and which names must be hidden from it.
+//!
+//! The API refuses foreign names before its handlers run. The rules here apply again to each action that a handler
+//! submits, so that a mistake in the policy of a route cannot change a foreign object.
+
+use std::collections::BTreeSet;
+
+use super::{Tenancy, within};
+use crate::{
+    Action, ApiErrorKind, BackupAction, BackupTask, Host, Iqn, MirrorAction, MirrorChange, MoveCause, Name,
+    NvmeSecurityAction, Operation, OperationKind, ProjectName, Reason, Volume,
+};
+
+/// Maximum number of running backup jobs from which a confined token can start no further one. The limit of the
+/// cluster is shared by all projects.
+const BACKUP_JOBS_MAX: usize = 32;
+
+impl ProjectName {
+    /// Refuses the name `object` unless it is within this project. The error depends on nothing else.
+    pub fn check_contains(&self, object: &str) -> Result<(), Reason> {
+        if self.contains(object) {
+            return Ok(());
+        }
+        let cause = format!("the token is confined to project {self}, whose names start with `{self}.`");
+        let is_plain =
+            !object.contains('.') && object.split(['/', '@']).all(|part| Name::parse(part).is_ok());
+        let reason = Reason::new(ApiErrorKind::Forbidden, cause);
+        Err(if is_plain { reason.hint(format!("try `{self}.{object}`")) } else { reason })
+    }
+
+    /// Returns the error for an `effect` that no token of this project may have, such as `pin a group`.
+    pub fn forbid(&self, effect: &str) -> Reason {
+        Reason::new(
+            ApiErrorKind::Forbidden,
+            format!("a token that is confined to project {self} may not {effect}"),
+        )
+        .hint("ask an operator of the cluster")
+    }
+
+    /// Returns true if all objects that `operation` names are within this project.
+    pub fn contains_operation(&self, operation: &Operation) -> bool {
+        match &operation.kind {
+            OperationKind::CheckGroups { group: Some(group) }
+            | OperationKind::OptimizeGroup { group, .. }
+            | OperationKind::MirrorTransfer { group, .. } => self.contains(group.as_str()),
+            OperationKind::FlattenVolume { volume, .. } => self.contains(volume.as_str()),
+            OperationKind::Backup(job) => {
+                groups_of(&job.task).iter().all(|group| self.contains(group.as_str()))
+            }
+            OperationKind::CheckGroups { group: None }
+            | OperationKind::DrainDevice { .. }
+            | OperationKind::DrainNode { .. }
+            | OperationKind::RebuildReplicas {} => false,
+        }
+    }
+}
+
+/// Returns the groups that `task` names, in the repository or in the cluster.
+fn groups_of(task: &BackupTask) -> Vec<&Name> {
+    match task {
+        BackupTask::Restore { backup, to, .. } => vec![&backup.group, to],
+        BackupTask::Create { backup, .. }
+        | BackupTask::Verify { backup, .. }
+        | BackupTask::Delete { backup, .. } => {
+            vec![&backup.group]
+        }
+        BackupTask::Prune { group, .. } => vec![group],
+    }
+}
+
+impl Tenancy<'_> {
+    /// Checks that a token that is confined to `project` may submit `action`.
+    pub fn confine(self, project: &ProjectName, action: &Action) -> Result<(), Reason> {
+        let own = |name: &Name| project.check_contains(name.as_str());
+        let own_target = |name: &Name| own(name).and_then(|()| self.check_own_namespaces(project, name));
+        let unless =
+            |is_refused: bool, effect: &str| if is_refused { Err(project.forbid(effect)) } else { Ok(()) };
+        match action {
+            Action::CreateVolume(new) => {
+                own(&new.name.group())?;
+                new.dedup.iter().try_for_each(|role| own(role.domain()))?;
+                let parent = new.parent.and_then(|id| self.catalog.volumes().get(&id));
+                parent.iter().try_for_each(|base| own(&base.group()))?;
+                unless(!new.backing.is_log(), "create volumes that are not log-structured")
+            }
+            Action::CloneVolume(new) => own(&new.from.snapshot.group).and(own(&new.name.group())),
+            Action::RenameVolume { volume, to } => own(&volume.group()).and(own(&to.group())),
+            Action::ResizeVolume { volume, .. } => {
+                own(&volume.group())?;
+                let is_other = self.catalog.volume(volume).is_some_and(|it| !it.backing.is_log());
+                unless(is_other, "resize volumes that are not log-structured")
+            }
+            Action::DeleteVolume { volume, .. }
+            | Action::FlattenVolume { volume }
+            | Action::SetVolumeLimits { volume, .. } => own(&volume.group()),
+            Action::CreateSnapshot { snapshot, .. } => {
+                own(&snapshot.group)?;
+                unless(self.is_recovery_point(snapshot), "name a snapshot like those of its group's mirror")
+            }
+            Action::DeleteSnapshot { snapshot } | Action::RestoreSnapshot { snapshot, .. } => {
+                own(&snapshot.group)
+            }
+            Action::RenameGroup { group, to: other } | Action::JoinDedupDomain { group, domain: other } => {
+                own(group).and(own(other))
+            }
+            Action::CheckGroups { group: Some(group) }
+            | Action::MoveGroup { group, .. }
+            | Action::OptimizeGroup { group }
+            | Action::ReplaceHolder { group, cause: MoveCause::Locality, .. }
+            | Action::Schedule { group, .. }
+            | Action::SetGroupLabels { group, .. }
+            | Action::SetGroupPolicy { group, .. }
+            | Action::Mirror(MirrorAction::Group {
+                group,
+                change: MirrorChange::Sync | MirrorChange::SetPin(_),
+            }) => own(group),
+
+            Action::CreateTarget(new) => {
+                own(&new.name)?;
+                unless(new.any_host, "admit any host")?;
+                unless(!new.listen.is_empty(), "choose the addresses of a target")?;
+                let has_other_iqn = new.iqn.as_ref().is_some_and(|iqn| *iqn != Iqn::of_target(&new.name));
+                unless(new.nqn.is_some() || has_other_iqn, "choose the NQN or IQN of a target")
+            }
+            Action::SetAnyHost { target, any_host } => {
+                own_target(target).and(unless(*any_host, "admit any host"))
+            }
+            Action::DeleteTarget { target, .. }
+            | Action::NvmeSecurity { step: NvmeSecurityAction::SetTlsPolicy(target, _) } => {
+                own_target(target)
+            }
+            Action::AttachVolume { target, volume, .. } | Action::DetachVolume { target, volume } => {
+                own(&volume.group()).and_then(|()| own_target(target))
+            }
+            Action::AllowHost { target, host: other }
+            | Action::DenyHost { target, host: other }
+            | Action::SetAnaState { target, group: other, .. } => {
+                own(other).and_then(|()| own_target(target))
+            }
+            Action::CreateHost(new) => own(&new.name),
+            Action::ClearChap { host }
+            | Action::DeleteHost { host }
+            | Action::SetChap { host, .. }
+            | Action::SetHostLimits { host, .. }
+            | Action::SetHostNames { host, .. }
+            | Action::NvmeSecurity {
+                step:
+                    NvmeSecurityAction::SetKeys(host, _)
+                    | NvmeSecurityAction::FinishRotation(host)
+                    | NvmeSecurityAction::ClearDhchap(host)
+                    | NvmeSecurityAction::ClearTls(host),
+            } => own(host),
+
+            Action::Backup(BackupAction::Start { task, .. }) => self.confine_job(project, task),
+            Action::CancelOperation { operation } => self.find_operation(project, *operation).map(drop),
+            // Only the node composes these.
+            Action::Log(_) => Ok(()),
+
+            #[cfg(any(test, feature = "testing"))]
+            Action::Announce { .. } => Err(project.forbid("do this")),
+            Action::AddDevice(_)
+            | Action::Backup(_)
+            | Action::CheckGroups { group: None }
+            | Action::CreateJoinToken { .. }
+            | Action::CreateToken(_)
+            | Action::DisplaceDisk { .. }
+            | Action::DrainDevice { .. }
+            | Action::DrainNode { .. }
+            | Action::ExtendReplica { .. }
+            | Action::FailDevice { .. }
+            | Action::FinishOperation { .. }
+            | Action::FollowHost { .. }
+            | Action::GrowDevice { .. }
+            | Action::Import(_)
+            | Action::InitCluster(_)
+            | Action::InitNode { .. }
+            | Action::JoinNode { .. }
+            | Action::LocateDisk { .. }
+            | Action::LoseDevice { .. }
+            | Action::LoseVolume { .. }
+            | Action::MasterKey(_)
+            | Action::Mirror(_)
+            | Action::PinGroup { .. }
+            | Action::Project { .. }
+            | Action::RaiseClusterVersion { .. }
+            | Action::RebuildReplicas
+            | Action::Recovery(_)
+            | Action::ReleaseDraining { .. }
+            | Action::ReleaseShards { .. }
+            | Action::RemoveDevice { .. }
+            | Action::RenameNode { .. }
+            | Action::ReopenDevice { .. }
+            | Action::ReopenVolume { .. }
+            | Action::ReplaceHolder { .. }
+            | Action::ReplaceNode { .. }
+            | Action::ReplaceShard { .. }
+            | Action::ReportOperation { .. }
+            | Action::ReportUsage { .. }
+            | Action::RevokeJoinToken { .. }
+            | Action::RevokeToken { .. }
+            | Action::SetListen { .. }
+            | Action::SetMaintenance { .. }
+            | Action::SetPortals { .. }
+            | Action::SetReservation { .. }
+            | Action::UpdateLane { .. }
+            | Action::UpdateNode { .. } => Err(project.forbid("do this")),
+        }
+    }
+
+    fn confine_job(self, project: &ProjectName, task: &BackupTask) -> Result<(), Reason> {
+        groups_of(task).into_iter().try_for_each(|group| project.check_contains(group.as_str()))?;
+        if matches!(task, BackupTask::Delete { .. } | BackupTask::Prune { .. }) {
+            return Err(project.forbid("delete backups"));
+        }
+        if self.operations.backups().filter(|(it, _)| project.contains_operation(it)).count()
+            >= BACKUP_JOBS_MAX
+        {
+            let cause = format!("{BACKUP_JOBS_MAX} backup jobs of project {project} are running");
+            return Err(Reason::new(ApiErrorKind::Limit, cause).hint("retry when one has ended"));
+        }
+        Ok(())
+    }
+
+    /// Refuses to change a target that has a foreign volume, as after the renaming of an attached group. The change
+    /// could give access to that volume, or end it.
+    fn check_own_namespaces(self, project: &ProjectName, target: &Name) -> Result<(), Reason> {
+        let mut volumes =
+            self.exports.targets().get(target).into_iter().flat_map(|it| it.namespaces.values());
+        match volumes.all(|id| project.contains(self.catalog.volumes()[id].name.as_str())) {
+            true => Ok(()),
+            false => Err(project.forbid("change a target that exports a volume from outside the project")),
+        }
+    }
+
+    /// Looks up an operation of `project`. The error is the same for a foreign operation and an unknown one.
+    pub fn find_operation(&self, project: &ProjectName, number: u64) -> Result<&Operation, Reason> {
+        self.operations.all().get(&number).filter(|it| project.contains_operation(it)).ok_or_else(|| {
+            Reason::new(ApiErrorKind::NotFound, format!("project {project} has no such operation"))
+                .hint("run `ashlar operation list` to see the existing operations")
+        })
+    }
+
+    /// Returns the names of the foreign objects that an unconfined token has linked to those of `project`, with the
+    /// NQNs and IQNs of such hosts. Views and errors of the project's objects can mention no other foreign name.
+    /// Takes time in proportion to the size of the project.
+    pub fn linked_names(self, project: &ProjectName) -> BTreeSet<String> {
+        let (catalog, exports, mut names) = (self.catalog, self.exports, BTreeSet::new());
+        let mut link = |name: &str| {
+            if !project.contains(name) {
+                names.insert(name.to_owned());
+            }
+        };
+        for (name, group) in within(catalog.groups(), project) {
+            group.dedup.iter().for_each(|role| link(role.domain().as_str()));
+            let is_foreign = |other: &Name| {
+                let role = catalog.groups()[other]
+                    .dedup
+                    .as_ref()
+                    .filter(|_| catalog.groups()[other].is_block_store());
+                !project.contains(role.map_or(other, |role| role.domain()).as_str())
+            };
+            catalog.dependencies(name).into_keys().filter(is_foreign).for_each(|other| link(other.as_str()));
+            for volume in catalog.volumes_of(name) {
+                catalog.children_of(volume.id).map(Volume::group).for_each(|other| link(other.as_str()));
+                exports.attachments(volume.id).iter().for_each(|(target, _)| link(target.as_str()));
+            }
+        }
+        let (mut hosts, mut admits_any): (Vec<&Host>, bool) = (Vec::new(), false);
+        for (_, target) in within(exports.targets(), project) {
+            target.namespaces.values().for_each(|id| link(catalog.volumes()[id].group().as_str()));
+            hosts.extend(exports.hosts_of(target));
+            admits_any |= target.access.any_host;
+        }
+        if admits_any {
+            hosts = exports.hosts().values().collect();
+        }
+        for host in hosts.into_iter().filter(|host| !project.contains(host.name.as_str())) {
+            link(host.name.as_str());
+            host.nqn.iter().for_each(|nqn| link(nqn.as_str()));
+            host.iqn.iter().for_each(|iqn| link(iqn.as_str()));
+        }
+        for (host, _) in within(exports.hosts(), project) {
+            exports.targets_allowing(host).for_each(|target| link(target.name.as_str()));
+        }
+        names
+    }
+}

@@ -1,0 +1,223 @@
+//! The quotas of projects and remotes.
+//!
+//! A volume counts with the largest size that it has, or that a queued request would give it. Only a submission can
+//! raise that sum, so no order of completion exceeds a quota. The cost depends on the number of queued requests, and
+//! not on that of the volumes.
+
+use std::collections::BTreeMap;
+
+use super::Tenancy;
+use crate::error::unavailable;
+use crate::model::layout::usage::saturate;
+use crate::{
+    Action, ApiErrorKind, Intent, Mirror, Name, Project, ProjectName, Reason, RecoveryPoint, SnapshotName,
+    VolumeId,
+};
+
+/// What a set of actions can add at most.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Growth {
+    bytes: u128,
+    volumes: u64,
+    bases: u64,
+    snapshots: u64,
+    targets: u64,
+    hosts: u64,
+}
+
+impl<'a> Tenancy<'a> {
+    /// Returns the size of the volumes that count for the quota of `remote`, in bytes.
+    pub fn remote_bytes(self, remote: &Name) -> u64 {
+        saturate(self.groups_of_remote(remote).map(|group| self.catalog.provisioned_bytes(group)).sum())
+    }
+
+    fn groups_of_remote(self, remote: &Name) -> impl Iterator<Item = &'a Name> {
+        let is_charged = move |it: &Mirror| it.remote == *remote && (it.is_invited || it.role.is_receiver());
+        self.mirrors.all().iter().filter(move |(_, it)| is_charged(it)).map(|(group, _)| group)
+    }
+
+    /// Checks that `action` keeps its project, and the remote of its replica, within their limits.
+    pub(super) fn check_quotas(self, action: &Action) -> Result<(), Reason> {
+        let name = match action {
+            Action::CreateVolume(new) => new.name.group(),
+            Action::CloneVolume(new) => new.name.group(),
+            Action::ResizeVolume { volume, .. } => volume.group(),
+            Action::CreateSnapshot { snapshot, .. } if self.is_protective(snapshot) => return Ok(()),
+            Action::CreateSnapshot { snapshot, .. } | Action::RestoreSnapshot { snapshot, .. } => {
+                snapshot.group.clone()
+            }
+            Action::CreateTarget(new) => new.name.clone(),
+            Action::CreateHost(new) => new.name.clone(),
+            Action::RenameGroup { group, to } => return self.check_transfer(group, to),
+            Action::RenameVolume { volume, to } => return self.check_transfer(&volume.group(), &to.group()),
+            _ => return Ok(()),
+        };
+        let replica = self.mirrors.all().get(&name).filter(|mirror| mirror.role.is_receiver());
+        // A replica that rolls back to its recovery point must not get stuck: it may be about to be promoted.
+        if replica.is_some() && matches!(action, Action::RestoreSnapshot { .. }) {
+            return Ok(());
+        }
+        if let Some((project, limits)) = self.project_of(name.as_str()) {
+            let (queued, all) = self.growth_with(self.intents.of_project(project), action);
+            self.check_project(project, limits, queued, all)?;
+        }
+        let Some(Mirror { remote, .. }) = replica else { return Ok(()) };
+        let Some(quota_bytes) = self.mirrors.limits_of(remote).quota_bytes else { return Ok(()) };
+        let intents = self.groups_of_remote(remote).flat_map(|group| self.intents.of_group(group));
+        let (queued, all) = self.growth_with(intents, action);
+        let used_bytes = u128::from(self.remote_bytes(remote)) + queued.bytes;
+        check_size(&format!("remote {remote}"), quota_bytes, used_bytes, all.bytes - queued.bytes)
+            .map_err(|reason| reason.hint(format!("raise it with `ashlar remote set {remote} --quota SIZE`")))
+    }
+
+    /// Returns true for the snapshot of a backup, a mirror or a restore. These retain a bounded number of snapshots,
+    /// and must go on while a project is over its quota.
+    fn is_protective(self, name: &SnapshotName) -> bool {
+        let id = self.catalog.groups().get(&name.group).map(|group| group.id);
+        let mut jobs = self.operations.backups();
+        self.imports.get(&name.group).is_some()
+            || self.is_recovery_point(name)
+            || jobs.any(|(_, job)| job.task.source() == id && job.snapshot.as_ref() == Some(&name.snapshot))
+    }
+
+    pub(super) fn is_recovery_point(self, name: &SnapshotName) -> bool {
+        self.mirrors.all().contains_key(&name.group)
+            && name.snapshot.as_str().starts_with(RecoveryPoint::NAME_PREFIX)
+    }
+
+    /// Checks that the project of the name `to` can take the group `from`.
+    fn check_transfer(self, from: &Name, to: &Name) -> Result<(), Reason> {
+        let entered = self.project_of(to.as_str()).filter(|(project, _)| !project.contains(from.as_str()));
+        let (Some((project, limits)), Some(group)) = (entered, self.catalog.groups().get(from)) else {
+            return Ok(());
+        };
+        // The rename would be queued under the former name, where the project's later checks would miss it.
+        if self.intents.has_any(from) {
+            return Err(unavailable(format!("another request for group {from} is in progress")));
+        }
+        let queued = self.growth(self.intents.of_project(project).map(|intent| &intent.action));
+        let all = Growth {
+            bytes: queued.bytes + self.catalog.provisioned_bytes(from),
+            volumes: queued.volumes + self.catalog.visible_volumes_of(from).count() as u64,
+            snapshots: queued.snapshots + group.snapshots.len() as u64,
+            ..queued
+        };
+        self.check_project(project, limits, queued, all)
+    }
+
+    /// Returns the growth by `intents`, without and with `action`.
+    fn growth_with<'b>(
+        self,
+        intents: impl Iterator<Item = &'b Intent>,
+        action: &'b Action,
+    ) -> (Growth, Growth) {
+        let queued: Vec<_> = intents.map(|intent| &intent.action).collect();
+        (self.growth(queued.iter().copied()), self.growth(queued.iter().copied().chain([action])))
+    }
+
+    /// Returns the growth by `actions`. One that its rule will refuse adds nothing, so that its error says why.
+    fn growth<'b>(self, actions: impl Iterator<Item = &'b Action>) -> Growth {
+        let (catalog, mut growth, mut sizes) =
+            (self.catalog, Growth::default(), BTreeMap::<VolumeId, u64>::new());
+        let mut request = |id: VolumeId, size_bytes: u64| {
+            let largest = sizes.entry(id).or_default();
+            *largest = size_bytes.max(*largest);
+        };
+        for action in actions {
+            match action {
+                Action::CreateVolume(new) if catalog.volume(&new.name).is_none() => {
+                    request(new.id, new.size_bytes.unwrap_or(0));
+                }
+                Action::CloneVolume(new) if new.is_base => growth.bases += 1,
+                Action::CloneVolume(new) if catalog.volume(&new.name).is_none() => {
+                    if let Ok((snapshot, source)) = catalog.find_in_snapshot(&new.from) {
+                        request(new.id, snapshot.volumes[&source.id]);
+                    }
+                }
+                Action::ResizeVolume { volume, size_bytes, .. } => {
+                    if let Some(volume) = catalog.volume(volume) {
+                        request(volume.id, *size_bytes);
+                    }
+                }
+                Action::RestoreSnapshot { snapshot, .. } => {
+                    if let Ok((_, snapshot)) = catalog.find_snapshot(snapshot) {
+                        snapshot.volumes.iter().for_each(|(id, size_bytes)| request(*id, *size_bytes));
+                    }
+                }
+                Action::CreateSnapshot { snapshot, .. } => {
+                    let group = catalog.groups().get(&snapshot.group);
+                    growth.snapshots +=
+                        u64::from(group.is_some_and(|it| it.snapshot(&snapshot.snapshot).is_none()));
+                }
+                Action::CreateTarget(new) if !self.exports.targets().contains_key(&new.name) => {
+                    growth.targets += 1
+                }
+                Action::CreateHost(new) if !self.exports.hosts().contains_key(&new.name) => growth.hosts += 1,
+                _ => {}
+            }
+        }
+        for (id, size_bytes) in sizes {
+            let current = catalog.volumes().get(&id).map(|volume| volume.size_bytes);
+            growth.volumes += u64::from(current.is_none());
+            growth.bytes += u128::from(size_bytes.saturating_sub(current.unwrap_or(0)));
+        }
+        growth
+    }
+
+    /// Checks the limits to which `all` adds more than `queued` does. The others may already be exceeded.
+    fn check_project(
+        self,
+        name: &ProjectName,
+        project: &Project,
+        queued: Growth,
+        all: Growth,
+    ) -> Result<(), Reason> {
+        let (usage, objects_max) = (self.usage(name), u64::from(project.objects_max));
+        let raise = |option: &str| format!("an admin can raise it with `ashlar project set {name} {option}`");
+        for (what, used, before, after, limit) in [
+            ("volumes", usage.volumes, queued.volumes, all.volumes, objects_max),
+            ("snapshots", usage.snapshots, queued.snapshots, all.snapshots, project.snapshots_max()),
+            ("sources of clones", usage.bases, queued.bases, all.bases, project.snapshots_max()),
+            ("targets", usage.targets, queued.targets, all.targets, objects_max),
+            ("hosts", usage.hosts, queued.hosts, all.hosts, objects_max),
+        ] {
+            if after > before && used + after > limit {
+                let cause = format!("project {name} would exceed its limit of {limit} {what}");
+                return Err(Reason::new(ApiErrorKind::Limit, cause)
+                    .hint(format!("delete unused ones; {}", raise("--objects-max N"))));
+            }
+        }
+        let Some(quota_bytes) = project.quota_bytes else { return Ok(()) };
+        let (used_bytes, added_bytes) = (usage.provisioned_bytes + queued.bytes, all.bytes - queued.bytes);
+        check_size(&format!("project {name}"), quota_bytes, used_bytes, added_bytes)
+            .map_err(|reason| reason.hint(format!("delete or shrink volumes; {}", raise("--quota SIZE"))))?;
+        if usage.stored_bytes > quota_bytes.into() && (added_bytes > 0 || all.snapshots > queued.snapshots) {
+            let (stored, quota) = (size_text(usage.stored_bytes), size_text(quota_bytes.into()));
+            let cause = format!(
+                "project {name} stores {stored} with its snapshots, which exceeds its quota of {quota}"
+            );
+            return Err(Reason::new(ApiErrorKind::Limit, cause)
+                .hint(format!("delete snapshots or volumes; {}", raise("--quota SIZE"))));
+        }
+        Ok(())
+    }
+}
+
+fn check_size(holder: &str, quota_bytes: u64, used_bytes: u128, added_bytes: u128) -> Result<(), Reason> {
+    if added_bytes == 0 || used_bytes + added_bytes <= quota_bytes.into() {
+        return Ok(());
+    }
+    let [quota, used, added] = [quota_bytes.into(), used_bytes, added_bytes].map(size_text);
+    let cause =
+        format!("{holder} would exceed its quota of {quota}: its volumes have {used}, and this adds {added}");
+    Err(Reason::new(ApiErrorKind::Limit, cause))
+}
+
+/// Formats a size in its largest binary unit, with up to 2 decimals.
+fn size_text(bytes: u128) -> String {
+    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    let unit = (bytes.max(1).ilog2() as usize / 10).min(UNITS.len() - 1);
+    let hundredths = (bytes * 100) >> (10 * unit);
+    let number = format!("{}.{:02}", hundredths / 100, hundredths % 100);
+    format!("{} {}", number.trim_end_matches('0').trim_end_matches('.'), UNITS[unit])
+}

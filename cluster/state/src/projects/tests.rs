@@ -1,0 +1,364 @@
+//! Tests of projects, quotas and confinement.
+
+use proptest::prelude::*;
+
+use crate::testing::*;
+use crate::*;
+
+const MIB: u64 = 1 << 20;
+
+fn acme() -> ProjectName {
+    ProjectName::parse("acme").unwrap()
+}
+
+fn project(step: ProjectAction) -> Action {
+    Action::Project { project: acme(), step }
+}
+
+fn quota(mib: u64) -> Action {
+    project(ProjectAction::Set(ProjectLimits { quota_bytes: Some(mib * MIB), objects_max: None }))
+}
+
+/// Returns a node with the project `acme`.
+fn with_quota(mib: u64) -> State {
+    let mut state = storage_cluster_of(1);
+    perform(
+        &mut state,
+        N1,
+        project(ProjectAction::Create { limits: ProjectLimits::default(), adopt: false }),
+    );
+    perform(&mut state, N1, quota(mib));
+    state
+}
+
+fn create(volume: &str, mib: u64) -> Action {
+    Action::CreateVolume(NewVolume { size_bytes: Some(mib * MIB), ..log_volume(volume) })
+}
+
+fn resize(volume: &str, mib: u64) -> Action {
+    Action::ResizeVolume { volume: volume_name(volume), size_bytes: mib * MIB, allow_shrink: true }
+}
+
+fn snapshot(text: &str) -> Action {
+    Action::CreateSnapshot { snapshot: snapshot_name(text), id: None }
+}
+
+fn restore(text: &str) -> Action {
+    Action::RestoreSnapshot { snapshot: snapshot_name(text), force: false }
+}
+
+fn clone(from: &str, to: &str) -> Action {
+    let from = SnapshotVolumeName::parse(from).unwrap();
+    Action::CloneVolume(NewClone { id: VolumeId(id_of(to)), from, name: volume_name(to), is_base: false })
+}
+
+fn rename(group: &str, to: &str) -> Action {
+    Action::RenameGroup { group: name(group), to: name(to) }
+}
+
+fn perform_all(state: &mut State, actions: impl IntoIterator<Item = Action>) {
+    actions.into_iter().for_each(|action| drop(perform(state, N1, action)));
+}
+
+/// Submits an action that must be refused without a change, and returns the error.
+#[track_caller]
+fn refused(state: &mut State, action: Action, kind: ApiErrorKind) -> ApiError {
+    let before = state.clone();
+    let error = submit(state, N1, action).unwrap_err();
+    assert_eq!((error.kind, &*state), (kind, &before), "{error:?}");
+    error
+}
+
+fn report_usage(state: &mut State, group: &str, mib: u64) {
+    let group = &state.groups()[&name(group)];
+    let usage = GroupUsage { bytes: mib * MIB, ..GroupUsage::default() };
+    let groups = vec![UsageReport { group: group.id, epoch: group.epoch, usage }];
+    perform(state, N1, Action::ReportUsage { capacity_bytes: None, groups });
+}
+
+#[test]
+fn every_way_to_grow_respects_the_quota() {
+    let state = &mut with_quota(10);
+    perform_all(
+        state,
+        [create("acme.a", 6), snapshot("acme.a@big"), resize("acme.a", 2), create("acme.b", 7)],
+    );
+    perform_all(state, [create("outside", 2), create("acme2.a", 100)]);
+    for action in [
+        create("acme.c", 2),
+        create("acme.a/c", 2),
+        resize("acme.b", 9),
+        clone("acme.a@big", "acme.a/copy"),
+        restore("acme.a@big"),
+        rename("outside", "acme.c"),
+        Action::RenameVolume { volume: volume_name("outside"), to: volume_name("acme.c/d") },
+    ] {
+        refused(state, action, ApiErrorKind::Limit);
+    }
+    assert_eq!(
+        refused(state, create("acme.c", 1536), ApiErrorKind::Limit).cause,
+        "project acme would exceed its quota of 10 MiB: its volumes have 9 MiB, and this adds 1.5 GiB"
+    );
+    // A driver that repeats a request must learn that it has succeeded.
+    refused(state, create("acme.b", 7), ApiErrorKind::Exists);
+    perform_all(
+        state,
+        [resize("acme.b", 8), rename("acme.b", "acme.c"), rename("acme.c", "b"), restore("acme.a@big")],
+    );
+    assert_eq!(state.tenancy().usage(&acme()).provisioned_bytes, u128::from(6 * MIB));
+    assert_eq!(State::decode(&state.encode()).unwrap(), *state);
+}
+
+#[test]
+fn a_lower_quota_stops_only_later_growth() {
+    let state = &mut with_quota(10);
+    perform_all(state, [create("acme.a", 8), snapshot("acme.a@big"), resize("acme.a", 4)]);
+    submit(state, N1, restore("acme.a@big")).unwrap();
+    refused(state, create("acme.b", 3), ApiErrorKind::Limit);
+    // This also finishes the restore, which its node may have performed already.
+    perform(state, N1, quota(1));
+    assert_eq!(state.volume(&volume_name("acme.a")).unwrap().size_bytes, 8 * MIB);
+    perform_all(state, [snapshot("acme.a@more"), resize("acme.a", 7)]);
+    refused(state, resize("acme.a", 8), ApiErrorKind::Limit);
+    perform_all(state, [quota(0), resize("acme.a", 1000)]);
+}
+
+#[test]
+fn snapshots_are_no_way_around_the_quota() {
+    let state = &mut with_quota(10);
+    perform_all(state, [create("acme.a", 4), snapshot("acme.a@1")]);
+    report_usage(state, "acme.a", 11);
+    for action in
+        [snapshot("acme.a@2"), snapshot("acme.a@mirror-1"), create("acme.b", 1), resize("acme.a", 5)]
+    {
+        assert!(refused(state, action, ApiErrorKind::Limit).cause.contains("stores 11 MiB"));
+    }
+    perform_all(state, [pair(None), mirror("acme.a", true), snapshot("acme.a@mirror-1")]);
+    assert!(state.tenancy().confine(&acme(), &snapshot("acme.a@mirror-2")).is_err());
+    report_usage(state, "acme.a", 10);
+    perform(state, N1, snapshot("acme.a@2"));
+}
+
+#[test]
+fn hidden_groups_count_for_their_project() {
+    let state = &mut with_quota(10);
+    perform_all(state, [create("acme.a", 1), snapshot("acme.a@1")]);
+    let base = NewClone::base(VolumeId(id_of("base")), SnapshotVolumeName::parse("acme.a@1").unwrap());
+    let dedup = Some(DedupRole::Participant(name("acme.d")));
+    let child =
+        NewVolume { parent: Some(base.id), block_size_bytes: Some(512), dedup, ..log_volume("acme.b") };
+    perform_all(state, [Action::CloneVolume(base), Action::CreateVolume(child)]);
+    let (store, _) = state.block_store_changes(|| VolumeId(id_of("store"))).remove(0);
+    perform(state, N1, store);
+    report_usage(state, "acme.a", 1);
+    report_usage(state, "dedup.acme.d", 2);
+    perform(state, N1, Action::DeleteSnapshot { snapshot: snapshot_name("acme.a@1") });
+    perform(state, N1, Action::DeleteVolume { volume: volume_name("acme.a") });
+    assert!(state.find_group(&name("acme.a")).is_err());
+    let usage = state.tenancy().usage(&acme());
+    assert_eq!(
+        (usage.stored_bytes, usage.provisioned_bytes, usage.volumes),
+        ((3 * MIB).into(), MIB.into(), 1)
+    );
+    assert!(state.tenancy().linked_names(&acme()).is_empty());
+}
+
+#[test]
+fn the_numbers_of_objects_are_limited() {
+    let state = &mut with_quota(0);
+    perform(
+        state,
+        N1,
+        project(ProjectAction::Set(ProjectLimits { quota_bytes: None, objects_max: Some(1) })),
+    );
+    let objects =
+        |text| [create(text, 1), Action::CreateTarget(new_target(text)), Action::CreateHost(new_host(text))];
+    perform_all(state, objects("acme.a"));
+    perform_all(state, (0..10).map(|number| snapshot(&format!("acme.a@{number}"))));
+    for action in objects("acme.b").into_iter().chain([snapshot("acme.a@10")]) {
+        refused(state, action, ApiErrorKind::Limit);
+    }
+    perform_all(state, [Action::DeleteHost { host: name("acme.a") }, Action::CreateHost(new_host("acme.b"))]);
+}
+
+#[test]
+fn a_project_adopts_only_with_consent_and_outlives_its_tokens() {
+    let state = &mut storage_cluster_of(1);
+    let token = |role| {
+        let (id, hash) = (id_of("t"), SecretHash::of(b"t"));
+        let project = Some(acme());
+        Action::CreateToken(NewToken {
+            id,
+            name: name("t"),
+            role,
+            project,
+            hash,
+            node: None,
+            expires_at_ms: None,
+        })
+    };
+    refused(state, token(Role::Operator), ApiErrorKind::NotFound);
+    perform_all(state, [create("acme.db", 1), create("acme", 1), Action::CreateHost(new_host("acme.h"))]);
+    let new = |adopt| project(ProjectAction::Create { limits: ProjectLimits::default(), adopt });
+    assert!(
+        refused(state, new(false), ApiErrorKind::Conflict)
+            .cause
+            .ends_with("(groups: acme.db; hosts: acme.h)")
+    );
+    perform_all(state, [new(true), token(Role::Operator)]);
+    refused(state, new(false), ApiErrorKind::Exists);
+    refused(state, token(Role::Admin), ApiErrorKind::Invalid);
+    refused(state, project(ProjectAction::Delete), ApiErrorKind::InUse);
+    perform_all(state, [Action::RevokeToken { token: name("t") }, project(ProjectAction::Delete)]);
+    assert_eq!((state.volumes().len(), state.tenancy().projects().len()), (2, 0));
+}
+
+fn change_remote(change: RemoteChange) -> Action {
+    Action::Mirror(MirrorAction::Remote { name: name("west"), change })
+}
+
+fn pair(quota_bytes: Option<u64>) -> Action {
+    let secret = PairSecret(SecretKey::new([1; 32])).into();
+    let remote = Remote { addresses: vec!["west:1".into()], ca_certificate: vec![1], secret };
+    change_remote(RemoteChange::Add { remote, replace: false, quota_bytes })
+}
+
+fn mirror(group: &str, is_primary: bool) -> Action {
+    let (id, volume_mask) = (id_of(group), id_of("mask"));
+    let new = NewMirror { id, remote: name("west"), volume_mask, interval_ms: 1000, is_primary };
+    Action::Mirror(MirrorAction::Group { group: name(group), change: MirrorChange::Create(new) })
+}
+
+#[test]
+fn a_remote_has_a_quota_and_needs_consent_for_a_project() {
+    let state = &mut with_quota(2);
+    let receive = |state: &State, group: &str, action: Action| {
+        action.in_import(state.import(&name(group)).unwrap().session)
+    };
+    perform_all(
+        state,
+        [pair(Some(5 * MIB)), create("outgoing", 100), mirror("outgoing", true), mirror("a", false)],
+    );
+    let first = receive(state, "a", create("a", 2));
+    submit(state, N1, first).unwrap();
+    let second = receive(state, "a", create("a/b", 4));
+    assert!(refused(state, second, ApiErrorKind::Limit).cause.starts_with("remote west would exceed"));
+    finish_all(state);
+    let growth = receive(state, "a", resize("a", 6));
+    refused(state, growth.clone(), ApiErrorKind::Limit);
+
+    refused(state, mirror("acme.a", false), ApiErrorKind::Forbidden);
+    let permit = RemoteChange::SetLimits { quota_bytes: None, projects: Some([acme()].into()) };
+    perform_all(state, [change_remote(permit), mirror("acme.a", false)]);
+    let large = receive(state, "acme.a", create("acme.a", 3));
+    assert!(refused(state, large, ApiErrorKind::Limit).cause.starts_with("project acme would exceed"));
+    perform_all(
+        state,
+        [change_remote(RemoteChange::SetLimits { quota_bytes: Some(0), projects: None }), growth],
+    );
+    assert_eq!(state.tenancy().remote_bytes(&name("west")), 6 * MIB);
+    perform(state, N1, project(ProjectAction::Delete));
+    assert_eq!(state.mirrors().limits_of(&name("west")), RemoteLimits::default());
+}
+
+#[test]
+fn confinement_refuses_foreign_names_and_shared_resources() {
+    let state = &mut with_quota(0);
+    let attach = |target: &str, volume: &str| Action::AttachVolume {
+        target: name(target),
+        volume: volume_name(volume),
+        nsid: None,
+    };
+    let allow = |target: &str, host: &str| Action::AllowHost { target: name(target), host: name(host) };
+    let dedup = |domain: &str| Action::JoinDedupDomain { group: name("acme.a"), domain: name(domain) };
+    let pairs: [&dyn Fn(&str) -> Action; 10] = [
+        &|it| create(it, 1),
+        &|it| resize(it, 1),
+        &|it| snapshot(&format!("{it}@s")),
+        &|it| clone(&format!("{it}@s"), "acme.c"),
+        &|it| rename("acme.a", it),
+        &|it| rename(it, "acme.a"),
+        &|it| attach("acme.t", it),
+        &|it| attach(it, "acme.a"),
+        &|it| allow("acme.t", it),
+        &dedup,
+    ];
+    let kind =
+        |state: &State, action: &Action| state.tenancy().confine(&acme(), action).err().map(|it| it.kind);
+    for action in pairs {
+        assert_eq!(kind(state, &action("acme.x")), None);
+        for foreign in ["x", "acme", "acme2.x"] {
+            assert_eq!(kind(state, &action(foreign)), Some(ApiErrorKind::Forbidden), "{:?}", action(foreign));
+        }
+    }
+    let target = new_target("acme.t");
+    perform_all(
+        state,
+        [create("acme.a", 1), Action::CreateTarget(target.clone()), attach("acme.t", "acme.a")],
+    );
+    perform_all(state, [rename("acme.a", "taken"), Action::CreateVolume(new_volume("acme.memory"))]);
+    for action in [
+        Action::CreateVolume(new_volume("acme.m")),
+        resize("acme.memory", 2),
+        Action::CreateTarget(NewTarget { any_host: true, ..target.clone() }),
+        Action::CreateTarget(NewTarget { nqn: Some(Nqn::of_target(&name("other.t"))), ..target }),
+        Action::PinGroup { group: name("acme.a"), node: None },
+        Action::CheckGroups { group: None },
+        quota(0),
+        // The target still has the group that was taken from the project.
+        allow("acme.t", "acme.h"),
+    ] {
+        assert_eq!(kind(state, &action), Some(ApiErrorKind::Forbidden), "{action:?}");
+    }
+    assert_eq!(Vec::from_iter(state.tenancy().linked_names(&acme())), ["taken"]);
+}
+
+#[test]
+fn errors_within_a_project_name_nothing_outside_it() {
+    let state = &mut with_quota(0);
+    perform_all(state, [create("acmf.data", 1), Action::CreateHost(new_host("other.h"))]);
+    let hint = |state: &State| state.find_volume(&volume_name("acme.data")).unwrap_err().hint;
+    assert!(!hint(state).contains("acmf"));
+    perform(state, N1, create("acme.date", 1));
+    assert_eq!(hint(state), "did you mean acme.date?");
+    let host = NewHost { nqn: new_host("other.h").nqn, ..new_host("acme.h") };
+    assert!(
+        refused(state, Action::CreateHost(host), ApiErrorKind::Exists).cause.starts_with("another host has")
+    );
+}
+
+/// Generates submissions, and `None` for the completion of the oldest intent.
+fn steps() -> impl Strategy<Value = Option<Action>> {
+    let volumes = || prop::sample::select(vec!["acme.a", "acme.a/x", "acme.b", "c"]);
+    let groups = || prop::sample::select(vec!["acme.a", "acme.b", "c"]);
+    prop_oneof![
+        6 => Just(None),
+        3 => (volumes(), 1..8_u64).prop_map(|(volume, mib)| Some(create(volume, mib))),
+        4 => (volumes(), 1..8_u64).prop_map(|(volume, mib)| Some(resize(volume, mib))),
+        1 => groups().prop_map(|group| Some(snapshot(&format!("{group}@s")))),
+        2 => groups().prop_map(|group| Some(restore(&format!("{group}@s")))),
+        1 => groups().prop_map(|group| Some(clone(&format!("{group}@s"), &format!("{group}/y")))),
+        1 => (groups(), groups()).prop_map(|(group, to)| Some(rename(group, to))),
+        1 => volumes().prop_map(|volume| Some(Action::DeleteVolume { volume: volume_name(volume) })),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn no_order_of_queued_requests_exceeds_the_quota(steps in prop::collection::vec(steps(), 0..60)) {
+        let mut state = with_quota(10);
+        for step in steps {
+            match (step, state.next_intent(N1).map(|intent| result_of(&state, intent))) {
+                (Some(action), _) => drop(submit(&mut state, N1, action)),
+                (None, Some(result)) => drop(propose(&mut state, N1, result).unwrap()),
+                (None, None) => {}
+            }
+            let own = state.volumes().values().filter(|volume| acme().contains(volume.name.as_str()));
+            let size_bytes: u64 = own.map(|volume| volume.size_bytes).sum();
+            prop_assert!(size_bytes <= 10 * MIB);
+            prop_assert_eq!(state.tenancy().usage(&acme()).provisioned_bytes, u128::from(size_bytes));
+        }
+    }
+}
