@@ -20,6 +20,8 @@ pub(crate) enum Exit {
     NotFound = 3,
     /// The object is in use.
     InUse = 4,
+    /// A restore has skipped damaged data. Its group or image exists.
+    Partial = 6,
 }
 
 /// The error of a failed command.

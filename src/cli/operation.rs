@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_api::{OperationList, OperationState, OperationView};
 use ashlar_config::Bytes;
-use ashlar_state::OperationKind;
+use ashlar_state::{OperationKind, RestoreLoss};
 use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -17,7 +17,7 @@ use super::{Global, output};
 /// Polling interval for a watched operation. It is shorter at first, because many operations are brief.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a command waits for an operation that keeps failing, or for a cluster that does not answer.
-const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OperationCommand {
@@ -81,15 +81,49 @@ pub(crate) fn wait_or_show(view: OperationView, should_wait: bool, global: &Glob
     ensure_succeeded(&view)
 }
 
-/// Returns an error if the operation has failed or was cancelled.
+/// Returns an error if the operation has failed, was cancelled, or has lost data.
 pub(crate) fn ensure_succeeded(view: &OperationView) -> Result<(), CliError> {
     let why = match view.state {
         OperationState::Failed => view.failure.as_deref().unwrap_or_default(),
         OperationState::Cancelled => view.remark.as_deref().unwrap_or("it was cancelled"),
-        _ => return Ok(()),
+        _ => return ensure_complete(view.loss.as_ref()),
     };
     let summary = printable(format!("operation {} failed to {}: {why}", view.id, view.description));
     Err(CliError::new(Exit::Failed, summary, "data that the operation did not reach is unchanged"))
+}
+
+/// Returns an error if a restore has skipped damaged data.
+pub(crate) fn ensure_complete(loss: Option<&RestoreLoss>) -> Result<(), CliError> {
+    let Some(loss) = loss else { return Ok(()) };
+    let (size, volumes) =
+        (Bytes::new(loss.lost_bytes).rounded(), output::count(loss.volume_count.into(), "volume"));
+    let summary = format!("the restore is incomplete: {size} of {volumes} were damaged, and read as zeros");
+    Err(CliError::new(
+        Exit::Partial,
+        summary,
+        "all other data was restored; check the file systems before you use them",
+    ))
+}
+
+/// Formats the lost ranges of a restore as a further paragraph, or as nothing if there are none.
+pub(crate) fn loss_table(loss: Option<&RestoreLoss>) -> String {
+    let Some(loss) = loss else { return String::new() };
+    let (mut rows, mut totals) = (Vec::new(), String::new());
+    for it in &loss.volumes {
+        let ranges = it.ranges.iter();
+        rows.extend(ranges.clone().map(|range| {
+            [it.volume.clone(), range.offset_bytes.to_string(), range.length_bytes.to_string()]
+        }));
+        totals.push_str(&format!("\n{} has lost {} bytes", it.volume, it.lost_bytes));
+        if ranges.map(|range| range.length_bytes).sum::<u64>() > it.lost_bytes {
+            totals.push_str("; its ranges were merged, and include intact data");
+        }
+    }
+    let unlisted = u64::from(loss.volume_count).saturating_sub(loss.volumes.len() as u64);
+    totals.extend(
+        (unlisted > 0).then(|| format!("\nnot listed: {}", output::count(unlisted, "further volume"))),
+    );
+    format!("\n\n{}{totals}", output::table(["VOLUME", "LOST FROM BYTE", "LENGTH"], &[1, 2], rows))
 }
 
 /// Polls an operation until `is_over` accepts its state. Shows a progress bar on a terminal, and otherwise prints a
@@ -194,7 +228,7 @@ fn outcome(view: &OperationView) -> String {
         (view.transferred_bytes > 0).then(|| format!(", {}", Bytes::new(view.transferred_bytes).rounded())),
     );
     text.extend(view.remark.as_ref().map(|remark| format!("; {remark}")));
-    printable(text)
+    printable(text) + &loss_table(view.loss.as_ref())
 }
 
 fn list_table(list: &OperationList) -> String {
@@ -224,7 +258,7 @@ fn show_table(view: &OperationView) -> String {
         ("Started", time_ago(view.started_ms)),
         ("Ended", view.ended_ms.map_or_else(|| "-".to_owned(), time_ago)),
         ("Message", or_dash(message(view).unwrap_or_default())),
-    ])
+    ]) + &loss_table(view.loss.as_ref())
 }
 
 #[cfg(test)]
@@ -245,6 +279,7 @@ mod tests {
             transferred_bytes: 0,
             failure: None,
             remark: None,
+            loss: None,
         }
     }
 

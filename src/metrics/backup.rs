@@ -13,7 +13,15 @@ use prometheus_client::metrics::gauge::ConstGauge;
 /// Name, help and value of a metric.
 type Row = (&'static str, &'static str, fn(&BackupGroupView) -> Option<u64>);
 
-const ROWS: [Row; 4] = [
+const ROWS: [Row; 6] = [
+    ("ashlar_backup_damaged", "Number of the group's backups that need a damaged object", |it| {
+        Some(it.damaged_backups.into())
+    }),
+    (
+        "ashlar_backup_catalog_rebuilt",
+        "1 if the group's catalog was lost, and awaits `ashlar backup repair`",
+        |it| Some(it.catalog_rebuilt.into()),
+    ),
     (
         "ashlar_backup_last_success_timestamp_seconds",
         "Time of the group's snapshot that was last backed up, since 1970 UTC",

@@ -251,7 +251,7 @@ class Cases:
 
     def case_schedules_and_backups(self):
         self.cluster.cli("schedule set vm --keep-daily 7")
-        self.cluster.cli("backup repository add vault", self.directory.joinpath("vault").as_uri())
+        self.cluster.cli("backup repository add vault --create", self.directory.joinpath("vault").as_uri())
         self.cluster.cli("backup create vm@first")
         self.go("protection")
         self.page.see(named("Snapshot schedules") + " tr", "vm", "7 daily")

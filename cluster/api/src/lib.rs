@@ -34,7 +34,7 @@ pub use load::{
 };
 pub use protection::backups::{
     AddRepositoryRequest, BackupGroupView, BackupJobRequest, BackupList, BackupView, RepositoryList,
-    RepositoryView,
+    RepositoryView, SelectorScheduleRequest, SelectorScheduleView,
 };
 pub use protection::events::{EventList, EventQuery, EventView};
 pub use protection::mirror::{

@@ -428,6 +428,9 @@ pub struct OperationView {
     /// The reason for waiting, or a remark on its outcome.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remark: Option<String>,
+    /// The data that a `partial` restore has replaced by zeros; otherwise absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss: Option<ashlar_state::RestoreLoss>,
 }
 
 /// Running and recently ended operations, ordered by number.

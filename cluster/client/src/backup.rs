@@ -2,10 +2,12 @@
 
 use ashlar_api::{
     AddRepositoryRequest, BackupJobRequest, BackupList, OperationView, RepositoryList, RepositoryView,
+    SelectorScheduleRequest,
 };
-use ashlar_state::BackupSchedule;
+use ashlar_state::{BackupSchedule, Selector};
 use ureq::http::Method;
 
+use crate::objects::with_selector;
 use crate::{Client, Reply, segment};
 
 const REPOSITORIES: &str = "/v1/backup/repositories";
@@ -30,6 +32,26 @@ impl Client {
     pub fn backups(&self, repository: &str, group: Option<&str>) -> Reply<BackupList> {
         let query = group.map(|group| format!("?group={}", segment(group))).unwrap_or_default();
         self.get(&format!("{REPOSITORIES}/{}/backups{query}", segment(repository)))
+    }
+
+    /// Lists the backups of the groups whose labels matched `selector` at their last backup.
+    pub fn select_backups(&self, repository: &str, selector: &Selector) -> Reply<BackupList> {
+        self.get(&with_selector(&format!("{REPOSITORIES}/{}/backups", segment(repository)), Some(selector)))
+    }
+
+    /// Sets the backup schedule of all groups that match a selector, now or later.
+    pub fn set_selector_schedule(
+        &self,
+        repository: &str,
+        request: &SelectorScheduleRequest,
+    ) -> Reply<RepositoryView> {
+        self.send(Method::PUT, &format!("{REPOSITORIES}/{}/schedules", segment(repository)), request)
+    }
+
+    /// Removes the backup schedule of a selector.
+    pub fn remove_selector_schedule(&self, repository: &str, selector: &Selector) -> Reply<RepositoryView> {
+        let path = format!("{REPOSITORIES}/{}/schedules", segment(repository));
+        self.call(Method::DELETE, &with_selector(&path, Some(selector)))
     }
 
     /// Sets or removes the backup schedule of a group.

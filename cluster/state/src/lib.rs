@@ -92,7 +92,11 @@ pub use model::operation::{
 };
 pub use model::protection::backup::job::{BackupJob, BackupTask};
 pub use model::protection::backup::location::{BackupKey, BackupLocation, S3Credentials};
-pub use model::protection::backup::{BackupAction, BackupRepository, BackupSchedule, BackupSeries};
+pub use model::protection::backup::restore::{LostRange, RestoreLoss, RestoreOptions, VolumeLoss};
+pub use model::protection::backup::{
+    BackupAction, BackupProblems, BackupRepository, BackupSchedule, BackupSeries, GroupSchedules, ScheduleId,
+    SelectorSchedule,
+};
 pub use model::protection::event_log::{LogAction, LogEntry, Severity};
 pub use model::protection::export_copy::{
     Attachment, COPIED_OBJECTS_MAX, EXPORT_COPY_BYTES_MAX, ExportChange, ExportCopy, GroupDescription,

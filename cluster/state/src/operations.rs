@@ -206,7 +206,8 @@ impl Operations {
         state: OperationState,
         message: Option<String>,
     ) -> Option<Event> {
-        self.record(id, OperationReport { state, message, progress: self.operations[&id].report.progress })
+        let progress = self.operations[&id].report.progress;
+        self.record(id, OperationReport { state, message, progress, loss: None })
     }
 
     /// Records the end of the pending part of `node`. The first failure is the outcome, and the last part ends the

@@ -1,12 +1,15 @@
-//! Transactions on the catalog of a group, and the leases of running jobs.
+//! Transactions on the catalog of a group, its rebuild, and the leases of running jobs.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
-use ashlar_state::{ApiErrorKind, Name};
+use ashlar_state::{ApiErrorKind, Labels, Name};
+use futures_util::TryStreamExt;
+use object_store::path::Path;
 use uuid::Uuid;
 
-use crate::format::{Catalog, ENTRIES_MAX, Kind, group_path, to_json};
+use crate::error::if_intact;
+use crate::format::{Catalog, ENTRIES_MAX, Entry, Kind, Reference, group_path, to_json};
 use crate::store::Version;
 use crate::{Error, Repository, Result, now_ms};
 
@@ -17,28 +20,129 @@ pub(crate) const READ_LEASE_MS: u64 = 3_600_000;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
 const CONFLICTS_MAX: u64 = 32;
 
+impl Catalog {
+    /// Returns a catalog that has never been stored. Its numbers exceed those of any lost one, so pruners leave the
+    /// objects of that alone.
+    fn new(group: &Name) -> Self {
+        let first = now_ms() * 1000;
+        Self {
+            group: group.clone(),
+            revision: Uuid::nil(),
+            first,
+            next: first,
+            trusted_from: 0,
+            backups: Vec::new(),
+            leases: [].into(),
+            damage: [].into(),
+            rebuilt: false,
+            labels: Labels::default(),
+        }
+    }
+
+    /// Returns true if the catalog was rebuilt in memory only.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.rebuilt && self.revision.is_nil()
+    }
+
+    /// Adds the backups whose numbers the catalog has not issued. Any other that it lacks was deleted or abandoned.
+    fn adopt(&mut self, found: &Found) {
+        let issued = self.first..self.next;
+        for entry in found.entries.iter().rev().filter(|it| !issued.contains(&it.manifest.number)) {
+            let (mut entry, number) = (entry.clone(), entry.manifest.number);
+            // A job that has started again has left two manifests.
+            if self.backups.iter().any(|it| it.summary.id == entry.summary.id) {
+                continue;
+            }
+            if self.backups.iter().any(|it| it.summary.name == entry.summary.name) {
+                entry.summary.name = Name::parse(&format!("recovered-{number}")).expect("the name is valid");
+            }
+            self.backups.push(entry);
+            // Its damage is unknown, and a slow pruner may still be deleting it.
+            (self.next, self.trusted_from) = (self.next.max(number + 1), self.trusted_from.max(number + 1));
+        }
+        self.backups.sort_by_key(|entry| entry.manifest.number);
+    }
+}
+
+/// The backups that a listing of manifests has shown.
+#[derive(Default)]
+struct Found {
+    /// In ascending order of their numbers.
+    entries: Vec<Entry>,
+    /// Those of the last entry.
+    labels: Labels,
+    unreadable: usize,
+}
+
 impl Repository {
-    /// Reads the catalog of `group`. A group that has never been backed up has an empty one, without a version.
+    /// Reads the catalog of `group`. A group that has never been backed up has an empty one, without a version. A lost
+    /// or corrupt one is rebuilt from the manifests, and the next update stores it.
     pub(crate) async fn catalog(&self, group: &Name) -> Result<(Catalog, Option<Version>)> {
         let (path, bytes_max) = (group_path(group, "catalog"), Kind::Catalog.object_bytes_max());
-        let mut version = self.store.get(&path, bytes_max).await?;
+        let mut version = if_intact(self.store.get(&path, bytes_max).await)?.flatten();
         if version.is_none() {
-            if self.listing(&group_path(group, "manifests")).await?.is_empty() {
-                // If a catalog was lost after all, its numbers are lower, and pruners leave their objects alone.
-                let first = now_ms() * 1000;
-                let (group, revision, backups, leases) = (group.clone(), Uuid::nil(), Vec::new(), [].into());
-                return Ok((
-                    Catalog { group, revision, first, next: first, trusted_from: 0, backups, leases },
-                    None,
-                ));
+            if !self.has_objects(group).await? {
+                return Ok((Catalog::new(group), None));
             }
-            // The first backup may have run in the meantime.
-            version = self.store.get(&path, bytes_max).await?;
+            // The first backup may have begun in the meantime.
+            version = if_intact(self.store.get(&path, bytes_max).await)?.flatten();
         }
-        let version = version.ok_or_else(|| Error::corrupt(&path, "is missing"))?;
-        let (_, content) = self.unseal(&path, Kind::Catalog, version.bytes.clone()).await?;
-        let catalog = Catalog::decode(&content).filter(|catalog| catalog.group == *group);
-        Ok((catalog.ok_or_else(|| Error::corrupt(&path, "is malformed"))?, Some(version)))
+        let opened = match &version {
+            Some(version) => if_intact(self.unseal(&path, Kind::Catalog, version.bytes.clone()).await)?,
+            None => None,
+        };
+        let decoded = opened.and_then(|(_, content)| Catalog::decode(&content));
+        if let Some(catalog) = decoded.filter(|catalog| catalog.group == *group) {
+            return Ok((catalog, version));
+        }
+        let (found, mut catalog) = (self.find_backups(group).await?, Catalog::new(group));
+        catalog.adopt(&found);
+        Ok((Catalog { first: catalog.next, rebuilt: true, labels: found.labels, ..catalog }, version))
+    }
+
+    /// Returns true if `group` has a manifest, an index or a pack. A backup writes its catalog before any of those.
+    async fn has_objects(&self, group: &Name) -> Result<bool> {
+        let mut objects = self.store.objects().list(Some(&Path::from(format!("groups/{group}"))));
+        while let Some(object) = objects.try_next().await? {
+            if Reference::parse(object.location.filename().unwrap_or_default(), 0).is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn find_backups(&self, group: &Name) -> Result<Found> {
+        let mut found = Found::default();
+        for reference in self.listing(&group_path(group, "manifests")).await?.into_keys() {
+            // The number is only part of the name, and no checksum covers it.
+            match if_intact(self.manifest(group, reference).await)?.filter(|_| reference.number < 1 << 62) {
+                Some(manifest) => {
+                    found.entries.push(Entry::new(manifest.summary, reference));
+                    found.labels = manifest.labels;
+                }
+                None => found.unreadable += 1,
+            }
+        }
+        Ok(found)
+    }
+
+    /// Adds the backups that the catalog lacks, and lets pruners delete whatever no backup needs. The operator vouches
+    /// that the store shows all manifests. Returns the number of backups, and that of unreadable manifests.
+    pub(crate) async fn repair(&self, group: &Name) -> Result<(usize, usize)> {
+        let found = self.find_backups(group).await?;
+        let mut accept = |catalog: &mut Catalog| {
+            if catalog.revision.is_nil() && !catalog.rebuilt {
+                let cause = format!("the repository has no backup of group {group}");
+                return Err(Error::Refused(ApiErrorKind::NotFound, cause));
+            }
+            catalog.adopt(&found);
+            if catalog.rebuilt && catalog.backups.last() == found.entries.last() {
+                catalog.labels = found.labels.clone();
+            }
+            (catalog.first, catalog.rebuilt) = (0, false);
+            Ok(())
+        };
+        Ok((self.update(group, &mut accept).await?.backups.len(), found.unreadable))
     }
 
     /// Changes the catalog of `group` atomically, and returns the result. `change` must be idempotent, because it
@@ -52,16 +156,21 @@ impl Repository {
             let (old, version) = self.catalog(group).await?;
             let mut new = old.clone();
             change(&mut new)?;
-            if new == old {
+            if new == old && !old.is_lost() {
                 return Ok(new);
             }
-            if new.backups.len() + new.leases.len() > ENTRIES_MAX {
-                let cause =
-                    format!("group {group} has reached the limit of {ENTRIES_MAX} backups; prune them");
+            new.revision = Uuid::new_v4();
+            let content = to_json(&new);
+            if new.backups.len() + new.leases.len() > ENTRIES_MAX
+                || content.len() > Kind::Catalog.content_bytes_max()
+            {
+                let cause = format!(
+                    "the catalog of group {group} is full, with {} backups; prune them",
+                    old.backups.len()
+                );
                 return Err(Error::Refused(ApiErrorKind::Limit, cause));
             }
-            new.revision = Uuid::new_v4();
-            let (_, object) = self.seal(Kind::Catalog, to_json(&new)).await?;
+            let (_, object) = self.seal(Kind::Catalog, content).await?;
             if self.store.swap(&group_path(group, "catalog"), version.as_ref(), object).await? {
                 return Ok(new);
             }

@@ -1,8 +1,8 @@
 //! Creates a backup: takes a lease, uploads each region's packs and index, then the manifest, and commits.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use ashlar_state::ApiErrorKind;
+use ashlar_state::{ApiErrorKind, Labels};
 use futures_util::future::{LocalBoxFuture, try_join_all};
 use futures_util::{TryStreamExt, stream};
 use tokio::sync::Semaphore;
@@ -11,7 +11,7 @@ use uuid::Uuid;
 use crate::catalog::WRITE_LEASE_MS;
 use crate::error::if_intact;
 use crate::format::{
-    BLOCK_BYTES, Catalog, Entry, Extent, Index, Kind, Lease, Manifest, Origin, PACK_BLOCKS, Pack,
+    BLOCK_BYTES, Catalog, Entry, Extent, Index, Kind, Lease, Manifest, Object, Origin, PACK_BLOCKS, Pack,
     REGIONS_MAX, Reference, Region, Summary, VOLUMES_MAX, Volume, group_path, push_block, to_json,
 };
 use crate::repository::Listing;
@@ -59,12 +59,12 @@ impl Repository {
         }
         let lease = catalog.leases[&id];
         let (number, _) = lease.writes.expect("begin has taken a write lease");
+        let mut avoided = catalog.damage.clone();
+        avoided.extend(progress.findings().damaged.into_keys());
         let parent = match lease.reads.and_then(|number| catalog.entry(number)) {
             Some(entry) if source.has_base(&entry.summary.origin) => {
-                if_intact(self.manifest(&group, entry.manifest).await)?.or_else(|| {
-                    progress.count_lost_object();
-                    None
-                })
+                let parent = self.manifest(&group, entry.manifest).await;
+                if_intact(progress.note(&avoided, Object::manifest(entry.manifest), parent))?
             }
             _ => None,
         };
@@ -72,7 +72,15 @@ impl Repository {
         progress.start(manifest.summary.size_bytes);
         for index in 0..manifest.volumes.len() {
             let slots = Semaphore::new(CONCURRENCY);
-            let upload = Upload { repository: self, manifest: &manifest, source, progress, number, slots };
+            let upload = Upload {
+                repository: self,
+                manifest: &manifest,
+                source,
+                progress,
+                number,
+                avoided: &avoided,
+                slots,
+            };
             let regions = tokio::select! {
                 regions = upload.volume(&manifest.volumes[index], parent.as_ref()) => regions?,
                 never = self.renew(&group, id, WRITE_LEASE_MS) => match never {},
@@ -80,12 +88,17 @@ impl Repository {
             manifest.summary.regions += regions.len() as u32;
             manifest.volumes[index].regions = regions;
         }
+        let findings = progress.findings();
+        if !findings.is_empty() {
+            self.record(&group, &findings).await?;
+        }
+        avoided.extend(findings.damaged.into_keys());
         manifest.summary.uploaded_bytes = progress.get().transferred_bytes;
         let directory = group_path(&group, "manifests");
         let reference =
             self.put(&directory, Kind::Manifest, number, to_json(&manifest), &Listing::new()).await?;
-        let entry = Entry { summary: manifest.summary, manifest: reference, corrupt: false };
-        self.update(&group, &mut |catalog| commit(catalog, &entry)).await?;
+        let entry = Entry::new(manifest.summary, reference);
+        self.update(&group, &mut |catalog| commit(catalog, &entry, &manifest.labels, &avoided)).await?;
         Ok(entry.summary)
     }
 }
@@ -131,8 +144,9 @@ fn begin(catalog: &mut Catalog, summary: &Summary, source: &dyn Source, expires_
     Ok(())
 }
 
-/// Replaces the lease by `entry`. A lease that is still listed proves that no pruner has touched its objects.
-fn commit(catalog: &mut Catalog, entry: &Entry) -> Result<()> {
+/// Replaces the lease by `entry`. A lease that is still listed proves that no pruner has touched its objects. The
+/// backup refers to none of the `avoided` objects.
+fn commit(catalog: &mut Catalog, entry: &Entry, labels: &Labels, avoided: &BTreeSet<Object>) -> Result<()> {
     if committed(catalog, &entry.summary)?.is_some() {
         return Ok(());
     }
@@ -142,8 +156,14 @@ fn commit(catalog: &mut Catalog, entry: &Entry) -> Result<()> {
         Some(lease) if !is_trusted(catalog, &lease) => {
             "an earlier backup is corrupt, so this one must start again"
         }
+        Some(lease)
+            if lease.reads.is_some() && catalog.damage.difference(avoided).any(|it| it.region.is_some()) =>
+        {
+            "another job has found a damaged object that this backup may need, so it must check its regions again"
+        }
         Some(_) => {
             catalog.backups.push(entry.clone());
+            catalog.labels = labels.clone();
             return Ok(());
         }
     };
@@ -196,6 +216,8 @@ struct Upload<'a> {
     source: &'a dyn Source,
     progress: &'a Progress,
     number: u64,
+    /// The objects that are known to be damaged.
+    avoided: &'a BTreeSet<Object>,
     /// Bounds the packs in memory.
     slots: Semaphore,
 }
@@ -242,7 +264,8 @@ impl Upload<'_> {
         mut dirty: Vec<bool>,
         inherited: Option<Reference>,
     ) -> Result<Option<Reference>> {
-        let listing = self.repository.listing(&region.directory).await?;
+        let mut listing = self.repository.listing(&region.directory).await?;
+        listing.retain(|object, _| !self.avoided.contains(&region.object(*object)));
         if let Some(index) = self.completed(region, &listing).await? {
             return Ok(Some(index));
         }
@@ -299,8 +322,8 @@ impl Upload<'_> {
         Ok(None)
     }
 
-    /// Returns the packs of the parent's index, or `None` if that is corrupt. Marks the blocks of missing and
-    /// truncated packs as dirty.
+    /// Returns the packs of the parent's index, or `None` if that is damaged. Marks the blocks of damaged packs as
+    /// dirty.
     async fn inherit(
         &self,
         region: &Region,
@@ -308,17 +331,24 @@ impl Upload<'_> {
         listing: &Listing,
         dirty: &mut [bool],
     ) -> Result<Option<Vec<Pack>>> {
-        let Some(index) =
-            if_intact(self.repository.index(&region.directory, reference, region.blocks()).await)?
-        else {
-            self.progress.count_lost_object();
+        if self.avoided.contains(&region.object(reference)) {
             return Ok(None);
-        };
-        for pack in index.packs.iter().filter(|pack| !listing.contains_key(&pack.object)) {
-            self.progress.count_lost_object();
+        }
+        let index = self.repository.index(&region.directory, reference, region.blocks()).await;
+        let index = self.progress.note(self.avoided, region.object(reference), index);
+        let Some(Index { packs, .. }) = if_intact(index)? else { return Ok(None) };
+        for pack in packs.iter().filter(|pack| !listing.contains_key(&pack.object)) {
+            // A listing may omit an object, so only a download proves the damage.
+            if !self.avoided.contains(&region.object(pack.object)) {
+                let content = self.repository.get(&region.directory, Kind::Pack, pack.object).await;
+                if if_intact(self.progress.note(self.avoided, region.object(pack.object), content))?.is_some()
+                {
+                    continue;
+                }
+            }
             pack.runs.iter().for_each(|run| dirty[run.blocks()].fill(true));
         }
-        Ok(Some(index.packs))
+        Ok(Some(packs))
     }
 
     /// Uploads the non-zero ones of `blocks`, which account for `share_bytes` of the progress.

@@ -34,7 +34,7 @@ impl Error {
             Self::Unavailable(_) => {
                 (ApiErrorKind::Unavailable, "check the URL, and that the store is up and has free space")
             }
-            Self::Corrupt(_) => (ApiErrorKind::Failed, "run `ashlar backup verify` on the other backups"),
+            Self::Corrupt(_) => (ApiErrorKind::Failed, "`ashlar backup list` marks the affected backups"),
             Self::Refused(kind, _) => (*kind, ""),
         };
         ApiError::new(kind, request, self.to_string()).hint(hint)

@@ -5,6 +5,7 @@
 
 mod catalog;
 mod create;
+mod damage;
 mod error;
 mod format;
 mod prune;
@@ -16,14 +17,18 @@ mod store;
 mod tests;
 pub mod views;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_control::service::{TRANSFER_BYTES_MAX, TRANSFER_EXTENTS_MAX};
-use ashlar_state::{Name, OperationProgress};
+use ashlar_state::{Name, OperationProgress, RestoreLoss};
+use uuid::Uuid;
 
+use damage::Findings;
 pub use error::{Error, Result};
 pub use format::fuzz_decoders;
+use format::{Extent, Object, Volume};
 pub use repository::Repository;
 pub use service::Service;
 
@@ -38,14 +43,22 @@ const _: () = assert!(TRANSFER_BLOCKS * format::BLOCK_BYTES <= TRANSFER_BYTES_MA
 #[derive(Debug, Default)]
 pub struct Progress {
     counters: Cell<OperationProgress>,
-    /// The objects of the parent backup that were missing or truncated.
-    lost_objects: Cell<u64>,
+    /// The backup that is being read, and the number of its leading regions that this process has completed.
+    position: Cell<Option<(Uuid, u64)>>,
+    findings: RefCell<Findings>,
+    /// The skipped data, and the last volume that has any.
+    loss: RefCell<(RestoreLoss, Option<Uuid>)>,
 }
 
 impl Progress {
     /// Returns the current counters.
     pub fn get(&self) -> OperationProgress {
         self.counters.get()
+    }
+
+    /// Returns the data that a restore has skipped, if there is any.
+    pub fn loss(&self) -> Option<RestoreLoss> {
+        Some(self.loss.borrow().0.clone()).filter(|loss| loss.lost_bytes > 0)
     }
 
     /// Begins an attempt. Retains the point from which it resumes.
@@ -66,12 +79,39 @@ impl Progress {
         });
     }
 
-    fn count_region(&self) {
-        self.counters.update(|it| OperationProgress { steps: it.steps + 1, ..it });
+    /// Returns the number of leading regions of `backup` that need not be read again.
+    fn resume(&self, backup: Uuid) -> u64 {
+        let regions = match self.position.get() {
+            None => self.get().steps,
+            Some((same, regions)) if same == backup => regions,
+            // A scheduled verification has chosen another backup.
+            Some(_) => 0,
+        };
+        self.position.set(Some((backup, regions)));
+        regions
     }
 
-    fn count_lost_object(&self) {
-        self.lost_objects.update(|count| count + 1);
+    /// Counts the next region as complete, apart from its `lost` extents.
+    fn complete_region(&self, volume: &Volume, lost: Vec<Extent>) {
+        let (loss, last) = &mut *self.loss.borrow_mut();
+        for extent in lost {
+            loss.add(volume.name.as_str(), last.replace(volume.id) != Some(volume.id), extent);
+        }
+        self.position.update(|it| it.map(|(backup, regions)| (backup, regions + 1)));
+        // Findings and losses are only in memory, so another runner must start before the first of them.
+        if loss.lost_bytes == 0 && self.findings.borrow().is_empty() {
+            let steps = self.position.get().map_or(0, |(_, regions)| regions);
+            self.counters.update(|it| OperationProgress { steps, ..it });
+        }
+    }
+
+    /// Takes note of the `result` of reading `object`. `known` is the damage that the catalog lists.
+    fn note<T>(&self, known: &BTreeSet<Object>, object: Object, result: Result<T>) -> Result<T> {
+        self.findings.borrow_mut().note(known, object, result)
+    }
+
+    fn findings(&self) -> Findings {
+        self.findings.borrow().clone()
     }
 }
 

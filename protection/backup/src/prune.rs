@@ -3,16 +3,18 @@
 //! A new backup references only its own objects and those of its parent, which its lease keeps in the catalog. An
 //! object that is garbage under one version of the catalog therefore stays garbage, and pruners need no lock.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use ashlar_state::{ApiErrorKind, GroupId, Name, Retention};
+use ashlar_state::{ApiErrorKind, GroupId, Name, Retention, ScheduleId};
 use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
 use object_store::ObjectMeta;
 use object_store::path::Path;
 use uuid::Uuid;
 
-use crate::format::{Catalog, Entry, REGION_BLOCKS, REGIONS_MAX, Reference, group_path, region_path};
+use crate::damage::Findings;
+use crate::error::if_intact;
+use crate::format::{Catalog, Entry, Object, REGION_BLOCKS, REGIONS_MAX, Reference, group_path, region_path};
 use crate::{Error, Repository, Result, now_ms};
 
 /// Approximate maximum of index references in memory. Larger groups are swept in several passes.
@@ -21,11 +23,11 @@ const CONCURRENT_DELETES: usize = 16;
 
 /// The backups to remove.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Selection {
+pub(crate) enum Selection<'a> {
     /// Those that the rule does not retain.
     Expired(Retention),
-    /// Those scheduled backups of one group that the rule does not retain.
-    Scheduled(GroupId, Retention),
+    /// Those backups of one group that belong only to these schedules, and that none of them retains.
+    Scheduled(GroupId, &'a [(ScheduleId, Retention)]),
     One(Uuid),
 }
 
@@ -34,78 +36,102 @@ pub(crate) struct Pruned {
     pub backups: usize,
     /// The number of selected backups that remain because a job reads them.
     pub in_use: usize,
+    /// The number of selected backups that remain because the catalog awaits its repair.
+    pub frozen: usize,
     pub freed_bytes: u64,
 }
 
-impl Selection {
-    fn select(self, catalog: &Catalog) -> Vec<&Entry> {
-        let (only, retention) = match self {
-            Self::One(id) => return catalog.backups.iter().filter(|it| it.summary.id == id).collect(),
-            Self::Expired(retention) => (None, retention),
-            Self::Scheduled(group, retention) => (Some(group), retention),
+/// Returns the numbers of the `entries` that `retention` selects, either among all or among the intact ones. A damaged
+/// backup thus displaces no intact one, and lasts as long as it would have, because most of its data is still there.
+fn retained(entries: &[&Entry], retention: Retention) -> Vec<u64> {
+    let intact: Vec<&Entry> = entries.iter().copied().filter(|it| !it.corrupt).collect();
+    let mut numbers = Vec::new();
+    for entries in [entries, &intact[..]] {
+        let times: Vec<u64> = entries.iter().map(|it| it.summary.origin.created_ms / 1000).collect();
+        let chosen = entries.iter().zip(retention.select(&times)).filter(|(_, is_retained)| *is_retained);
+        numbers.extend(chosen.map(|(entry, _)| entry.manifest.number));
+    }
+    numbers
+}
+
+impl Selection<'_> {
+    /// Returns the numbers of the selected backups.
+    fn select(self, catalog: &Catalog) -> BTreeSet<u64> {
+        let is_subject = |it: &&Entry| match self {
+            Self::One(id) => it.summary.id == id,
+            Self::Expired(_) => true,
+            Self::Scheduled(group, _) => it.summary.scheduled && it.summary.origin.group == group,
         };
-        let is_subject =
-            |it: &&Entry| only.is_none_or(|id| it.summary.scheduled && it.summary.origin.group == id);
         let mut entries: Vec<&Entry> = catalog.backups.iter().filter(is_subject).collect();
-        entries.sort_by_key(|it| (it.summary.origin.group, it.manifest.number));
-        let mut selected = Vec::new();
-        // Neither another group of the same name nor a corrupt backup may displace a good one.
+        entries.sort_by_key(|it| (it.summary.origin.group, it.summary.origin.snapshot, it.manifest.number));
+        let mut spared = BTreeSet::new();
+        // Another group of the same name must not displace a backup.
         for lineage in entries.chunk_by(|a, b| a.summary.origin.group == b.summary.origin.group) {
-            let (corrupt, mut good): (Vec<&Entry>, Vec<&Entry>) =
-                lineage.iter().copied().partition(|it| it.corrupt);
-            // Until a backup shares nothing with a corrupt one, any of the others may be the last intact one.
-            if !corrupt.is_empty() && good.iter().all(|it| it.manifest.number < catalog.trusted_from) {
-                continue;
+            // Until a backup is known to avoid the damage, any of them may be the best one left.
+            let is_in_doubt = lineage.iter().any(|it| it.corrupt)
+                && lineage.iter().all(|it| it.corrupt || it.manifest.number < catalog.trusted_from);
+            match self {
+                Self::One(_) => {}
+                _ if is_in_doubt => spared.extend(lineage.iter().map(|it| it.manifest.number)),
+                Self::Expired(retention) => spared.extend(retained(lineage, retention)),
+                Self::Scheduled(_, schedules) => {
+                    for (id, retention) in schedules {
+                        let own = lineage.iter().copied().filter(|it| it.summary.schedules().contains(id));
+                        spared.extend(retained(&own.collect::<Vec<_>>(), *retention));
+                    }
+                    let is_gone = |id: &ScheduleId| schedules.iter().all(|(other, _)| other != id);
+                    let orphans = lineage.iter().filter(|it| it.summary.schedules().iter().any(is_gone));
+                    spared.extend(orphans.map(|it| it.manifest.number));
+                }
             }
-            good.sort_by_key(|it| it.summary.origin.snapshot);
-            let times: Vec<u64> = good.iter().map(|it| it.summary.origin.created_ms / 1000).collect();
-            let retained = retention.select(&times);
-            selected.extend(good.iter().zip(retained).filter(|(_, retain)| !retain).map(|(entry, _)| *entry));
-            let newest =
-                good.last().filter(|_| !retention.is_empty()).map_or(0, |it| it.summary.origin.snapshot);
-            selected.extend(corrupt.into_iter().filter(|it| it.summary.origin.snapshot < newest));
         }
-        selected
+        entries.iter().map(|it| it.manifest.number).filter(|number| !spared.contains(number)).collect()
     }
 }
 
 impl Repository {
-    pub(crate) async fn prune(&self, group: &Name, selection: Selection) -> Result<Pruned> {
+    pub(crate) async fn prune(&self, group: &Name, selection: Selection<'_>) -> Result<Pruned> {
+        let (is_one, mut findings) = (matches!(selection, Selection::One(_)), Findings::default());
+        // No backup may expire in favour of one whose manifest is damaged.
+        if !is_one && !selection.select(&self.catalog(group).await?.0).is_empty() {
+            self.record(group, &findings).await?;
+        }
         let mut pruned = Pruned::default();
         let mut remove = |catalog: &mut Catalog| {
             catalog.leases.retain(|_, lease| lease.expires_ms > now_ms());
-            let numbers = selection.select(catalog).into_iter().map(|entry| entry.manifest.number);
-            let (in_use, unused): (BTreeSet<u64>, BTreeSet<u64>) =
-                numbers.partition(|number| catalog.leases.values().any(|lease| lease.reads == Some(*number)));
-            if matches!(selection, Selection::One(_)) && !in_use.is_empty() {
+            let (frozen, numbers): (Vec<u64>, Vec<u64>) =
+                selection.select(catalog).into_iter().partition(|number| catalog.is_frozen(*number));
+            let (in_use, unused): (BTreeSet<u64>, BTreeSet<u64>) = numbers
+                .into_iter()
+                .partition(|number| catalog.leases.values().any(|lease| lease.reads == Some(*number)));
+            if is_one && !frozen.is_empty() {
+                let cause =
+                    format!("the catalog was lost and rebuilt; first run `ashlar backup repair {group}`");
+                return Err(Error::Refused(ApiErrorKind::Conflict, cause));
+            }
+            if is_one && !in_use.is_empty() {
                 return Err(Error::Refused(
                     ApiErrorKind::InUse,
                     "a running or interrupted job uses the backup".into(),
                 ));
             }
             catalog.backups.retain(|entry| !unused.contains(&entry.manifest.number));
-            (pruned.backups, pruned.in_use) = (unused.len(), in_use.len());
+            (pruned.backups, pruned.in_use, pruned.frozen) = (unused.len(), in_use.len(), frozen.len());
             Ok(())
         };
-        let mut catalog = self.update(group, &mut remove).await?;
-        loop {
-            let cause = match self.sweep(&catalog, &mut pruned.freed_bytes).await {
-                Err(Error::Corrupt(cause)) => cause,
-                other => return other.map(|()| pruned),
-            };
-            // Another pruner may have deleted a backup that this one retains.
-            let (current, _) = self.catalog(group).await?;
-            if current.backups == catalog.backups {
-                return Err(Error::Corrupt(format!(
-                    "{cause}; space is freed only after that backup is deleted"
-                )));
-            }
-            catalog = current;
+        let catalog = self.update(group, &mut remove).await?;
+        self.sweep(&catalog, &mut findings, &mut pruned.freed_bytes).await?;
+        if !findings.is_empty() || !catalog.damage.is_empty() {
+            self.record(group, &findings).await?;
         }
+        Ok(pruned)
     }
 
     /// Deletes the objects that are garbage under `catalog`. Listings only supply candidates.
-    async fn sweep(&self, catalog: &Catalog, freed_bytes: &mut u64) -> Result<()> {
+    ///
+    /// An unreadable manifest or index retains all objects that it could refer to: those with its number or a lower one,
+    /// in the group or in the region.
+    async fn sweep(&self, catalog: &Catalog, findings: &mut Findings, freed_bytes: &mut u64) -> Result<()> {
         let group = &catalog.group;
         let mut alive: BTreeSet<u64> = catalog.backups.iter().map(|entry| entry.manifest.number).collect();
         alive.extend(catalog.leases.values().filter_map(|lease| Some(lease.writes?.0)));
@@ -128,36 +154,45 @@ impl Repository {
         for pass in 0..passes {
             let is_in_pass =
                 |(volume, region): (Uuid, u64)| volume.as_u64_pair().0.wrapping_add(region) % passes == pass;
-            let mut indexes: BTreeMap<((Uuid, u64), Reference), &Entry> = BTreeMap::new();
+            let mut indexes: BTreeSet<((Uuid, u64), Reference)> = BTreeSet::new();
+            let mut unknown_in_group: Option<u64> = None;
             for entry in &catalog.backups {
-                for volume in
-                    self.manifest(group, entry.manifest).await.map_err(|it| blame(it, entry))?.volumes
-                {
-                    let all = volume.regions.iter().map(|(region, index)| ((volume.id, *region), *index));
-                    indexes.extend(all.filter(|(key, _)| is_in_pass(*key)).map(|key| (key, entry)));
+                let manifest = self.manifest(group, entry.manifest).await;
+                match if_intact(findings.note(&catalog.damage, Object::manifest(entry.manifest), manifest))? {
+                    None => unknown_in_group = unknown_in_group.max(Some(entry.manifest.number)),
+                    Some(manifest) => {
+                        for volume in manifest.volumes {
+                            let all =
+                                volume.regions.iter().map(|(region, index)| ((volume.id, *region), *index));
+                            indexes.extend(all.filter(|(key, _)| is_in_pass(*key)));
+                        }
+                    }
                 }
             }
             // A listing has the objects of a directory together, so each region is marked once.
-            let (mut marked, mut used, mut garbage) = (None, BTreeSet::new(), Vec::new());
+            let (mut marked, mut used, mut unknown, mut garbage) = (None, BTreeSet::new(), None, Vec::new());
             let mut objects = self.store.objects().list(Some(&group_path(group, "data")));
             while let Some(object) = objects.try_next().await? {
                 let key = region_of(&object.location).filter(|key| is_in_pass(*key));
                 let (Some(name), Some(key)) = (candidate(&object), key) else { continue };
                 if marked.replace(key) != Some(key) {
                     used.clear();
+                    unknown = unknown_in_group;
                     let (directory, lowest) = (region_path(group, key.0, key.1), Reference::default());
-                    for ((_, reference), entry) in
-                        indexes.range((key, lowest)..).take_while(|(it, _)| it.0 == key)
-                    {
-                        let index = self
-                            .index(&directory, *reference, REGION_BLOCKS)
-                            .await
-                            .map_err(|it| blame(it, entry))?;
-                        let all = index.packs.iter().map(|pack| pack.object).chain([*reference]);
-                        used.extend(all.map(|object| (object.number, object.checksum)));
+                    for &(_, reference) in indexes.range((key, lowest)..).take_while(|it| it.0 == key) {
+                        let index = self.index(&directory, reference, REGION_BLOCKS).await;
+                        let index =
+                            findings.note(&catalog.damage, Object { region: Some(key), reference }, index);
+                        match if_intact(index)? {
+                            None => unknown = unknown.max(Some(reference.number)),
+                            Some(index) => {
+                                let all = index.packs.iter().map(|pack| pack.object).chain([reference]);
+                                used.extend(all.map(|object| (object.number, object.checksum)));
+                            }
+                        }
                     }
                 }
-                garbage.extend((!used.contains(&name)).then_some(object));
+                garbage.extend((Some(name.0) > unknown && !used.contains(&name)).then_some(object));
                 if garbage.len() == CONCURRENT_DELETES {
                     *freed_bytes += self.delete_all(&mut garbage).await?;
                 }
@@ -178,12 +213,4 @@ impl Repository {
 fn region_of(object: &Path) -> Option<(Uuid, u64)> {
     let directory = object.parent()?;
     Some((directory.parent()?.filename()?.parse().ok()?, directory.filename()?.parse().ok()?))
-}
-
-/// Names the backup to which a corrupt object belongs.
-fn blame(error: Error, entry: &Entry) -> Error {
-    match error {
-        Error::Corrupt(cause) => Error::Corrupt(format!("backup {} is corrupt: {cause}", entry.summary.name)),
-        other => other,
-    }
 }

@@ -1,17 +1,18 @@
 //! An open repository: its immutable objects, and the list of its backups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use ashlar_api::{BackupList, BackupView};
-use ashlar_state::{ApiErrorKind, BackupLocation, Name, SecretKey, SnapshotName};
-use futures_util::TryStreamExt;
+use ashlar_state::{ApiErrorKind, BackupLocation, Name, ProjectName, SecretKey, Selector, SnapshotName};
+use futures_util::future::join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
 use uuid::Uuid;
 
-use crate::error::if_intact;
 use crate::format::{
-    Descriptor, Entry, Index, Keys, Kind, Manifest, Reference, VERSION, group_path, to_json,
+    Catalog, Descriptor, Entry, Index, Keys, Kind, Manifest, Object, Reference, VERSION, group_path, to_json,
 };
 use crate::store::Store;
 use crate::{Error, Result, blocking};
@@ -20,6 +21,9 @@ const DESCRIPTOR: &str = "repository.json";
 const DESCRIPTOR_BYTES_MAX: u64 = 4096;
 /// Maximum number of objects or backups in a listing.
 const LISTED_MAX: usize = 1 << 18;
+const CONCURRENT_CATALOGS: usize = 32;
+/// Bounds the search for repositories near a mistyped URL: its levels, the directories of each, and its time.
+const NEARBY: (usize, usize, Duration) = (3, 64, Duration::from_secs(5));
 
 /// Objects of a directory. An omission can cause an upload, but never a deletion.
 pub(crate) type Listing = BTreeMap<Reference, Kind>;
@@ -44,22 +48,38 @@ impl Repository {
         Ok(repository)
     }
 
-    /// Opens the repository at `location`, and first creates it if there is none.
-    pub async fn open_or_create(location: &BackupLocation) -> Result<Self> {
+    /// Opens the repository at `location`. If there is none, creates one with `create` or in an empty directory, so
+    /// that a mistyped URL does not. Also returns whether it is new.
+    pub async fn open_or_create(location: &BackupLocation, create: bool) -> Result<(Self, bool)> {
         let owned = location.clone();
-        let store = blocking(move || Store::connect(&owned, true)).await??;
-        Self::in_store(store, location.plain_key()?, true).await
+        let connect = move || match Store::directory_is_empty(&owned) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound && !create => Ok(None),
+            is_empty => Store::connect(&owned, create).map(|store| Some((store, is_empty.unwrap_or(false)))),
+        };
+        if let Some((store, is_empty)) = blocking(connect).await?? {
+            let is_new = store.get(&Path::from(DESCRIPTOR), DESCRIPTOR_BYTES_MAX).await?.is_none();
+            if !is_new || create || is_empty {
+                return Ok((Self::in_store(store, location.plain_key()?, is_new).await?, is_new));
+            }
+            check_no_backups(&store).await?;
+        }
+        let mut found = BTreeSet::new();
+        let _ = tokio::time::timeout(NEARBY.2, find_nearby(location, &mut found)).await;
+        let nearby = match found.is_empty() {
+            true => String::new(),
+            false => {
+                format!(" (nearby repositories: {})", Vec::from_iter(found.into_iter().take(8)).join(", "))
+            }
+        };
+        let cause =
+            format!("there is no repository at {}{nearby}. To create one, add --create", location.url);
+        Err(Error::Refused(ApiErrorKind::NotFound, cause))
     }
 
     pub(crate) async fn in_store(store: Store, key: Option<&SecretKey>, create: bool) -> Result<Self> {
         let path = Path::from(DESCRIPTOR);
         if create && store.get(&path, DESCRIPTOR_BYTES_MAX).await?.is_none() {
-            if store.objects().list(Some(&Path::from("groups"))).try_next().await?.is_some() {
-                return Err(Error::corrupt(
-                    &path,
-                    "is missing, but backups exist; restore it from repository.copy",
-                ));
-            }
+            check_no_backups(&store).await?;
             store.check_conditional_writes().await?;
             let id = Uuid::new_v4();
             let fingerprint = Keys::derive(id, key).fingerprint();
@@ -168,48 +188,33 @@ impl Repository {
         Ok(listing)
     }
 
-    /// Returns the backups of `group`. If its catalog is corrupt, finds them by their manifests and adds a warning.
-    async fn entries(&self, group: &Name, warnings: &mut Vec<String>) -> Result<Vec<Entry>> {
-        match self.catalog(group).await {
-            Err(Error::Corrupt(cause)) => warnings.push(format!(
-                "{cause}. The backups of group {group} can be restored, but new ones need another repository"
-            )),
-            other => return Ok(other?.0.backups),
-        }
-        let mut entries = BTreeMap::new();
-        for reference in self.listing(&group_path(group, "manifests")).await?.into_keys() {
-            if let Some(Manifest { summary, .. }) = if_intact(self.manifest(group, reference).await)? {
-                entries.insert(summary.name.clone(), Entry { summary, manifest: reference, corrupt: false });
-            }
-        }
-        Ok(entries.into_values().collect())
-    }
-
-    /// Looks up a backup by its name. It must have the UUID `id`, if that is given.
-    pub(crate) async fn entry(&self, backup: &SnapshotName, id: Option<Uuid>) -> Result<Entry> {
-        let mut entries = self.entries(&backup.group, &mut Vec::new()).await?.into_iter();
-        let found =
-            entries.find(|it| it.summary.name == backup.snapshot && id.is_none_or(|id| id == it.summary.id));
-        found.ok_or_else(|| {
-            Error::Refused(ApiErrorKind::NotFound, format!("the repository has no backup {backup}"))
-        })
+    /// Looks up a backup by its name, together with the damaged objects of its group. It must have the UUID `id`, if
+    /// that is given.
+    pub(crate) async fn entry(
+        &self,
+        backup: &SnapshotName,
+        id: Option<Uuid>,
+    ) -> Result<(Entry, BTreeSet<Object>)> {
+        let (Catalog { backups, damage, .. }, _) = self.catalog(&backup.group).await?;
+        let is_it =
+            |it: &Entry| it.summary.name == backup.snapshot && id.is_none_or(|id| id == it.summary.id);
+        let missing =
+            || Error::Refused(ApiErrorKind::NotFound, format!("the repository has no backup {backup}"));
+        Ok((backups.into_iter().find(is_it).ok_or_else(missing)?, damage))
     }
 
     /// Returns the UUID of a backup. Unlike its name, that is never reused.
     pub async fn backup_id(&self, backup: &SnapshotName) -> Result<Uuid> {
-        Ok(self.entry(backup, None).await?.summary.id)
+        Ok(self.entry(backup, None).await?.0.summary.id)
     }
 
-    /// Lists the backups of `group`, or of all groups, oldest first within each group.
-    pub async fn list(&self, group: Option<Name>) -> Result<BackupList> {
-        self.list_within(group, None).await
-    }
-
-    /// Like [`Self::list`]. With a `project`, omits the groups outside it.
-    pub async fn list_within(
+    /// Lists the backups of `group`, or of all groups, oldest first within each group. `selector` applies to the labels
+    /// that each group had at its last backup. With a `project`, omits the groups outside it.
+    pub async fn list(
         &self,
         group: Option<Name>,
-        project: Option<&ashlar_state::ProjectName>,
+        selector: Option<&Selector>,
+        project: Option<&ProjectName>,
     ) -> Result<BackupList> {
         let mut groups: Vec<Name> = group.into_iter().collect();
         if groups.is_empty() {
@@ -218,27 +223,88 @@ impl Repository {
             {
                 groups.extend(Name::parse(path.filename().unwrap_or_default()).ok());
             }
+            groups.sort();
         }
         groups.retain(|group| project.is_none_or(|project| project.contains(group.as_str())));
-        let mut list = BackupList::default();
-        for group in groups {
+        let reads: Vec<_> = groups.into_iter().map(|group| self.owned_catalog(group)).collect();
+        let (mut catalogs, mut list) =
+            (stream::iter(reads).buffered(CONCURRENT_CATALOGS), BackupList::default());
+        while let Some(catalog) = catalogs.try_next().await? {
             if list.backups.len() > LISTED_MAX {
                 return Err(Error::Refused(
                     ApiErrorKind::Limit,
                     "there are too many backups; name a group".into(),
                 ));
             }
-            let mut entries = self.entries(&group, &mut list.warnings).await?;
-            entries.sort_by_key(|entry| entry.summary.origin.created_ms);
-            list.backups.extend(entries.into_iter().map(|Entry { summary, corrupt, .. }| BackupView {
-                name: format!("{group}@{}", summary.name),
-                created_ms: summary.origin.created_ms,
-                size_bytes: summary.size_bytes,
-                uploaded_bytes: summary.uploaded_bytes,
-                scheduled: summary.scheduled,
-                corrupt,
-            }));
+            if selector.is_none_or(|selector| selector.matches(&catalog.labels)) {
+                extend_list(&mut list, catalog);
+            }
         }
         Ok(list)
     }
+
+    async fn owned_catalog(&self, group: Name) -> Result<Catalog> {
+        Ok(self.catalog(&group).await?.0)
+    }
+}
+
+fn extend_list(list: &mut BackupList, Catalog { group, mut backups, rebuilt, labels, .. }: Catalog) {
+    if rebuilt {
+        list.warnings.push(format!(
+            "the catalog of group {group} was lost, and its backups were found by their manifests; they are not \
+             pruned until you run `ashlar backup repair {group}`"
+        ));
+    }
+    let last = backups.iter().map(|entry| entry.manifest.number).max();
+    backups.sort_by_key(|entry| entry.summary.origin.created_ms);
+    list.backups.extend(backups.into_iter().map(|Entry { summary, manifest, corrupt, verified_ms }| {
+        BackupView {
+            name: format!("{group}@{}", summary.name),
+            created_ms: summary.origin.created_ms,
+            size_bytes: summary.size_bytes,
+            uploaded_bytes: summary.uploaded_bytes,
+            scheduled: summary.scheduled,
+            corrupt,
+            verified_ms,
+            labels: if last == Some(manifest.number) { labels.to_map() } else { BTreeMap::new() },
+        }
+    }));
+}
+
+/// Fails if a store without a descriptor has backups.
+async fn check_no_backups(store: &Store) -> Result<()> {
+    if store.objects().list(Some(&Path::from("groups"))).try_next().await?.is_none() {
+        return Ok(());
+    }
+    Err(Error::corrupt(
+        &Path::from(DESCRIPTOR),
+        "is missing, but backups exist; restore it from repository.copy",
+    ))
+}
+
+/// Adds the URLs of the repositories that are above, below or next to `location`.
+async fn find_nearby(location: &BackupLocation, found: &mut BTreeSet<String>) {
+    let mut url = location.url.trim_end_matches('/').to_owned();
+    for _ in 0..NEARBY.0 {
+        let base = BackupLocation { url: url.clone(), ..location.clone() };
+        if let Ok(Ok(store)) = blocking(move || Store::connect(&base, false)).await {
+            let listing = store.objects().list_with_delimiter(None).await;
+            let mut directories = listing.map(|it| it.common_prefixes).unwrap_or_default();
+            directories.truncate(NEARBY.1);
+            directories.push(Path::default());
+            let probes: Vec<_> = directories.into_iter().map(|directory| probe(&store, directory)).collect();
+            for directory in join_all(probes).await.into_iter().flatten() {
+                found.insert(format!("{url}/{directory}").trim_end_matches('/').to_owned());
+            }
+        }
+        match url.rfind('/').filter(|at| !url[..*at].ends_with('/')) {
+            Some(at) => url.truncate(at),
+            None => return,
+        }
+    }
+}
+
+/// Returns `directory` if it has a repository.
+async fn probe(store: &Store, directory: Path) -> Option<Path> {
+    store.objects().head(&directory.clone().join(DESCRIPTOR)).await.ok().map(|_| directory)
 }

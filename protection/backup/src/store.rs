@@ -56,6 +56,15 @@ impl Store {
         Ok(Self { directory: Some(directory.into()), ..Self::new(objects, location.bytes_per_second) })
     }
 
+    /// Returns true if `location` is a directory without contents. A new file system has only `lost+found`. Blocks.
+    pub fn directory_is_empty(location: &BackupLocation) -> std::io::Result<bool> {
+        let Some(directory) = location.url.strip_prefix("file://").filter(|_| location.check().is_ok())
+        else {
+            return Ok(false);
+        };
+        Ok(std::fs::read_dir(directory)?.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found")))
+    }
+
     pub fn objects(&self) -> &Arc<dyn ObjectStore> {
         &self.objects
     }

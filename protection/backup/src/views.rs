@@ -1,7 +1,9 @@
 //! The API's views of backups, and the warnings of the status.
 
-use ashlar_api::{BackupGroupView, RepositoryList, RepositoryView};
-use ashlar_state::{BackupLocation, BackupRepository, Name, Operation, State};
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_api::{BackupGroupView, RepositoryList, RepositoryView, SelectorScheduleView};
+use ashlar_state::{BackupLocation, BackupRepository, Group, Name, Operation, OperationState, State};
 
 use crate::now_ms;
 
@@ -17,23 +19,28 @@ pub fn repository_view(state: &State, name: &Name, repository: &BackupRepository
         let job = operation.kind.backup().filter(|job| job.repository == *name)?;
         Some((job.task.source()?, operation.failure()?.to_owned()))
     };
-    let errors: std::collections::BTreeMap<_, _> = state.running_operations().filter_map(error_of).collect();
-    let mut groups = Vec::new();
-    for id in repository.series.keys().chain(errors.keys().filter(|id| !repository.series.contains_key(id))) {
-        let Some((group, _)) = state.group_by_id(*id) else { continue };
-        let series = repository.series.get(id).cloned().unwrap_or_default();
-        let age_ms =
-            now_ms().saturating_sub(series.scheduled_since_ms.max(series.last_success_ms.unwrap_or(0)));
-        groups.push(BackupGroupView {
-            group: group.to_string(),
-            schedule: series.schedule,
-            last_success_ms: series.last_success_ms,
-            last_uploaded_bytes: series.last_uploaded_bytes,
-            overdue: series.schedule.is_some_and(|it| age_ms > 2000 * it.interval_seconds + GRACE_MS),
-            error: errors.get(id).cloned().or(series.failure),
-        });
+    let errors: BTreeMap<_, _> = state.running_operations().filter_map(error_of).collect();
+    let known = repository.series.keys().chain(errors.keys()).filter_map(|id| state.group_by_id(*id));
+    let mut members: BTreeMap<&Name, &Group> = known.collect();
+    if !repository.selectors.is_empty() {
+        members.extend(
+            state.groups().iter().filter(|(name, _)| !state.backup_schedules(repository, name).is_empty()),
+        );
     }
-    groups.sort_by(|a, b| a.group.cmp(&b.group));
+    let mut groups = BTreeMap::new();
+    for (name, group) in members {
+        groups.insert(name, group_view(state, repository, name, group, errors.get(&group.id).cloned()));
+    }
+    for (name, problems) in &repository.problems {
+        let new = || BackupGroupView { group: name.to_string(), ..BackupGroupView::default() };
+        let view = groups.entry(name).or_insert_with(new);
+        (view.damaged_backups, view.catalog_rebuilt) = (problems.damaged_backups, problems.is_rebuilt);
+    }
+    let selectors = repository.selectors.values();
+    let mut selectors: Vec<_> = selectors
+        .map(|it| SelectorScheduleView { selector: it.selector.to_string(), schedule: it.schedule })
+        .collect();
+    selectors.sort_by(|a, b| a.selector.cmp(&b.selector));
     let BackupLocation { url, endpoint, key, bytes_per_second, .. } = repository.location.clone();
     RepositoryView {
         name: name.to_string(),
@@ -42,7 +49,42 @@ pub fn repository_view(state: &State, name: &Name, repository: &BackupRepository
         encrypted: key.is_some(),
         allow_plaintext: key.is_none() && repository.location.allow_plaintext,
         bytes_per_second,
-        groups,
+        groups: groups.into_values().collect(),
+        selectors,
+        created: false,
+    }
+}
+
+fn group_view(
+    state: &State,
+    repository: &BackupRepository,
+    name: &Name,
+    group: &Group,
+    running_error: Option<String>,
+) -> BackupGroupView {
+    let series = repository.series.get(&group.id).cloned().unwrap_or_default();
+    let schedules = state.backup_schedules(repository, name);
+    let selectors = || schedules.iter().filter_map(|(id, _)| repository.selectors.get(id));
+    let fastest = schedules.iter().min_by_key(|(_, it)| it.interval_seconds);
+    let since_ms = [
+        Some(series.scheduled_since_ms),
+        series.last_success_ms,
+        fastest.and_then(|(id, _)| repository.selectors.get(id)).map(|it| it.since_ms),
+        state.volumes_of(name).map(|volume| volume.created_ms).min(),
+    ];
+    let age_ms = now_ms().saturating_sub(since_ms.into_iter().flatten().max().unwrap_or(0));
+    // A failure is of no interest once its schedule no longer applies.
+    let is_obsolete = series.failed_on_schedule && schedules.is_empty();
+    BackupGroupView {
+        group: name.to_string(),
+        schedule: fastest.map(|(_, it)| *it),
+        own_schedule: series.schedule,
+        selectors: selectors().map(|it| it.selector.to_string()).collect(),
+        last_success_ms: series.last_success_ms,
+        last_uploaded_bytes: series.last_uploaded_bytes,
+        overdue: fastest.is_some_and(|(_, it)| age_ms > 2000 * it.interval_seconds + GRACE_MS),
+        error: running_error.or(series.failure.filter(|_| !is_obsolete)),
+        ..BackupGroupView::default()
     }
 }
 
@@ -54,22 +96,45 @@ pub fn repository_list(state: &State) -> RepositoryList {
     }
 }
 
-/// Returns the status warnings about failing and overdue backups, and about the problems of recent jobs.
+/// Returns the status warnings about failing, overdue and damaged backups, and about the problems of recent jobs.
 pub fn warnings(state: &State) -> Vec<String> {
     let mut warnings = Vec::new();
     for RepositoryView { name, groups, .. } in repository_list(state).repositories {
-        for BackupGroupView { group, error, overdue, .. } in groups {
+        for BackupGroupView { group, error, overdue, damaged_backups, catalog_rebuilt, .. } in groups {
             let problem =
                 error.map(|error| format!("failing: {error}")).or(overdue.then(|| "overdue".to_owned()));
             warnings
                 .extend(problem.map(|problem| format!("the backup of group {group} to {name} is {problem}")));
+            if damaged_backups > 0 {
+                warnings.push(format!(
+                    "damaged objects affect {damaged_backups} of the backups of group {group} in {name}; see `ashlar \
+                     backup list {group} --repository {name}`"
+                ));
+            }
+            if catalog_rebuilt {
+                warnings.push(format!(
+                    "the catalog of group {group} in {name} was lost and rebuilt, so its earlier backups are not \
+                     pruned; run `ashlar backup repair {group} --repository {name}`"
+                ));
+            }
         }
     }
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for operation in state.operations().values().rev() {
         let Some(job) = operation.kind.backup() else { continue };
-        // The errors of backups are reported above, and only their remarks are problems.
-        let is_problem = job.task.source().is_some() == operation.failure().is_none();
+        // The errors of backups are reported above, and so is the damage that a verification has found.
+        let is_damage = || {
+            let problems = state
+                .backups()
+                .repositories()
+                .get(&job.repository)
+                .and_then(|it| it.problems.get(job.task.group()));
+            operation.kind.label() == "verify_backup"
+                && !operation.is_running()
+                && problems.is_some_and(|it| it.damaged_backups > 0)
+        };
+        let is_problem = operation.state() == OperationState::Partial
+            || (operation.failure().is_some() && job.task.source().is_none() && !is_damage());
         let description = operation.kind.describe();
         if seen.insert(description.clone())
             && let Some(message) = operation.report.message.as_ref().filter(|_| is_problem)

@@ -52,6 +52,9 @@ pub(crate) struct RetentionArgs {
     /// Retain the newest of each of the last COUNT weeks that have one
     #[arg(long, value_name = "COUNT")]
     keep_weekly: Option<u32>,
+    /// Retain the newest of each of the last COUNT calendar months that have one
+    #[arg(long, value_name = "COUNT")]
+    keep_monthly: Option<u32>,
 }
 
 impl From<RetentionArgs> for Retention {
@@ -61,6 +64,7 @@ impl From<RetentionArgs> for Retention {
             hourly: arguments.keep_hourly.unwrap_or(0),
             daily: arguments.keep_daily.unwrap_or(0),
             weekly: arguments.keep_weekly.unwrap_or(0),
+            monthly: arguments.keep_monthly.unwrap_or(0),
         }
     }
 }
@@ -115,7 +119,8 @@ fn is_reduced(old: &Retention, new: &Retention) -> bool {
         && (new.last < old.last
             || new.hourly < old.hourly
             || new.daily < old.daily
-            || new.weekly < old.weekly)
+            || new.weekly < old.weekly
+            || new.monthly < old.monthly)
 }
 
 fn interval(schedule: &ScheduleView) -> String {

@@ -30,8 +30,11 @@ fn offline(line: &str, code: i32, text: &str) {
 
 #[track_caller]
 fn add_repository(node: &Node, location: &str) {
-    let (code, output) =
-        with_credentials(node.cli_command(), &format!("backup repository add r {location}"), SECRET_KEY);
+    let (code, output) = with_credentials(
+        node.cli_command(),
+        &format!("backup repository add r {location} --create"),
+        SECRET_KEY,
+    );
     assert_eq!(code, 0, "{output}");
 }
 
@@ -125,6 +128,118 @@ fn backups_in_a_directory_survive_a_crash_and_report_corruption() {
     let key = std::fs::read_to_string(dir.path("key")).unwrap();
     assert!(!(node.log() + &run(&node, "backup repository list --output json")).contains(key.trim()));
     node.stop();
+}
+
+#[test]
+fn restore_keeps_the_policy_or_names_the_option_that_changes_it() {
+    let dir = member("a");
+    let (node, _, location) = single_node(&dir);
+    let spare = dir.path("spare");
+    run(&node, &format!("device add {} --size 1GiB", spare.display()));
+    add_repository(&node, &location);
+    let policy =
+        "--replicas 2 --min-replicas 2 --compress lz4 --dedup pool --label app=db --label a.io/owner=x";
+    import(&node, &dir, &noise(1 << 20), &format!("db/a {policy}"));
+    run(&node, "volume create db/b --size 1MiB --thick --iops-max 700");
+    run(&node, "snapshot create db@s");
+    run(&node, "backup create db@s");
+    run(&node, "backup restore db@s --to back");
+    let [original, back] = ["db", "back"].map(|name| node.client.group(name).unwrap());
+    let policy =
+        |it: &ashlar_api::GroupView| (it.replicas, it.min_replicas, it.compression, it.dedup.clone());
+    assert_eq!((back.replicas, policy(&back)), (2, policy(&original)));
+    assert_eq!(Vec::from_iter(back.labels.keys()), ["app"]);
+    let [original, back] = ["db/b", "back/b"].map(|name| node.client.volume(name).unwrap());
+    assert_eq!((back.backing, back.limits), (original.backing, original.limits));
+    assert!(export(&node, &dir, "back/a") == noise(1 << 20));
+
+    let small = member("b");
+    let (other, ..) = single_node(&small);
+    add_repository(&other, &location);
+    assert_fails(&other, "backup restore -l app=db", 1, "not done for 1 of 1 group");
+    assert_fails(&other, "backup restore db@s", 1, "a replica count of 2 (--replicas)");
+    assert!(other.client.group("db").is_err());
+    run(&other, "backup restore -l app=db --replicas 1");
+    assert_eq!(other.client.group("db").unwrap().labels.len(), 2);
+}
+
+#[test]
+fn damage_marks_all_its_backups_and_can_be_skipped() {
+    let dir = member("a");
+    let (node, mut data, location) = single_node(&dir);
+    add_repository(&node, &location);
+    for name in ["vm@one", "vm@two"] {
+        run(&node, &format!("snapshot create {name}"));
+        run(&node, &format!("backup create {name}"));
+    }
+    let pack = files_in(&dir.path("backups")).into_iter().max_by_key(|path| path.metadata().unwrap().len());
+    crate::harness::node::overwrite(&pack.unwrap(), b"ASHB altered");
+    assert_fails(&node, "backup verify vm@two", 1, "marked as damaged: 2");
+    assert_eq!(run(&node, "backup list").lines().filter(|row| row.ends_with("damaged")).count(), 2);
+    assert!(has_warning(&node, "affect 2 of the backups") && run(&node, "events").contains("affect 2"));
+    assert!(node.metrics().contains("ashlar_backup_damaged{group=\"vm\",repository=\"r\"} 2"));
+
+    run(&node, "snapshot create vm@three");
+    run(&node, "backup create vm@three");
+    run(&node, "backup restore vm@three --to whole --skip-damaged");
+    assert!(export(&node, &dir, "whole/a") == data);
+    assert_fails(&node, "backup restore vm@one --to holes --skip-damaged", 6, "4 MiB of 1 volume");
+    let job = node.client.operations().unwrap().operations.pop().unwrap();
+    let range = job.loss.as_ref().unwrap().volumes[0].ranges[0];
+    assert_eq!((job.state, range.offset_bytes, range.length_bytes), (OperationState::Partial, 0, 4 << 20));
+    data[..4 << 20].fill(0);
+    assert!(export(&node, &dir, "holes/a") == data && has_warning(&node, "DATA WAS LOST"));
+    let image = dir.path("image");
+    offline(
+        &format!("backup restore vm@one --repository {location} --skip-damaged --image {}", image.display()),
+        6,
+        "4194304",
+    );
+    assert!(std::fs::read(image).unwrap() == data);
+
+    std::fs::remove_file(dir.path("backups/groups/vm/catalog")).unwrap();
+    run(&node, "backup create vm");
+    assert!(has_warning(&node, "ashlar backup repair vm"));
+    assert_fails(&node, "backup delete vm@one --yes", 1, "backup repair vm");
+    run(&node, "backup repair vm --yes");
+    run(&node, "backup prune vm --keep-last 1 --yes");
+    assert!(!has_warning(&node, "lost and rebuilt") && size_of_files(&dir.path("backups")) < 5 << 20);
+}
+
+#[test]
+fn selectors_schedule_future_groups_and_a_typo_creates_nothing() {
+    let dir = member("a");
+    let (node, _, location) = single_node(&dir);
+    let (good, typo) = (dir.path("backups"), dir.path("bakcups"));
+    std::fs::create_dir(&good).unwrap();
+    assert!(run(&node, &format!("backup repository add r {location}")).contains("created"));
+    let nearby = format!("nearby repositories: file://{})", good.display());
+    for url in [&typo, &good.join("below"), &dir.data()] {
+        assert_fails(&node, &format!("backup repository add s file://{}", url.display()), 3, &nearby);
+    }
+    assert!(!typo.exists());
+
+    for command in ["create", "list", "verify", "restore", "unschedule", "schedule --every 1h"] {
+        assert_fails(&node, &format!("backup {command} -l app=db"), 3, "selector");
+    }
+    run(&node, "backup schedule -l app=db --every 366d --keep-monthly 3 --verify-every 366d --allow-empty");
+    for group in ["one", "two"] {
+        run(&node, &format!("volume create {group} --size 1MiB --label app=db"));
+    }
+    let backups = || node.client.backups("r", None).unwrap().backups;
+    node.wait_until("both groups are backed up and verified", || {
+        backups().iter().filter(|it| it.scheduled && it.verified_ms.is_some()).count() == 2
+    });
+    run(&node, "backup unschedule -l app=db");
+    node.wait_until("all jobs are done", || {
+        node.client.operations().unwrap().operations.iter().all(|it| it.state == OperationState::Done)
+    });
+    run(&node, "backup create vm");
+    for command in ["create", "verify"] {
+        assert_eq!(run(&node, &format!("backup {command} -l app=db")).matches(" done ").count(), 2);
+    }
+    assert_eq!((run(&node, "backup list -l app=db").lines().count(), backups().len()), (5, 5));
+    offline(&format!("backup verify -l app --repository {location}"), 0, "verify backup two@");
 }
 
 #[test]

@@ -123,6 +123,8 @@ const POLICY: &[(&str, &str, Access, Confined)] = &[
     ("POST", "/v1/backup/repositories", ADMIN, Refused),
     ("DELETE", "/v1/backup/repositories/{name}", ADMIN, Refused),
     ("GET", "/v1/backup/repositories/{name}/backups", VIEWER, Shared),
+    ("PUT", "/v1/backup/repositories/{name}/schedules", ADMIN, Refused),
+    ("DELETE", "/v1/backup/repositories/{name}/schedules", ADMIN, Refused),
     ("PUT", "/v1/backup/repositories/{name}/schedules/{group}", ADMIN, Refused),
     ("DELETE", "/v1/backup/repositories/{name}/schedules/{group}", ADMIN, Refused),
     ("POST", "/v1/backup/repositories/{name}/jobs", OPERATOR, Shared),
@@ -243,6 +245,7 @@ cluster_wide! {
     api::CreatePairingTokenRequest,
     api::CreateProjectRequest,
     api::CreateTokenRequest,
+    api::SelectorScheduleRequest,
     api::EnableMirrorRequest,
     api::MaintenanceRequest,
     api::PinGroupRequest,
@@ -373,16 +376,31 @@ impl RequestBody for api::BackupJobRequest {
     fn reach(&self) -> Reach<'_> {
         match self {
             Self::Create { source, full: _ } => Ok(vec![source]),
-            Self::Restore { backup, to, replicas: _, encrypt: _ } => Ok(to.iter().chain([backup]).collect()),
+            Self::Restore {
+                backup,
+                to,
+                replicas: _,
+                erasure_code: _,
+                min_replicas: _,
+                failure_domain: _,
+                compression: _,
+                thick: _,
+                no_dedup: _,
+                no_limits: _,
+                no_labels: _,
+                labels: _,
+                skip_damaged: _,
+                encrypt: _,
+            } => Ok(to.iter().chain([backup]).collect()),
             Self::Verify { backup } => Ok(vec![backup]),
-            Self::Delete { .. } | Self::Prune { .. } => Err("delete backups"),
+            Self::Delete { .. } | Self::Prune { .. } | Self::Repair { .. } => Err("delete backups"),
         }
     }
 
     fn admin_effect(&self) -> Option<&'static str> {
         match self {
             // Backups must survive the theft of a token that can delete the volumes.
-            Self::Delete { .. } | Self::Prune { .. } => Some("delete backups"),
+            Self::Delete { .. } | Self::Prune { .. } | Self::Repair { .. } => Some("delete backups"),
             Self::Restore { encrypt: Some(false), .. } => Some("turn off the encryption of a restored group"),
             Self::Create { .. } | Self::Restore { .. } | Self::Verify { .. } => None,
         }

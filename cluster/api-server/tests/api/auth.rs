@@ -124,6 +124,7 @@ fn only_an_admin_deletes_or_decrypts_backups() {
     for (body, as_operator) in [
         (r#"{"type":"delete","backup":"vm@b"}"#, 403),
         (r#"{"type":"prune","group":"vm"}"#, 403),
+        (r#"{"type":"repair","group":"vm"}"#, 403),
         (r#"{"type":"restore","backup":"vm@b","encrypt":false}"#, 403),
         (r#"{"type":"restore","backup":"vm@b"}"#, 404),
         (r#"{"type":"verify","backup":"vm@b"}"#, 404),

@@ -593,6 +593,8 @@ fn openapi_document_covers_every_client_request() {
         ("/v1/backup/repositories", "post"),
         ("/v1/backup/repositories/{name}", "delete"),
         ("/v1/backup/repositories/{name}/backups", "get"),
+        ("/v1/backup/repositories/{name}/schedules", "put"),
+        ("/v1/backup/repositories/{name}/schedules", "delete"),
         ("/v1/backup/repositories/{name}/schedules/{group}", "put"),
         ("/v1/backup/repositories/{name}/schedules/{group}", "delete"),
         ("/v1/backup/repositories/{name}/jobs", "post"),

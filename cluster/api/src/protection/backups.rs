@@ -1,10 +1,13 @@
 //! The requests and responses of `/v1/backup`.
 
-use ashlar_state::{BackupLocation, BackupSchedule, Retention};
+use std::collections::BTreeMap;
+use std::ops::Not;
+
+use ashlar_state::{BackupLocation, BackupSchedule, Compression, Retention};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// A repository to add. It is created if it does not exist.
+/// A repository to add.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddRepositoryRequest {
@@ -12,6 +15,22 @@ pub struct AddRepositoryRequest {
     pub name: String,
     /// How to access it.
     pub location: BackupLocation,
+    /// Whether to create the repository if there is none. An existing, empty directory becomes one regardless.
+    #[serde(default)]
+    pub create: bool,
+}
+
+/// A schedule for all groups that match a selector, now or later.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SelectorScheduleRequest {
+    /// Conditions on the labels of groups, such as `app=db,tier!=test`.
+    pub selector: String,
+    /// The schedule, which replaces an earlier one with the same selector.
+    pub schedule: BackupSchedule,
+    /// Whether to accept a new selector that matches no group yet.
+    #[serde(default)]
+    pub allow_empty: bool,
 }
 
 /// A backup job to start.
@@ -26,14 +45,39 @@ pub enum BackupJobRequest {
         #[serde(default)]
         full: bool,
     },
-    /// Restore a backup into a new group.
+    /// Restore a backup into a new group. That has the policy of the original, unless a field says otherwise.
     Restore {
         /// `group@backup`.
         backup: String,
         /// The new group; by default it has the original name.
         to: Option<String>,
-        /// Its replica count; by default that of any new group.
+        /// Its replica count, in place of the original count or erasure code.
         replicas: Option<u8>,
+        /// Its erasure code, such as `4+2`, in place of the original count or code.
+        erasure_code: Option<String>,
+        /// Its minimum replica count. The original one applies only with the original redundancy and failure domain.
+        min_replicas: Option<u8>,
+        /// Its failure domain: `device`, `node`, or a label of nodes.
+        failure_domain: Option<String>,
+        /// Its compression.
+        compression: Option<Compression>,
+        /// Whether all its volumes are thick, or all are thin.
+        thick: Option<bool>,
+        /// Whether it stays out of the original dedup domain.
+        #[serde(default)]
+        no_dedup: bool,
+        /// Whether its volumes have no QoS limits.
+        #[serde(default)]
+        no_limits: bool,
+        /// Whether it lacks the original labels. Under a new name, it always lacks those with a `/` in their key.
+        #[serde(default)]
+        no_labels: bool,
+        /// Labels to add or replace.
+        #[serde(default)]
+        labels: BTreeMap<String, String>,
+        /// Whether to restore the data of damaged objects as zeros. The operation then ends as `partial`.
+        #[serde(default)]
+        skip_damaged: bool,
         /// Whether it is encrypted at rest; by default like the original group. Only an admin may send false.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         encrypt: Option<bool>,
@@ -55,6 +99,11 @@ pub enum BackupJobRequest {
         /// The backups to retain; by default all.
         #[serde(default)]
         retention: Retention,
+    },
+    /// Accept the rebuilt catalog of a group, so that its earlier backups can be deleted again. Needs the admin role.
+    Repair {
+        /// The group's name in the repository.
+        group: String,
     },
 }
 
@@ -81,17 +130,35 @@ pub struct RepositoryView {
     pub allow_plaintext: bool,
     /// The bandwidth limit of each job.
     pub bytes_per_second: Option<u64>,
-    /// The groups of this cluster that are backed up to it.
+    /// The groups of this cluster that are backed up to it, and others whose backups have problems.
     pub groups: Vec<BackupGroupView>,
+    /// The schedules that select groups by their labels.
+    pub selectors: Vec<SelectorScheduleView>,
+    /// True in the response to the request that has created it.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub created: bool,
+}
+
+/// The schedule of all groups that match a selector.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SelectorScheduleView {
+    /// The conditions on their labels.
+    pub selector: String,
+    /// Their schedule.
+    pub schedule: BackupSchedule,
 }
 
 /// The state of a group's backups in one repository.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BackupGroupView {
     /// The group.
     pub group: String,
-    /// Its schedule.
+    /// Its schedule; of several, the most frequent one.
     pub schedule: Option<BackupSchedule>,
+    /// The schedule that names the group.
+    pub own_schedule: Option<BackupSchedule>,
+    /// The selectors of its other schedules.
+    pub selectors: Vec<String>,
     /// The time of the snapshot that was last backed up.
     pub last_success_ms: Option<u64>,
     /// The size of that backup's upload.
@@ -100,6 +167,10 @@ pub struct BackupGroupView {
     pub error: Option<String>,
     /// Whether the schedule has produced no backup for two intervals.
     pub overdue: bool,
+    /// The number of its backups that need a damaged object.
+    pub damaged_backups: u32,
+    /// Whether its catalog was rebuilt. The backups from before are not deleted until a `repair` job has run.
+    pub catalog_rebuilt: bool,
 }
 
 /// The backups in a repository.
@@ -124,6 +195,11 @@ pub struct BackupView {
     pub uploaded_bytes: u64,
     /// Whether a schedule created it.
     pub scheduled: bool,
-    /// Whether a verification or restore has found it corrupt.
+    /// Whether it needs an object that a job has found missing, truncated or altered.
     pub corrupt: bool,
+    /// When it was last verified, with whatever result.
+    pub verified_ms: Option<u64>,
+    /// In the last backup of a group, the labels by which selectors find the group; otherwise absent.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
 }

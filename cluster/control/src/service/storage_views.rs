@@ -114,6 +114,7 @@ pub fn operation_view(state: &State, live: &Live, operation: &Operation) -> Oper
         transferred_bytes: recorded.transferred_bytes,
         failure: failure.map(str::to_owned),
         remark: operation.report.message.clone().filter(|_| failure.is_none()),
+        loss: operation.report.loss.as_deref().cloned(),
     }
 }
 

@@ -5,12 +5,15 @@ use crate::catalog::Catalog;
 use crate::imports::Imports;
 use crate::operations::Operations;
 use crate::{
-    ApiErrorKind, BackupJob, BackupTask, GroupId, Name, Operation, OperationState, Reason, Snapshot,
-    SnapshotName,
+    ApiErrorKind, BackupJob, BackupTask, GroupId, Name, Operation, OperationState, Reason, ScheduleId,
+    Snapshot, SnapshotName,
 };
 
 /// Maximum number of jobs that have not ended. Schedules may use half of them.
 const JOBS_RUNNING_MAX: usize = 512;
+
+/// Maximum number of scheduled verifications among them. They are slow, and must not crowd out the backups.
+const VERIFICATIONS_MAX: usize = 32;
 
 impl Backups {
     /// Names the operation that still reads `snapshot`.
@@ -23,7 +26,7 @@ impl Backups {
         Some(format!("the backup of operation {}", operation.id))
     }
 
-    /// Checks that `task` can start as the next operation, and returns the snapshot that it reads.
+    /// Checks that `task` can start as the next operation, and returns the snapshot that it reads and the schedules that it serves.
     pub(crate) fn admit_job(
         &self,
         catalog: &Catalog,
@@ -32,7 +35,7 @@ impl Backups {
         repository: &Name,
         task: &BackupTask,
         time_ms: u64,
-    ) -> Result<Option<Name>, Reason> {
+    ) -> Result<(Option<Name>, Vec<ScheduleId>), Reason> {
         let record = self.find_repository(repository)?;
         let is_rival = |job: &BackupJob| {
             job.task == *task || (task.source().is_some() && job.task.source() == task.source())
@@ -43,12 +46,27 @@ impl Backups {
             return Err(Reason::new(ApiErrorKind::InUse, format!("operation {id} is still running"))
                 .hint(format!("wait for it with `ashlar operation wait {id}`, or cancel it")));
         }
-        let is_scheduled = matches!(task, BackupTask::Create { scheduled: true, .. });
+        let is_scheduled =
+            matches!(task, BackupTask::Create { scheduled: true, .. } | BackupTask::VerifyOldest { .. });
         let limit = if is_scheduled { JOBS_RUNNING_MAX / 2 } else { JOBS_RUNNING_MAX };
         if operations.backups().count() >= limit {
             return Err(Reason::new(ApiErrorKind::Limit, format!("{limit} backup jobs are running")));
         }
-        let BackupTask::Create { backup, group, snapshot, .. } = task else { return Ok(None) };
+        let schedules = record.schedules_of(catalog, imports, task.group());
+        if let BackupTask::VerifyOldest { of, .. } = task {
+            let others =
+                operations.backups().filter(|(_, job)| matches!(job.task, BackupTask::VerifyOldest { .. }));
+            if others.count() >= VERIFICATIONS_MAX {
+                return Err(Reason::new(
+                    ApiErrorKind::Limit,
+                    format!("{VERIFICATIONS_MAX} verifications are running"),
+                ));
+            }
+            if !record.series.get(of).is_some_and(|series| series.is_verification_due(&schedules, time_ms)) {
+                return Err(Reason::new(ApiErrorKind::Conflict, "no verification of the group is due"));
+            }
+        }
+        let BackupTask::Create { backup, group, snapshot, .. } = task else { return Ok((None, Vec::new())) };
         if catalog.find_group(&backup.group)?.id != *group {
             return Err(Reason::new(ApiErrorKind::Conflict, "the group was replaced in the meantime"));
         }
@@ -61,19 +79,34 @@ impl Backups {
         } else {
             imports.check_not_importing(&backup.group)?;
         }
-        if is_scheduled && !record.series.get(group).is_some_and(|series| series.is_due(time_ms)) {
+        let series = record.series.get(group).cloned().unwrap_or_default();
+        let due = if is_scheduled { series.due_schedules(&schedules, time_ms) } else { Vec::new() };
+        if is_scheduled && due.is_empty() {
             return Err(Reason::new(ApiErrorKind::Conflict, "no backup of the group is due"));
         }
         let number = operations.last_id().saturating_add(1);
-        Ok(snapshot.clone().or_else(|| Name::parse(&format!("{}{number}", record.snapshot_prefix())).ok()))
+        let own = || Name::parse(&format!("{}{number}", record.snapshot_prefix())).ok();
+        Ok((snapshot.clone().or_else(own), due))
     }
 
     /// Records the start of an [admitted](Self::admit_job) job in the series of its group.
     pub(crate) fn record_start(&mut self, catalog: &Catalog, job: &BackupJob, time_ms: u64) {
-        if let BackupTask::Create { group, scheduled: true, .. } = job.task {
-            self.update_series(catalog, &job.repository, group, |series| {
-                series.last_scheduled_ms = Some(time_ms)
-            });
+        match job.task {
+            BackupTask::Create { group, scheduled: true, .. } => {
+                self.update_series(catalog, &job.repository, group, |series| {
+                    // A selector's schedule begins when it first finds the group.
+                    if series.scheduled_since_ms == 0 {
+                        series.scheduled_since_ms = time_ms;
+                    }
+                    series.last_scheduled_ms = Some(time_ms);
+                });
+            }
+            BackupTask::VerifyOldest { of, .. } => {
+                self.update_series(catalog, &job.repository, of, |series| {
+                    series.last_verification_ms = Some(time_ms)
+                });
+            }
+            _ => {}
         }
     }
 
@@ -88,8 +121,15 @@ impl Backups {
             OperationState::Done => {
                 (series.last_success_ms, series.failure) = (Some(taken_ms), None);
                 series.last_uploaded_bytes = report.progress.transferred_bytes;
+                series.failed_on_schedule = false;
+                if job.task.is_scheduled() {
+                    series.last_covered_ms = Some(operation.started_ms);
+                }
             }
-            OperationState::Failed => series.failure.clone_from(&report.message),
+            OperationState::Failed => {
+                (series.failure, series.failed_on_schedule) =
+                    (report.message.clone(), job.task.is_scheduled());
+            }
             _ => {}
         });
     }

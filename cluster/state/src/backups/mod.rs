@@ -9,17 +9,45 @@ use uuid::Uuid;
 
 use crate::catalog::Catalog;
 use crate::error::ensure;
+use crate::imports::Imports;
 use crate::model::event::Outcome;
 use crate::operations::Operations;
 use crate::secret::value::Secrets;
 use crate::{
-    ApiErrorKind, BackupLocation, BackupRepository, BackupSchedule, BackupSeries, Event, GroupId, Map, Name,
-    Reason,
+    ApiErrorKind, BackupLocation, BackupProblems, BackupRepository, BackupSchedule, BackupSeries, Event,
+    GroupId, GroupSchedules, Map, Name, Reason, ScheduleId, Selector, SelectorSchedule,
 };
 
 const REPOSITORIES_MAX: usize = 64;
 
+/// Maximum number of schedules with a selector, per repository.
+const SELECTORS_MAX: usize = 64;
+
+/// Maximum number of groups whose problems are recorded, per repository. Their catalogs have the others.
+const PROBLEMS_MAX: usize = 8192;
+
 const INTERVAL_SECONDS: RangeInclusive<u64> = 1..=366 * 86_400;
+
+fn check_schedule(schedule: &BackupSchedule) -> Result<(), Reason> {
+    let mut intervals = schedule.verify_interval_seconds.into_iter().chain([schedule.interval_seconds]);
+    match intervals.all(|seconds| INTERVAL_SECONDS.contains(&seconds)) {
+        true => Ok(()),
+        false => Err(Reason::new(ApiErrorKind::Invalid, "the interval must be from 1 s to 366 days")),
+    }
+}
+
+impl BackupRepository {
+    /// Returns the schedules of the group `name`. Selectors pass over a group that cannot take a snapshot, such as a
+    /// replica until its promotion.
+    pub(crate) fn schedules_of(&self, catalog: &Catalog, imports: &Imports, name: &Name) -> GroupSchedules {
+        let Some(group) = catalog.groups().get(name) else { return Vec::new() };
+        let own = self.series.get(&group.id).and_then(|it| it.schedule).map(|it| (ScheduleId::OWN, it));
+        let selected = self.selecting(&group.labels).filter(|_| {
+            catalog.has_log_volume(name) && !group.is_block_store() && imports.get(name).is_none()
+        });
+        own.into_iter().chain(selected.map(|(id, it)| (*id, it.schedule))).collect()
+    }
+}
 
 /// The backup repositories of a cluster, with their schedules.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,8 +115,12 @@ impl Backups {
             let cause = format!("the limit of {REPOSITORIES_MAX} repositories has been reached");
             return Err(Reason::new(ApiErrorKind::Limit, cause));
         }
-        let series = all.get(name).map(|old| old.series.clone()).unwrap_or_default();
-        all.insert(name.clone(), BackupRepository { id, location: location.clone(), series });
+        let (series, selectors, problems) =
+            all.get(name).cloned().map(|old| (old.series, old.selectors, old.problems)).unwrap_or_default();
+        all.insert(
+            name.clone(),
+            BackupRepository { id, location: location.clone(), series, selectors, problems },
+        );
         Ok(vec![Event::BackupsChanged])
     }
 
@@ -117,18 +149,65 @@ impl Backups {
         if schedule.is_some() {
             self.check_encryption(catalog, repository, group)?;
         }
-        if schedule.is_some_and(|it| !INTERVAL_SECONDS.contains(&it.interval_seconds)) {
-            return Err(Reason::new(ApiErrorKind::Invalid, "the interval must be from 1 s to 366 days"));
-        }
+        schedule.as_ref().map_or(Ok(()), check_schedule)?;
         self.update_series(catalog, repository, group, |series| {
             if schedule.is_none() {
                 (series.failure, series.last_scheduled_ms, series.scheduled_since_ms) = (None, None, 0);
+                series.last_covered_ms = None;
             } else if series.schedule.is_none() {
                 series.scheduled_since_ms = time_ms;
             }
             series.schedule = schedule;
         });
         Ok(vec![Event::BackupsChanged])
+    }
+
+    /// Sets or removes the backup schedule of the groups that match `selector`.
+    pub(crate) fn set_selector_schedule(
+        &mut self,
+        repository: &Name,
+        selector: &Selector,
+        schedule: Option<BackupSchedule>,
+        time_ms: u64,
+    ) -> Outcome {
+        let (all, id) = (&self.find_repository(repository)?.selectors, ScheduleId::of(selector));
+        let since_ms = all.get(&id).map(|old| old.since_ms);
+        schedule.as_ref().map_or(Ok(()), check_schedule)?;
+        if since_ms.is_none() && schedule.is_none() {
+            let cause = format!("repository {repository} has no schedule with that selector");
+            return Err(
+                Reason::new(ApiErrorKind::NotFound, cause).hint("`ashlar backup status` lists the schedules")
+            );
+        }
+        if since_ms.is_none() && all.len() >= SELECTORS_MAX {
+            let cause = format!("the limit of {SELECTORS_MAX} selectors in a repository has been reached");
+            return Err(Reason::new(ApiErrorKind::Limit, cause));
+        }
+        let all = &mut self.repositories.get_mut(repository).expect("found above").selectors;
+        match schedule {
+            Some(schedule) => {
+                let since_ms = since_ms.unwrap_or(time_ms);
+                all.insert(id, SelectorSchedule { selector: selector.clone(), schedule, since_ms });
+            }
+            None => _ = all.remove(&id),
+        }
+        Ok(vec![Event::BackupsChanged])
+    }
+
+    /// Replaces the problems of the backups of `group`, and returns the former ones.
+    pub(crate) fn set_problems(
+        &mut self,
+        repository: &Name,
+        group: &Name,
+        problems: BackupProblems,
+    ) -> Result<BackupProblems, Reason> {
+        self.find_repository(repository)?;
+        let all = &mut self.repositories.get_mut(repository).expect("found above").problems;
+        let old = all.remove(group).unwrap_or_default();
+        if problems != BackupProblems::default() && all.len() < PROBLEMS_MAX {
+            all.insert(group.clone(), problems);
+        }
+        Ok(old)
     }
 
     /// Changes a series. Also drops those of deleted groups, once they are the majority.
@@ -150,9 +229,10 @@ impl Backups {
     /// Checks the repositories and their schedules.
     pub(crate) fn check(&self) -> Result<(), String> {
         for (name, repository) in &self.repositories {
-            let mut schedules = repository.series.values().filter_map(|series| series.schedule);
-            let is_valid = repository.location.check().is_ok()
-                && schedules.all(|it| INTERVAL_SECONDS.contains(&it.interval_seconds));
+            let own = repository.series.values().filter_map(|series| series.schedule);
+            let mut schedules = own.chain(repository.selectors.values().map(|it| it.schedule));
+            let is_valid =
+                repository.location.check().is_ok() && schedules.all(|it| check_schedule(&it).is_ok());
             ensure(is_valid, || format!("backup repository {name} has an invalid location or schedule"))?;
         }
         Ok(())

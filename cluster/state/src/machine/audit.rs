@@ -172,6 +172,7 @@ impl<'a> Audit<'a> {
     fn operation(&mut self, operation: &Operation, node: NodeId) {
         let (severity, kind, verb) = match (operation.report.state, &operation.report.message) {
             (OperationState::Failed, _) => (Error, "operation_failed", "has failed"),
+            (OperationState::Partial, _) => (Error, "restore_partial", "is incomplete"),
             // A backup has a remark only if earlier ones are corrupt.
             (OperationState::Done, Some(_))
                 if operation.kind.backup().is_some_and(|job| job.task.source().is_some()) =>

@@ -203,7 +203,8 @@ impl State {
             false => (OperationState::Running, mirror.progress.failure.clone()),
         };
         events.extend(
-            self.operations.record(id, OperationReport { state, progress: incoming.progress(), message }),
+            self.operations
+                .record(id, OperationReport { state, progress: incoming.progress(), message, loss: None }),
         );
         events
     }

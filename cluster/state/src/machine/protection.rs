@@ -8,9 +8,9 @@ use crate::event_log::sanitized;
 use crate::exports::activation::Site;
 use crate::model::event::Outcome;
 use crate::{
-    Action, ApiErrorKind, BackupAction, BackupJob, BackupTask, Event, ExportChange, ImportAction,
-    ImportPurpose, MirrorAction, MirrorChange, MirrorRole, Name, Operation, OperationKind, OperationState,
-    ProjectName, Reason, Schedule, ScheduleAction, Severity, Snapshot, SnapshotName, Volume,
+    Action, ApiErrorKind, BackupAction, BackupJob, BackupProblems, BackupTask, Event, ExportChange,
+    ImportAction, ImportPurpose, MirrorAction, MirrorChange, MirrorRole, Name, Operation, OperationKind,
+    OperationState, ProjectName, Reason, Schedule, ScheduleAction, Severity, Snapshot, SnapshotName, Volume,
 };
 
 /// Maximum number of snapshots that one action deletes. The owner's intents wait while it releases them.
@@ -339,15 +339,44 @@ impl State {
             BackupAction::SetSchedule { repository, group, schedule } => {
                 self.backups.set_schedule(&self.catalog, repository, group, *schedule, time_ms)
             }
+            BackupAction::SetSelectorSchedule { repository, selector, schedule } => {
+                self.backups.set_selector_schedule(repository, selector, *schedule, time_ms)
+            }
+            BackupAction::ReportProblems { repository, group, problems } => {
+                self.report_backup_problems(repository, group, *problems, time_ms)
+            }
             BackupAction::Start { id, repository, task } => {
                 self.start_backup_job(*id, repository, task, time_ms)
             }
         }
     }
 
+    fn report_backup_problems(
+        &mut self,
+        repository: &Name,
+        group: &Name,
+        new: BackupProblems,
+        time_ms: u64,
+    ) -> Outcome {
+        let old = self.backups.set_problems(repository, group, new)?;
+        let place = format!("of group {group} in repository {repository}");
+        if new.damaged_backups > old.damaged_backups {
+            let message = format!("damaged objects affect {} of the backups {place}", new.damaged_backups);
+            self.log(Severity::Error, "backup_damaged", message, time_ms);
+        } else if new.damaged_backups == 0 && old.damaged_backups > 0 {
+            let message = format!("no backup {place} is known to be damaged any more");
+            self.log(Severity::Info, "backup_damage_cleared", message, time_ms);
+        }
+        if new.is_rebuilt && !old.is_rebuilt {
+            let message = format!("the catalog {place} was lost, and has been rebuilt");
+            self.log(Severity::Warning, "backup_catalog_rebuilt", message, time_ms);
+        }
+        Ok(vec![Event::BackupsChanged])
+    }
+
     /// Starts a job. A restore also begins an import, which closes its group to hosts and operators.
     fn start_backup_job(&mut self, id: Uuid, repository: &Name, task: &BackupTask, time_ms: u64) -> Outcome {
-        let snapshot = self.backups.admit_job(
+        let (snapshot, schedules) = self.backups.admit_job(
             &self.catalog,
             &self.imports,
             &self.operations,
@@ -355,8 +384,14 @@ impl State {
             task,
             time_ms,
         )?;
-        let mut job =
-            BackupJob { id, repository: repository.clone(), task: task.clone(), snapshot, session: 0 };
+        let mut job = BackupJob {
+            id,
+            repository: repository.clone(),
+            task: task.clone(),
+            snapshot,
+            session: 0,
+            schedules,
+        };
         let mut events = vec![Event::BackupsChanged];
         if let BackupTask::Restore { to, .. } = task {
             if self.catalog.groups().contains_key(to) || self.intents.has_any(to) {
@@ -382,7 +417,7 @@ impl State {
         if let BackupTask::Restore { to, .. } = &job.task
             && let Some(import) = self.imports.get(to).filter(|import| import.session == job.session)
         {
-            if outcome != OperationState::Done
+            if !matches!(outcome, OperationState::Done | OperationState::Partial)
                 && !import.is_suspended
                 && self.catalog.volumes_of(to).next().is_some()
             {

@@ -507,6 +507,15 @@ impl State {
         self.backups.check_encryption(&self.catalog, repository, group)
     }
 
+    /// Returns the schedules that back up `group` to `repository`: its own, and those that select its labels.
+    pub fn backup_schedules(
+        &self,
+        repository: &crate::BackupRepository,
+        group: &Name,
+    ) -> crate::GroupSchedules {
+        repository.schedules_of(&self.catalog, &self.imports, group)
+    }
+
     /// Returns the capacity of `node` and the data that is assigned to it.
     pub fn node_load(&self, node: NodeId) -> NodeLoad {
         self.placer().node_load(node)

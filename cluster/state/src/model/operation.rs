@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{BackupJob, BackupTask, GroupId, Name, NodeId, VolumeId, VolumeName};
+use crate::{BackupJob, BackupTask, GroupId, Name, NodeId, RestoreLoss, VolumeId, VolumeName};
 
 /// The number of ended operations that are retained per [label](OperationKind::label), so that frequent kinds do not
 /// displace rare ones.
@@ -89,8 +89,11 @@ impl OperationKind {
             Self::Backup(job) => match job.task {
                 BackupTask::Create { .. } => "backup",
                 BackupTask::Restore { .. } => "restore",
-                BackupTask::Verify { .. } => "verify_backup",
-                BackupTask::Delete { .. } | BackupTask::Prune { .. } => "prune_backups",
+                BackupTask::Verify { .. } | BackupTask::VerifyOldest { .. } => "verify_backup",
+                BackupTask::Delete { .. }
+                | BackupTask::Prune { .. }
+                | BackupTask::Expire { .. }
+                | BackupTask::Repair { .. } => "prune_backups",
             },
             Self::MirrorTransfer { .. } => "mirror",
         }
@@ -140,16 +143,13 @@ impl OperationKind {
     /// Returns true for periodic work, whose success would displace other entries of the event log.
     pub(crate) fn is_routine(&self) -> bool {
         match self {
-            Self::Backup(job) => matches!(
-                job.task,
-                BackupTask::Create { scheduled: true, .. } | BackupTask::Prune { scheduled_of: Some(_), .. }
-            ),
+            Self::Backup(job) => job.task.is_scheduled(),
             _ => matches!(self, Self::MirrorTransfer { .. }),
         }
     }
 }
 
-/// The state of an operation. The last three are its *outcome*, which is final.
+/// The state of an operation. The last four are its *outcome*, which is final.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationState {
@@ -160,6 +160,8 @@ pub enum OperationState {
     Waiting,
     /// It has succeeded.
     Done,
+    /// It is a restore that has created its group, with zeros in place of damaged data.
+    Partial,
     /// It has failed, and is not retried.
     Failed,
     /// It was cancelled, or has become obsolete.
@@ -178,6 +180,7 @@ impl OperationState {
             Self::Running => "running",
             Self::Waiting => "waiting",
             Self::Done => "done",
+            Self::Partial => "partial",
             Self::Failed => "failed",
             Self::Cancelled => "cancelled",
         }
@@ -208,6 +211,9 @@ pub struct OperationReport {
     pub progress: OperationProgress,
     /// The latest error if it is running or has failed, and otherwise a remark.
     pub message: Option<String>,
+    /// The data that a [partial](OperationState::Partial) restore has lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss: Option<Box<RestoreLoss>>,
 }
 
 /// A running or recently ended operation.

@@ -59,12 +59,7 @@ impl ProjectName {
 fn groups_of(task: &BackupTask) -> Vec<&Name> {
     match task {
         BackupTask::Restore { backup, to, .. } => vec![&backup.group, to],
-        BackupTask::Create { backup, .. }
-        | BackupTask::Verify { backup, .. }
-        | BackupTask::Delete { backup, .. } => {
-            vec![&backup.group]
-        }
-        BackupTask::Prune { group, .. } => vec![group],
+        other => vec![other.group()],
     }
 }
 
@@ -209,7 +204,8 @@ impl Tenancy<'_> {
 
     fn confine_job(self, project: &ProjectName, task: &BackupTask) -> Result<(), Reason> {
         groups_of(task).into_iter().try_for_each(|group| project.check_contains(group.as_str()))?;
-        if matches!(task, BackupTask::Delete { .. } | BackupTask::Prune { .. }) {
+        if !matches!(task, BackupTask::Create { .. } | BackupTask::Restore { .. } | BackupTask::Verify { .. })
+        {
             return Err(project.forbid("delete backups"));
         }
         if self.operations.backups().filter(|(it, _)| project.contains_operation(it)).count()

@@ -32,7 +32,7 @@ impl Kind {
         }
     }
 
-    fn content_bytes_max(self) -> usize {
+    pub fn content_bytes_max(self) -> usize {
         match self {
             Self::Manifest => 128 << 20,
             Self::Catalog | Self::Index => 8 << 20,

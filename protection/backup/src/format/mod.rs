@@ -5,7 +5,10 @@ mod index;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_state::{Compression, GroupId, Name, VOLUME_BYTES_MAX, VolumeName};
+use ashlar_state::{
+    Compression, ErasureCode, FailureDomain, GroupId, Labels, Name, QosLimits, ScheduleId, VOLUME_BYTES_MAX,
+    VolumeName,
+};
 use object_store::path::Path;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -25,6 +28,8 @@ pub(crate) const REGIONS_MAX: usize = 1 << 19;
 pub(crate) const VOLUMES_MAX: usize = 4096;
 /// Maximum number of backups and leases in a catalog.
 pub(crate) const ENTRIES_MAX: usize = 8192;
+/// Maximum number of damaged objects that a catalog lists.
+pub(crate) const DAMAGE_MAX: usize = if cfg!(test) { 16 } else { 4096 };
 
 /// The contents of `repository.json`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -62,6 +67,20 @@ impl Reference {
     }
 }
 
+/// Identifies a manifest, an index or a pack within its group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Object {
+    /// The volume and the number of its region; `None` for a manifest.
+    pub region: Option<(Uuid, u64)>,
+    pub reference: Reference,
+}
+
+impl Object {
+    pub fn manifest(reference: Reference) -> Self {
+        Self { region: None, reference }
+    }
+}
+
 /// Returns the path of `name` in the directory of `group`.
 pub(crate) fn group_path(group: &Name, name: &str) -> Path {
     Path::from(format!("groups/{group}/{name}"))
@@ -87,9 +106,31 @@ pub(crate) struct Summary {
     pub name: Name,
     pub origin: Origin,
     pub scheduled: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub schedules: Vec<ScheduleId>,
     pub size_bytes: u64,
     pub uploaded_bytes: u64,
     pub regions: u32,
+}
+
+impl Summary {
+    /// Returns the schedules that the backup belongs to.
+    pub fn schedules(&self) -> &[ScheduleId] {
+        if self.scheduled && self.schedules.is_empty() { &[ScheduleId::OWN] } else { &self.schedules }
+    }
+}
+
+/// How a group was stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Layout {
+    /// `None` with an erasure code.
+    pub replicas: Option<u8>,
+    pub erasure_code: Option<ErasureCode>,
+    /// `None` for the default of 2 replicas, which is no number.
+    pub min_replicas: Option<u8>,
+    pub failure_domain: FailureDomain,
+    pub lanes: u8,
+    pub dedup: Option<Name>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,6 +139,10 @@ pub(crate) struct Volume {
     pub name: VolumeName,
     pub size_bytes: u64,
     pub block_size_bytes: u32,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub thick: bool,
+    #[serde(default, skip_serializing_if = "QosLimits::is_none")]
+    pub limits: QosLimits,
     /// The indexes by region. An absent region reads as zeros.
     pub regions: BTreeMap<u64, Reference>,
 }
@@ -111,6 +156,10 @@ pub(crate) struct Manifest {
     /// Whether the group was encrypted at rest.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub layout: Option<Layout>,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
     pub region_blocks: usize,
     pub volumes: Vec<Volume>,
 }
@@ -158,6 +207,11 @@ pub(crate) struct Region {
 }
 
 impl Region {
+    /// Identifies one of its indexes or packs.
+    pub fn object(&self, reference: Reference) -> Object {
+        Object { region: Some((self.volume, self.number)), reference }
+    }
+
     pub fn blocks(&self) -> usize {
         (self.size_bytes as usize).div_ceil(BLOCK_BYTES)
     }
@@ -174,7 +228,16 @@ impl Region {
 pub(crate) struct Entry {
     pub summary: Summary,
     pub manifest: Reference,
+    /// Whether it needs a damaged object.
     pub corrupt: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verified_ms: Option<u64>,
+}
+
+impl Entry {
+    pub fn new(summary: Summary, manifest: Reference) -> Self {
+        Self { summary, manifest, corrupt: false, verified_ms: None }
+    }
 }
 
 /// Protects the objects of a running job from pruners.
@@ -196,17 +259,33 @@ pub(crate) struct Catalog {
     /// The catalog has issued the backup numbers from `first` up to, but excluding, `next`.
     pub first: u64,
     pub next: u64,
-    /// Earlier backups may share a corrupt object, so no new backup builds on them.
+    /// Earlier backups may share a damaged object that `damage` lacks, so no new backup builds on them.
     pub trusted_from: u64,
     pub backups: Vec<Entry>,
     pub leases: BTreeMap<Uuid, Lease>,
+    /// The objects that were found missing, truncated or altered, and that a backup needs.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub damage: BTreeSet<Object>,
+    /// True from a rebuild until its repair. The catalog may then lack backups with numbers below `first`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rebuilt: bool,
+    /// The labels of the group at its last backup.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 impl Catalog {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let catalog: Self = serde_json::from_slice(bytes).ok()?;
-        (catalog.next < 1 << 63 && catalog.backups.len() + catalog.leases.len() <= ENTRIES_MAX)
+        (catalog.next < 1 << 63
+            && catalog.backups.len() + catalog.leases.len() <= ENTRIES_MAX
+            && catalog.damage.len() <= DAMAGE_MAX)
             .then_some(catalog)
+    }
+
+    /// Returns true if the backup `number` must not be deleted, because it dates from before a rebuild.
+    pub fn is_frozen(&self, number: u64) -> bool {
+        self.rebuilt && number < self.first
     }
 
     pub fn entry(&self, number: u64) -> Option<&Entry> {

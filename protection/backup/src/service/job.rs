@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{
     Action, ApiErrorKind, BackupAction, BackupJob, BackupTask, GroupId, Name, Operation, OperationKind,
-    OperationReport, OperationState, Severity, SnapshotName,
+    OperationProgress, OperationReport, OperationState, RestoreLoss, Severity, SnapshotName,
 };
 use futures_util::FutureExt;
 use uuid::Uuid;
@@ -21,7 +21,7 @@ use crate::{Error, Progress, Repository, Result};
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Attempts after which an I/O error or denied access counts as permanent. They span 30 s.
 const FAILURES_MAX: u32 = 6;
-/// How long an unreachable store may delay the end of a cancelled job.
+/// How long an unreachable store may delay the end of a job.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct Job {
@@ -37,11 +37,16 @@ pub(super) async fn run(control: ControlHandle, operation: Operation, slots: Rc<
     let Operation { id: number, kind: OperationKind::Backup(record), epoch, report, .. } = operation else {
         return;
     };
-    let progress = Progress { counters: report.progress.into(), ..Progress::default() };
+    // The steps of a former runner may be those of another backup.
+    let is_resumable = !matches!(record.task, BackupTask::VerifyOldest { .. });
+    let counters = if is_resumable { report.progress } else { OperationProgress::default() };
+    let progress = Progress { counters: counters.into(), ..Progress::default() };
     let job = Job { control, number, epoch, record: *record, progress };
     if report.state.is_outcome() {
         let mut attempts = 0;
-        while let Err(error) = job.end(report.state == OperationState::Done).await {
+        while let Err(error) =
+            job.end(matches!(report.state, OperationState::Done | OperationState::Partial)).await
+        {
             tracing::warn!(operation = number, %error, "cannot end a backup job yet");
             back_off(&mut attempts).await;
         }
@@ -50,9 +55,12 @@ pub(super) async fn run(control: ControlHandle, operation: Operation, slots: Rc<
     let bug = |_| Err(Error::Refused(ApiErrorKind::Failed, "the job panicked; see the node's log".into()));
     let (outcome, message) =
         match AssertUnwindSafe(Box::pin(job.retry(&slots))).catch_unwind().await.unwrap_or_else(bug) {
+            Ok(remark) if job.progress.loss().is_some() => (OperationState::Partial, remark),
             Ok(remark) => (OperationState::Done, remark),
             Err(error) => (OperationState::Failed, Some(error.to_string())),
         };
+    // If this fails, the group's next job reports them.
+    let _ = tokio::time::timeout(RELEASE_TIMEOUT, job.report_problems()).await;
     while job.report(outcome, message.clone()).await.is_err() {
         tokio::time::sleep(REPORT_INTERVAL).await;
     }
@@ -71,7 +79,8 @@ impl Job {
     }
 
     async fn report(&self, state: OperationState, message: Option<String>) -> Result<()> {
-        let report = OperationReport { state, progress: self.progress.get(), message };
+        let loss = self.progress.loss().filter(|_| state == OperationState::Partial).map(Box::new);
+        let report = OperationReport { state, progress: self.progress.get(), message, loss };
         self.submit(Action::ReportOperation { operation: self.number, epoch: self.epoch, report }).await
     }
 
@@ -89,6 +98,18 @@ impl Job {
         }
     }
 
+    /// Copies the problems of the group's catalog to the control state, for the status and the metrics.
+    async fn report_problems(&self) -> Result<()> {
+        let (repository, group) = (self.record.repository.clone(), self.record.task.group().clone());
+        let problems = self.open().await?.problems(&group).await?;
+        let known =
+            self.control.state().backups().find_repository(&repository)?.problems.get(&group).copied();
+        if problems == known.unwrap_or_default() {
+            return Ok(());
+        }
+        self.submit(Action::Backup(BackupAction::ReportProblems { repository, group, problems })).await
+    }
+
     async fn open(&self) -> Result<Repository> {
         let record = self.control.state().backups().find_repository(&self.record.repository)?.clone();
         Repository::open(&record.location.revealed(self.control.keys())?, Some(record.id)).await
@@ -103,8 +124,11 @@ impl Job {
 
     /// Repeats attempts until one succeeds or fails permanently. Returns a remark for the operator.
     async fn retry(&self, slots: &Slots) -> Result<Option<String>> {
-        let is_restore = matches!(self.record.task, BackupTask::Restore { .. });
-        let slots = if is_restore { &slots.restores } else { &slots.others };
+        let slots = match self.record.task {
+            BackupTask::Restore { .. } => &slots.restores,
+            BackupTask::VerifyOldest { .. } => &slots.verifications,
+            _ => &slots.others,
+        };
         let (mut attempts, mut failures) = (0, 0);
         loop {
             let slot = slots.acquire().await;
@@ -135,42 +159,62 @@ impl Job {
         self.control.read_barrier().await?;
         let (control, progress, lease) = (&self.control, &self.progress, self.record.id);
         match &self.record.task {
-            BackupTask::Create { backup, group, full, scheduled, .. } => {
+            BackupTask::Create { backup, group, full, .. } => {
                 control.state().check_backup_encryption(&self.record.repository, *group)?;
                 let name = self.record.snapshot.as_ref().unwrap_or(&backup.snapshot);
                 let source = SnapshotSource::take(control, *group, name, *full).await?;
                 self.open_for_writing()
                     .await?
-                    .back_up(source.manifest(lease, backup, *scheduled)?, &source, progress)
+                    .back_up(source.manifest(&self.record, backup)?, &source, progress)
                     .await?;
-                let remark = "objects of the previous backup were missing or corrupt. This backup is complete; verify the earlier ones";
-                Ok((progress.lost_objects.get() > 0).then(|| remark.to_owned()))
+                let remark = "objects of the previous backup were damaged. This backup is complete, and the affected ones are marked";
+                Ok((!progress.findings().damaged.is_empty()).then(|| remark.to_owned()))
             }
-            BackupTask::Restore { backup, id, to, replicas, encrypt } => {
-                let sink = ImportSink::new(control, to, self.record.session, *replicas, *encrypt);
+            BackupTask::Restore { backup, id, to, options } => {
+                let sink = ImportSink::new(control, to, self.record.session, options);
                 sink.check_session()?;
                 let result = self.open().await?.read(backup, Some(*id), lease, Some(&sink), progress).await;
                 sink.check_session()?;
-                result.map(|()| None)
+                result?;
+                let lost = progress.loss().map(|RestoreLoss { lost_bytes, .. }| {
+                    format!(
+                        "DATA WAS LOST: {lost_bytes} bytes of group {to} read as zeros; `ashlar operation show {}` lists them",
+                        self.number
+                    )
+                });
+                let remarks: Vec<String> = lost.into_iter().chain(sink.remarks.take()).collect();
+                Ok((!remarks.is_empty()).then(|| remarks.join("; ")))
             }
             BackupTask::Verify { backup, id } => {
                 self.open().await?.read(backup, Some(*id), lease, None, progress).await.map(|()| None)
             }
             BackupTask::Delete { backup, id } => self.prune(&backup.group, Selection::One(*id)).await,
-            BackupTask::Prune { group, retention, scheduled_of } => {
-                let selection = scheduled_of
-                    .map_or(Selection::Expired(*retention), |id| Selection::Scheduled(id, *retention));
-                self.prune(group, selection).await
+            BackupTask::VerifyOldest { group, .. } => {
+                let verified = self.open().await?.verify_oldest(group, lease, progress).await?;
+                Ok(verified.map(|backup| format!("backup {backup} is intact")))
+            }
+            BackupTask::Prune { group, retention } => self.prune(group, Selection::Expired(*retention)).await,
+            BackupTask::Expire { group, of } => {
+                let retentions =
+                    control.state().backups().find_repository(&self.record.repository)?.retentions(*of);
+                self.prune(group, Selection::Scheduled(*of, &retentions)).await
+            }
+            BackupTask::Repair { group } => {
+                let (backups, unreadable) = self.open_for_writing().await?.repair(group).await?;
+                Ok(Some(format!("backups: {backups}, unreadable manifests: {unreadable}")))
             }
         }
     }
 
-    async fn prune(&self, group: &Name, selection: Selection) -> Result<Option<String>> {
-        let Pruned { backups, in_use, freed_bytes } =
+    async fn prune(&self, group: &Name, selection: Selection<'_>) -> Result<Option<String>> {
+        let Pruned { backups, in_use, frozen, freed_bytes } =
             self.open_for_writing().await?.prune(group, selection).await?;
         self.progress.add(0, freed_bytes);
         let mut remark = format!("backups deleted: {backups}");
         remark.extend((in_use > 0).then(|| format!(", retained because they are in use: {in_use}")));
+        remark.extend(
+            (frozen > 0).then(|| format!(", retained until `ashlar backup repair {group}`: {frozen}")),
+        );
         Ok(Some(remark))
     }
 
@@ -199,14 +243,15 @@ impl Job {
             BackupTask::Create { backup, group, scheduled: true, .. } if is_done => {
                 self.start_pruning(&backup.group, *group).await?
             }
-            BackupTask::Create { backup, .. }
-            | BackupTask::Restore { backup, .. }
-            | BackupTask::Verify { backup, .. }
+            BackupTask::Create { .. }
+            | BackupTask::Restore { .. }
+            | BackupTask::Verify { .. }
+            | BackupTask::VerifyOldest { .. }
                 if !is_done =>
             {
                 let release = async {
                     if let Ok(repository) = self.open().await {
-                        repository.release(&backup.group, self.record.id).await;
+                        repository.release(task.group(), self.record.id).await;
                     }
                 };
                 let _ = tokio::time::timeout(RELEASE_TIMEOUT, release).await;
@@ -237,13 +282,13 @@ impl Job {
         Ok(())
     }
 
-    /// Applies the schedule's retention in a job of its own, whose failure does not affect the backup.
+    /// Applies the retention of the schedules in a job of its own, whose failure does not affect the backup.
     async fn start_pruning(&self, group: &Name, id: GroupId) -> Result<()> {
         let (state, repository) = (self.control.state(), self.record.repository.clone());
-        let schedule =
-            state.backups().find_repository(&repository)?.series.get(&id).and_then(|it| it.schedule);
-        if let Some(retention) = schedule.map(|it| it.retention).filter(|it| !it.is_empty()) {
-            let task = BackupTask::Prune { group: group.clone(), retention, scheduled_of: Some(id) };
+        let retentions = state.backups().find_repository(&repository)?.retentions(id);
+        if retentions.iter().any(|(schedule, it)| self.record.schedules.contains(schedule) && !it.is_empty())
+        {
+            let task = BackupTask::Expire { group: group.clone(), of: id };
             // If this fails, the next backup prunes.
             let _ = self
                 .submit(Action::Backup(BackupAction::Start { id: Uuid::new_v4(), repository, task }))

@@ -1,6 +1,7 @@
 //! The thread that runs a node's share of the backup jobs and schedules. It persists nothing itself.
 
 mod job;
+pub(crate) mod policy;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -8,7 +9,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_state::{Action, BackupAction, BackupTask, Command, SnapshotName};
+use ashlar_state::{
+    Action, ApiErrorKind, BackupAction, BackupRepository, BackupTask, Command, Name, SnapshotName, State,
+};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::{JoinHandle, LocalSet};
 use uuid::Uuid;
@@ -60,6 +63,8 @@ impl Service {
 /// Bounds the jobs that transfer data at a time, and thereby their memory. Restores wait for no other kind.
 struct Slots {
     restores: Semaphore,
+    /// For the scheduled ones.
+    verifications: Semaphore,
     others: Semaphore,
 }
 
@@ -73,7 +78,11 @@ async fn wait_until_needed(control: &ControlHandle) {
 
 /// Maintains one task for each job of this node.
 async fn run_jobs(control: &ControlHandle) {
-    let slots = Rc::new(Slots { restores: Semaphore::new(2), others: Semaphore::new(3) });
+    let slots = Rc::new(Slots {
+        restores: Semaphore::new(2),
+        verifications: Semaphore::new(1),
+        others: Semaphore::new(3),
+    });
     // By number, epoch and whether the operation has an outcome, so that a cancellation replaces its task.
     let mut tasks: BTreeMap<(u64, u64, bool), JoinHandle<()>> = BTreeMap::new();
     loop {
@@ -95,35 +104,58 @@ async fn run_jobs(control: &ControlHandle) {
     }
 }
 
-/// Starts the backups that are due for the groups that this node owns.
+/// Returns the backups and the verifications that are due for the groups that this node owns. At the limit of jobs,
+/// the group that has waited longest goes first.
+fn due_tasks(state: &State, repository: &BackupRepository, time_ms: u64) -> [Vec<BackupTask>; 2] {
+    let candidates: Vec<_> = match repository.selectors.is_empty() {
+        true => repository.series.keys().filter_map(|id| state.group_by_id(*id)).collect(),
+        false => state.groups().iter().collect(),
+    };
+    let (mut backups, mut verifications) = (Vec::new(), Vec::new());
+    for (name, group) in candidates.into_iter().filter(|(_, group)| group.owner == state.local_node()) {
+        let schedules = state.backup_schedules(repository, name);
+        let series = repository.series.get(&group.id).cloned().unwrap_or_default();
+        if !series.due_schedules(&schedules, time_ms).is_empty() {
+            let backup = SnapshotName { group: name.clone(), snapshot: default_name() };
+            let task =
+                BackupTask::Create { backup, group: group.id, snapshot: None, full: false, scheduled: true };
+            backups.push((series.last_scheduled_ms, task));
+        }
+        if series.is_verification_due(&schedules, time_ms) {
+            let task = BackupTask::VerifyOldest { group: name.clone(), of: group.id };
+            verifications.push((series.last_verification_ms, task));
+        }
+    }
+    [backups, verifications].map(|mut tasks| {
+        tasks.sort_by_key(|(last_ms, _)| *last_ms);
+        tasks.into_iter().map(|(_, task)| task).collect()
+    })
+}
+
+/// Starts `tasks` until the cluster accepts no more.
+async fn start_all(control: &ControlHandle, repository: &Name, tasks: Vec<BackupTask>, time_ms: u64) {
+    for task in tasks {
+        let action =
+            Action::Backup(BackupAction::Start { id: Uuid::new_v4(), repository: repository.clone(), task });
+        // The preview keeps refusals out of the log. A group that gets no backups is reported as overdue.
+        let (command, mut preview) = (Command { time_ms, action }, (*control.state()).clone());
+        let is_over = match preview.apply(&command) {
+            Ok(_) => control.submit(command.action).await.is_err(),
+            Err(error) => error.kind == ApiErrorKind::Limit,
+        };
+        if is_over {
+            return;
+        }
+    }
+}
+
 async fn run_schedules(control: &ControlHandle) {
     loop {
         wait_until_needed(control).await;
         let (state, time_ms) = (control.state(), now_ms());
         for (repository, record) in state.backups().repositories() {
-            let mut due: Vec<_> = record.series.iter().filter(|(_, series)| series.is_due(time_ms)).collect();
-            // At the limit of jobs, the group that has waited longest goes first.
-            due.sort_by_key(|(_, series)| series.last_scheduled_ms);
-            let groups = due.into_iter().filter_map(|(id, _)| state.group_by_id(*id));
-            for (name, group) in groups.filter(|(_, group)| group.owner == state.local_node()) {
-                let backup = SnapshotName { group: name.clone(), snapshot: default_name() };
-                let task = BackupTask::Create {
-                    backup,
-                    group: group.id,
-                    snapshot: None,
-                    full: false,
-                    scheduled: true,
-                };
-                let action = Action::Backup(BackupAction::Start {
-                    id: Uuid::new_v4(),
-                    repository: repository.clone(),
-                    task,
-                });
-                // The preview keeps refusals out of the log. A group that gets no backups is reported as overdue.
-                let (command, mut preview) = (Command { time_ms, action }, (*control.state()).clone());
-                if preview.apply(&command).is_ok() && control.submit(command.action).await.is_err() {
-                    break;
-                }
+            for tasks in due_tasks(&state, record, time_ms) {
+                start_all(control, repository, tasks, time_ms).await;
             }
         }
         tokio::time::sleep(TICK).await;

@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use ashlar_api::ExtentView;
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{
-    Action, ApiErrorKind, Group, GroupId, Name, NewVolume, Reason, STRIPED_BYTES_MIN, Snapshot, SnapshotName,
-    State, VolumeId, VolumeName,
+    Action, ApiErrorKind, Backing, BackupJob, Group, GroupId, Name, Reason, RestoreOptions, Snapshot,
+    SnapshotName, State, VolumeId, VolumeName,
 };
 use futures_util::future::LocalBoxFuture;
 use uuid::Uuid;
 
+use super::policy::{Blueprint, layout_of};
 use crate::create::{Page, Source};
 use crate::format::{Extent, Manifest, Origin, REGION_BLOCKS, Summary, Volume};
 use crate::restore::Sink;
@@ -72,7 +73,7 @@ impl<'a> SnapshotSource<'a> {
     }
 
     /// Describes the backup of the snapshot, without regions.
-    pub fn manifest(&self, id: Uuid, backup: &SnapshotName, scheduled: bool) -> Result<Manifest> {
+    pub fn manifest(&self, job: &BackupJob, backup: &SnapshotName) -> Result<Manifest> {
         let (state, mut volumes) = (self.control.state(), Vec::new());
         for (id, size_bytes) in &self.snapshot.volumes {
             let volume = state.volumes().get(id).ok_or_else(|| deleted("snapshot"))?;
@@ -81,18 +82,21 @@ impl<'a> SnapshotSource<'a> {
                 name: moved(&volume.name, &backup.group)?,
                 size_bytes: *size_bytes,
                 block_size_bytes: volume.block_size_bytes,
+                thick: volume.backing == Backing::Log { thick: true },
+                limits: volume.limits,
                 regions: BTreeMap::new(),
             });
         }
         let summary = Summary {
-            id,
+            id: job.id,
             name: backup.snapshot.clone(),
             origin: Origin {
                 group: self.group,
                 snapshot: self.snapshot.id,
                 created_ms: self.snapshot.created_ms,
             },
-            scheduled,
+            scheduled: job.task.is_scheduled(),
+            schedules: job.schedules.clone(),
             size_bytes: volumes.iter().map(|volume| volume.size_bytes).fold(0, u64::saturating_add),
             uploaded_bytes: 0,
             regions: 0,
@@ -103,6 +107,8 @@ impl<'a> SnapshotSource<'a> {
             group: backup.group.clone(),
             compression: group.policy.compression,
             encrypted: group.is_encrypted(),
+            layout: Some(layout_of(group)),
+            labels: group.labels.clone(),
             region_blocks: REGION_BLOCKS,
             volumes,
         })
@@ -158,8 +164,9 @@ pub(super) struct ImportSink<'a> {
     control: &'a ControlHandle,
     group: &'a Name,
     session: u64,
-    replicas: Option<u8>,
-    encrypt: Option<bool>,
+    options: &'a RestoreOptions,
+    /// What the new group lacks without having been asked to.
+    pub remarks: RefCell<Vec<String>>,
     /// The new volumes, by the UUIDs in the backup.
     volumes: RefCell<BTreeMap<Uuid, (GroupId, VolumeId)>>,
 }
@@ -169,10 +176,9 @@ impl<'a> ImportSink<'a> {
         control: &'a ControlHandle,
         group: &'a Name,
         session: u64,
-        replicas: Option<u8>,
-        encrypt: Option<bool>,
+        options: &'a RestoreOptions,
     ) -> Self {
-        Self { control, group, session, replicas, encrypt, volumes: RefCell::default() }
+        Self { control, group, session, options, remarks: RefCell::default(), volumes: RefCell::default() }
     }
 
     /// Makes a suspended restore wait for the operator, who alone knows whether the group was in use.
@@ -187,30 +193,22 @@ impl<'a> ImportSink<'a> {
 }
 
 impl Sink for ImportSink<'_> {
+    fn skips_damage(&self) -> bool {
+        self.options.skip_damaged
+    }
+
     fn prepare<'a>(&'a self, manifest: &'a mut Manifest) -> LocalBoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let encrypt = self.encrypt.unwrap_or(manifest.encrypted);
-            if manifest.encrypted && encrypt && self.control.state().master_key().is_none() {
-                let cause = "the original group was encrypted, but this cluster has no master key; \
-                             configure one, or restore with --no-encrypt";
-                return Err(Error::Refused(ApiErrorKind::Conflict, cause.into()));
-            }
-            // The lane count follows from the first volume, and every volume needs a stripe in each lane.
-            let may_stripe = manifest.volumes.iter().all(|it| it.size_bytes >= STRIPED_BYTES_MIN);
-            for volume in &manifest.volumes {
-                let (state, name) = (self.control.state(), moved(&volume.name, self.group)?);
+            let blueprint = Blueprint::new(&self.control.state(), manifest, self.group, self.options)?;
+            self.remarks.replace(blueprint.remarks.clone());
+            for volume in &mut manifest.volumes {
+                volume.name = moved(&volume.name, self.group)?;
+                let (state, name) = (self.control.state(), volume.name.clone());
                 if state.volume(&name).is_none() {
-                    let is_first = !state.groups().contains_key(self.group);
-                    let new = NewVolume {
-                        size_bytes: Some(volume.size_bytes),
-                        block_size_bytes: Some(volume.block_size_bytes),
-                        compression: is_first.then_some(manifest.compression),
-                        replicas: self.replicas.filter(|_| is_first),
-                        lanes: (is_first && !may_stripe).then_some(1),
-                        encrypt,
-                        ..NewVolume::thin(VolumeId(Uuid::new_v4()), name.clone())
-                    };
-                    create(self.control, Action::CreateVolume(new).in_import(self.session)).await?;
+                    let new = blueprint.volume(volume, !state.groups().contains_key(self.group));
+                    let created =
+                        create(self.control, Action::CreateVolume(new.clone()).in_import(self.session)).await;
+                    created.map_err(|error| Blueprint::explain(&new, error))?;
                 }
                 let state = self.control.state();
                 let ids = (

@@ -97,7 +97,12 @@ async fn missing_and_truncated_objects_are_not_inherited() {
             let first = Snapshot::filled(24, 4);
             let (fixture, second) = (Fixture::with(&[&first]).await, first.written([20]));
             fixture.corrupt(suffix, how).await;
-            assert_eq!(fixture.back_up(&second).await.unwrap().lost_objects.get(), 1, "{suffix} {how:?}");
+            assert_eq!(
+                fixture.back_up(&second).await.unwrap().findings().damaged.len(),
+                1,
+                "{suffix} {how:?}"
+            );
+            assert_eq!(fixture.marked().await, ["vm@s1"]);
             fixture.restore(&second).await.unwrap();
             assert!(matches!(fixture.restore(&first).await, Err(Error::Corrupt(it)) if it.contains(suffix)));
         }
@@ -105,7 +110,7 @@ async fn missing_and_truncated_objects_are_not_inherited() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn backup_after_a_failed_verification_shares_nothing() {
+async fn backup_after_a_failed_verification_uploads_only_the_damaged_data_again() {
     for suffix in [".pack", ".index", ".manifest"] {
         for how in [Corruption::Alter, Corruption::Replace] {
             let first = Snapshot::filled(24, 4);
@@ -114,9 +119,12 @@ async fn backup_after_a_failed_verification_shares_nothing() {
             fixture.corrupt(suffix, how).await;
             let verified = fixture.repository.verify(&first.name(), &Progress::default()).await;
             assert!(matches!(verified, Err(Error::Corrupt(it)) if it.contains(suffix)), "{suffix} {how:?}");
-            assert!(fixture.repository.list(None).await.unwrap().backups[0].corrupt);
+            let (marked, lost_blocks) =
+                if suffix == ".manifest" { (&["vm@s1"][..], 0) } else { (&["vm@s1", "vm@s2"][..], 4) };
+            assert_eq!(fixture.marked().await, marked);
             fixture.back_up(&third).await.unwrap();
-            assert_eq!(third.read_bytes.get(), third.data.len());
+            assert_eq!(third.read_bytes.get(), (1 + lost_blocks) * BLOCK_BYTES, "{suffix} {how:?}");
+            assert_eq!(fixture.marked().await, marked);
             fixture.restore(&third).await.unwrap();
         }
     }
@@ -184,7 +192,7 @@ async fn repository_of_format_1_stays_readable() {
         store.inner.put(&path.into(), hex::decode(digits).unwrap().into()).await.unwrap();
     }
     let repository = Repository::in_store(Store::new(store, None), Some(&key), false).await.unwrap();
-    assert!(repository.list(None).await.unwrap().warnings.is_empty());
+    assert!(repository.list(None, None, None).await.unwrap().warnings.is_empty());
     repository
         .read(&snapshot_name("vm@s"), None, Uuid::nil(), Some(&memory), &Progress::default())
         .await

@@ -4,8 +4,8 @@ use ashlar_state::testing::{
     N1, N2, device_on, log_volume, name, perform, snapshot_name, storage_cluster_of, submit,
 };
 use ashlar_state::{
-    Action, ApiErrorKind, BackupAction, BackupLocation, BackupSchedule, BackupTask, DeviceFinding, NodeId,
-    OperationReport, OperationState, RecoveryAction, Retention, State,
+    Action, ApiErrorKind, BackupAction, BackupLocation, BackupSchedule, BackupTask, Command, DeviceFinding,
+    NewVolume, NodeId, OperationReport, OperationState, RecoveryAction, Retention, ScheduleId, State,
 };
 use uuid::Uuid;
 
@@ -36,6 +36,14 @@ fn start(task: BackupTask) -> BackupAction {
     BackupAction::Start { id: Uuid::nil(), repository: name("r"), task }
 }
 
+fn every(interval_seconds: u64) -> Option<BackupSchedule> {
+    Some(BackupSchedule {
+        interval_seconds,
+        retention: Retention::default(),
+        verify_interval_seconds: Some(7 * 86_400),
+    })
+}
+
 fn fail(epoch: u64) -> Action {
     let report = OperationReport {
         state: OperationState::Failed,
@@ -48,7 +56,7 @@ fn fail(epoch: u64) -> Action {
 #[test]
 fn scheduled_job_starts_once_holds_its_snapshot_and_fences_its_former_runner() {
     let mut state = cluster();
-    let schedule = Some(BackupSchedule { interval_seconds: 3600, retention: Retention::default() });
+    let schedule = every(3600);
     apply(&mut state, BackupAction::SetSchedule { repository: name("r"), group: name("vm"), schedule })
         .unwrap();
     let (backup, group) = (snapshot_name("vm@b"), state.groups()[&name("vm")].id);
@@ -77,8 +85,7 @@ fn partial_restore_is_opened_only_after_a_rollback() {
             backup: snapshot_name("vm@b"),
             id: Uuid::nil(),
             to: name(to),
-            replicas: None,
-            encrypt: None,
+            options: Box::default(),
         })
     };
     assert_eq!(apply(&mut state, restore("vm")), Err(ApiErrorKind::Exists));
@@ -94,4 +101,47 @@ fn partial_restore_is_opened_only_after_a_rollback() {
     }
     apply_as(&mut state, N1, END).unwrap();
     assert!(state.imports().is_empty() && state.groups().contains_key(&name("new")));
+}
+
+#[test]
+fn backup_belongs_to_the_matching_schedules_that_are_due() {
+    const HOUR_MS: u64 = 3_600_000;
+    let mut state = cluster();
+    let [daily, hourly, _] =
+        [("app", 86_400), ("app=db", 3600), ("app=web", 1)].map(|(selector, seconds)| {
+            let selector = selector.parse().unwrap();
+            let id = ScheduleId::of(&selector);
+            let action = BackupAction::SetSelectorSchedule {
+                repository: name("r"),
+                selector,
+                schedule: every(seconds),
+            };
+            apply(&mut state, action).unwrap();
+            id
+        });
+    let labels = ashlar_state::Labels::default().changed([("app", Some("db"))]).unwrap();
+    perform(&mut state, N1, Action::CreateVolume(NewVolume { labels, ..log_volume("db/a") }));
+    let mut run = |group: &str, hour: u64, is_backup: bool, outcome: OperationState| {
+        let (backup, id) = (snapshot_name(&format!("{group}@b")), state.groups()[&name(group)].id);
+        let task = match is_backup {
+            true => BackupTask::Create { backup, group: id, snapshot: None, full: false, scheduled: true },
+            false => BackupTask::VerifyOldest { group: name(group), of: id },
+        };
+        state.apply(&Command { time_ms: hour * HOUR_MS, action: Action::Backup(start(task)) }).ok()?;
+        let job = state.operations().values().next_back().unwrap().clone();
+        let report =
+            OperationReport { state: outcome, message: Some("why".into()), ..OperationReport::default() };
+        perform(&mut state, job.runner(), Action::ReportOperation { operation: job.id, epoch: 1, report });
+        perform(&mut state, job.runner(), Action::FinishOperation { operation: job.id, failure: None });
+        Some(std::collections::BTreeSet::from_iter(job.kind.backup().unwrap().schedules.clone()))
+    };
+    let (done, both) = (OperationState::Done, Some([daily, hourly].into()));
+    assert_eq!(run("vm", 1, true, done), None);
+    assert_eq!(run("db", 1, false, done), None, "there is nothing to verify");
+    assert_eq!(run("db", 1, true, done), both);
+    assert_eq!(run("db", 1, true, done), None);
+    assert_eq!(run("db", 2, true, done), Some([hourly].into()));
+    assert_eq!(run("db", 24, true, OperationState::Failed), both);
+    assert_eq!(run("db", 25, true, done), both, "the day still lacks its backup");
+    assert_eq!([25, 26, 200].map(|hour| run("db", hour, false, done).is_some()), [true, false, true]);
 }

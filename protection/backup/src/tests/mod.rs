@@ -1,7 +1,9 @@
 //! Tests of repositories against a model of a volume and a store with faults. Time is virtual.
 
 mod backups;
+mod damage;
 mod jobs;
+mod policy;
 mod pruning;
 mod store;
 
@@ -9,7 +11,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use ashlar_state::testing::{name, snapshot_name, volume_name};
-use ashlar_state::{Compression, GroupId, Retention, SecretKey, SnapshotName};
+use ashlar_state::{Compression, GroupId, Labels, QosLimits, Retention, SecretKey, SnapshotName};
 use futures_util::future::LocalBoxFuture;
 use object_store::ObjectStoreExt;
 use uuid::Uuid;
@@ -76,6 +78,7 @@ impl Snapshot {
             name: self.name().snapshot,
             origin,
             scheduled: false,
+            schedules: Vec::new(),
             size_bytes,
             uploaded_bytes: 0,
             regions: 0,
@@ -85,6 +88,8 @@ impl Snapshot {
             name: volume_name("vm/a"),
             size_bytes,
             block_size_bytes: 512,
+            thick: false,
+            limits: QosLimits::default(),
             regions: [].into(),
         };
         Manifest {
@@ -92,6 +97,8 @@ impl Snapshot {
             group: name("vm"),
             compression: Compression::None,
             encrypted: false,
+            layout: None,
+            labels: Labels::default(),
             region_blocks: self.region_blocks,
             volumes: vec![volume],
         }
@@ -126,10 +133,15 @@ impl Source for Snapshot {
     }
 }
 
+/// A restored volume, and whether damage is skipped.
 #[derive(Default)]
-struct Memory(RefCell<Vec<u8>>);
+struct Memory(RefCell<Vec<u8>>, bool);
 
 impl Sink for Memory {
+    fn skips_damage(&self) -> bool {
+        self.1
+    }
+
     fn prepare<'a>(&'a self, manifest: &'a mut Manifest) -> LocalBoxFuture<'a, Result<()>> {
         if self.0.borrow().is_empty() {
             self.0.replace(vec![0; manifest.volumes[0].size_bytes as usize]);
@@ -193,7 +205,17 @@ impl Fixture {
     }
 
     async fn names(&self) -> Vec<String> {
-        self.repository.list(None).await.unwrap().backups.into_iter().map(|it| it.name).collect()
+        self.repository.list(None, None, None).await.unwrap().backups.into_iter().map(|it| it.name).collect()
+    }
+
+    /// Returns the names of the backups that are marked as damaged.
+    async fn marked(&self) -> Vec<String> {
+        let backups = self.repository.list(None, None, None).await.unwrap().backups;
+        backups.into_iter().filter(|it| it.corrupt).map(|it| it.name).collect()
+    }
+
+    async fn verify(&self, snapshot: &Snapshot) -> Result<()> {
+        self.repository.verify(&snapshot.name(), &Progress::default()).await
     }
 
     /// Corrupts the first object whose name ends with `suffix`.

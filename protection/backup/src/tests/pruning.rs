@@ -1,6 +1,6 @@
 //! Pruning, concurrently with everything else.
 
-use ashlar_state::ApiErrorKind;
+use ashlar_state::{ApiErrorKind, ScheduleId};
 
 use super::*;
 use crate::format::Catalog;
@@ -80,7 +80,7 @@ async fn interrupted_restore_pins_its_backup() {
     fixture.store.inject(Faults { down_at: Some(6), ..Faults::default() });
     fixture.restore(&a).await.unwrap_err();
     fixture.store.reset();
-    assert_eq!(fixture.keep_last(1).await, Ok(Pruned { backups: 0, in_use: 1, freed_bytes: 0 }));
+    assert_eq!(fixture.keep_last(1).await, Ok(Pruned { in_use: 1, ..Pruned::default() }));
     fixture.restore(&a).await.unwrap();
 }
 
@@ -103,19 +103,76 @@ async fn backup_whose_lease_has_expired_does_not_commit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn corrupt_metadata_stops_pruning_but_not_restores() {
-    let [a, b, c, ..] = history();
-    for suffix in ["catalog", ".manifest"] {
+async fn damaged_metadata_retains_what_it_could_need_until_its_backup_expires() {
+    let [a, b, c, d, _] = history();
+    for suffix in [".manifest", ".index"] {
         for how in [Corruption::Delete, Corruption::Alter] {
-            let fixture = Fixture::with(&[&a, &b, &c]).await;
-            fixture.keep_last(2).await.unwrap();
-            fixture.corrupt(suffix, how).await;
-            let before = fixture.store.objects("").await;
-            assert!(matches!(fixture.keep_last(2).await, Err(Error::Corrupt(it)) if it.contains(suffix)));
-            assert_eq!(fixture.store.objects("").await, before);
-            fixture.restore(&c).await.unwrap();
+            let fixture = Fixture::with(&[&a]).await;
+            let old = fixture.store.objects(suffix).await;
+            fixture.back_up(&b).await.unwrap();
+            // The last index of the second backup also refers to a pack of the first.
+            let object =
+                fixture.store.objects(suffix).await.into_iter().rfind(|it| !old.contains(it)).unwrap();
+            fixture.back_up(&c).await.and(fixture.back_up(&d).await).unwrap();
+            let bytes = fixture.store.inner.get(&object.location).await.unwrap().bytes().await.unwrap();
+            fixture.corrupt(object.location.filename().unwrap(), how).await;
+            let delete = async |it: &Snapshot| {
+                fixture.repository.prune(&name("vm"), Selection::One(it.manifest().summary.id)).await.unwrap()
+            };
+            delete(&a).await;
+            assert_eq!(fixture.marked().await, [b.name().to_string()], "{suffix} {how:?}");
+            assert!(delete(&c).await.freed_bytes > 8 * BLOCK, "later objects are still freed");
+            fixture.store.inner.put(&object.location, bytes.into()).await.unwrap();
+            fixture.restore(&b).await.unwrap();
+            fixture.corrupt(object.location.filename().unwrap(), how).await;
+            assert!(fixture.keep_last(1).await.unwrap().freed_bytes > 16 * BLOCK);
+            fixture.restore(&d).await.unwrap();
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_catalog_is_rebuilt_and_prunes_nothing_old_until_its_repair() {
+    let [a, b, c, d, e] = history();
+    for how in [Corruption::Delete, Corruption::Alter] {
+        let (fixture, group) = (Fixture::with(&[&a, &b, &c]).await, name("vm"));
+        // As in a copy of the repository that is still being made.
+        let (inner, late) =
+            (&fixture.store.inner, fixture.store.objects(".manifest").await.remove(1).location);
+        let bytes = inner.get(&late).await.unwrap().bytes().await.unwrap();
+        inner.delete(&late).await.unwrap();
+        fixture.corrupt("catalog", how).await;
+        let old = fixture.store.objects(".pack").await;
+        assert_eq!(fixture.repository.list(None, None, None).await.unwrap().warnings.len(), 1);
+        fixture.back_up(&d).await.and(fixture.back_up(&e).await).unwrap();
+        assert_eq!(d.read_bytes.replace(0), d.data.len(), "nothing builds on a backup of unknown state");
+        let pruned = fixture.keep_last(1).await.unwrap();
+        assert_eq!((pruned.backups, pruned.frozen), (1, 2));
+        let refused = fixture.repository.prune(&group, Selection::One(a.manifest().summary.id)).await;
+        assert!(matches!(refused, Err(Error::Refused(_, it)) if it.contains("backup repair vm")));
+        let packs = fixture.store.objects(".pack").await;
+        assert!(old.iter().all(|it| packs.contains(it)));
+
+        inner.put(&late, bytes.into()).await.unwrap();
+        assert_eq!(fixture.repository.repair(&group).await, Ok((4, 0)));
+        assert_eq!(fixture.repository.problems(&group).await, Ok(Default::default()));
+        assert_eq!(fixture.keep_last(3).await.unwrap().backups, 1);
+        for snapshot in [&b, &c, &e] {
+            fixture.restore(snapshot).await.unwrap();
+        }
+        fixture.keep_last(1).await.unwrap();
+        assert!(fixture.store.objects(".pack").await.iter().all(|it| !old.contains(it)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_without_catalog_or_manifests_is_not_garbage() {
+    let fixture = Fixture::with(&[&history()[0]]).await;
+    for suffix in ["catalog", ".manifest"] {
+        fixture.corrupt(suffix, Corruption::Delete).await;
+    }
+    assert_eq!(fixture.keep_last(1).await, Ok(Pruned::default()));
+    assert!(fixture.repository.problems(&name("vm")).await.unwrap().is_rebuilt);
 }
 
 #[tokio::test(start_paused = true)]
@@ -125,12 +182,13 @@ async fn retention_spares_manual_foreign_and_last_good_backups() {
     let mut classify = |catalog: &mut Catalog| {
         catalog.backups[1..].iter_mut().for_each(|entry| entry.summary.scheduled = true);
         catalog.backups[1].summary.origin.group = GroupId(2);
-        catalog.backups[4].corrupt = true;
         Ok(())
     };
     fixture.repository.update(&group, &mut classify).await.unwrap();
-    let selection = Selection::Scheduled(GroupId(1), Retention { last: 1, ..Retention::default() });
-    fixture.repository.prune(&group, selection).await.unwrap();
+    let newest = fixture.store.objects(".manifest").await.pop().unwrap();
+    fixture.corrupt(newest.location.filename().unwrap(), Corruption::Alter).await;
+    let schedules = [(ScheduleId::OWN, Retention { last: 1, ..Retention::default() })];
+    fixture.repository.prune(&group, Selection::Scheduled(GroupId(1), &schedules)).await.unwrap();
     assert_eq!(fixture.names().await, [&a, &b, &d, &e].map(|it| it.name().to_string()));
     fixture.keep_last(1).await.unwrap();
     assert_eq!(fixture.names().await, [&b, &d, &e].map(|it| it.name().to_string()));
@@ -148,8 +206,35 @@ async fn backup_that_shares_a_corrupt_object_displaces_no_intact_one() {
     fixture.corrupt(shared.location.filename().unwrap(), Corruption::Alter).await;
     fixture.back_up(&c).await.unwrap();
     fixture.restore(&b).await.unwrap_err();
-    assert_eq!(fixture.keep_last(1).await.unwrap().backups, 0);
+    fixture.keep_last(1).await.unwrap();
+    assert_eq!(fixture.names().await, [&a, &c].map(|it| it.name().to_string()));
     fixture.restore(&a).await.unwrap();
     fixture.back_up(&c.written([21])).await.unwrap();
-    assert_eq!(fixture.keep_last(1).await.unwrap().backups, 3);
+    assert_eq!(fixture.keep_last(2).await.unwrap().backups, 0, "a damaged backup does not expire early");
+    assert_eq!(fixture.keep_last(1).await.unwrap().backups, 2);
+    assert!(fixture.repository.catalog(&name("vm")).await.unwrap().0.damage.is_empty());
+    assert!(!fixture.store.objects(".pack").await.iter().any(|it| it.location == shared.location));
+}
+
+/// Whoever changes the labels of a group moves it between schedules, and must not delete backups that way.
+#[tokio::test(start_paused = true)]
+async fn schedule_expires_only_its_own_backups() {
+    let [a, b, c, d, e] = history();
+    let [gold, cheap, removed] = ["gold", "cheap", "removed"].map(|it| ScheduleId::of(&it.parse().unwrap()));
+    let fixture = Fixture::with(&[]).await;
+    for (snapshot, schedules) in [
+        (&a, vec![removed, cheap]),
+        (&b, vec![gold]),
+        (&c, vec![gold, cheap]),
+        (&d, vec![cheap]),
+        (&e, vec![cheap]),
+    ] {
+        let mut manifest = snapshot.manifest();
+        (manifest.summary.scheduled, manifest.summary.schedules) = (true, schedules);
+        fixture.repository.back_up(manifest, snapshot, &Progress::default()).await.unwrap();
+    }
+    let schedules =
+        [(gold, 2), (cheap, 1)].map(|(id, last)| (id, Retention { last, ..Retention::default() }));
+    fixture.repository.prune(&name("vm"), Selection::Scheduled(GroupId(1), &schedules)).await.unwrap();
+    assert_eq!(fixture.names().await, [&a, &b, &c, &e].map(|it| it.name().to_string()));
 }

@@ -1,21 +1,26 @@
 //! `ashlar backup`: backups in S3-compatible storage or in a directory.
 
+mod jobs;
 mod repository;
+mod restore;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ashlar_api::{BackupJobRequest, BackupList, OperationState, RepositoryList};
-use ashlar_backup::{Progress, Repository};
+use ashlar_api::{BackupJobRequest, BackupList, BackupView, RepositoryList, SelectorScheduleRequest};
+use ashlar_backup::Repository;
 use ashlar_client::ClientError;
 use ashlar_config::{Bytes, duration};
-use ashlar_state::{BackupLocation, BackupSchedule, Name, Retention, SnapshotName, format_utc};
+use ashlar_state::{BackupSchedule, Name, Retention, ScheduleId, Selector, SnapshotName, format_utc};
 use clap::{Args, Subcommand};
 
 use super::schedule::RetentionArgs;
 use crate::cli::error::{CliError, Exit};
-use crate::cli::{Global, operation, output};
+use crate::cli::selector::matching_groups;
+use crate::cli::{Global, output};
+use jobs::Wait;
 use repository::{Named, NamedOrUrl, RepositoryCommand, Route};
+use restore::Restore;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
@@ -30,7 +35,11 @@ pub(crate) enum BackupCommand {
     /// Back up a group; after the first backup, only the changes are uploaded
     Create {
         /// GROUP, or GROUP@SNAPSHOT for an existing snapshot
-        source: String,
+        #[arg(required_unless_present = "selector")]
+        source: Option<String>,
+        /// Back up all groups whose labels match, such as app=db,tier!=test, each with a snapshot of its own
+        #[arg(long, short = 'l', conflicts_with = "source")]
+        selector: Option<Selector>,
         /// Upload all data, and share no object with earlier backups
         #[arg(long)]
         full: bool,
@@ -44,20 +53,28 @@ pub(crate) enum BackupCommand {
     List {
         /// Only the backups of this group
         group: Option<Name>,
+        /// Only the groups whose labels matched at their last backup, such as app=db,tier!=test
+        #[arg(long, short = 'l', conflicts_with = "group")]
+        selector: Option<Selector>,
         #[command(flatten)]
         repository: NamedOrUrl,
     },
     /// Download a backup and check all its checksums
+    ///
+    /// All backups that need a damaged object are marked, and the next backup uploads its data again.
     Verify {
-        /// GROUP@BACKUP
-        backup: SnapshotName,
+        #[command(flatten)]
+        backups: Backups,
         #[command(flatten)]
         repository: NamedOrUrl,
         #[command(flatten)]
         wait: Wait,
     },
     /// Restore a backup into a new group, or one of its volumes to an image file
-    Restore(Restore),
+    ///
+    /// The group gets the policy, QoS limits and labels of the original, unless an option says otherwise. With a selector,
+    /// a damaged backup is passed over for an earlier one, unless you give --skip-damaged.
+    Restore(Box<Restore>),
     /// Delete the backups of a group that no --keep option selects, and free unused space
     ///
     /// Without a --keep option, all backups are retained.
@@ -81,24 +98,42 @@ pub(crate) enum BackupCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Back up a group periodically, beginning now
+    /// Accept the catalog of a group that was rebuilt after its loss, so that its earlier backups can be pruned
     ///
-    /// The --keep options apply only to scheduled backups. Without one, all are retained.
+    /// This also adds backups whose manifests have appeared since.
+    Repair {
+        /// The names of the groups in the repository
+        #[arg(required = true, value_name = "GROUP")]
+        groups: Vec<String>,
+        #[command(flatten)]
+        repository: Named,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Back up a group periodically, or all present and future groups with certain labels
+    ///
+    /// The --keep options apply only to the backups of this schedule. Without one, all are retained.
     Schedule {
-        /// The group
-        group: String,
+        #[command(flatten)]
+        scope: Scope,
         /// The time between backups
         #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
         every: Duration,
         #[command(flatten)]
         retention: RetentionArgs,
+        /// The time between verifications; each downloads the group's backup that has gone unchecked the longest
+        #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+        verify_every: Option<Duration>,
+        /// Accept a selector that matches no group yet
+        #[arg(long, conflicts_with = "group")]
+        allow_empty: bool,
         #[command(flatten)]
         repository: Named,
     },
-    /// Remove the backup schedule of a group, and the warning about its last failure
+    /// Remove the backup schedule of a group or a selector, and the warning about its last failure
     Unschedule {
-        /// The group
-        group: String,
+        #[command(flatten)]
+        scope: Scope,
         #[command(flatten)]
         repository: Named,
     },
@@ -106,62 +141,61 @@ pub(crate) enum BackupCommand {
     Status,
 }
 
+/// One backup by name, or one of each group with certain labels.
 #[derive(Args, Debug)]
-pub(crate) struct Wait {
-    /// Return as soon as the cluster has accepted the job
-    #[arg(long)]
-    no_wait: bool,
-}
-
-impl Wait {
-    fn start(&self, repository: &Named, request: &BackupJobRequest, global: &Global) -> Result<(), CliError> {
-        let started = global.client().start_backup_job(&repository.resolve(global)?, request)?;
-        operation::wait_or_show(started, !self.no_wait, global)
-    }
-}
-
-#[derive(Args, Debug)]
-pub(crate) struct Restore {
+#[group(required = true, multiple = false)]
+pub(crate) struct Backups {
     /// GROUP@BACKUP
-    backup: SnapshotName,
-    /// The new group; by default it has the original name
-    #[arg(long, value_name = "GROUP")]
-    to: Option<String>,
-    /// Replica count of the new group
-    #[arg(long, value_name = "COUNT")]
-    replicas: Option<u8>,
-    /// Encrypt the new group at rest, even if the original was not encrypted
-    #[arg(long)]
-    encrypt: bool,
-    /// Do not encrypt the new group, even if the original was encrypted; needs the admin role
-    #[arg(long, conflicts_with = "encrypt")]
-    no_encrypt: bool,
-    /// Create this sparse, unencrypted raw image instead of a group; needs a URL as --repository
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["to", "replicas", "encrypt", "no_encrypt", "no_wait"])]
-    image: Option<PathBuf>,
-    /// The volume for the image; optional if the backup has only one
-    #[arg(long, requires = "image")]
-    volume: Option<String>,
-    #[command(flatten)]
-    repository: NamedOrUrl,
-    #[command(flatten)]
-    wait: Wait,
+    backup: Option<SnapshotName>,
+    /// The newest backup of each group whose labels matched at its last backup, such as app=db,tier!=test
+    #[arg(long, short = 'l')]
+    selector: Option<Selector>,
+}
+
+/// What a schedule backs up.
+#[derive(Args, Debug)]
+#[group(required = true, multiple = false)]
+pub(crate) struct Scope {
+    /// The group
+    group: Option<String>,
+    /// All groups whose labels match, now or later, such as app=db,tier!=test
+    #[arg(long, short = 'l')]
+    selector: Option<Selector>,
+}
+
+impl Scope {
+    fn describe(&self) -> String {
+        match &self.selector {
+            Some(selector) => format!("each group with {selector}"),
+            None => format!("group {}", self.group.as_deref().unwrap_or_default()),
+        }
+    }
 }
 
 pub(crate) fn run(command: BackupCommand, global: &Global) -> Result<(), CliError> {
     match command {
         BackupCommand::Repository(command) => repository::run(command, global),
         BackupCommand::GenerateKey { file } => repository::generate_key(&file),
-        BackupCommand::Create { source, full, repository, wait } => {
-            wait.start(&repository, &BackupJobRequest::Create { source, full }, global)
+        BackupCommand::Create { source, selector, full, repository, wait } => {
+            let create = |source: String| BackupJobRequest::Create { source, full };
+            let Some(selector) = selector else {
+                return wait.start(&repository, &create(source.unwrap_or_default()), global);
+            };
+            let groups = matching_groups(&global.client(), &selector)?;
+            wait.start_all(
+                &repository,
+                groups.into_iter().map(|it| (it.clone(), create(it))).collect(),
+                global,
+            )
         }
-        BackupCommand::List { group, repository } => list(group, repository.route()?, global),
-        BackupCommand::Verify { backup, repository, wait } => match repository.route()? {
-            Route::Cluster(name) => {
-                wait.start(&name, &BackupJobRequest::Verify { backup: backup.to_string() }, global)
-            }
-            Route::Direct(location) => read_directly(&location, &backup, None, None, global),
-        },
+        BackupCommand::List { group, selector, repository } => output::show(
+            global.output,
+            &list(&repository.route()?, group, selector.as_ref(), global)?,
+            list_table,
+        ),
+        BackupCommand::Verify { backups, repository, wait } => {
+            verify(backups, &repository.route()?, &wait, global)
+        }
         BackupCommand::Restore(restore) => restore.run(global),
         BackupCommand::Prune { group, retention, repository, wait } => {
             let retention = Retention::from(retention);
@@ -173,13 +207,26 @@ pub(crate) fn run(command: BackupCommand, global: &Global) -> Result<(), CliErro
             output::confirm(global.yes, &format!("Backup {backup} will be deleted."))?;
             wait.start(&repository, &BackupJobRequest::Delete { backup }, global)
         }
-        BackupCommand::Schedule { group, every, retention, repository } => {
-            let new = BackupSchedule { interval_seconds: every.as_secs(), retention: retention.into() };
-            schedule(&repository.resolve(global)?, &group, new, global)
+        BackupCommand::Repair { groups, repository, wait } => {
+            let action = format!(
+                "The next pruning will delete all data of {} that no readable manifest in the repository needs. \
+                 Continue only if the repository is complete, and is not being copied or recovered.",
+                groups.join(", ")
+            );
+            output::confirm(global.yes, &action)?;
+            let repair = |group: String| (group.clone(), BackupJobRequest::Repair { group });
+            wait.start_all(&repository, groups.into_iter().map(repair).collect(), global)
         }
-        BackupCommand::Unschedule { group, repository } => {
-            let view = global.client().set_backup_schedule(&repository.resolve(global)?, &group, None)?;
-            output::show(global.output, &view, |_| format!("removed the backup schedule of group {group}"))
+        BackupCommand::Schedule { scope, every, retention, verify_every, allow_empty, repository } => {
+            let new = BackupSchedule {
+                interval_seconds: every.as_secs(),
+                retention: retention.into(),
+                verify_interval_seconds: verify_every.map(|it| it.as_secs()),
+            };
+            schedule(&repository.resolve(global)?, &scope, new, allow_empty, global)
+        }
+        BackupCommand::Unschedule { scope, repository } => {
+            unschedule(&repository.resolve(global)?, &scope, global)
         }
         BackupCommand::Status => {
             output::show(global.output, &global.client().backup_repositories()?, status_table)
@@ -187,103 +234,160 @@ pub(crate) fn run(command: BackupCommand, global: &Global) -> Result<(), CliErro
     }
 }
 
-impl Restore {
-    fn run(self, global: &Global) -> Result<(), CliError> {
-        let Self { backup, to, replicas, encrypt, no_encrypt, image, volume, repository, wait } = self;
-        let encrypt = (encrypt || no_encrypt).then_some(encrypt);
-        match (repository.route()?, image) {
-            (Route::Cluster(name), None) => wait.start(
-                &name,
-                &BackupJobRequest::Restore { backup: backup.to_string(), to, replicas, encrypt },
-                global,
-            ),
-            (Route::Direct(location), image @ Some(_)) => {
-                read_directly(&location, &backup, image, volume, global)
-            }
-            (Route::Cluster(_), Some(_)) => Err(CliError::new(
-                Exit::Usage,
-                "an image is read directly from the store",
-                "give the repository's URL as --repository",
-            )),
-            (Route::Direct(_), None) => Err(CliError::new(
-                Exit::Usage,
-                "a cluster restores only from its own repositories",
-                "run `ashlar backup repository add` first, or use --image",
-            )),
-        }
-    }
-}
-
-/// Restores a backup to `image`, or else verifies it, in this process.
-fn read_directly(
-    location: &BackupLocation,
-    backup: &SnapshotName,
-    image: Option<PathBuf>,
-    volume: Option<String>,
+/// Lists backups, and prints the warnings. It is an error if `selector` matches none.
+fn list(
+    route: &Route,
+    group: Option<Name>,
+    selector: Option<&Selector>,
     global: &Global,
-) -> Result<(), CliError> {
-    let request = match &image {
-        Some(path) => format!("restore backup {backup} to {}", path.display()),
-        None => format!("verify backup {backup}"),
-    };
-    let (progress, bar) = (Progress::default(), operation::progress_bar(0));
-    let work = async {
-        let repository = Repository::open(location, None).await?;
-        match &image {
-            Some(path) => repository.restore_image(backup, volume.as_deref(), path, &progress).await,
-            None => repository.verify(backup, &progress).await,
+) -> Result<BackupList, CliError> {
+    let list = match (route, selector) {
+        (Route::Cluster(name), Some(selector)) => {
+            global.client().select_backups(&name.resolve(global)?, selector)?
         }
-    };
-    let result = ashlar_backup::block_on(work, || {
-        bar.set_length(progress.get().total_bytes);
-        bar.set_position(progress.get().done_bytes);
-    });
-    bar.finish_and_clear();
-    result.map_err(|error| ClientError::from(error.into_api(&request)))?;
-    let bytes = progress.get().transferred_bytes;
-    let view = serde_json::json!({"description": request, "state": OperationState::Done, "transferred_bytes": bytes});
-    output::show(global.output, &view, |_| format!("{request}: done, {}", Bytes::new(bytes).rounded()))
-}
-
-fn list(group: Option<Name>, route: Route, global: &Global) -> Result<(), CliError> {
-    let list = match route {
-        Route::Cluster(name) => {
+        (Route::Cluster(name), None) => {
             global.client().backups(&name.resolve(global)?, group.as_ref().map(Name::as_str))?
         }
-        Route::Direct(location) => {
-            let work = async { Repository::open(&location, None).await?.list(group).await };
+        (Route::Direct(location), _) => {
+            let work = async { Repository::open(location, None).await?.list(group, selector, None).await };
             ashlar_backup::block_on(work, || {})
                 .map_err(|error| ClientError::from(error.into_api("list backups")))?
         }
     };
-    for warning in &list.warnings {
-        output::print_stderr(&output::printable(format!("warning: {warning}")));
+    list.warnings.iter().for_each(|warning| warn(warning));
+    if let Some(selector) = selector.filter(|_| list.backups.is_empty()) {
+        let summary = format!("no group in the repository matches the selector {selector}");
+        return Err(CliError::new(
+            Exit::NotFound,
+            summary,
+            "`ashlar backup list --output json` shows the labels",
+        ));
     }
-    output::show(global.output, &list, list_table)
+    Ok(list)
 }
 
-fn schedule(repository: &str, group: &str, new: BackupSchedule, global: &Global) -> Result<(), CliError> {
-    let (client, retention) = (global.client(), new.retention);
-    let current = client.backup_repositories()?.repositories.into_iter().filter(|it| it.name == repository);
-    let old = current.flat_map(|it| it.groups).find(|it| it.group == group).and_then(|it| it.schedule);
+fn warn(warning: &str) {
+    output::print_stderr(&output::printable(format!("warning: {warning}")));
+}
+
+/// Returns each group that `selector` matches with its newest backup. With `prefer_intact`, that is the newest one
+/// without known damage, if there is one.
+fn newest_backups(
+    route: &Route,
+    selector: &Selector,
+    prefer_intact: bool,
+    global: &Global,
+) -> Result<Vec<(String, String)>, CliError> {
+    let group_of = |backup: &BackupView| backup.name.split('@').next().unwrap_or_default().to_owned();
+    let (backups, mut chosen) = (list(route, None, Some(selector), global)?.backups, Vec::new());
+    for all in backups.chunk_by(|a, b| group_of(a) == group_of(b)) {
+        let newest = &all[all.len() - 1];
+        let backup = all.iter().rfind(|it| prefer_intact && !it.corrupt).unwrap_or(newest);
+        if backup.name != newest.name {
+            let time = format_utc(backup.created_ms);
+            warn(&format!("backup {} is damaged; using {} of {time} instead", newest.name, backup.name));
+        }
+        chosen.push((group_of(backup), backup.name.clone()));
+    }
+    Ok(chosen)
+}
+
+fn verify(
+    Backups { backup, selector }: Backups,
+    route: &Route,
+    wait: &Wait,
+    global: &Global,
+) -> Result<(), CliError> {
+    let request = |backup: String| BackupJobRequest::Verify { backup };
+    let Some(selector) = selector else {
+        let backup = backup.expect("clap requires a backup or a selector");
+        return match route {
+            Route::Cluster(name) => wait.start(name, &request(backup.to_string()), global),
+            Route::Direct(location) => restore::read_directly(location, &backup, None)?.show(global),
+        };
+    };
+    let backups = newest_backups(route, &selector, false, global)?.into_iter();
+    match route {
+        Route::Cluster(name) => {
+            wait.start_all(name, backups.map(|(group, it)| (group, request(it))).collect(), global)
+        }
+        Route::Direct(location) => {
+            let verify = |(group, backup): (String, String)| {
+                let backup = SnapshotName::parse(&backup).expect("the repository lists valid names");
+                jobs::Outcome::direct(
+                    group,
+                    restore::read_directly(location, &backup, None).map(|it| it.description),
+                )
+            };
+            jobs::report(backups.map(verify).collect(), true, global)
+        }
+    }
+}
+
+fn schedule(
+    repository: &str,
+    scope: &Scope,
+    new: BackupSchedule,
+    allow_empty: bool,
+    global: &Global,
+) -> Result<(), CliError> {
+    let (client, retention, groups) = (global.client(), new.retention, scope.describe());
+    let current = client.backup_repositories()?.repositories.into_iter().find(|it| it.name == repository);
+    let group = scope.group.as_deref().unwrap_or_default();
+    let old = current.and_then(|current| match &scope.selector {
+        Some(selector) => {
+            let is_same = |text: &str| {
+                Selector::parse(text).is_ok_and(|it| ScheduleId::of(&it) == ScheduleId::of(selector))
+            };
+            current.selectors.iter().find(|it| is_same(&it.selector)).map(|it| it.schedule)
+        }
+        None => current.groups.iter().find(|it| it.group == group)?.own_schedule,
+    });
     if old.is_some_and(|old| old.retention != retention) && !retention.is_empty() {
         output::confirm(
             global.yes,
-            &format!("Scheduled backups of group {group} beyond {retention} will be deleted."),
+            &format!("Scheduled backups of {groups} beyond {retention} will be deleted."),
         )?;
     }
-    let view = client.set_backup_schedule(repository, group, Some(new))?;
-    output::show(global.output, &view, |_| {
-        format!("group {group} is backed up to {repository} {}", describe(new))
+    let view = match scope.selector.as_ref().map(Selector::to_string) {
+        Some(selector) => client.set_selector_schedule(
+            repository,
+            &SelectorScheduleRequest { selector, schedule: new, allow_empty },
+        )?,
+        None => client.set_backup_schedule(repository, group, Some(new))?,
+    };
+    output::show(global.output, &view, |view| {
+        let mut text = format!("{groups} is backed up to {repository} {}", describe(new));
+        if let Some(selector) = scope.selector.as_ref().map(Selector::to_string) {
+            let members = view.groups.iter().filter(|it| it.selectors.contains(&selector));
+            let names: Vec<&str> = members.map(|it| it.group.as_str()).collect();
+            text.push_str(&format!("\nmatching now: {}", output::or_dash(names.join(", "))));
+        }
+        text
     })
 }
 
+fn unschedule(repository: &str, scope: &Scope, global: &Global) -> Result<(), CliError> {
+    let group = scope.group.as_deref().unwrap_or_default();
+    let view = match &scope.selector {
+        Some(selector) => global.client().remove_selector_schedule(repository, selector)?,
+        None => global.client().set_backup_schedule(repository, group, None)?,
+    };
+    for selector in view.groups.iter().filter(|it| it.group == group).flat_map(|it| &it.selectors) {
+        warn(&format!(
+            "group {group} is still backed up, and its backups still expire, while it matches {selector}"
+        ));
+    }
+    output::show(global.output, &view, |_| format!("removed the backup schedule of {}", scope.describe()))
+}
+
 fn describe(schedule: BackupSchedule) -> String {
-    format!(
-        "every {}, retaining {}",
-        duration::display(Duration::from_secs(schedule.interval_seconds)),
-        schedule.retention
-    )
+    let every = |seconds: u64| duration::display(Duration::from_secs(seconds));
+    let mut text = format!("every {}, retaining {}", every(schedule.interval_seconds), schedule.retention);
+    text.extend(
+        schedule.verify_interval_seconds.map(|seconds| format!(", verifying one every {}", every(seconds))),
+    );
+    text
 }
 
 fn list_table(list: &BackupList) -> String {
@@ -294,24 +398,43 @@ fn list_table(list: &BackupList) -> String {
             Bytes::new(it.size_bytes).rounded(),
             Bytes::new(it.uploaded_bytes).rounded(),
             if it.scheduled { "scheduled" } else { "manual" }.to_owned(),
-            if it.corrupt { "corrupt" } else { "-" }.to_owned(),
+            it.verified_ms.map_or_else(|| "never".to_owned(), output::time_ago),
+            if it.corrupt { "damaged" } else { "-" }.to_owned(),
         ]
     });
-    output::table(["NAME", "CREATED", "SIZE", "UPLOADED", "KIND", "PROBLEM"], &[2, 3], rows.collect())
+    output::table(
+        ["NAME", "CREATED", "SIZE", "UPLOADED", "KIND", "VERIFIED", "PROBLEM"],
+        &[2, 3],
+        rows.collect(),
+    )
 }
 
 fn status_table(list: &RepositoryList) -> String {
-    let mut rows = Vec::new();
+    let (mut rows, mut selectors) = (Vec::new(), Vec::new());
     for repository in &list.repositories {
         rows.extend(repository.groups.iter().map(|it| {
+            let own = it.own_schedule.map(describe);
+            let schedules: Vec<_> =
+                own.into_iter().chain(it.selectors.iter().map(|it| format!("by {it}"))).collect();
+            let problems = [
+                it.error.clone().or(it.overdue.then(|| "overdue".to_owned())),
+                (it.damaged_backups > 0).then(|| output::count(it.damaged_backups.into(), "damaged backup")),
+                it.catalog_rebuilt.then(|| "catalog rebuilt".to_owned()),
+            ];
             [
                 it.group.clone(),
                 repository.name.clone(),
-                output::or_dash(it.schedule.map(describe).unwrap_or_default()),
+                output::or_dash(schedules.join("; ")),
                 it.last_success_ms.map_or_else(|| "never".to_owned(), output::time_ago),
-                it.error.as_deref().unwrap_or(if it.overdue { "overdue" } else { "-" }).to_owned(),
+                output::or_dash(problems.into_iter().flatten().collect::<Vec<_>>().join("; ")),
             ]
         }));
+        let all = repository.selectors.iter();
+        selectors.extend(all.map(|it| [it.selector.clone(), repository.name.clone(), describe(it.schedule)]));
     }
-    output::table(["GROUP", "REPOSITORY", "SCHEDULE", "LAST BACKUP", "PROBLEM"], &[], rows)
+    let groups = output::table(["GROUP", "REPOSITORY", "SCHEDULE", "LAST BACKUP", "PROBLEM"], &[], rows);
+    if selectors.is_empty() {
+        return groups;
+    }
+    format!("{groups}\n\n{}", output::table(["SELECTOR", "REPOSITORY", "SCHEDULE"], &[], selectors))
 }

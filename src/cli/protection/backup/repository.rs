@@ -15,7 +15,7 @@ use crate::cli::{Global, output};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RepositoryCommand {
-    /// Add a repository, and create it if it does not exist
+    /// Add an existing repository, or create one
     ///
     /// The access key for S3 is read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Repeat the command to
     /// change the access key, the endpoint or the bandwidth.
@@ -29,6 +29,9 @@ pub(crate) enum RepositoryCommand {
         /// Accept backups of encrypted groups although the repository is not encrypted
         #[arg(long, conflicts_with = "key_file")]
         allow_plaintext: bool,
+        /// Create the repository if there is none; an existing, empty directory does not need this
+        #[arg(long)]
+        create: bool,
     },
     /// List all repositories
     #[command(visible_alias = "ls")]
@@ -119,8 +122,8 @@ pub(super) enum Route {
 }
 
 impl NamedOrUrl {
-    pub(super) fn route(self) -> Result<Route, CliError> {
-        match self.repository {
+    pub(super) fn route(&self) -> Result<Route, CliError> {
+        match self.repository.clone() {
             Some(url) if url.contains("://") => self.access.location(&url).map(Route::Direct),
             repository if self.access == Access::default() => Ok(Route::Cluster(Named { repository })),
             _ => Err(CliError::new(
@@ -135,12 +138,13 @@ impl NamedOrUrl {
 pub(super) fn run(command: RepositoryCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
-        RepositoryCommand::Add { name, url, access, allow_plaintext } => {
+        RepositoryCommand::Add { name, url, access, allow_plaintext, create } => {
             let location = BackupLocation { allow_plaintext, ..access.location(&url)? };
-            let added = client.add_backup_repository(&AddRepositoryRequest { name, location })?;
+            let added = client.add_backup_repository(&AddRepositoryRequest { name, location, create })?;
             let encryption = if added.encrypted { "encrypted" } else { "not encrypted" };
             output::show(global.output, &added, |it| {
-                format!("added backup repository {} ({encryption})", it.name)
+                let verb = if it.created { "created and added" } else { "added" };
+                format!("{verb} backup repository {} ({encryption})", it.name)
             })
         }
         RepositoryCommand::List => output::show(global.output, &client.backup_repositories()?, list_table),

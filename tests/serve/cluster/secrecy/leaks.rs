@@ -270,7 +270,7 @@ impl Subject {
     fn use_backup_secrets(&mut self) {
         let [key, wrong] = [(); 2].map(|()| hex::encode(self.audit.new_secret("a backup key")));
         let (s3, secret) = (start_s3(), self.s3_secret.clone());
-        let add = format!("backup repository add --endpoint http://{s3}");
+        let add = format!("backup repository add --create --endpoint http://{s3}");
         self.cli_with_file(&format!("{add} db s3://bucket/db --key-file"), &key);
         self.cli(&format!("{add} other s3://bucket/denied --key-file secret"), false);
         self.cli(

@@ -58,7 +58,7 @@ fn replica_is_encrypted_under_its_own_key_or_refused() {
 fn backups_and_restores_are_unencrypted_only_on_request() {
     let (mut a, mut b) = (Site::new(), Site::new());
     let contents = a.fill_encrypted();
-    let add = format!("backup repository add r file://{}", a.dir.path("plain").display());
+    let add = format!("backup repository add r --create file://{}", a.dir.path("plain").display());
     a.run(&add);
     a.run("snapshot create vm@s");
     for line in ["backup create vm@s", "backup schedule vm --every 1s"] {
@@ -74,8 +74,11 @@ fn backups_and_restores_are_unencrypted_only_on_request() {
 
     let (key, sealed) = (a.dir.path("backup.key"), a.dir.path("sealed"));
     a.run(&format!("backup generate-key {}", key.display()));
-    let add =
-        format!("backup repository add sealed file://{} --key-file {}", sealed.display(), key.display());
+    let add = format!(
+        "backup repository add sealed --create file://{} --key-file {}",
+        sealed.display(),
+        key.display()
+    );
     a.run(&add);
     a.run("backup create vm@s --repository sealed");
     b.run(&add);

@@ -62,7 +62,7 @@ fn operations_of_all_features_are_in_one_list() {
         "group optimize drill --watch",
         "debug check drill",
         "snapshot create drill@s",
-        &format!("backup repository add r file://{}", vault.display()),
+        &format!("backup repository add r --create file://{}", vault.display()),
         "backup create drill@s",
         "backup verify drill@s",
         "backup restore drill@s --to copy",

@@ -5,12 +5,14 @@ use std::time::Duration;
 use ashlar_api::ErrorBody;
 use ashlar_api::{
     AddRepositoryRequest, BackupJobRequest, BackupList, OperationView, RepositoryList, RepositoryView,
+    SelectorScheduleRequest,
 };
 use ashlar_backup::Repository;
 use ashlar_backup::views::{repository_list, repository_view};
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{
-    self as state, Action, ApiError, BackupAction, BackupSchedule, BackupTask, Name, SnapshotName,
+    self as state, Action, ApiError, ApiErrorKind, BackupAction, BackupSchedule, BackupTask, ErasureCode,
+    FailureDomain, Labels, Name, RestoreOptions, ScheduleId, Selector, SnapshotName,
 };
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -34,6 +36,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(remove_repository))
         .routes(routes!(backups))
         .routes(routes!(set_schedule, remove_schedule))
+        .routes(routes!(set_selector_schedule, remove_selector_schedule))
         .routes(routes!(start_job))
 }
 
@@ -72,6 +75,9 @@ async fn repositories(
     for repository in list.repositories.iter_mut().filter(|_| tenant.project().is_some()) {
         (repository.url, repository.endpoint) = (String::new(), None);
         repository.groups.retain(|it| tenant.sees(&it.group));
+        // Any other selector may name the labels of another project.
+        let groups = &repository.groups;
+        repository.selectors.retain(|it| groups.iter().any(|group| group.selectors.contains(&it.selector)));
     }
     Json(list)
 }
@@ -80,22 +86,28 @@ async fn repositories(
 #[utoipa::path(
     post, path = "/v1/backup/repositories", operation_id = "add_backup_repository",
     tag = "backup", request_body = AddRepositoryRequest,
-    responses((status = 200, body = RepositoryView), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody))
+    responses(
+        (status = 200, body = RepositoryView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
 )]
 async fn add_repository(
     Caller(control): Caller,
-    ApiJson(AddRepositoryRequest { name, location }): ApiJson<AddRepositoryRequest>,
+    ApiJson(AddRepositoryRequest { name, location, create }): ApiJson<AddRepositoryRequest>,
 ) -> Result<Json<RepositoryView>, HttpError> {
     let name = parse(Name::parse(&name), "add a backup repository")?;
     let (state, what) = (control.state(), format!("add backup repository {name}"));
-    let id = match state.backups().repositories().contains_key(&name) {
-        true => ask_store(&format!("change backup repository {name}"), Repository::open(&location, None))
-            .await?
-            .id(),
-        false => ask_store(&what, Repository::open_or_create(&location)).await?.id(),
+    let (repository, created) = match state.backups().repositories().contains_key(&name) {
+        true => (
+            ask_store(&format!("change backup repository {name}"), Repository::open(&location, None)).await?,
+            false,
+        ),
+        false => ask_store(&what, Repository::open_or_create(&location, create)).await?,
     };
+    let id = repository.id();
     let action = BackupAction::SetRepository { repository: name.clone(), id, location: Box::new(location) };
-    Ok(show_repository(&control.submit(Action::Backup(action)).await?.state, &name, &what)?)
+    let Json(view) = show_repository(&control.submit(Action::Backup(action)).await?.state, &name, &what)?;
+    Ok(Json(RepositoryView { created, ..view }))
 }
 
 /// Remove a backup repository from the cluster, without deleting its backups
@@ -121,6 +133,8 @@ async fn remove_repository(
 struct ListParams {
     /// The group whose backups are listed; by default all groups.
     group: Option<String>,
+    /// Only the groups whose labels matched this selector at their last backup.
+    selector: Option<String>,
 }
 
 /// List the backups in a repository
@@ -133,12 +147,13 @@ async fn backups(
     State(control): State<ControlHandle>,
     Extension(tenant): Extension<Tenant>,
     ApiPath(name): ApiPath<String>,
-    ApiQuery(ListParams { group }): ApiQuery<ListParams>,
+    ApiQuery(ListParams { group, selector }): ApiQuery<ListParams>,
 ) -> Result<Json<BackupList>, HttpError> {
     let what = "list backups";
     let (name, group) = (parse(Name::parse(&name), what)?, optional(group.as_deref(), Name::parse, what)?);
+    let selector = optional(selector.as_deref(), Selector::parse, what)?;
     let repository = open(&control, &name).await?;
-    Ok(Json(ask_store(what, repository.list_within(group, tenant.project())).await?))
+    Ok(Json(ask_store(what, repository.list(group, selector.as_ref(), tenant.project())).await?))
 }
 
 /// Set the backup schedule of a group
@@ -187,7 +202,67 @@ async fn change_schedule(
     show_repository(&control.submit(Action::Backup(action)).await?.state, &name, what)
 }
 
-/// Start to create, restore, verify, delete or prune backups
+/// Set the backup schedule of all groups that match a selector, now or later
+///
+/// Whoever may label a group can then have it backed up. Each schedule deletes only its own backups.
+#[utoipa::path(
+    put, path = "/v1/backup/repositories/{name}/schedules", operation_id = "set_backup_selector_schedule",
+    tag = "backup", request_body = SelectorScheduleRequest,
+    params(("name" = String, Path, description = "Name of the repository")),
+    responses((status = 200, body = RepositoryView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
+)]
+async fn set_selector_schedule(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(request): ApiJson<SelectorScheduleRequest>,
+) -> Result<Json<RepositoryView>, HttpError> {
+    let (state, what) = (control.state(), "schedule backups");
+    let (name, selector) =
+        (parse(Name::parse(&name), what)?, parse(Selector::parse(&request.selector), what)?);
+    let record = state.backups().find_repository(&name).map_err(|reason| reason.into_error(what))?;
+    if !request.allow_empty
+        && !record.selectors.contains_key(&ScheduleId::of(&selector))
+        && !state.groups().values().any(|group| !group.is_block_store() && selector.matches(&group.labels))
+    {
+        let error =
+            ApiError::new(ApiErrorKind::NotFound, what, format!("no group matches the selector {selector}"));
+        return Err(error
+            .hint("`ashlar group list` shows the labels; add --allow-empty if the groups come later")
+            .into());
+    }
+    let schedule = Some(request.schedule);
+    let action = BackupAction::SetSelectorSchedule { repository: name.clone(), selector, schedule };
+    Ok(show_repository(&control.submit(Action::Backup(action)).await?.state, &name, what)?)
+}
+
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+struct ScheduleParams {
+    /// The selector of the schedule.
+    selector: String,
+}
+
+/// Remove the backup schedule of a selector
+///
+/// Its backups remain, and no longer expire.
+#[utoipa::path(
+    delete, path = "/v1/backup/repositories/{name}/schedules", operation_id = "remove_backup_selector_schedule",
+    tag = "backup", params(("name" = String, Path, description = "Name of the repository"), ScheduleParams),
+    responses((status = 200, body = RepositoryView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
+)]
+async fn remove_selector_schedule(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+    ApiQuery(ScheduleParams { selector }): ApiQuery<ScheduleParams>,
+) -> Result<Json<RepositoryView>, HttpError> {
+    let what = "remove a backup schedule";
+    let (name, selector) = (parse(Name::parse(&name), what)?, parse(Selector::parse(&selector), what)?);
+    let action = BackupAction::SetSelectorSchedule { repository: name.clone(), selector, schedule: None };
+    Ok(show_repository(&control.submit(Action::Backup(action)).await?.state, &name, what)?)
+}
+
+/// Start to create, restore, verify, delete or prune backups, or to repair their catalog
 #[utoipa::path(
     post, path = "/v1/backup/repositories/{name}/jobs", operation_id = "start_backup_job",
     tag = "backup", request_body = BackupJobRequest,
@@ -234,17 +309,46 @@ async fn resolve(
             let group = state.find_group(&backup.group).map_err(|reason| reason.into_error(what))?.id;
             if ask_store(what, repository.backup_id(&backup)).await.is_ok() {
                 return Err(ApiError::new(
-                    state::ApiErrorKind::Exists,
+                    ApiErrorKind::Exists,
                     what,
                     format!("backup {backup} already exists"),
                 ));
             }
             BackupTask::Create { backup, group, snapshot, full, scheduled: false }
         }
-        BackupJobRequest::Restore { backup, to, replicas, encrypt } => {
+        BackupJobRequest::Restore {
+            backup,
+            to,
+            replicas,
+            erasure_code,
+            min_replicas,
+            failure_domain,
+            compression,
+            thick,
+            no_dedup,
+            no_limits,
+            no_labels,
+            labels,
+            skip_damaged,
+            encrypt,
+        } => {
+            let options = Box::new(RestoreOptions {
+                replicas,
+                erasure_code: optional(erasure_code.as_deref(), ErasureCode::parse, what)?,
+                min_replicas,
+                failure_domain: optional(failure_domain.as_deref(), FailureDomain::parse, what)?,
+                compression,
+                encrypt,
+                thick,
+                no_dedup,
+                no_limits,
+                no_labels,
+                labels: parse(Labels::try_from(labels), what)?,
+                skip_damaged,
+            });
             let (backup, id) = find(backup).await?;
             let to = optional(to.as_deref(), Name::parse, what)?.unwrap_or_else(|| backup.group.clone());
-            BackupTask::Restore { backup, id, to, replicas, encrypt }
+            BackupTask::Restore { backup, id, to, options }
         }
         BackupJobRequest::Verify { backup } => {
             find(backup).await.map(|(backup, id)| BackupTask::Verify { backup, id })?
@@ -253,7 +357,8 @@ async fn resolve(
             find(backup).await.map(|(backup, id)| BackupTask::Delete { backup, id })?
         }
         BackupJobRequest::Prune { group, retention } => {
-            BackupTask::Prune { group: parse(Name::parse(&group), what)?, retention, scheduled_of: None }
+            BackupTask::Prune { group: parse(Name::parse(&group), what)?, retention }
         }
+        BackupJobRequest::Repair { group } => BackupTask::Repair { group: parse(Name::parse(&group), what)? },
     })
 }

@@ -108,7 +108,7 @@ async fn set(
             &what,
             "neither an interval nor a retention period was specified",
         )
-        .hint("specify --every, or one of --keep-hourly, --keep-daily and --keep-weekly")
+        .hint("specify --every, or one of --keep-hourly, --keep-daily, --keep-weekly and --keep-monthly")
     })?;
     let step = ScheduleAction::Set { interval_seconds, retention };
     let applied = control.submit(Action::Schedule { group: group.clone(), step }).await?;

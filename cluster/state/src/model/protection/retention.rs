@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::time::month_of;
+
 const HOUR_SECONDS: u64 = 3600;
 
 const DAY_SECONDS: u64 = 24 * HOUR_SECONDS;
@@ -16,6 +18,9 @@ const WEEK_SECONDS: u64 = 7 * DAY_SECONDS;
 
 /// The Unix epoch was a Thursday, and weeks begin on Monday.
 const EPOCH_SINCE_MONDAY_SECONDS: u64 = 3 * DAY_SECONDS;
+
+/// Maps a time in seconds since 1970 to the number of its period.
+type PeriodOf = fn(u64) -> u64;
 
 /// How many snapshots or backups to retain. An item is retained if any rule selects it. Periods are in UTC.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -29,6 +34,14 @@ pub struct Retention {
     pub daily: u32,
     /// The number of most recent weeks with an item, of which the newest item is retained.
     pub weekly: u32,
+    /// The number of most recent calendar months with an item, of which the newest item is retained.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub monthly: u32,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(count: &u32) -> bool {
+    *count == 0
 }
 
 impl Retention {
@@ -39,16 +52,26 @@ impl Retention {
 
     /// Returns an upper bound on the number of items that the rules select.
     pub fn items_max(&self) -> u64 {
-        [self.last, self.hourly, self.daily, self.weekly].into_iter().map(u64::from).sum()
+        [self.last, self.hourly, self.daily, self.weekly, self.monthly].into_iter().map(u64::from).sum()
     }
 
-    /// Returns the shortest period that has a rule.
+    /// Returns the shortest period that has a rule. For months it is a week, because their lengths differ.
     pub fn shortest_period_seconds(&self) -> Option<u64> {
-        self.periodic_rules().into_iter().find(|(count, _)| *count > 0).map(|(_, seconds)| seconds)
+        let rules = [
+            (self.hourly, HOUR_SECONDS),
+            (self.daily, DAY_SECONDS),
+            (self.weekly.max(self.monthly), WEEK_SECONDS),
+        ];
+        rules.into_iter().find(|(count, _)| *count > 0).map(|(_, seconds)| seconds)
     }
 
-    fn periodic_rules(&self) -> [(u32, u64); 3] {
-        [(self.hourly, HOUR_SECONDS), (self.daily, DAY_SECONDS), (self.weekly, WEEK_SECONDS)]
+    fn periodic_rules(&self) -> [(u32, PeriodOf); 4] {
+        [
+            (self.hourly, |time| period_of(time, HOUR_SECONDS)),
+            (self.daily, |time| period_of(time, DAY_SECONDS)),
+            (self.weekly, |time| period_of(time, WEEK_SECONDS)),
+            (self.monthly, month_of),
+        ]
     }
 
     /// Returns for each item whether it is retained. Without any rule, all items are retained.
@@ -57,13 +80,13 @@ impl Retention {
     pub fn select(&self, created_unix_seconds: &[u64]) -> Vec<bool> {
         let mut retained = vec![self.is_empty(); created_unix_seconds.len()];
         retained.iter_mut().rev().take(self.last as usize).for_each(|is_retained| *is_retained = true);
-        for (count, period_seconds) in self.periodic_rules() {
+        for (count, period) in self.periodic_rules() {
             let mut periods = BTreeSet::new();
             for (index, created) in created_unix_seconds.iter().enumerate().rev() {
                 if periods.len() == count as usize {
                     break;
                 }
-                retained[index] |= periods.insert(period_of(*created, period_seconds));
+                retained[index] |= periods.insert(period(*created));
             }
         }
         retained
@@ -75,8 +98,13 @@ impl std::fmt::Display for Retention {
         if self.is_empty() {
             return f.write_str("all");
         }
-        let rules =
-            [(self.last, "last"), (self.hourly, "hourly"), (self.daily, "daily"), (self.weekly, "weekly")];
+        let rules = [
+            (self.last, "last"),
+            (self.hourly, "hourly"),
+            (self.daily, "daily"),
+            (self.weekly, "weekly"),
+            (self.monthly, "monthly"),
+        ];
         let rules = rules.iter().filter(|(count, _)| *count > 0);
         f.write_str(&rules.map(|(count, rule)| format!("{count} {rule}")).collect::<Vec<_>>().join(", "))
     }
@@ -98,7 +126,7 @@ mod tests {
 
     /// Monday, 2024-01-01 00:00 UTC.
     const MONDAY: u64 = 1_704_067_200;
-    const RULES: Retention = Retention { last: 2, hourly: 3, daily: 3, weekly: 3 };
+    const RULES: Retention = Retention { last: 2, hourly: 3, daily: 3, weekly: 3, monthly: 0 };
 
     fn prune(rules: Retention, times: &[u64]) -> Vec<u64> {
         times
@@ -140,6 +168,13 @@ mod tests {
             // The misdated item expires like any other.
             assert_eq!(prune(rules, &[vec![wrong], hours(5)].concat()), hours(5));
         }
+    }
+
+    #[test]
+    fn months_are_those_of_the_calendar() {
+        let retained = prune(Retention { monthly: 4, ..Retention::default() }, &hours(24 * 125));
+        let dates: Vec<_> = retained.iter().map(|time| crate::format_utc(time * 1000)).collect();
+        assert_eq!(dates, ["02-29", "03-31", "04-30", "05-04"].map(|day| format!("2024-{day}T23:00:00Z")));
     }
 
     #[test]

@@ -12,6 +12,12 @@ pub fn format_utc(time_ms: u64) -> String {
     humantime::format_rfc3339_seconds(time).to_string()
 }
 
+/// Returns the calendar month that contains `unix_seconds`, as a number such as 202601.
+pub(super) fn month_of(unix_seconds: u64) -> u64 {
+    let date = format_utc(unix_seconds.saturating_mul(1000));
+    date[.."2026-01".len()].replace('-', "").parse().expect("a date begins with its year and month")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{GroupId, Name, Retention, SnapshotName};
+use crate::{GroupId, Name, RestoreOptions, Retention, ScheduleId, SnapshotName};
 
 /// The task of a job. Backups are named like snapshots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,11 +30,8 @@ pub enum BackupTask {
         id: Uuid,
         /// The new group.
         to: Name,
-        /// Its replica count; by default that of any new group.
-        replicas: Option<u8>,
-        /// Whether it is encrypted; by default like the original group.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        encrypt: Option<bool>,
+        /// How it differs from the original.
+        options: Box<RestoreOptions>,
     },
     /// Download and check a backup.
     Verify {
@@ -56,8 +53,25 @@ pub enum BackupTask {
         group: Name,
         /// The rule.
         retention: Retention,
-        /// Limits the rule to the scheduled backups of this group.
-        scheduled_of: Option<GroupId>,
+    },
+    /// Accept the rebuilt catalog of a group, after adding the backups that it lacks.
+    Repair {
+        /// The group's name in the repository.
+        group: Name,
+    },
+    /// Delete the scheduled backups of a group that its schedules no longer retain.
+    Expire {
+        /// The group's name in the repository.
+        group: Name,
+        /// The group.
+        of: GroupId,
+    },
+    /// Verify the backup of a group that has gone unchecked for the longest time, as its schedule demands.
+    VerifyOldest {
+        /// The group's name in the repository.
+        group: Name,
+        /// The group.
+        of: GroupId,
     },
 }
 
@@ -70,8 +84,31 @@ impl BackupTask {
             Self::Restore { backup, to, .. } => format!("restore backup {backup} from {place} to group {to}"),
             Self::Verify { backup, .. } => format!("verify backup {backup} in {place}"),
             Self::Delete { backup, .. } => format!("delete backup {backup} from {place}"),
-            Self::Prune { group, .. } => format!("prune the backups of group {group} in {place}"),
+            Self::Prune { group, .. } | Self::Expire { group, .. } => {
+                format!("prune the backups of group {group} in {place}")
+            }
+            Self::Repair { group } => format!("repair the catalog of group {group} in {place}"),
+            Self::VerifyOldest { group, .. } => format!("verify a backup of group {group} in {place}"),
         }
+    }
+
+    /// Returns the name that the group of the task has in the repository.
+    pub fn group(&self) -> &Name {
+        match self {
+            Self::Create { backup, .. }
+            | Self::Restore { backup, .. }
+            | Self::Verify { backup, .. }
+            | Self::Delete { backup, .. } => &backup.group,
+            Self::Prune { group, .. }
+            | Self::Repair { group }
+            | Self::Expire { group, .. }
+            | Self::VerifyOldest { group, .. } => group,
+        }
+    }
+
+    /// Returns true if a schedule starts the task.
+    pub fn is_scheduled(&self) -> bool {
+        matches!(self, Self::Create { scheduled: true, .. } | Self::Expire { .. } | Self::VerifyOldest { .. })
     }
 
     /// Returns the group that the task backs up.
@@ -94,4 +131,7 @@ pub struct BackupJob {
     pub snapshot: Option<Name>,
     /// The import session of a restore, and otherwise 0. All runners share it, because they write the same bytes.
     pub session: u64,
+    /// The schedules whose period a scheduled backup covers. Only they can make it expire.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub schedules: Vec<ScheduleId>,
 }

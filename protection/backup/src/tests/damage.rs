@@ -1,0 +1,132 @@
+//! Finding, marking and skipping damaged objects.
+
+use std::time::Duration;
+
+use super::*;
+use crate::format::DAMAGE_MAX;
+
+/// Returns snapshots of which the first two share the first pack. The third has replaced it.
+fn history() -> [Snapshot; 3] {
+    let a = Snapshot::filled(24, 8);
+    let b = a.written([2, 3, 20]);
+    let c = b.written(0..8);
+    [a, b, c]
+}
+
+#[tokio::test(start_paused = true)]
+async fn marks_follow_the_object() {
+    let [a, b, c] = history();
+    let fixture = Fixture::with(&[&a, &b, &c]).await;
+    fixture.corrupt(".pack", Corruption::Alter).await;
+    fixture.restore(&b).await.unwrap_err();
+    assert_eq!(fixture.marked().await, ["vm@s1", "vm@s2"]);
+    fixture.verify(&c).await.unwrap();
+    assert_eq!(fixture.marked().await, ["vm@s1", "vm@s2"]);
+    // The second alteration undoes the first.
+    fixture.corrupt(".pack", Corruption::Alter).await;
+    fixture.verify(&a).await.unwrap();
+    assert!(fixture.marked().await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_marks_nothing() {
+    let [a, b, c] = history();
+    let fixture = Fixture::with(&[&a, &b]).await;
+    for step in 0..40 {
+        fixture.store.inject(Faults { down_at: Some(step), omits_objects: true, ..Faults::default() });
+        let results = [fixture.verify(&b).await, fixture.back_up(&c).await.map(drop)];
+        assert!(results.iter().all(|it| matches!(it, Ok(()) | Err(Error::Unavailable(_)))), "{results:?}");
+        fixture.store.reset();
+        assert!(fixture.marked().await.is_empty(), "step {step}");
+    }
+    fixture.store.inject(Faults { omits_objects: true, ..Faults::default() });
+    fixture.back_up(&c).await.unwrap();
+    assert!(fixture.marked().await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_that_races_with_a_verification_is_intact_or_marked() {
+    let (a, mut outcomes) = (Snapshot::filled(24, 8), std::collections::BTreeSet::new());
+    for seed in 0..60 {
+        let (fixture, b) = (Fixture::with(&[&a]).await, a.written([20]));
+        fixture.corrupt(".pack", Corruption::Alter).await;
+        fixture.store.inject(Faults { seed, ..Faults::default() });
+        let late = async {
+            tokio::time::sleep(Duration::from_secs(seed % 6 * 10)).await;
+            fixture.back_up(&b).await
+        };
+        let (_, first) = tokio::join!(fixture.verify(&a), late);
+        fixture.back_up(&b).await.unwrap();
+        let is_marked = fixture.marked().await.contains(&b.name().to_string());
+        assert_eq!(fixture.restore(&b).await.is_err(), is_marked, "seed {seed}");
+        outcomes.insert((first.is_ok(), is_marked));
+    }
+    assert_eq!(outcomes.len(), 3, "marked, repeated, or intact at once: {outcomes:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn more_damage_than_a_catalog_lists_taints_all_earlier_backups() {
+    let a = Snapshot::filled(2 * DAMAGE_MAX, 1);
+    let b = a.written(0..DAMAGE_MAX + 4);
+    let (fixture, c) = (Fixture::with(&[&a]).await, b.written([]));
+    let packs = fixture.store.objects(".pack").await;
+    fixture.back_up(&b).await.unwrap();
+    for pack in packs {
+        fixture.corrupt(pack.location.filename().unwrap(), Corruption::Alter).await;
+    }
+    assert!(matches!(fixture.verify(&a).await, Err(Error::Corrupt(it)) if it.contains("or more")));
+    fixture.back_up(&c).await.unwrap();
+    fixture.verify(&a).await.unwrap_err();
+    assert_eq!(fixture.marked().await, ["vm@s1", "vm@s2"]);
+    fixture.restore(&c).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_skips_exactly_the_damaged_data_across_runners() {
+    let [a, b, _] = history();
+    let fixture = Fixture::with(&[&a, &b]).await;
+    fixture.corrupt(".pack", Corruption::Truncate).await;
+    let last_index = fixture.store.objects(".index").await.pop().unwrap();
+    fixture.corrupt(last_index.location.filename().unwrap(), Corruption::Delete).await;
+    let lost = [0..2 * BLOCK, 4 * BLOCK..8 * BLOCK, 16 * BLOCK..23 * BLOCK + 512];
+    let mut expected = b.data.clone();
+    lost.iter().for_each(|it| expected[it.start as usize..it.end as usize].fill(0));
+    for step in 0..30 {
+        for is_same_runner in [false, true] {
+            let (memory, first, name) = (Memory(RefCell::default(), true), Progress::default(), b.name());
+            fixture.store.inject(Faults { seed: step, down_at: Some(step), ..Faults::default() });
+            let _ = fixture.repository.read(&name, None, Uuid::nil(), Some(&memory), &first).await;
+            fixture.store.reset();
+            let progress = if is_same_runner {
+                first
+            } else {
+                Progress { counters: first.counters, ..Progress::default() }
+            };
+            fixture.repository.read(&name, None, Uuid::nil(), Some(&memory), &progress).await.unwrap();
+            assert!(memory.0.into_inner() == expected, "step {step}");
+            let loss = progress.loss().unwrap();
+            let ranges =
+                loss.volumes[0].ranges.iter().map(|it| it.offset_bytes..it.offset_bytes + it.length_bytes);
+            assert_eq!(
+                (Vec::from_iter(ranges), loss.lost_bytes),
+                (lost.to_vec(), 13 * BLOCK + 512),
+                "step {step}"
+            );
+        }
+    }
+    assert_eq!(fixture.marked().await, ["vm@s1", "vm@s2"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn scheduled_verifications_take_turns_despite_damage() {
+    let [a, b, c] = history();
+    let fixture = Fixture::with(&[&a, &b, &c]).await;
+    fixture.corrupt(".manifest", Corruption::Delete).await;
+    let mut verified = Vec::new();
+    for _ in 0..3 {
+        let result =
+            fixture.repository.verify_oldest(&name("vm"), Uuid::new_v4(), &Progress::default()).await;
+        verified.push(result.ok().flatten());
+    }
+    assert_eq!(verified, [None, Some(b.name()), Some(c.name())]);
+}
