@@ -302,6 +302,23 @@ tests:
               description: "See `ashlar operation list --kind backup`."
   - interval: 1m
     input_series:
+      - series: ashlar_backup_damaged{job="east", group="db", repository="s3", instance="a"}
+        values: 0x9 2x10
+      - series: ashlar_backup_catalog_rebuilt{job="east", group="db", repository="s3", instance="a"}
+        values: 0x20
+      - series: ashlar_cluster_quorum{job="east", instance="a"}
+        values: 1x20
+    alert_rule_test:
+      - { alertname: AshlarBackupDamaged, eval_time: 9m }
+      - alertname: AshlarBackupDamaged
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: "east", group: "db", repository: "s3" }
+            exp_annotations:
+              summary: "The backups of group db in s3 have damaged objects"
+              description: "See `ashlar backup status`."
+  - interval: 1m
+    input_series:
       - series: ashlar_remote_up{job="east", remote="west", instance="a"}
         values: 1x19 0x20
       - series: ashlar_remote_up{job="east", remote="west", instance="b"}

@@ -147,6 +147,14 @@ groups:
         annotations:
           summary: "The backup of group {{ $labels.group }} to {{ $labels.repository }} is overdue"
           description: "See `ashlar operation list --kind backup`."
+      - alert: AshlarBackupDamaged
+        expr: >-
+          max by (job, group, repository) ((ashlar_backup_damaged + ashlar_backup_catalog_rebuilt)
+          and on (job, instance) ashlar_cluster_quorum == 1) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The backups of group {{ $labels.group }} in {{ $labels.repository }} have damaged objects"
+          description: "See `ashlar backup status`."
       - alert: AshlarRemoteUnreachable
         expr: max by (job, remote) (ashlar_remote_up and on (job, instance) ashlar_cluster_quorum == 1) == 0
         for: 5m

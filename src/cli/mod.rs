@@ -46,7 +46,7 @@ const DEFAULT_DATA_DIR: &str = "ashlar-data";
 /// Ashlar: a software-defined block store.
 ///
 /// `ashlar serve` runs a node; the other commands manage one. Exit codes: 0 success, 1 failure, 2 usage
-/// error, 3 not found, 4 conflict, in use or not permitted, 5 no response from a node.
+/// error, 3 not found, 4 conflict, in use or not permitted, 5 no response from a node, 6 restored with lost data.
 #[derive(Debug, Parser)]
 #[command(name = "ashlar", version, max_term_width = 100)]
 struct Cli {

@@ -335,8 +335,11 @@ fn fresh_cluster_restores_every_backup_from_s3() {
     let location =
         format!("s3://backups/site --endpoint http://{address} --key-file {}", files.path("key").display());
     let throttled = format!("{location} --bandwidth 1MiB");
-    let (code, output) =
-        with_credentials(nodes[0].cli_command(), &format!("backup repository add r {location}"), "wrong");
+    let (code, output) = with_credentials(
+        nodes[0].cli_command(),
+        &format!("backup repository add r {location} --create"),
+        "wrong",
+    );
     assert!(code == 1 && output.contains("credentials"), "{output}");
     for (index, volume) in VOLUMES.iter().enumerate() {
         // The load expects zeros in its part of the volume.
